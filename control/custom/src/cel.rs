@@ -17,6 +17,7 @@ mod access;
 mod bounds;
 mod call;
 mod cost;
+mod device;
 mod estimate;
 mod eval;
 mod infer;

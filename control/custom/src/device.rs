@@ -2,9 +2,10 @@
 
 use std::sync::LazyLock;
 
+use k8s_openapi::api::resource::v1::Device;
 use serde_json::json;
 
-use crate::cel::Program;
+use crate::cel::{Outcome, Program, ResultValue};
 use crate::structural::Structural;
 
 /// The limit for the estimated cost of a selector.
@@ -39,10 +40,64 @@ pub fn check_device_selector(expression: &str) -> Result<(), String> {
     }
 }
 
+/// The expression of a selector, ready to be asked about devices.
+#[derive(Debug)]
+pub struct DeviceSelector(Program);
+
+impl DeviceSelector {
+    /// Parses an expression.
+    ///
+    /// # Errors
+    /// It is malformed.
+    pub fn read(expression: &str) -> Result<Self, String> {
+        Program::read(expression).map(Self)
+    }
+
+    /// Whether the expression is true for a device of a driver.
+    ///
+    /// # Errors
+    /// It has no boolean value, e.g. because the device lacks an attribute.
+    pub fn matches(&self, driver: &str, device: &Device) -> Result<bool, String> {
+        match self.0.run_for_device(driver, device) {
+            Outcome::Value(ResultValue::Bool(matches)) => Ok(matches),
+            Outcome::Value(_) => Err("the result is not a bool".to_owned()),
+            Outcome::Failed(why) => Err(why),
+            Outcome::Spent => Err("operation cancelled: actual cost limit exceeded".to_owned()),
+        }
+    }
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn attributes_have_their_types_and_domains() {
+        let device = serde_json::from_value(json!({
+            "name": "d",
+            "attributes": {
+                "model": {"string": "a"}, "cores": {"int": 8}, "gpu.io/fast": {"bool": true},
+                "pci.io/firmware": {"version": "1.10.0"},
+            },
+            "capacity": {"memory": {"value": "16Gi"}},
+        }))
+        .unwrap();
+        let matches = |text: &str| DeviceSelector::read(text).unwrap().matches("gpu.io", &device);
+        for holds in [
+            "device.driver == 'gpu.io' && !device.allowMultipleAllocations",
+            "cel.bind(gpu, device.attributes['gpu.io'], gpu.model == 'a' && gpu.cores > 4 && gpu.fast)",
+            "device.attributes['pci.io'].firmware.isGreaterThan(semver('1.9.0'))",
+            "device.capacity['gpu.io'].memory.compareTo(quantity('16384Mi')) == 0",
+            "!has(device.attributes['other.io'].model) && !('other.io' in device.attributes)",
+            "device.attributes['other.io'].?model.orValue('none') == 'none'",
+        ] {
+            assert_eq!(matches(holds), Ok(true), "{holds}");
+            assert_eq!(matches(&format!("!({holds})")), Ok(false), "{holds}");
+        }
+        assert_eq!(matches("device.attributes['other.io'].model == 'a'"), Err("no such key: model".to_owned()));
+        assert!(matches("device.attributes['gpu.io'].cores").is_err());
+    }
 
     #[test]
     fn selectors_know_only_the_device() {

@@ -41,7 +41,7 @@ pub use cel::{
     Access, AccessTarget, Authorizer, Decision, Declarations, Outcome, Program, ResultValue, Schema, Session, Variable,
 };
 pub use conversion::Conversion;
-pub use device::check_device_selector;
+pub use device::{DeviceSelector, check_device_selector};
 
 /// Keeps a definition until all its objects are deleted.
 pub const FINALIZER: &str = definition::FINALIZER;

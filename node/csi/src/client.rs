@@ -61,13 +61,20 @@ impl Error {
 }
 
 /// A channel that connects at the first call. Must be called inside a tokio runtime.
-fn channel(socket: &Path) -> Result<Channel, Error> {
+///
+/// # Errors
+/// The path is not valid for a socket.
+pub fn channel(socket: &Path) -> Result<Channel, Error> {
     let endpoint = Endpoint::from_shared(format!("unix:{}", socket.display()));
     let endpoint = endpoint.map_err(|source| Error::Socket { path: socket.to_owned(), source })?;
     Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT).connect_lazy())
 }
 
-fn answer<T>(result: Result<tonic::Response<T>, Status>) -> Result<T, Error> {
+/// The message in the answer to a call.
+///
+/// # Errors
+/// The call failed.
+pub fn answer<T>(result: Result<tonic::Response<T>, Status>) -> Result<T, Error> {
     result.map(tonic::Response::into_inner).map_err(|status| Error::Call(Box::new(status)))
 }
 

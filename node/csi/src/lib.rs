@@ -17,4 +17,4 @@ pub mod registration {
     tonic::include_proto!("pluginregistration");
 }
 
-pub use client::{Driver, Error, Registrar};
+pub use client::{Driver, Error, Registrar, answer, channel};

@@ -344,6 +344,7 @@ fn index<'a>(value: &Val<'a>, key: &Val<'a>) -> Result<Val<'a>> {
         Val::Text(name) => value.key(key).or_else(|| value.field(name)),
         key => value.key(key),
     };
+    let found = found.or_else(|| matches!(value, Val::Domains(_)).then(|| Val::Map(Rc::default())));
     found.map_or_else(|| error(format!("no such key: {}", super::text::display(key))), Ok)
 }
 

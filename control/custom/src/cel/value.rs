@@ -32,6 +32,8 @@ pub(super) enum Val<'a> {
     Json(&'a Value, &'a Structural),
     List(Rc<Vec<Val<'a>>>),
     Map(Rc<Vec<(Val<'a>, Val<'a>)>>),
+    /// A map of maps in which a missing key has an empty map.
+    Domains(Rc<Vec<(Val<'a>, Val<'a>)>>),
     Duration(SignedDuration),
     /// In UTC.
     Time(DateTime),
@@ -103,7 +105,7 @@ impl<'a> Val<'a> {
             Self::Text(_) => "string",
             Self::Bytes(_) => "bytes",
             Self::Json(Value::Array(_), _) | Self::List(_) => "list",
-            Self::Json(..) | Self::Map(_) => "map",
+            Self::Json(..) | Self::Map(_) | Self::Domains(_) => "map",
             Self::Duration(_) => "google.protobuf.Duration",
             Self::Time(_) => "google.protobuf.Timestamp",
             Self::Optional(_) => "optional_type",
@@ -137,7 +139,7 @@ impl<'a> Val<'a> {
     /// The keys and values, if it is a map.
     pub(super) fn entries(&self) -> Option<Vec<(Val<'a>, Val<'a>)>> {
         match self {
-            Self::Map(entries) => Some(entries.as_ref().clone()),
+            Self::Map(entries) | Self::Domains(entries) => Some(entries.as_ref().clone()),
             Self::Json(Value::Object(fields), schema) => {
                 let entry = |(key, value): (&'a String, &'a Value)| {
                     let key_text = match schema.properties.contains_key(key) {
@@ -157,7 +159,7 @@ impl<'a> Val<'a> {
             Self::Text(text) => Some(text.chars().count()),
             Self::Bytes(bytes) => Some(bytes.len()),
             Self::List(items) => Some(items.len()),
-            Self::Map(entries) => Some(entries.len()),
+            Self::Map(entries) | Self::Domains(entries) => Some(entries.len()),
             Self::Json(Value::Array(items), _) => Some(items.len()),
             Self::Json(Value::Object(fields), _) => Some(fields.len()),
             _ => None,
@@ -172,7 +174,7 @@ impl<'a> Val<'a> {
                 let key = if schema.properties.contains_key(&*plain) { &*plain } else { name };
                 fields.get(key).map(|value| Self::of(value, child(schema, key)))
             }
-            Self::Map(_) => self.key(&Val::text(name)),
+            Self::Map(_) | Self::Domains(_) => self.key(&Val::text(name)),
             _ => None,
         }
     }
@@ -183,7 +185,7 @@ impl<'a> Val<'a> {
             (Self::Json(Value::Object(fields), schema), Val::Text(key)) => {
                 fields.get(&**key).map(|value| Self::of(value, child(schema, key)))
             }
-            (Self::Map(entries), key) => {
+            (Self::Map(entries) | Self::Domains(entries), key) => {
                 entries.iter().find(|(other, _)| other.equals(key)).map(|(_, value)| value.clone())
             }
             _ => None,

@@ -1,0 +1,111 @@
+//! Devices for the claims of one pod.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClaim, ResourceClaim};
+
+use crate::inventory::Inventory;
+use crate::request::{Request, claim_key};
+use crate::result::allocation;
+use crate::search::Search;
+
+/// The most devices that a claim can have.
+pub(crate) const DEVICES_MAX: usize = 32;
+
+/// Why claims get no devices. The texts are upstream's.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The node has not enough free devices that fit.
+    #[error("cannot allocate all claims")]
+    NoDevices,
+    /// The same, but a driver has published devices that cannot be used.
+    #[error("invalid resource pools were encountered")]
+    InvalidPool,
+    /// A request for all devices has to wait for a driver.
+    #[error("request {0} asks for all devices, but a resource pool is currently being updated or invalid")]
+    UnknownDevices(String),
+    /// There are too many combinations to try.
+    #[error("gave up trying to allocate devices")]
+    TooHard,
+    /// A request names a class that does not exist.
+    #[error("request {request}: device class {class} does not exist")]
+    NoClass {
+        /// The request's name.
+        request: String,
+        /// The class's name.
+        class: String,
+    },
+    /// A claim needs more devices than its status can list.
+    #[error("claim {0}: number of requested devices {1} exceeds the claim limit of {DEVICES_MAX}")]
+    TooMany(String, usize),
+    /// A selector has no value. This is a fault of the claim or the class, not of one node.
+    #[error("{0}")]
+    Selector(String),
+}
+
+/// Claims that need devices on the same node.
+#[derive(Debug)]
+pub struct Allocator {
+    pub(crate) claims: Vec<Arc<ResourceClaim>>,
+    /// Those of all claims, in order.
+    pub(crate) requests: Vec<Request>,
+}
+
+pub(crate) fn spec(claim: &ResourceClaim) -> Option<&DeviceClaim> {
+    claim.spec.as_ref()?.devices.as_ref()
+}
+
+impl Allocator {
+    /// Reads the claims and their classes.
+    ///
+    /// # Errors
+    /// The claims can get devices on no node.
+    pub fn new(inventory: &Inventory, claims: Vec<Arc<ResourceClaim>>) -> Result<Self, Error> {
+        let mut requests = Vec::new();
+        for (index, claim) in claims.iter().enumerate() {
+            let mut least: usize = 0;
+            for request in spec(claim).into_iter().flat_map(|spec| spec.requests.iter().flatten()) {
+                let request = Request::new(inventory, (index, claim), request)?;
+                let counts = request.alternatives.iter().map(|alternative| alternative.count.unwrap_or(1));
+                least = least.saturating_add(counts.min().unwrap_or(0));
+                requests.push(request);
+            }
+            if least > DEVICES_MAX {
+                return Err(Error::TooMany(claim_key(claim), least));
+            }
+        }
+        Ok(Self { claims, requests })
+    }
+
+    /// The claims, in the order of [`Allocator::allocate`].
+    #[must_use]
+    pub fn claims(&self) -> &[Arc<ResourceClaim>] {
+        &self.claims
+    }
+
+    /// The allocation of each claim, for a pod on this node.
+    ///
+    /// # Errors
+    /// Why there is none.
+    pub fn allocate(&self, inventory: &Inventory, node: &Node) -> Result<Vec<AllocationResult>, Error> {
+        let search = Search::run(self, inventory, node)?;
+        let of_claim = |(index, claim): (usize, &Arc<ResourceClaim>)| allocation(claim, node, &search.choices(index));
+        Ok(self.claims.iter().enumerate().map(of_claim).collect())
+    }
+
+    /// How far down their lists of alternatives the requests have to go on this node, together. 0
+    /// is best.
+    ///
+    /// # Errors
+    /// As for [`Allocator::allocate`].
+    pub fn rank(&self, inventory: &Inventory, node: &Node) -> Result<usize, Error> {
+        Search::run(self, inventory, node).map(|search| search.rank())
+    }
+
+    /// Whether nodes can differ in their [`Allocator::rank`].
+    #[must_use]
+    pub fn has_alternatives(&self) -> bool {
+        self.requests.iter().any(|request| request.alternatives.len() > 1)
+    }
+}

@@ -1,0 +1,17 @@
+//! Compiles the protocols.
+
+fn main() -> std::io::Result<()> {
+    // The agent keeps these answers in files.
+    const KEPT: [&str; 5] = [
+        "v1beta1.ContainerAllocateResponse",
+        "v1beta1.Mount",
+        "v1beta1.DeviceSpec",
+        "v1beta1.CdiDevice",
+        "k8s.io.kubelet.pkg.apis.dra.v1.Device",
+    ];
+    let mut builder = tonic_prost_build::configure();
+    for message in KEPT {
+        builder = builder.type_attribute(message, "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]");
+    }
+    builder.compile_protos(&["proto/deviceplugin.proto", "proto/dra.proto"], &["proto"])
+}
