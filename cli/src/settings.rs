@@ -309,6 +309,13 @@ pub(crate) struct Node {
     /// Leave pods and their network running at the end. The next start adopts them.
     #[arg(long)]
     keep: bool,
+    /// At the end, the node reports that it shuts down and gives its pods this long to end, e.g.
+    /// 30s. Controllers replace them at once [default: pods are stopped without a report].
+    #[arg(long, value_parser = duration, value_name = "TIME", conflicts_with = "keep")]
+    shutdown_grace_period: Option<Duration>,
+    /// The last part of that time, which is kept for critical pods.
+    #[arg(long, value_parser = duration, value_name = "TIME", requires = "shutdown_grace_period")]
+    shutdown_grace_period_critical_pods: Option<Duration>,
     #[command(flatten)]
     dns: Dns,
     #[command(flatten)]
@@ -435,6 +442,8 @@ impl Node {
             xdp: self.xdp,
             masquerade_except: self.masquerade_except.clone(),
             teardown: !keep,
+            shutdown_grace: self.shutdown_grace_period.unwrap_or_default(),
+            shutdown_critical_grace: self.shutdown_grace_period_critical_pods.unwrap_or_default(),
             eviction: self.eviction.options()?,
             manifests_dir: self.pod_manifest_path.clone(),
             credential_providers: providers.map(|(config, dir)| skep_noded::CredentialProviders { config, dir }),

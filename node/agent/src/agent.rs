@@ -12,7 +12,8 @@ use tokio_util::sync::CancellationToken;
 use crate::allocation::Allocations;
 use crate::config::HostDns;
 use crate::context::{Context, SharedContext};
-use crate::csi::{self, Drivers};
+use crate::csi::Drivers;
+use crate::devices::{self, Devices};
 use crate::env::{self, Services};
 use crate::event::Recorder;
 use crate::eviction::{self, Pressures};
@@ -24,7 +25,7 @@ use crate::pod::{Backoffs, Mirrors, PodWorkers};
 use crate::probe::ProbeCounts;
 use crate::volume::Questions;
 use crate::watches::Watches;
-use crate::{log, server, volume};
+use crate::{log, plugins, server, shutdown, volume};
 
 /// Runs the agent until `stop`, with watches of its own. Containers keep running when it ends, and
 /// the next agent adopts them.
@@ -92,6 +93,8 @@ pub async fn run_with(
     };
     let pods = PodWorkers::new(context.clone());
     let workers = tokio::spawn(pods.clone().run(watches.pods, ready, stop.clone()));
+    tasks.spawn(devices::plugin::serve(context.clone(), stop.clone()));
+    tasks.spawn(shutdown::run(context.clone(), pods.clone(), stop.clone()));
 
     let node = tokio::select! {
         node = node::register(&context.client, &context.options, &machine) => node?,
@@ -102,7 +105,7 @@ pub async fn run_with(
     tracing::info!(node = context.options.node_name, port, "node registered");
     tasks.spawn(keep_lease(context.clone(), uid.subscribe(), stop.clone()));
     tasks.spawn(watch_presence(watches.node, Arc::clone(&gone), stop.clone()));
-    tasks.spawn(csi::run(context.clone(), uid.subscribe(), stop.clone()));
+    tasks.spawn(plugins::run(context.clone(), stop.clone()));
     tasks.spawn(volume::release_volumes(context.clone(), stop.clone()));
     let reporter = StatusReporter { context: context.clone(), machine, node, port, gone, uid };
     let (reports, ends) = (stop.clone(), stop.clone());
@@ -151,6 +154,7 @@ fn context(
         host: machine.host(),
         host_dns: HostDns::parse(&resolv),
         drivers: Drivers::default(),
+        devices: Devices::open(&options.root_dir).context("read which devices pods have")?,
         questions: Questions::default(),
         allocations: Allocations::new(&allocatable(&options, machine)),
         host_ports: HostPorts::default(),

@@ -7,6 +7,7 @@ use crate::Options;
 use crate::allocation::Allocations;
 use crate::config::{Host, HostDns};
 use crate::csi::Drivers;
+use crate::devices::Devices;
 use crate::env::{NodeInfo, Services};
 use crate::event::Recorder;
 use crate::eviction::Pressures;
@@ -34,6 +35,7 @@ pub(crate) struct Context {
     pub(crate) host_ports: HostPorts,
     pub(crate) pressures: Pressures,
     pub(crate) drivers: Drivers,
+    pub(crate) devices: Devices,
     pub(crate) questions: Questions,
     pub(crate) probe_counts: ProbeCounts,
     pub(crate) pulls: Pulls,

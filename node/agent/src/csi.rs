@@ -2,20 +2,22 @@
 //! `plugins_registry`, as at the kubelet.
 
 mod csi_node;
-mod register;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use skep_csi::Driver;
 use skep_csi::v1::NodeGetInfoResponse;
+use skep_csi::v1::node_service_capability::rpc::Type as Capability;
 use skep_csi::v1::volume_capability::access_mode::Mode;
 use tokio::sync::OwnedMutexGuard;
 
-pub(crate) use register::run;
+pub(crate) use csi_node::write as write_csi_node;
 
 use crate::kubelet_dir;
+use crate::locks::Locks;
 
 /// A driver that has registered itself.
 #[derive(Clone, Debug)]
@@ -44,6 +46,26 @@ impl Registered {
     }
 }
 
+/// Asks a driver that speaks one of these versions what it can do.
+pub(crate) async fn connect(root_dir: &Path, endpoint: &Path, versions: &[String]) -> Result<Registered, String> {
+    if !versions.iter().any(|version| version.trim_start_matches('v').starts_with("1.")) {
+        return Err(format!("none of the CSI versions {versions:?} is supported"));
+    }
+    let driver = Driver::new(&kubelet_dir::to_node(root_dir, endpoint)).map_err(crate::chain)?;
+    let info = driver.info().await.map_err(crate::chain)?;
+    let capabilities = driver.capabilities().await.map_err(crate::chain)?;
+    Ok(Registered {
+        driver,
+        has_kubelet_dir: kubelet_dir::contains(endpoint),
+        info,
+        stages: capabilities.contains(&Capability::StageUnstageVolume),
+        expands: capabilities.contains(&Capability::ExpandVolume),
+        measures: capabilities.contains(&Capability::GetVolumeStats),
+        sets_group: capabilities.contains(&Capability::VolumeMountGroup),
+        knows_single_writer: capabilities.contains(&Capability::SingleNodeMultiWriter),
+    })
+}
+
 /// How a volume with this access mode can be used.
 pub(crate) fn mode_of(access_mode: &str, knows_single_writer: bool) -> Mode {
     match access_mode {
@@ -59,7 +81,8 @@ pub(crate) fn mode_of(access_mode: &str, knows_single_writer: bool) -> Mode {
 #[derive(Default)]
 pub(crate) struct Drivers {
     registered: Mutex<BTreeMap<String, Registered>>,
-    locks: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    changes: AtomicU64,
+    locks: Locks,
 }
 
 impl Drivers {
@@ -77,7 +100,13 @@ impl Drivers {
         self.registered.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set(&self, name: &str, driver: Option<Registered>) {
+    /// How often a driver has come or gone.
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set(&self, name: &str, driver: Option<Registered>) {
+        self.changes.fetch_add(1, Ordering::Relaxed);
         let mut registered = self.registered.lock().unwrap_or_else(PoisonError::into_inner);
         match driver {
             Some(driver) => registered.insert(name.to_owned(), driver),
@@ -88,11 +117,6 @@ impl Drivers {
     /// Waits until nothing else is done with the volume, because the last pod that uses it also
     /// unstages it.
     pub(crate) async fn lock(&self, volume: &str) -> OwnedMutexGuard<()> {
-        let lock = {
-            let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
-            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
-            Arc::clone(locks.entry(volume.to_owned()).or_default())
-        };
-        lock.lock_owned().await
+        self.locks.lock(volume).await
     }
 }

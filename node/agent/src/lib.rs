@@ -8,34 +8,40 @@
 //! * Pure functions (`pod::plan`, `pod::status`) decide what to do. Their input is the pod, the
 //!   runtime's current state and recent failures, never what was last sent.
 //! * A restarted agent finds everything it needs: containers, their restart counts and specs in the
-//!   runtime's labels and annotations, the rest in the API. Containers survive a killed agent.
+//!   runtime's labels and annotations, devices in the pods' directories, the rest in the API.
+//!   Containers survive a killed agent.
 //! * At most one task at a time works on a container, and one on a pod's sandbox.
 //!
 //! Tasks: one for all pods (watch and relist), with a worker per pod; each worker has tasks for its
 //! containers and probes. One each for the node's status, its lease, evictions, the watch of
-//! Services, events, log rotation, the registration of CSI drivers, their volumes that no pod uses
-//! any more, and the HTTPS server. Channels: a bounded queue of events, which drops what does not
-//! fit; a watch channel with the desired state of each pod; a [`tokio::sync::Notify`] that wakes
-//! each worker.
+//! Services, events, log rotation, the registration of drivers and that of device plugins, the
+//! devices of each such plugin, CSI volumes that no pod uses any more, the node's shutdown, and the
+//! HTTPS server. Channels: a bounded queue of events, which drops what does not fit; a watch channel
+//! with the desired state of each pod; a [`tokio::sync::Notify`] that wakes each worker.
 
 mod agent;
 mod allocation;
 mod config;
 mod context;
 mod csi;
+mod devices;
 mod env;
 mod event;
 mod eviction;
 mod host_ports;
 mod image;
 mod kubelet_dir;
+mod locks;
 mod log;
 mod node;
 mod options;
+mod plugins;
 mod pod;
 mod probe;
 mod quantity;
 mod server;
+mod shutdown;
+mod state_file;
 mod stats;
 mod volume;
 mod watches;
@@ -44,6 +50,7 @@ pub use agent::{register, run, run_with};
 pub use eviction::{Amount, EvictionOptions, Signal, Threshold, ThresholdError};
 pub use node::PodCidrTaken;
 pub use options::{CredentialProviders, Options};
+pub use shutdown::Shutdown;
 pub use watches::Watches;
 
 /// An error and its sources, on one line.

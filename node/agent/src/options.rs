@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::Router;
 use k8s_openapi::api::core::v1::Taint;
 
-use crate::EvictionOptions;
+use crate::{EvictionOptions, Shutdown};
 
 /// Credential provider plugins, as for the kubelet.
 #[derive(Clone, Debug)]
@@ -64,6 +64,8 @@ pub struct Options {
     pub credential_providers: Option<CredentialProviders>,
     /// When the node removes images and evicts pods.
     pub eviction: EvictionOptions,
+    /// When and how the node ends its pods before it stops.
+    pub shutdown: Shutdown,
     /// `nodeInfo.kubeletVersion` of the Node.
     pub version: String,
 }
@@ -93,6 +95,7 @@ impl Options {
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
             credential_providers: None,
             eviction: EvictionOptions::default(),
+            shutdown: Shutdown::default(),
             version: "v1.37.0+skep".to_owned(),
         }
     }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
 use tracing::{Instrument as _, trace_span};
 
+use crate::containers::containers_client::ContainersClient;
 use crate::snapshots::snapshots_client::SnapshotsClient;
 use crate::v1::image_service_client::ImageServiceClient;
 use crate::v1::runtime_service_client::RuntimeServiceClient;
@@ -87,6 +88,7 @@ fn code_name(code: tonic::Code) -> String {
 pub struct Client {
     runtime: RuntimeServiceClient<Channel>,
     image: ImageServiceClient<Channel>,
+    pub(crate) containers: ContainersClient<Channel>,
     pub(crate) snapshots: SnapshotsClient<Channel>,
 }
 
@@ -109,6 +111,7 @@ impl Client {
         let channel = endpoint.connect_lazy();
         Ok(Client {
             runtime: RuntimeServiceClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
+            containers: ContainersClient::new(channel.clone()),
             snapshots: SnapshotsClient::new(channel.clone()),
             image: ImageServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX),
         })

@@ -16,6 +16,7 @@ mod client;
 mod containerd;
 mod metrics;
 mod mount;
+mod oci_spec;
 mod process;
 mod view;
 
@@ -29,6 +30,12 @@ pub mod v1 {
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 mod snapshots {
     tonic::include_proto!("containerd.services.snapshots.v1");
+}
+
+/// The messages of containerd's container service, generated from `proto/`.
+#[allow(missing_docs, unreachable_pub, clippy::all)]
+mod containers {
+    tonic::include_proto!("containerd.services.containers.v1");
 }
 
 /// The longest path that fits into `sockaddr_un`, without the final zero.

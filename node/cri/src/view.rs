@@ -25,7 +25,7 @@ struct ImageInfo {
     chain_id: String,
 }
 
-fn in_namespace<T>(message: T) -> Request<T> {
+pub(crate) fn in_namespace<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("containerd-namespace", tonic::metadata::MetadataValue::from_static(NAMESPACE));
     request

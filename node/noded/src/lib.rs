@@ -95,13 +95,19 @@ pub async fn run(
         options.validate()?;
     }
     let mut node = Node::new(options.clone(), cgroups);
-    let parts = stop.child_token();
+    // In a graceful shutdown, the agent ends the pods first, which need the other parts until then.
+    let is_graceful = options.teardown && !options.shutdown_grace.is_zero();
+    let (parts, shutdown) = if is_graceful {
+        (CancellationToken::new(), stop.clone())
+    } else {
+        (stop.child_token(), CancellationToken::new())
+    };
     let started = tokio::select! {
         () = stop.cancelled() => Ok(false),
         started = node.start() => started.map(|()| true),
     };
     let served = match started {
-        Ok(true) => serve(&node, &options, client, serving_tls, &parts).await,
+        Ok(true) => serve(&node, &options, client, serving_tls, shutdown, &parts).await,
         Ok(false) => Ok(()),
         Err(error) => Err(error),
     };
@@ -114,12 +120,13 @@ pub async fn run(
     served.and(ended)
 }
 
-/// Runs until `stop`, or until the agent fails.
+/// Runs until `stop`, or until the agent has failed or has finished the `shutdown`.
 async fn serve(
     node: &Node,
     options: &Options,
     client: kube::Client,
     serving_tls: Arc<rustls::ServerConfig>,
+    shutdown: CancellationToken,
     stop: &CancellationToken,
 ) -> Result<()> {
     let datapath = node.datapath.clone().context("the datapath is not open")?;
@@ -159,6 +166,8 @@ async fn serve(
     let volumes = tokio::spawn(serve_local_volumes(options.clone(), stop.clone()));
     let mut agent = agent_options(options, node.cri_socket()?, Some(serving_tls));
     agent.eviction.kept_images.clone_from(&node.kept_images);
+    let (grace, critical_grace) = (options.shutdown_grace, options.shutdown_critical_grace);
+    agent.shutdown = skep_agent::Shutdown { begin: shutdown, grace, critical_grace };
     agent.routes = node.inspect.clone().map(skep_observe::routes).unwrap_or_default();
     let own = skep_agent::Watches::share(&options.name, &mut watches.pods, &mut watches.services, &mut watches.nodes);
     let mut watching = watches.start(&client);
@@ -236,7 +245,7 @@ pub fn clean(state_dir: &Path, name: &str) -> Result<()> {
     skep_cri::clean(state_dir, &options::cgroup(name)).context("stop what the node left running")?;
     skep_bpf::detach_all(&skep_bpf::pin_dir(name)).context("detach the datapath")?;
     skep_localvolume::remove_devices(&volumes_dir(state_dir)).context("remove the devices of volumes")?;
-    for part in ["run", "cni", "pods", "logs", "plugins", "plugins_registry"] {
+    for part in ["run", "cni", "pods", "logs", "plugins", "plugins_registry", "device-plugins"] {
         let path = state_dir.join(part);
         match std::fs::remove_dir_all(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {

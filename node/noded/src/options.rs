@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use ipnet::{IpNet, Ipv4Net};
@@ -79,6 +80,10 @@ pub struct Options {
     /// Whether pods, network and containerd stop with the daemon. Otherwise the next daemon adopts
     /// them.
     pub teardown: bool,
+    /// With `teardown`: the time that pods get to end, while the API is told of it. Zero for none.
+    pub shutdown_grace: Duration,
+    /// The last part of that time, which is for critical pods.
+    pub shutdown_critical_grace: Duration,
 }
 
 impl Default for Options {
@@ -109,6 +114,8 @@ impl Default for Options {
             manifests_dir: None,
             credential_providers: None,
             teardown: false,
+            shutdown_grace: Duration::ZERO,
+            shutdown_critical_grace: Duration::ZERO,
         }
     }
 }
@@ -117,6 +124,10 @@ impl Options {
     /// # Errors
     /// The first invalid option, by name.
     pub(crate) fn validate(&self) -> Result<()> {
+        ensure!(
+            self.shutdown_critical_grace <= self.shutdown_grace,
+            "--shutdown-grace-period-critical-pods is a part of --shutdown-grace-period and must not be longer"
+        );
         validate_name(&self.name)?;
         ensure!(self.state_dir.is_absolute(), "state_dir: {:?} is not an absolute path", self.state_dir);
         ensure!(!self.node_ips.is_empty(), "node_ips: at least one address is required");

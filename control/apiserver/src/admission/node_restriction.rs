@@ -144,6 +144,14 @@ fn own_pod(node: &str, attributes: &Attributes<'_>, object: Option<&dyn Object>)
                     "node \"{node}\" can only update pod status for pods with spec.nodeName set to itself"
                 ));
             }
+            // A node may read the claims that these name.
+            let claims = |pod: &Pod| {
+                let status = pod.status.clone().unwrap_or_default();
+                (status.resource_claim_statuses.unwrap_or_default(), status.extended_resource_claim_status)
+            };
+            if claims(old) != claims(new) {
+                return Some(format!("node \"{node}\" cannot update resource claim statuses"));
+            }
             let labels = |pod: &Pod| pod.metadata.labels.clone().unwrap_or_default();
             let why = format!("node \"{node}\" cannot update labels through pod status");
             (labels(old) != labels(new)).then_some(why)

@@ -4,7 +4,8 @@
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod, Secret};
-use kube::api::{Api, Patch, PatchParams, PostParams};
+use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
+use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
 use rcgen::{CertificateParams, DnType, KeyPair};
 use serde_json::{from_value, json};
 
@@ -100,6 +101,41 @@ async fn a_node_can_only_change_its_own_objects() {
     let maps: Api<ConfigMap> = Api::default_namespaced(a);
     maps.get("of-mine").await.unwrap();
     assert_eq!(refused(maps.get("of-other").await).0, 403);
+}
+
+#[tokio::test]
+async fn a_node_reads_only_the_claims_of_its_pods_and_deletes_only_its_slices() {
+    let server = Server::start().await;
+    let a = server.api.client("system:node:a", &["system:nodes"]);
+    let admin: Api<Pod> = Api::default_namespaced(server.client());
+    let entries = json!([{"name": "c", "resourceClaimTemplateName": "t"}]);
+    let spec = json!({"nodeName": "a", "resourceClaims": entries, "containers": [{"name": "c", "image": "i"}]});
+    let pod = from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap();
+    admin.create(&PostParams::default(), &pod).await.unwrap();
+    let named = Patch::Merge(json!({"status": {"resourceClaimStatuses": [{"name": "c", "resourceClaimName": "x"}]}}));
+    let pods: Api<Pod> = Api::default_namespaced(a.clone());
+    let (code, message) = refused(pods.patch_status("p", &PatchParams::default(), &named).await);
+    assert_eq!((code, message.contains("cannot update resource claim statuses")), (403, true), "{message}");
+    let claims: Api<ResourceClaim> = Api::default_namespaced(a.clone());
+    assert_eq!(refused(claims.get("x").await).0, 403);
+    admin.patch_status("p", &PatchParams::default(), &named).await.unwrap();
+    // A read waits until the cache has the write.
+    admin.get("p").await.unwrap();
+    assert_eq!(refused(claims.get("x").await).0, 404);
+
+    let all: Api<ResourceSlice> = Api::all(server.client());
+    for node in ["a", "b"] {
+        let spec = json!({"driver": "d.io", "nodeName": node, "pool": {"name": node, "generation": 1, "resourceSliceCount": 1}});
+        let slice = from_value(json!({"metadata": {"name": node}, "spec": spec})).unwrap();
+        all.create(&PostParams::default(), &slice).await.unwrap();
+    }
+    let slices: Api<ResourceSlice> = Api::all(a);
+    let delete =
+        async |fields: &str| slices.delete_collection(&Default::default(), &ListParams::default().fields(fields)).await;
+    assert_eq!(refused(delete("spec.nodeName=b").await).0, 403);
+    delete("spec.nodeName=a,spec.driver!=other.io").await.unwrap();
+    let left = all.list(&ListParams::default()).await.unwrap().items;
+    assert_eq!(left.iter().filter_map(|slice| slice.metadata.name.as_deref()).collect::<Vec<_>>(), ["b"]);
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use super::Registered;
 use crate::context::SharedContext;
 
 /// Writes the registered drivers to the API, if they differ there.
-pub(super) async fn write(context: &SharedContext, node_uid: &str) -> Result<(), kube::Error> {
+pub(crate) async fn write(context: &SharedContext, node_uid: &str) -> Result<(), kube::Error> {
     let name = &context.options.node_name;
     let registered = context.drivers.all();
     let labels: BTreeMap<&String, &String> = registered.values().flat_map(segments).collect();

@@ -155,7 +155,7 @@ impl Manager {
                 volumes: usage.volumes.iter().cloned().collect(),
             };
             if let Some(message) = limits::excess(&usage.pod, &held) {
-                self.pods.evict(&usage.pod, Eviction { message, grace_s: 0 });
+                self.pods.evict(&usage.pod, Eviction { reason: "Evicted", message, grace_s: 0 });
             }
         }
         Ok(())
@@ -173,7 +173,7 @@ impl Manager {
         let uid = evicted.pod.metadata.uid.clone().unwrap_or_default();
         // A hard threshold leaves no time.
         let grace_s = if threshold.grace.is_zero() { 0 } else { grace_s(&evicted.pod) };
-        self.pods.evict(&evicted.pod, Eviction { message, grace_s });
+        self.pods.evict(&evicted.pod, Eviction { reason: "Evicted", message, grace_s });
         self.evicted = Some((uid, Instant::now()));
         Ok(())
     }

@@ -3,13 +3,13 @@
 //! all.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
+
+use crate::state_file;
 
 /// What is known of the node's images. It is kept in a file.
 #[derive(Debug)]
@@ -33,11 +33,7 @@ impl Pulls {
     /// It cannot be read.
     pub(crate) fn open(root_dir: &Path) -> io::Result<Self> {
         let file = root_dir.join("image-pulls.json");
-        let state = match fs::read(&file) {
-            Ok(text) => serde_json::from_slice(&text)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => State::default(),
-            Err(error) => return Err(error),
-        };
+        let state = state_file::read(&file)?;
         Ok(Self { file, state: Mutex::new(state) })
     }
 
@@ -74,12 +70,7 @@ impl Pulls {
         if !change(&mut state) {
             return Ok(());
         }
-        let fresh = self.file.with_extension("new");
-        let mut options = fs::OpenOptions::new();
-        let file = options.write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
-        serde_json::to_writer(&file, &*state)?;
-        file.sync_all()?;
-        fs::rename(&fresh, &self.file)
+        state_file::write(&self.file, &*state)
     }
 }
 

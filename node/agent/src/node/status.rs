@@ -77,6 +77,8 @@ impl StatusReporter {
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), PodCidrTaken> {
         let mut written = Timestamp::UNIX_EPOCH;
         let mut was_ready = false;
+        let context = self.context.clone();
+        let shutdown = &context.options.shutdown.begin;
         loop {
             let health = self.observe().await;
             let now = Timestamp::now();
@@ -95,6 +97,8 @@ impl StatusReporter {
             tokio::select! {
                 () = stop.cancelled() => return Ok(()),
                 () = tokio::time::sleep(if was_ready { CHECK } else { CHECK_UNREADY }) => {}
+                () = context.devices.plugins.changed.notified() => {}
+                () = shutdown.cancelled(), if was_ready && health.ready => {}
                 () = self.gone.notified() => {
                     let is_new = tokio::select! {
                         () = stop.cancelled() => return Ok(()),
@@ -161,6 +165,9 @@ impl StatusReporter {
             }
             Err(error) => health.message = format!("container runtime is down: {error}"),
         }
+        if self.context.options.shutdown.begin.is_cancelled() {
+            (health.ready, health.message) = (false, "node is shutting down".to_owned());
+        }
         if health.ready {
             health.reason = "KubeletReady".to_owned();
             health.message = "kubelet is posting ready status".to_owned();
@@ -200,6 +207,8 @@ impl StatusReporter {
             let index = usize::from(low);
             condition(type_, low, what[index], &format!("kubelet has {}", text[index]))
         };
+        let [all, healthy] = self.context.devices.plugins.amounts();
+        let capacity = resources(options, machine, machine.memory_bytes, machine.storage_bytes);
         NodeStatus {
             // For nodes that do not declare these, an API server of upstream translates the streams
             // itself, and refuses to resize init containers.
@@ -207,8 +216,8 @@ impl StatusReporter {
                 ["ExtendWebSocketsToKubelet", "InPlacePodVerticalScalingInitContainers"].map(str::to_owned).to_vec(),
             ),
             addresses: Some(addresses(options)),
-            capacity: Some(resources(options, machine, machine.memory_bytes, machine.storage_bytes)),
-            allocatable: Some(allocatable(options, machine)),
+            capacity: Some(capacity.into_iter().chain(all).collect()),
+            allocatable: Some(allocatable(options, machine).into_iter().chain(healthy).collect()),
             conditions: Some(vec![
                 pressed(
                     "MemoryPressure",

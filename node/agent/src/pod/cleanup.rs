@@ -8,10 +8,11 @@ use skep_cri::v1;
 use super::PodKey;
 use super::runtime::Runtime;
 use crate::context::SharedContext;
-use crate::{log, volume};
+use crate::{devices, log, volume};
 
-/// Removes the cgroup and the volumes of a pod whose containers have all ended. Its logs stay.
+/// Removes the devices, volumes and cgroup of a pod whose containers have all ended. Its logs stay.
 pub(crate) async fn release_resources(context: &SharedContext, key: &PodKey) -> Result<(), String> {
+    devices::release(context, &key.uid).await?;
     volume::unmount_all(context, &context.options.pod_dir(&key.uid)).await.map_err(crate::chain)?;
     let (cgroups, cgroup) = (context.cgroups.clone(), context.options.pod_cgroup(&key.uid));
     blocking(move || {

@@ -11,12 +11,14 @@ use skep_cri::v1;
 use super::{PodKey, cgroup, host_network};
 use crate::config::{hostname, hosts_file, pod_dns, pod_resources, sandbox_config};
 use crate::context::SharedContext;
+use crate::devices;
 use crate::volume::{self, Occasion};
 
-/// Creates the volumes, the log directory, the cgroup and then the sandbox. Reports failures as
-/// events.
+/// Gets the volumes and devices, and creates the log directory, the cgroup and then the sandbox.
+/// Reports failures as events.
 pub(crate) async fn create(context: SharedContext, pod: Pod, key: PodKey, attempt: u32) -> Result<(), String> {
     ensure_volumes(context.clone(), pod.clone(), key.clone(), Occasion::Start).await?;
+    devices::prepare(&context, &pod, &key).await?;
     let failed = |error: String| {
         context.recorder.warning(
             &pod,

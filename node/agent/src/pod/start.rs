@@ -1,4 +1,4 @@
-//! Starts one container: image, environment, mounts, create, start, `postStart`.
+//! Starts one container: image, environment, mounts, devices, create, start, `postStart`.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use super::{PodKey, hook};
 use crate::config::{ContainerInput, container_config, sandbox_config};
 use crate::context::SharedContext;
 use crate::env::{self, Sources};
-use crate::{image, volume};
+use crate::{devices, image, volume};
 
 /// The message of the event for missing service links.
 const SERVICE_LINKS_OMITTED: &str = "This namespace has too many Services to announce them in environment variables: \
@@ -51,9 +51,11 @@ pub(crate) async fn start(
     let image = image::ensure(&context, &pod, &container, &sandbox)
         .await
         .map_err(|missing| Failure { retry_at: missing.retry_at, ..failed(missing.reason, missing.message) })?;
-    let config = config(&context, &pod, &key, &container, &placement, image)
+    let mut config = config(&context, &pod, &key, &container, &placement, image)
         .await
         .map_err(|message| refused("CreateContainerConfigError", message))?;
+    let cdi = devices::add_to(&context, &key, &container, &mut config).await;
+    let cdi = cdi.map_err(|message| refused("CreateContainerError", message))?;
     let log_dir = context.options.log_dir(&key.namespace, &key.name, &key.uid).join(&container.name);
     std::fs::create_dir_all(&log_dir)
         .map_err(|error| refused("CreateContainerError", format!("log directory {}: {error}", log_dir.display())))?;
@@ -64,6 +66,13 @@ pub(crate) async fn start(
     };
     let created = context.cri.create_container(request).await;
     let id = created.map_err(|error| refused("CreateContainerError", error.message()))?.container_id;
+    if let Some(cdi) = cdi
+        && let Err(error) = context.cri.edit_spec(&id, |spec| cdi.apply(spec)).await
+    {
+        // The next attempt has the same name in the runtime.
+        let _removed = super::cleanup::remove_container(&context, &id).await;
+        return Err(refused("CreateContainerError", format!("CDI device injection failed: {}", error.message())));
+    }
     context.recorder.normal(&pod, at, "Created", format!("Created container: {}", container.name));
     let started = context.cri.start_container(v1::StartContainerRequest { container_id: id.clone() }).await;
     started.map_err(|error| refused("RunContainerError", error.message()))?;

@@ -28,7 +28,7 @@ use crate::allocation::Allocation;
 use crate::config::{ContainerResources, resources_of};
 use crate::context::SharedContext;
 use crate::probe::Probes;
-use crate::stats;
+use crate::{devices, stats};
 
 /// The key of the task that updates the volumes.
 const VOLUMES: &str = "/volumes";
@@ -81,7 +81,7 @@ pub(crate) struct Worker {
     is_static: bool,
     desired: watch::Receiver<Desired>,
     wake: Arc<Notify>,
-    /// Set when the node ends the pod because it uses too much.
+    /// Set when the node ends the pod because it uses too much, or shuts down.
     eviction: Arc<OnceLock<Eviction>>,
     observer: Observer,
     probes: Probes,
@@ -237,7 +237,9 @@ impl Worker {
         let stop = deleting || finished;
         let mut wait = self.update_pull_failures(now).min(deadline);
         self.probes.sync(&self.pod, &runtime, stop);
-        let (started, ready) = (self.probes.started(), self.probes.ready());
+        let started = self.probes.started();
+        // A pod that the node ends is not deleted, so only this takes it out of its Services.
+        let ready = if self.eviction.get().is_some() { BTreeSet::new() } else { self.probes.ready() };
         let unhealthy = self.probes.unhealthy();
         let busy: BTreeSet<String> = self.busy.keys().cloned().collect();
         let retry_at = self.failures.iter().map(|(key, failure)| (key.clone(), failure.retry_at)).collect();
@@ -315,6 +317,10 @@ impl Worker {
         if matches!(status.phase.as_deref(), Some("Failed" | "Succeeded")) {
             // As soon as the status says so, the scheduler gives the pod's place to another one.
             self.context.allocations.remove(&self.key.uid);
+            if let Err(error) = devices::release(&self.context, &self.key.uid).await {
+                tracing::warn!(pod = %self.key, error, "devices of the pod not released");
+                return Err(Next::Wait(RETRY));
+            }
         }
         if status.phase.as_deref() != Some("Pending")
             && let Some(arrived) = self.arrived.take()
@@ -495,7 +501,7 @@ async fn log_failure(key: &PodKey, done: Result<(), String>) -> Option<Failure> 
     None
 }
 
-fn terminal(pod: &Pod) -> bool {
+pub(crate) fn terminal(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Failed" | "Succeeded"))
 }

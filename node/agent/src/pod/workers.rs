@@ -43,6 +43,8 @@ struct Handle {
 /// Why the node ends a pod, and the time that it gives it.
 #[derive(Debug)]
 pub(crate) struct Eviction {
+    /// For the pod's status, e.g. `Evicted`.
+    pub(crate) reason: &'static str,
     pub(crate) message: String,
     /// The most that counts of the pod's own grace period.
     pub(crate) grace_s: i64,
@@ -55,14 +57,23 @@ impl PodWorkers {
 
     /// The pods, as the API last sent them.
     pub(crate) fn pods(&self) -> Vec<Arc<Pod>> {
+        self.pods_if(|_| true)
+    }
+
+    /// The same without static pods.
+    pub(crate) fn api_pods(&self) -> Vec<Arc<Pod>> {
+        self.pods_if(|handle| !handle.is_static)
+    }
+
+    fn pods_if(&self, is_wanted: fn(&&Handle) -> bool) -> Vec<Arc<Pod>> {
         let present = |handle: &Handle| match &*handle.desired.borrow() {
             Desired::Present(pod) => Some(pod.clone()),
             Desired::Gone(_) => None,
         };
-        self.lock().values().filter_map(present).collect()
+        self.lock().values().filter(is_wanted).filter_map(present).collect()
     }
 
-    /// Ends a pod that uses too much. The first reason counts.
+    /// Ends a pod for a reason of the node. The first reason counts.
     pub(crate) fn evict(&self, pod: &Pod, eviction: Eviction) {
         if let Some(handle) = self.lock().get(pod.metadata.uid.as_deref().unwrap_or_default())
             && handle.eviction.set(eviction).is_ok()

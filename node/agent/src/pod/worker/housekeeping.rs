@@ -61,8 +61,8 @@ impl Worker {
     pub(super) fn check_eviction(&mut self) {
         let Some(eviction) = self.eviction.get() else { return };
         if self.failed.is_none() && !terminal(&self.pod) {
-            self.context.recorder.warning(&self.pod, None, "Evicted", eviction.message.clone());
-            self.failed = Some(("Evicted".to_owned(), eviction.message.clone()));
+            self.context.recorder.warning(&self.pod, None, eviction.reason, eviction.message.clone());
+            self.failed = Some((eviction.reason.to_owned(), eviction.message.clone()));
         }
     }
 
@@ -72,12 +72,15 @@ impl Worker {
         if self.gone {
             // A pod that was deleted by force is no longer in the way of the next one.
             self.context.host_ports.release(&self.key.uid);
+            self.context.devices.plugins.dismiss(&self.key.uid);
         }
         if self.gone || self.released || self.failed.is_some() || terminal(&self.pod) {
             return;
         }
         let has_run = !runtime.sandboxes.is_empty();
-        if let Err(shortage) = self.context.allocations.admit(&self.key.uid, has_run) {
+        if !has_run && !self.is_static && self.context.options.shutdown.begin.is_cancelled() {
+            self.reject("NodeShutdown", "the node is shutting down");
+        } else if let Err(shortage) = self.context.allocations.admit(&self.key.uid, has_run) {
             self.reject(shortage.reason(), &shortage.to_string());
         } else if !self.context.host_ports.reserve(&self.pod, has_run) {
             let text = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
@@ -86,6 +89,8 @@ impl Worker {
             self.reject("SysctlForbidden", &format!("forbidden sysctl: {why}"));
         } else if !has_run && let Some(condition) = refusal(&self.context.pressures, &self.pod) {
             self.reject("Evicted", &format!("The node had condition: [{condition}]. "));
+        } else if let Err(why) = self.context.devices.plugins.admit(&self.pod, &self.key.uid, has_run) {
+            self.reject("UnexpectedAdmissionError", &why);
         }
     }
 

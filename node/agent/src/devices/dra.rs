@@ -1,0 +1,229 @@
+//! Dynamic resource allocation (KEP-4381): drivers prepare the devices that the scheduler has
+//! allocated to a pod's claims.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::{Container, Pod, PodResourceClaim};
+use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
+use kube::api::{Api, DeleteParams, ListParams};
+use serde::{Deserialize, Serialize};
+use skep_devices::dra::dra_plugin_client::DraPluginClient;
+use skep_devices::dra::{self, Device};
+use skep_resourceclaim::{allocation, check_owner, claim_name, is_reserved_for, pod_claims, results};
+use tonic::transport::Channel;
+
+use super::PodRecords;
+use crate::context::SharedContext;
+use crate::locks::Locks;
+use crate::pod::PodKey;
+
+const SERVICE: &str = "v1.DRAPlugin";
+/// The slices of a driver outlast it for this long, so that an upgrade does not remove them.
+const SLICES_KEPT: Duration = Duration::from_secs(30);
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) type Driver = DraPluginClient<Channel>;
+
+/// The registered drivers, and the claims that they may have prepared.
+pub(crate) struct Claims {
+    /// With their names and registration sockets, the latest last. During an upgrade there are two
+    /// of one name.
+    drivers: Mutex<Vec<(String, PathBuf, Driver)>>,
+    uses: PodRecords<Use>,
+    /// By the claims' uids. The last pod of a claim has it unprepared.
+    locks: Locks,
+}
+
+/// An entry of a pod's `spec.resourceClaims`.
+#[derive(Clone, Serialize, Deserialize)]
+struct Use {
+    entry: String,
+    namespace: String,
+    name: String,
+    uid: String,
+    drivers: BTreeSet<String>,
+    /// Empty until all drivers have answered.
+    devices: Vec<Device>,
+}
+
+impl Use {
+    fn request(&self) -> dra::Claims {
+        let Self { namespace, name, uid, .. } = self.clone();
+        dra::Claims { claims: vec![dra::Claim { namespace, uid, name }] }
+    }
+}
+
+/// A client for a driver that speaks one of these versions.
+pub(crate) fn connect(endpoint: &Path, versions: &[String]) -> Result<Driver, String> {
+    if !versions.iter().any(|version| version == SERVICE) {
+        return Err(format!("none of the services {versions:?} is supported, only {SERVICE}"));
+    }
+    skep_csi::channel(endpoint).map(Driver::new).map_err(crate::chain)
+}
+
+impl Claims {
+    pub(super) fn open(root_dir: &Path) -> io::Result<Self> {
+        Ok(Self {
+            drivers: Mutex::default(),
+            uses: PodRecords::open(root_dir, "claims.json")?,
+            locks: Locks::default(),
+        })
+    }
+
+    fn drivers(&self) -> MutexGuard<'_, Vec<(String, PathBuf, Driver)>> {
+        self.drivers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn register(&self, socket: &Path, name: &str, driver: Driver) {
+        self.drivers().push((name.to_owned(), socket.to_owned(), driver));
+    }
+
+    pub(crate) fn deregister(&self, socket: &Path) {
+        self.drivers().retain(|(_, own, _)| own != socket);
+    }
+
+    fn driver(&self, name: &str) -> Result<Driver, String> {
+        let found = self.drivers().iter().rfind(|(own, ..)| own == name).map(|(.., driver)| driver.clone());
+        found.ok_or_else(|| format!("DRA driver {name} is not registered"))
+    }
+
+    /// The CDI devices of the claims, or of their requests, that a container names.
+    pub(super) fn cdi_names(&self, uid: &str, container: &Container) -> Vec<String> {
+        let (uses, mut names) = (self.uses.of(uid), Vec::new());
+        for wanted in container.resources.iter().flat_map(|resources| resources.claims.iter().flatten()) {
+            let request = wanted.request.as_deref().filter(|request| !request.is_empty());
+            // A name may be that of an alternative: `request/alternative`.
+            let is_named = |name: &String| name.split('/').next() == request;
+            let is_wanted = |device: &&Device| {
+                request.is_none() || device.request_names.is_empty() || device.request_names.iter().any(is_named)
+            };
+            let devices = uses.iter().filter(|held| held.entry == wanted.name).flat_map(|held| &held.devices);
+            names.extend(devices.filter(is_wanted).flat_map(|device| device.cdi_device_ids.clone()));
+        }
+        names
+    }
+}
+
+/// Has the drivers prepare all claims of a pod. They do so again after a restart of the machine,
+/// because then the pod needs a new sandbox.
+pub(super) async fn prepare(context: &SharedContext, pod: &Pod, key: &PodKey) -> Result<(), String> {
+    let claims = &context.devices.claims;
+    let mut uses = Vec::new();
+    for entry in pod_claims(pod) {
+        uses.extend(observe(context, pod, key, entry).await?);
+    }
+    for mut own in uses {
+        let _alone = claims.locks.lock(&own.uid).await;
+        let is_former =
+            |held: &Use| (&held.namespace, &held.name) == (&own.namespace, &own.name) && held.uid != own.uid;
+        if let Some(Use { name, uid, .. }) = claims.uses.all().values().flatten().find(|held| is_former(held)) {
+            return Err(format!(
+                "old ResourceClaim with same name {name} and different UID {uid} still exists (previous pod force-deleted?!)"
+            ));
+        }
+        let drivers: Vec<Driver> = own.drivers.iter().map(|name| claims.driver(name)).collect::<Result<_, _>>()?;
+        let record = |own: &Use| {
+            claims.uses.change(&key.uid, |uses| {
+                uses.retain(|held| held.entry != own.entry);
+                uses.push(own.clone());
+            })
+        };
+        // A call that fails or is interrupted may have done a part of its work.
+        record(&own)?;
+        for mut driver in drivers {
+            let answer = skep_csi::answer(driver.node_prepare_resources(own.request()).await);
+            let prepared = answer.map_err(|error| format!("NodePrepareResources: {error}"))?.claims.remove(&own.uid);
+            let prepared =
+                prepared.ok_or_else(|| format!("NodePrepareResources skipped ResourceClaim {}", own.name))?;
+            if !prepared.error.is_empty() {
+                return Err(format!("NodePrepareResources failed for ResourceClaim {}: {}", own.name, prepared.error));
+            }
+            own.devices.extend(prepared.devices);
+        }
+        record(&own)?;
+    }
+    Ok(())
+}
+
+/// Reads a claim, and checks that the pod may use it.
+async fn observe(
+    context: &SharedContext,
+    pod: &Pod,
+    key: &PodKey,
+    entry: &PodResourceClaim,
+) -> Result<Option<Use>, String> {
+    let Some(name) = claim_name(pod, entry).map_err(crate::chain)? else { return Ok(None) };
+    let claim = Api::<ResourceClaim>::namespaced(context.client.clone(), &key.namespace).get(name).await;
+    let claim = claim.map_err(|error| format!("fetch ResourceClaim {name}: {error}"))?;
+    check_owner(pod, entry, &claim).map_err(crate::chain)?;
+    let uid = claim.metadata.uid.clone().unwrap_or_default();
+    let Some(allocation) = allocation(&claim).filter(|_| is_reserved_for(&claim, pod)) else {
+        return Err(format!("pod {} ({}) is not allowed to use ResourceClaim {name} ({uid})", key.name, key.uid));
+    };
+    Ok(Some(Use {
+        entry: entry.name.clone(),
+        namespace: key.namespace.clone(),
+        name: name.to_owned(),
+        uid,
+        drivers: results(allocation).iter().map(|result| result.driver.clone()).collect(),
+        devices: Vec::new(),
+    }))
+}
+
+/// Has the drivers unprepare the claims that no other pod of the node uses.
+pub(super) async fn unprepare(context: &SharedContext, pod_uid: &str) -> Result<(), String> {
+    let claims = &context.devices.claims;
+    for own in claims.uses.of(pod_uid) {
+        let _alone = claims.locks.lock(&own.uid).await;
+        let is_last = claims.uses.all().values().flatten().filter(|held| held.uid == own.uid).count() == 1;
+        for name in own.drivers.iter().filter(|_| is_last) {
+            let answer = skep_csi::answer(claims.driver(name)?.node_unprepare_resources(own.request()).await);
+            let done = answer.map_err(|error| format!("NodeUnprepareResources: {error}"))?.claims.remove(&own.uid);
+            let done = done.ok_or_else(|| format!("NodeUnprepareResources skipped ResourceClaim {}", own.name))?;
+            if !done.error.is_empty() {
+                return Err(format!("NodeUnprepareResources failed for ResourceClaim {}: {}", own.name, done.error));
+            }
+        }
+        claims.uses.change(pod_uid, |uses| uses.retain(|held| held.entry != own.entry))?;
+    }
+    Ok(())
+}
+
+/// Deletes the node's ResourceSlices of drivers that are not there, so that no pod comes for their
+/// devices. A driver publishes them again when it is back.
+#[derive(Default)]
+pub(crate) struct Slices {
+    /// When each driver was last registered.
+    seen: BTreeMap<String, Instant>,
+    /// Those of drivers that left while no agent ran are deleted.
+    is_swept: bool,
+}
+
+impl Slices {
+    pub(crate) async fn withdraw(&mut self, context: &SharedContext) {
+        let now = Instant::now();
+        self.seen.extend(context.devices.claims.drivers().iter().map(|(name, ..)| (name.clone(), now)));
+        if !self.is_swept {
+            let others: String = self.seen.keys().map(|name| format!(",spec.driver!={name}")).collect();
+            self.is_swept = delete_slices(context, &others).await;
+        }
+        for (name, _) in self.seen.clone().into_iter().filter(|(_, at)| now.duration_since(*at) >= SLICES_KEPT) {
+            if delete_slices(context, &format!(",spec.driver={name}")).await {
+                self.seen.remove(&name);
+            }
+        }
+    }
+}
+
+/// Returns whether they are gone.
+async fn delete_slices(context: &SharedContext, more_fields: &str) -> bool {
+    let selected = ListParams::default().fields(&format!("spec.nodeName={}{more_fields}", context.options.node_name));
+    let (api, params) = (Api::<ResourceSlice>::all(context.client.clone()), DeleteParams::default());
+    let deleted = tokio::time::timeout(WITHDRAW_TIMEOUT, api.delete_collection(&params, &selected)).await;
+    let deleted = deleted.map_err(crate::chain).and_then(|answer| answer.map_err(crate::chain));
+    deleted.inspect_err(|error| tracing::warn!(error, "ResourceSlices of absent drivers not deleted")).is_ok()
+}

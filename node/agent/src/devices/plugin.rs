@@ -1,0 +1,154 @@
+//! Device plugins: each offers the devices of one extended resource, which the node's status counts
+//! and containers ask for in their limits.
+
+mod allocate;
+mod register;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use skep_devices::plugin::DevicePluginOptions;
+use skep_devices::plugin::device_plugin_client::DevicePluginClient;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+
+pub(super) use allocate::{allocate, before_start};
+pub(crate) use register::{register, serve};
+
+use super::PodRecords;
+use crate::locks::Locks;
+use crate::state_file;
+use allocate::Assignment;
+
+/// The devices of a plugin that is gone stay in the node's capacity for this long.
+const CAPACITY_KEPT: Duration = Duration::from_secs(300);
+
+/// The resources of all plugins, and the devices that pods have.
+pub(crate) struct Plugins {
+    /// Has the devices of each resource, so that the next agent knows that a plugin is missing.
+    file: PathBuf,
+    resources: Mutex<BTreeMap<String, Resource>>,
+    /// How many devices of each resource the admitted pods need, by their uids.
+    admitted: Mutex<BTreeMap<String, BTreeMap<String, usize>>>,
+    assignments: PodRecords<Assignment>,
+    /// By resource: held from the choice of devices until they are assigned.
+    locks: Locks,
+    /// Notified when the numbers of devices change.
+    pub(crate) changed: Notify,
+    /// Cancelled when the agent ends.
+    stop: CancellationToken,
+}
+
+struct Resource {
+    /// Whether each device is healthy, by its id.
+    devices: BTreeMap<String, bool>,
+    /// The plugin, or since when there is none.
+    plugin: Result<Plugin, Instant>,
+}
+
+#[derive(Clone)]
+struct Plugin {
+    client: DevicePluginClient<Channel>,
+    options: DevicePluginOptions,
+    /// Cancelled when another plugin takes its place.
+    replaced: CancellationToken,
+}
+
+impl Resource {
+    fn healthy(&self) -> impl Iterator<Item = &String> {
+        self.devices.iter().filter(|(_, is_healthy)| **is_healthy && self.plugin.is_ok()).map(|(id, _)| id)
+    }
+}
+
+impl Plugins {
+    pub(super) fn open(root_dir: &Path) -> io::Result<Self> {
+        let file = root_dir.join("device-plugins.json");
+        let known: BTreeMap<String, BTreeMap<String, bool>> = state_file::read(&file)?;
+        let resources =
+            known.into_iter().map(|(name, devices)| (name, Resource { devices, plugin: Err(Instant::now()) }));
+        Ok(Self {
+            file,
+            resources: Mutex::new(resources.collect()),
+            admitted: Mutex::default(),
+            assignments: PodRecords::open(root_dir, "devices.json")?,
+            locks: Locks::default(),
+            changed: Notify::new(),
+            stop: CancellationToken::new(),
+        })
+    }
+
+    fn resources(&self) -> MutexGuard<'_, BTreeMap<String, Resource>> {
+        self.resources.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the resources, and keeps them for the next agent.
+    fn change(&self, change: impl FnOnce(&mut BTreeMap<String, Resource>)) {
+        let mut resources = self.resources();
+        change(&mut resources);
+        let known = resources.iter().filter(|(_, held)| held.plugin.is_ok() || !held.devices.is_empty());
+        let known: BTreeMap<_, _> = known.map(|(name, held)| (name, &held.devices)).collect();
+        if let Err(error) = state_file::write(&self.file, &known) {
+            tracing::warn!(%error, file = %self.file.display(), "the list of devices was not written");
+        }
+        self.changed.notify_one();
+    }
+
+    /// The node's capacity and allocatable amounts: all devices, and the healthy ones.
+    pub(crate) fn amounts(&self) -> [BTreeMap<String, Quantity>; 2] {
+        let is_over = |held: &Resource| held.plugin.as_ref().is_err_and(|since| since.elapsed() >= CAPACITY_KEPT);
+        if self.resources().values().any(|held| is_over(held) && !held.devices.is_empty()) {
+            self.change(|all| all.values_mut().filter(|held| is_over(held)).for_each(|held| held.devices.clear()));
+        }
+        let resources = self.resources();
+        let counts: [fn(&Resource) -> usize; 2] = [|held| held.devices.len(), |held| held.healthy().count()];
+        counts.map(|count| {
+            resources.iter().map(|(name, held)| (name.clone(), Quantity(count(held).to_string()))).collect()
+        })
+    }
+
+    /// Admits a pod if the healthy devices are enough for it and the other pods. A pod that already
+    /// runs keeps its place, and one whose plugin is away waits for it.
+    ///
+    /// # Errors
+    /// What the node lacks, in upstream's words.
+    pub(crate) fn admit(&self, pod: &Pod, uid: &str, is_running: bool) -> Result<(), String> {
+        let mut admitted = self.admitted.lock().unwrap_or_else(PoisonError::into_inner);
+        if admitted.contains_key(uid) {
+            return Ok(());
+        }
+        let (resources, needs) = (self.resources(), allocate::needs(pod));
+        for (name, requested) in needs.iter().filter(|_| !is_running) {
+            let Some(resource) = resources.get(name).filter(|held| held.plugin.is_ok()) else { continue };
+            let used: usize = admitted.values().filter_map(|other| other.get(name)).sum();
+            let available = resource.healthy().count().saturating_sub(used);
+            if available < *requested {
+                return Err(format!(
+                    "Allocate failed due to {}, which is unexpected",
+                    shortage(name, *requested, available)
+                ));
+            }
+        }
+        admitted.insert(uid.to_owned(), needs);
+        Ok(())
+    }
+
+    /// Admits others in the place of a pod. They wait until it has released its devices.
+    pub(crate) fn dismiss(&self, uid: &str) {
+        self.admitted.lock().unwrap_or_else(PoisonError::into_inner).remove(uid);
+    }
+
+    pub(super) fn release(&self, uid: &str) -> Result<(), String> {
+        self.dismiss(uid);
+        self.assignments.change(uid, Vec::clear)
+    }
+}
+
+fn shortage(resource: &str, requested: usize, available: usize) -> String {
+    format!("requested number of devices unavailable for {resource}. Requested: {requested}, Available: {available}")
+}

@@ -1,0 +1,136 @@
+//! Finds the sockets in `plugins_registry`, by which CSI drivers, DRA drivers and some device
+//! plugins register themselves, as at the kubelet.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use skep_csi::Registrar;
+use tokio::net::UnixStream;
+use tokio_util::sync::CancellationToken;
+
+use crate::context::SharedContext;
+use crate::devices::{dra, plugin};
+use crate::{csi, kubelet_dir};
+
+const SCAN: Duration = Duration::from_secs(1);
+
+/// What tells a socket from a later one at the same path.
+type Identity = (u64, i64, i64);
+
+/// A socket, and the outcome of the registration.
+struct Known {
+    identity: Identity,
+    outcome: Result<Plugin, String>,
+}
+
+/// What has registered itself, with its name.
+#[derive(Debug)]
+enum Plugin {
+    Csi(String),
+    Dra(String),
+    /// It counts as gone when its list of devices ends.
+    Device,
+}
+
+/// Registers plugins until `stop`.
+pub(crate) async fn run(context: SharedContext, stop: CancellationToken) {
+    let mut known: BTreeMap<PathBuf, Known> = BTreeMap::new();
+    let mut is_written = false;
+    let mut slices = dra::Slices::default();
+    loop {
+        let drivers = context.drivers.changes();
+        scan(&context, &mut known).await;
+        if !is_written || drivers != context.drivers.changes() {
+            let uid = context.node_uid.borrow().clone();
+            let written = csi::write_csi_node(&context, &uid).await;
+            is_written = written.inspect_err(|error| tracing::warn!(%error, "CSINode not written")).is_ok();
+        }
+        slices.withdraw(&context).await;
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(SCAN) => {}
+        }
+    }
+}
+
+async fn scan(context: &SharedContext, known: &mut BTreeMap<PathBuf, Known>) {
+    let sockets = sockets(&context.options.root_dir.join("plugins_registry"));
+    for (socket, held) in std::mem::take(known) {
+        let is_there = sockets.get(&socket) == Some(&held.identity);
+        match &held.outcome {
+            Ok(Plugin::Csi(driver)) if !is_there => {
+                tracing::info!(driver, "CSI driver is gone");
+                context.drivers.set(driver, None);
+            }
+            // A driver that was killed leaves its socket, but pods must not wait for its devices.
+            Ok(Plugin::Dra(driver)) if !is_there || is_dead(&socket).await => {
+                tracing::info!(driver, "DRA driver is gone");
+                context.devices.claims.deregister(&socket);
+            }
+            _ if is_there => drop(known.insert(socket, held)),
+            _ => {}
+        }
+    }
+    for (socket, identity) in sockets {
+        if known.get(&socket).is_some_and(|held| held.outcome.is_ok()) {
+            continue;
+        }
+        let outcome = register(context, &socket).await;
+        match (&outcome, known.get(&socket).map(|held| &held.outcome)) {
+            (Ok(plugin), _) => tracing::info!(?plugin, "plugin registered"),
+            (Err(error), Some(Err(before))) if error == before => {}
+            (Err(error), _) => tracing::warn!(socket = %socket.display(), error, "plugin not registered"),
+        }
+        known.insert(socket, Known { identity, outcome });
+    }
+}
+
+async fn is_dead(socket: &Path) -> bool {
+    UnixStream::connect(socket).await.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+}
+
+fn sockets(dir: &Path) -> BTreeMap<PathBuf, Identity> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let sockets = entries.filter_map(|entry| {
+        let found = entry.metadata().ok().filter(|found| found.file_type().is_socket())?;
+        Some((entry.path(), (found.ino(), found.ctime(), found.ctime_nsec())))
+    });
+    sockets.collect()
+}
+
+/// Registers the plugin behind a socket, and tells it the result.
+async fn register(context: &SharedContext, socket: &Path) -> Result<Plugin, String> {
+    let registrar = Registrar::new(socket).map_err(crate::chain)?;
+    let info = registrar.info().await.map_err(crate::chain)?;
+    let (name, versions) = (info.name, &info.supported_versions);
+    let endpoint = if info.endpoint.is_empty() { socket } else { Path::new(&info.endpoint) };
+    let on_node = kubelet_dir::to_node(&context.options.root_dir, endpoint);
+    let notify = async |refusal: Option<&String>| registrar.notify(refusal.cloned()).await.map_err(crate::chain);
+    match info.r#type.as_str() {
+        "CSIPlugin" => {
+            let driver = csi::connect(&context.options.root_dir, endpoint, versions).await;
+            let driver = driver.map_err(|error| format!("driver {name}: {error}"));
+            notify(driver.as_ref().err()).await?;
+            context.drivers.set(&name, Some(driver?));
+            Ok(Plugin::Csi(name))
+        }
+        "DRAPlugin" => {
+            let driver = dra::connect(&on_node, versions).map_err(|error| format!("driver {name}: {error}"));
+            notify(driver.as_ref().err()).await?;
+            context.devices.claims.register(socket, &name, driver?);
+            Ok(Plugin::Dra(name))
+        }
+        "DevicePlugin" => {
+            let registered = plugin::register(context, &name, &on_node, versions).await;
+            notify(registered.as_ref().err()).await?;
+            registered.map(|()| Plugin::Device)
+        }
+        other => {
+            let refusal = format!("plugins of type {other} are not supported");
+            notify(Some(&refusal)).await?;
+            Err(refusal)
+        }
+    }
+}
