@@ -11,10 +11,10 @@ use crate::context::Context;
 use crate::csr::Stage;
 use crate::options::Options;
 use crate::{
-    admissionpolicy, attachdetach, bootstrap, clusterrole, cronjob, csr, daemonset, deployment, disruption, endpoints,
-    endpointslice, ephemeral, garbagecollector, job, legacytoken, loadbalancer, localvolume, namespace, nodeipam,
-    nodelifecycle, persistentvolume, podautoscaler, podgc, protection, replicaset, resourcequota, rootca,
-    serviceaccount, servicecidr, statefulset, ttlafterfinished,
+    admissionpolicy, attachdetach, bootstrap, clusterrole, cronjob, csr, daemonset, deployment, devicetaint,
+    disruption, endpoints, endpointslice, ephemeral, garbagecollector, job, legacytoken, loadbalancer, localvolume,
+    namespace, nodeipam, nodelifecycle, persistentvolume, podautoscaler, podgc, protection, replicaset, resourceclaim,
+    resourcequota, rootca, serviceaccount, servicecidr, statefulset, ttlafterfinished,
 };
 
 /// The work of a controller, until it is stopped.
@@ -87,6 +87,8 @@ controllers! {
     ClaimProtection, "persistentvolumeclaim-protection-controller", |context, _| task(protection::run_claims(context));
     StatefulSet, "statefulset-controller", |context, _| task(statefulset::run(context));
     VolumeProtection, "persistentvolume-protection-controller", |context, _| task(protection::run_volumes(context));
+    ResourceClaim, "resourceclaim-controller", |context, _| task(resourceclaim::run(context));
+    DeviceTaintEviction, "device-taint-eviction-controller", |context, _| task(devicetaint::run(context));
     ServiceCidr, "service-cidr-controller", |context, _| task(servicecidr::run(context));
     ResourceQuota, "resourcequota-controller", |context, _| task(resourcequota::run(context));
     NodeIpam, "node-ipam-controller", |context, options| task(nodeipam::run(context, options.pod_ranges.clone()));

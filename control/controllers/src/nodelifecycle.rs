@@ -3,5 +3,6 @@
 mod plan;
 mod run;
 mod taint_eviction;
+mod zone;
 
 pub(crate) use run::run;

@@ -18,11 +18,27 @@ pub struct NodeHealth {
     pub startup_grace: Duration,
     /// How often nodes are checked.
     pub period: Duration,
+    /// One node of a zone that is not ready begins to lose its pods in this time.
+    pub eviction_interval: Duration,
+    /// The same in an unhealthy zone, if it is large. In a small one, none does.
+    pub slow_eviction_interval: Duration,
+    /// A zone is unhealthy if this share of its nodes is not ready, and at least three.
+    pub unhealthy_zone_percent: usize,
+    /// A zone is large if it has more nodes.
+    pub large_zone_nodes: usize,
 }
 
 impl Default for NodeHealth {
     fn default() -> Self {
-        Self { grace: Duration::from_secs(40), startup_grace: Duration::from_secs(60), period: Duration::from_secs(5) }
+        Self {
+            grace: Duration::from_secs(40),
+            startup_grace: Duration::from_secs(60),
+            period: Duration::from_secs(5),
+            eviction_interval: Duration::from_secs(10),
+            slow_eviction_interval: Duration::from_secs(100),
+            unhealthy_zone_percent: 55,
+            large_zone_nodes: 50,
+        }
     }
 }
 

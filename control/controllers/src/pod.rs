@@ -2,12 +2,15 @@
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodTemplateSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::Resource;
+use kube::api::DeleteParams;
+use serde_json::{Value, json};
 use skep_informer::Index;
 use skep_registry::{PodClaim, pod_claims};
 
-use crate::objects::{ObjectKey, Objects, name, namespace};
+use crate::error::Error;
+use crate::objects::{ObjectKey, Objects, name, namespace, uid};
 use crate::owner::controller_reference;
 
 /// A pod from a template, controlled by `owner`. The API server completes its name, which starts
@@ -85,6 +88,28 @@ pub(crate) fn by_claim(pods: &Objects<Pod>) -> Index<Pod> {
         let key = |claim: PodClaim| ObjectKey::new(namespace(pod), &claim.name).to_string();
         pod_claims(pod).map(key).collect()
     })
+}
+
+/// A patch of the status that says why the pod ends, and that this is not its own fault.
+pub(crate) fn disruption_patch(pod: &Pod, (reason, message): (&str, &str), now: Timestamp) -> Value {
+    let mut conditions = pod.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+    conditions.retain(|condition| condition.type_ != "DisruptionTarget");
+    conditions.push(PodCondition {
+        type_: "DisruptionTarget".to_owned(),
+        status: "True".to_owned(),
+        reason: Some(reason.to_owned()),
+        message: Some(message.to_owned()),
+        last_transition_time: Some(Time(now)),
+        ..PodCondition::default()
+    });
+    let version = &pod.metadata.resource_version;
+    json!({"metadata": {"uid": uid(pod), "resourceVersion": version}, "status": {"conditions": conditions}})
+}
+
+/// Deletes a pod because of a taint. `why` is the reason and the message of its condition.
+pub(crate) async fn evict(pods: &Objects<Pod>, pod: &Pod, why: (&str, &str), now: Timestamp) -> Result<(), Error> {
+    pods.merge_status(pod, &disruption_patch(pod, why, now)).await?;
+    pods.delete(pod, DeleteParams::default()).await
 }
 
 /// The highest restart count of its containers.

@@ -1,5 +1,6 @@
-//! Pod garbage collection: deletes pods of nodes that no longer exist, pods that were deleted
-//! before they were bound, and the oldest ended pods above a limit.
+//! Pod garbage collection: deletes pods of nodes that no longer exist, terminating pods of nodes
+//! that are out of service, pods that were deleted before they were bound, and the oldest ended
+//! pods above a limit.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,8 +17,8 @@ use tracing::info;
 
 use crate::context::{Context, now};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, uid};
-use crate::pod;
+use crate::objects::{ObjectKey, Objects, name};
+use crate::{node, pod};
 
 const PERIOD: Duration = Duration::from_secs(20);
 /// A node must be missing for this long before its pods are deleted.
@@ -34,21 +35,45 @@ const UNBOUND: &str = "unbound";
 /// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let pods = Objects::namespaced(&context.informers);
+    let nodes = Objects::cluster(&context.informers);
     let controller = Controller {
         client: context.client.clone(),
-        nodes: Objects::cluster(&context.informers),
+        shut_down: nodes
+            .informer()
+            .index("shut-down", |node| Vec::from_iter(is_shut_down(node).then(|| name(node).to_owned()))),
+        nodes,
         of_node: pod::by_node(&pods),
         leftovers: pods.informer().index("leftover", |pod| leftover(pod).map(str::to_owned).into_iter().collect()),
         pods,
         missing: Mutex::default(),
     };
     let queue = context.queue::<Controller>();
+    let keys = queue.clone();
+    controller.nodes.informer().on_change(move |change| {
+        if change.new.as_deref().is_some_and(is_shut_down) {
+            keys.add(KEY, "Node");
+        }
+    });
+    let (keys, shut_down) = (queue.clone(), controller.shut_down.clone());
+    controller.pods.informer().on_change(move |change| {
+        let terminating = change.new.as_deref().filter(|pod| pod.metadata.deletion_timestamp.is_some());
+        if terminating.and_then(pod::node_name).is_some_and(|node| shut_down.len(node) > 0) {
+            keys.add(KEY, "Pod");
+        }
+    });
     context.run(controller, queue).await;
+}
+
+/// Whether no agent will confirm the end of the node's pods, and none of them runs.
+fn is_shut_down(node: &Node) -> bool {
+    node::is_out_of_service(node) && !node::is_ready(node)
 }
 
 struct Controller {
     client: Client,
     nodes: Objects<Node>,
+    /// The nodes for which [`is_shut_down`] holds, by name.
+    shut_down: Index<Node>,
     pods: Objects<Pod>,
     of_node: Index<Pod>,
     /// Pods by the result of [`leftover`].
@@ -68,7 +93,8 @@ fn leftover(pod: &Pod) -> Option<&'static str> {
 struct Observed {
     /// Pods of nodes that no longer exist.
     orphaned: Vec<Arc<Pod>>,
-    unbound: Vec<Arc<Pod>>,
+    /// Terminating pods that no node will end.
+    stranded: Vec<Arc<Pod>>,
     /// Ended pods; empty while there are not too many.
     ended: Vec<Arc<Pod>>,
     now: Timestamp,
@@ -81,7 +107,7 @@ fn plan(observed: &Observed) -> Surplus {
     let mut ended = observed.ended.clone();
     ended.sort_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0));
     ended.truncate(ended.len().saturating_sub(ENDED_MAX));
-    ended.extend_from_slice(&observed.unbound);
+    ended.extend_from_slice(&observed.stranded);
     ended
 }
 
@@ -117,7 +143,12 @@ impl Reconciler for Controller {
             }
         }
         let ended = if self.leftovers.len(ENDED) > ENDED_MAX { self.leftovers.get(ENDED) } else { Vec::new() };
-        Ok(Some(Observed { orphaned, unbound: self.leftovers.get(UNBOUND), ended, now: now() }))
+        let mut stranded = self.leftovers.get(UNBOUND);
+        let of_shut_down = self.shut_down.keys().into_iter().flat_map(|node| self.of_node.get(&node));
+        stranded.extend(of_shut_down.filter(|pod| pod.metadata.deletion_timestamp.is_some()));
+        // Only a finalizer keeps these.
+        stranded.retain(|pod| !pod::is_terminal(pod) || pod.metadata.deletion_grace_period_seconds != Some(0));
+        Ok(Some(Observed { orphaned, stranded, ended, now: now() }))
     }
 
     fn plan(observed: &Observed) -> Surplus {
@@ -129,7 +160,10 @@ impl Reconciler for Controller {
         for pod in &observed.orphaned {
             info!(pod = %ObjectKey::of(pod.as_ref()), "deleting a pod whose node is gone");
             if !pod::is_terminal(pod) {
-                self.pods.merge_status(pod, &failed_patch(pod, observed.now)).await?;
+                let why = ("DeletionByPodGC", "PodGC: node no longer exists");
+                let mut patch = pod::disruption_patch(pod, why, observed.now);
+                patch["status"]["phase"] = "Failed".into();
+                self.pods.merge_status(pod, &patch).await?;
             }
             self.pods.delete(pod, at_once()).await?;
         }
@@ -168,24 +202,6 @@ impl Controller {
     }
 }
 
-fn failed_patch(pod: &Pod, now: Timestamp) -> serde_json::Value {
-    let mut conditions = pod.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-    conditions.retain(|condition| condition.type_ != "DisruptionTarget");
-    conditions.push(k8s_openapi::api::core::v1::PodCondition {
-        type_: "DisruptionTarget".to_owned(),
-        status: "True".to_owned(),
-        reason: Some("DeletionByPodGC".to_owned()),
-        message: Some("PodGC: node no longer exists".to_owned()),
-        last_transition_time: Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(now)),
-        ..Default::default()
-    });
-    let version = &pod.metadata.resource_version;
-    json!({
-        "metadata": {"uid": uid(pod), "resourceVersion": version},
-        "status": {"phase": "Failed", "conditions": conditions},
-    })
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -222,8 +238,8 @@ mod tests {
         let mut old = Pod::clone(&pod("old", Some("here"), false, "Failed"));
         old.metadata.creation_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
         ended.push(Arc::new(old));
-        let unbound = vec![pod("never", None, true, "Pending")];
-        let surplus = plan(&Observed { orphaned: Vec::new(), unbound, ended, now: Timestamp::UNIX_EPOCH });
+        let stranded = vec![pod("never", None, true, "Pending")];
+        let surplus = plan(&Observed { orphaned: Vec::new(), stranded, ended, now: Timestamp::UNIX_EPOCH });
         let names: Vec<_> = surplus.iter().filter_map(|pod| pod.metadata.name.as_deref()).collect();
         assert_eq!(names, ["old", "never"]);
     }

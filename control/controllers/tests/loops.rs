@@ -17,10 +17,14 @@ mod cluster;
 mod crashes;
 #[path = "loops/daemons.rs"]
 mod daemons;
+#[path = "loops/devices.rs"]
+mod devices;
 #[path = "loops/jobs.rs"]
 mod jobs;
 #[path = "loops/namespaces.rs"]
 mod namespaces;
+#[path = "loops/nodes.rs"]
+mod nodes;
 #[path = "loops/owners.rs"]
 mod owners;
 #[path = "loops/placement.rs"]

@@ -9,12 +9,11 @@ use k8s_openapi::api::storage::v1::{VolumeAttachment, VolumeAttachmentSource, Vo
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use sha2::{Digest, Sha256};
 
+use crate::node::is_out_of_service;
 use crate::objects::name;
 
 /// How long a volume stays attached to a node that does not answer, although no pod needs it.
 const LOST: SignedDuration = SignedDuration::from_mins(6);
-/// An administrator promises with this taint that the node is shut down.
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// A volume that a pod on the node uses, and that has to be attached.
 pub(super) struct Wanted {
@@ -125,8 +124,7 @@ fn is_in_use(node: &Node, volume: &PersistentVolume) -> bool {
 
 /// When the node counts as lost. `None` while it is ready.
 fn lost_at(node: &Node) -> Option<Timestamp> {
-    let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-    if taints.iter().any(|taint| taint.key == OUT_OF_SERVICE) {
+    if is_out_of_service(node) {
         return Some(Timestamp::UNIX_EPOCH);
     }
     let mut conditions = node.status.as_ref()?.conditions.iter().flatten();
@@ -206,7 +204,7 @@ mod tests {
         let early = plan(&state);
         assert!(early.detach.is_empty());
         assert_eq!(early.wake_at, Some("2026-01-01T00:06:00Z".parse().unwrap()));
-        state.node = lost(json!({"taints": [{"key": OUT_OF_SERVICE, "effect": "NoExecute"}]}), "Unknown");
+        state.node = lost(json!({"taints": [{"key": crate::node::OUT_OF_SERVICE, "effect": "NoExecute"}]}), "Unknown");
         assert_eq!(plan(&state).detach.len(), 1);
         state.now = "2026-01-01T00:06:00Z".parse().unwrap();
         state.node = lost(json!({}), "Unknown");

@@ -31,6 +31,8 @@ pub(crate) struct Observed {
     pub(crate) silent: Duration,
     /// Pods bound to it.
     pub(crate) pods: Vec<Arc<Pod>>,
+    /// Whether the node is to have the `NoExecute` taint while it is not ready, by its zone's pace.
+    pub(crate) is_evicting: bool,
     pub(crate) settings: NodeHealth,
     pub(crate) now: Timestamp,
 }
@@ -55,7 +57,7 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     let conditions = plan_conditions(&known, observed);
     let old_taints = node.spec.as_ref().and_then(|spec| spec.taints.clone()).unwrap_or_default();
     let unschedulable = node.spec.as_ref().and_then(|spec| spec.unschedulable).unwrap_or(false);
-    let taints = plan_taints(&old_taints, &conditions, unschedulable, observed.now);
+    let taints = plan_taints(&old_taints, &conditions, unschedulable, observed);
     let ready = status_of(&conditions, "Ready") == Some("True");
     // Nobody knows whether the pods of such a node still run, so they are removed from Services.
     let not_ready = if ready || conditions.is_empty() {
@@ -71,6 +73,18 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
         evict,
         evict_in,
     }
+}
+
+/// Whether the node's status says that it is not ready. One that has never reported says nothing.
+pub(super) fn has_failed(node: &Node) -> bool {
+    let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref());
+    status_of(conditions.unwrap_or_default(), "Ready").is_some_and(|ready| ready != "True")
+}
+
+/// Whether the node has had its turn to lose its pods.
+pub(super) fn has_eviction_taint(node: &Node) -> bool {
+    let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    taints.any(|taint| taint.effect == "NoExecute" && (taint.key == NOT_READY || taint.key == UNREACHABLE))
 }
 
 fn status_of<'a>(conditions: &'a [NodeCondition], kind: &str) -> Option<&'a str> {
@@ -108,14 +122,15 @@ fn plan_conditions(known: &[NodeCondition], observed: &Observed) -> Vec<NodeCond
 }
 
 /// Adds and removes the taints of the conditions. Other taints stay.
-fn plan_taints(old: &[Taint], conditions: &[NodeCondition], unschedulable: bool, now: Timestamp) -> Vec<Taint> {
-    let ready = status_of(conditions, "Ready");
+fn plan_taints(old: &[Taint], conditions: &[NodeCondition], unschedulable: bool, observed: &Observed) -> Vec<Taint> {
+    let (ready, now) = (status_of(conditions, "Ready"), observed.now);
     let mut wanted: Vec<(&str, &str)> = Vec::new();
     match ready {
         Some("False") => wanted.extend([(NOT_READY, "NoSchedule"), (NOT_READY, "NoExecute")]),
         Some("Unknown") => wanted.extend([(UNREACHABLE, "NoSchedule"), (UNREACHABLE, "NoExecute")]),
         _ => {}
     }
+    wanted.retain(|(_, effect)| *effect == "NoSchedule" || observed.is_evicting);
     let pressed = |(kind, _): &&(&str, &str)| status_of(conditions, kind) == Some("True");
     wanted.extend(PRESSURES.iter().filter(pressed).map(|(_, key)| (*key, "NoSchedule")));
     if unschedulable {
@@ -166,6 +181,7 @@ mod tests {
             node: Arc::new(from_value(node).unwrap()),
             silent: Duration::from_secs(silent_s),
             pods: vec![Arc::new(from_value(pod).unwrap())],
+            is_evicting: true,
             settings: NodeHealth::default(),
             now: "2026-01-01T00:00:00Z".parse().unwrap(),
         }
@@ -192,6 +208,14 @@ mod tests {
         assert_eq!(conditions[1].reason.as_deref(), Some("NodeStatusNeverUpdated"));
         assert_eq!(taints(&plan), [format!("{UNREACHABLE}:NoSchedule"), format!("{UNREACHABLE}:NoExecute")]);
         assert_eq!((plan.not_ready.len(), plan.evict.len()), (1, 1));
+    }
+
+    #[test]
+    fn a_node_keeps_its_pods_until_its_turn() {
+        let spec = json!({"taints": [{"key": UNREACHABLE, "effect": "NoExecute"}]});
+        let plan = plan(&Observed { is_evicting: false, ..observed(Some("Unknown"), 41, spec) });
+        assert_eq!(taints(&plan), [format!("{UNREACHABLE}:NoSchedule")]);
+        assert_eq!((plan.not_ready.len(), plan.evict.len()), (1, 0));
     }
 
     #[test]

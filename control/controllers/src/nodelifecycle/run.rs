@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kube::api::DeleteParams;
 use serde_json::json;
 use skep_informer::{Index, Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
 use tracing::warn;
 
 use super::plan::{self, Observed, Plan};
+use super::zone::{Census, Pace, Turns, zone_of};
 use crate::context::{Context, normal, now, wait, warning};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, uid};
@@ -26,8 +26,11 @@ const LEASES: &str = "kube-node-lease";
 /// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context, settings: NodeHealth) {
     let pods: Objects<Pod> = Objects::namespaced(&context.informers);
+    let nodes = Objects::cluster(&context.informers);
     let controller = Controller {
-        nodes: Objects::cluster(&context.informers),
+        census: Census::new(&nodes),
+        turns: Mutex::default(),
+        nodes,
         leases: Objects::namespaced(&context.informers),
         of_node: pod::by_node(&pods),
         pods,
@@ -42,6 +45,8 @@ pub(crate) async fn run(context: Context, settings: NodeHealth) {
 
 struct Controller {
     nodes: Objects<Node>,
+    census: Census,
+    turns: Mutex<Turns>,
     leases: Objects<Lease>,
     pods: Objects<Pod>,
     of_node: Index<Pod>,
@@ -80,7 +85,8 @@ impl Reconciler for Controller {
         };
         let silent = self.silence(&node, &key.name);
         let pods = self.of_node.get(&key.name);
-        Ok(Some(Observed { node, silent, pods, settings: self.settings, now: now() }))
+        let is_evicting = self.is_evicting(&node, &key.name);
+        Ok(Some(Observed { node, silent, pods, is_evicting, settings: self.settings, now: now() }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -103,7 +109,11 @@ impl Reconciler for Controller {
         for pod in &plan.evict {
             let message = format!("Marking for deletion Pod {}", ObjectKey::of(pod.as_ref()));
             normal(&self.recorder, reference(pod.as_ref()), "TaintManagerEviction", message);
-            self.pods.delete(pod, DeleteParams::default()).await?;
+            // The pod may have been reported as not ready a moment ago.
+            let latest =
+                self.pods.get(&ObjectKey::of(pod.as_ref())).filter(|latest| uid(latest.as_ref()) == uid(pod.as_ref()));
+            let why = ("DeletionByTaintManager", "Taint manager: deleting due to NoExecute taint");
+            pod::evict(&self.pods, latest.as_ref().unwrap_or(pod), why, observed.now).await?;
         }
         Ok(())
     }
@@ -128,6 +138,22 @@ impl Reconciler for Controller {
 }
 
 impl Controller {
+    /// Goes by the stored conditions, so that the node itself counts for the state of its zone.
+    fn is_evicting(&self, node: &Node, name: &str) -> bool {
+        if !plan::has_failed(node) {
+            return false;
+        }
+        let zone = zone_of(node);
+        match self.census.pace(&zone, &self.settings) {
+            Pace::Withdrawn => false,
+            _ if plan::has_eviction_taint(node) => true,
+            Pace::Halted => false,
+            Pace::Every(interval) => {
+                self.turns.lock().unwrap_or_else(PoisonError::into_inner).take(&zone, name, interval, Instant::now())
+            }
+        }
+    }
+
     /// The time since the last new report of a node.
     fn silence(&self, node: &Node, name: &str) -> Duration {
         let lease = self.leases.get(&ObjectKey::new(LEASES, name));

@@ -112,6 +112,12 @@ impl Control {
         let options = skep_controllers::Options {
             ca_pem: Some("a certificate".to_owned()),
             pod_ranges: vec![range],
+            // These nodes send no heartbeats. In a test, only one node of a zone has its turn.
+            node_health: skep_controllers::NodeHealth {
+                grace: Duration::from_hours(1),
+                eviction_interval: Duration::from_hours(1),
+                ..Default::default()
+            },
             ..Default::default()
         };
         // The controllers have only the permissions of their roles, as in a real cluster.
@@ -186,6 +192,8 @@ pub(crate) const BROKEN: &str = "broken";
 pub(crate) const SUCCEEDS: &str = "succeeds";
 /// Containers of this image fail at once.
 pub(crate) const FAILS: &str = "fails";
+/// Containers of this image never end, like those on a node without power.
+pub(crate) const STUCK: &str = "stuck";
 
 async fn play_kubelet(client: Client, stop: CancellationToken) {
     let pods: Api<Pod> = Api::all(client.clone());
@@ -203,7 +211,7 @@ async fn play_kubelet(client: Client, stop: CancellationToken) {
         let api: Api<Pod> = Api::namespaced(client.clone(), pod.metadata.namespace.as_deref().unwrap());
         let name = pod.metadata.name.as_deref().unwrap();
         // A request may fail because the pod has changed; the next event repeats it.
-        if pod.metadata.deletion_timestamp.is_some() {
+        if pod.metadata.deletion_timestamp.is_some() && image != Some(STUCK) {
             let _ = api.delete(name, &DeleteParams::default().grace_period(0)).await;
         } else if bound && pending && image != Some(BROKEN) {
             number += 1;
