@@ -1,12 +1,13 @@
 //! Reads the APIs of metrics.
 
 use http::Request;
-use k8s_openapi::api::autoscaling::v2::{MetricIdentifier, ObjectMetricSource};
+use k8s_openapi::api::autoscaling::v2::{MetricIdentifier, MetricSpec, ObjectMetricSource};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIGroup;
 use kube::Client;
 use serde::de::DeserializeOwned;
 use skep_registry::LabelSelector;
 
+use super::plan::Reading;
 use super::sample::{List, MetricValue, PodMetrics, Samples, millis, of_metric, of_resource, sum};
 use crate::scale::{Resources, message};
 
@@ -18,8 +19,31 @@ pub(super) struct Metrics {
 }
 
 impl Metrics {
+    /// What a metric of any source is now.
+    pub(super) async fn read(
+        &self,
+        namespace: &str,
+        selector: &LabelSelector,
+        spec: &MetricSpec,
+        resources: &Resources,
+    ) -> Result<Reading, String> {
+        if let Some(held) = &spec.resource {
+            self.resource(namespace, selector, &held.name, None).await.map(Reading::Pods)
+        } else if let Some(held) = &spec.container_resource {
+            self.resource(namespace, selector, &held.name, Some(&held.container)).await.map(Reading::Pods)
+        } else if let Some(held) = &spec.pods {
+            self.pods(namespace, selector, &held.metric).await.map(Reading::Pods)
+        } else if let Some(held) = &spec.object {
+            self.object(namespace, held, resources).await.map(Reading::Value)
+        } else if let Some(held) = &spec.external {
+            self.external(namespace, &held.metric).await.map(Reading::Value)
+        } else {
+            Err(format!("unknown metric source type {:?}", spec.type_))
+        }
+    }
+
     /// What the selected pods use of a resource.
-    pub(super) async fn resource(
+    async fn resource(
         &self,
         namespace: &str,
         selector: &LabelSelector,
@@ -40,25 +64,20 @@ impl Metrics {
     }
 
     /// A custom metric of the selected pods.
-    pub(super) async fn pods(
+    async fn pods(
         &self,
         namespace: &str,
         selector: &LabelSelector,
         metric: &MetricIdentifier,
     ) -> Result<Samples, String> {
         let query = [("labelSelector", selector.to_string()), ("metricLabelSelector", selector_of(metric)?)];
-        let path = self.custom(&format!("namespaces/{namespace}/pods/*/{}", metric.name)).await;
+        let path = self.custom(&format!("namespaces/{namespace}/pods/*/{}", segment(&metric.name))).await;
         let values = self.values(path, &query).await;
         values.map(of_metric).map_err(|why| format!("unable to get metric {}: {why}", metric.name))
     }
 
     /// A custom metric of one object, in thousandths.
-    pub(super) async fn object(
-        &self,
-        namespace: &str,
-        source: &ObjectMetricSource,
-        resources: &Resources,
-    ) -> Result<i64, String> {
+    async fn object(&self, namespace: &str, source: &ObjectMetricSource, resources: &Resources) -> Result<i64, String> {
         let (described, metric) = (&source.described_object, &source.metric);
         let failed = |why: String| {
             let (kind, name) = (&described.kind, &described.name);
@@ -71,10 +90,10 @@ impl Metrics {
             "" => resource.plural,
             group => format!("{}.{group}", resource.plural),
         };
-        // Namespaces are themselves a metric's scope.
+        // Namespaces are themselves a metric's scope. An autoscaler may only ask about its own.
         let below = match plural.as_str() {
-            "namespaces" => format!("namespaces/{}/metrics/{}", described.name, metric.name),
-            _ => format!("namespaces/{namespace}/{plural}/{}/{}", described.name, metric.name),
+            "namespaces" => format!("namespaces/{namespace}/metrics/{}", segment(&metric.name)),
+            _ => format!("namespaces/{namespace}/{plural}/{}/{}", segment(&described.name), segment(&metric.name)),
         };
         let path = self.custom(&below).await;
         let values = self.values(path, &query).await.map_err(failed)?;
@@ -83,9 +102,9 @@ impl Metrics {
     }
 
     /// The sum of an external metric's values, in thousandths.
-    pub(super) async fn external(&self, namespace: &str, metric: &MetricIdentifier) -> Result<i64, String> {
+    async fn external(&self, namespace: &str, metric: &MetricIdentifier) -> Result<i64, String> {
         let query = [("labelSelector", selector_of(metric)?)];
-        let path = format!("/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{}", metric.name);
+        let path = format!("/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{}", segment(&metric.name));
         let read = self.values(Ok(path), &query).await;
         let failed = |why| {
             format!(
@@ -123,6 +142,13 @@ impl Metrics {
 
 fn encoded(value: &str) -> impl std::fmt::Display + '_ {
     percent_encoding::utf8_percent_encode(value, percent_encoding::NON_ALPHANUMERIC)
+}
+
+/// A name as a part of a path.
+fn segment(name: &str) -> impl std::fmt::Display + '_ {
+    const ESCAPED: &percent_encoding::AsciiSet =
+        &percent_encoding::NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b':');
+    percent_encoding::utf8_percent_encode(name, ESCAPED)
 }
 
 fn selector_of(metric: &MetricIdentifier) -> Result<String, String> {

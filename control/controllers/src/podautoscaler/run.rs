@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use k8s_openapi::api::autoscaling::v1::Scale;
-use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscaler, MetricSpec};
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::Pod;
 use skep_informer::{Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
@@ -13,7 +13,7 @@ use skep_registry::LabelSelector;
 
 use super::behavior::History;
 use super::metrics::Metrics;
-use super::plan::{self, Fault, Measured, Observed, Plan, Reading};
+use super::plan::{self, Fault, Measured, Observed, Plan};
 use crate::context::{Context, now};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, namespace};
@@ -167,7 +167,10 @@ impl Controller {
             return Err(("AmbiguousSelector", message));
         }
         let specs = autoscaler.spec.metrics.iter().flatten();
-        let metrics = futures::future::join_all(specs.map(|spec| self.read(&key.namespace, &selector, spec))).await;
+        let metrics = futures::future::join_all(
+            specs.map(|spec| self.metrics.read(&key.namespace, &selector, spec, &self.resources)),
+        )
+        .await;
         Ok(Measured { pods, metrics })
     }
 
@@ -185,22 +188,6 @@ impl Controller {
             .collect();
         others.sort();
         others
-    }
-
-    async fn read(&self, namespace: &str, selector: &LabelSelector, spec: &MetricSpec) -> Result<Reading, String> {
-        if let Some(held) = &spec.resource {
-            self.metrics.resource(namespace, selector, &held.name, None).await.map(Reading::Pods)
-        } else if let Some(held) = &spec.container_resource {
-            self.metrics.resource(namespace, selector, &held.name, Some(&held.container)).await.map(Reading::Pods)
-        } else if let Some(held) = &spec.pods {
-            self.metrics.pods(namespace, selector, &held.metric).await.map(Reading::Pods)
-        } else if let Some(held) = &spec.object {
-            self.metrics.object(namespace, held, &self.resources).await.map(Reading::Value)
-        } else if let Some(held) = &spec.external {
-            self.metrics.external(namespace, &held.metric).await.map(Reading::Value)
-        } else {
-            Err(format!("unknown metric source type {:?}", spec.type_))
-        }
     }
 }
 
