@@ -1,0 +1,155 @@
+//! Devices in real containers: from a device plugin, and from a DRA driver through CDI.
+
+mod driver;
+
+use anyhow::Result;
+use serde_json::{Value, json};
+use skep_e2e::{TestCluster, WITHIN};
+use skep_testkit::cluster::{kubeconfig, state_dir};
+use skep_testkit::wait_until;
+
+use driver::{Driver, NAME};
+
+const NODE: &str = "e2e-devices";
+const AMOUNTS: &[&str] = &[
+    "node",
+    NODE,
+    "-o",
+    r"jsonpath={.status.allocatable.files\.skep\.io/file} of {.status.capacity.files\.skep\.io/file}",
+];
+
+/// Prints what the container has got. Opening a device file needs the cgroup's permission.
+const SHOW: &str = "echo $(env | grep ^FILE | sort) $(cat /files/*) \
+                    $(for file in /dev/files /dev/dra*; do true 2>&- <$file && echo $file; done)";
+
+fn container(name: &str, resources: &Value, then: &str) -> Value {
+    let script = format!("exec 2>/dev/null; {SHOW}; {then}");
+    json!({"name": name, "image": "busybox:1", "command": ["sh", "-c", script], "resources": resources})
+}
+
+fn apply_pod(test: &TestCluster, name: &str, mut spec: Value) -> Result<()> {
+    spec["terminationGracePeriodSeconds"] = 1.into();
+    test.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string())
+        .map(drop)
+}
+
+fn files(count: u32) -> Value {
+    json!({"limits": {"files.skep.io/file": count}})
+}
+
+/// What a container has printed.
+fn shown(test: &TestCluster, pod: &str, container: &str) -> Result<String> {
+    let mut line = String::new();
+    wait_until(&format!("a line of {pod}"), WITHIN, || {
+        line = test.cluster.kubectl(&["logs", pod, "-c", container]).unwrap_or_default();
+        Ok(line.ends_with('\n'))
+    })?;
+    Ok(line.trim().to_owned())
+}
+
+fn slice(name: &str, driver: &str) -> Value {
+    let device = |name: &str, size: &str| json!({"name": name, "capacity": {"size": {"value": size}}});
+    let spec = json!({
+        "driver": driver, "nodeName": NODE, "pool": {"name": NODE, "generation": 1, "resourceSliceCount": 1},
+        "devices": [device("dra1", "1Mi"), device("dra2", "1Gi"), device("dra3", "1Mi")],
+    });
+    json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceSlice", "metadata": {"name": name}, "spec": spec})
+}
+
+const CLAIMS: &str = r#"
+apiVersion: resource.k8s.io/v1
+kind: DeviceClass
+metadata: {name: file}
+spec:
+  selectors: [{cel: {expression: device.driver == "files.skep.io"}}]
+  config: [{opaque: {driver: files.skep.io, parameters: {text: plain}}}]
+---
+apiVersion: resource.k8s.io/v1
+kind: ResourceClaimTemplate
+metadata: {name: two}
+spec:
+  spec:
+    devices:
+      requests:
+        - name: large
+          exactly:
+            deviceClassName: file
+            selectors: [{cel: {expression: 'device.capacity["files.skep.io"].size.isGreaterThan(quantity("2Mi"))'}}]
+        - {name: any, exactly: {deviceClassName: file}}
+      config: [{opaque: {driver: files.skep.io, parameters: {text: own}}}]
+---
+apiVersion: resource.k8s.io/v1
+kind: ResourceClaim
+metadata: {name: shared}
+spec: {devices: {requests: [{name: any, exactly: {deviceClassName: file}}]}}
+"#;
+
+#[test]
+fn containers_get_devices_and_keep_them_when_the_daemon_restarts() -> Result<()> {
+    let mut test = TestCluster::start(NODE)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let client = runtime.block_on(crate::client(&kubeconfig(NODE)))?;
+    let driver = runtime.block_on(Driver::start(&state_dir(NODE), client))?;
+    runtime.block_on(driver.register_plugin())?;
+    test.wait_until("the DRA driver to be registered", || *driver.is_registered.borrow())?;
+    test.wait_for(AMOUNTS, |amounts| amounts == "3 of 3")?;
+    test.apply(CLAIMS)?;
+    test.apply(&slice("files", NAME).to_string())?;
+    test.apply(&slice("absent", "absent.skep.io").to_string())?;
+
+    let stays = |name: &str, resources: Value| container(name, &resources, "exec sleep 3600");
+    let spec = json!({"initContainers": [container("init", &files(1), "")], "containers": [stays("main", files(2))]});
+    apply_pod(&test, "plugged", spec)?;
+    let own = |request: &str| json!({"claims": [{"name": "own", "request": request}]});
+    let claiming = json!({
+        "resourceClaims": [{"name": "own", "resourceClaimTemplateName": "two"}],
+        "containers": [stays("large", own("large")), stays("any", own("any"))],
+    });
+    apply_pod(&test, "first", claiming.clone())?;
+    assert_eq!(shown(&test, "plugged", "init")?, "FILES=c C /dev/files");
+    assert_eq!(shown(&test, "plugged", "main")?, "FILES=bc BC /dev/files");
+    assert_eq!(shown(&test, "first", "large")?, "FILE_dra2=/files/dra2 dra2 own hooked /dev/dra2");
+    assert_eq!(shown(&test, "first", "any")?, "FILE_dra1=/files/dra1 dra1 own hooked /dev/dra1");
+
+    apply_pod(&test, "second", claiming)?;
+    let why = ["pod", "second", "-o", "jsonpath={.status.conditions[0].message}"];
+    test.wait_for(&why, |why| why.contains("1 cannot allocate all claims"))?;
+    for name in ["left", "right"] {
+        let containers = [stays("main", json!({"claims": [{"name": "c"}]}))];
+        apply_pod(
+            &test,
+            name,
+            json!({"resourceClaims": [{"name": "c", "resourceClaimName": "shared"}], "containers": containers}),
+        )?;
+        assert_eq!(shown(&test, name, "main")?, "FILE_dra3=/files/dra3 dra3 plain hooked /dev/dra3");
+    }
+
+    test.cluster.kill()?;
+    test.cluster.restart()?;
+    test.wait_for(AMOUNTS, |amounts| amounts == "0 of 3")?;
+    test.wait_for(&["resourceslices", "-o", "jsonpath={.items[*].metadata.name}"], |names| names == "files")?;
+    runtime.block_on(driver.register_plugin())?;
+    apply_pod(&test, "later", json!({"containers": [stays("main", files(1))]}))?;
+    assert_eq!(shown(&test, "later", "main")?, "FILES=a A /dev/files", "the others are still taken");
+
+    // The claims of a pod are unprepared before it is gone, unless another pod has them too.
+    let prepared = |prefix: &str| driver.prepared.lock().unwrap().iter().any(|name| name.starts_with(prefix));
+    test.cluster.kubectl(&["delete", "pod", "first", "left", "plugged"])?;
+    assert_eq!((prepared("first-own-"), prepared("shared")), (false, true));
+    assert_eq!(shown(&test, "second", "large")?, "FILE_dra2=/files/dra2 dra2 own hooked /dev/dra2");
+
+    driver.broken.send_replace("c");
+    test.wait_for(AMOUNTS, |amounts| amounts == "2 of 3")?;
+    apply_pod(&test, "greedy", json!({"nodeName": NODE, "containers": [stays("main", files(2))]}))?;
+    test.wait_for(&["pod", "greedy", "-o", "jsonpath={.status.reason}"], |why| why == "UnexpectedAdmissionError")?;
+    apply_pod(&test, "modest", json!({"containers": [stays("main", files(1))]}))?;
+    assert_eq!(shown(&test, "modest", "main")?, "FILES=b B /dev/files");
+
+    test.cluster.kubectl(&["delete", "pod", "right", "second", "--force"])?;
+    test.wait_until("all claims to be unprepared", || !prepared(""))?;
+    test.wait_for(
+        &["resourceclaims", "-o", "jsonpath={.items[*].metadata.name}{.items[*].status.allocation}"],
+        |left| left == "shared",
+    )?;
+    Ok(())
+}
