@@ -252,11 +252,8 @@ async fn a_pod_too_large_is_told_why_and_placed_when_room_comes() {
     pods.create(&PostParams::default(), &pod).await.unwrap();
     eventually("the pod says why it waits", async || {
         let status = pods.get("large").await.unwrap().status.unwrap_or_default();
-        status
-            .conditions
-            .iter()
-            .flatten()
-            .any(|condition| condition.message.as_deref() == Some("0/1 nodes are available: 1 Insufficient cpu."))
+        let mut messages = status.conditions.iter().flatten().filter_map(|condition| condition.message.as_deref());
+        messages.any(|message| message.starts_with("0/1 nodes are available: 1 Insufficient cpu. "))
     })
     .await;
     cluster.add_node("big", "128").await;

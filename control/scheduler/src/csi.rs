@@ -6,9 +6,10 @@ use std::fmt;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
-use skep_informer::{Index, Informer, Informers};
+use skep_informer::{Index, Informer};
 use skep_registry::{LabelSelector, Quantity, claim_class, pod_claims, request, volume_name};
 
+use crate::handle::Handle;
 use crate::node_info::NodeInfo;
 use crate::pod_info::claim_key;
 
@@ -38,14 +39,8 @@ pub(crate) struct CsiVolume {
 }
 
 impl CsiDrivers {
-    pub(crate) fn new(informers: &Informers) -> Self {
-        Self::of(
-            informers.get(),
-            informers.get(),
-            informers.get(),
-            (informers.get(), informers.get()),
-            &informers.get(),
-        )
+    pub(crate) fn new(handle: &Handle) -> Self {
+        Self::of(handle.watch(), handle.watch(), handle.watch(), (handle.watch(), handle.watch()), &handle.watch())
     }
 
     fn of(
@@ -225,10 +220,10 @@ mod tests {
         }
         let source = json!({"driver": DRIVER, "volumeHandle": "1"});
         add(&cluster.volumes, json!({"metadata": {"name": "v1"}, "spec": {"csi": source}}));
-        let mut info = NodeInfo::default();
+        let mut info = NodeInfo::new(0, "a".into());
         info.set_node(Some(Arc::new(node())));
         let running = PodInfo::new(Arc::new(pod("running", &["one"])));
-        info.add_pod("running", Arc::clone(&running.resources));
+        info.add_pod(Arc::clone(&running.resources));
         let is_full = |claims: &[&str]| csi.is_full(&info, &csi.volumes_of(&pod("new", claims)));
         assert!(!is_full(&["two"]));
         assert!(!is_full(&["same", "two"]), "a volume counts once");

@@ -1,189 +1,272 @@
-//! The extension points for plugins, and the profile that lists the plugins.
+//! The extension points for plugins.
 
-use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use std::any::Any;
+use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 
-use crate::cache::Snapshot;
 use crate::node_info::NodeInfo;
-use crate::pod_info::PodInfo;
+use crate::pod_info::{PodInfo, PodResources};
+use crate::snapshot::Snapshot;
 
-/// A change in the cluster that may make a pod schedulable.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum ClusterEvent {
-    /// A node was added.
-    NodeAdded,
-    /// A node's labels, taints, resources or spec changed.
-    NodeChanged,
-    /// A pod was bound to a node, or the labels of such a pod changed.
+/// The best score that a plugin can give a node.
+pub const SCORE_MAX: i64 = 100;
+
+/// A change in the cluster that may make a pod schedulable. The snapshot has it already.
+#[derive(Clone, Copy, Debug)]
+pub enum ClusterEvent<'a> {
+    /// A node was added, or its labels, taints, resources or features changed.
+    Node(&'a NodeInfo),
+    /// A node was removed.
+    NodeRemoved,
+    /// A pod got a node, or such a pod has other labels now.
+    PodAdded(&'a PodResources, &'a NodeInfo),
+    /// A pod left a node or its nomination. Or it has other labels or smaller requests than these.
+    PodRemoved(&'a PodResources, &'a NodeInfo),
+    /// An object that a plugin [watches](crate::Handle::watch) was added, changed or deleted.
+    Object {
+        /// Its kind, e.g. `PersistentVolume`.
+        kind: &'static str,
+        /// Its namespace; empty if it has none.
+        namespace: &'a str,
+        /// Its name.
+        name: &'a str,
+    },
+}
+
+/// The variants of [`ClusterEvent`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[allow(missing_docs)]
+pub enum EventKind {
+    Node,
+    NodeRemoved,
     PodAdded,
-    /// A pod on a node ended or was deleted, or requests less.
     PodRemoved,
-    /// The pending pod itself changed.
-    PodChanged,
-    /// A claim, a volume or a class of storage was added or changed.
-    VolumeChanged,
+    Object(&'static str),
+}
+
+impl ClusterEvent<'_> {
+    pub(crate) fn kind(&self) -> EventKind {
+        match self {
+            Self::Node(_) => EventKind::Node,
+            Self::NodeRemoved => EventKind::NodeRemoved,
+            Self::PodAdded(..) => EventKind::PodAdded,
+            Self::PodRemoved(..) => EventKind::PodRemoved,
+            Self::Object { kind, .. } => EventKind::Object(kind),
+        }
+    }
+}
+
+/// Why a plugin refuses a pod, or a pod on a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// Apart from the others, so that most refusals allocate nothing.
+    first: Cow<'static, str>,
+    others: Vec<Cow<'static, str>>,
+    /// Whether the removal of pods from the node may help.
+    pub is_resolvable: bool,
+}
+
+impl Refusal {
+    /// Upstream's `Unschedulable`: preemption may help.
+    pub fn unschedulable(reason: impl Into<Cow<'static, str>>) -> Self {
+        Self { first: reason.into(), others: Vec::new(), is_resolvable: true }
+    }
+
+    /// Upstream's `UnschedulableAndUnresolvable`: preemption does not help.
+    pub fn unresolvable(reason: impl Into<Cow<'static, str>>) -> Self {
+        Self { is_resolvable: false, ..Self::unschedulable(reason) }
+    }
+
+    /// Adds the reasons of a refusal to a verdict.
+    pub fn add_to(self, verdict: &mut Verdict) {
+        match verdict {
+            Ok(()) => *verdict = Err(self),
+            Err(earlier) => {
+                earlier.is_resolvable &= self.is_resolvable;
+                earlier.others.push(self.first);
+                earlier.others.extend(self.others);
+            }
+        }
+    }
+
+    /// The reasons. The pod's event counts the nodes of each.
+    pub fn reasons(&self) -> impl Iterator<Item = &str> {
+        std::iter::once(&self.first).chain(&self.others).map(AsRef::as_ref)
+    }
+
+    /// All reasons in one line.
+    pub fn message(&self) -> String {
+        self.reasons().collect::<Vec<_>>().join(", ")
+    }
 }
 
 /// A plugin's decision about a pod, or about a pod on a node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// The pod fits.
-    Fits,
-    /// The pod does not fit, for these reasons. The event counts the nodes of each reason.
-    Unschedulable(Vec<String>),
-}
+pub type Verdict = Result<(), Refusal>;
 
-impl Verdict {
-    /// The pod does not fit, for one reason.
-    pub fn no(reason: impl Into<String>) -> Self {
-        Self::Unschedulable(vec![reason.into()])
-    }
-
-    /// The pod fits if there are no reasons.
-    pub fn of(reasons: Vec<String>) -> Self {
-        if reasons.is_empty() { Self::Fits } else { Self::Unschedulable(reasons) }
-    }
-}
-
-/// Checks whether a pod fits on a node, with what PreFilter has found out about the other nodes.
+/// Filter: checks a node, with what PreFilter has found out.
+///
+/// For preemption and for nominated pods, the node is a copy with fewer or more pods than it has in
+/// the snapshot: see [`NodeInfo::supposed`].
 pub type NodeFilter<'a> = Box<dyn Fn(&NodeInfo) -> Verdict + 'a>;
 
-/// The result of PreFilter.
-pub struct PreFilterResult<'a> {
-    /// Whether the pod can fit on any node.
-    pub verdict: Verdict,
-    /// The only nodes where the pod can fit, if the plugin knows them. `None` means all nodes.
-    pub node_names: Option<BTreeSet<String>>,
-    /// Runs after the Filter functions of all plugins.
-    pub filter: Option<NodeFilter<'a>>,
-}
+/// The result of PreFilter. `Ok(None)` means that the pod fits on every node.
+pub type PreFilterResult<'a> = Result<Option<NodeFilter<'a>>, Refusal>;
 
-impl From<Verdict> for PreFilterResult<'_> {
-    fn from(verdict: Verdict) -> Self {
-        Self { verdict, node_names: None, filter: None }
-    }
-}
-
-/// Why no node fits a pod. Its text is the message of the condition and of the event.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FitError {
-    /// The number of nodes in the cluster.
-    pub nodes: usize,
-    /// The number of nodes for each reason.
-    pub reasons: BTreeMap<String, usize>,
-    /// Why PreFilter refused the pod.
-    pub pre_filter: Option<String>,
-    /// The plugins that refused the pod.
-    pub plugins: BTreeSet<&'static str>,
-}
-
-impl fmt::Display for FitError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.nodes == 0 {
-            return f.write_str("no nodes available to schedule pods");
-        }
-        write!(f, "0/{} nodes are available", self.nodes)?;
-        let mut parts: Vec<String> = self.reasons.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
-        parts.sort();
-        if let Some(reason) = &self.pre_filter {
-            parts.insert(0, reason.clone());
-        }
-        if !parts.is_empty() {
-            write!(f, ": {}", parts.join(", "))?;
-        }
-        f.write_str(".")
-    }
-}
-
-/// Returns the score of a node; higher is better.
+/// Score: rates a node, with what PreScore has found out. Higher is better.
 pub type NodeScore<'a> = Box<dyn Fn(&NodeInfo) -> i64 + 'a>;
 
-/// The Score and PreScore extension points.
-pub struct Score {
-    /// Weight of the normalized score.
-    pub weight: i64,
-    /// PreScore: prepares the scores for a pod. `None` if the plugin has no preference. Without
-    /// `normalize`, scores must be 0 to 100.
-    pub pre_score: for<'a> fn(&'a PodInfo, &'a Snapshot) -> Option<NodeScore<'a>>,
-    /// Scales the scores of all nodes to 0 to 100.
-    pub normalize: Option<fn(&mut [i64])>,
-}
+/// What plugins keep for one attempt to schedule a pod: at most one value of each type.
+#[derive(Clone, Default)]
+pub struct CycleState(Vec<Arc<dyn Any + Send + Sync>>);
 
-/// A plugin of the scheduling cycle: a function for each extension point that it uses.
-pub struct Plugin {
-    /// The plugin's name in kube-scheduler.
-    pub name: &'static str,
-    /// The events after which a pod that this plugin refused is tried again.
-    pub events_to_register: &'static [ClusterEvent],
-    /// PreEnqueue: whether the pod may enter the active queue.
-    pub pre_enqueue: Option<fn(&Pod) -> Verdict>,
-    /// PreFilter: checks the pod before any node.
-    pub pre_filter: Option<for<'a> fn(&'a PodInfo, &'a Snapshot) -> PreFilterResult<'a>>,
-    /// Filter: checks whether the pod fits on a node.
-    pub filter: Option<fn(&PodInfo, &NodeInfo) -> Verdict>,
-    /// Score: ranks the nodes that fit.
-    pub score: Option<Score>,
-}
+impl CycleState {
+    /// Keeps a value, instead of an earlier one of its type.
+    pub fn write<T: Any + Send + Sync>(&mut self, value: T) {
+        self.0.retain(|held| !held.is::<T>());
+        self.0.push(Arc::new(value));
+    }
 
-impl Plugin {
-    /// A plugin without any function.
-    pub const fn named(name: &'static str, events_to_register: &'static [ClusterEvent]) -> Self {
-        Self { name, events_to_register, pre_enqueue: None, pre_filter: None, filter: None, score: None }
+    /// The value of a type.
+    pub fn read<T: Any>(&self) -> Option<&T> {
+        self.0.iter().find_map(|held| held.downcast_ref())
     }
 }
 
-/// A plugin of the binding cycle. Its methods run in this order. `unreserve` runs if a later one
-/// fails.
-pub trait BindPlugin: Send + Sync + 'static {
-    /// The plugin's name in kube-scheduler.
-    fn name(&self) -> &'static str;
+/// The inputs of the pure extension points.
+#[derive(Clone, Copy)]
+pub struct Cycle<'a> {
+    /// The pod that needs a node.
+    pub pod: &'a PodInfo,
+    /// What the plugins have observed for it.
+    pub state: &'a CycleState,
+    /// The nodes and their pods.
+    pub snapshot: &'a Snapshot,
+}
 
-    /// Reserves what the pod needs besides the node's resources. It is part of the scheduling
-    /// cycle.
+/// The inputs of the extension points that may wait and write.
+#[derive(Clone, Copy)]
+pub struct Attempt<'a> {
+    /// Has the scheduler's rights.
+    pub client: &'a Client,
+    /// The pod that needs a node.
+    pub pod: &'a PodInfo,
+    /// What the plugins have observed and reserved for it.
+    pub state: &'a CycleState,
+}
+
+/// The result of PostFilter. Both messages are added to the pod's condition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PostFilterResult {
+    /// The plugin did nothing, so the next one tries. Preemption is the last.
+    Unchanged(Option<String>),
+    /// The plugin changed something that may let the pod fit later.
+    Changed(String),
+}
+
+/// A plugin. Its methods are the extension points, in the order in which they run. A method is only
+/// called if the plugin's [`Registration`](crate::Registration) names its point.
+///
+/// The methods that get the snapshot or a node, and `pre_enqueue`, run while the snapshot is locked.
+/// They may read informers, but must not call `Informer::record`, whose handlers need the lock.
+#[allow(unused_variables)]
+pub trait Plugin: Send + Sync + 'static {
+    /// The events after which a pod that this plugin refused may fit.
+    fn events_to_register(&self) -> &'static [EventKind] {
+        &[EventKind::Node]
+    }
+
+    /// The queueing hint: whether one such event may help this pod.
+    fn is_helped_by(&self, pod: &PodInfo, event: ClusterEvent<'_>, snapshot: &Snapshot) -> bool {
+        true
+    }
+
+    /// PreEnqueue: whether the pod may enter the active queue.
     ///
     /// # Errors
-    /// Why it cannot be reserved.
-    fn reserve(&self, _pod: &PodInfo, _node: &str) -> Result<(), String> {
+    /// Why it waits.
+    fn pre_enqueue(&self, pod: &PodInfo) -> Verdict {
         Ok(())
     }
 
-    /// Releases what `reserve` reserved. It may also be called if `reserve` did not run.
-    fn unreserve(&self, _pod: &PodInfo, _node: &str) {}
+    /// Reads from informers what the later points need to know about the pod. It always runs.
+    fn observe(&self, pod: &PodInfo, state: &mut CycleState) {}
 
-    /// Delays the binding until the pod may be bound.
-    fn permit<'a>(&'a self, _pod: &'a PodInfo, _node: &'a str) -> BoxFuture<'a, Result<(), String>> {
+    /// PreFilter: the only nodes where the pod can fit, if the plugin knows them.
+    fn node_names(&self, cycle: Cycle<'_>) -> Option<BTreeSet<String>> {
+        None
+    }
+
+    /// PreFilter: checks the pod before any node, and returns the Filter for the nodes.
+    ///
+    /// # Errors
+    /// Why the pod fits nowhere.
+    fn pre_filter<'a>(&'a self, cycle: Cycle<'a>) -> PreFilterResult<'a> {
+        Ok(None)
+    }
+
+    /// PostFilter: no node fits. The next pod waits for it.
+    fn post_filter<'a>(&'a self, attempt: Attempt<'a>) -> BoxFuture<'a, PostFilterResult> {
+        Box::pin(async { PostFilterResult::Unchanged(None) })
+    }
+
+    /// PreScore: returns the Score for the nodes that fit. `None` if the plugin has no preference.
+    fn pre_score<'a>(&'a self, cycle: Cycle<'a>, nodes: &[&NodeInfo]) -> Option<NodeScore<'a>> {
+        None
+    }
+
+    /// Scales the scores of all nodes to 0 to [`SCORE_MAX`], unless they are already.
+    fn normalize(&self, scores: &mut [i64]) {}
+
+    /// Reserve: keeps what the pod needs besides the node's resources, before the next pod's turn.
+    ///
+    /// # Errors
+    /// Why it cannot be reserved.
+    fn reserve(&self, pod: &PodInfo, state: &mut CycleState, node: &NodeInfo) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Undoes `reserve` and `pre_bind` after a failure. It is also called if they did not run.
+    fn unreserve<'a>(&'a self, attempt: Attempt<'a>, node: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
+
+    /// Permit: waits until the pod may be bound. Other pods go on. The future is dropped if the pod
+    /// is deleted, or after a quarter of an hour.
+    fn permit<'a>(&'a self, attempt: Attempt<'a>, node: &'a str) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
 
-    /// Prepares the binding, e.g. a volume.
-    fn pre_bind<'a>(&'a self, _: &'a Client, _pod: &'a PodInfo, _node: &'a str) -> BoxFuture<'a, Result<(), String>> {
+    /// PreBind: prepares the binding, e.g. a volume. Other pods go on. The future is dropped if the
+    /// pod is deleted.
+    fn pre_bind<'a>(&'a self, attempt: Attempt<'a>, node: &'a str) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
 
-    /// Binds the pod. `Ok(false)` leaves it to the next plugin.
-    fn bind<'a>(&'a self, _: &'a Client, _pod: &'a PodInfo, _node: &'a str) -> BoxFuture<'a, Result<bool, String>> {
+    /// Bind: binds the pod. `Ok(false)` leaves it to the next plugin.
+    fn bind<'a>(&'a self, attempt: Attempt<'a>, node: &'a str) -> BoxFuture<'a, Result<bool, String>> {
         Box::pin(async { Ok(false) })
     }
 
-    /// Runs after the pod was bound.
-    fn post_bind(&self, _pod: &PodInfo, _node: &str) {}
+    /// PostBind: the pod was bound.
+    fn post_bind(&self, attempt: Attempt<'_>, node: &str) {}
 }
 
-/// The plugins for the pods of one `schedulerName`.
-pub struct Profile {
-    /// `spec.schedulerName` of its pods.
-    pub scheduler_name: String,
-    /// QueueSort: which of two pending pods is scheduled first. Equal pods are scheduled in the
-    /// order of their arrival.
-    pub queue_sort: fn(&Pod, &Pod) -> Ordering,
-    /// Plugins of the scheduling cycle, in order.
-    pub plugins: Vec<Plugin>,
-    /// Plugins of the binding cycle, in order.
-    pub bind_plugins: Vec<Arc<dyn BindPlugin>>,
+/// Scales scores so that the highest is [`SCORE_MAX`]: what most plugins' `normalize` does.
+pub fn scale_to_highest(scores: &mut [i64]) {
+    let highest = scores.iter().copied().max().unwrap_or(0);
+    if highest > 0 {
+        scores.iter_mut().for_each(|score| *score = *score * SCORE_MAX / highest);
+    }
+}
+
+/// The result of a PreFilter whose Filter has only one reason to refuse a node.
+///
+/// # Errors
+/// None.
+pub fn filter_by<'a>(refusal: Refusal, fits: impl Fn(&NodeInfo) -> bool + 'a) -> PreFilterResult<'a> {
+    Ok(Some(Box::new(move |node| if fits(node) { Ok(()) } else { Err(refusal.clone()) })))
 }

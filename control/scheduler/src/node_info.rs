@@ -1,118 +1,119 @@
 //! A node and the resources that its pods use.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, Taint};
 
-use crate::pod_info::{HostPort, PodResources};
+use crate::pod_info::PodResources;
 use crate::resources::Resources;
+
+/// The place of a node in the snapshot. A later node can get the place of a removed one.
+pub(crate) type NodeId = usize;
 
 /// A node and the resources that its pods use.
 #[derive(Clone, Debug, Default)]
 pub struct NodeInfo {
-    /// The node; `None` while only its pods are known.
+    /// The node, with only `allocatable` and `declaredFeatures` in its status. `None` while only its
+    /// pods are known; plugins never see such a node.
     pub node: Option<Arc<Node>>,
     /// `status.allocatable`.
     pub allocatable: Resources,
     /// The sum of its pods' requests.
     pub requested: Resources,
-    /// The sum of its pods' requests for scoring.
-    pub(crate) non_zero_requested: Resources,
-    /// Sizes in bytes of the images on the node, by name.
-    pub(crate) images: HashMap<String, i64>,
-    /// By UID.
-    pods: BTreeMap<String, Arc<PodResources>>,
-    /// The UIDs of those with pod affinity or anti-affinity.
-    with_affinity: BTreeSet<String>,
+    /// The sums of its pods' `cpu` and `memory` for scoring.
+    pub(crate) non_zero_requested: [i64; 2],
+    pub(crate) id: NodeId,
+    name: Arc<str>,
+    pub(crate) is_unschedulable: bool,
+    /// Saves a look into the node, whose memory is elsewhere.
+    has_taints: bool,
+    pods: Vec<Arc<PodResources>>,
+    /// Pending pods for which others make room here.
+    pub(crate) nominated: Vec<Arc<PodResources>>,
+    supposed: Vec<(Arc<PodResources>, i32)>,
 }
 
 impl NodeInfo {
+    pub(crate) fn new(id: NodeId, name: Arc<str>) -> Self {
+        Self { id, name, ..Self::default() }
+    }
+
     pub(crate) fn set_node(&mut self, node: Option<Arc<Node>>) {
         let status = node.as_ref().and_then(|node| node.status.as_ref());
+        let spec = node.as_ref().and_then(|node| node.spec.as_ref());
         self.allocatable = Resources::of(status.and_then(|status| status.allocatable.as_ref()));
-        self.images = status
-            .iter()
-            .flat_map(|status| status.images.iter().flatten())
-            .flat_map(|image| image.names.iter().flatten().map(|name| (name.clone(), image.size_bytes.unwrap_or(0))))
-            .collect();
+        self.is_unschedulable = spec.is_some_and(|spec| spec.unschedulable == Some(true));
+        self.has_taints = spec.is_some_and(|spec| spec.taints.is_some());
         self.node = node;
     }
 
-    /// Returns whether the pod was there already, and now requests less of something.
-    pub(crate) fn add_pod(&mut self, uid: &str, pod: Arc<PodResources>) -> bool {
+    pub(crate) fn add_pod(&mut self, pod: Arc<PodResources>) {
         self.requested.add(&pod.requests);
-        self.non_zero_requested.add(&pod.non_zero_requests);
-        if pod.affinity.is_empty() {
-            self.with_affinity.remove(uid);
-        } else {
-            self.with_affinity.insert(uid.to_owned());
+        for (sum, amount) in self.non_zero_requested.iter_mut().zip(pod.non_zero_requests) {
+            *sum = sum.saturating_add(amount);
         }
-        let Some(replaced) = self.pods.insert(uid.to_owned(), Arc::clone(&pod)) else { return false };
-        self.subtract(&replaced);
-        replaced.requests.iter().any(|(name, amount)| amount > pod.requests.get(name))
+        self.pods.push(pod);
     }
 
-    pub(crate) fn remove_pod(&mut self, uid: &str) {
-        self.with_affinity.remove(uid);
-        if let Some(pod) = self.pods.remove(uid) {
-            self.subtract(&pod);
-        }
-    }
-
-    fn subtract(&mut self, pod: &PodResources) {
+    pub(crate) fn remove_pod(&mut self, pod: &Arc<PodResources>) {
+        let Some(at) = self.pods.iter().rposition(|held| Arc::ptr_eq(held, pod)) else { return };
+        self.pods.swap_remove(at);
         self.requested.subtract(&pod.requests);
-        self.non_zero_requested.subtract(&pod.non_zero_requests);
+        for (sum, amount) in self.non_zero_requested.iter_mut().zip(pod.non_zero_requests) {
+            *sum = sum.saturating_sub(amount);
+        }
+    }
+
+    /// Adds a pod to a copy of the node (1), or removes one (-1).
+    pub(crate) fn suppose(&mut self, pod: &Arc<PodResources>, change: i32) {
+        if change > 0 {
+            self.add_pod(Arc::clone(pod));
+        } else {
+            self.remove_pod(pod);
+        }
+        match self.supposed.iter().rposition(|(held, _)| Arc::ptr_eq(held, pod)) {
+            Some(at) => drop(self.supposed.swap_remove(at)),
+            None => self.supposed.push((Arc::clone(pod), change)),
+        }
+    }
+
+    /// The pods that this copy has more (1) or fewer (-1) than the node in the snapshot. A filter that
+    /// has counted pods of the snapshot corrects its count by these.
+    pub fn supposed(&self) -> impl Iterator<Item = (&PodResources, i32)> {
+        self.supposed.iter().map(|(pod, change)| (pod.as_ref(), *change))
+    }
+
+    /// The nominated pods whose room a pod must not take: the others with at least its priority.
+    pub(crate) fn nominated_before<'a>(&'a self, pod: &'a PodResources) -> impl Iterator<Item = &'a Arc<PodResources>> {
+        self.nominated.iter().filter(|other| other.priority >= pod.priority && other.uid != pod.uid)
     }
 
     pub(crate) fn is_unused(&self) -> bool {
-        self.node.is_none() && self.pods.is_empty()
+        self.node.is_none() && self.pods.is_empty() && self.nominated.is_empty()
     }
 
-    /// The number of pods on the node.
-    pub fn pod_count(&self) -> usize {
-        self.pods.len()
-    }
-
-    pub(crate) fn pods_by_uid(&self) -> impl Iterator<Item = (&String, &Arc<PodResources>)> {
-        self.pods.iter()
-    }
-
-    pub(crate) fn pods(&self) -> impl Iterator<Item = &PodResources> {
-        self.pods.values().map(Arc::as_ref)
-    }
-
-    /// The pods with pod affinity or anti-affinity.
-    pub(crate) fn pods_with_affinity(&self) -> impl Iterator<Item = &PodResources> {
-        self.with_affinity.iter().filter_map(|uid| self.pods.get(uid)).map(Arc::as_ref)
-    }
-
-    pub(crate) fn host_ports(&self) -> impl Iterator<Item = &HostPort> {
-        self.pods.values().flat_map(|pod| &pod.host_ports)
+    /// The pods on the node, in no order.
+    pub fn pods(&self) -> &[Arc<PodResources>] {
+        &self.pods
     }
 
     /// `NAMESPACE/NAME` of the claims that its pods use.
     pub(crate) fn claims(&self) -> impl Iterator<Item = &String> {
-        self.pods.values().flat_map(|pod| &pod.claims)
+        self.pods.iter().flat_map(|pod| &pod.claims)
     }
 
     /// The name of the node.
     pub fn name(&self) -> &str {
-        self.node.as_ref().and_then(|node| node.metadata.name.as_deref()).unwrap_or_default()
+        &self.name
     }
 
     /// The value of a label of the node.
-    pub(crate) fn label(&self, key: &str) -> Option<&str> {
+    pub fn label(&self, key: &str) -> Option<&str> {
         self.node.as_ref()?.metadata.labels.as_ref()?.get(key).map(String::as_str)
     }
 
     pub(crate) fn taints(&self) -> &[Taint] {
-        let spec = self.node.as_ref().and_then(|node| node.spec.as_ref());
+        let spec = self.node.as_ref().filter(|_| self.has_taints).and_then(|node| node.spec.as_ref());
         spec.and_then(|spec| spec.taints.as_deref()).unwrap_or_default()
-    }
-
-    pub(crate) fn is_unschedulable(&self) -> bool {
-        let spec = self.node.as_ref().and_then(|node| node.spec.as_ref());
-        spec.and_then(|spec| spec.unschedulable).unwrap_or(false)
     }
 }

@@ -1,15 +1,16 @@
 //! Chooses a node for a pod: the pure part of the scheduling cycle.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fmt;
 
-use crate::cache::Snapshot;
-use crate::framework::{FitError, NodeFilter, PreFilterResult, Profile, Verdict};
+use crate::framework::{Cycle, NodeFilter, Refusal, SCORE_MAX};
 use crate::node_info::NodeInfo;
-use crate::pod_info::PodInfo;
+use crate::profile::{Enabled, Point, Profile};
 
 /// In clusters with fewer nodes, all nodes are evaluated.
 const FEASIBLE_NODES_MIN: usize = 100;
+/// Stands for the plugin in refusals by extenders.
+pub(crate) const EXTENDER: &str = "Extender";
 
 /// Inputs that differ in each cycle. They are arguments, so that the decision itself is
 /// deterministic.
@@ -20,6 +21,14 @@ pub struct Hints {
     pub start: usize,
     /// Chooses between nodes with equal scores.
     pub seed: u64,
+}
+
+impl Hints {
+    /// The hints for the cycle after one that has evaluated so many nodes.
+    #[must_use]
+    pub fn next(self, evaluated: usize) -> Self {
+        Self { start: self.start.wrapping_add(evaluated), seed: crate::selector::token(self.seed) }
+    }
 }
 
 /// The node for a pod.
@@ -33,158 +42,245 @@ pub struct ScheduleResult {
     pub feasible: usize,
 }
 
+/// Why no node fits a pod. Its text is the message of the condition and of the event.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FitError {
+    /// The number of nodes in the cluster.
+    pub nodes: usize,
+    /// The number of nodes for each reason.
+    pub reasons: BTreeMap<String, usize>,
+    /// Why PreFilter refused the pod.
+    pub pre_filter: Option<String>,
+    /// The plugins that refused the pod.
+    pub plugins: BTreeSet<&'static str>,
+    /// The number of nodes on which preemption may help.
+    pub resolvable: usize,
+}
+
+impl FitError {
+    /// Counts a node.
+    pub(crate) fn count(&mut self, refusal: &Refusal) {
+        self.resolvable += usize::from(refusal.is_resolvable);
+        for reason in refusal.reasons() {
+            match self.reasons.get_mut(reason) {
+                Some(nodes) => *nodes += 1,
+                None => drop(self.reasons.insert(reason.to_owned(), 1)),
+            }
+        }
+    }
+}
+
+impl fmt::Display for FitError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.nodes == 0 {
+            return f.write_str("no nodes available to schedule pods");
+        }
+        let mut parts: Vec<String> = self.reasons.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
+        parts.sort();
+        parts.extend(self.pre_filter.clone());
+        write!(f, "0/{} nodes are available:", self.nodes)?;
+        if parts.is_empty() { Ok(()) } else { write!(f, " {}.", parts.join(", ")) }
+    }
+}
+
+/// What the extenders said about the nodes that fit, by name: a weighted score, or a refusal.
+pub(crate) type Extended = HashMap<String, Result<i64, Refusal>>;
+
 /// Chooses a node for a pod.
 ///
 /// # Errors
 /// No node fits.
-pub fn plan(profile: &Profile, snapshot: &Snapshot, pod: &PodInfo, hints: Hints) -> Result<ScheduleResult, FitError> {
-    let nodes: Vec<&Arc<NodeInfo>> = snapshot.nodes().collect();
-    let mut error = FitError { nodes: nodes.len(), ..FitError::default() };
-    if nodes.is_empty() {
-        // Any new node may help. The plugins decide which events make the pod active again, so all
-        // of them are listed.
-        error.plugins.extend(profile.plugins.iter().filter(|plugin| plugin.filter.is_some()).map(|plugin| plugin.name));
-        return Err(error);
+pub fn plan(profile: &Profile, cycle: Cycle<'_>, hints: Hints) -> Result<ScheduleResult, FitError> {
+    let filters = Filters::new(profile, cycle)?;
+    if let Some(node) = filters.nominated_node() {
+        return Ok(ScheduleResult { node: node.name().to_owned(), evaluated: 1, feasible: 1 });
     }
-    let Some(prepared) = pre_filter(profile, snapshot, pod, &mut error) else { return Err(error) };
-    let (feasible, evaluated) = filter(profile, &nodes, pod, &prepared, hints, &mut error);
-    let node = match feasible.as_slice() {
-        [] => return Err(error),
-        [one] => one.name(),
-        several => select_host(profile, snapshot, pod, several, hints.seed),
-    };
-    Ok(ScheduleResult { node: node.to_owned(), evaluated, feasible: feasible.len() })
+    let (feasible, evaluated) = filters.feasible(profile, hints.start);
+    let node = select_host(profile, cycle, &feasible, vec![0; feasible.len()], hints.seed);
+    let node = node.ok_or_else(|| filters.diagnose(&Extended::new()))?;
+    Ok(ScheduleResult { node: node.name().to_owned(), evaluated, feasible: feasible.len() })
 }
 
-/// Whether a pod fits on a node.
-pub(crate) fn fits(profile: &Profile, snapshot: &Snapshot, pod: &PodInfo, node: &str) -> bool {
-    let Some(info) = snapshot.node(node) else { return false };
-    pre_filter(profile, snapshot, pod, &mut FitError::default()).is_some_and(|prepared| {
-        prepared.node_names.as_ref().is_none_or(|names| names.contains(node))
-            && first_refusal(profile, &prepared, pod, info).is_none()
-    })
+/// The names of the nodes about which extenders are asked.
+pub(crate) fn plan_feasible(profile: &Profile, cycle: Cycle<'_>, hints: Hints) -> Vec<String> {
+    let Ok(filters) = Filters::new(profile, cycle) else { return Vec::new() };
+    let nodes = filters.feasible(profile, hints.start).0.into_iter().chain(filters.nominated_node());
+    nodes.map(NodeInfo::name).collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
+}
+
+/// Like [`plan`], among the nodes that the extenders have accepted. These are checked again, because
+/// they may have changed meanwhile.
+pub(crate) fn plan_extended(
+    profile: &Profile,
+    cycle: Cycle<'_>,
+    hints: Hints,
+    extended: &Extended,
+) -> Result<ScheduleResult, FitError> {
+    let filters = Filters::new(profile, cycle)?;
+    let accepted = extended.iter().filter_map(|(name, said)| Some((cycle.snapshot.node(name)?, *said.as_ref().ok()?)));
+    let mut accepted: Vec<_> = accepted.filter(|(node, _)| filters.check(node).is_ok()).collect();
+    accepted.sort_by_key(|(node, _)| node.id);
+    let (feasible, scores): (Vec<_>, Vec<_>) = accepted.into_iter().unzip();
+    let nominated = filters.nominated_node().filter(|nominated| feasible.iter().any(|node| node.id == nominated.id));
+    let node = nominated.or_else(|| select_host(profile, cycle, &feasible, scores, hints.seed));
+    let node = node.ok_or_else(|| filters.diagnose(extended))?;
+    Ok(ScheduleResult { node: node.name().to_owned(), evaluated: extended.len(), feasible: feasible.len() })
 }
 
 /// What the PreFilter plugins have found out about a pod.
-#[derive(Default)]
-struct Prepared<'a> {
-    /// The nodes to evaluate; `None` means all nodes.
-    node_names: Option<BTreeSet<String>>,
+pub(crate) struct Filters<'a> {
+    cycle: Cycle<'a>,
+    /// The only nodes to evaluate, and the plugins that said so. `None` means all nodes.
+    named: Option<(BTreeSet<String>, Vec<&'static str>)>,
     /// With the names of their plugins.
     filters: Vec<(&'static str, NodeFilter<'a>)>,
 }
 
-/// Runs the PreFilter plugins. Returns `None` if one refuses the pod.
-fn pre_filter<'a>(
-    profile: &Profile,
-    snapshot: &'a Snapshot,
-    pod: &'a PodInfo,
-    error: &mut FitError,
-) -> Option<Prepared<'a>> {
-    let mut prepared = Prepared::default();
-    for plugin in &profile.plugins {
-        let Some(pre_filter) = plugin.pre_filter else { continue };
-        let PreFilterResult { verdict, node_names, filter } = pre_filter(pod, snapshot);
-        if let Verdict::Unschedulable(reasons) = verdict {
-            error.pre_filter = Some(reasons.join(", "));
-            error.plugins.insert(plugin.name);
-            return None;
+impl<'a> Filters<'a> {
+    /// Runs the PreFilter plugins.
+    pub(crate) fn new(profile: &'a Profile, cycle: Cycle<'a>) -> Result<Self, FitError> {
+        let mut this = Self { cycle, named: None, filters: Vec::new() };
+        for Enabled { name, plugin, .. } in profile.at(Point::Filter) {
+            let filter = plugin.pre_filter(cycle).map_err(|refusal| FitError {
+                nodes: cycle.snapshot.nodes().len(),
+                pre_filter: Some(refusal.message()),
+                plugins: [*name].into(),
+                ..FitError::default()
+            })?;
+            this.filters.extend(filter.map(|filter| (*name, filter)));
+            if let Some(own) = plugin.node_names(cycle) {
+                let (names, plugins) = this.named.get_or_insert_with(|| (own.clone(), Vec::new()));
+                names.retain(|name| own.contains(name));
+                plugins.push(name);
+            }
         }
-        prepared.filters.extend(filter.map(|filter| (plugin.name, filter)));
-        if let Some(named) = node_names {
-            prepared.node_names = Some(match prepared.node_names {
-                Some(node_names) => node_names.intersection(&named).cloned().collect(),
-                None => named,
-            });
-            // This plugin refuses all other nodes.
-            error.plugins.insert(plugin.name);
-        }
+        Ok(this)
     }
-    Some(prepared)
-}
 
-fn filter<'a>(
-    profile: &Profile,
-    nodes: &[&'a Arc<NodeInfo>],
-    pod: &PodInfo,
-    prepared: &Prepared<'_>,
-    hints: Hints,
-    error: &mut FitError,
-) -> (Vec<&'a Arc<NodeInfo>>, usize) {
-    let enough = num_feasible_nodes_to_find(nodes.len());
-    let mut feasible = Vec::new();
-    let mut evaluated = 0;
-    for offset in 0..nodes.len() {
-        let node = nodes[(hints.start.wrapping_add(offset)) % nodes.len()];
-        if prepared.node_names.as_ref().is_some_and(|node_names| !node_names.contains(node.name())) {
-            *error.reasons.entry("node(s) didn't satisfy plugin(s) [NodeAffinity]".to_owned()).or_default() += 1;
-            continue;
+    /// The first plugin that refuses a node. The pod must fit with the nominated pods, and without
+    /// them, because they may never come.
+    #[inline]
+    pub(crate) fn check(&self, node: &NodeInfo) -> Result<(), (&'static str, Refusal)> {
+        if let Some((_, plugins)) = self.named.as_ref().filter(|(names, _)| !names.contains(node.name())) {
+            let reason = format!("node(s) didn't satisfy plugin(s) [{}]", plugins.join(" "));
+            return Err((plugins[0], Refusal::unresolvable(reason)));
         }
-        evaluated += 1;
-        match first_refusal(profile, prepared, pod, node) {
-            None => feasible.push(node),
-            Some((plugin, reasons)) => {
-                error.plugins.insert(plugin);
-                for reason in reasons {
-                    *error.reasons.entry(reason).or_default() += 1;
+        if let Some(crowded) = self.with_nominated(node) {
+            self.check_as_it_is(&crowded)?;
+        }
+        self.check_as_it_is(node)
+    }
+
+    /// All plugins that refuse a node.
+    pub(crate) fn refusals(&self, node: &NodeInfo) -> Vec<(&'static str, Refusal)> {
+        let crowded = self.with_nominated(node);
+        let refusal =
+            |filter: &NodeFilter<'_>| crowded.as_deref().into_iter().chain([node]).find_map(|node| filter(node).err());
+        self.filters.iter().filter_map(|(name, filter)| Some((*name, refusal(filter)?))).collect()
+    }
+
+    #[inline]
+    fn check_as_it_is(&self, node: &NodeInfo) -> Result<(), (&'static str, Refusal)> {
+        for (name, filter) in &self.filters {
+            if let Err(refusal) = filter(node) {
+                return Err((name, refusal));
+            }
+        }
+        Ok(())
+    }
+
+    /// A copy of the node with the nominated pods whose room this one must not take, if there are any.
+    #[inline]
+    fn with_nominated(&self, node: &NodeInfo) -> Option<Box<NodeInfo>> {
+        let mut copy = None;
+        for other in node.nominated_before(&self.cycle.pod.resources) {
+            copy.get_or_insert_with(|| Box::new(node.clone())).suppose(other, 1);
+        }
+        copy
+    }
+
+    /// The node on which others have made room for the pod, if it fits there.
+    fn nominated_node(&self) -> Option<&'a NodeInfo> {
+        self.cycle.snapshot.nominated_node(self.cycle.pod.uid()).filter(|node| self.check(node).is_ok())
+    }
+
+    /// Enough nodes that fit, and how many were evaluated to find them.
+    fn feasible(&self, profile: &Profile, start: usize) -> (Vec<&'a NodeInfo>, usize) {
+        let snapshot = self.cycle.snapshot;
+        if let Some((names, _)) = &self.named {
+            let nodes = names.iter().filter_map(|name| snapshot.node(name));
+            return (nodes.filter(|node| self.check(node).is_ok()).collect(), names.len());
+        }
+        let enough = num_feasible_nodes_to_find(snapshot.nodes().len(), profile.percentage_of_nodes_to_score);
+        let (mut feasible, mut evaluated) = (Vec::with_capacity(enough), 0);
+        for node in snapshot.nodes_from(start) {
+            evaluated += 1;
+            if self.check(node).is_ok() {
+                feasible.push(node);
+                if feasible.len() == enough {
+                    break;
                 }
             }
         }
-        if feasible.len() >= enough {
-            break;
-        }
+        (feasible, evaluated)
     }
-    (feasible, evaluated)
+
+    /// Counts the reasons of all nodes.
+    fn diagnose(&self, extended: &Extended) -> FitError {
+        let mut error = FitError { nodes: self.cycle.snapshot.nodes().len(), ..FitError::default() };
+        for node in self.cycle.snapshot.nodes() {
+            let by_extender = || Some((EXTENDER, extended.get(node.name())?.clone().err()?));
+            // A node without a refusal was not among those that the extenders saw.
+            let (plugin, refusal) = self.check(node).err().or_else(by_extender).unzip();
+            error.plugins.insert(plugin.unwrap_or(EXTENDER));
+            refusal.iter().for_each(|refusal| error.count(refusal));
+        }
+        error
+    }
 }
 
-fn first_refusal(
-    profile: &Profile,
-    prepared: &Prepared<'_>,
-    pod: &PodInfo,
-    node: &NodeInfo,
-) -> Option<(&'static str, Vec<String>)> {
-    let own = profile.plugins.iter().filter_map(|plugin| Some((plugin.name, plugin.filter?(pod, node))));
-    let verdicts = own.chain(prepared.filters.iter().map(|(name, filter)| (*name, filter(node))));
-    verdicts.into_iter().find_map(|(name, verdict)| match verdict {
-        Verdict::Fits => None,
-        Verdict::Unschedulable(reasons) => Some((name, reasons)),
+/// How many nodes that fit are enough: all nodes in small clusters, and by default a share that
+/// falls from 50 % to 5 % in large ones.
+fn num_feasible_nodes_to_find(nodes: usize, percentage: usize) -> usize {
+    let percentage = if percentage == 0 { 50usize.saturating_sub(nodes / 125).max(5) } else { percentage };
+    (nodes * percentage / 100).max(FEASIBLE_NODES_MIN).min(nodes)
+}
+
+/// For each plugin with a preference, its scores of the nodes, from 0 to [`SCORE_MAX`].
+pub(crate) fn scores<'a>(
+    profile: &'a Profile,
+    cycle: Cycle<'a>,
+    nodes: &'a [&'a NodeInfo],
+) -> impl Iterator<Item = (&'a Enabled, Vec<i64>)> {
+    profile.at(Point::Score).iter().filter_map(move |enabled| {
+        let score = enabled.plugin.pre_score(cycle, nodes)?;
+        let mut scores: Vec<i64> = nodes.iter().map(|node| score(node)).collect();
+        enabled.plugin.normalize(&mut scores);
+        debug_assert!(scores.iter().all(|score| (0..=SCORE_MAX).contains(score)), "{}: {scores:?}", enabled.name);
+        Some((enabled, scores))
     })
 }
 
-/// How many nodes that fit are enough: all nodes in small clusters, and a share that falls from
-/// 50 % to 5 % in large ones.
-fn num_feasible_nodes_to_find(nodes: usize) -> usize {
-    if nodes < FEASIBLE_NODES_MIN {
-        return nodes;
-    }
-    let percent = 50usize.saturating_sub(nodes / 125).max(5);
-    (nodes * percent / 100).max(FEASIBLE_NODES_MIN)
-}
-
+/// One of the nodes with the highest total. `totals` begin with the scores of the extenders.
 fn select_host<'a>(
     profile: &Profile,
-    snapshot: &Snapshot,
-    pod: &PodInfo,
-    nodes: &[&'a Arc<NodeInfo>],
+    cycle: Cycle<'_>,
+    nodes: &[&'a NodeInfo],
+    mut totals: Vec<i64>,
     seed: u64,
-) -> &'a str {
-    let mut totals = vec![0i64; nodes.len()];
-    for plugin in &profile.plugins {
-        let Some(score) = &plugin.score else { continue };
-        let Some(score_node) = (score.pre_score)(pod, snapshot) else { continue };
-        let mut scores: Vec<i64> = nodes.iter().map(|node| score_node(node)).collect();
-        if let Some(normalize) = score.normalize {
-            normalize(&mut scores);
-        }
-        for (total, score_of_node) in totals.iter_mut().zip(scores) {
-            *total += score.weight * score_of_node.clamp(0, 100);
+) -> Option<&'a NodeInfo> {
+    if nodes.len() <= 1 {
+        return nodes.first().copied();
+    }
+    for (enabled, scores) in scores(profile, cycle, nodes) {
+        for (total, score) in totals.iter_mut().zip(scores) {
+            *total += enabled.weight * score;
         }
     }
-    let highest = totals.iter().copied().max().unwrap_or(0);
-    let ties: Vec<_> = (0..nodes.len()).filter(|index| totals[*index] == highest).collect();
-    let pick = seed % u64::try_from(ties.len().max(1)).unwrap_or(1);
-    let index = ties.get(usize::try_from(pick).unwrap_or(0)).copied().unwrap_or(0);
-    nodes[index].name()
+    let highest = totals.iter().max()?;
+    let mut ties = nodes.iter().zip(&totals).filter(|(_, total)| *total == highest);
+    let pick = seed % ties.clone().count() as u64;
+    ties.nth(pick as usize).map(|(node, _)| *node)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The default plugins, in kube-scheduler's order and with its weights.
 
 mod affinity;
+mod balanced;
 mod fit;
 mod image;
 mod node;
@@ -10,84 +11,85 @@ mod taints;
 mod topology_spread;
 mod volumes;
 
-use std::cmp::Ordering;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Binding, ObjectReference, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::Api;
 use kube::api::PostParams;
 use kube::core::Status;
-use kube::{Api, Client};
 
-use crate::framework::{BindPlugin, ClusterEvent, Plugin, Profile, Verdict};
+use crate::framework::{Attempt, EventKind, Plugin, Refusal, Verdict};
 use crate::pod_info::PodInfo;
+use crate::profile::Point::{Bind, Filter, PostBind, PostFilter, PreBind, PreEnqueue, QueueSort, Reserve, Score};
+use crate::profile::{Make, Point, Registration};
 pub use affinity::selects_node;
 pub use taints::tolerates;
+pub(crate) use taints::tolerates_node;
 
-/// The plugins of the scheduling cycle.
-pub fn default_plugins() -> Vec<Plugin> {
+/// The name under which a profile enables preemption, which is a step of the loop.
+pub(crate) const PREEMPTION: &str = "DefaultPreemption";
+/// The plugin that leaves out the resources of extenders.
+pub(crate) const RESOURCES_FIT: &str = "NodeResourcesFit";
+
+/// The built-in plugins.
+pub fn default_plugins() -> Vec<Registration> {
+    let plugin = |name, points: &'static [Point], weight, make: Make| Registration { name, points, weight, make };
     vec![
-        gates(),
-        node::unschedulable(),
-        node::name(),
-        taints::plugin(),
-        affinity::plugin(),
-        ports::plugin(),
-        fit::fit(),
-        fit::balanced(),
-        volumes::restrictions(),
-        volumes::limits(),
-        volumes::binding(),
-        volumes::zone(),
-        topology_spread::plugin(),
-        pod_affinity::plugin(),
-        image::plugin(),
+        plugin("SchedulingGates", &[PreEnqueue], 1, |args, _| args.none(SchedulingGates)),
+        plugin("PrioritySort", &[QueueSort], 1, |args, _| args.none(BuiltIn)),
+        plugin("NodeUnschedulable", &[Filter], 1, |args, _| args.none(node::NodeUnschedulable)),
+        plugin("NodeName", &[Filter], 1, |args, _| args.none(node::NodeName)),
+        plugin("TaintToleration", &[Filter, Score], 3, |args, _| args.none(taints::TaintToleration)),
+        plugin("NodeAffinity", &[Filter, Score], 2, affinity::make),
+        plugin("NodePorts", &[Filter], 1, |args, _| args.none(ports::NodePorts)),
+        plugin(RESOURCES_FIT, &[Filter, Score], 1, fit::make),
+        plugin("VolumeRestrictions", &[Filter], 1, volumes::restrictions),
+        plugin("NodeVolumeLimits", &[Filter], 1, volumes::limits),
+        plugin("VolumeBinding", &[Filter, Score, Reserve, PreBind, PostBind], 1, volumes::binding),
+        plugin("VolumeZone", &[Filter], 1, volumes::zone),
+        plugin("PodTopologySpread", &[Filter, Score], 2, topology_spread::make),
+        plugin("InterPodAffinity", &[Filter, Score], 2, pod_affinity::make),
+        plugin(PREEMPTION, &[PostFilter], 1, |_, _| Ok(Arc::new(BuiltIn))),
+        plugin("NodeResourcesBalancedAllocation", &[Score], 1, balanced::make),
+        plugin("ImageLocality", &[Score], 1, |args, _| args.none(image::ImageLocality)),
+        plugin("DefaultBinder", &[Bind], 1, |args, _| args.none(DefaultBinder)),
+        plugin("NodeDeclaredFeatures", &[Filter], 1, |args, _| args.none(node::NodeDeclaredFeatures)),
     ]
 }
 
-impl Default for Profile {
-    fn default() -> Self {
-        Self {
-            scheduler_name: "default-scheduler".to_owned(),
-            queue_sort: priority_sort,
-            plugins: default_plugins(),
-            bind_plugins: vec![Arc::new(DefaultBinder)],
-        }
+/// The name of something that the queue or the loop does itself.
+struct BuiltIn;
+
+impl Plugin for BuiltIn {}
+
+/// Keeps a pod out of the queue while it has `schedulingGates`.
+struct SchedulingGates;
+
+impl Plugin for SchedulingGates {
+    fn events_to_register(&self) -> &'static [EventKind] {
+        &[]
     }
-}
 
-/// Higher priority first.
-fn priority_sort(a: &Pod, b: &Pod) -> Ordering {
-    let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
-    priority(b).cmp(&priority(a))
-}
-
-fn gates() -> Plugin {
-    let mut plugin = Plugin::named("SchedulingGates", &[ClusterEvent::PodChanged]);
-    plugin.pre_enqueue = Some(|pod| {
-        let gates = pod.spec.as_ref().and_then(|spec| spec.scheduling_gates.as_deref()).unwrap_or_default();
+    fn pre_enqueue(&self, pod: &PodInfo) -> Verdict {
+        let gates = pod.spec().and_then(|spec| spec.scheduling_gates.as_deref()).unwrap_or_default();
         if gates.is_empty() {
-            return Verdict::Fits;
+            return Ok(());
         }
         let names: Vec<_> = gates.iter().map(|gate| gate.name.as_str()).collect();
-        Verdict::no(format!("waiting for scheduling gates: [{}]", names.join(" ")))
-    });
-    plugin
+        Err(Refusal::unresolvable(format!("waiting for scheduling gates: [{}]", names.join(" "))))
+    }
 }
 
 /// Binds a pod by creating a Binding.
 struct DefaultBinder;
 
-impl BindPlugin for DefaultBinder {
-    fn name(&self) -> &'static str {
-        "DefaultBinder"
-    }
-
-    fn bind<'a>(&'a self, client: &'a Client, pod: &'a PodInfo, node: &'a str) -> BoxFuture<'a, Result<bool, String>> {
+impl Plugin for DefaultBinder {
+    fn bind<'a>(&'a self, attempt: Attempt<'a>, node: &'a str) -> BoxFuture<'a, Result<bool, String>> {
         Box::pin(async move {
+            let Attempt { client, pod, .. } = attempt;
             let meta = &pod.pod.metadata;
-            let name = meta.name.clone().unwrap_or_default();
             let binding = Binding {
                 metadata: ObjectMeta {
                     namespace: meta.namespace.clone(),
@@ -101,9 +103,12 @@ impl BindPlugin for DefaultBinder {
                     ..ObjectReference::default()
                 },
             };
-            let api: Api<Pod> = Api::namespaced(client.clone(), meta.namespace.as_deref().unwrap_or_default());
-            let answer = api.create_subresource::<_, Status>("binding", &name, &PostParams::default(), &binding).await;
-            answer.map(|_| true).map_err(|error| error.to_string())
+            let api: Api<Pod> = Api::namespaced(client.clone(), pod.namespace());
+            match api.create_subresource::<_, Status>("binding", pod.name(), &PostParams::default(), &binding).await {
+                Ok(_) => Ok(true),
+                Err(kube::Error::Api(status)) => Err(status.message),
+                Err(error) => Err(error.to_string()),
+            }
         })
     }
 }

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Volume};
 use skep_registry::{effective_spec, pod_claims};
 
-use crate::affinity_term::AffinityTerms;
+use crate::affinity_term::{AffinityTerm, TermKind, affinity_terms};
 use crate::resources::{Resources, pod_non_zero_requests, pod_requests};
-use crate::volumes::PodVolumes;
+
+/// The reason of the condition `DisruptionTarget` of a victim.
+pub(crate) const PREEMPTED: &str = "PreemptionByScheduler";
 
 /// A `hostPort` of a pod.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -29,58 +31,105 @@ impl HostPort {
     }
 }
 
+/// A disk that a pod names itself, and that two pods of a node can only share for reading.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Disk {
+    name: String,
+    is_read_only: bool,
+}
+
+impl Disk {
+    /// Whether pods with these disks cannot run on the same node.
+    pub(crate) fn conflicts(&self, other: &Self) -> bool {
+        self.name == other.name && !(self.is_read_only && other.is_read_only)
+    }
+}
+
+/// What selectors and affinity see of a pod. The pods of a workload usually share one class.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct PodClass {
+    pub(crate) namespace: String,
+    pub(crate) labels: BTreeMap<String, String>,
+    /// Whether the pod is being deleted.
+    pub(crate) is_terminating: bool,
+    pub(crate) terms: Vec<Arc<AffinityTerm>>,
+}
+
+impl PodClass {
+    pub(crate) fn terms(&self, kind: TermKind) -> impl Iterator<Item = &Arc<AffinityTerm>> {
+        self.terms.iter().filter(move |term| term.kind == kind)
+    }
+}
+
 /// What a pod uses of its node, and what affinity depends on. Of a bound pod, the scheduler keeps
 /// nothing else.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodResources {
     /// The resource requests.
     pub requests: Resources,
-    /// The requests for scoring nodes: a container without a request counts as a small one.
-    pub(crate) non_zero_requests: Resources,
+    /// `cpu` and `memory` for scoring nodes: a container without a request counts as a small one.
+    pub(crate) non_zero_requests: [i64; 2],
     pub(crate) host_ports: Vec<HostPort>,
     /// `NAMESPACE/NAME` of its claims.
     pub(crate) claims: Vec<String>,
-    pub(crate) namespace: String,
+    pub(crate) disks: Vec<Disk>,
+    /// The UID of the pod.
+    pub uid: Arc<str>,
     pub(crate) name: String,
     pub(crate) priority: i32,
     /// When its node accepted it, or the latest time.
     pub(crate) started: Timestamp,
-    pub(crate) labels: BTreeMap<String, String>,
-    /// Whether it is being deleted.
-    pub(crate) is_terminating: bool,
-    pub(crate) affinity: AffinityTerms,
+    /// Whether it is being deleted to make room for another pod.
+    pub(crate) is_preempted: bool,
+    pub(crate) class: Arc<PodClass>,
 }
 
-/// A pod with its precomputed resource requests.
+impl PodResources {
+    pub(crate) fn new(pod: &Pod) -> Self {
+        let spec = effective_spec(pod);
+        let status = pod.status.as_ref();
+        let is_terminating = pod.metadata.deletion_timestamp.is_some();
+        let mut conditions = status.into_iter().flat_map(|status| status.conditions.iter().flatten());
+        Self {
+            requests: pod_requests(&spec),
+            non_zero_requests: pod_non_zero_requests(&spec),
+            host_ports: host_ports(&spec),
+            claims: pod_claims(pod).map(|claim| claim_key(pod, &claim.name)).collect(),
+            disks: spec.volumes.iter().flatten().flat_map(disks).collect(),
+            uid: pod.metadata.uid.as_deref().unwrap_or_default().into(),
+            name: pod.metadata.name.clone().unwrap_or_default(),
+            priority: spec.priority.unwrap_or_default(),
+            started: status.and_then(|status| status.start_time.as_ref()).map_or(Timestamp::MAX, |time| time.0),
+            is_preempted: is_terminating
+                && conditions.any(|held| held.status == "True" && held.reason.as_deref() == Some(PREEMPTED)),
+            class: Arc::new(PodClass {
+                namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+                labels: pod.metadata.labels.clone().unwrap_or_default(),
+                is_terminating,
+                terms: affinity_terms(pod),
+            }),
+        }
+    }
+
+    /// `NAMESPACE/NAME`.
+    pub(crate) fn key(&self) -> String {
+        format!("{}/{}", self.class.namespace, self.name)
+    }
+}
+
+/// A pending pod. Clones share it.
 #[derive(Clone, Debug)]
 pub struct PodInfo {
     /// The pod.
     pub pod: Arc<Pod>,
     /// What it uses of its node.
     pub resources: Arc<PodResources>,
-    /// Its volumes, while it has no node.
-    pub volumes: Arc<PodVolumes>,
 }
 
 impl PodInfo {
     /// Computes the resources of a pod.
     pub fn new(pod: Arc<Pod>) -> Self {
-        let spec = effective_spec(&pod);
-        let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
-        let resources = PodResources {
-            requests: pod_requests(&spec),
-            non_zero_requests: pod_non_zero_requests(&spec),
-            host_ports: host_ports(&spec),
-            claims: pod_claims(&pod).map(|claim| claim_key(&pod, &claim.name)).collect(),
-            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
-            name: pod.metadata.name.clone().unwrap_or_default(),
-            priority: spec.priority.unwrap_or_default(),
-            started: started.map_or(Timestamp::MAX, |time| time.0),
-            labels: pod.metadata.labels.clone().unwrap_or_default(),
-            is_terminating: pod.metadata.deletion_timestamp.is_some(),
-            affinity: AffinityTerms::new(&pod),
-        };
-        Self { pod, resources: Arc::new(resources), volumes: Arc::default() }
+        Self { resources: Arc::new(PodResources::new(&pod)), pod }
     }
 
     pub(crate) fn spec(&self) -> Option<&PodSpec> {
@@ -88,8 +137,35 @@ impl PodInfo {
     }
 
     pub(crate) fn uid(&self) -> &str {
-        self.pod.metadata.uid.as_deref().unwrap_or_default()
+        &self.resources.uid
     }
+
+    pub(crate) fn namespace(&self) -> &str {
+        &self.resources.class.namespace
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.resources.name
+    }
+
+    /// Its init containers and its containers.
+    pub(crate) fn containers(&self) -> impl Iterator<Item = &Container> {
+        self.spec().into_iter().flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers))
+    }
+}
+
+fn disks(volume: &Volume) -> Vec<Disk> {
+    let disk = |name: String, read_only: Option<bool>| Disk { name, is_read_only: read_only == Some(true) };
+    let mut disks = Vec::new();
+    disks.extend(volume.gce_persistent_disk.iter().map(|gce| disk(format!("gce/{}", gce.pd_name), gce.read_only)));
+    disks.extend(volume.aws_elastic_block_store.iter().map(|ebs| disk(format!("ebs/{}", ebs.volume_id), None)));
+    disks.extend(volume.iscsi.iter().map(|iscsi| disk(format!("iscsi/{}", iscsi.iqn), iscsi.read_only)));
+    if let Some(rbd) = &volume.rbd {
+        let pool = rbd.pool.as_deref().unwrap_or_default();
+        let at = |monitor| disk(format!("rbd/{monitor}/{pool}/{}", rbd.image), rbd.read_only);
+        disks.extend(rbd.monitors.iter().map(at));
+    }
+    disks
 }
 
 /// `NAMESPACE/NAME` of a claim in the pod's namespace.

@@ -1,138 +1,229 @@
 //! DefaultPreemption: which pods have to go so that one with a higher priority fits. The pure part.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use serde::Deserialize;
 use skep_registry::LabelSelector;
 
-use crate::cache::Snapshot;
-use crate::framework::Profile;
+use crate::framework::{Cycle, Refusal};
 use crate::node_info::NodeInfo;
-use crate::plan::fits;
-use crate::pod_info::{PodInfo, PodResources};
+use crate::plan::{Filters, FitError};
+use crate::plugins::PREEMPTION;
+use crate::pod_info::PodResources;
+use crate::profile::{Args, Profile, within};
 
-/// How many nodes with victims are compared, in clusters with more nodes. Upstream: 10 %, at least
-/// 100.
-const CANDIDATES_MIN: usize = 100;
+const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
 
-/// What a PodDisruptionBudget still allows.
-#[derive(Clone, Debug)]
-pub(crate) struct Budget {
-    namespace: String,
+/// How many nodes with victims are compared: the larger of a share and a number.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+pub(crate) struct PreemptionArgs {
+    min_candidate_nodes_percentage: usize,
+    min_candidate_nodes_absolute: usize,
+}
+
+impl Default for PreemptionArgs {
+    fn default() -> Self {
+        Self { min_candidate_nodes_percentage: 10, min_candidate_nodes_absolute: 100 }
+    }
+}
+
+impl PreemptionArgs {
+    pub(crate) fn new(args: &Args) -> Result<Self, String> {
+        let args: Self = args.parse()?;
+        let least = usize::from(args.min_candidate_nodes_absolute == 0);
+        within("minCandidateNodesPercentage", args.min_candidate_nodes_percentage, least..=100)?;
+        Ok(args)
+    }
+}
+
+/// What the PodDisruptionBudgets still allow, by namespace and name.
+#[derive(Default)]
+pub struct Budgets(HashMap<String, HashMap<String, Budget>>);
+
+struct Budget {
     selector: LabelSelector,
     allowed: i32,
     /// Pods that count as disrupted already.
     disrupted: BTreeSet<String>,
 }
 
+impl Budgets {
+    /// Adds or updates a budget; `None` removes it.
+    pub fn set(&mut self, namespace: &str, name: &str, budget: Option<&PodDisruptionBudget>) {
+        let budgets = self.0.entry(namespace.to_owned()).or_default();
+        match budget.and_then(Budget::new) {
+            Some(budget) => drop(budgets.insert(name.to_owned(), budget)),
+            None => drop(budgets.remove(name)),
+        }
+        if budgets.is_empty() {
+            self.0.remove(namespace);
+        }
+    }
+
+    /// Whether the eviction of a pod exceeds a budget, after the evictions in `used`. It is added
+    /// to these.
+    fn protects<'a>(&'a self, pod: &PodResources, used: &mut Vec<&'a Budget>) -> bool {
+        let budgets = self.0.get(&pod.class.namespace).into_iter().flat_map(HashMap::values);
+        let mut is_protected = false;
+        for budget in budgets.filter(|budget| budget.covers(pod)) {
+            used.push(budget);
+            is_protected |=
+                used.iter().filter(|one| std::ptr::eq(**one, budget)).count() as i64 > budget.allowed.into();
+        }
+        is_protected
+    }
+}
+
 impl Budget {
-    /// `None` if it covers no pods.
-    pub(crate) fn new(budget: &PodDisruptionBudget) -> Option<Self> {
+    /// `None` if it covers no pods. As upstream, that includes an empty selector.
+    fn new(budget: &PodDisruptionBudget) -> Option<Self> {
         let status = budget.status.as_ref();
         let disrupted = status.and_then(|status| status.disrupted_pods.as_ref());
+        let selector = LabelSelector::from_api(budget.spec.as_ref()?.selector.as_ref()?).ok();
         Some(Self {
-            namespace: budget.metadata.namespace.clone()?,
-            selector: LabelSelector::from_api(budget.spec.as_ref()?.selector.as_ref()?).ok()?,
+            selector: selector.filter(|selector| !selector.is_everything())?,
             allowed: status.and_then(|status| status.disruptions_allowed).unwrap_or_default(),
             disrupted: disrupted.into_iter().flat_map(|pods| pods.keys().cloned()).collect(),
         })
     }
 
     fn covers(&self, pod: &PodResources) -> bool {
-        self.namespace == pod.namespace
-            && !self.disrupted.contains(&pod.name)
-            && self.selector.matches(Some(&pod.labels))
+        !self.disrupted.contains(&pod.name) && self.selector.matches(Some(&pod.class.labels))
     }
 }
 
 /// A node, and the pods that make room on it when they go.
 #[derive(Debug)]
-pub(crate) struct Preemption {
-    pub(crate) node: String,
-    pub(crate) victims: Vec<Arc<PodResources>>,
+pub struct Candidate {
+    /// The name of the node.
+    pub node: String,
+    /// The most important one first.
+    pub victims: Vec<Arc<PodResources>>,
     /// How many of them a budget protects.
-    violations: usize,
+    pub violations: usize,
 }
 
-impl Preemption {
+impl Candidate {
     /// Upstream's order of preference: fewer protected victims, a lower highest priority, a lower
     /// sum of priorities, fewer victims, and victims that started later.
-    fn cost(&self) -> impl Ord + use<> {
+    pub fn cost(&self) -> impl Ord + use<> {
         let highest = self.victims.iter().map(|pod| pod.priority).max().unwrap_or(i32::MIN);
         // Priorities can be negative, and each victim must add something.
         let sum: i64 = self.victims.iter().map(|pod| i64::from(pod.priority) - i64::from(i32::MIN)).sum();
         let first = self.victims.iter().filter(|pod| pod.priority == highest).map(|pod| pod.started).min();
-        (self.violations, highest, sum, self.victims.len(), std::cmp::Reverse(first))
+        (self.violations, highest, sum, self.victims.len(), Reverse(first))
     }
 }
 
-/// Finds the best node for a pod that fits nowhere. `None` if it may not preempt others, if that
-/// does not help, or if victims of an earlier preemption still end on the node that it waits for.
-pub(crate) fn preempt(
-    profile: &Profile,
-    snapshot: &Snapshot,
-    pod: &PodInfo,
-    nominated: Option<&str>,
-    budgets: &[Budget],
-) -> Option<Preemption> {
-    if pod.spec().and_then(|spec| spec.preemption_policy.as_deref()) == Some("Never") {
-        return None;
-    }
-    let priority = pod.resources.priority;
-    let ends = |node: &NodeInfo| node.pods().any(|other| other.is_terminating && other.priority < priority);
-    if nominated.and_then(|name| snapshot.node(name)).is_some_and(|node| ends(node)) {
-        return None;
-    }
-    let enough = CANDIDATES_MIN.max(snapshot.nodes().count() / 10);
-    let candidates = snapshot.nodes().filter_map(|node| on_node(profile, snapshot, pod, node, budgets));
-    candidates.take(enough).min_by_key(Preemption::cost)
+/// Why a pod preempts nothing.
+#[derive(Debug, PartialEq, Eq)]
+pub enum NoPreemption {
+    /// It may not, or not yet. It keeps its nomination.
+    NotEligible(&'static str),
+    /// It helps on no node.
+    NoCandidate(FitError),
 }
 
-/// The fewest pods that have to leave a node. `None` if the pod does not fit without them either.
-fn on_node(
-    profile: &Profile,
-    snapshot: &Snapshot,
-    pod: &PodInfo,
-    node: &Arc<NodeInfo>,
-    budgets: &[Budget],
-) -> Option<Preemption> {
-    let lower: Vec<_> = node.pods_by_uid().filter(|(_, other)| other.priority < pod.resources.priority).collect();
-    let mut without = snapshot.clone();
-    for (uid, _) in &lower {
-        without.change_node(node.name(), |node| node.remove_pod(uid));
-    }
-    if lower.is_empty() || !fits(profile, &without, pod, node.name()) {
-        return None;
-    }
-    let mut budgets = budgets.to_vec();
-    let mut sorted: Vec<_> = lower
-        .into_iter()
-        .map(|(uid, other)| {
-            let mut protected = false;
-            for budget in budgets.iter_mut().filter(|budget| budget.covers(other)) {
-                budget.allowed -= 1;
-                protected |= budget.allowed < 0;
-            }
-            (protected, uid, other)
-        })
-        .collect();
-    // Those that should stay come back first.
-    sorted.sort_by_key(|(protected, _, other)| (!protected, std::cmp::Reverse(other.priority), other.started));
-    let mut preemption = Preemption { node: node.name().to_owned(), victims: Vec::new(), violations: 0 };
-    for (protected, uid, other) in sorted {
-        without.change_node(node.name(), |node| {
-            node.add_pod(uid, Arc::clone(other));
-        });
-        if !fits(profile, &without, pod, node.name()) {
-            without.change_node(node.name(), |node| node.remove_pod(uid));
-            preemption.victims.push(Arc::clone(other));
-            preemption.violations += usize::from(protected);
+impl std::fmt::Display for NoPreemption {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::NotEligible(why) => write!(f, "preemption: not eligible due to {why}."),
+            Self::NoCandidate(error) => write!(f, "preemption: {error}"),
         }
     }
-    Some(preemption)
+}
+
+/// Finds nodes on which a pod fits without some others, after [`plan`](crate::plan) has failed. It
+/// begins at the node with the index `start`. The one with the least [`Candidate::cost`] is best.
+///
+/// # Errors
+/// There is none, or the pod may not preempt others.
+pub fn plan_preemption(
+    profile: &Profile,
+    cycle: Cycle<'_>,
+    failed: &FitError,
+    budgets: &Budgets,
+    start: usize,
+) -> Result<Vec<Candidate>, NoPreemption> {
+    let Cycle { pod, snapshot, .. } = cycle;
+    if pod.spec().and_then(|spec| spec.preemption_policy.as_deref()) == Some("Never") {
+        return Err(NoPreemption::NotEligible("preemptionPolicy=Never"));
+    }
+    let mut error = FitError { nodes: snapshot.nodes().len(), ..FitError::default() };
+    let Some(filters) = Filters::new(profile, cycle).ok().filter(|_| failed.resolvable > 0) else {
+        error.reasons.insert(NOT_HELPFUL.to_owned(), error.nodes);
+        return Err(NoPreemption::NoCandidate(error));
+    };
+    let is_resolvable = |node: &&NodeInfo| filters.check(node).is_err_and(|(_, refusal)| refusal.is_resolvable);
+    let is_victim = |other: &Arc<PodResources>| other.is_preempted && other.priority < pod.resources.priority;
+    let nominated = snapshot.nominated_node(pod.uid());
+    if nominated.filter(is_resolvable).is_some_and(|node| node.pods().iter().any(is_victim)) {
+        return Err(NoPreemption::NotEligible("a terminating pod on the nominated node"));
+    }
+    let args = profile.preemption.unwrap_or_default();
+    let enough = args.min_candidate_nodes_absolute.max(failed.resolvable * args.min_candidate_nodes_percentage / 100);
+    let (mut candidates, mut has_harmless) = (Vec::new(), false);
+    // Among equal nodes the first wins, so a pod stays with its nomination.
+    let others = snapshot.nodes_from(start).filter(|node| nominated.is_none_or(|first| first.id != node.id));
+    for node in nominated.into_iter().chain(others) {
+        if !is_resolvable(&node) {
+            error.count(&Refusal::unresolvable(NOT_HELPFUL));
+            continue;
+        }
+        match select_victims(&filters, &pod.resources, node, budgets) {
+            Ok(candidate) => {
+                has_harmless |= candidate.violations == 0;
+                candidates.push(candidate);
+            }
+            Err((plugin, refusal)) => {
+                error.plugins.insert(plugin);
+                error.count(&refusal);
+            }
+        }
+        if has_harmless && candidates.len() >= enough {
+            break;
+        }
+    }
+    error.plugins.remove(PREEMPTION);
+    if candidates.is_empty() { Err(NoPreemption::NoCandidate(error)) } else { Ok(candidates) }
+}
+
+/// The fewest and least important pods that have to leave a node.
+fn select_victims(
+    filters: &Filters<'_>,
+    pod: &PodResources,
+    node: &NodeInfo,
+    budgets: &Budgets,
+) -> Result<Candidate, (&'static str, Refusal)> {
+    let mut lower: Vec<_> = node.pods().iter().filter(|other| other.priority < pod.priority).collect();
+    if lower.is_empty() {
+        return Err((PREEMPTION, Refusal::unresolvable("No preemption victims found for incoming pod")));
+    }
+    let mut copy = node.clone();
+    lower.iter().rev().for_each(|other| copy.suppose(other, -1));
+    filters.check(&copy)?;
+    let importance = |pod: &PodResources| (Reverse(pod.priority), pod.started);
+    lower.sort_by_key(|other| importance(other));
+    let mut used = Vec::new();
+    let mut lower: Vec<_> = lower.into_iter().map(|other| (budgets.protects(other, &mut used), other)).collect();
+    // Those that should stay come back first.
+    lower.sort_by_key(|(is_protected, _)| !is_protected);
+    let mut candidate = Candidate { node: node.name().to_owned(), victims: Vec::new(), violations: 0 };
+    for (is_protected, other) in lower {
+        copy.suppose(other, 1);
+        if filters.check(&copy).is_err() {
+            copy.suppose(other, -1);
+            candidate.victims.push(Arc::clone(other));
+            candidate.violations += usize::from(is_protected);
+        }
+    }
+    candidate.victims.sort_by_key(|victim| importance(victim));
+    Ok(candidate)
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -1,380 +1,311 @@
 //! The scheduling queue: the pending pods. It has no locks and no clock; the time is an argument.
 //!
 //! Each pod is in one of five sub-queues: active (ready to be scheduled), backoff (delayed after a
-//! failure), unschedulable (waits for an event that may help), gated (waits for a change of the
-//! pod) or in flight (in a scheduling cycle).
+//! failure), unschedulable (waits for an event that may help), gated (refused by PreEnqueue) or in
+//! flight (in a scheduling cycle). An event only looks at the pods that wait for its kind.
 
-use std::cmp::Ordering;
-use std::collections::{BTreeSet, HashMap};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
-use crate::framework::{ClusterEvent, Profile, Verdict};
+use crate::framework::{ClusterEvent, EventKind, Plugin};
+use crate::pod_info::PodInfo;
+use crate::profile::{Point, Profile};
+use crate::snapshot::Snapshot;
 
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// After this time an unschedulable pod is tried again, even without an event.
 const UNSCHEDULABLE_MAX: Duration = Duration::from_secs(300);
 
-#[derive(Clone, Debug)]
+type Uid = Arc<str>;
+/// PrioritySort: the higher priority first, then the earlier arrival.
+type Rank = (Reverse<i32>, u64);
+
 enum SubQueue {
     Active,
-    Backoff { until: Instant },
-    Unschedulable { since: Instant, plugins: BTreeSet<&'static str> },
-    Gated,
-    InFlight { events: BTreeSet<ClusterEvent> },
+    /// Unless it is there after an error, the pod gets its turn early when no pod is active.
+    Backoff {
+        until: Instant,
+    },
+    Unschedulable {
+        until: Instant,
+        plugins: Vec<Arc<dyn Plugin>>,
+    },
+    Gated {
+        plugin: Arc<dyn Plugin>,
+    },
+    /// Since the event with this number.
+    InFlight {
+        since: u64,
+        has_changed: bool,
+    },
 }
 
 impl SubQueue {
     /// The index in [`SchedulingQueue::lengths`].
-    fn index(&self) -> Option<usize> {
+    fn index(&self) -> usize {
         match self {
-            Self::Active => Some(0),
-            Self::Backoff { .. } => Some(1),
-            Self::Unschedulable { .. } => Some(2),
-            Self::Gated => Some(3),
-            Self::InFlight { .. } => None,
+            Self::Active => 0,
+            Self::Backoff { .. } => 1,
+            Self::Unschedulable { .. } => 2,
+            Self::Gated { .. } => 3,
+            Self::InFlight { .. } => 4,
         }
+    }
+
+    /// The plugins whose events the pod waits for.
+    fn plugins(&self) -> &[Arc<dyn Plugin>] {
+        match self {
+            Self::Unschedulable { plugins, .. } => plugins,
+            Self::Gated { plugin } => std::slice::from_ref(plugin),
+            _ => &[],
+        }
+    }
+
+    fn kinds(&self) -> impl Iterator<Item = &'static EventKind> {
+        self.plugins().iter().flat_map(|plugin| plugin.events_to_register())
     }
 }
 
-struct QueuedPodInfo {
-    pod: Arc<Pod>,
+struct QueuedPod {
+    pod: PodInfo,
+    profile: Arc<Profile>,
     sub_queue: SubQueue,
-    attempts: u32,
-    /// Position by arrival in the active queue.
     arrival: u64,
-    /// When scheduling last failed.
-    failed: Option<Instant>,
+    attempts: u32,
+    /// The end of the back-off after the last failure.
+    backoff_end: Option<Instant>,
+    /// The last failure was an error, not a refusal.
+    has_error: bool,
+    /// The last failure is still being reported. The pod gets no turn until then.
+    is_held: bool,
+}
+
+impl QueuedPod {
+    fn rank(&self) -> Rank {
+        (Reverse(self.pod.resources.priority), self.arrival)
+    }
+
+    /// Its place in [`SchedulingQueue::ready`].
+    fn ready_key(&self) -> Option<(bool, Rank)> {
+        match self.sub_queue {
+            _ if self.is_held => None,
+            SubQueue::Active => Some((false, self.rank())),
+            SubQueue::Backoff { .. } if !self.has_error => Some((true, self.rank())),
+            _ => None,
+        }
+    }
+
+    fn timer(&self) -> Option<(Instant, Uid)> {
+        let (SubQueue::Backoff { until } | SubQueue::Unschedulable { until, .. }) = self.sub_queue else { return None };
+        Some((until, Arc::clone(&self.pod.resources.uid)))
+    }
+
+    /// Moves it to where it waits for its turn, if PreEnqueue lets it.
+    fn enqueue(&mut self, now: Instant) {
+        let gate = self.profile.at(Point::PreEnqueue).iter().find(|gate| gate.plugin.pre_enqueue(&self.pod).is_err());
+        self.sub_queue = match (gate, self.backoff_end) {
+            (Some(gate), _) => SubQueue::Gated { plugin: Arc::clone(&gate.plugin) },
+            (None, Some(until)) if until > now => SubQueue::Backoff { until },
+            (None, _) => SubQueue::Active,
+        };
+    }
 }
 
 pub(crate) struct SchedulingQueue {
-    profile: Arc<Profile>,
-    pods: HashMap<String, QueuedPodInfo>,
-    arrivals: u64,
-    /// The active pods, in scheduling order.
-    active: BTreeSet<ActiveEntry>,
-    /// How many pods are in each sub-queue but that of pods in flight.
-    lengths: [usize; 4],
+    /// The first back-off, which doubles up to the second.
+    backoff: (Duration, Duration),
+    pods: HashMap<Uid, QueuedPod>,
+    /// The active pods, and then those that may end their back-off early.
+    ready: BTreeMap<(bool, Rank), Uid>,
+    timers: BTreeSet<(Instant, Uid)>,
+    waiting: HashMap<EventKind, HashSet<Uid>>,
+    /// Numbers arrivals and events.
+    counter: u64,
+    last_events: HashMap<EventKind, u64>,
+    lengths: [usize; 5],
 }
-
-/// A pod in the active queue.
-struct ActiveEntry {
-    sort: fn(&Pod, &Pod) -> Ordering,
-    pod: Arc<Pod>,
-    arrival: u64,
-    uid: String,
-}
-
-impl Ord for ActiveEntry {
-    fn cmp(&self, other: &Self) -> Ordering {
-        (self.sort)(&self.pod, &other.pod).then(self.arrival.cmp(&other.arrival)).then_with(|| self.uid.cmp(&other.uid))
-    }
-}
-
-impl PartialOrd for ActiveEntry {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for ActiveEntry {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other) == Ordering::Equal
-    }
-}
-
-impl Eq for ActiveEntry {}
 
 impl SchedulingQueue {
-    pub(crate) fn new(profile: Arc<Profile>) -> Self {
-        Self { profile, pods: HashMap::new(), arrivals: 0, active: BTreeSet::new(), lengths: [0; 4] }
+    pub(crate) fn new(backoff_first: Duration, backoff_max: Duration) -> Self {
+        Self {
+            backoff: (backoff_first, backoff_max),
+            pods: HashMap::new(),
+            ready: BTreeMap::new(),
+            timers: BTreeSet::new(),
+            waiting: HashMap::new(),
+            counter: 0,
+            last_events: HashMap::new(),
+            lengths: [0; 5],
+        }
     }
 
     /// Adds a pending pod, or updates it.
-    pub(crate) fn add_or_update(&mut self, uid: &str, pod: &Arc<Pod>, now: Instant) {
-        let gated = self.is_gated(pod);
-        let Some(mut info) = self.remove_info(uid) else {
-            let sub_queue = if gated { SubQueue::Gated } else { SubQueue::Active };
-            let info = QueuedPodInfo { pod: Arc::clone(pod), sub_queue, attempts: 0, arrival: 0, failed: None };
-            self.insert_info(uid, info);
-            return;
-        };
-        info.pod = Arc::clone(pod);
-        match &mut info.sub_queue {
-            SubQueue::InFlight { events } => {
-                events.insert(ClusterEvent::PodChanged);
-            }
-            SubQueue::Active | SubQueue::Backoff { .. } => {
-                if gated {
-                    info.sub_queue = SubQueue::Gated;
-                }
-            }
-            SubQueue::Unschedulable { .. } | SubQueue::Gated => {
-                info.sub_queue = if gated { SubQueue::Gated } else { after_backoff(&info, now) };
-            }
+    pub(crate) fn add_or_update(&mut self, pod: PodInfo, profile: &Arc<Profile>, now: Instant) {
+        self.counter += 1;
+        let mut queued = self.take(pod.uid()).unwrap_or_else(|| QueuedPod {
+            pod: pod.clone(),
+            profile: Arc::clone(profile),
+            sub_queue: SubQueue::Active,
+            arrival: self.counter,
+            attempts: 0,
+            backoff_end: None,
+            has_error: false,
+            is_held: false,
+        });
+        queued.pod = pod;
+        match &mut queued.sub_queue {
+            SubQueue::InFlight { has_changed, .. } => *has_changed = true,
+            _ => queued.enqueue(now),
         }
-        self.insert_info(uid, info);
+        self.put(queued);
+    }
+
+    pub(crate) fn contains(&self, uid: &str) -> bool {
+        self.pods.contains_key(uid)
     }
 
     /// Removes a pod that was bound or deleted.
     pub(crate) fn remove(&mut self, uid: &str) {
-        self.remove_info(uid);
+        self.take(uid);
     }
 
     /// Returns the next pod to schedule. It stays in flight until it is removed or put back.
-    pub(crate) fn pop(&mut self, now: Instant) -> Option<(String, Arc<Pod>)> {
-        self.flush_due(now);
-        let active_entry = self.active.pop_first()?;
-        let info = self.pods.get_mut(&active_entry.uid)?;
-        if let Some(index) = info.sub_queue.index() {
-            self.lengths[index] -= 1;
+    pub(crate) fn pop(&mut self, now: Instant) -> Option<(PodInfo, Arc<Profile>)> {
+        while let Some((_, uid)) = self.timers.first().filter(|(due, _)| *due <= now).cloned() {
+            self.change(&uid, |queued| queued.enqueue(now));
         }
-        info.sub_queue = SubQueue::InFlight { events: BTreeSet::new() };
-        info.attempts = info.attempts.saturating_add(1);
-        Some((active_entry.uid, active_entry.pod))
+        let uid = Arc::clone(self.ready.first_key_value()?.1);
+        let since = self.counter;
+        self.change(&uid, |queued| {
+            queued.sub_queue = SubQueue::InFlight { since, has_changed: false };
+            queued.attempts = queued.attempts.saturating_add(1);
+            (queued.pod.clone(), Arc::clone(&queued.profile))
+        })
     }
 
-    /// Puts back a pod that fits no node. It waits for an event that may help, unless one came
-    /// during the cycle.
-    pub(crate) fn add_unschedulable(&mut self, uid: &str, plugins: BTreeSet<&'static str>, now: Instant) {
-        let Some(mut info) = self.remove_info(uid) else { return };
-        info.failed = Some(now);
-        let missed = match &info.sub_queue {
-            SubQueue::InFlight { events } => events.iter().any(|event| self.is_worth_requeuing(&plugins, *event)),
-            _ => false,
+    /// Puts back a pod that these plugins refused. It waits for an event that may help, unless one
+    /// came during the cycle. It is held until [`SchedulingQueue::release`].
+    pub(crate) fn add_unschedulable(&mut self, uid: &str, refused_by: &BTreeSet<&'static str>, now: Instant) {
+        let Some(mut queued) = self.take_failed(uid, now) else { return };
+        let all = &queued.profile.plugins;
+        let mut plugins: Vec<_> =
+            all.iter().filter(|one| refused_by.contains(one.name)).map(|one| Arc::clone(&one.plugin)).collect();
+        // Nobody knows what helps with an extender, or without any node.
+        if plugins.len() < refused_by.len() || plugins.is_empty() {
+            plugins.push(Arc::new(AnyChange));
+        }
+        let unschedulable = SubQueue::Unschedulable { until: now + UNSCHEDULABLE_MAX, plugins };
+        let SubQueue::InFlight { since, has_changed } = std::mem::replace(&mut queued.sub_queue, unschedulable) else {
+            return self.put(queued);
         };
-        info.sub_queue =
-            if missed { after_backoff(&info, now) } else { SubQueue::Unschedulable { since: now, plugins } };
-        self.insert_info(uid, info);
+        if has_changed || queued.sub_queue.kinds().any(|kind| self.last_events.get(kind) > Some(&since)) {
+            queued.enqueue(now);
+        }
+        self.put(queued);
     }
 
-    /// Puts back a pod whose scheduling failed for another reason. It is tried again after its
-    /// back-off.
+    /// Puts back a pod after an error. It is tried again after its back-off, and is held until
+    /// [`SchedulingQueue::release`].
     pub(crate) fn retry(&mut self, uid: &str, now: Instant) {
-        let Some(mut info) = self.remove_info(uid) else { return };
-        info.failed = Some(now);
-        info.sub_queue = after_backoff(&info, now);
-        self.insert_info(uid, info);
+        let Some(mut queued) = self.take_failed(uid, now) else { return };
+        queued.has_error = true;
+        queued.enqueue(now);
+        self.put(queued);
     }
 
-    /// Handles a change in the cluster: moves the pods that it may help out of the unschedulable
-    /// ones.
-    pub(crate) fn on_cluster_event(&mut self, event: ClusterEvent, now: Instant) {
-        let mut wake = Vec::new();
-        for (uid, info) in &self.pods {
-            if let SubQueue::Unschedulable { plugins, .. } = &info.sub_queue
-                && self.is_worth_requeuing(plugins, event)
-            {
-                wake.push(uid.clone());
-            }
-        }
-        for info in self.pods.values_mut() {
-            if let SubQueue::InFlight { events } = &mut info.sub_queue {
-                events.insert(event);
-            }
-        }
-        for uid in wake {
-            let Some(mut info) = self.remove_info(&uid) else { continue };
-            info.sub_queue = after_backoff(&info, now);
-            self.insert_info(&uid, info);
-        }
+    /// Lets a pod have its turn again after its failure was reported.
+    pub(crate) fn release(&mut self, uid: &str) {
+        self.change(uid, |queued| queued.is_held = false);
+    }
+
+    /// Ends the wait of a pod for an event.
+    pub(crate) fn activate(&mut self, uid: &str, now: Instant) {
+        self.change(uid, |queued| match &mut queued.sub_queue {
+            SubQueue::InFlight { has_changed, .. } => *has_changed = true,
+            _ => queued.enqueue(now),
+        });
+    }
+
+    /// Activates the pods that an event may help.
+    pub(crate) fn on_event(&mut self, event: ClusterEvent<'_>, snapshot: &Snapshot, now: Instant) {
+        let kind = event.kind();
+        self.counter += 1;
+        self.last_events.insert(kind, self.counter);
+        let is_helped = |uid: &&Uid| {
+            let QueuedPod { pod, sub_queue, .. } = &self.pods[*uid];
+            let mut plugins = sub_queue.plugins().iter().filter(|plugin| plugin.events_to_register().contains(&kind));
+            plugins.any(|plugin| plugin.is_helped_by(pod, event, snapshot))
+        };
+        let helped: Vec<Uid> = self.waiting.get(&kind).into_iter().flatten().filter(is_helped).cloned().collect();
+        helped.iter().for_each(|uid| self.activate(uid, now));
     }
 
     /// How many pods wait, by upstream's names of the sub-queues.
     pub(crate) fn lengths(&self) -> [(&'static str, usize); 4] {
-        let [active, backoff, unschedulable, gated] = self.lengths;
+        let [active, backoff, unschedulable, gated, _] = self.lengths;
         [("active", active), ("backoff", backoff), ("unschedulable", unschedulable), ("gated", gated)]
     }
 
     /// When the next pod becomes active without an event.
     pub(crate) fn next_due(&self) -> Option<Instant> {
-        let due = |info: &QueuedPodInfo| match &info.sub_queue {
-            SubQueue::Backoff { until } => Some(*until),
-            SubQueue::Unschedulable { since, .. } => Some(*since + UNSCHEDULABLE_MAX),
-            SubQueue::Active | SubQueue::Gated | SubQueue::InFlight { .. } => None,
-        };
-        self.pods.values().filter_map(due).min()
+        self.timers.first().map(|(due, _)| *due)
     }
 
-    fn flush_due(&mut self, now: Instant) {
-        let is_due = |info: &QueuedPodInfo| match &info.sub_queue {
-            SubQueue::Backoff { until } => *until <= now,
-            SubQueue::Unschedulable { since, .. } => *since + UNSCHEDULABLE_MAX <= now,
-            SubQueue::Active | SubQueue::Gated | SubQueue::InFlight { .. } => false,
-        };
-        let due: Vec<_> = self.pods.iter().filter(|(_, info)| is_due(info)).map(|(uid, _)| uid.clone()).collect();
-        for uid in due {
-            let Some(mut info) = self.remove_info(&uid) else { continue };
-            info.sub_queue = SubQueue::Active;
-            self.insert_info(&uid, info);
+    fn take_failed(&mut self, uid: &str, now: Instant) -> Option<QueuedPod> {
+        let mut queued = self.take(uid)?;
+        let (first, most) = self.backoff;
+        let backoff = first.saturating_mul(2u32.saturating_pow(queued.attempts.saturating_sub(1))).min(most);
+        self.counter += 1;
+        (queued.arrival, queued.backoff_end) = (self.counter, Some(now + backoff));
+        (queued.has_error, queued.is_held) = (false, true);
+        Some(queued)
+    }
+
+    fn change<T>(&mut self, uid: &str, change: impl FnOnce(&mut QueuedPod) -> T) -> Option<T> {
+        let mut queued = self.take(uid)?;
+        let result = change(&mut queued);
+        self.put(queued);
+        Some(result)
+    }
+
+    fn take(&mut self, uid: &str) -> Option<QueuedPod> {
+        let queued = self.pods.remove(uid)?;
+        self.lengths[queued.sub_queue.index()] -= 1;
+        if let Some(key) = queued.ready_key() {
+            self.ready.remove(&key);
         }
-    }
-
-    fn remove_info(&mut self, uid: &str) -> Option<QueuedPodInfo> {
-        let info = self.pods.remove(uid)?;
-        if let Some(index) = info.sub_queue.index() {
-            self.lengths[index] -= 1;
+        if let Some(timer) = queued.timer() {
+            self.timers.remove(&timer);
         }
-        if matches!(info.sub_queue, SubQueue::Active) {
-            self.active.remove(&self.active_entry(uid, &info));
+        for kind in queued.sub_queue.kinds() {
+            self.waiting.entry(*kind).or_default().remove(uid);
         }
-        Some(info)
+        Some(queued)
     }
 
-    fn insert_info(&mut self, uid: &str, mut info: QueuedPodInfo) {
-        if matches!(info.sub_queue, SubQueue::Active) {
-            if info.arrival == 0 {
-                self.arrivals += 1;
-                info.arrival = self.arrivals;
-            }
-            self.active.insert(self.active_entry(uid, &info));
+    fn put(&mut self, queued: QueuedPod) {
+        let uid = Arc::clone(&queued.pod.resources.uid);
+        self.lengths[queued.sub_queue.index()] += 1;
+        self.ready.extend(queued.ready_key().map(|key| (key, Arc::clone(&uid))));
+        self.timers.extend(queued.timer());
+        for kind in queued.sub_queue.kinds() {
+            self.waiting.entry(*kind).or_default().insert(Arc::clone(&uid));
         }
-        if let Some(index) = info.sub_queue.index() {
-            self.lengths[index] += 1;
-        }
-        self.pods.insert(uid.to_owned(), info);
-    }
-
-    fn active_entry(&self, uid: &str, info: &QueuedPodInfo) -> ActiveEntry {
-        let sort = self.profile.queue_sort;
-        ActiveEntry { sort, pod: Arc::clone(&info.pod), arrival: info.arrival, uid: uid.to_owned() }
-    }
-
-    fn is_gated(&self, pod: &Pod) -> bool {
-        let mut gates = self.profile.plugins.iter().filter_map(|plugin| plugin.pre_enqueue);
-        gates.any(|gate| gate(pod) != Verdict::Fits)
-    }
-
-    fn is_worth_requeuing(&self, plugins: &BTreeSet<&'static str>, event: ClusterEvent) -> bool {
-        self.profile
-            .plugins
-            .iter()
-            .any(|plugin| plugins.contains(plugin.name) && plugin.events_to_register.contains(&event))
-    }
-
-    #[cfg(test)]
-    fn uids(&self) -> usize {
-        self.pods.len()
+        self.pods.insert(uid, queued);
     }
 }
 
-/// The sub-queue after a failure: backoff for 1 s, 2 s, 4 s … 10 s since the failure, then active.
-fn after_backoff(info: &QueuedPodInfo, now: Instant) -> SubQueue {
-    let doubled = 1u32 << info.attempts.saturating_sub(1).min(4);
-    let until = info.failed.map(|failed| failed + (BACKOFF_MIN * doubled).min(BACKOFF_MAX));
-    match until.filter(|until| *until > now) {
-        Some(until) => SubQueue::Backoff { until },
-        None => SubQueue::Active,
+/// Waits for any change of nodes and their pods.
+struct AnyChange;
+
+impl Plugin for AnyChange {
+    fn events_to_register(&self) -> &'static [EventKind] {
+        &[EventKind::Node, EventKind::NodeRemoved, EventKind::PodAdded, EventKind::PodRemoved]
     }
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use serde_json::{from_value, json};
-
-    use super::*;
-
-    fn pod(priority: i32) -> Arc<Pod> {
-        Arc::new(from_value(json!({"spec": {"containers": [], "priority": priority}})).unwrap())
-    }
-
-    fn queue() -> (SchedulingQueue, Instant) {
-        (SchedulingQueue::new(Arc::new(Profile::default())), Instant::now())
-    }
-
-    fn pop(queue: &mut SchedulingQueue, now: Instant) -> Option<String> {
-        queue.pop(now).map(|(uid, _)| uid)
-    }
-
-    const SECOND: Duration = Duration::from_secs(1);
-
-    #[test]
-    fn priority_first_then_arrival() {
-        let (mut queue, now) = queue();
-        for (uid, priority) in [("a", 0), ("b", 5), ("c", 0), ("d", 5)] {
-            queue.add_or_update(uid, &pod(priority), now);
-        }
-        let order: Vec<_> = std::iter::from_fn(|| pop(&mut queue, now)).collect();
-        assert_eq!(order, ["b", "d", "a", "c"]);
-    }
-
-    #[test]
-    fn only_an_event_that_may_help_wakes() {
-        let (mut queue, now) = queue();
-        queue.add_or_update("a", &pod(0), now);
-        pop(&mut queue, now).unwrap();
-        assert!(queue.lengths().iter().all(|(_, length)| *length == 0), "in flight");
-        queue.add_unschedulable("a", BTreeSet::from(["NodePorts"]), now);
-        assert_eq!(queue.lengths()[2], ("unschedulable", 1));
-        queue.on_cluster_event(ClusterEvent::NodeChanged, now + SECOND);
-        assert_eq!(pop(&mut queue, now + 2 * SECOND), None);
-        queue.on_cluster_event(ClusterEvent::PodRemoved, now + 2 * SECOND);
-        assert_eq!(pop(&mut queue, now + 2 * SECOND).unwrap(), "a");
-    }
-
-    #[test]
-    fn an_event_during_the_cycle_is_not_missed() {
-        let (mut queue, now) = queue();
-        queue.add_or_update("a", &pod(0), now);
-        pop(&mut queue, now).unwrap();
-        queue.on_cluster_event(ClusterEvent::NodeAdded, now);
-        queue.add_unschedulable("a", BTreeSet::from(["NodeResourcesFit"]), now);
-        assert_eq!(pop(&mut queue, now), None, "backs off");
-        assert_eq!(queue.next_due(), Some(now + SECOND));
-        assert_eq!(pop(&mut queue, now + SECOND).unwrap(), "a");
-    }
-
-    #[test]
-    fn backoff_doubles_up_to_ten_seconds() {
-        let (mut queue, mut now) = queue();
-        queue.add_or_update("a", &pod(0), now);
-        let mut delays = Vec::new();
-        for _ in 0..6 {
-            pop(&mut queue, now).unwrap();
-            queue.retry("a", now);
-            let due = queue.next_due().unwrap();
-            delays.push((due - now).as_secs());
-            now = due;
-        }
-        assert_eq!(delays, [1, 2, 4, 8, 10, 10]);
-    }
-
-    #[test]
-    fn an_unschedulable_pod_is_looked_at_again_in_the_end() {
-        let (mut queue, now) = queue();
-        queue.add_or_update("a", &pod(0), now);
-        pop(&mut queue, now).unwrap();
-        queue.add_unschedulable("a", BTreeSet::new(), now);
-        assert_eq!(pop(&mut queue, now + 299 * SECOND), None);
-        assert_eq!(pop(&mut queue, now + 300 * SECOND).unwrap(), "a");
-    }
-
-    #[test]
-    fn a_gated_pod_waits_until_it_changes() {
-        let (mut queue, now) = queue();
-        let gated: Pod = from_value(json!({"spec": {"containers": [], "schedulingGates": [{"name": "g"}]}})).unwrap();
-        queue.add_or_update("a", &Arc::new(gated), now);
-        queue.on_cluster_event(ClusterEvent::NodeAdded, now);
-        assert_eq!(pop(&mut queue, now), None);
-        queue.add_or_update("a", &pod(0), now);
-        assert_eq!(pop(&mut queue, now).unwrap(), "a");
-    }
-
-    #[test]
-    fn a_removed_pod_is_forgotten() {
-        let (mut queue, now) = queue();
-        queue.add_or_update("a", &pod(0), now);
-        queue.add_or_update("b", &pod(0), now);
-        pop(&mut queue, now).unwrap();
-        queue.remove("a");
-        queue.remove("b");
-        queue.add_unschedulable("a", BTreeSet::new(), now);
-        assert_eq!(pop(&mut queue, now), None);
-        assert_eq!(queue.uids(), 0);
-    }
-}
+mod tests;

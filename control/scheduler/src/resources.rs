@@ -11,53 +11,99 @@ use skep_registry::Quantity;
 const CPU_MILLIS_UNASKED: i64 = 100;
 const MEMORY_BYTES_UNASKED: i64 = 200 * 1024 * 1024;
 
+/// The resources that every node has. They are found without comparing names.
+const STANDARD: [&str; 4] = ["cpu", "memory", "ephemeral-storage", "pods"];
+
+/// The name of a resource, prepared for many lookups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Resource<'a> {
+    /// An index of [`STANDARD`].
+    Standard(usize),
+    Other(&'a str),
+}
+
+impl<'a> Resource<'a> {
+    pub(crate) const CPU: Self = Self::Standard(0);
+    pub(crate) const MEMORY: Self = Self::Standard(1);
+    pub(crate) const PODS: Self = Self::Standard(3);
+
+    pub(crate) fn named(name: &'a str) -> Self {
+        STANDARD.iter().position(|standard| *standard == name).map_or(Self::Other(name), Self::Standard)
+    }
+}
+
 /// Amounts by resource name: thousandths for `cpu`, whole units for others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Resources {
-    amounts: BTreeMap<String, i64>,
+    standard: [i64; STANDARD.len()],
+    /// No amount is 0.
+    others: BTreeMap<String, i64>,
 }
 
 impl Resources {
     /// The amounts of a resource list. An invalid quantity counts as 0; validation refuses it
     /// earlier.
     pub fn of(list: Option<&BTreeMap<String, ApiQuantity>>) -> Self {
-        let amount = |(name, quantity): (&String, &ApiQuantity)| {
-            let quantity = Quantity::try_from(quantity).unwrap_or(Quantity::ZERO);
-            (name.clone(), if name == "cpu" { quantity.millis() } else { quantity.value() })
-        };
-        Self { amounts: list.into_iter().flatten().map(amount).collect() }
+        let mut resources = Self::default();
+        resources.overwrite(list);
+        resources
     }
 
     /// The amount of a resource; 0 if there is none.
     pub fn get(&self, name: &str) -> i64 {
-        self.amounts.get(name).copied().unwrap_or(0)
+        self.amount(Resource::named(name))
+    }
+
+    #[inline]
+    pub(crate) fn amount(&self, resource: Resource<'_>) -> i64 {
+        match resource {
+            Resource::Standard(index) => self.standard[index],
+            Resource::Other(name) => self.others.get(name).copied().unwrap_or(0),
+        }
     }
 
     /// All resources with an amount above 0.
     pub fn iter(&self) -> impl Iterator<Item = (&str, i64)> {
-        self.amounts.iter().filter(|(_, amount)| **amount > 0).map(|(name, amount)| (name.as_str(), *amount))
+        let others = self.others.iter().map(|(name, amount)| (name.as_str(), *amount));
+        STANDARD.into_iter().zip(self.standard).chain(others).filter(|(_, amount)| *amount > 0)
     }
 
     /// Adds the amounts of `other`.
     pub fn add(&mut self, other: &Self) {
-        for (name, amount) in &other.amounts {
-            let own = self.amounts.entry(name.clone()).or_default();
-            *own = own.saturating_add(*amount);
-        }
+        self.combine(other, i64::saturating_add);
     }
 
     /// Subtracts the amounts of `other`.
     pub fn subtract(&mut self, other: &Self) {
-        for (name, amount) in &other.amounts {
-            let own = self.amounts.entry(name.clone()).or_default();
-            *own = own.saturating_sub(*amount);
-        }
+        self.combine(other, i64::saturating_sub);
     }
 
     fn raise_to(&mut self, other: &Self) {
-        for (name, amount) in &other.amounts {
-            let own = self.amounts.entry(name.clone()).or_default();
-            *own = (*own).max(*amount);
+        self.combine(other, i64::max);
+    }
+
+    fn combine(&mut self, other: &Self, combine: impl Fn(i64, i64) -> i64) {
+        for (own, amount) in self.standard.iter_mut().zip(other.standard) {
+            *own = combine(*own, amount);
+        }
+        for (name, amount) in &other.others {
+            self.set(name, combine(self.get(name), *amount));
+        }
+    }
+
+    /// Sets the amounts that the list has.
+    fn overwrite(&mut self, list: Option<&BTreeMap<String, ApiQuantity>>) {
+        for (name, quantity) in list.into_iter().flatten() {
+            let quantity = Quantity::try_from(quantity).unwrap_or(Quantity::ZERO);
+            self.set(name, if name == "cpu" { quantity.millis() } else { quantity.value() });
+        }
+    }
+
+    fn set(&mut self, name: &str, amount: i64) {
+        match Resource::named(name) {
+            Resource::Standard(index) => self.standard[index] = amount,
+            Resource::Other(_) if amount == 0 => drop(self.others.remove(name)),
+            Resource::Other(_) => drop(self.others.insert(name.to_owned(), amount)),
         }
     }
 }
@@ -65,27 +111,23 @@ impl Resources {
 /// The requests of a pod: the sum of its containers or the largest init step, whichever is larger,
 /// plus its overhead.
 pub(crate) fn pod_requests(spec: &PodSpec) -> Resources {
-    let mut total = sum(spec, |container| Resources::of(requests(container)));
-    if let Some(pod_level) = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()) {
-        total.amounts.extend(Resources::of(Some(pod_level)).amounts);
-    }
-    total.add(&Resources::of(spec.overhead.as_ref()));
-    total
+    requests_with(spec, &Resources::default())
 }
 
-/// Like [`pod_requests`], but only for `cpu` and `memory`, with default amounts for containers
-/// without requests.
-pub(crate) fn pod_non_zero_requests(spec: &PodSpec) -> Resources {
-    let of_container = |container: &Container| {
-        let asked = requests(container);
-        let amounts = Resources::of(asked);
-        let or = |name: &str, unasked| {
-            let is_asked = asked.is_some_and(|asked| asked.contains_key(name));
-            (name.to_owned(), if is_asked { amounts.get(name) } else { unasked })
-        };
-        Resources { amounts: [or("cpu", CPU_MILLIS_UNASKED), or("memory", MEMORY_BYTES_UNASKED)].into() }
-    };
-    let mut total = sum(spec, of_container);
+/// The `cpu` and `memory` of [`pod_requests`], with default amounts for containers without requests.
+pub(crate) fn pod_non_zero_requests(spec: &PodSpec) -> [i64; 2] {
+    let unasked = Resources { standard: [CPU_MILLIS_UNASKED, MEMORY_BYTES_UNASKED, 0, 0], others: BTreeMap::new() };
+    let total = requests_with(spec, &unasked);
+    [Resource::CPU, Resource::MEMORY].map(|resource| total.amount(resource))
+}
+
+fn requests_with(spec: &PodSpec, unasked: &Resources) -> Resources {
+    let mut total = sum(spec, |container| {
+        let mut amounts = unasked.clone();
+        amounts.overwrite(requests(container));
+        amounts
+    });
+    total.overwrite(spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()));
     total.add(&Resources::of(spec.overhead.as_ref()));
     total
 }
@@ -145,9 +187,7 @@ mod tests {
     #[test]
     fn unasked_resources_count_when_nodes_are_compared() {
         let spec: PodSpec = from_value(json!({"containers": [{"name": "a"}, container("0", None)]})).unwrap();
-        let requests = pod_non_zero_requests(&spec);
-        assert_eq!(requests.get("cpu"), 100);
-        assert_eq!(requests.get("memory"), 2 * MEMORY_BYTES_UNASKED);
+        assert_eq!(pod_non_zero_requests(&spec), [100, 2 * MEMORY_BYTES_UNASKED]);
         assert_eq!(pod_requests(&spec).get("memory"), 0);
     }
 }

@@ -5,53 +5,75 @@ mod event_handlers;
 mod failure;
 mod metrics;
 mod preempt;
-mod volume_binder;
+mod state;
 
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::core::v1::{EventSource, Pod};
 use kube::Client;
 use skep_informer::{Informer, Informers, Recorder};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info_span};
+use tracing::{Instrument, info_span};
 
-use crate::cache::Cache;
-use crate::framework::{BindPlugin, Profile};
-use crate::plan::{Hints, plan};
+use crate::config::{Config, ConfigError};
+use crate::extender::Extenders;
+use crate::framework::{Attempt, Cycle, CycleState};
+use crate::handle::Handle;
+use crate::plan::{FitError, Hints, ScheduleResult, plan, plan_extended, plan_feasible};
+use crate::plugins::default_plugins;
 use crate::pod_info::PodInfo;
+use crate::profile::{Point, Profile, Registration};
 use crate::queue::SchedulingQueue;
-use metrics::Attempt;
-use volume_binder::VolumeBinder;
+use crate::snapshot::Snapshot;
+pub(crate) use event_handlers::{bound_to, is_terminal, nominated_to};
+use state::State;
 
-/// How many binding cycles may run at once.
-const BINDINGS_MAX: usize = 64;
+/// How many pods may be written at once: bindings, and reports of failures.
+const WRITES_MAX: usize = 128;
 
 /// Settings of the scheduler.
-#[derive(Default)]
+#[derive(Clone)]
 pub struct Options {
-    /// The plugins, and the `schedulerName` of the pods.
-    pub profile: Profile,
+    /// The profiles and the extenders.
+    pub config: Config,
+    /// The plugins that profiles have, unless they disable them.
+    pub plugins: Vec<Registration>,
 }
 
-/// State that the loop, the event handlers and the binding cycles share.
+impl Default for Options {
+    fn default() -> Self {
+        Self { config: Config::default(), plugins: default_plugins() }
+    }
+}
+
+impl Options {
+    /// Finds the faults at which [`run`] would fail.
+    ///
+    /// # Errors
+    /// A plugin is unknown, its arguments are wrong, or the files of an extender cannot be read.
+    pub async fn check(&self) -> Result<(), ConfigError> {
+        Profile::all(&self.config, &self.plugins, &Handle::default())?;
+        Extenders::new(&self.config, Informer::new(), Informer::new()).await.map(drop)
+    }
+}
+
+/// What the loop, the event handlers and the binding cycles share.
 struct Shared {
     client: Client,
-    profile: Arc<Profile>,
+    profiles: Vec<Arc<Profile>>,
+    /// By the name of the profile.
+    recorders: HashMap<String, Recorder>,
+    extenders: Extenders,
     pods: Informer<Pod>,
-    volumes: Arc<VolumeBinder>,
-    budgets: Informer<PodDisruptionBudget>,
-    recorder: Recorder,
     state: Mutex<State>,
     changed: Notify,
-    bindings: Arc<Semaphore>,
-}
-
-struct State {
-    cache: Cache,
-    queue: SchedulingQueue,
+    slots: Arc<Semaphore>,
+    stop: CancellationToken,
 }
 
 impl Shared {
@@ -65,124 +87,160 @@ impl Shared {
         self.changed.notify_one();
         result
     }
+
+    /// Starts a task that ends with the scheduler.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(task).in_current_span());
+    }
+}
+
+/// One attempt to schedule a pod.
+struct Turn {
+    shared: Arc<Shared>,
+    profile: Arc<Profile>,
+    pod: PodInfo,
+    state: CycleState,
+    began: Instant,
+    /// Its right to write. It has none while it waits for something else than the API.
+    slot: Option<OwnedSemaphorePermit>,
+}
+
+/// Why a scheduling cycle failed.
+enum Failure {
+    Unschedulable(FitError),
+    /// A Reserve plugin failed on this node.
+    Reserve {
+        node: String,
+        reason: String,
+    },
+    Extender(String),
 }
 
 /// Schedules pods until `stop` is cancelled. It waits until the API is reachable. Other components
 /// may share the informers.
 ///
 /// # Errors
-/// Currently none; failures are retried.
+/// Those of [`Options::check`]. Failures of the API are retried.
 pub async fn run(
     client: Client,
     informers: Informers,
     options: Options,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let volumes = Arc::new(VolumeBinder::new(&informers));
-    let mut profile = options.profile;
-    profile.bind_plugins.insert(0, Arc::clone(&volumes) as Arc<dyn BindPlugin>);
-    let profile = Arc::new(profile);
+    // Binding cycles also end if this future is dropped.
+    let stop = stop.child_token();
+    let _stops = stop.clone().drop_guard();
+    let Options { config, plugins } = options;
+    let handle = Handle::new(informers.clone());
+    let profiles: Vec<_> = Profile::all(&config, &plugins, &handle)?.into_iter().map(Arc::new).collect();
+    let recorder = |profile: &Arc<Profile>| {
+        let source = EventSource { component: Some(profile.scheduler_name.clone()), host: None };
+        (profile.scheduler_name.clone(), Recorder::spawn_as(client.clone(), source, stop.clone()))
+    };
+    let seconds = |seconds: u32| Duration::from_secs(seconds.into());
+    let queue =
+        SchedulingQueue::new(seconds(config.pod_initial_backoff_seconds), seconds(config.pod_max_backoff_seconds));
     let shared = Arc::new(Shared {
-        recorder: Recorder::spawn(client.clone(), "default-scheduler", stop.clone()),
+        recorders: profiles.iter().map(recorder).collect(),
+        extenders: Extenders::new(&config, informers.get(), informers.get()).await?,
         pods: informers.get(),
-        budgets: informers.get(),
-        volumes,
-        state: Mutex::new(State { cache: Cache::default(), queue: SchedulingQueue::new(Arc::clone(&profile)) }),
+        state: Mutex::new(State::new(queue)),
         changed: Notify::new(),
-        bindings: Arc::new(Semaphore::new(BINDINGS_MAX)),
+        slots: Arc::new(Semaphore::new(WRITES_MAX)),
+        stop: stop.clone(),
         client,
-        profile,
+        profiles,
     });
-    event_handlers::add_event_handlers(&shared, &informers);
-    if !informers.synced().await {
-        return Ok(());
+    if event_handlers::follow(&shared, &informers, &handle).await {
+        stop.run_until_cancelled(schedule_all(&shared)).await;
     }
-    let mut cycle: u64 = 0;
-    loop {
-        // Wait for a free slot before taking a pod, so that the decision uses the latest state.
-        let slot = tokio::select! {
-            biased;
-            () = stop.cancelled() => return Ok(()),
-            slot = Arc::clone(&shared.bindings).acquire_owned() => slot,
-        };
-        let Ok(slot) = slot else { return Ok(()) };
-        let (next, pending) = shared.with(|state| (state.queue.pop(Instant::now()), state.queue.lengths()));
-        metrics::set_pending(pending);
-        if let Some((uid, pod)) = next {
-            cycle = cycle.wrapping_add(1);
-            schedule(&shared, &uid, pod, cycle, slot).await;
-            continue;
-        }
-        drop(slot);
-        let due = shared.with(|state| state.queue.next_due());
-        tokio::select! {
-            () = stop.cancelled() => return Ok(()),
-            () = shared.changed.notified() => {}
-            () = sleep_until(due) => {}
-        }
-    }
+    Ok(())
 }
 
-/// One scheduling cycle.
-async fn schedule(shared: &Arc<Shared>, uid: &str, pod: Arc<Pod>, cycle: u64, slot: tokio::sync::OwnedSemaphorePermit) {
-    let namespace = pod.metadata.namespace.clone().unwrap_or_default();
-    let name = pod.metadata.name.clone().unwrap_or_default();
-    let span = info_span!("schedule", pod = %format_args!("{namespace}/{name}"), cycle);
-    if pod.metadata.deletion_timestamp.is_some() || shared.with(|state| state.cache.is_assumed(uid)) {
-        shared.with(|state| state.queue.remove(uid));
-        return;
-    }
-    let began = Instant::now();
-    let mut info = PodInfo::new(pod);
-    info.volumes = Arc::new(shared.volumes.observe(&info.pod));
-    let decision = span.in_scope(|| {
-        let snapshot = shared.with(|state| state.cache.snapshot_for(&info));
-        let hints = Hints { start: usize::try_from(cycle).unwrap_or(0), seed: mix(cycle) };
-        plan(&shared.profile, &snapshot, &info, hints)
-            .map_err(|refusal| (refusal, preempt::make_room(shared, &snapshot, &info)))
-    });
-    match decision {
-        Ok(placement) => {
-            let reserved = bind::reserve(shared, &info, &placement.node);
-            if let Err(reason) = reserved {
-                debug!(parent: &span, reason, "cannot reserve resources for the pod");
-                metrics::observe(&shared.profile.scheduler_name, Attempt::Error, began);
-                shared.with(|state| state.queue.retry(uid, Instant::now()));
-                return;
+async fn schedule_all(shared: &Arc<Shared>) {
+    let mut hints = Hints { start: 0, seed: RandomState::new().hash_one(()) };
+    // Wait for a free slot before taking a pod, so that the decision uses the latest state.
+    while let Ok(slot) = Arc::clone(&shared.slots).acquire_owned().await {
+        let began = Instant::now();
+        let (next, due, lengths) =
+            shared.with(|State { queue, .. }| (queue.pop(began), queue.next_due(), queue.lengths()));
+        metrics::set_pending(lengths);
+        let Some((pod, profile)) = next else {
+            drop(slot);
+            match due {
+                Some(due) => drop(tokio::time::timeout_at(due, shared.changed.notified()).await),
+                None => shared.changed.notified().await,
             }
-            shared.with(|state| state.cache.assume(&info, &placement.node));
-            // A pod may wait for its volumes for minutes, and must not delay others.
-            let slot = info.volumes.delayed.is_empty().then_some(slot);
-            let shared = Arc::clone(shared);
-            let bound = async move {
-                let bound = bind::bind(&shared, &info, &placement).await;
-                let attempt = if bound { Attempt::Scheduled } else { Attempt::Error };
-                metrics::observe(&shared.profile.scheduler_name, attempt, began);
-                drop(slot);
-            };
-            tokio::spawn(tracing::Instrument::instrument(bound, span));
-        }
-        Err((refusal, nominated)) => {
-            metrics::observe(&shared.profile.scheduler_name, Attempt::Unschedulable, began);
-            let message = refusal.to_string();
-            shared.with(|state| state.queue.add_unschedulable(uid, refusal.plugins, Instant::now()));
-            tracing::Instrument::instrument(failure::report_unschedulable(shared, &info, &message, nominated), span)
-                .await;
-        }
+            continue;
+        };
+        let span = info_span!("schedule", pod = %format_args!("{}/{}", pod.namespace(), pod.name()));
+        let turn =
+            Turn { shared: Arc::clone(shared), state: profile.observe(&pod), profile, pod, began, slot: Some(slot) };
+        hints = hints.next(turn.schedule(hints).instrument(span).await);
     }
 }
 
-/// Mixes the bits of a number, so that nodes with equal scores are chosen in no fixed order.
-fn mix(number: u64) -> u64 {
-    let mut x = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    x ^= x >> 32;
-    x = x.wrapping_mul(0xd6e8_feb8_6659_fd93);
-    x ^ (x >> 32)
-}
+impl Turn {
+    /// The scheduling cycle. Returns how many nodes it has evaluated.
+    async fn schedule(mut self, hints: Hints) -> usize {
+        let shared = Arc::clone(&self.shared);
+        match self.place(hints).await {
+            Ok(Some(placement)) => {
+                let evaluated = placement.evaluated;
+                shared.spawn(self.bind(placement));
+                return evaluated;
+            }
+            Ok(None) => {}
+            Err(Failure::Unschedulable(error)) => self.post_filter(error, hints).await,
+            Err(Failure::Reserve { node, reason }) => {
+                self.unreserve(&node).await;
+                shared.spawn(self.fail(reason));
+            }
+            Err(Failure::Extender(reason)) => shared.spawn(self.fail(reason)),
+        }
+        0
+    }
 
-async fn sleep_until(due: Option<Instant>) {
-    match due {
-        Some(at) => tokio::time::sleep_until(at).await,
-        None => std::future::pending().await,
+    /// Chooses a node, reserves it, and assumes the pod there. `None` if the pod was bound or deleted
+    /// meanwhile.
+    async fn place(&mut self, hints: Hints) -> Result<Option<ScheduleResult>, Failure> {
+        let shared = Arc::clone(&self.shared);
+        let mut extended = None;
+        if shared.extenders.judge_nodes_of(&self.pod) {
+            let nodes = shared.with(|state| plan_feasible(&self.profile, self.cycle(&state.snapshot), hints));
+            extended = Some(shared.extenders.judge(&self.pod, nodes).await.map_err(Failure::Extender)?);
+        }
+        shared.with(|state| {
+            if !state.queue.contains(self.pod.uid()) {
+                return Ok(None);
+            }
+            let cycle = self.cycle(&state.snapshot);
+            let placement = match &extended {
+                Some(extended) => plan_extended(&self.profile, cycle, hints, extended),
+                None => plan(&self.profile, cycle, hints),
+            };
+            let placement = placement.map_err(Failure::Unschedulable)?;
+            let node = state.snapshot.node(&placement.node).expect("the plan has chosen among these nodes");
+            for enabled in self.profile.at(Point::Reserve) {
+                enabled.plugin.reserve(&self.pod, &mut self.state, node).map_err(|reason| Failure::Reserve {
+                    node: placement.node.clone(),
+                    reason: bind::failed("Reserve", enabled, &reason),
+                })?;
+            }
+            state.set_pod(self.pod.resources.as_ref().clone(), &placement.node, true);
+            Ok(Some(placement))
+        })
+    }
+
+    fn cycle<'a>(&'a self, snapshot: &'a Snapshot) -> Cycle<'a> {
+        Cycle { pod: &self.pod, state: &self.state, snapshot }
+    }
+
+    fn attempt(&self) -> Attempt<'_> {
+        Attempt { client: &self.shared.client, pod: &self.pod, state: &self.state }
+    }
+
+    fn recorder(&self) -> &Recorder {
+        &self.shared.recorders[&self.profile.scheduler_name]
     }
 }

@@ -17,7 +17,7 @@ const VOLUME_GONE: &str = "node(s) unavailable due to one or more pvc(s) bound t
 
 /// The volumes of a pod that has no node yet.
 #[derive(Clone, Debug, Default)]
-pub struct PodVolumes {
+pub(crate) struct PodVolumes {
     /// Why the pod cannot run on any node.
     pub(crate) refusal: Option<String>,
     /// The volumes of its bound claims.

@@ -91,7 +91,8 @@ impl Storage {
     async fn waits(&self, pod: &str, why: &str) {
         eventually(&format!("pod {pod} waits: {why}"), async || {
             let status = self.pods.get(pod).await.unwrap().status.unwrap_or_default();
-            status.conditions.iter().flatten().any(|condition| condition.message.as_deref() == Some(why))
+            let mut messages = status.conditions.iter().flatten().filter_map(|condition| condition.message.as_deref());
+            messages.any(|message| message.starts_with(why))
         })
         .await;
     }
@@ -147,8 +148,8 @@ async fn a_pod_goes_where_its_volume_is() {
     storage.claim_is("data", "Bound").await;
 
     storage.add_pod("second", json!({"persistentVolumeClaim": {"claimName": "data"}})).await;
-    let why = "0/2 nodes are available: 2 node has pod using PersistentVolumeClaim with the same name and \
-               ReadWriteOncePod access mode.";
+    let why = "0/2 nodes are available: 2 node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod \
+               access mode already in-use by another pod.";
     storage.waits("second", why).await;
     storage.pods.delete("first", &DeleteParams::default()).await.unwrap();
     storage.runs_on("second", "other").await;

@@ -44,7 +44,9 @@ async fn a_pod_goes_where_its_selector_says() {
     eventually("the pod says why it waits", async || {
         let status = pods(&client).get("picky").await.unwrap().status.unwrap_or_default();
         let why = "0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector.";
-        status.conditions.iter().flatten().any(|condition| condition.message.as_deref() == Some(why))
+        let remark = "preemption: 0/2 nodes are available: 2 Preemption is not helpful for scheduling.";
+        let mut messages = status.conditions.iter().flatten().filter_map(|condition| condition.message.as_deref());
+        messages.any(|message| message.starts_with(why) && message.ends_with(remark))
     })
     .await;
     assert_eq!(place(&client, "picky").await, None);

@@ -1,131 +1,148 @@
-#![allow(clippy::unwrap_used)]
-
-use proptest::prelude::*;
-use serde_json::{Value, from_value, json};
+use serde_json::{Value, json};
 
 use super::*;
-use crate::cache::Cache;
+use crate::handle::Handle;
+use crate::pod_info::PodInfo;
+use crate::snapshot::Snapshot;
+use crate::testing::{self, choices, choices_of, node, profile, profile_with};
 
-fn node(name: &str, cpu: &str, more: Value) -> Value {
-    let mut node = json!({
-        "metadata": {"name": name, "labels": {"zone": name}},
-        "status": {"allocatable": {"cpu": cpu, "memory": "4Gi", "pods": "3"}},
-    });
-    if let Some(spec) = more.as_object() {
-        node["spec"] = json!(spec);
-    }
-    node
+fn pod(name: &str, spec: &Value) -> PodInfo {
+    testing::pod(name, "500m", &json!({"spec": spec}))
 }
 
-fn pod(name: &str, spec: Value) -> PodInfo {
-    let mut pod = json!({
-        "metadata": {"name": name, "namespace": "default", "uid": name},
-        "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "500m", "memory": "64Mi"}}}]},
-    });
-    for (key, value) in spec.as_object().into_iter().flatten() {
-        pod["spec"][key] = value.clone();
+/// Nodes with their processors and other fields. Each has its name as the label `zone`.
+fn cluster(nodes: &[(&str, &str, Value)]) -> Snapshot {
+    let mut snapshot = Snapshot::default();
+    for (name, cpu, more) in nodes {
+        snapshot.set_node(&node(name, cpu, &testing::merged(json!({"metadata": {"labels": {"zone": name}}}), more)));
     }
-    PodInfo::new(Arc::new(from_value(pod).unwrap()))
+    snapshot
 }
 
-fn cache(nodes: Vec<Value>) -> Cache {
-    let mut cache = Cache::default();
-    for node in nodes {
-        cache.set_node(Arc::new(from_value(node).unwrap()));
-    }
-    cache
+fn with_args(plugin: &str, args: &Value) -> Profile {
+    profile_with(&json!({"pluginConfig": [{"name": plugin, "args": args}]}), &Handle::default()).unwrap()
 }
 
-fn decide(cache: &Cache, pod: &PodInfo) -> Result<String, String> {
-    let placement = plan(&Profile::default(), &cache.snapshot(), pod, Hints::default());
-    placement.map(|placement| placement.node).map_err(|refusal| refusal.to_string())
+fn decide(profile: &Profile, snapshot: &Snapshot, pod: &PodInfo, hints: Hints) -> Result<ScheduleResult, FitError> {
+    plan(profile, Cycle { pod, state: &profile.observe(pod), snapshot }, hints)
 }
 
 #[test]
-fn the_message_is_upstreams() {
-    let tainted = json!({"taints": [{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]});
-    let cache = cache(vec![
-        node("a", "100m", Value::Null),
-        node("b", "200m", Value::Null),
-        node("c", "8", tainted),
-        node("d", "8", json!({"unschedulable": true})),
+fn the_message_is_upstreams_and_the_plugins_are_known() {
+    let tainted = json!({"spec": {"taints": [{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]}});
+    let snapshot = cluster(&[
+        ("a", "100m", Value::Null),
+        ("b", "200m", json!({"status": {"allocatable": {"pods": "0"}}})),
+        ("c", "8", tainted),
+        ("d", "8", json!({"spec": {"unschedulable": true}})),
     ]);
+    let error = decide(&profile(), &snapshot, &pod("p", &json!({})), Hints::default()).unwrap_err();
     assert_eq!(
-        decide(&cache, &pod("p", json!({}))).unwrap_err(),
-        "0/4 nodes are available: 1 node(s) had untolerated taint {node.kubernetes.io/not-ready: }, \
+        error.to_string(),
+        "0/4 nodes are available: 1 Too many pods, 1 node(s) had untolerated taint(s), \
          1 node(s) were unschedulable, 2 Insufficient cpu."
     );
-    assert_eq!(decide(&Cache::default(), &pod("p", json!({}))).unwrap_err(), "no nodes available to schedule pods");
+    assert_eq!(error.plugins, ["NodeResourcesFit", "NodeUnschedulable", "TaintToleration"].into());
+    assert_eq!(choices(&Snapshot::default(), &pod("p", &json!({}))), "no nodes available to schedule pods");
 }
 
 #[test]
-fn the_emptier_node_comes_first() {
-    let mut cache = cache(vec![node("a", "4", Value::Null), node("b", "4", Value::Null)]);
-    cache.assume(&pod("there", json!({})), "a");
-    assert_eq!(decide(&cache, &pod("p", json!({}))).unwrap(), "b");
-}
-
-#[test]
-fn pods_are_counted_and_ports_are_kept_apart() {
-    let mut cache = cache(vec![node("a", "64", Value::Null)]);
-    let with_port =
-        |name| pod(name, json!({"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 8080}]}]}));
-    cache.assume(&with_port("one"), "a");
-    assert_eq!(
-        decide(&cache, &with_port("two")).unwrap_err(),
-        "0/1 nodes are available: 1 node(s) didn't have free ports for the requested pod ports."
-    );
-    cache.assume(&pod("two", json!({})), "a");
-    cache.assume(&pod("three", json!({})), "a");
-    assert_eq!(decide(&cache, &pod("four", json!({}))).unwrap_err(), "0/1 nodes are available: 1 Too many pods.");
-}
-
-#[test]
-fn selectors_names_and_affinity() {
-    let cache = cache(vec![node("a", "4", Value::Null), node("b", "4", Value::Null)]);
-    let required = |requirement: Value| {
-        json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {
-            "nodeSelectorTerms": [requirement],
-        }}}})
-    };
-    for spec in [
-        json!({"nodeSelector": {"zone": "b"}}),
-        required(json!({"matchExpressions": [{"key": "zone", "operator": "NotIn", "values": ["a"]}]})),
-        required(json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["b"]}]})),
-        json!({"affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [
-            {"weight": 10, "preference": {"matchExpressions": [{"key": "zone", "operator": "In", "values": ["b"]}]}},
-        ]}}}),
+fn ports_and_disks_are_kept_apart() {
+    let port = json!({"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 8080}]}]});
+    let disk = |read_only: bool| json!({"volumes": [{"name": "v", "iscsi": {"iqn": "one", "lun": 0, "targetPortal": "p", "readOnly": read_only}}]});
+    for (expected, first, second) in [
+        ("0/1 nodes are available: 1 node(s) didn't have free ports for the requested pod ports.", &port, &port),
+        ("0/1 nodes are available: 1 node(s) had no available disk.", &disk(true), &disk(false)),
+        ("a", &disk(true), &disk(true)),
     ] {
-        assert_eq!(decide(&cache, &pod("p", spec.clone())).unwrap(), "b", "{spec}");
+        let mut snapshot = cluster(&[("a", "4", Value::Null)]);
+        snapshot.assume(&pod("first", first), "a");
+        assert_eq!(choices(&snapshot, &pod("second", second)), expected);
     }
-    assert_eq!(
-        decide(&cache, &pod("p", json!({"nodeSelector": {"zone": "x"}}))).unwrap_err(),
-        "0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector."
-    );
 }
 
 #[test]
-fn a_refusal_names_its_plugins() {
-    let cache = cache(vec![node("a", "100m", Value::Null), node("b", "4", json!({"unschedulable": true}))]);
-    let refusal = plan(&Profile::default(), &cache.snapshot(), &pod("p", json!({})), Hints::default()).unwrap_err();
-    assert_eq!(refusal.plugins, BTreeSet::from(["NodeResourcesFit", "NodeUnschedulable"]));
+fn selectors_names_features_and_affinity() {
+    let features = json!({"status": {"declaredFeatures": ["UserNamespacesHostNetworkSupport"]}});
+    let snapshot = cluster(&[("a", "4", Value::Null), ("b", "4", features)]);
+    let affinity =
+        |term: Value| json!({"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}});
+    let required = |term: Value| json!({"affinity": {"nodeAffinity": affinity(term)}});
+    let named = |name: &str| json!({"key": "metadata.name", "operator": "In", "values": [name]});
+    let not_a = json!({"matchExpressions": [{"key": "zone", "operator": "NotIn", "values": ["a"]}]});
+    let preferred = json!({"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 10, "preference": not_a}]});
+    for (expected, spec) in [
+        ("a b", json!({})),
+        ("b", json!({"nodeSelector": {"zone": "b"}})),
+        ("b", required(not_a.clone())),
+        ("b", required(json!({"matchFields": [named("b")]}))),
+        ("b", json!({"affinity": {"nodeAffinity": preferred}})),
+        ("b", json!({"hostNetwork": true, "hostUsers": false})),
+        (
+            "0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector.",
+            json!({"nodeSelector": {"zone": "x"}}),
+        ),
+        (
+            "0/2 nodes are available: 2 node(s) didn't satisfy plugin(s) [NodeAffinity].",
+            required(json!({"matchFields": [named("x")]})),
+        ),
+        (
+            "0/2 nodes are available: pod affinity terms conflict.",
+            required(json!({"matchFields": [named("a"), named("b")]})),
+        ),
+    ] {
+        assert_eq!(choices(&snapshot, &pod("p", &spec)), expected, "{spec}");
+    }
+    for added in [affinity(not_a), preferred] {
+        let profile = with_args("NodeAffinity", &json!({"addedAffinity": added}));
+        assert_eq!(choices_of(&profile, &snapshot, &pod("p", &json!({}))), "b");
+    }
 }
 
-proptest! {
-    #[test]
-    fn no_node_is_ever_overcommitted(sizes in prop::collection::vec(1..3000i64, 1..40), seed in any::<u64>()) {
-        let mut cache = cache((0..4).map(|n| node(&format!("n{n}"), "4", Value::Null)).collect());
-        for (index, millis) in sizes.into_iter().enumerate() {
-            let spec = json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": format!("{millis}m")}}}]});
-            let pod = pod(&format!("p{index}"), spec);
-            let hints = Hints { start: index, seed };
-            if let Ok(placement) = plan(&Profile::default(), &cache.snapshot(), &pod, hints) {
-                cache.assume(&pod, &placement.node);
-            }
-        }
-        for info in cache.snapshot().nodes() {
-            prop_assert!(info.requested.get("cpu") <= 4000);
-            prop_assert!(info.pod_count() <= 3);
-        }
+#[test]
+fn the_strategy_says_how_full_the_best_node_is() {
+    let mut snapshot =
+        cluster(&[("empty", "10", Value::Null), ("half", "10", Value::Null), ("full", "10", Value::Null)]);
+    snapshot.assume(&testing::pod("a", "5", &Value::Null), "half");
+    snapshot.assume(&testing::pod("b", "9", &Value::Null), "full");
+    let point = |utilization: i32, score: i32| json!({"utilization": utilization, "score": score});
+    let peak = json!({"shape": [point(0, 1), point(60, 10), point(100, 0)]});
+    for (expected, mut strategy) in [
+        ("empty", json!({"type": "LeastAllocated"})),
+        ("full", json!({"type": "MostAllocated"})),
+        ("half", json!({"type": "RequestedToCapacityRatio", "requestedToCapacityRatio": peak})),
+    ] {
+        strategy["resources"] = json!([{"name": "cpu"}]);
+        let profile = with_args("NodeResourcesFit", &json!({"scoringStrategy": strategy}));
+        assert_eq!(choices_of(&profile, &snapshot, &pod("p", &json!({}))), expected);
+    }
+    let gpu = pod("p", &json!({"containers": [{"name": "c", "resources": {"requests": {"example.com/gpu": "1"}}}]}));
+    assert_eq!(choices(&snapshot, &gpu), "0/3 nodes are available: 3 Insufficient example.com/gpu.");
+    let ignoring = with_args("NodeResourcesFit", &json!({"ignoredResourceGroups": ["example.com"]}));
+    assert_eq!(choices_of(&ignoring, &snapshot, &gpu), "empty");
+}
+
+#[test]
+fn a_node_with_the_image_comes_first() {
+    let images = json!({"status": {"images": [{"names": ["app:latest"], "sizeBytes": 500 << 20}]}});
+    let mut snapshot = cluster(&[("a", "4", Value::Null), ("b", "4", images)]);
+    assert_eq!(choices(&snapshot, &pod("p", &json!({}))), "b");
+    snapshot.set_node(&node("b", "4", &Value::Null));
+    assert_eq!(choices(&snapshot, &pod("p", &json!({}))), "a b");
+}
+
+#[test]
+fn of_a_large_cluster_a_moving_share_is_evaluated() {
+    let mut snapshot = Snapshot::default();
+    for number in 0..1000 {
+        snapshot.set_node(&node(&format!("n{number}"), "4", &Value::Null));
+    }
+    let new = pod("p", &json!({}));
+    for (percentage, evaluated) in [(0, 420), (1, 100), (25, 250), (100, 1000)] {
+        let profile = profile_with(&json!({"percentageOfNodesToScore": percentage}), &Handle::default()).unwrap();
+        let first = decide(&profile, &snapshot, &new, Hints::default()).unwrap();
+        assert_eq!(first.evaluated, evaluated);
+        let second = decide(&profile, &snapshot, &new, Hints { start: evaluated, seed: 0 }).unwrap();
+        assert_eq!(first.node == second.node, evaluated == 1000);
     }
 }

@@ -1,52 +1,33 @@
 //! Pod affinity and topology spread constraints: four nodes in two zones.
-#![allow(clippy::unwrap_used)]
 
-use std::sync::Arc;
-
+use k8s_openapi::api::apps::v1::ReplicaSet;
+use k8s_openapi::api::core::v1::Service;
 use serde_json::{Value, from_value, json};
 
-use super::{Hints, plan};
-use crate::cache::Cache;
-use crate::framework::Profile;
+use crate::handle::Handle;
 use crate::pod_info::PodInfo;
+use crate::snapshot::Snapshot;
+use crate::testing::{self, choices, choices_of, node, profile_with};
 
 fn pod(name: &str, namespace: &str, labels: &Value, spec: &Value) -> PodInfo {
-    let mut pod = json!({
-        "metadata": {"name": name, "namespace": namespace, "uid": name, "labels": labels},
-        "spec": {"containers": [{"name": "c"}]},
-    });
-    pod["spec"].as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
-    PodInfo::new(Arc::new(from_value(pod).unwrap()))
+    testing::pod(name, "0", &json!({"metadata": {"namespace": namespace, "labels": labels}, "spec": spec}))
 }
 
 /// `a` and `b` are in zone 1, `c` in zone 2, and `d` in none. A pod with the label `app: db` is on
 /// `a`. The nodes are so large that pods change no other score.
-fn cache() -> Cache {
-    let mut cache = Cache::default();
+fn snapshot() -> Snapshot {
+    let mut snapshot = Snapshot::default();
     for (name, labels) in [
         ("a", json!({"host": "a", "zone": "1"})),
         ("b", json!({"host": "b", "zone": "1"})),
         ("c", json!({"host": "c", "zone": "2"})),
         ("d", json!({"host": "d"})),
     ] {
-        let status = json!({"allocatable": {"cpu": "1000", "memory": "10Ti", "pods": "99"}});
-        let node = json!({"metadata": {"name": name, "labels": labels}, "status": status});
-        cache.set_node(Arc::new(from_value(node).unwrap()));
+        let status = json!({"allocatable": {"memory": "10Ti"}});
+        snapshot.set_node(&node(name, "1000", &json!({"metadata": {"labels": labels}, "status": status})));
     }
-    cache.assume(&pod("db", "default", &json!({"app": "db"}), &json!({})), "a");
-    cache
-}
-
-/// The nodes that are possible for a pod, or why there is none.
-fn choices(cache: &Cache, pod: &PodInfo) -> String {
-    let choose = |seed| plan(&Profile::default(), &cache.snapshot(), pod, Hints { start: 0, seed });
-    let mut nodes: Vec<_> = match (0..8).map(choose).collect::<Result<Vec<_>, _>>() {
-        Ok(results) => results.into_iter().map(|result| result.node).collect(),
-        Err(refusal) => return refusal.to_string(),
-    };
-    nodes.sort();
-    nodes.dedup();
-    nodes.join(" ")
+    snapshot.assume(&pod("db", "default", &json!({"app": "db"}), &json!({})), "a");
+    snapshot
 }
 
 fn term(key: &str, app: &str) -> Value {
@@ -64,7 +45,7 @@ fn preferred(kind: &str, term: &Value) -> Value {
 
 #[test]
 fn pods_run_near_or_apart_from_others() {
-    let mut cache = cache();
+    let mut snapshot = snapshot();
     let mut elsewhere = term("zone", "db");
     elsewhere["namespaces"] = json!(["other"]);
     let mut by_labels = term("zone", "db");
@@ -86,33 +67,33 @@ fn pods_run_near_or_apart_from_others() {
         ("a b c", required("podAffinity", &term("zone", "web"))),
     ] {
         let pod = pod("web", "default", &json!({"app": "web", "release": "2"}), &spec);
-        assert_eq!(choices(&cache, &pod), expected, "{spec}");
+        assert_eq!(choices(&snapshot, &pod), expected, "{spec}");
     }
-    cache.set_namespace("default", Some([("team".to_owned(), "x".to_owned())].into()));
+    snapshot.set_namespace("default", Some([("team".to_owned(), "x".to_owned())].into()));
     let near = pod("web", "default", &json!({}), &required("podAffinity", &by_labels));
-    assert_eq!(choices(&cache, &near), "a b");
+    assert_eq!(choices(&snapshot, &near), "a b");
 }
 
 #[test]
 fn pods_that_run_already_have_a_say() {
-    let mut cache = cache();
+    let mut snapshot = snapshot();
     let web = json!({"app": "web"});
-    cache.assume(&pod("alone", "default", &json!({}), &required("podAntiAffinity", &term("zone", "web"))), "b");
-    assert_eq!(choices(&cache, &pod("web", "default", &web, &json!({}))), "c d");
-    assert_eq!(choices(&cache, &pod("web", "other", &web, &json!({}))), "a b c d");
-    cache.assume(&pod("alone-2", "default", &json!({}), &required("podAntiAffinity", &term("host", "web"))), "c");
-    cache.assume(&pod("alone-3", "default", &json!({}), &required("podAntiAffinity", &term("host", "web"))), "d");
+    snapshot.assume(&pod("alone", "default", &json!({}), &required("podAntiAffinity", &term("zone", "web"))), "b");
+    assert_eq!(choices(&snapshot, &pod("web", "default", &web, &json!({}))), "c d");
+    assert_eq!(choices(&snapshot, &pod("web", "other", &web, &json!({}))), "a b c d");
+    snapshot.assume(&pod("alone-2", "default", &json!({}), &required("podAntiAffinity", &term("host", "web"))), "c");
+    snapshot.assume(&pod("alone-3", "default", &json!({}), &required("podAntiAffinity", &term("host", "web"))), "d");
     assert_eq!(
-        choices(&cache, &pod("web", "default", &web, &json!({}))),
+        choices(&snapshot, &pod("web", "default", &web, &json!({}))),
         "0/4 nodes are available: 4 node(s) didn't satisfy existing pods anti-affinity rules."
     );
-    cache.remove_pod("alone-3");
-    assert_eq!(choices(&cache, &pod("web", "default", &web, &json!({}))), "d");
+    snapshot.remove_pod("alone-3");
+    assert_eq!(choices(&snapshot, &pod("web", "default", &web, &json!({}))), "d");
 }
 
 #[test]
 fn pods_are_spread_over_domains() {
-    let mut cache = cache();
+    let mut snapshot = snapshot();
     let spread = |when: &str, more: Value| {
         let mut constraint = term("zone", "db");
         constraint["maxSkew"] = json!(1);
@@ -122,16 +103,51 @@ fn pods_are_spread_over_domains() {
     };
     let db = |spec: &Value| pod("db-2", "default", &json!({"app": "db"}), spec);
     let strict = spread("DoNotSchedule", json!({}));
-    assert_eq!(choices(&cache, &db(&strict)), "c");
-    assert_eq!(choices(&cache, &db(&spread("ScheduleAnyway", json!({})))), "c");
+    assert_eq!(choices(&snapshot, &db(&strict)), "c");
+    assert_eq!(choices(&snapshot, &db(&spread("ScheduleAnyway", json!({})))), "c");
     // With a third zone missing, the fewest pods of a zone are none.
     let three_zones = spread("DoNotSchedule", json!({"minDomains": 3}));
-    assert_eq!(choices(&cache, &db(&three_zones)), "c");
-    cache.assume(&pod("db-1", "default", &json!({"app": "db"}), &json!({})), "c");
-    assert_eq!(choices(&cache, &db(&strict)), "a b c");
+    assert_eq!(choices(&snapshot, &db(&three_zones)), "c");
+    snapshot.assume(&pod("db-1", "default", &json!({"app": "db"}), &json!({})), "c");
+    assert_eq!(choices(&snapshot, &db(&strict)), "a b c");
     assert_eq!(
-        choices(&cache, &db(&three_zones)),
+        choices(&snapshot, &db(&three_zones)),
         "0/4 nodes are available: 1 node(s) didn't match pod topology spread constraints (missing required label), \
          3 node(s) didn't match pod topology spread constraints."
     );
+}
+
+#[test]
+fn pods_of_a_service_or_a_workload_are_spread_by_default() {
+    let mut snapshot = Snapshot::default();
+    for (name, zone) in [("a", "1"), ("b", "1"), ("c", "2")] {
+        let labels = json!({"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": zone});
+        let status = json!({"allocatable": {"memory": "10Ti"}});
+        snapshot.set_node(&node(name, "1000", &json!({"metadata": {"labels": labels}, "status": status})));
+    }
+    let labels = json!({"app": "db"});
+    snapshot.assume(&pod("first", "default", &labels, &json!({})), "a");
+    let owner = json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "db", "uid": "", "controller": true}]);
+    let second = testing::pod("second", "0", &json!({"metadata": {"labels": labels, "ownerReferences": owner}}));
+    let meta = json!({"namespace": "default", "name": "db", "resourceVersion": "1"});
+    let (with_service, with_set) = (Handle::default(), Handle::default());
+    let service = json!({"metadata": meta, "spec": {"selector": labels}});
+    with_service.informer::<Service>().record(from_value(service).unwrap());
+    let set = json!({"metadata": meta, "spec": {"selector": {"matchLabels": labels}}});
+    with_set.informer::<ReplicaSet>().record(from_value(set).unwrap());
+    let listed = |constraints: Value| {
+        let args = json!({"defaultingType": "List", "defaultConstraints": constraints});
+        json!({"pluginConfig": [{"name": "PodTopologySpread", "args": args}]})
+    };
+    let by_host =
+        json!([{"topologyKey": "kubernetes.io/hostname", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}]);
+    for (expected, config, handle) in [
+        ("a b c", json!({}), &Handle::default()),
+        ("c", json!({}), &with_service),
+        ("c", json!({}), &with_set),
+        ("a b c", listed(json!([])), &with_set),
+        ("b c", listed(by_host), &with_set),
+    ] {
+        assert_eq!(choices_of(&profile_with(&config, handle).unwrap(), &snapshot, &second), expected, "{config}");
+    }
 }

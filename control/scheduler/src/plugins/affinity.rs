@@ -1,85 +1,106 @@
 //! NodeAffinity: `nodeSelector` and `affinity.nodeAffinity`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, NodeAffinity, NodeSelectorTerm, PodSpec, PreferredSchedulingTerm};
-use skep_nodeaffinity::term_matches;
+use k8s_openapi::api::core::v1::{self as core, Node, NodeSelector, NodeSelectorTerm, PodSpec};
+use serde::Deserialize;
+use skep_nodeaffinity::selector_matches;
 
-use crate::cache::Snapshot;
-use crate::framework::{ClusterEvent, NodeScore, Plugin, PreFilterResult, Score, Verdict};
+use crate::framework::{ClusterEvent, Cycle, NodeScore, Plugin, PreFilterResult, Refusal, scale_to_highest};
+use crate::handle::Handle;
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
-
-const REASON: &str = "node(s) didn't match Pod's node affinity/selector";
+use crate::profile::{Args, Made};
+use crate::selector::{NodeQuery, required_node_affinity};
+use crate::snapshot::Snapshot;
 
 /// Filters out nodes that the pod does not select, and prefers the nodes that it prefers.
-pub(super) fn plugin() -> Plugin {
-    let mut plugin = Plugin::named("NodeAffinity", &[ClusterEvent::NodeAdded, ClusterEvent::NodeChanged]);
-    plugin.pre_filter = Some(pre_filter);
-    plugin.filter = Some(filter);
-    plugin.score = Some(Score { weight: 2, pre_score, normalize: Some(normalize) });
-    plugin
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct NodeAffinity {
+    /// Holds for all pods of the profile.
+    added_affinity: core::NodeAffinity,
 }
 
-fn node_affinity(spec: &PodSpec) -> Option<&NodeAffinity> {
-    spec.affinity.as_ref()?.node_affinity.as_ref()
+pub(super) fn make(args: &Args, _: &Handle) -> Made {
+    Ok(Arc::new(args.parse::<NodeAffinity>()?))
 }
 
-fn required_terms(spec: &PodSpec) -> Option<&[NodeSelectorTerm]> {
-    let required = node_affinity(spec)?.required_during_scheduling_ignored_during_execution.as_ref()?;
-    Some(&required.node_selector_terms)
-}
-
-/// If every term names its nodes, as in pods of a DaemonSet, only these nodes are evaluated.
-fn pre_filter<'a>(pod: &'a PodInfo, _: &'a Snapshot) -> PreFilterResult<'a> {
-    let mut node_names = BTreeSet::new();
-    for term in pod.spec().and_then(required_terms).unwrap_or_default() {
-        let fields = term.match_fields.iter().flatten();
-        let mut names = fields.filter(|field| field.key == "metadata.name" && field.operator == "In");
-        match names.next() {
-            Some(field) => node_names.extend(field.values.iter().flatten().cloned()),
-            None => return Verdict::Fits.into(),
-        }
+impl Plugin for NodeAffinity {
+    fn is_helped_by(&self, pod: &PodInfo, event: ClusterEvent<'_>, _: &Snapshot) -> bool {
+        let ClusterEvent::Node(NodeInfo { node: Some(node), .. }) = event else { return false };
+        pod.spec().is_none_or(|spec| selects_node(spec, node))
     }
-    PreFilterResult { node_names: (!node_names.is_empty()).then_some(node_names), ..Verdict::Fits.into() }
+
+    fn node_names(&self, cycle: Cycle<'_>) -> Option<BTreeSet<String>> {
+        named_nodes(cycle.pod)
+    }
+
+    fn pre_filter<'a>(&'a self, Cycle { pod, snapshot, .. }: Cycle<'a>) -> PreFilterResult<'a> {
+        let names = named_nodes(pod);
+        if names.as_ref().is_some_and(BTreeSet::is_empty) {
+            return Err(Refusal::unresolvable("pod affinity terms conflict"));
+        }
+        let added = self.added_affinity.required_during_scheduling_ignored_during_execution.clone();
+        let added =
+            added.map(|added| snapshot.select_nodes(&NodeQuery { affinity: Some(added), ..NodeQuery::default() }));
+        let own = pod.spec().map(NodeQuery::of).unwrap_or_default();
+        if added.is_none() && own == NodeQuery::default() {
+            return Ok(None);
+        }
+        // No other pod shares the set of a pod that names its nodes.
+        let selected = names.is_none().then(|| snapshot.select_nodes(&own));
+        Ok(Some(Box::new(move |node| {
+            if added.as_ref().is_some_and(|added| !added.contains(node)) {
+                Err(Refusal::unresolvable("node(s) didn't match scheduler-enforced node affinity"))
+            } else if selected.as_ref().map_or_else(|| own.selects(node), |selected| selected.contains(node)) {
+                Ok(())
+            } else {
+                Err(Refusal::unresolvable("node(s) didn't match Pod's node affinity/selector"))
+            }
+        })))
+    }
+
+    fn pre_score<'a>(&'a self, Cycle { pod, snapshot, .. }: Cycle<'a>, _: &[&NodeInfo]) -> Option<NodeScore<'a>> {
+        let own = pod.spec().and_then(|spec| spec.affinity.as_ref()?.node_affinity.as_ref());
+        let terms = own.into_iter().chain([&self.added_affinity]);
+        let terms = terms.flat_map(|all| all.preferred_during_scheduling_ignored_during_execution.iter().flatten());
+        let nodes_of = |term: &NodeSelectorTerm| {
+            let affinity = Some(NodeSelector { node_selector_terms: vec![term.clone()] });
+            snapshot.select_nodes(&NodeQuery { affinity, ..NodeQuery::default() })
+        };
+        let preferred: Vec<_> = terms.map(|term| (i64::from(term.weight), nodes_of(&term.preference))).collect();
+        if preferred.is_empty() {
+            return None;
+        }
+        Some(Box::new(move |node| {
+            preferred.iter().filter(|(_, nodes)| nodes.contains(node)).map(|(weight, _)| weight).sum()
+        }))
+    }
+
+    fn normalize(&self, scores: &mut [i64]) {
+        scale_to_highest(scores);
+    }
 }
 
-fn filter(pod: &PodInfo, node: &NodeInfo) -> Verdict {
-    let selected = match (pod.spec(), &node.node) {
-        (Some(spec), Some(node)) => selects_node(spec, node),
-        _ => true,
-    };
-    if selected { Verdict::Fits } else { Verdict::no(REASON) }
+/// The nodes of a pod whose terms all name their nodes, as those of a DaemonSet's pods do.
+fn named_nodes(pod: &PodInfo) -> Option<BTreeSet<String>> {
+    let terms = &required_node_affinity(pod.spec()?)?.node_selector_terms;
+    let mut all = BTreeSet::new();
+    for term in terms {
+        let fields = term.match_fields.iter().flatten();
+        let fields = fields.filter(|field| field.key == "metadata.name" && field.operator == "In");
+        let names = fields.map(|field| field.values.iter().flatten().cloned().collect::<BTreeSet<_>>());
+        all.extend(names.reduce(|a, b| &a & &b)?);
+    }
+    (!terms.is_empty()).then_some(all)
 }
 
 /// Whether `nodeSelector` and the required node affinity of a pod match a node.
 pub fn selects_node(spec: &PodSpec, node: &Node) -> bool {
     let empty = BTreeMap::new();
     let labels = node.metadata.labels.as_ref().unwrap_or(&empty);
-    let selector = spec.node_selector.iter().flatten();
-    selector.into_iter().all(|(key, value)| labels.get(key) == Some(value))
-        && required_terms(spec).is_none_or(|terms| terms.iter().any(|term| term_matches(term, node)))
-}
-
-fn preferred_terms(pod: &PodInfo) -> &[PreferredSchedulingTerm] {
-    let affinity = pod.spec().and_then(node_affinity);
-    let preferred =
-        affinity.and_then(|affinity| affinity.preferred_during_scheduling_ignored_during_execution.as_deref());
-    preferred.unwrap_or_default()
-}
-
-fn pre_score<'a>(pod: &'a PodInfo, _: &'a Snapshot) -> Option<NodeScore<'a>> {
-    let terms = preferred_terms(pod);
-    let score = |node: &NodeInfo| {
-        let Some(node) = &node.node else { return 0 };
-        terms.iter().filter(|term| term_matches(&term.preference, node)).map(|term| i64::from(term.weight)).sum()
-    };
-    (!terms.is_empty()).then(|| Box::new(score) as NodeScore<'a>)
-}
-
-fn normalize(scores: &mut [i64]) {
-    let most = scores.iter().copied().max().unwrap_or(0);
-    if most > 0 {
-        scores.iter_mut().for_each(|score| *score = *score * 100 / most);
-    }
+    spec.node_selector.iter().flatten().all(|(key, value)| labels.get(key) == Some(value))
+        && required_node_affinity(spec).is_none_or(|required| selector_matches(required, node))
 }

@@ -1,111 +1,138 @@
 //! InterPodAffinity: `affinity.podAffinity` and `affinity.podAntiAffinity`.
 
-use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use serde::Deserialize;
 
 use crate::affinity_term::AffinityTerm;
-use crate::cache::Snapshot;
-use crate::framework::{ClusterEvent, NodeFilter, NodeScore, Plugin, PreFilterResult, Score, Verdict};
+use crate::affinity_term::TermKind::{Preferred, Required, RequiredAnti};
+use crate::framework::{ClusterEvent, Cycle, EventKind, NodeScore, Plugin, PreFilterResult, Refusal, SCORE_MAX};
+use crate::handle::Handle;
 use crate::node_info::NodeInfo;
-use crate::pod_info::PodInfo;
-
-/// A label of nodes and its value.
-type Domain<'a> = (&'a str, &'a str);
+use crate::pod_info::{PodClass, PodInfo};
+use crate::profile::{Args, Made, within};
+use crate::selector::NodeQuery;
+use crate::snapshot::{Counts, PodQuery, Snapshot};
 
 /// Filters out nodes in whose domains the pod must not run, and prefers domains with pods that it,
 /// or they, prefer.
-pub(super) fn plugin() -> Plugin {
-    let events_to_register = &[
-        ClusterEvent::NodeAdded,
-        ClusterEvent::NodeChanged,
-        ClusterEvent::PodAdded,
-        ClusterEvent::PodRemoved,
-        ClusterEvent::PodChanged,
-    ];
-    let mut plugin = Plugin::named("InterPodAffinity", events_to_register);
-    plugin.pre_filter = Some(|pod, snapshot| PreFilterResult { filter: filter(pod, snapshot), ..Verdict::Fits.into() });
-    plugin.score = Some(Score { weight: 2, pre_score, normalize: Some(normalize) });
-    plugin
+#[derive(Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct InterPodAffinity {
+    /// How much it counts that another pod requires this one near it.
+    hard_pod_affinity_weight: i64,
+    /// Only pods with preferred terms of their own are scored.
+    ignore_preferred_terms_of_existing_pods: bool,
 }
 
-fn domain<'a>(node: &'a NodeInfo, term: &'a AffinityTerm) -> Option<Domain<'a>> {
-    node.label(&term.topology_key).map(|value| (term.topology_key.as_str(), value))
+impl Default for InterPodAffinity {
+    fn default() -> Self {
+        Self { hard_pod_affinity_weight: 1, ignore_preferred_terms_of_existing_pods: false }
+    }
 }
 
-fn filter<'a>(pod: &'a PodInfo, snapshot: &'a Snapshot) -> Option<NodeFilter<'a>> {
-    let own = &pod.resources.affinity;
-    // Domains with pods that the pod wants to be near, those with pods from which it wants to be
-    // apart, and those with pods that want to be apart from it.
-    let (mut near, mut apart, mut refused) = (HashSet::new(), HashSet::new(), HashSet::new());
-    for node in snapshot.nodes() {
-        for other in node.pods_with_affinity() {
-            let terms = other.affinity.required_anti.iter();
-            refused.extend(
-                terms.filter(|term| term.selects(&pod.resources, snapshot)).filter_map(|term| domain(node, term)),
-            );
-        }
-        if own.required.is_empty() && own.required_anti.is_empty() {
-            continue;
-        }
-        for other in node.pods() {
-            if own.required.iter().all(|term| term.selects(other, snapshot)) {
-                near.extend(own.required.iter().filter_map(|term| domain(node, term)));
+pub(super) fn make(args: &Args, _: &Handle) -> Made {
+    let plugin: InterPodAffinity = args.parse()?;
+    within("hardPodAffinityWeight", plugin.hard_pod_affinity_weight, 0..=100)?;
+    Ok(Arc::new(plugin))
+}
+
+impl Plugin for InterPodAffinity {
+    fn events_to_register(&self) -> &'static [EventKind] {
+        use EventKind::{Node, NodeRemoved, Object, PodAdded, PodRemoved};
+        &[Node, NodeRemoved, PodAdded, PodRemoved, Object("Namespace")]
+    }
+
+    fn is_helped_by(&self, pod: &PodInfo, event: ClusterEvent<'_>, snapshot: &Snapshot) -> bool {
+        let own = &pod.resources.class;
+        let selects = |a: &PodClass, kind, b: &PodClass| a.terms(kind).any(|term| term.pods.selects(b, snapshot));
+        match event {
+            ClusterEvent::PodAdded(other, _) => selects(own, Required, &other.class),
+            ClusterEvent::PodRemoved(other, _) => {
+                selects(own, RequiredAnti, &other.class)
+                    || selects(&other.class, RequiredAnti, own)
+                    // It may be the first of its kind now.
+                    || (selects(own, Required, &other.class) && selects(own, Required, own))
             }
-            let terms = own.required_anti.iter().filter(|term| term.selects(other, snapshot));
-            apart.extend(terms.filter_map(|term| domain(node, term)));
+            _ => true,
         }
     }
-    if own.required.is_empty() && own.required_anti.is_empty() && refused.is_empty() {
-        return None;
-    }
-    // The first of several pods that want to be near each other.
-    let is_first = near.is_empty() && own.required.iter().all(|term| term.selects(&pod.resources, snapshot));
-    Some(Box::new(move |node| {
-        let is_near = |term| domain(node, term).is_some_and(|domain| is_first || near.contains(&domain));
-        let is_apart = |term| domain(node, term).is_none_or(|domain| !apart.contains(&domain));
-        if !own.required.iter().all(is_near) {
-            Verdict::no("node(s) didn't match pod affinity rules")
-        } else if !own.required_anti.iter().all(is_apart) {
-            Verdict::no("node(s) didn't match pod anti-affinity rules")
-        } else if refused.iter().any(|(key, value)| node.label(key) == Some(*value)) {
-            Verdict::no("node(s) didn't satisfy existing pods anti-affinity rules")
-        } else {
-            Verdict::Fits
-        }
-    }))
-}
 
-fn pre_score<'a>(pod: &'a PodInfo, snapshot: &'a Snapshot) -> Option<NodeScore<'a>> {
-    let own = &pod.resources.affinity;
-    let mut scores: HashMap<Domain<'a>, i64> = HashMap::new();
-    let mut add = |node: &'a NodeInfo, term: &'a AffinityTerm, weight: i64| {
-        if let Some(domain) = domain(node, term) {
-            *scores.entry(domain).or_default() += weight;
-        }
-    };
-    for node in snapshot.nodes() {
-        if !own.preferred.is_empty() {
-            for other in node.pods() {
-                let terms = own.preferred.iter().filter(|(_, term)| term.selects(other, snapshot));
-                terms.for_each(|(weight, term)| add(node, term, *weight));
+    fn pre_filter<'a>(&'a self, Cycle { pod, snapshot, .. }: Cycle<'a>) -> PreFilterResult<'a> {
+        let own = pod.resources.class.as_ref();
+        // Pods that this one wants to be near, those from which it wants to be apart, and those that
+        // want to be apart from it.
+        let wanted = PodQuery::Selected(own.terms(Required).map(|term| term.pods.clone()).collect());
+        let near: Vec<_> = own.terms(Required).map(|term| count(snapshot, wanted.clone(), term)).collect();
+        let apart: Vec<_> = own.terms(RequiredAnti).map(|term| count_selected(snapshot, term)).collect();
+        let refusing = snapshot.terms_selecting(own).filter(|term| term.kind == RequiredAnti);
+        let refusing: Vec<_> = refusing.map(|term| count_having(snapshot, term)).collect();
+        let wants_itself = wanted.count(own, snapshot) > 0;
+        Ok(Some(Box::new(move |node| {
+            let pods = |counts: &Counts<'_>| counts.in_domain_of(node).map(|pods| pods + counts.supposed(node));
+            // The first of several pods that want to be near each other.
+            let is_first = || wants_itself && near.iter().all(|counts| counts.total() + counts.supposed(node) == 0);
+            if !near.iter().all(|counts| pods(counts).is_some_and(|pods| pods > 0 || is_first())) {
+                return Err(Refusal::unresolvable("node(s) didn't match pod affinity rules"));
+            }
+            if apart.iter().any(|counts| pods(counts) > Some(0)) {
+                return Err(Refusal::unschedulable("node(s) didn't match pod anti-affinity rules"));
+            }
+            // No pod of the snapshot need have the terms of a nominated one.
+            let added = node.supposed().filter(|(_, change)| *change > 0);
+            let mut added_terms = added.flat_map(|(other, _)| other.class.terms(RequiredAnti));
+            if refusing.iter().any(|counts| pods(counts) > Some(0))
+                || added_terms.any(|term| term.pods.selects(own, snapshot) && node.label(&term.topology_key).is_some())
+            {
+                return Err(Refusal::unschedulable("node(s) didn't satisfy existing pods anti-affinity rules"));
+            }
+            Ok(())
+        })))
+    }
+
+    fn pre_score<'a>(&'a self, Cycle { pod, snapshot, .. }: Cycle<'a>, _: &[&NodeInfo]) -> Option<NodeScore<'a>> {
+        let own = pod.resources.class.as_ref();
+        let mut weighted = Vec::new();
+        for term in &own.terms {
+            if let Preferred(weight) = term.kind {
+                weighted.push((weight, count_selected(snapshot, term)));
             }
         }
-        for other in node.pods_with_affinity() {
-            // What another pod requires counts as much as its weakest preference.
-            let required = other.affinity.required.iter().map(|term| (1, term));
-            let preferred = other.affinity.preferred.iter().map(|(weight, term)| (*weight, term));
-            let terms = required.chain(preferred).filter(|(_, term)| term.selects(&pod.resources, snapshot));
-            terms.for_each(|(weight, term)| add(node, term, weight));
+        if weighted.is_empty() && self.ignore_preferred_terms_of_existing_pods {
+            return None;
+        }
+        for term in snapshot.terms_selecting(own) {
+            match term.kind {
+                Required => weighted.push((self.hard_pod_affinity_weight, count_having(snapshot, term))),
+                Preferred(weight) => weighted.push((weight, count_having(snapshot, term))),
+                RequiredAnti => {}
+            }
+        }
+        if weighted.is_empty() {
+            return None;
+        }
+        Some(Box::new(move |node| {
+            weighted.iter().map(|(weight, counts)| weight * i64::from(counts.in_domain_of(node).unwrap_or(0))).sum()
+        }))
+    }
+
+    fn normalize(&self, scores: &mut [i64]) {
+        let least = scores.iter().copied().min().unwrap_or(0);
+        let range = (scores.iter().copied().max().unwrap_or(0) - least).max(1);
+        for score in scores {
+            *score = (SCORE_MAX as f64 * ((*score - least) as f64 / range as f64)) as i64;
         }
     }
-    let score = move |node: &NodeInfo| {
-        scores.iter().filter(|((key, value), _)| node.label(key) == Some(*value)).map(|(_, score)| score).sum()
-    };
-    Some(Box::new(score))
 }
 
-/// Scales from the lowest to the highest score, since scores can be negative.
-fn normalize(scores: &mut [i64]) {
-    let (Some(lowest), Some(highest)) = (scores.iter().min().copied(), scores.iter().max().copied()) else { return };
-    let range = (highest - lowest).max(1);
-    scores.iter_mut().for_each(|score| *score = 100 * (*score - lowest) / range);
+fn count<'a>(snapshot: &'a Snapshot, pods: PodQuery, term: &AffinityTerm) -> Counts<'a> {
+    snapshot.count_pods(pods, &term.topology_key, NodeQuery::default())
+}
+
+fn count_selected<'a>(snapshot: &'a Snapshot, term: &AffinityTerm) -> Counts<'a> {
+    count(snapshot, PodQuery::Selected(vec![term.pods.clone()]), term)
+}
+
+fn count_having<'a>(snapshot: &'a Snapshot, term: &Arc<AffinityTerm>) -> Counts<'a> {
+    count(snapshot, PodQuery::Having(Arc::clone(term)), term)
 }

@@ -2,71 +2,66 @@
 
 use k8s_openapi::api::core::v1::{Taint, Toleration};
 
-use crate::framework::{ClusterEvent, Plugin, Score, Verdict};
+use crate::framework::{
+    ClusterEvent, Cycle, NodeScore, Plugin, PreFilterResult, Refusal, SCORE_MAX, filter_by, scale_to_highest,
+};
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
+use crate::snapshot::Snapshot;
+
+/// Filters out nodes with taints that the pod does not tolerate, and prefers nodes with fewer
+/// `PreferNoSchedule` taints.
+pub(super) struct TaintToleration;
+
+impl Plugin for TaintToleration {
+    fn is_helped_by(&self, pod: &PodInfo, event: ClusterEvent<'_>, _: &Snapshot) -> bool {
+        matches!(event, ClusterEvent::Node(node) if tolerates_node(tolerations(pod), node))
+    }
+
+    fn pre_filter<'a>(&'a self, cycle: Cycle<'a>) -> PreFilterResult<'a> {
+        let tolerations = tolerations(cycle.pod);
+        filter_by(Refusal::unresolvable("node(s) had untolerated taint(s)"), |node| tolerates_node(tolerations, node))
+    }
+
+    fn pre_score<'a>(&'a self, cycle: Cycle<'a>, _: &[&NodeInfo]) -> Option<NodeScore<'a>> {
+        let tolerations = tolerations(cycle.pod);
+        Some(Box::new(|node| {
+            untolerated(tolerations, node).map(|taint| i64::from(taint.effect == "PreferNoSchedule")).sum()
+        }))
+    }
+
+    /// Fewer is better.
+    fn normalize(&self, scores: &mut [i64]) {
+        scale_to_highest(scores);
+        scores.iter_mut().for_each(|score| *score = SCORE_MAX - *score);
+    }
+}
 
 /// Whether a toleration matches a taint.
 pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
-    let set = |text: &Option<String>| text.as_deref().filter(|text| !text.is_empty()).map(str::to_owned);
-    if set(&toleration.effect).is_some_and(|effect| effect != taint.effect) {
-        return false;
-    }
-    let exists = toleration.operator.as_deref() == Some("Exists");
-    let value = |value: &Option<String>| set(value).unwrap_or_default();
-    match (set(&toleration.key), toleration.operator.as_deref().unwrap_or_default()) {
-        // `Exists` without a key matches every taint.
-        (None, _) => exists,
-        (Some(key), _) if key != taint.key => false,
-        (Some(_), "Exists") => true,
-        (Some(_), "" | "Equal") => value(&toleration.value) == value(&taint.value),
-        _ => false,
-    }
+    let Toleration { key, operator, value, effect, .. } = toleration;
+    let [key, operator, value, effect, taint_value] =
+        [key, operator, value, effect, &taint.value].map(|text| text.as_deref().unwrap_or_default());
+    (effect.is_empty() || effect == taint.effect)
+        && match operator {
+            // Without a key it matches every taint.
+            "Exists" => key.is_empty() || key == taint.key,
+            "" | "Equal" => key == taint.key && value == taint_value,
+            _ => false,
+        }
+}
+
+/// Whether no taint of a node keeps a pod with these tolerations away.
+pub(crate) fn tolerates_node(tolerations: &[Toleration], node: &NodeInfo) -> bool {
+    !untolerated(tolerations, node).any(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"))
 }
 
 pub(super) fn tolerations(pod: &PodInfo) -> &[Toleration] {
     pod.spec().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default()
 }
 
-/// Filters out nodes with taints that the pod does not tolerate, and prefers nodes with fewer
-/// `PreferNoSchedule` taints.
-pub(super) fn plugin() -> Plugin {
-    let mut plugin = Plugin::named("TaintToleration", &[ClusterEvent::NodeAdded, ClusterEvent::NodeChanged]);
-    plugin.filter = Some(filter);
-    plugin.score = Some(Score {
-        weight: 3,
-        pre_score: |pod, _| Some(Box::new(|node| score(pod, node))),
-        normalize: Some(normalize_reversed),
-    });
-    plugin
-}
-
-pub(super) fn filter(pod: &PodInfo, node: &NodeInfo) -> Verdict {
-    let hard = |taint: &&Taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute");
-    match node.taints().iter().filter(hard).find(|taint| !is_tolerated(pod, taint)) {
-        Some(taint) => {
-            let value = taint.value.as_deref().unwrap_or_default();
-            Verdict::no(format!("node(s) had untolerated taint {{{}: {value}}}", taint.key))
-        }
-        None => Verdict::Fits,
-    }
-}
-
-fn is_tolerated(pod: &PodInfo, taint: &Taint) -> bool {
-    tolerations(pod).iter().any(|toleration| tolerates(toleration, taint))
-}
-
-fn score(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let soft = node.taints().iter().filter(|taint| taint.effect == "PreferNoSchedule");
-    i64::try_from(soft.filter(|taint| !is_tolerated(pod, taint)).count()).unwrap_or(i64::MAX)
-}
-
-/// Fewer is better.
-fn normalize_reversed(scores: &mut [i64]) {
-    let most = scores.iter().copied().max().unwrap_or(0);
-    for score in scores {
-        *score = if most == 0 { 100 } else { 100 - *score * 100 / most };
-    }
+fn untolerated<'a>(tolerations: &'a [Toleration], node: &'a NodeInfo) -> impl Iterator<Item = &'a Taint> {
+    node.taints().iter().filter(|taint| !tolerations.iter().any(|toleration| tolerates(toleration, taint)))
 }
 
 #[cfg(test)]

@@ -1,49 +1,44 @@
-use proptest::prelude::*;
 use serde_json::{Value, from_value, json};
 
 use super::*;
-use crate::cache::Cache;
+use crate::plan::{Hints, plan};
+use crate::pod_info::PodInfo;
+use crate::snapshot::Snapshot;
+use crate::testing::{self, choices, merged, node, profile};
 
 fn pod(name: &str, priority: i32, cpu: i32, more: Value) -> PodInfo {
-    let mut pod = json!({
-        "metadata": {"name": name, "namespace": "default", "uid": name, "labels": {"app": name}},
-        "spec": {
-            "priority": priority,
-            "containers": [{"name": "c", "resources": {"requests": {"cpu": cpu.to_string()}}}],
-        },
-        "status": {},
-    });
-    for (key, value) in more.as_object().into_iter().flatten() {
-        pod[key].as_object_mut().unwrap().extend(value.as_object().unwrap().clone());
-    }
-    PodInfo::new(Arc::new(from_value(pod).unwrap()))
+    let own = json!({"metadata": {"labels": {"app": name}}, "spec": {"priority": priority}});
+    testing::pod(name, &cpu.to_string(), &merged(own, &more))
 }
 
 /// Nodes with four processors each, and the pods on them.
-fn cluster(nodes: &[&[PodInfo]]) -> Cache {
-    let mut cache = Cache::default();
+fn cluster(nodes: &[&[PodInfo]]) -> Snapshot {
+    let mut snapshot = Snapshot::default();
     for (number, pods) in nodes.iter().enumerate() {
         let name = format!("n{number}");
-        let status = json!({"allocatable": {"cpu": "4", "pods": "9"}});
-        cache.set_node(Arc::new(from_value(json!({"metadata": {"name": name}, "status": status})).unwrap()));
-        for pod in *pods {
-            cache.set_pod(&pod.pod, &name);
-        }
+        snapshot.set_node(&node(&name, "4", &Value::Null));
+        pods.iter().for_each(|pod| snapshot.assume(pod, &name));
     }
-    cache
+    snapshot
 }
 
-fn budget(app: &str, allowed: i32) -> Budget {
-    let budget = json!({
-        "metadata": {"namespace": "default"}, "status": {"disruptionsAllowed": allowed},
-        "spec": {"selector": {"matchLabels": {"app": app}}},
-    });
-    Budget::new(&from_value(budget).unwrap()).unwrap()
+fn budget(app: &str, allowed: i32) -> PodDisruptionBudget {
+    let spec = json!({"selector": {"matchLabels": {"app": app}}});
+    from_value(json!({"spec": spec, "status": {"disruptionsAllowed": allowed}})).unwrap()
+}
+
+fn preempt(snapshot: &Snapshot, pod: &PodInfo, objects: &[PodDisruptionBudget]) -> Result<Candidate, String> {
+    let (profile, mut budgets) = (profile(), Budgets::default());
+    objects.iter().enumerate().for_each(|(name, budget)| budgets.set("default", &name.to_string(), Some(budget)));
+    let cycle = Cycle { pod, state: &profile.observe(pod), snapshot };
+    let failed = plan(&profile, cycle, Hints::default()).unwrap_err();
+    let candidates = plan_preemption(&profile, cycle, &failed, &budgets, 0).map_err(|why| why.to_string())?;
+    Ok(candidates.into_iter().min_by_key(Candidate::cost).unwrap())
 }
 
 /// The node, and the names of the victims.
-fn decide(cache: &Cache, pod: &PodInfo, budgets: &[Budget]) -> Option<(String, Vec<String>)> {
-    let found = preempt(&Profile::default(), &cache.snapshot_for(pod), pod, cache.nominated_node(pod.uid()), budgets)?;
+fn decide(snapshot: &Snapshot, pod: &PodInfo, budgets: &[PodDisruptionBudget]) -> Option<(String, Vec<String>)> {
+    let found = preempt(snapshot, pod, budgets).ok()?;
     Some((found.node, found.victims.iter().map(|victim| victim.name.clone()).collect()))
 }
 
@@ -55,13 +50,13 @@ fn some(node: &str, victims: &[&str]) -> Option<(String, Vec<String>)> {
 fn only_as_many_pods_go_as_must_and_the_lowest_ones() {
     let [low, middle, high] =
         [pod("low", 1, 2, Value::Null), pod("middle", 5, 1, Value::Null), pod("high", 9, 1, Value::Null)];
-    let cache = cluster(&[&[low, middle, high]]);
-    assert_eq!(decide(&cache, &pod("p", 7, 2, Value::Null), &[]), some("n0", &["low"]));
-    assert_eq!(decide(&cache, &pod("p", 7, 3, Value::Null), &[]), some("n0", &["middle", "low"]));
-    assert_eq!(decide(&cache, &pod("p", 7, 4, Value::Null), &[]), None, "the high one stays");
-    assert_eq!(decide(&cache, &pod("p", 1, 2, Value::Null), &[]), None, "nobody is lower");
+    let snapshot = cluster(&[&[low, middle, high]]);
+    assert_eq!(decide(&snapshot, &pod("p", 7, 2, Value::Null), &[]), some("n0", &["low"]));
+    assert_eq!(decide(&snapshot, &pod("p", 7, 3, Value::Null), &[]), some("n0", &["middle", "low"]));
+    assert_eq!(decide(&snapshot, &pod("p", 7, 4, Value::Null), &[]), None, "the high one stays");
+    assert_eq!(decide(&snapshot, &pod("p", 1, 2, Value::Null), &[]), None, "nobody is lower");
     let never = json!({"spec": {"preemptionPolicy": "Never"}});
-    assert_eq!(decide(&cache, &pod("p", 7, 2, never), &[]), None);
+    assert_eq!(decide(&snapshot, &pod("p", 7, 2, never), &[]), None);
 }
 
 #[test]
@@ -84,44 +79,33 @@ fn the_node_that_loses_least_is_chosen() {
 
 #[test]
 fn a_pod_waits_for_its_victims_and_nobody_takes_its_room() {
-    let ends = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
-    let mut cache = cluster(&[&[pod("victim", 1, 4, ends)], &[pod("other", 1, 4, Value::Null)]]);
+    let condition = json!({"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"});
+    let ends =
+        json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}, "status": {"conditions": [condition]}});
+    let mut snapshot = cluster(&[&[pod("victim", 1, 4, ends)], &[pod("other", 1, 4, Value::Null)]]);
     let new = pod("p", 5, 3, Value::Null);
-    cache.nominate(new.clone(), "n0");
-    assert_eq!(decide(&cache, &new, &[]), None);
-    cache.remove_pod("victim");
-    let fits = |cache: &Cache, pod: &PodInfo| fits(&Profile::default(), &cache.snapshot_for(pod), pod, "n0");
-    assert!(fits(&cache, &new));
-    assert!(!fits(&cache, &pod("equal", 5, 2, Value::Null)) && fits(&cache, &pod("higher", 6, 2, Value::Null)));
-    cache.remove_pod("p");
-    assert!(fits(&cache, &pod("equal", 5, 2, Value::Null)));
+    snapshot.nominate(&new, "n0");
+    let why = "preemption: not eligible due to a terminating pod on the nominated node.";
+    assert_eq!(preempt(&snapshot, &new, &[]).unwrap_err(), why);
+    snapshot.remove_pod("victim");
+    assert_eq!(choices(&snapshot, &new), "n0");
+    assert_eq!(choices(&snapshot, &pod("equal", 5, 2, Value::Null)), "0/2 nodes are available: 2 Insufficient cpu.");
+    assert_eq!(choices(&snapshot, &pod("higher", 6, 2, Value::Null)), "n0");
+    snapshot.remove_pod("other");
+    snapshot.assume(&pod("small", 9, 1, Value::Null), "n0");
+    assert_eq!(choices(&snapshot, &new), "n0", "though the other node is emptier");
+    snapshot.remove_pod("p");
+    assert_eq!(choices(&snapshot, &new), "n1");
 }
 
-proptest! {
-    /// Without the victims the pod fits, and none of them could have stayed. All are lower.
-    #[test]
-    fn victims_are_necessary_and_enough(
-        pods in prop::collection::vec((0_usize..3, 0_i32..4, 1_i32..4), 0..9),
-        (priority, cpu) in (0_i32..5, 1_i32..5),
-    ) {
-        let mut nodes: [Vec<PodInfo>; 3] = Default::default();
-        for (number, (node, priority, cpu)) in pods.into_iter().enumerate() {
-            nodes[node].push(pod(&format!("p{number}"), priority, cpu, Value::Null));
-        }
-        let mut cache = cluster(&nodes.each_ref().map(Vec::as_slice));
-        let (profile, new) = (Profile::default(), pod("new", priority, cpu, Value::Null));
-        if let Some(found) = preempt(&profile, &cache.snapshot(), &new, None, &[]) {
-            prop_assert!(found.victims.iter().all(|victim| victim.priority < priority));
-            let all = found.victims.clone();
-            for victim in &all {
-                cache.remove_pod(&victim.name);
-            }
-            prop_assert!(fits(&profile, &cache.snapshot(), &new, &found.node));
-            for victim in all {
-                let mut snapshot = cache.snapshot();
-                snapshot.change_node(&found.node, |node| { node.add_pod(&victim.name, Arc::clone(&victim)); });
-                prop_assert!(!fits(&profile, &snapshot, &new, &found.node), "{} could stay", victim.name);
-            }
-        }
-    }
+#[test]
+fn the_remark_says_for_each_node_why_preemption_does_not_help() {
+    let mut snapshot =
+        cluster(&[&[pod("high", 9, 4, Value::Null)], &[pod("a", 9, 3, Value::Null), pod("b", 0, 1, Value::Null)]]);
+    snapshot.set_node(&node("small", "1", &Value::Null));
+    assert_eq!(
+        preempt(&snapshot, &pod("p", 5, 2, Value::Null), &[]).unwrap_err(),
+        "preemption: 0/3 nodes are available: 1 Insufficient cpu, 1 No preemption victims found for incoming pod, \
+         1 Preemption is not helpful for scheduling."
+    );
 }

@@ -1,74 +1,93 @@
 //! The binding cycle.
 
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
 use skep_informer::{EventType, reference};
-use tokio::time::Instant;
-use tracing::{info, warn};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio_util::sync::CancellationToken;
+use tracing::info;
 
-use super::{Shared, failure};
+use super::Turn;
+use super::metrics::{self, Outcome};
 use crate::plan::ScheduleResult;
-use crate::pod_info::PodInfo;
+use crate::profile::{Enabled, Point};
 
-/// Runs the Reserve plugins: the last part of the scheduling cycle.
-pub(super) fn reserve(shared: &Shared, pod: &PodInfo, node: &str) -> Result<(), String> {
-    for plugin in &shared.profile.bind_plugins {
-        if let Err(reason) = plugin.reserve(pod, node) {
-            unreserve(shared, pod, node);
-            return Err(format!("{}: {reason}", plugin.name()));
+/// How long a Permit plugin may let a pod wait.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+impl Turn {
+    /// Runs the Permit, PreBind, Bind and PostBind plugins. If one fails, everything is unreserved.
+    pub(super) async fn bind(mut self, placement: ScheduleResult) {
+        let (node, mut slot) = (placement.node.as_str(), self.slot.take());
+        let bound = match self.prepare(node, &mut slot).await {
+            Ok(()) => self.run_binders(node).await,
+            failed => failed,
+        };
+        if let Err(reason) = bound {
+            self.unreserve(node).await;
+            self.shared.change(|state| state.forget(self.pod.uid()));
+            return self.fail(reason).await;
+        }
+        info!(node, evaluated = placement.evaluated, feasible = placement.feasible, "pod bound");
+        // The pod stays assumed in the snapshot until the watch confirms the binding.
+        self.shared.with(|state| state.queue.remove(self.pod.uid()));
+        metrics::observe(&self.profile.scheduler_name, Outcome::Scheduled, self.began);
+        let message = format!("Successfully assigned {} to {node}", self.pod.resources.key());
+        self.recorder().event(EventType::Normal, reference(self.pod.pod.as_ref()), "Scheduled", message);
+        self.profile.at(Point::PostBind).iter().for_each(|enabled| enabled.plugin.post_bind(self.attempt(), node));
+    }
+
+    pub(super) async fn unreserve(&self, node: &str) {
+        for enabled in self.profile.at(Point::Reserve).iter().rev() {
+            enabled.plugin.unreserve(self.attempt(), node).await;
         }
     }
-    Ok(())
-}
 
-fn unreserve(shared: &Shared, pod: &PodInfo, node: &str) {
-    shared.profile.bind_plugins.iter().rev().for_each(|plugin| plugin.unreserve(pod, node));
-}
-
-/// Runs the Permit, PreBind, Bind and PostBind plugins. If one fails, everything is unreserved.
-/// Returns whether the pod was bound.
-pub(super) async fn bind(shared: &Shared, pod: &PodInfo, placement: &ScheduleResult) -> bool {
-    let node = placement.node.as_str();
-    let meta = &pod.pod.metadata;
-    let full_name =
-        format!("{}/{}", meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default());
-    match try_bind(shared, pod, node).await {
-        Ok(()) => {
-            info!(node, evaluated = placement.evaluated, feasible = placement.feasible, "pod bound");
-            // The pod stays assumed in the cache until the watch confirms the binding.
-            shared.change(|state| state.queue.remove(pod.uid()));
-            let message = format!("Successfully assigned {full_name} to {node}");
-            shared.recorder.event(EventType::Normal, reference(pod.pod.as_ref()), "Scheduled", message);
-            shared.profile.bind_plugins.iter().for_each(|plugin| plugin.post_bind(pod, node));
-            true
+    /// Permit and PreBind. They may wait for minutes, so others get the slot meanwhile.
+    async fn prepare(&self, node: &str, slot: &mut Option<OwnedSemaphorePermit>) -> Result<(), String> {
+        let mut steps = pin!(async {
+            for enabled in self.profile.at(Point::Permit) {
+                let permitted = tokio::time::timeout(PERMIT_TIMEOUT, enabled.plugin.permit(self.attempt(), node)).await;
+                let permitted = permitted.unwrap_or_else(|_| Err("timed out".to_owned()));
+                permitted.map_err(|reason| failed("Permit", enabled, &reason))?;
+            }
+            for enabled in self.profile.at(Point::PreBind) {
+                let prepared = enabled.plugin.pre_bind(self.attempt(), node).await;
+                prepared.map_err(|reason| failed("PreBind", enabled, &reason))?;
+            }
+            Ok(())
+        });
+        if let Some(prepared) = steps.as_mut().now_or_never() {
+            return prepared;
         }
-        Err(reason) => {
-            warn!(node, reason, "cannot bind the pod");
-            unreserve(shared, pod, node);
-            shared.change(|state| {
-                state.cache.forget(pod.uid());
-                state.queue.retry(pod.uid(), Instant::now());
-                state.queue.on_cluster_event(crate::framework::ClusterEvent::PodRemoved, Instant::now());
-            });
-            failure::report_error(shared, pod, &reason).await;
-            false
-        }
+        *slot = None;
+        let (uid, deleted) = (&self.pod.resources.uid, CancellationToken::new());
+        self.shared.with(|state| match state.queue.contains(uid) {
+            true => drop(state.waiting.insert(Arc::clone(uid), deleted.clone())),
+            false => deleted.cancel(),
+        });
+        let prepared = deleted.run_until_cancelled(steps).await;
+        self.shared.with(|state| state.waiting.remove(uid));
+        *slot = Arc::clone(&self.shared.slots).acquire_owned().await.ok();
+        prepared.unwrap_or_else(|| Err("pod does not exist any more".to_owned()))
     }
-}
 
-async fn try_bind(shared: &Shared, pod: &PodInfo, node: &str) -> Result<(), String> {
-    let plugins = &shared.profile.bind_plugins;
-    let failed = |point: &str, plugin: &str, reason: String| format!("running {point} plugin {plugin:?}: {reason}");
-    for plugin in plugins {
-        plugin.permit(pod, node).await.map_err(|reason| failed("Permit", plugin.name(), reason))?;
-    }
-    for plugin in plugins {
-        let prepared = plugin.pre_bind(&shared.client, pod, node).await;
-        prepared.map_err(|reason| failed("PreBind", plugin.name(), reason))?;
-    }
-    for plugin in plugins {
-        let bound = plugin.bind(&shared.client, pod, node).await;
-        if bound.map_err(|reason| failed("Bind", plugin.name(), reason))? {
+    async fn run_binders(&self, node: &str) -> Result<(), String> {
+        if self.shared.extenders.bind(&self.pod, node).await? {
             return Ok(());
         }
+        for enabled in self.profile.at(Point::Bind) {
+            if enabled.plugin.bind(self.attempt(), node).await.map_err(|reason| failed("Bind", enabled, &reason))? {
+                return Ok(());
+            }
+        }
+        Err("no plugin bound the pod".to_owned())
     }
-    Err("no plugin bound the pod".to_owned())
+}
+
+pub(super) fn failed(point: &str, enabled: &Enabled, reason: &str) -> String {
+    format!("running {point} plugin {:?}: {reason}", enabled.name)
 }

@@ -1,157 +1,139 @@
-//! Updates the cache and the queue from the informers.
+//! Updates the snapshot and the queue from the informers.
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
-use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
-use skep_informer::{Change, Informers, Watchable};
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use kube::ResourceExt;
+use skep_informer::{Informer, Informers, Watchable};
 use tokio::time::Instant;
 
 use super::Shared;
+use super::state::State;
 use crate::framework::ClusterEvent;
-use crate::pod_info::PodInfo;
+use crate::handle::Handle;
+use crate::pod_info::{PodInfo, PodResources};
+use crate::profile::profile_of;
 
-pub(super) fn add_event_handlers(shared: &Arc<Shared>, informers: &Informers) {
+/// An object before and after a change. One of them exists.
+type Handler<K> = fn(&Shared, &mut State, Option<&Arc<K>>, Option<&Arc<K>>);
+
+/// Follows the cluster from now on, and waits until the state has all that exists. Returns false if
+/// the process stops before that.
+pub(super) async fn follow(shared: &Arc<Shared>, informers: &Informers, handle: &Handle) -> bool {
     let to = Arc::downgrade(shared);
-    informers.get::<Node>().on_change(move |change| {
+    handle.listen(move |event| {
         if let Some(shared) = to.upgrade() {
-            on_node_change(&shared, change);
+            shared.change(|state| state.on_event(event));
         }
     });
+    let replays = [
+        add_handler(shared, informers.get(), on_namespace),
+        add_handler(shared, informers.get(), on_budget),
+        add_handler(shared, informers.get(), on_node),
+        add_handler(shared, informers.get(), on_pod),
+    ];
+    let is_synced = informers.synced().await;
+    replays.into_iter().filter(|_| is_synced).for_each(|replay| replay());
+    is_synced
+}
+
+/// Returns a function that tells the handler of all objects. The informer may have had them before,
+/// for another component.
+fn add_handler<K: Watchable>(
+    shared: &Arc<Shared>,
+    informer: Informer<K>,
+    handler: Handler<K>,
+) -> Box<dyn FnOnce() + Send> {
     let to = Arc::downgrade(shared);
-    shared.pods.on_change(move |change| {
+    informer.on_change(move |change| {
         if let Some(shared) = to.upgrade() {
-            on_pod_change(&shared, change);
+            shared.change(|state| handler(&shared, state, change.old.as_ref(), change.new.as_ref()));
         }
     });
-    let to = Arc::downgrade(shared);
-    informers.get::<Namespace>().on_change(move |change| {
-        let Some((shared, namespace)) = to.upgrade().zip(change.latest()) else { return };
-        let labels = change.new.as_ref().map(|namespace| namespace.metadata.labels.clone().unwrap_or_default());
-        let name = namespace.metadata.name.as_deref().unwrap_or_default();
-        shared.with(|state| state.cache.set_namespace(name, labels));
-    });
-    add_volume_handler::<PersistentVolumeClaim>(shared, informers);
-    add_volume_handler::<PersistentVolume>(shared, informers);
-    add_volume_handler::<StorageClass>(shared, informers);
-    add_volume_handler::<CSIDriver>(shared, informers);
-    add_volume_handler::<CSINode>(shared, informers);
-    add_volume_handler::<CSIStorageCapacity>(shared, informers);
-}
-
-/// Any of these may help a pod that waits for a volume.
-fn add_volume_handler<K>(shared: &Arc<Shared>, informers: &Informers)
-where
-    K: Watchable,
-    K::DynamicType: Default,
-{
-    let to = Arc::downgrade(shared);
-    informers.get::<K>().on_change(move |change| {
-        if let Some(shared) = to.upgrade().filter(|_| change.new.is_some()) {
-            shared.change(|state| state.queue.on_cluster_event(ClusterEvent::VolumeChanged, Instant::now()));
+    let shared = Arc::clone(shared);
+    Box::new(move || {
+        for (namespace, name) in informer.names() {
+            // It is read under the lock, so that it cannot follow the news of a later version.
+            shared.with(|state| {
+                informer.get(&namespace, &name).map(|object| handler(&shared, state, None, Some(&object)))
+            });
         }
-    });
+    })
 }
 
-fn on_node_change(shared: &Shared, change: &Change<Node>) {
-    let event = match (&change.old, &change.new) {
-        (_, None) => None,
-        (None, Some(_)) => Some(ClusterEvent::NodeAdded),
-        (Some(old), Some(new)) => (schedulable_part(old) != schedulable_part(new)).then_some(ClusterEvent::NodeChanged),
-    };
-    shared.change(|state| {
-        match (&change.new, &change.old) {
-            (Some(node), _) => state.cache.set_node(Arc::clone(node)),
-            (None, Some(node)) => state.cache.remove_node(node.metadata.name.as_deref().unwrap_or_default()),
-            (None, None) => {}
-        }
-        if let Some(event) = event {
-            state.queue.on_cluster_event(event, Instant::now());
-        }
-    });
+fn on_namespace(_: &Shared, state: &mut State, old: Option<&Arc<Namespace>>, new: Option<&Arc<Namespace>>) {
+    let Some(name) = new.or(old).map(|namespace| namespace.name_any()) else { return };
+    state.snapshot.set_namespace(&name, new.map(|namespace| namespace.labels().clone()));
+    state.on_event(ClusterEvent::Object { kind: "Namespace", namespace: "", name: &name });
 }
 
-/// The fields of a node that plugins use. Heartbeats change only other fields.
-fn schedulable_part(node: &Node) -> impl PartialEq + use<'_> {
-    let spec = node.spec.as_ref();
-    let status = node.status.as_ref();
-    (
-        &node.metadata.labels,
-        spec.map(|spec| (&spec.taints, spec.unschedulable)),
-        status.map(|status| &status.allocatable),
-    )
+fn on_budget(
+    _: &Shared,
+    state: &mut State,
+    old: Option<&Arc<PodDisruptionBudget>>,
+    new: Option<&Arc<PodDisruptionBudget>>,
+) {
+    let Some(latest) = new.or(old) else { return };
+    state.budgets.set(&latest.namespace().unwrap_or_default(), &latest.name_any(), new.map(Arc::as_ref));
 }
 
-fn on_pod_change(shared: &Shared, change: &Change<Pod>) {
-    let Some(latest) = change.latest() else { return };
-    let uid = latest.metadata.uid.clone().unwrap_or_default();
-    let now = Instant::now();
-    // Another pod has the name now, and the watch missed the deletion of the old one.
-    if let (Some(old), Some(_)) = (&change.old, &change.new)
-        && old.metadata.uid.as_deref() != Some(&uid)
-    {
-        remove(shared, old.metadata.uid.as_deref().unwrap_or_default(), now);
+fn on_node(_: &Shared, state: &mut State, old: Option<&Arc<Node>>, new: Option<&Arc<Node>>) {
+    let Some(latest) = new.or(old) else { return };
+    state.set_node(&latest.name_any(), new.map(Arc::as_ref));
+}
+
+fn on_pod(shared: &Shared, state: &mut State, old: Option<&Arc<Pod>>, new: Option<&Arc<Pod>>) {
+    fn uid(pod: &Pod) -> &str {
+        pod.metadata.uid.as_deref().unwrap_or_default()
     }
-    match &change.new {
-        Some(pod) if !is_terminal(pod) => match bound_to(pod) {
-            Some(node) => shared.change(|state| {
-                state.queue.remove(&uid);
-                if state.cache.set_pod(pod, node) {
-                    state.queue.on_cluster_event(ClusterEvent::PodRemoved, now);
-                }
-                let is_known = |old: &Arc<Pod>| bound_to(old).is_some() && old.metadata.labels == pod.metadata.labels;
-                if !change.old.as_ref().is_some_and(is_known) {
-                    state.queue.on_cluster_event(ClusterEvent::PodAdded, now);
-                }
-            }),
-            None if is_responsible_for(shared, pod) && differs(change) => {
-                shared.change(|state| {
-                    // An earlier process may have made room for the pod.
-                    let nominated = pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref());
-                    if let Some(node) = nominated.filter(|_| change.old.is_none()) {
-                        state.cache.nominate(PodInfo::new(Arc::clone(pod)), node);
-                    }
-                    if !state.cache.is_assumed(&uid) {
-                        state.queue.add_or_update(&uid, pod, now);
-                    }
-                });
+    // It is gone, or another pod has its name and the watch missed the deletion.
+    if let Some(old) = old.filter(|old| new.is_none_or(|new| uid(new) != uid(old))) {
+        state.remove_pod(uid(old));
+    }
+    let Some(pod) = new else { return };
+    match bound_to(pod) {
+        _ if is_terminal(pod) => state.remove_pod(uid(pod)),
+        Some(node) => {
+            state.queue.remove(uid(pod));
+            state.set_pod(PodResources::new(pod), node, false);
+        }
+        // The news of another component's write can come after that of the binding.
+        None if state.snapshot.pod(uid(pod)).is_some_and(|placed| !placed.is_assumed) => {}
+        None if pod.metadata.deletion_timestamp.is_some() => state.remove_pod(uid(pod)),
+        None => {
+            let Some(profile) = profile_of(&shared.profiles, pod) else { return };
+            if old.is_some_and(|old| schedulable_part(old) == schedulable_part(pod)) {
+                return;
             }
-            None => {}
-        },
-        _ => remove(shared, &uid, now),
-    }
-}
-
-fn remove(shared: &Shared, uid: &str, now: Instant) {
-    shared.change(|state| {
-        state.queue.remove(uid);
-        if state.cache.remove_pod(uid) {
-            state.queue.on_cluster_event(ClusterEvent::PodRemoved, now);
+            let (info, is_known) = (PodInfo::new(Arc::clone(pod)), state.queue.contains(uid(pod)));
+            if is_known || state.snapshot.pod(uid(pod)).is_none() {
+                state.queue.add_or_update(info.clone(), profile, Instant::now());
+            }
+            // An earlier process may have made room for the pod.
+            if let Some(node) = nominated_to(pod).filter(|_| !is_known) {
+                state.nominate(&info, node);
+            }
         }
-    });
+    }
 }
 
 /// A pod that ended uses no resources.
-fn is_terminal(pod: &Pod) -> bool {
+pub(crate) fn is_terminal(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-fn bound_to(pod: &Pod) -> Option<&str> {
+pub(crate) fn bound_to(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref()?.node_name.as_deref().filter(|node| !node.is_empty())
 }
 
-fn is_responsible_for(shared: &Shared, pod: &Pod) -> bool {
-    let named = pod.spec.as_ref().and_then(|spec| spec.scheduler_name.as_deref()).filter(|name| !name.is_empty());
-    named.unwrap_or("default-scheduler") == shared.profile.scheduler_name
+pub(crate) fn nominated_to(pod: &Pod) -> Option<&str> {
+    pod.status.as_ref()?.nominated_node_name.as_deref().filter(|node| !node.is_empty())
 }
 
-/// Whether more than the status changed. The scheduler's own condition must not requeue the pod.
-fn differs(change: &Change<Pod>) -> bool {
-    let (Some(old), Some(new)) = (&change.old, &change.new) else { return true };
-    let relevant = |pod: &Pod| {
-        let meta = &pod.metadata;
-        (meta.uid.clone(), meta.labels.clone(), meta.deletion_timestamp.clone(), pod.spec.clone())
-    };
-    relevant(old) != relevant(new)
+/// The fields of a pending pod that plugins use. The scheduler's own condition must not requeue it.
+fn schedulable_part(pod: &Pod) -> impl PartialEq + use<'_> {
+    let claims = pod.status.as_ref().and_then(|status| status.resource_claim_statuses.as_ref());
+    (&pod.metadata.uid, &pod.metadata.labels, &pod.metadata.owner_references, &pod.spec, claims)
 }

@@ -7,43 +7,61 @@ use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use skep_informer::{EventType, reference};
-use tracing::debug;
+use tokio::time::Instant;
+use tracing::{debug, warn};
 
-use super::Shared;
-use crate::pod_info::PodInfo;
+use super::metrics::{self, Outcome};
+use super::{Turn, bound_to, nominated_to};
 
-const UNSCHEDULABLE: &str = "Unschedulable";
+pub(super) const UNSCHEDULABLE: &str = "Unschedulable";
+/// How often the status is written if others change the pod meanwhile.
+const WRITES_MAX: usize = 5;
 
-/// Reports that no node can run a pod.
-pub(super) async fn report_unschedulable(shared: &Shared, pod: &PodInfo, message: &str, nominated: Option<String>) {
-    report(shared, pod, UNSCHEDULABLE, message, nominated).await;
-}
-
-/// Reports that a node was found, but the pod could not be bound to it.
-pub(super) async fn report_error(shared: &Shared, pod: &PodInfo, message: &str) {
-    report(shared, pod, "SchedulerError", message, None).await;
-}
-
-/// Writes the event and the PodScheduled condition.
-async fn report(shared: &Shared, pod: &PodInfo, reason: &str, message: &str, nominated: Option<String>) {
-    shared.recorder.event(EventType::Warning, reference(pod.pod.as_ref()), "FailedScheduling", message);
-    let meta = &pod.pod.metadata;
-    let (namespace, name) = (meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default());
-    let Some(current) = shared.pods.get(namespace, name).filter(|current| current.metadata.uid == meta.uid) else {
-        return;
-    };
-    let Some(conditions) = with_condition(&current, reason, message) else { return };
-    let mut status = json!({"conditions": conditions});
-    if let Some(node) = nominated {
-        status["nominatedNodeName"] = json!(node);
+impl Turn {
+    /// Reports an error, and lets the pod try again after its back-off.
+    pub(super) async fn fail(self, reason: String) {
+        warn!(reason, "cannot schedule the pod");
+        metrics::observe(&self.profile.scheduler_name, Outcome::Error, self.began);
+        self.shared.with(|state| state.queue.retry(self.pod.uid(), Instant::now()));
+        self.report("SchedulerError", &reason).await;
+        self.shared.change(|state| state.queue.release(self.pod.uid()));
     }
-    let version = &current.metadata.resource_version;
-    let patch = json!({"metadata": {"uid": meta.uid, "resourceVersion": version}, "status": status});
-    let api: Api<Pod> = Api::namespaced(shared.client.clone(), namespace);
-    match api.patch_status(name, &PatchParams::default(), &Patch::Merge(patch)).await {
-        Ok(patched) => shared.pods.record(patched),
-        // The next attempt writes the condition.
-        Err(error) => debug!(error = %error, "cannot write the PodScheduled condition"),
+
+    /// Writes the event, the PodScheduled condition, and the nomination that the snapshot has.
+    pub(super) async fn report(&self, reason: &str, message: &str) {
+        let (shared, pod) = (&self.shared, &self.pod);
+        let is_same = |current: &std::sync::Arc<Pod>| current.metadata.uid == pod.pod.metadata.uid;
+        let Some(mut current) = shared.pods.get(pod.namespace(), pod.name()).filter(is_same) else {
+            // The news of its creation can come after that of its deletion.
+            return shared.with(|state| state.remove_pod(pod.uid()));
+        };
+        self.recorder().event(EventType::Warning, reference(pod.pod.as_ref()), "FailedScheduling", message);
+        let node = shared.with(|state| state.snapshot.nominated_node(pod.uid()).map(|node| node.name().to_owned()));
+        let api: Api<Pod> = Api::namespaced(shared.client.clone(), pod.namespace());
+        for _ in 0..WRITES_MAX {
+            let conditions = with_condition(&current, reason, message);
+            let is_written = conditions.is_none() && nominated_to(&current) == node.as_deref();
+            if is_written || !is_same(&current) || bound_to(&current).is_some() {
+                return;
+            }
+            let mut patch = json!({
+                "metadata": {"resourceVersion": current.metadata.resource_version},
+                "status": {"nominatedNodeName": node},
+            });
+            if let Some(conditions) = conditions {
+                patch["status"]["conditions"] = json!(conditions);
+            }
+            let latest = match api.patch_status(pod.name(), &PatchParams::default(), &Patch::Merge(patch)).await {
+                Err(kube::Error::Api(status)) if status.is_conflict() => api.get(pod.name()).await,
+                Ok(written) => return shared.pods.record(written),
+                failed => failed,
+            };
+            match latest {
+                Ok(latest) => current = latest.into(),
+                // The next attempt writes the condition.
+                Err(error) => return debug!(%error, "cannot write the PodScheduled condition"),
+            }
+        }
     }
 }
 

@@ -18,18 +18,18 @@ static PREEMPTIONS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
 
 /// How an attempt ended: the label `result`.
 #[derive(Clone, Copy)]
-pub(super) enum Attempt {
+pub(super) enum Outcome {
     Scheduled,
     Unschedulable,
     Error,
 }
 
 /// Records an attempt that began at a time.
-pub(super) fn observe(scheduler: &str, attempt: Attempt, began: Instant) {
-    let result = match attempt {
-        Attempt::Scheduled => "scheduled",
-        Attempt::Unschedulable => "unschedulable",
-        Attempt::Error => "error",
+pub(super) fn observe(scheduler: &str, outcome: Outcome, began: Instant) {
+    let result = match outcome {
+        Outcome::Scheduled => "scheduled",
+        Outcome::Unschedulable => "unschedulable",
+        Outcome::Error => "error",
     };
     let labels = vec![("result", result.to_owned()), ("profile", scheduler.to_owned())];
     ATTEMPTS.get_or_create(&labels).inc();

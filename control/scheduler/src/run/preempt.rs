@@ -1,4 +1,4 @@
-//! Deletes pods to make room for one with a higher priority.
+//! The steps after no node was found: the PostFilter plugins, and then preemption.
 
 use std::sync::Arc;
 
@@ -9,56 +9,126 @@ use kube::Api;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use serde_json::json;
 use skep_informer::{EventType, reference};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::{Shared, metrics};
-use crate::cache::Snapshot;
-use crate::pod_info::PodInfo;
-use crate::preemption::{Budget, preempt};
+use super::Turn;
+use super::failure::UNSCHEDULABLE;
+use super::metrics::{self, Outcome};
+use super::state::State;
+use crate::framework::PostFilterResult;
+use crate::plan::{FitError, Hints};
+use crate::pod_info::{PREEMPTED, PodResources};
+use crate::preemption::{Candidate, NoPreemption, plan_preemption};
+use crate::profile::Point;
 
-/// Chooses a node for a pod that fits nowhere, keeps the room for it, and starts to delete the pods
-/// that are in its way. Returns the node.
-pub(super) fn make_room(shared: &Arc<Shared>, snapshot: &Snapshot, pod: &PodInfo) -> Option<String> {
-    metrics::count_preemption();
-    let nominated = shared.with(|state| state.cache.nominated_node(pod.uid()).map(str::to_owned));
-    let budgets: Vec<Budget> = shared.budgets.all().iter().filter_map(|budget| Budget::new(budget)).collect();
-    let found = preempt(&shared.profile, snapshot, pod, nominated.as_deref(), &budgets)?;
-    info!(node = found.node, victims = found.victims.len(), "making room for a pod");
-    shared.with(|state| state.cache.nominate(pod.clone(), &found.node));
-    for victim in &found.victims {
-        let Some(victim) = shared.pods.get(&victim.namespace, &victim.name) else { continue };
-        let (shared, uid, node) = (Arc::clone(shared), pod.uid().to_owned(), found.node.clone());
-        tokio::spawn(async move {
-            let message = format!("Preempted by pod {uid} on node {node}");
-            match delete(&shared, &victim).await {
-                Ok(()) => shared.recorder.event(EventType::Normal, reference(victim.as_ref()), "Preempted", message),
-                // The pending pod is tried again, and then chooses its victims anew.
-                Err(error) => warn!(%error, pod = victim.metadata.name, "cannot delete a pod to make room"),
+impl Turn {
+    /// Tries to make room for a pod that fits nowhere, and puts it back into the queue. The writes
+    /// happen while the next pods have their turns.
+    pub(super) async fn post_filter(self, mut error: FitError, hints: Hints) {
+        let (mut remarks, mut is_helped) = (Vec::new(), error.nodes == 0);
+        for enabled in self.profile.at(Point::PostFilter) {
+            if is_helped {
+                break;
             }
+            match enabled.plugin.post_filter(self.attempt()).await {
+                PostFilterResult::Unchanged(remark) => remarks.extend(remark),
+                PostFilterResult::Changed(remark) => (remarks, is_helped) = (vec![remark], true),
+            }
+        }
+        let mut chosen = None;
+        if !is_helped && self.profile.preemption.is_some() {
+            match self.choose_victims(&mut error, hints).await {
+                Ok(candidate) => (remarks, chosen) = (Vec::new(), Some(candidate)),
+                Err(remark) => remarks.push(remark),
+            }
+        }
+        self.shared.with(|state| {
+            chosen.iter().for_each(|candidate| self.nominate(state, &candidate.node));
+            state.queue.add_unschedulable(self.pod.uid(), &error.plugins, Instant::now());
+        });
+        metrics::observe(&self.profile.scheduler_name, Outcome::Unschedulable, self.began);
+        let message = format!("{error} {}", remarks.join(", ")).trim_end().to_owned();
+        Arc::clone(&self.shared).spawn(async move {
+            // The nomination is written first: the next scheduler keeps the room if this one is killed.
+            self.report(UNSCHEDULABLE, &message).await;
+            if let Some(candidate) = chosen {
+                self.evict_all(&candidate).await;
+            }
+            self.shared.change(|state| state.queue.release(self.pod.uid()));
         });
     }
-    Some(found.node)
-}
 
-/// Says in the pod's status why it ends, and deletes it.
-async fn delete(shared: &Shared, pod: &Pod) -> kube::Result<()> {
-    let meta = &pod.metadata;
-    let (namespace, name) = (meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default());
-    if meta.deletion_timestamp.is_some() {
-        return Ok(());
+    /// The error is a remark for the pod's condition.
+    async fn choose_victims(&self, error: &mut FitError, hints: Hints) -> Result<Candidate, String> {
+        metrics::count_preemption();
+        let candidates = self.shared.with(|state| {
+            let cycle = self.cycle(&state.snapshot);
+            plan_preemption(&self.profile, cycle, error, &state.budgets, hints.seed as usize).map_err(|why| {
+                if let NoPreemption::NoCandidate(without_victims) = &why {
+                    error.plugins.extend(&without_victims.plugins);
+                    state.forget(self.pod.uid());
+                }
+                why.to_string()
+            })
+        })?;
+        let victim = |node: &str, uid: &str| {
+            self.shared.with(|state| state.snapshot.node(node)?.pods().iter().find(|pod| *pod.uid == *uid).cloned())
+        };
+        let candidates = self.shared.extenders.judge_candidates(&self.pod, candidates, victim).await;
+        let best =
+            candidates.map_err(|reason| format!("preemption: {reason}"))?.into_iter().min_by_key(Candidate::cost);
+        best.ok_or_else(|| "preemption: no candidate node for preemption".to_owned())
     }
-    let api: Api<Pod> = Api::namespaced(shared.client.clone(), namespace);
-    let condition = json!({
-        "type": "DisruptionTarget",
-        "status": "True",
-        "reason": "PreemptionByScheduler",
-        "message": format!("{}: preempting to accommodate a higher priority pod", shared.profile.scheduler_name),
-        "lastTransitionTime": Time(Timestamp::now()),
-        "observedGeneration": meta.generation,
-    });
-    let patch = json!({"metadata": {"uid": meta.uid}, "status": {"conditions": [condition]}});
-    api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)).await?;
-    let preconditions = Preconditions { uid: meta.uid.clone(), resource_version: None };
-    api.delete(name, &DeleteParams { preconditions: Some(preconditions), ..DeleteParams::default() }).await?;
-    Ok(())
+
+    /// Keeps the room for the pod. Pods with a lower priority lose theirs on that node.
+    fn nominate(&self, state: &mut State, node: &str) {
+        let nominated = state.snapshot.node(node).map(|node| node.nominated.clone()).unwrap_or_default();
+        for other in nominated.iter().filter(|other| other.priority < self.pod.resources.priority) {
+            state.forget(&other.uid);
+            state.queue.activate(&other.uid, Instant::now());
+        }
+        state.nominate(&self.pod, node);
+    }
+
+    async fn evict_all(&self, Candidate { node, victims, .. }: &Candidate) {
+        info!(node, victims = victims.len(), "making room for a pod");
+        let evicted = futures::future::join_all(victims.iter().map(|victim| self.evict(victim, node))).await;
+        if let Some(error) = evicted.into_iter().find_map(Result::err) {
+            warn!(%error, node, "cannot delete a pod to make room");
+            self.shared.with(|state| state.queue.retry(self.pod.uid(), Instant::now()));
+        }
+    }
+
+    /// Says in a victim's status why it ends, and deletes it.
+    async fn evict(&self, victim: &PodResources, node: &str) -> kube::Result<()> {
+        let (namespace, name) = (&victim.class.namespace, &victim.name);
+        let is_victim = |pod: &Arc<Pod>| pod.metadata.uid.as_deref() == Some(&victim.uid);
+        let Some(pod) = self.shared.pods.get(namespace, name).filter(is_victim) else { return Ok(()) };
+        if pod.metadata.deletion_timestamp.is_some() {
+            return Ok(());
+        }
+        let api: Api<Pod> = Api::namespaced(self.shared.client.clone(), namespace);
+        let condition = json!({
+            "type": "DisruptionTarget",
+            "status": "True",
+            "reason": PREEMPTED,
+            "message": format!("{}: preempting to accommodate a higher priority pod", self.profile.scheduler_name),
+            "lastTransitionTime": Time(Timestamp::now()),
+            "observedGeneration": pod.metadata.generation,
+        });
+        let patch = json!({"metadata": {"uid": victim.uid}, "status": {"conditions": [condition]}});
+        let preconditions = Some(Preconditions { uid: pod.metadata.uid.clone(), resource_version: None });
+        let deleted = async {
+            api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)).await?;
+            api.delete(name, &DeleteParams { preconditions, ..DeleteParams::default() }).await
+        };
+        match deleted.await {
+            Err(kube::Error::Api(status)) if status.is_not_found() => return Ok(()),
+            deleted => deleted?,
+        };
+        let message = format!("Preempted by pod {} on node {node}", self.pod.uid());
+        self.recorder().event(EventType::Normal, reference(pod.as_ref()), "Preempted", message);
+        Ok(())
+    }
 }

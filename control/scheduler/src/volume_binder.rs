@@ -7,12 +7,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::PostParams;
 use kube::{Api, Client};
-use skep_informer::{Informer, Informers};
+use skep_informer::Informer;
 use skep_registry::{
     PodClaim, available_volumes, check_owner, claim_class, is_fully_bound, pod_claims, request, reserved_volume,
     volume_name,
@@ -21,18 +20,15 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::csi::CsiDrivers;
-use crate::framework::BindPlugin;
+use crate::handle::Handle;
 use crate::pod_info::{PodInfo, claim_key};
 use crate::volume_index::VolumeIndex;
 use crate::volumes::{Binding, DelayedClaim, PodVolumes, is_decided, is_reachable};
 
-/// How long a pod waits for its volumes before it is scheduled again.
-const TIMEOUT: Duration = Duration::from_secs(600);
-/// How often a waiting pod is looked for.
+/// How often a waiting pod looks at its volumes, besides after changes of claims.
 const POLL: Duration = Duration::from_secs(1);
 
-pub(super) struct VolumeBinder {
-    pods: Informer<Pod>,
+pub(crate) struct VolumeBinder {
     nodes: Informer<Node>,
     csi: CsiDrivers,
     classes: Informer<StorageClass>,
@@ -55,19 +51,18 @@ struct Assumed {
 }
 
 impl VolumeBinder {
-    pub(super) fn new(informers: &Informers) -> Self {
-        let volumes = informers.get();
-        let claims: Informer<PersistentVolumeClaim> = informers.get();
+    pub(crate) fn new(handle: &Handle) -> Self {
+        let volumes = handle.watch();
+        let claims: Informer<PersistentVolumeClaim> = handle.watch();
         let (claim_changes, _) = watch::channel(());
         let changes = claim_changes.clone();
         claims.on_change(move |_| {
             changes.send_replace(());
         });
         Self {
-            pods: informers.get(),
-            nodes: informers.get(),
-            csi: CsiDrivers::new(informers),
-            classes: informers.get(),
+            nodes: handle.informer(),
+            csi: CsiDrivers::new(handle),
+            classes: handle.watch(),
             volume_index: VolumeIndex::new(&volumes),
             claims,
             volumes,
@@ -81,7 +76,7 @@ impl VolumeBinder {
     }
 
     /// The current state of a pod's volumes.
-    pub(super) fn observe(&self, pod: &Pod) -> PodVolumes {
+    pub(crate) fn observe(&self, pod: &Pod) -> PodVolumes {
         let mut volumes = PodVolumes::default();
         for claim in pod_claims(pod) {
             if let Err(reason) = self.add_claim(&mut volumes, pod, &claim) {
@@ -200,16 +195,10 @@ impl VolumeBinder {
             (held, _) => Ok(held.is_some()),
         }
     }
-}
 
-impl BindPlugin for VolumeBinder {
-    fn name(&self) -> &'static str {
-        "VolumeBinding"
-    }
-
-    fn reserve(&self, pod: &PodInfo, node: &str) -> Result<(), String> {
-        let node = self.nodes.get("", node).ok_or_else(|| format!("node {node:?} not found"))?;
-        let bindings = pod.volumes.bindings(&node).map_err(|reasons| reasons.join(", "))?;
+    /// Decides which volumes the pod's claims get on a node.
+    pub(crate) fn reserve(&self, pod: &PodInfo, volumes: &PodVolumes, node: &Node) -> Result<(), String> {
+        let bindings = volumes.bindings(node).map_err(|reasons| reasons.join(", "))?;
         if bindings.is_empty() {
             return Ok(());
         }
@@ -230,7 +219,8 @@ impl BindPlugin for VolumeBinder {
         Ok(())
     }
 
-    fn unreserve(&self, pod: &PodInfo, _: &str) {
+    /// Forgets the decisions for a pod. Those that were written stay in the API.
+    pub(crate) fn release(&self, pod: &PodInfo) {
         let mut assumed = self.assumed();
         for binding in assumed.bindings.remove(pod.uid()).unwrap_or_default() {
             match binding {
@@ -246,40 +236,29 @@ impl BindPlugin for VolumeBinder {
         }
     }
 
-    fn pre_bind<'a>(
-        &'a self,
-        client: &'a Client,
-        pod: &'a PodInfo,
-        node: &'a str,
-    ) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async move {
-            let bindings = self.assumed().bindings.get(pod.uid()).cloned().unwrap_or_default();
-            for binding in &bindings {
-                self.write(client, binding).await?;
+    /// Writes the decisions for a pod, and waits until its claims are bound.
+    pub(crate) async fn bind(
+        &self,
+        client: &Client,
+        pod: &PodInfo,
+        node: &str,
+        within: Duration,
+    ) -> Result<(), String> {
+        let Some(bindings) = self.assumed().bindings.get(pod.uid()).cloned() else { return Ok(()) };
+        for binding in &bindings {
+            self.write(client, binding).await?;
+        }
+        let mut changes = self.claim_changes.subscribe();
+        let deadline = Instant::now() + within;
+        loop {
+            let bound = bindings.iter().map(|binding| self.is_bound(binding.claim(), node));
+            if bound.collect::<Result<Vec<bool>, String>>()?.into_iter().all(|bound| bound) {
+                return Ok(());
             }
-            let mut changes = self.claim_changes.subscribe();
-            let deadline = Instant::now() + TIMEOUT;
-            let meta = &pod.pod.metadata;
-            let (namespace, name) =
-                (meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default());
-            loop {
-                let bound = bindings.iter().map(|binding| self.is_bound(binding.claim(), node));
-                let bound: Result<Vec<bool>, String> = bound.collect();
-                if bound.map_err(|reason| format!("binding volumes: {reason}"))?.into_iter().all(|bound| bound) {
-                    return Ok(());
-                }
-                if Instant::now() > deadline {
-                    return Err("binding volumes: timed out waiting for the condition".to_owned());
-                }
-                if self.pods.get(namespace, name).is_none_or(|current| current.metadata.uid != meta.uid) {
-                    return Err("binding volumes: pod does not exist any more".to_owned());
-                }
-                let _ = tokio::time::timeout(POLL, changes.changed()).await;
+            if Instant::now() > deadline {
+                return Err("timed out waiting for the condition".to_owned());
             }
-        })
-    }
-
-    fn post_bind(&self, pod: &PodInfo, _: &str) {
-        self.assumed().bindings.remove(pod.uid());
+            let _ = tokio::time::timeout(POLL, changes.changed()).await;
+        }
     }
 }
