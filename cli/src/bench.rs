@@ -59,7 +59,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         Verb::Dispatch(lab) => {
             let results = skep_lab::run(lab)?;
             println!("{}", table(&results));
-            println!("\n{}", write_report(&results, lab.out())?.display());
+            println!("\n{}", write_report(&results, &lab.out)?.display());
         }
         Verb::Compare { a, b, all, output } => {
             let (first, second) = (Results::read(a)?, Results::read(b)?);

@@ -4,6 +4,7 @@ mod api;
 mod churn;
 mod dns;
 mod example;
+mod inspect;
 mod pods;
 mod smoke;
 mod sync;
@@ -15,6 +16,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
+use clap::builder::PossibleValue;
 use skep_benchmark::{Results, table, write_report};
 
 use crate::build::{self, Profile};
@@ -65,6 +67,9 @@ enum Name {
     Churn,
     /// How long do 10,000 and 40,000 Services take to be in the kernel, and what memory?
     Sync,
+    /// How fast are `skep net` and the dashboard in a large cluster, and what does it cost to count
+    /// and watch connections?
+    Inspect,
     /// How fast are names of Services resolved, beside dnsmasq and unbound?
     Dns,
     /// How fast do controllers create pods, beside a client that creates the same ones?
@@ -74,6 +79,13 @@ enum Name {
     Api,
 }
 
+/// All benchmarks with their questions, for `./x help`.
+pub(crate) fn questions() -> String {
+    let line = |value: PossibleValue| Some(format!("\n  {:<10} {}", value.get_name(), value.get_help()?));
+    let lines: String = Name::value_variants().iter().filter_map(|name| line(name.to_possible_value()?)).collect();
+    format!("Benchmarks (./x bench NAME):{lines}")
+}
+
 /// Runs one benchmark, and prints its figures.
 pub(crate) fn run(args: &Args) -> Result<()> {
     let profile = if args.dev { Profile::Dev } else { Profile::Release };
@@ -81,7 +93,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         match args.name {
             Name::Churn => build::prepare()?,
             Name::Dispatch => build::binaries(profile, &["skep"])?,
-            Name::Smoke | Name::Pods | Name::Sync | Name::Dns | Name::Workloads | Name::Api => {
+            _ => {
                 build::binaries(profile, &["skep", "skep-echo", "skep-bench"])?;
             }
         }
@@ -100,6 +112,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         Name::Pods => pods::run(profile, &mut results)?,
         Name::Churn => churn::run(profile, &mut results)?,
         Name::Sync => sync::run(profile, &mut results)?,
+        Name::Inspect => inspect::run(profile, &mut results)?,
         Name::Dns => dns::run(profile, &mut results)?,
         Name::Workloads => workloads::run(profile, &mut results)?,
         Name::Api => api::run(profile, args.peer.as_deref().zip(args.etcd.as_deref()), &mut results)?,

@@ -35,6 +35,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     check("size", size::check());
     check("fmt", fmt(args.fix));
     check("clippy", clippy());
+    check("budget", budget());
     check("deny", deny());
     if failed.is_empty() {
         say("lint: ok");
@@ -60,6 +61,17 @@ fn clippy() -> Result<()> {
     let mut command = cargo();
     command.args(["clippy", "--quiet", "--locked", "--workspace", "--all-targets", "--", "-D", "warnings"]);
     shell::run(&mut command)
+}
+
+/// The time of each eBPF program, against `tests/netns/budget.txt`.
+fn budget() -> Result<()> {
+    if !nix::unistd::geteuid().is_root() {
+        say("only root can load the eBPF programs, so their times are not checked");
+        return Ok(());
+    }
+    let mut command = cargo();
+    shell::run(command.args(["build", "--quiet", "--locked", "--workspace", "--example", "budget"]))?;
+    shell::run(&mut Command::new(paths::target().join("debug/examples/budget")))
 }
 
 /// Licences and sources of all dependencies.

@@ -31,7 +31,7 @@ use clap::{Parser, Subcommand};
 ///
 /// Example: ./x demo
 #[derive(Parser)]
-#[command(name = "./x", bin_name = "./x", version, propagate_version = true)]
+#[command(name = "./x", bin_name = "./x", version, propagate_version = true, after_help = bench::questions())]
 struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -62,9 +62,9 @@ enum Verb {
     ///
     /// Example: ./x sim --seeds 10000
     Sim(sim::Args),
-    /// Formatting, clippy, layering, file sizes, licences.
+    /// Formatting, clippy, layering, file sizes, times of the eBPF programs, licences.
     Lint(lint::Args),
-    /// Measure how fast Skep is. `./x bench --help` lists the benchmarks with their questions.
+    /// Measure how fast Skep is, with one of the benchmarks below.
     Bench(bench::Args),
     /// Build the eBPF programs anew, into ebpf/objects.
     Ebpf,

@@ -319,23 +319,17 @@ impl fmt::Display for Change {
 
 /// Addresses of active backends on this node.
 fn local_backends(port: &Port, slices: &[(String, Slice)]) -> impl Iterator<Item = IpAddr> {
-    let best = backends_of(port, slices).into_values();
+    let best = backends_of(port, slices).into_iter();
     best.filter(|(backend, place)| backend.state == BackendState::Active && place.is_local())
         .map(|(one, _)| one.address)
 }
 
 /// Backends of a port, in its family. If several slices have a backend, its best state counts.
-fn backends_of(port: &Port, slices: &[(String, Slice)]) -> BTreeMap<(IpAddr, u16), (Backend, Locality)> {
-    let mut best: BTreeMap<(IpAddr, u16), (Backend, Locality)> = BTreeMap::new();
-    for (_, slice) in slices {
-        let all = slice.backends(&port.name.port, port.protocol);
-        for (backend, place) in all.filter(|(backend, _)| backend.address.is_ipv6() == port.name.v6) {
-            let known = best.entry((backend.address, backend.port)).or_insert((backend, place));
-            if backend.state < known.0.state {
-                *known = (backend, place);
-            }
-        }
-    }
+fn backends_of(port: &Port, slices: &[(String, Slice)]) -> Vec<(Backend, Locality)> {
+    let all = slices.iter().flat_map(|(_, slice)| slice.backends(&port.name.port, port.protocol));
+    let mut best: Vec<_> = all.filter(|(backend, _)| backend.address.is_ipv6() == port.name.v6).collect();
+    best.sort_by_key(|(backend, _)| (backend.address, backend.port, backend.state));
+    best.dedup_by_key(|(backend, _)| (backend.address, backend.port));
     best
 }
 
@@ -344,7 +338,7 @@ fn backends_of(port: &Port, slices: &[(String, Slice)]) -> BTreeMap<(IpAddr, u16
 fn specs_of(port: &Port, slices: &[(String, Slice)]) -> Vec<ServiceSpec> {
     let best = backends_of(port, slices);
     let spec = |external: bool, policy: Policy, frontends: Vec<Frontend>| {
-        let mut backends = select(policy, best.values().copied());
+        let mut backends = select(policy, best.iter().copied());
         backends.sort_unstable();
         backends.shrink_to_fit();
         ServiceSpec {

@@ -1,6 +1,7 @@
 //! Decodes Services.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -107,7 +108,7 @@ pub(crate) fn decode_service(service: &Service, name: &ObjectName, problems: &mu
     let mut ports = Vec::new();
     for (index, port) in spec.ports.iter().flatten().enumerate() {
         let Some(decoded) = decode_port(port, index, name, problems) else { continue };
-        let Some(number) = port_number(port.port, format!("spec.ports[{index}].port"), name, problems) else {
+        let Some(number) = port_number(port.port, format_args!("spec.ports[{index}].port"), name, problems) else {
             continue;
         };
         for &v4 in &families {
@@ -154,7 +155,7 @@ fn health_port(spec: &ServiceSpec, name: &ObjectName, problems: &mut Vec<Problem
     let asked =
         spec.type_.as_deref() == Some("LoadBalancer") && spec.external_traffic_policy.as_deref() == Some("Local");
     let number = spec.health_check_node_port.filter(|&number| asked && number != 0)?;
-    port_number(number, "spec.healthCheckNodePort".to_owned(), name, problems)
+    port_number(number, "spec.healthCheckNodePort", name, problems)
 }
 
 /// Client prefixes for the load balancer's addresses, empty if there is no limit; and `false` if
@@ -225,7 +226,7 @@ fn decode_port(port: &ServicePort, index: usize, name: &ObjectName, problems: &m
         }
     };
     let node_port = port.node_port.filter(|&number| number != 0);
-    let field = format!("spec.ports[{index}].nodePort");
+    let field = format_args!("spec.ports[{index}].nodePort");
     let node_port = node_port.and_then(|number| port_number(number, field, name, problems));
     let frontends =
         node_port.map(|port| Frontend { address: FrontendAddress::Node, port, scope: Scope::External }).into_iter();
@@ -247,10 +248,10 @@ fn decode_port(port: &ServicePort, index: usize, name: &ObjectName, problems: &m
     })
 }
 
-fn port_number(number: i32, field: String, name: &ObjectName, problems: &mut Vec<Problem>) -> Option<u16> {
+fn port_number(number: i32, field: impl Display, name: &ObjectName, problems: &mut Vec<Problem>) -> Option<u16> {
     let valid = u16::try_from(number).ok().filter(|&port| port != 0);
     if valid.is_none() {
-        problems.push(Problem::new("Service", name, field, &number.to_string()));
+        problems.push(Problem::new("Service", name, field.to_string(), &number.to_string()));
     }
     valid
 }

@@ -13,7 +13,7 @@ use crate::report::row;
 use crate::server::{Measured as _, Server};
 use crate::{Args, MIB, baseline, fanout, load, store};
 
-const LISTS: usize = 5;
+const LISTS: usize = 7;
 /// Reads before the measurement starts.
 const WARM_UP: usize = 500;
 /// How long the server gets to finish background work after its start or many writes.
@@ -52,7 +52,7 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
     row("server", "rss_idle", Unit::Mebibytes, &[server.rss()? / MIB]);
 
     let maps = config_maps();
-    let pods = Kind { subject: "pods", path: PODS, body: pod };
+    let pods = pods();
     for kind in [maps, pods] {
         all_verbs(args, &server, &mut connections, kind).await?;
     }
@@ -211,6 +211,10 @@ async fn memory(args: &Args, server: &Server, connections: &mut [Connection], ki
 
 pub(crate) fn config_maps() -> Kind {
     Kind { subject: "configmaps", path: MAPS, body: config_map }
+}
+
+pub(crate) fn pods() -> Kind {
+    Kind { subject: "pods", path: PODS, body: pod }
 }
 
 fn config_map(number: usize, round: &str) -> Value {

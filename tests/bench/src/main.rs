@@ -9,6 +9,7 @@ mod admission;
 mod api;
 mod baseline;
 mod connection;
+mod dashboard;
 mod fanout;
 mod load;
 mod peer;
@@ -55,6 +56,9 @@ struct Args {
     /// Measure only how fast controllers create this many pods.
     #[arg(long, value_name = "PODS", conflicts_with = "proxy")]
     workloads: Option<usize>,
+    /// Measure only the dashboard, with this many pods.
+    #[arg(long, value_name = "PODS", conflicts_with_all = ["proxy", "workloads"])]
+    dashboard: Option<usize>,
     /// Measure only what webhooks and policies for other kinds cost a creation.
     #[arg(long, conflicts_with_all = ["proxy", "workloads"])]
     admission: bool,
@@ -71,6 +75,9 @@ fn main() -> Result<()> {
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(async {
         if let Some((apiserver, etcd)) = args.peer.as_ref().zip(args.etcd.as_ref()) {
             return peer::run(&args, apiserver, etcd).await;
+        }
+        if let Some(pods) = args.dashboard {
+            return dashboard::run(&args.skep, pods, args.connections).await;
         }
         if args.admission {
             return admission::run(&args.skep, args.connections).await;

@@ -1,11 +1,12 @@
-//! Measures the memory of a service proxy with many Services, including the kernel's.
+//! Measures the memory of a service proxy with many Services, including the kernel's, and the time
+//! to list them.
 
 use std::fs;
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use crate::server::{ADVERTISE, Server, memory};
 use crate::{MIB, load};
 
 const CONNECTIONS: usize = 32;
+const LISTS: usize = 7;
 const PROBES_PORT: u16 = 10_256;
 const WITHIN: Duration = Duration::from_secs(300);
 const GRACE: Duration = Duration::from_secs(20);
@@ -59,13 +61,27 @@ pub(crate) async fn run(skep: &Path, services: usize, endpoints: usize) -> Resul
     })
     .with_context(log_text)?;
 
-    let row = |metric: &str, bytes: f64| {
-        let row = Row::new("", metric, Unit::Mebibytes, vec![bytes / MIB]);
-        row.with("services", services).with("endpoints", endpoints).print();
+    let row = |metric: &str, unit: Unit, samples: Vec<f64>| {
+        Row::new("", metric, unit, samples).with("services", services).with("endpoints", endpoints).print();
     };
-    row("proxy_resident", memory(proxy.id(), "VmRSS:")?);
-    row("proxy_peak", memory(proxy.id(), "VmHWM:")?);
-    row("proxy_maps", maps(skep, &dir.path().join("run/skep.sock"))?);
+    let socket = dir.path().join("run/skep.sock");
+    let net = |words: &[&str]| -> Result<Vec<u8>> {
+        let output = Command::new(skep).arg("net").args(words).arg("--socket").arg(&socket).output()?;
+        ensure!(output.status.success(), "skep net: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(output.stdout)
+    };
+    row("proxy_resident", Unit::Mebibytes, vec![memory(proxy.id(), "VmRSS:")? / MIB]);
+    row("proxy_peak", Unit::Mebibytes, vec![memory(proxy.id(), "VmHWM:")? / MIB]);
+    let maps: Vec<Value> = serde_json::from_slice(&net(&["map", "list", "-o", "json"])?)?;
+    let maps: f64 = maps.iter().filter_map(|map| map["memory_bytes"].as_f64()).sum();
+    row("proxy_maps", Unit::Mebibytes, vec![maps / MIB]);
+    let list = |_| {
+        let began = Instant::now();
+        let lines = net(&["service", "list"])?.lines().count();
+        ensure!(lines > services, "skep net service list has only {lines} lines");
+        Ok(began.elapsed().as_secs_f64() * 1e3)
+    };
+    row("service_list", Unit::Milliseconds, (0..LISTS).map(list).collect::<Result<_>>()?);
     ensure!(proxy.stop()?.success(), "the proxy failed: {}", log_text());
     Ok(())
 }
@@ -99,12 +115,4 @@ fn is_healthy(netns: &Netns) -> Result<bool> {
         let asked = stream.write_all(b"GET /healthz HTTP/1.0\r\n\r\n");
         asked.and_then(|()| stream.read_to_string(&mut answer)).is_ok() && answer.contains(" 200 OK")
     })
-}
-
-/// The kernel's memory for the proxy's maps, in bytes.
-fn maps(skep: &Path, socket: &Path) -> Result<f64> {
-    let output = Command::new(skep).args(["net", "map", "list", "-o", "json", "--socket"]).arg(socket).output()?;
-    ensure!(output.status.success(), "skep net: {}", String::from_utf8_lossy(&output.stderr));
-    let maps: Vec<Value> = serde_json::from_slice(&output.stdout)?;
-    Ok(maps.iter().filter_map(|map| map["memory_bytes"].as_f64()).sum())
 }

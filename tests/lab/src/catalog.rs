@@ -3,6 +3,7 @@
 //! Most only fill tables. A few are targets, with endpoints that answer. Targets are first, in the
 //! middle and last, because some subjects look Services up in order.
 
+use std::fmt;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use k8s_openapi::api::core::v1::Service as ServiceObject;
@@ -23,6 +24,26 @@ const ENDPOINTS: u32 = u32::from_be_bytes([10, 128, 0, 0]);
 const MOVED: u32 = u32::from_be_bytes([1, 0, 0, 0]);
 /// The node port of the first target.
 const NODE_PORTS: u16 = 30_100;
+
+/// How many Services there are, and how many endpoints each has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Size {
+    pub(crate) services: usize,
+    pub(crate) endpoints: usize,
+}
+
+impl Size {
+    /// The number of rules that iptables needs.
+    pub(crate) fn rules(self) -> usize {
+        self.services * (2 + 3 * self.endpoints)
+    }
+}
+
+impl fmt::Display for Size {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} Services × {} endpoints", self.services, self.endpoints)
+    }
+}
 
 /// A transport protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,12 +103,16 @@ pub(crate) struct Service {
     pub(crate) name: String,
     pub(crate) protocol: Protocol,
     pub(crate) cluster_ip: Ipv4Addr,
+    /// Only targets have one.
     pub(crate) node_port: Option<u16>,
     pub(crate) endpoints: Vec<SocketAddrV4>,
+    /// The endpoint that the last one has replaced.
+    pub(crate) replaced: Option<SocketAddrV4>,
 }
 
 /// All Services, in the order in which subjects get them.
 pub(crate) struct Catalog {
+    pub(crate) size: Size,
     pub(crate) services: Vec<Service>,
     targets: Vec<(Target, usize)>,
 }
@@ -95,13 +120,13 @@ pub(crate) struct Catalog {
 impl Catalog {
     /// The given number of Services that are not targets, less one, and the targets of the
     /// positions. With one Service there are only targets.
-    pub(crate) fn new(services: usize, endpoints: usize, positions: &[Position]) -> Self {
-        let (fillers, mut catalog) = (services - 1, Self { services: Vec::new(), targets: Vec::new() });
-        catalog.add_targets(endpoints, positions, Position::First);
-        (0..fillers / 2).for_each(|number| catalog.add_filler(number, endpoints));
-        catalog.add_targets(endpoints, positions, Position::Middle);
-        (fillers / 2..fillers).for_each(|number| catalog.add_filler(number, endpoints));
-        catalog.add_targets(endpoints, positions, Position::Last);
+    pub(crate) fn new(size: Size, positions: &[Position]) -> Self {
+        let (fillers, mut catalog) = (size.services - 1, Self { size, services: Vec::new(), targets: Vec::new() });
+        catalog.add_targets(positions, Position::First);
+        (0..fillers / 2).for_each(|_| catalog.add_filler());
+        catalog.add_targets(positions, Position::Middle);
+        (fillers / 2..fillers).for_each(|_| catalog.add_filler());
+        catalog.add_targets(positions, Position::Last);
         catalog
     }
 
@@ -117,13 +142,15 @@ impl Catalog {
     }
 
     /// Adds a Service whose endpoint answers to UDP.
-    pub(crate) fn add_answering(&mut self, name: String) -> &Service {
-        self.add(name, Protocol::Udp, None, vec![SocketAddrV4::new(NEAR, FIRST_PORT)]);
-        &self.services[self.services.len() - 1]
+    pub(crate) fn add_answering(&mut self) -> &Service {
+        let number = self.services.len();
+        self.add(format!("new{number}"), Protocol::Udp, None, vec![SocketAddrV4::new(NEAR, FIRST_PORT)]);
+        &self.services[number]
     }
 
-    /// Adds a Service that no client uses. Its number is one more than that of the last.
-    pub(crate) fn add_filler(&mut self, number: usize, endpoints: usize) {
+    /// Adds a Service that no client uses.
+    pub(crate) fn add_filler(&mut self) {
+        let (number, endpoints) = (self.services.len(), self.size.endpoints);
         let first = ENDPOINTS + (number * endpoints) as u32;
         let endpoint = |at| SocketAddrV4::new(Ipv4Addr::from(first + at as u32), 8_080);
         self.add(format!("s{number}"), Protocol::Tcp, None, (0..endpoints).map(endpoint).collect());
@@ -131,20 +158,20 @@ impl Catalog {
 
     /// Replaces an endpoint of the last Service.
     pub(crate) fn move_endpoint(&mut self) {
-        let endpoint = self.services.last_mut().and_then(|service| service.endpoints.last_mut());
-        if let Some(endpoint) = endpoint {
-            endpoint.set_ip(Ipv4Addr::from(u32::from(*endpoint.ip()) ^ MOVED));
-        }
+        let Some(service) = self.services.last_mut() else { return };
+        let Some(endpoint) = service.endpoints.last_mut() else { return };
+        service.replaced = Some(*endpoint);
+        endpoint.set_ip(Ipv4Addr::from(u32::from(*endpoint.ip()) ^ MOVED));
     }
 
-    fn add_targets(&mut self, endpoints: usize, positions: &[Position], position: Position) {
+    fn add_targets(&mut self, positions: &[Position], position: Position) {
         if !positions.contains(&position) {
             return;
         }
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             for (far, address) in [(false, NEAR), (true, FAR)] {
                 let name = format!("{}-{}-{}", if far { "far" } else { "near" }, position.name(), protocol.lower());
-                let ports = FIRST_PORT..FIRST_PORT + endpoints as u16;
+                let ports = FIRST_PORT..FIRST_PORT + self.size.endpoints as u16;
                 let node_port = NODE_PORTS + self.targets.len() as u16;
                 self.targets.push((Target { position, far, protocol }, self.services.len()));
                 self.add(name, protocol, Some(node_port), ports.map(|port| SocketAddrV4::new(address, port)).collect());
@@ -154,11 +181,20 @@ impl Catalog {
 
     fn add(&mut self, name: String, protocol: Protocol, node_port: Option<u16>, endpoints: Vec<SocketAddrV4>) {
         let cluster_ip = Ipv4Addr::from(CLUSTER_IPS + self.services.len() as u32);
-        self.services.push(Service { name, protocol, cluster_ip, node_port, endpoints });
+        self.services.push(Service { name, protocol, cluster_ip, node_port, endpoints, replaced: None });
     }
 }
 
 impl Service {
+    pub(crate) fn is_target(&self) -> bool {
+        self.node_port.is_some()
+    }
+
+    /// What tells it from others in the names of chains.
+    pub(crate) fn number(&self) -> u32 {
+        self.cluster_ip.into()
+    }
+
     /// As the API has it.
     pub(crate) fn object(&self) -> Value {
         let mut port = json!({"name": "http", "port": PORT, "protocol": self.protocol.upper()});
@@ -208,7 +244,7 @@ mod tests {
     #[test]
     fn targets_are_first_in_the_middle_and_last() {
         let positions = [Position::First, Position::Middle, Position::Last];
-        let catalog = Catalog::new(101, 4, &positions);
+        let catalog = Catalog::new(Size { services: 101, endpoints: 4 }, &positions);
         let at = |position| {
             let name = &catalog.target(Target { position, far: false, protocol: Protocol::Tcp }).unwrap().name;
             catalog.services.iter().position(|service| service.name == *name).unwrap()
@@ -220,7 +256,7 @@ mod tests {
 
     #[test]
     fn no_address_is_used_twice() {
-        let catalog = Catalog::new(1_000, 25, &[Position::Middle]);
+        let catalog = Catalog::new(Size { services: 1_000, endpoints: 25 }, &[Position::Middle]);
         let mut addresses: Vec<_> = catalog.services.iter().map(|service| service.cluster_ip).collect();
         addresses.sort_unstable();
         addresses.dedup();
@@ -238,7 +274,7 @@ mod tests {
 
     #[test]
     fn objects_are_as_the_api_has_them() {
-        let catalog = Catalog::new(2, 3, &[Position::Last]);
+        let catalog = Catalog::new(Size { services: 2, endpoints: 3 }, &[Position::Last]);
         for service in &catalog.services {
             let (object, slices) = service.typed().unwrap();
             assert_eq!(object.spec.unwrap().cluster_ip.unwrap(), service.cluster_ip.to_string());

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use nix::sys::signal::Signal;
 use skep_netns::LINK;
 use skep_testkit::{Cgroup, Netns, Process, stopping};
 use tempfile::TempDir;
@@ -14,9 +15,11 @@ use tempfile::TempDir;
 use crate::feed::{Feed, NODE_NAME};
 use crate::hosts::NODE;
 use crate::load::answers_within;
+use crate::rules::ensure_ipvs;
+use crate::tool::{Batch, signal_group, tie_to_lab};
 
-/// The longest time until Services answer.
-const WITHIN: Duration = Duration::from_secs(900);
+/// kube-proxy writes rules at most once a second (`--min-sync-period`).
+const KUBE_PROXY_REST: Duration = Duration::from_millis(1_100);
 /// How often is checked whether the daemon still runs.
 const TICK: Duration = Duration::from_millis(200);
 const GRACE: Duration = Duration::from_secs(30);
@@ -39,6 +42,7 @@ pub(crate) struct Programs {
 
 /// A daemon on a node.
 pub(crate) struct Running {
+    daemon: Daemon,
     process: Process,
     log: PathBuf,
     _dir: TempDir,
@@ -49,8 +53,7 @@ impl Daemon {
     pub(crate) fn check(self, programs: &Programs) -> Result<()> {
         let Daemon::KubeProxy(mode) = self else { return Ok(()) };
         ensure!(programs.kube_proxy.is_some(), "--kube-proxy does not say where it is");
-        ensure!(mode != "ipvs" || Path::new("/proc/net/ip_vs").exists(), "the kernel has no IPVS");
-        Ok(())
+        if mode == "ipvs" { ensure_ipvs() } else { Ok(()) }
     }
 
     /// Starts it on a node. Sockets are translated in the given cgroup.
@@ -66,29 +69,41 @@ impl Daemon {
         command.arg("--kubeconfig").arg(feed.kubeconfig()?);
         let log = dir.path().join("log");
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(fs::File::create(&log)?);
-        Ok(Running { process: Process::spawn(&mut command, GRACE)?, log, _dir: dir })
+        Ok(Running { daemon: self, process: Process::spawn(tie_to_lab(&mut command), GRACE)?, log, _dir: dir })
     }
 }
 
 /// Removes what an ended kube-proxy has left.
-pub(crate) fn clean_up(programs: &Programs, node: &Netns) -> Result<()> {
+pub(crate) fn clean_up(programs: &Programs, node: &Netns, timeout: Duration) -> Result<()> {
     let Some(program) = &programs.kube_proxy else { return Ok(()) };
-    let status = node.command(&program.to_string_lossy())?.arg("--cleanup").stderr(Stdio::null()).status()?;
-    ensure!(status.success(), "kube-proxy --cleanup: {status}");
-    Ok(())
+    Batch::run_all(&[Batch::new(&[&program.to_string_lossy(), "--cleanup"], String::new())], node, timeout).map(drop)
 }
 
 impl Running {
     /// Waits until a UDP target answers.
-    pub(crate) fn wait(&mut self, client: &Netns, target: SocketAddrV4) -> Result<()> {
+    pub(crate) fn wait(&mut self, client: &Netns, target: SocketAddrV4, timeout: Duration) -> Result<()> {
         let began = Instant::now();
         while !answers_within(client, target, TICK)? {
-            if self.process.try_wait()?.is_some() || stopping() || began.elapsed() > WITHIN {
+            if let Some(status) = self.process.try_wait()? {
                 let log = fs::read_to_string(&self.log).unwrap_or_default();
-                bail!("no answer after {} s: {}", began.elapsed().as_secs(), log.lines().last().unwrap_or("no log"));
+                bail!("it ended with {status}: {}", log.lines().last().unwrap_or("no log"));
             }
+            ensure!(!stopping() && began.elapsed() < timeout, "no answer in {} s (--timeout)", timeout.as_secs());
         }
         Ok(())
+    }
+
+    /// Stops it, so that it takes no processor time from others. Its Services go on working.
+    pub(crate) fn pause(&self) {
+        signal_group(self.process.id(), Signal::SIGSTOP);
+    }
+
+    /// Lets it go on, and waits until it would follow a change at once.
+    pub(crate) fn resume(&self) {
+        signal_group(self.process.id(), Signal::SIGCONT);
+        if self.daemon != Daemon::Skep {
+            std::thread::sleep(KUBE_PROXY_REST);
+        }
     }
 
     /// Its resident memory in bytes.
@@ -96,6 +111,13 @@ impl Running {
         let status = fs::read_to_string(format!("/proc/{}/status", self.process.id()))?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
         Ok(line.trim().trim_end_matches(" kB").trim().parse::<f64>()? * 1024.0)
+    }
+}
+
+impl Drop for Running {
+    /// Skep removes its programs when it is asked to end. kube-proxy would leave `nft` running.
+    fn drop(&mut self) {
+        signal_group(self.process.id(), if self.daemon == Daemon::Skep { Signal::SIGCONT } else { Signal::SIGKILL });
     }
 }
 

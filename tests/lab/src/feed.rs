@@ -10,12 +10,13 @@ use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kube::config::{Config, KubeConfigOptions, Kubeconfig};
 use serde_json::{Value, json};
-use skep_testkit::{Netns, Process, VethEnd, connect, wait_until};
+use skep_testkit::{Netns, Process, VethEnd, connect, stopping, wait_until};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use crate::catalog::{Catalog, Service};
 use crate::hosts::NODE;
+use crate::tool::tie_to_lab;
 
 /// Where nodes reach the server.
 const ADDRESS: &str = "192.0.2.1";
@@ -59,7 +60,7 @@ impl Feed {
         command.args(["--advertise", &format!("{ADDRESS}:6443")]).arg("--netns").arg(self.netns.path());
         command.arg("--state-dir").arg(dir.path());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(fs::File::create(&log)?);
-        let mut process = Process::spawn(&mut command, GRACE)?;
+        let mut process = Process::spawn(tie_to_lab(&mut command), GRACE)?;
         let kubeconfig = dir.path().join(KUBECONFIG);
         wait_until("the API server", WITHIN, || Ok(process.try_wait()?.is_some() || kubeconfig.exists()))?;
         ensure!(kubeconfig.exists(), "the API server: {}", fs::read_to_string(&log).unwrap_or_default());
@@ -106,6 +107,7 @@ impl Feed {
     }
 
     async fn serve(&self, service: &Service) -> Result<()> {
+        ensure!(!stopping(), "interrupted");
         self.create(service.object()).await?;
         for slice in service.slices() {
             self.create(slice).await?;

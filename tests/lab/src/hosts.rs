@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Result, ensure};
 use skep_bpf::Xdp;
-use skep_netns::{Cluster, Offload, Plain, Setup, inside, set_offload};
+use skep_netns::{Cluster, LINK, Offload, Plain, Setup, inside, set_offload};
 use skep_testkit::{Cgroup, Netns};
 
 use crate::load::Server;
@@ -35,6 +35,7 @@ impl Hosts {
     /// Nodes with routes alone.
     pub(crate) fn plain(endpoints: u16) -> Result<Self> {
         let plain = Plain::new(2)?;
+        as_on_a_wire(&plain.outside, &plain.nodes[1]);
         let servers = [Server::start(&plain.pods[0][1], endpoints)?, Server::start(&plain.pods[1][0], endpoints)?];
         let cgroup = Cgroup::create(&format!("{}-clients", plain.nodes[0].name()))?;
         Ok(Self { _servers: servers, network: Network::Linux(plain, cgroup) })
@@ -47,6 +48,7 @@ impl Hosts {
             let own = cluster.pod(number, pod).addresses[0];
             ensure!(own == IpAddr::V4(address), "a pod has the address {own} instead of {address}");
         }
+        as_on_a_wire(&cluster.outside, &cluster.nodes[1].netns);
         if xdp == Xdp::Native {
             // A veth only receives from XDP if its other end has GRO on.
             set_offload(&cluster.switch, "node1", Offload::Merging, true);
@@ -99,5 +101,13 @@ impl Hosts {
             Network::Linux(_, cgroup) => Some(cgroup),
             Network::Skep(_) => None,
         }
+    }
+}
+
+/// Packets reach the first node with whole checksums. Over a veth they would have partial ones,
+/// which XDP leaves to tcx.
+fn as_on_a_wire(outside: &Netns, other_node: &Netns) {
+    for netns in [outside, other_node] {
+        set_offload(netns, LINK, Offload::Checksums, false);
     }
 }

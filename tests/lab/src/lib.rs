@@ -9,16 +9,20 @@
 //! Threads: each pod with a server has one for it. Clients run in threads of their own.
 
 mod catalog;
-mod cpu;
 mod daemon;
 mod dispatch;
 mod feed;
 mod hosts;
+mod lab;
 mod load;
+mod machine;
+mod plan;
 mod programs;
 mod rules;
 mod site;
 mod subject;
+mod tool;
 
-pub use dispatch::{Args, run};
+pub use dispatch::run;
+pub use plan::Args;
 pub use subject::{Path, Subject};

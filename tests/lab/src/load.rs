@@ -4,6 +4,7 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -138,6 +139,8 @@ pub(crate) enum Load {
     Datagrams,
     /// Datagrams without replies, as many as the machine can send.
     Packets,
+    /// Skep's program alone, on a made packet ([`crate::programs`]).
+    Program,
 }
 
 /// What clients saw in a turn.
@@ -146,6 +149,18 @@ pub(crate) struct Seen {
     pub(crate) times_us: Vec<f64>,
     pub(crate) count: u64,
     pub(crate) took: Duration,
+}
+
+impl Seen {
+    /// Operations a second.
+    pub(crate) fn rate(&self) -> f64 {
+        self.count as f64 / self.took.as_secs_f64()
+    }
+
+    /// The microseconds within which a share of the operations ended.
+    pub(crate) fn quantile(&self, share: f64) -> f64 {
+        self.times_us[((self.times_us.len() as f64 * share) as usize).min(self.times_us.len() - 1)]
+    }
 }
 
 /// Whether a target answers.
@@ -179,18 +194,33 @@ pub(crate) fn answers_within(client: &Netns, target: SocketAddrV4, time: Duratio
 }
 
 impl Load {
+    pub(crate) const ALL: [Load; 9] = [
+        Load::Connect,
+        Load::NewConnections,
+        Load::ManyClients,
+        Load::Requests,
+        Load::WrkConnections,
+        Load::WrkRequests,
+        Load::Datagrams,
+        Load::Packets,
+        Load::Program,
+    ];
+
     /// Whether it needs a UDP target.
     pub(crate) fn is_udp(self) -> bool {
-        matches!(self, Load::Datagrams | Load::Packets)
+        matches!(self, Load::Datagrams | Load::Packets | Load::Program)
     }
 
     /// How long a turn takes. Processor time is only known in steps of 10 ms, and wrk runs for
     /// whole seconds.
     pub(crate) fn turn(self) -> Duration {
         Duration::from_millis(match self {
-            Load::Packets => 800,
+            Load::Program => 10,
+            Load::Connect | Load::Datagrams => 60,
+            Load::ManyClients | Load::Requests => 100,
+            Load::NewConnections => 200,
+            Load::Packets => 400,
             Load::WrkRequests | Load::WrkConnections => 1_000,
-            _ => 200,
         })
     }
 
@@ -219,7 +249,7 @@ impl Load {
                     Ok(((), began.elapsed()))
                 })
             }),
-            Load::WrkRequests | Load::WrkConnections | Load::Packets => pinned(|| {
+            Load::WrkRequests | Load::WrkConnections | Load::Packets | Load::Program => pinned(|| {
                 let socket = socket(target)?;
                 counted(time, || {
                     // The queue may be full.
@@ -237,19 +267,25 @@ impl Load {
 /// Connects to a target while `f` runs. Also returns how many connections failed.
 pub(crate) fn failures_during<T>(client: &Netns, target: SocketAddrV4, f: impl FnOnce() -> T) -> Result<(T, u64)> {
     let done = AtomicBool::new(false);
+    let (started, has_started) = mpsc::channel::<()>();
     let connect = || {
         let mut failed = 0;
-        while !done.load(Ordering::Relaxed) {
+        drop(started);
+        loop {
             match TcpStream::connect_timeout(&target.into(), PATIENCE) {
                 Ok(stream) => failed += u64::from(reset_on_close(&stream).is_err()),
                 Err(_) => failed += 1,
             }
+            if done.load(Ordering::Relaxed) {
+                return failed;
+            }
             thread::sleep(Duration::from_millis(1));
         }
-        failed
     };
     thread::scope(|scope| {
         let client = scope.spawn(|| client.enter(connect));
+        // It ends when the sender is dropped.
+        let _closed = has_started.recv();
         let result = f();
         done.store(true, Ordering::Relaxed);
         let failed = client.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;

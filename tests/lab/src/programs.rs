@@ -3,45 +3,43 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use etherparse::PacketBuilder;
 use nix::net::if_::if_nametoindex;
 use skep_netns::{Cluster, LINK, OUTSIDE};
+
+use crate::subject::Subject;
 
 /// Runs of a program in a sample. Each gets the same packet, not the result of the run before.
 const RUNS: usize = 500;
 const PORT: u16 = 40_000;
 const TTL: u8 = 64;
+const XDP_TX: i32 = 3;
+const TC_ACT_REDIRECT: i32 = 7;
 
-/// Median times of the programs for a datagram of a known flow to a Service: from outside to a node
-/// port, and from a pod to a cluster IP.
-pub(crate) fn times(
-    cluster: &Cluster,
-    node_port: SocketAddrV4,
-    cluster_ip: SocketAddrV4,
-) -> Result<Vec<(&'static str, Duration)>> {
-    let node = &cluster.nodes[0];
-    let (kernel, pod) = (node.datapath().inspect(), cluster.pod(0, 2));
-    let outside = frame([[2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]], OUTSIDE, node_port)?;
-    let inside = frame([pod.attachment.pod_mac.0, pod.attachment.host_mac.0], pod.addresses[0], cluster_ip)?;
-    let pod_link = pod.attachment.host_ifindex;
+/// The median time of a subject's program for a datagram of a known flow to a target.
+pub(crate) fn time(cluster: &Cluster, subject: Subject, target: SocketAddrV4) -> Result<Duration> {
+    let (node, pod) = (&cluster.nodes[0], cluster.pod(0, 2));
+    let kernel = node.datapath().inspect();
     node.netns.enter(|| {
-        let uplink = if_nametoindex(LINK)?;
-        let programs = [
-            ("host_ingress", format!("host_ingress_{uplink}"), uplink, outside.clone()),
-            ("host_xdp", format!("xdp_{uplink}"), uplink, outside),
-            ("pod_egress", format!("pod_{pod_link}"), pod_link, inside),
-        ];
-        let attached = kernel.programs()?;
-        let is_attached = |name: &str| attached.iter().any(|row| row.name == name);
-        let mut times = Vec::new();
-        for (name, link, ifindex, frame) in programs.into_iter().filter(|(name, ..)| is_attached(name)) {
-            let run = |_| Ok(kernel.time_run(&link, &mut frame.clone(), ifindex, 1)?.1);
-            let mut runs = (0..RUNS).map(run).collect::<Result<Vec<Duration>>>()?;
-            runs.sort_unstable();
-            times.push((name, runs[RUNS / 2]));
-        }
-        Ok(times)
+        let (uplink, pod_link) = (if_nametoindex(LINK)?, pod.attachment.host_ifindex);
+        let outside = frame([[2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]], OUTSIDE, target)?;
+        let inside = frame([pod.attachment.pod_mac.0, pod.attachment.host_mac.0], pod.addresses[0], target)?;
+        let (link, ifindex, frame, forwarded) = match subject {
+            Subject::SkepPacket => (format!("pod_{pod_link}"), pod_link, inside, TC_ACT_REDIRECT),
+            Subject::SkepXdp => {
+                // tcx creates the flow.
+                kernel.test_run(&format!("host_ingress_{uplink}"), &mut outside.clone(), uplink)?;
+                (format!("xdp_{uplink}"), uplink, outside, XDP_TX)
+            }
+            _ => (format!("host_ingress_{uplink}"), uplink, outside, TC_ACT_REDIRECT),
+        };
+        let runs = (0..RUNS).map(|_| kernel.time_run(&link, &mut frame.clone(), ifindex, 1));
+        let mut runs = runs.collect::<Result<Vec<_>, _>>()?;
+        runs.sort_unstable_by_key(|(_, time)| *time);
+        let (verdict, time) = runs[RUNS / 2];
+        ensure!(verdict == forwarded, "{link} did not forward the packet: its verdict is {verdict}");
+        Ok(time)
     })?
 }
 

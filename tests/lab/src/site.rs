@@ -4,38 +4,61 @@ use std::fs;
 use std::net::SocketAddrV4;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::Service as ServiceObject;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use skep_netmodel::{Model, NodeIdentity, Outcome};
+use skep_abi::{BACKENDS, NAMES, SVC};
+use skep_benchmark::Unit;
+use skep_bpf::Datapath;
+use skep_netmodel::{Model, NodeIdentity};
 use skep_testkit::Netns;
 
-use crate::catalog::{Catalog, FIRST_PORT, PORT, Position, Protocol, Target};
+use crate::catalog::{self, Catalog, FIRST_PORT, PORT, Position, Protocol, Size, Target};
 use crate::daemon::{Daemon, Programs, Running, clean_up};
 use crate::feed::Feed;
 use crate::hosts::{FAR, Hosts, NEAR, NODE};
-use crate::load::{Load, Seen, answers, failures_during};
+use crate::load::{Load, answers, failures_during};
+use crate::machine::{busy, ensure_memory, kernel_memory};
 use crate::programs;
 use crate::subject::{Path, Service, Subject};
+use crate::tool::Batch;
 
 /// The client in a pod.
-const POD: (Subject, Path) = (Subject::SkepProxy, Path::SameNode);
+const POD: (Subject, Path) = (Subject::Skep, Path::SameNode);
+/// Memory that a rule of netfilter takes at most, in the kernel and in the program that writes it.
+const RULE_BYTES: u64 = 2_048;
+/// From here on, a time to serve all Services is not just the time to start a program.
+const SLOW: Duration = Duration::from_secs(2);
+/// The maps whose size depends on the Services. Those of flows do not count, and neither does the
+/// peers' connection tracking.
+const SERVICE_MAPS: [&str; 3] = [SVC.name, BACKENDS.name, NAMES.name];
+/// For rules that are few.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Hosts whose first node serves a catalog.
 pub(crate) struct Site {
     pub(crate) service: Service,
+    // Fields are dropped in this order: the daemon before its hosts.
+    daemon: Option<Running>,
     hosts: Hosts,
     /// What Skep's daemon knows of the catalog.
     model: Model,
-    daemon: Option<Running>,
+    /// Sizes that took long, and how long.
+    slow: Vec<(Size, Duration)>,
 }
 
-/// How long it took to serve a whole catalog, and how many bytes of memory that takes: of the
-/// kernel, or of the daemon.
+/// What it took to serve Services.
+#[derive(Default)]
 pub(crate) struct Programmed {
     pub(crate) took: Duration,
+    /// Bytes of the kernel, or of the daemon.
     pub(crate) memory: f64,
+    /// Connections to a target that failed meanwhile.
+    pub(crate) failed: u64,
 }
+
+/// A metric, and a sample of it.
+type Figure = (&'static str, Unit, f64);
 
 /// Where daemons get the catalog from.
 pub(crate) struct Source<'a> {
@@ -54,9 +77,9 @@ impl Site {
             Service::None | Service::Rules(_) | Service::Daemon(_) => Hosts::plain(endpoints)?,
         };
         if let Service::Rules(engine) = service {
-            engine.reset(hosts.node())?;
+            engine.reset(hosts.node(), SHORT_TIMEOUT)?;
         }
-        Ok(Self { service, hosts, model: Model::new(NodeIdentity::default()), daemon: None })
+        Ok(Self { service, hosts, model: Model::new(NodeIdentity::default()), daemon: None, slow: Vec::new() })
     }
 
     /// The first node, which serves the catalog.
@@ -65,110 +88,94 @@ impl Site {
     }
 
     /// Ends the daemon, and removes what it leaves.
-    pub(crate) fn stop_daemon(&mut self, programs: &Programs) -> Result<()> {
+    pub(crate) fn stop_daemon(&mut self, programs: &Programs, timeout: Duration) -> Result<()> {
         match (self.daemon.take(), self.service) {
             (Some(running), Service::Daemon(Daemon::KubeProxy(_))) => {
                 drop(running);
-                clean_up(programs, self.hosts.node())
+                clean_up(programs, self.hosts.node(), timeout)
             }
             _ => Ok(()),
         }
     }
 
-    /// Serves a catalog instead of the previous one. The time starts with the first Service and
-    /// ends when the kernel has the last. It excludes what also the peers' daemons do before: to
-    /// receive and decode objects, and for netfilter to write the text of the rules. For a daemon,
-    /// it is the time from its start until the last target answers.
-    pub(crate) fn program(&mut self, catalog: &Catalog, source: Option<&Source<'_>>) -> Result<Option<Programmed>> {
-        match self.service {
-            Service::None => Ok(None),
-            Service::Daemon(daemon) => {
-                let source = source.context("no API server")?;
-                self.stop_daemon(source.programs)?;
-                let cgroup = self.hosts.cgroup().context("no cgroup")?;
-                let target = catalog.last_target().context("no target")?;
-                let began = Instant::now();
-                let mut running = daemon.start(source.programs, source.feed, self.hosts.node(), cgroup)?;
-                self.hosts.as_client(POD, |netns| running.wait(netns, target))?;
-                let programmed = Programmed { took: began.elapsed(), memory: running.memory()? };
-                self.daemon = Some(running);
-                Ok(Some(programmed))
-            }
-            Service::Rules(engine) => {
-                engine.reset(self.hosts.node())?;
-                let rules = engine.rules(&catalog.services, |_| true);
-                let before = kernel_memory()?;
-                let took = engine.write(self.hosts.node(), &rules)?;
-                Ok(Some(Programmed { took, memory: kernel_memory()? - before }))
-            }
-            Service::Skep(_) => {
-                let cluster = self.hosts.cluster().context("Skep's hosts are a cluster")?;
-                let datapath = cluster.nodes[0].datapath();
-                datapath.sync_services([])?;
-                let objects = objects(&catalog.services)?;
-                let began = Instant::now();
-                let mut model = Model::new(NodeIdentity::default());
-                for (service, slices) in &objects {
-                    model.upsert_service(service);
-                    slices.iter().for_each(|slice| drop(model.upsert_slice(slice)));
-                }
-                datapath.sync_services(model.specs().map(AsRef::as_ref))?;
-                let took = began.elapsed();
-                self.model = model;
-                let memory: u64 = datapath.inspect().maps()?.iter().map(|map| map.memory_bytes).sum();
-                Ok(Some(Programmed { took, memory: memory as f64 }))
-            }
+    /// Serves a catalog instead of the previous one, unless a smaller one has shown that this would
+    /// take too long.
+    pub(crate) fn program(
+        &mut self,
+        catalog: &Catalog,
+        source: Option<&Source<'_>>,
+        timeout: Duration,
+    ) -> Result<Programmed> {
+        ensure_in_time(&self.slow, catalog.size, timeout)?;
+        if let Service::Rules(_) | Service::Daemon(Daemon::KubeProxy(_)) = self.service {
+            ensure_memory(catalog.size.rules(), "rules", RULE_BYTES)?;
         }
+        let began = Instant::now();
+        let programmed = match self.service {
+            Service::Daemon(daemon) => self.start_daemon(daemon, catalog, source.context("no API server")?, timeout),
+            Service::None | Service::Rules(_) | Service::Skep(_) => self.program_cold(catalog, timeout),
+        };
+        let took = programmed.as_ref().map_or_else(|_| began.elapsed(), |programmed| programmed.took);
+        self.slow.extend((took > SLOW.min(timeout)).then_some((catalog.size, took)));
+        programmed
     }
 
     /// Adds a Service by the API. Returns the time until it answers.
-    pub(crate) fn announce(&mut self, service: &crate::catalog::Service, feed: &Feed) -> Result<Duration> {
+    pub(crate) fn announce(&mut self, service: &catalog::Service, feed: &Feed, timeout: Duration) -> Result<Duration> {
         let running = self.daemon.as_mut().context("no daemon runs")?;
-        let target = SocketAddrV4::new(service.cluster_ip, PORT);
-        let began = Instant::now();
-        feed.add(service)?;
-        self.hosts.as_client(POD, |netns| running.wait(netns, target))?;
-        Ok(began.elapsed())
+        running.resume();
+        self.hosts.as_client(POD, |netns| {
+            let began = Instant::now();
+            feed.add(service)?;
+            running.wait(netns, SocketAddrV4::new(service.cluster_ip, PORT), timeout)?;
+            Ok(began.elapsed())
+        })
     }
 
-    /// Serves a Service that is new or has changed, the last of the catalog, while a subject's
-    /// client connects to a target. Returns how long it took, and how many connections failed.
-    pub(crate) fn change_last(
-        &mut self,
-        catalog: &Catalog,
-        client: (Subject, Path),
-        target: SocketAddrV4,
-    ) -> Result<(Duration, u64)> {
-        let last = catalog.services.len() - 1;
-        let Self { service, hosts, model, .. } = self;
-        let rules = match service {
-            Service::Rules(engine) => engine.rules(&catalog.services, |number| number == last),
-            Service::None | Service::Skep(_) | Service::Daemon(_) => String::new(),
-        };
-        let objects = objects(&catalog.services[last..])?;
-        let change = || match service {
-            Service::None | Service::Daemon(_) => Ok(Duration::ZERO),
-            Service::Rules(engine) => engine.write(hosts.node(), &rules),
-            Service::Skep(_) => {
-                let cluster = hosts.cluster().context("Skep's hosts are a cluster")?;
-                let datapath = cluster.nodes[0].datapath();
-                let began = Instant::now();
-                let mut outcome = Outcome::default();
-                for (service, slices) in &objects {
-                    outcome.extend(model.upsert_service(service));
-                    slices.iter().for_each(|slice| outcome.extend(model.upsert_slice(slice)));
-                }
-                datapath.apply_services(&outcome.changes)?;
-                Ok(began.elapsed())
-            }
-        };
-        let (took, failed) = hosts.as_client(client, |netns| failures_during(netns, target, change))?;
-        Ok((took?, failed))
+    /// Serves a Service that is new or has changed, the last of the catalog.
+    pub(crate) fn change_last(&mut self, catalog: &Catalog, timeout: Duration) -> Result<Programmed> {
+        let last = catalog.services.last().context("no Service")?;
+        self.write(&catalog.services, |service| std::ptr::eq(service, last), Some(catalog), timeout)
     }
 
     /// A turn of a load, from a subject's client to a target.
-    pub(crate) fn run(&self, client: (Subject, Path), load: Load, target: SocketAddrV4) -> Result<Seen> {
-        self.hosts.as_client(client, |netns| load.run(netns, target))
+    pub(crate) fn take_turn(&self, client: (Subject, Path), load: Load, target: SocketAddrV4) -> Result<Vec<Figure>> {
+        if load == Load::Program {
+            let time = programs::time(self.hosts.cluster().context("no programs")?, client.0, target)?;
+            return Ok(vec![("program_time", Unit::Nanoseconds, time.as_nanos() as f64)]);
+        }
+        let received = self.datagrams_received(client.1)?;
+        let (seen, busy) = self.hosts.as_client(client, |netns| {
+            let before = busy()?;
+            let seen = load.run(netns, target)?;
+            anyhow::Ok((seen, busy()?.saturating_sub(before).as_secs_f64()))
+        })?;
+        let rate = |metric| (metric, Unit::PerSecond, seen.rate());
+        let quantiles = |shares: &[(&'static str, f64)]| {
+            shares.iter().map(|(metric, share)| (*metric, Unit::Microseconds, seen.quantile(*share))).collect()
+        };
+        Ok(match load {
+            Load::Connect => quantiles(&[
+                ("connect_p50", 0.5),
+                ("connect_p90", 0.9),
+                ("connect_p99", 0.99),
+                ("connect_p99.9", 0.999),
+            ]),
+            Load::NewConnections => {
+                vec![rate("new_connections"), ("connection_cpu", Unit::Microseconds, busy * 1e6 / seen.count as f64)]
+            }
+            Load::ManyClients => vec![rate("new_connections_many_clients")],
+            Load::Requests => vec![rate("requests")],
+            Load::WrkConnections => vec![rate("wrk_new_connections")],
+            Load::WrkRequests => vec![rate("wrk_requests")],
+            Load::Datagrams => quantiles(&[("datagram_p50", 0.5), ("datagram_p99", 0.99)]),
+            Load::Packets | Load::Program => {
+                let arrived = (self.datagrams_received(client.1)? - received) as f64;
+                ensure!(arrived > 0.0, "no packet arrived");
+                let packets = ("packets", Unit::PerSecond, arrived / seen.took.as_secs_f64());
+                vec![packets, ("packet_cpu", Unit::Nanoseconds, busy * 1e9 / arrived)]
+            }
+        })
     }
 
     /// Whether a target answers.
@@ -176,15 +183,84 @@ impl Site {
         self.hosts.as_client(client, |netns| answers(netns, target, udp))
     }
 
-    /// The times of Skep's programs for a packet ([`programs::times`]).
-    pub(crate) fn program_times(&self, catalog: &Catalog) -> Result<Vec<(&'static str, Duration)>> {
-        let Some(cluster) = self.hosts.cluster() else { return Ok(Vec::new()) };
-        let to = |path| address(catalog, Subject::Skep, path, Position::Middle, Protocol::Udp);
-        programs::times(cluster, to(Path::Outside)?, to(Path::OtherNode)?)
+    /// The time is that from the daemon's start until the last target answers.
+    fn start_daemon(
+        &mut self,
+        daemon: Daemon,
+        catalog: &Catalog,
+        source: &Source<'_>,
+        timeout: Duration,
+    ) -> Result<Programmed> {
+        self.stop_daemon(source.programs, timeout)?;
+        let cgroup = self.hosts.cgroup().context("no cgroup")?;
+        let target = catalog.last_target().context("no target")?;
+        let began = Instant::now();
+        let running = self.daemon.insert(daemon.start(source.programs, source.feed, self.hosts.node(), cgroup)?);
+        let answered =
+            self.hosts.as_client(POD, |netns| running.wait(netns, target, timeout).map(|()| began.elapsed()));
+        running.pause();
+        Ok(Programmed { took: answered?, memory: running.memory()?, failed: 0 })
+    }
+
+    /// Starts with empty tables and serves the targets, which have traffic from then on. The time
+    /// is that for all other Services.
+    fn program_cold(&mut self, catalog: &Catalog, timeout: Duration) -> Result<Programmed> {
+        if let Service::Rules(engine) = self.service {
+            engine.reset(self.hosts.node(), timeout.max(SHORT_TIMEOUT))?;
+        } else if let Some(cluster) = self.hosts.cluster() {
+            self.model = Model::new(NodeIdentity::default());
+            cluster.nodes[0].datapath().sync_services([])?;
+        }
+        let before = kernel_memory(catalog.size.rules())?;
+        let targets: Vec<_> = catalog.services.iter().filter(|service| service.is_target()).cloned().collect();
+        self.write(&targets, |_| true, None, SHORT_TIMEOUT)?;
+        let programmed = self.write(&catalog.services, |service| !service.is_target(), Some(catalog), timeout)?;
+        let memory = match self.hosts.cluster() {
+            Some(cluster) => {
+                let maps = cluster.nodes[0].datapath().inspect().maps()?;
+                let for_services = maps.iter().filter(|map| SERVICE_MAPS.contains(&map.name));
+                for_services.map(|map| map.memory_bytes as f64).sum()
+            }
+            None => (kernel_memory(catalog.size.rules())? - before).max(0.0),
+        };
+        Ok(Programmed { memory, ..programmed })
+    }
+
+    /// Hands the Services that are `changed` to the kernel, while a client connects to a target of
+    /// `traffic`. The time excludes what also the peers' daemons do before: to receive and decode
+    /// objects, and for netfilter to write the text of the rules.
+    fn write(
+        &mut self,
+        services: &[catalog::Service],
+        changed: impl Fn(&catalog::Service) -> bool,
+        traffic: Option<&Catalog>,
+        timeout: Duration,
+    ) -> Result<Programmed> {
+        let Self { service, hosts, model, .. } = self;
+        let (rules, objects) = match service {
+            Service::Rules(engine) => (engine.rules(services, changed), Vec::new()),
+            _ => {
+                let objects = services.iter().filter(|service| changed(service)).map(catalog::Service::typed);
+                (Vec::new(), objects.collect::<Result<_, _>>()?)
+            }
+        };
+        let mut write = || match hosts.cluster() {
+            Some(cluster) => apply(model, &cluster.nodes[0].datapath(), &objects),
+            None => Batch::run_all(&rules, hosts.node(), timeout),
+        };
+        let (took, failed) = match traffic {
+            Some(catalog) => {
+                let subject = if *service == Service::None { Subject::Direct } else { POD.0 };
+                let target = address(catalog, subject, POD.1, Position::Middle, Protocol::Tcp)?;
+                hosts.as_client(POD, |netns| failures_during(netns, target, write))?
+            }
+            None => (write(), 0),
+        };
+        Ok(Programmed { took: took?, failed, ..Programmed::default() })
     }
 
     /// Datagrams that have reached the server of a path since its start.
-    pub(crate) fn datagrams_received(&self, path: Path) -> Result<u64> {
+    fn datagrams_received(&self, path: Path) -> Result<u64> {
         let read = || fs::read_to_string("/proc/thread-self/net/snmp");
         let text = self.hosts.server(path != Path::SameNode).enter(read)??;
         let mut lines = text.lines().filter_map(|line| line.strip_prefix("Udp: "));
@@ -205,7 +281,7 @@ pub(crate) fn address(
     protocol: Protocol,
 ) -> Result<SocketAddrV4> {
     let far = path != Path::SameNode;
-    if subject == Subject::Direct {
+    if matches!(subject, Subject::Direct | Subject::SkepDirect) {
         return Ok(SocketAddrV4::new(if far { FAR } else { NEAR }, FIRST_PORT));
     }
     let service = catalog.target(Target { position, far, protocol }).context("no such target")?;
@@ -215,19 +291,26 @@ pub(crate) fn address(
     }
 }
 
-fn objects(services: &[crate::catalog::Service]) -> Result<Vec<(ServiceObject, Vec<EndpointSlice>)>> {
-    services.iter().map(|service| Ok(service.typed()?)).collect()
+/// What Skep's daemon does with objects from its watches. Returns how long it took.
+fn apply(model: &mut Model, datapath: &Datapath, objects: &[(ServiceObject, Vec<EndpointSlice>)]) -> Result<Duration> {
+    let (began, mut changes) = (Instant::now(), Vec::new());
+    for (service, slices) in objects {
+        slices.iter().for_each(|slice| changes.extend(model.upsert_slice(slice).changes));
+        changes.extend(model.upsert_service(service).changes);
+    }
+    datapath.apply_services(&changes)?;
+    Ok(began.elapsed())
 }
 
-/// Memory that neither processes nor the page cache use, in bytes.
-fn kernel_memory() -> Result<f64> {
-    let text = fs::read_to_string("/proc/meminfo").context("read /proc/meminfo")?;
-    let field = |name: &str| {
-        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        value.and_then(|value| value.trim().trim_end_matches(" kB").parse::<f64>().ok()).unwrap_or(0.0) * 1024.0
-    };
-    let others = ["MemFree", "Buffers", "Cached", "SwapCached", "AnonPages"].map(field);
-    Ok(field("MemTotal") - others.iter().sum::<f64>())
+/// Fails if a smaller size took so long that this one cannot be served in time, even if the time
+/// only grows in proportion to the Services.
+fn ensure_in_time(slow: &[(Size, Duration)], size: Size, timeout: Duration) -> Result<()> {
+    for (smaller, took) in slow.iter().filter(|(other, _)| *other != size && other.endpoints <= size.endpoints) {
+        let least = took.mul_f64(size.services as f64 / smaller.services as f64);
+        let (took, limit) = (took.as_secs(), timeout.as_secs());
+        ensure!(least < timeout, "{smaller} took {took} s, so these would take more than {limit} s (--timeout)");
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -236,36 +319,54 @@ mod tests {
     use clap::ValueEnum as _;
 
     use super::*;
+    use crate::rules::ensure_ipvs;
 
     /// All but those with a daemon, which need other programs.
     #[test]
     fn every_subject_brings_clients_to_all_targets() {
-        let positions = [Position::First, Position::Last];
+        let positions = [Position::First, Position::Middle, Position::Last];
         for subject in Subject::value_variants() {
-            if let Service::Daemon(_) = subject.service() {
+            if matches!(subject.service(), Service::Daemon(_)) || (*subject == Subject::Ipvs && ensure_ipvs().is_err())
+            {
                 continue;
             }
-            let mut catalog = Catalog::new(10, 3, &positions);
+            let mut catalog = Catalog::new(Size { services: 10, endpoints: 3 }, &positions);
             let mut site = Site::start(subject.service(), 3).unwrap();
-            site.program(&catalog, None).unwrap();
-            for path in Path::value_variants().iter().copied().filter(|path| subject.takes(*path)) {
+            assert_eq!(site.program(&catalog, None, SHORT_TIMEOUT).unwrap().failed, 0, "{subject:?}");
+            for path in Path::value_variants().iter().copied() {
                 let target = |position, protocol| address(&catalog, *subject, path, position, protocol).unwrap();
-                for position in positions {
+                for position in positions.into_iter().filter(|_| subject.takes(path, Load::Connect)) {
                     for protocol in [Protocol::Tcp, Protocol::Udp] {
                         let target = target(position, protocol);
                         site.check((*subject, path), target, protocol == Protocol::Udp).unwrap();
                     }
                 }
+                if subject.takes(path, Load::Program) {
+                    site.take_turn((*subject, path), Load::Program, target(Position::Last, Protocol::Udp)).unwrap();
+                }
+            }
+            // XDP must not leave its packets to tcx, which would be measured in its name.
+            if *subject == Subject::SkepXdp {
+                let target = address(&catalog, *subject, Path::Outside, Position::Last, Protocol::Udp).unwrap();
+                let node = &site.hosts.cluster().unwrap().nodes[0];
+                let turn = || site.take_turn((*subject, Path::Outside), Load::Packets, target).unwrap();
+                assert!(skep_netns::moved(node, skep_abi::Metric::XdpForward, turn).1 > 0);
             }
             // A Service that is added answers too.
-            let target = SocketAddrV4::new(catalog.add_answering("new".to_owned()).cluster_ip, PORT);
-            let path = if subject.takes(Path::SameNode) { Path::SameNode } else { Path::Outside };
-            let known = address(&catalog, *subject, path, Position::Last, Protocol::Tcp).unwrap();
-            let (_, failed) = site.change_last(&catalog, (*subject, path), known).unwrap();
-            assert_eq!(failed, 0, "{subject:?}");
-            if *subject != Subject::Direct && path == Path::SameNode {
-                site.check((*subject, path), target, true).unwrap();
+            let target = SocketAddrV4::new(catalog.add_answering().cluster_ip, PORT);
+            assert_eq!(site.change_last(&catalog, SHORT_TIMEOUT).unwrap().failed, 0, "{subject:?}");
+            if *subject != Subject::Direct {
+                site.check(POD, target, true).unwrap();
             }
         }
+    }
+
+    #[test]
+    fn sizes_that_cannot_be_served_in_time_are_not_tried() {
+        let slow = [(Size { services: 10_000, endpoints: 4 }, Duration::from_secs(20))];
+        let tried = |services, endpoints| ensure_in_time(&slow, Size { services, endpoints }, SHORT_TIMEOUT);
+        assert!(tried(10_000, 4).is_ok() && tried(10_000, 25).is_ok() && tried(40_000, 1).is_ok());
+        let reason = "10000 Services × 4 endpoints took 20 s, so these would take more than 60 s (--timeout)";
+        assert_eq!(tried(40_000, 4).unwrap_err().to_string(), reason);
     }
 }

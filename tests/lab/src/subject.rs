@@ -4,17 +4,20 @@ use clap::ValueEnum;
 use skep_bpf::Xdp;
 
 use crate::daemon::Daemon;
+use crate::load::Load;
 use crate::rules::Engine;
 
 /// Who brings clients to a Service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Subject {
-    /// No Service: straight to the address of a pod.
+    /// No Service: straight to the address of a pod, on nodes without Skep.
     Direct,
     /// Skep. Pods' sockets are translated, and packets from outside at the node's link by tcx.
     Skep,
     /// Skep, packet by packet, as for pods whose sockets it does not see.
     SkepPacket,
+    /// No Service: straight to the address of a pod, on Skep's nodes.
+    SkepDirect,
     /// Skep with XDP in the driver of the node's link.
     SkepXdp,
     /// Rules as kube-proxy writes them, in iptables' own tables.
@@ -23,6 +26,8 @@ pub enum Subject {
     IptablesNft,
     /// Rules as kube-proxy's nftables mode writes them.
     Nftables,
+    /// Virtual servers as kube-proxy's IPVS mode writes them. Needs ipvsadm and ipset.
+    Ipvs,
     /// `skep node --only service-proxy`, in place of a kube-proxy.
     SkepProxy,
     /// kube-proxy in its iptables mode. Needs --kube-proxy.
@@ -34,7 +39,7 @@ pub enum Subject {
 }
 
 /// From where to where.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Path {
     /// From a pod through a ClusterIP to a pod on its node.
     SameNode,
@@ -60,10 +65,12 @@ impl Subject {
             Subject::Direct => "direct",
             Subject::Skep => "skep",
             Subject::SkepPacket => "skep-packet",
+            Subject::SkepDirect => "skep-direct",
             Subject::SkepXdp => "skep-xdp",
             Subject::IptablesLegacy => "iptables-legacy",
             Subject::IptablesNft => "iptables-nft",
             Subject::Nftables => "nftables",
+            Subject::Ipvs => "ipvs",
             Subject::SkepProxy => "skep-proxy",
             Subject::KubeProxyIptables => "kube-proxy-iptables",
             Subject::KubeProxyNftables => "kube-proxy-nftables",
@@ -71,11 +78,14 @@ impl Subject {
         }
     }
 
-    /// Whether its packets can take a path, in a way that differs from that of others.
-    pub(crate) fn takes(self, path: Path) -> bool {
-        match self {
-            Subject::SkepPacket => path != Path::Outside,
-            Subject::SkepXdp => path == Path::Outside,
+    /// Whether it can take a load on a path, in a way that differs from that of others.
+    pub(crate) fn takes(self, path: Path, load: Load) -> bool {
+        let is_outside = path == Path::Outside;
+        match (self, load) {
+            (Subject::SkepXdp, _) | (Subject::Skep, Load::Program) => is_outside,
+            (Subject::SkepPacket, _) => !is_outside,
+            (_, Load::Program) => false,
+            (Subject::SkepDirect, _) => !is_outside,
             _ => true,
         }
     }
@@ -83,11 +93,12 @@ impl Subject {
     pub(crate) fn service(self) -> Service {
         match self {
             Subject::Direct => Service::None,
-            Subject::Skep | Subject::SkepPacket => Service::Skep(Xdp::Off),
+            Subject::Skep | Subject::SkepPacket | Subject::SkepDirect => Service::Skep(Xdp::Off),
             Subject::SkepXdp => Service::Skep(Xdp::Native),
             Subject::IptablesLegacy => Service::Rules(Engine::IptablesLegacy),
             Subject::IptablesNft => Service::Rules(Engine::IptablesNft),
             Subject::Nftables => Service::Rules(Engine::Nftables),
+            Subject::Ipvs => Service::Rules(Engine::Ipvs),
             Subject::SkepProxy => Service::Daemon(Daemon::Skep),
             Subject::KubeProxyIptables => Service::Daemon(Daemon::KubeProxy("iptables")),
             Subject::KubeProxyNftables => Service::Daemon(Daemon::KubeProxy("nftables")),

@@ -341,6 +341,11 @@ impl Member {
         Ok(())
     }
 
+    /// The cgroup whose sockets it translates.
+    pub fn cgroup(&self) -> &Path {
+        self.cgroup.path()
+    }
+
     /// Its pin directory.
     pub fn pin_dir(&self) -> &Path {
         &self.pins.0

@@ -20,6 +20,7 @@
 //!
 //! [`Plain`] has the same hosts without any of Skep.
 
+mod budget;
 mod churn;
 mod cluster;
 mod evict;
@@ -33,6 +34,7 @@ mod stale;
 mod urgent;
 mod world;
 
+pub use budget::{Budget, budgets};
 pub use churn::{Churn, Churned};
 pub use cluster::{
     Cluster, LINK, Member, MemberPod, OUTSIDE, OUTSIDE_V6, Setup, ask, call, call_at, call_from, call_often, datagrams,
@@ -40,7 +42,7 @@ pub use cluster::{
 };
 pub use offload::{Offload, set_offload};
 pub use plain::Plain;
-pub use plant::{delete_element, detach, drop_all, let_all_connect, write_element};
+pub use plant::{delete_element, detach, drop_all, ignore_sock_ops, let_all_connect, write_element};
 pub use probe::{Try, try_all};
 pub use server::{Server, there_and_back};
 pub use service::{backend, cluster_ip, node_port, service};

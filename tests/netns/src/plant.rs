@@ -99,14 +99,28 @@ pub fn drop_all(ifindex: u32) -> io::Result<OwnedFd> {
 pub fn let_all_connect(cgroup: &Path) -> io::Result<OwnedFd> {
     const CGROUP_SOCK_ADDR: u64 = 18;
     const CONNECT4: u64 = 10;
+    attach_idle(cgroup, CGROUP_SOCK_ADDR, CONNECT4)
+}
+
+/// As [`let_all_connect`], for the events of TCP sockets. It shows what the hook itself costs.
+///
+/// # Errors
+/// The kernel returns an error.
+pub fn ignore_sock_ops(cgroup: &Path) -> io::Result<OwnedFd> {
+    const SOCK_OPS: u64 = 13;
+    const CGROUP_SOCK_OPS: u64 = 3;
+    attach_idle(cgroup, SOCK_OPS, CGROUP_SOCK_OPS)
+}
+
+/// Attaches a program of a type that does nothing.
+fn attach_idle(cgroup: &Path, kind: u64, hook: u64) -> io::Result<OwnedFd> {
     /// `r0 = 1; exit`
     const CODE: [u64; 2] = [0x0000_0001_0000_00b7, 0x95];
     let license = c"GPL";
     let name = u64::from_ne_bytes(*b"proxy\0\0\0");
     // As for `drop_all`, and the hook that the program is for.
-    let attr =
-        [CGROUP_SOCK_ADDR | 2 << 32, CODE.as_ptr() as u64, license.as_ptr() as u64, 0, 0, 0, name, 0, CONNECT4 << 32];
+    let attr = [kind | 2 << 32, CODE.as_ptr() as u64, license.as_ptr() as u64, 0, 0, 0, name, 0, hook << 32];
     let (program, cgroup) = (owned(bpf(PROG_LOAD, &attr)?), File::open(cgroup)?);
     let target = program.as_raw_fd() as u64 | (cgroup.as_raw_fd() as u64) << 32;
-    bpf(LINK_CREATE, &[target, CONNECT4]).map(owned)
+    bpf(LINK_CREATE, &[target, hook]).map(owned)
 }

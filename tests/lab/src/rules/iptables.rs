@@ -53,12 +53,13 @@ COMMIT
     )
 }
 
-/// The table that leads to all Services, and the chains of those with a number in `detailed`. Other
+/// The table that leads to all Services, and the chains of those that are `detailed`. Other
 /// chains stay as they are. kube-proxy writes only changed ones, too, but always the whole table.
-pub(super) fn services(services: &[Service], detailed: impl Fn(usize) -> bool) -> String {
+pub(super) fn services(services: &[Service], detailed: impl Fn(&Service) -> bool) -> String {
     let (mut chains, mut table, mut rules) = (String::new(), String::new(), String::new());
     let _ = writeln!(chains, "*nat\n:KUBE-SERVICES - [0:0]\n:KUBE-NODEPORTS - [0:0]");
-    for (number, service) in services.iter().enumerate() {
+    for service in services {
+        let number = service.number();
         let (name, protocol, ip) = (&service.name, service.protocol.lower(), service.cluster_ip);
         let _ = writeln!(
             table,
@@ -70,8 +71,8 @@ pub(super) fn services(services: &[Service], detailed: impl Fn(usize) -> bool) -
                 "-A KUBE-NODEPORTS -m comment --comment default/{name}:http -m {protocol} -p {protocol} --dport {port} -j KUBE-EXT-{number:016X}"
             );
         }
-        if detailed(number) {
-            detail(number, service, &mut chains, &mut rules);
+        if detailed(service) {
+            detail(service, &mut chains, &mut rules);
         }
     }
     table.push_str(
@@ -81,7 +82,8 @@ pub(super) fn services(services: &[Service], detailed: impl Fn(usize) -> bool) -
 }
 
 /// The chains of one Service and of its endpoints.
-fn detail(number: usize, service: &Service, chains: &mut String, rules: &mut String) {
+fn detail(service: &Service, chains: &mut String, rules: &mut String) {
+    let number = service.number();
     let (name, protocol, ip) = (&service.name, service.protocol.lower(), service.cluster_ip);
     let _ = writeln!(chains, ":KUBE-SVC-{number:016X} - [0:0]");
     if service.node_port.is_some() {

@@ -72,14 +72,14 @@ table ip kube-proxy {{
     )
 }
 
-/// The chains of the Services with a number in `written`, and their elements in the maps. Only
+/// The chains of the Services that are `written`, and their elements in the maps. Only
 /// these are written, as kube-proxy does it. A chain that exists is replaced.
-pub(super) fn services(services: &[Service], written: impl Fn(usize) -> bool) -> String {
+pub(super) fn services(services: &[Service], written: impl Fn(&Service) -> bool) -> String {
     let (mut chains, mut rules) = (String::new(), String::new());
     let (mut ips, mut addresses, mut ports) = (Vec::new(), Vec::new(), Vec::new());
-    for (number, service) in services.iter().enumerate().filter(|(number, _)| written(*number)) {
+    for service in services.iter().filter(|service| written(service)) {
         let (protocol, ip) = (service.protocol.lower(), service.cluster_ip);
-        let name = format!("{number:08X}-default/{}/{protocol}/http", service.name);
+        let name = format!("{:08X}-default/{}/{protocol}/http", service.number(), service.name);
         let mut add = |chain: &str, rule: &str| {
             let _ = writeln!(chains, "add chain ip kube-proxy {chain}\nflush chain ip kube-proxy {chain}");
             let _ = writeln!(rules, "add rule ip kube-proxy {chain} {rule}");

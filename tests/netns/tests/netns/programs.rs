@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 
 use skep_bpf::Xdp;
 use skep_netmodel::RoutingMode;
-use skep_netns::{Cluster, Setup, World};
-
-const BUDGET: &str = include_str!("../../budget.txt");
+use skep_netns::{Cluster, Setup, World, budgets};
 
 #[test]
 fn programs_load_within_their_budget() {
@@ -17,12 +15,7 @@ fn programs_load_within_their_budget() {
     drop(cluster);
     let world = World::new(1);
     rows.extend(world.datapath().inspect().programs().unwrap());
-    let budget: BTreeMap<&str, u32> = BUDGET
-        .lines()
-        .filter(|line| !line.starts_with('#'))
-        .filter_map(|line| line.split_once(' '))
-        .map(|(name, count)| (name, count.parse().unwrap()))
-        .collect();
+    let budget = budgets();
     let mut loaded = BTreeMap::new();
     for row in rows {
         loaded.insert(row.name.clone(), row);
@@ -32,7 +25,7 @@ fn programs_load_within_their_budget() {
     }
     assert_eq!(loaded.keys().map(String::as_str).collect::<Vec<_>>(), budget.keys().copied().collect::<Vec<_>>());
     for (name, row) in &loaded {
-        let most = budget[name.as_str()];
+        let most = budget[name.as_str()].verified_insns;
         assert!(row.verified_insns <= most, "{name}: {} verified instructions, budget {most}", row.verified_insns);
     }
 }

@@ -1,0 +1,258 @@
+//! What a run measures, and where Skep is to stand.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use skep_benchmark::{Aim, Plot, PlotKind, Results, Settings, settings};
+
+use crate::catalog::{Position, Size};
+use crate::load::Load;
+use crate::subject::{Path, Service, Subject};
+
+/// What a turn takes beside its load: a thread, and a move to a cgroup and back.
+const TURN_OVERHEAD: Duration = Duration::from_millis(25);
+
+/// Measures how fast Services are, beside those of kube-proxy, on this machine.
+///
+/// All hosts are network namespaces. The machine's own network does not change.
+#[derive(clap::Args)]
+#[command(after_help = "\
+Examples:
+  skep bench dispatch --quick                                     three sizes, under 10 minutes
+  skep bench dispatch --services 1,10000 --subjects skep,nftables
+  skep bench dispatch --resume                                    continues after an interruption")]
+pub struct Args {
+    /// Numbers of Services [default: 1,100,1000,10000,40000,100000; with --quick 1,1000,10000].
+    #[arg(long, value_delimiter = ',', value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    services: Vec<u32>,
+    /// Numbers of endpoints of each Service [default: 1,4,25; with --quick 4].
+    #[arg(long, value_delimiter = ',', value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=64))]
+    endpoints: Vec<u32>,
+    /// Who is compared [default: all that this machine can run].
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,…")]
+    subjects: Vec<Subject>,
+    /// From where to where [default: all].
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,…")]
+    paths: Vec<Path>,
+    /// Fewer sizes, figures and rounds.
+    #[arg(long)]
+    quick: bool,
+    /// Leave a subject out where it needs longer to serve all Services [default: 600; with --quick
+    /// 45].
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    timeout: Option<u64>,
+    /// Continue the interrupted run in the output folder. Give it the same arguments.
+    #[arg(long)]
+    pub(crate) resume: bool,
+    /// A kube-proxy to measure as well, which gets the Services from an API server of Skep.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) kube_proxy: Option<PathBuf>,
+    /// The `skep` whose daemons are measured [default: this program].
+    #[arg(long, value_name = "FILE", hide = true)]
+    pub(crate) skep: Option<PathBuf>,
+    /// The folder for results.json and the report.
+    #[arg(long, default_value = "dispatch", value_name = "DIR")]
+    pub out: PathBuf,
+}
+
+/// What is measured.
+pub(crate) struct Plan {
+    /// From the smallest to the largest.
+    pub(crate) sizes: Vec<Size>,
+    pub(crate) subjects: Vec<Subject>,
+    pub(crate) positions: Vec<Position>,
+    pub(crate) loads: Vec<Load>,
+    /// The longest time in which a subject may serve all Services.
+    pub(crate) timeout: Duration,
+    paths: Vec<Path>,
+    rounds: usize,
+}
+
+/// Rounds in which subjects take turns with one load.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Series {
+    pub(crate) path: Path,
+    pub(crate) load: Load,
+    pub(crate) position: Position,
+    pub(crate) rounds: usize,
+}
+
+impl Plan {
+    pub(crate) fn new(args: &Args) -> Self {
+        let (services, endpoints): (&[u32], &[u32]) = match args.quick {
+            true => (&[1, 1_000, 10_000], &[4]),
+            false => (&[1, 100, 1_000, 10_000, 40_000, 100_000], &[1, 4, 25]),
+        };
+        let (services, endpoints) = (given_or(&args.services, services), given_or(&args.endpoints, endpoints));
+        let size = |services: u32, endpoints: u32| Size { services: services as usize, endpoints: endpoints as usize };
+        let plan = Self {
+            sizes: services.iter().flat_map(|one| endpoints.iter().map(move |each| size(*one, *each))).collect(),
+            subjects: given_or(&args.subjects, Subject::value_variants()),
+            paths: given_or(&args.paths, Path::value_variants()),
+            positions: vec![Position::First, Position::Middle, Position::Last],
+            loads: Load::ALL.into(),
+            timeout: Duration::from_secs(args.timeout.unwrap_or(if args.quick { 45 } else { 600 })),
+            rounds: 11,
+        };
+        if !args.quick {
+            return plan;
+        }
+        let loads = vec![Load::Connect, Load::NewConnections, Load::Packets, Load::Program];
+        Self { positions: vec![Position::Middle], loads, rounds: 7, ..plan }
+    }
+
+    /// All series at a size.
+    pub(crate) fn series(&self, size: Size) -> Vec<Series> {
+        let mut all = Vec::new();
+        for (path, load) in self.paths.iter().flat_map(|path| self.loads.iter().map(|load| (*path, *load))) {
+            let (positions, rounds) = match load {
+                // A position adds the time to find the Service, which `connect()` alone shows.
+                // Its aims are a few percent, which takes many short turns.
+                Load::Connect => (self.positions.as_slice(), 3 * self.rounds),
+                // One check of our clients is enough.
+                Load::WrkConnections | Load::WrkRequests if size != self.sizes[0] => continue,
+                Load::WrkConnections | Load::WrkRequests => (&[Position::Middle][..], 3),
+                Load::Packets if path != Path::Outside => continue,
+                _ => (&[Position::Middle][..], self.rounds),
+            };
+            all.extend(positions.iter().map(|position| Series { path, load, position: *position, rounds }));
+        }
+        all
+    }
+
+    /// The time that these subjects take at a size.
+    pub(crate) fn estimate(&self, size: Size, subjects: &[Subject]) -> Duration {
+        let turns = |series: &Series| {
+            let taking = subjects.iter().filter(|subject| subject.takes(series.path, series.load)).count();
+            (series.load.turn() + TURN_OVERHEAD) * (taking * (series.rounds + 1)) as u32
+        };
+        let programming = |subject: &Subject| {
+            let for_a_rule = match subject.service() {
+                Service::None => Duration::ZERO,
+                Service::Skep(_) => Duration::from_micros(4),
+                Service::Rules(_) | Service::Daemon(_) => Duration::from_micros(150),
+            };
+            Some(for_a_rule * size.rules() as u32).filter(|time| *time < 4 * self.timeout).unwrap_or_default()
+        };
+        self.series(size).iter().map(turns).chain(subjects.iter().map(programming)).sum()
+    }
+
+    pub(crate) fn describe(&self, results: &mut Results) {
+        let sizes: Vec<String> =
+            self.sizes.iter().map(|size| format!("{}x{}", size.services, size.endpoints)).collect();
+        results.settings = settings([
+            ("subjects", self.subjects.iter().map(|subject| subject.name()).collect::<Vec<_>>().join(",")),
+            ("paths", self.paths.iter().map(|path| path.name()).collect::<Vec<_>>().join(",")),
+            ("sizes", sizes.join(",")),
+            ("rounds", self.rounds.to_string()),
+        ]);
+        results.baseline = Some(Subject::Direct.name().to_owned());
+        results.reference = Some(Subject::Direct.name().to_owned());
+        for tool in ["iptables-legacy-restore", "iptables-nft-restore", "nft", "ipvsadm"] {
+            results.host.add_tool(tool, "--version");
+        }
+        results.method = [
+            "Each subject has two nodes with pods, and a client outside, as network namespaces on one switch. All get the same Services. Most are never used. The targets are first, in the middle and last.",
+            "The rules of netfilter are those that kube-proxy 1.36 writes. Their time to programme is that of iptables-restore, nft or ipvsadm. For Skep, it also includes the work of its daemon.",
+            "The client runs on the first processor and the servers on the last. Processor time is that of the whole machine. Daemons are stopped while it is not their turn.",
+        ]
+        .map(str::to_owned)
+        .into();
+        results.plots = self.plots();
+        results.aims = aims();
+    }
+
+    fn plots(&self) -> Vec<Plot> {
+        let against = || PlotKind::Against("services".to_owned());
+        let mut plots = Vec::new();
+        for path in self.paths.iter().map(|path| path.name()) {
+            for (name, title, metric, kind) in [
+                ("connect", "Median time to connect", "connect_p50", against()),
+                ("quantiles", "Time to connect", "connect", PlotKind::Quantiles),
+                ("connections", "New connections", "new_connections", against()),
+            ] {
+                let plot = Plot::new(&format!("{name}-{path}"), &format!("{title}, {path}"), metric, kind);
+                plots.push(plot.at(settings([("path", path), ("position", Position::Middle.name())])));
+            }
+        }
+        for (metric, title) in [
+            ("packet_cpu", "Processor time for a packet through a node port"),
+            ("program_all", "Time to programme all Services"),
+            ("program_one", "Time to programme one changed Service"),
+            ("kernel_memory", "Memory of the kernel"),
+            ("daemon_start", "Time from the start of a daemon until all Services answer"),
+            ("daemon_memory", "Memory of the daemon"),
+        ] {
+            plots.push(Plot::new(&metric.replace('_', "-"), title, metric, against()));
+        }
+        plots
+    }
+}
+
+/// What was given, sorted and each once; if nothing was, the default.
+fn given_or<T: Copy + Ord>(given: &[T], default: &[T]) -> Vec<T> {
+    let mut all = if given.is_empty() { default } else { given }.to_vec();
+    all.sort_unstable();
+    all.dedup();
+    all
+}
+
+/// Where Skep is to stand.
+fn aims() -> Vec<Aim> {
+    let skep = |metric: &str, over: Subject| Aim::new(Subject::Skep.name(), metric).over(over.name());
+    let at = |services: Option<u32>, path: Option<Path>| -> Settings {
+        let mut all = settings(services.map(|services| ("services", services)));
+        all.extend(settings(path.map(|path| ("path", path.name()))));
+        all
+    };
+    let mut aims = Vec::new();
+    for path in [Path::SameNode, Path::OtherNode] {
+        for direct in [Subject::Direct, Subject::SkepDirect] {
+            aims.push(skep("connect_p50", direct).at(at(None, Some(path))).at_most(1.05));
+            aims.push(skep("connect_p99", direct).at(at(None, Some(path))).at_most(1.10));
+        }
+    }
+    for peer in [Subject::IptablesLegacy, Subject::IptablesNft, Subject::Nftables] {
+        aims.push(skep("new_connections", peer).at(at(Some(1), None)).at_least(1.0));
+        if peer != Subject::Nftables {
+            aims.push(skep("new_connections", peer).at(at(Some(10_000), None)).at_least(2.0));
+        }
+        aims.push(skep("packet_cpu", peer).at_most(1.0));
+        aims.push(skep("program_all", peer).at(at(Some(10_000), None)).at_most(0.001));
+        aims.push(skep("program_one", peer).at(at(Some(10_000), None)).at_most(0.05));
+    }
+    for metric in ["program_time", "packet_cpu"] {
+        aims.push(Aim::new(Subject::SkepXdp.name(), metric).over(Subject::Skep.name()).at_most(0.5));
+    }
+    aims.push(Aim::new(Subject::Skep.name(), "failed_connections").at_most(0.0));
+    aims
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use clap::{Args as _, Command, FromArgMatches as _};
+
+    use super::*;
+
+    fn plan(words: &str) -> Plan {
+        let matches =
+            Args::augment_args(Command::new("dispatch").no_binary_name(true)).get_matches_from(words.split(' '));
+        Plan::new(&Args::from_arg_matches(&matches).unwrap())
+    }
+
+    #[test]
+    fn sizes_grow_and_come_once() {
+        let sizes = plan("--quick --services 100,1,100 --endpoints 25,4").sizes;
+        let sizes: Vec<_> = sizes.iter().map(|size| (size.services, size.endpoints)).collect();
+        assert_eq!(sizes, [(1, 4), (1, 25), (100, 4), (100, 25)]);
+    }
+
+    #[test]
+    fn wrk_checks_our_clients_at_the_first_size_only() {
+        let plan = plan("--services 1,100 --endpoints 4");
+        let has_wrk = |size: &Size| plan.series(*size).iter().any(|series| series.load == Load::WrkRequests);
+        assert_eq!(plan.sizes.iter().map(has_wrk).collect::<Vec<_>>(), [true, false]);
+    }
+}
