@@ -2,6 +2,7 @@
 
 mod affinity;
 mod balanced;
+mod dynamic_resources;
 mod fit;
 mod image;
 mod node;
@@ -51,6 +52,7 @@ pub fn default_plugins() -> Vec<Registration> {
         plugin("VolumeZone", &[Filter], 1, volumes::zone),
         plugin("PodTopologySpread", &[Filter, Score], 2, topology_spread::make),
         plugin("InterPodAffinity", &[Filter, Score], 2, pod_affinity::make),
+        plugin("DynamicResources", dynamic_resources::POINTS, 2, dynamic_resources::make),
         plugin(PREEMPTION, &[PostFilter], 1, |_, _| Ok(Arc::new(BuiltIn))),
         plugin("NodeResourcesBalancedAllocation", &[Score], 1, balanced::make),
         plugin("ImageLocality", &[Score], 1, |args, _| args.none(image::ImageLocality)),

@@ -1,0 +1,238 @@
+//! DynamicResources: a pod fits where its ResourceClaims have devices, or can get them (KEP-4381).
+
+mod bind;
+mod ledger;
+
+use std::sync::{Arc, OnceLock};
+
+use futures::future::BoxFuture;
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
+use skep_allocator::{Allocator, Error};
+use skep_nodeaffinity::selector_matches;
+use skep_resourceclaim::{allocation, check_owner, claim_name, claim_names, consumers, is_reserved_for, pod_claims};
+
+use crate::framework::{
+    Attempt, ClusterEvent, Cycle, CycleState, EventKind, NodeScore, Plugin, PostFilterResult, PreFilterResult, Refusal,
+    SCORE_MAX, Verdict, scale_to_highest,
+};
+use crate::handle::Handle;
+use crate::node_info::NodeInfo;
+use crate::pod_info::PodInfo;
+use crate::profile::{Args, Made, Point};
+use crate::snapshot::Snapshot;
+use ledger::Ledger;
+
+const CLAIM: &str = "ResourceClaim";
+/// The most pods that a claim can be reserved for.
+const CONSUMERS_MAX: usize = 256;
+
+pub(super) const POINTS: &[Point] =
+    &[Point::PreEnqueue, Point::Filter, Point::PostFilter, Point::Score, Point::Reserve, Point::PreBind];
+
+pub(super) fn make(args: &Args, handle: &Handle) -> Made {
+    args.none(DynamicResources(Ledger::of(handle)))
+}
+
+struct DynamicResources(Arc<Ledger>);
+
+/// The claims of the pod, at the start of an attempt.
+struct Claims {
+    /// Those that have devices.
+    allocated: Vec<Arc<ResourceClaim>>,
+    /// For the others.
+    allocator: Allocator,
+    /// One of the first whose devices are in the pod's way, and that no other pod uses.
+    obstacle: OnceLock<Arc<ResourceClaim>>,
+    /// A selector had no value on some node. The pod gets none, so that the fault is noticed.
+    fault: OnceLock<String>,
+}
+
+type Observed = Result<Claims, Refusal>;
+
+/// The devices that Reserve has chosen, in the order of the allocator's claims.
+struct Reserved(Vec<AllocationResult>);
+
+fn observed(state: &CycleState) -> Option<&Claims> {
+    state.read::<Observed>()?.as_ref().ok()
+}
+
+fn refusal(why: impl ToString) -> Refusal {
+    Refusal::unresolvable(why.to_string())
+}
+
+impl Claims {
+    fn note_obstacle(&self, claim: &Arc<ResourceClaim>, pod: &PodInfo) {
+        if consumers(claim).iter().all(|consumer| consumer.uid == pod.uid()) {
+            self.obstacle.get_or_init(|| Arc::clone(claim));
+        }
+    }
+}
+
+impl DynamicResources {
+    /// The claims of a pod, each once.
+    fn claims(&self, pod: &PodInfo) -> Result<Vec<Arc<ResourceClaim>>, Refusal> {
+        let mut claims: Vec<Arc<ResourceClaim>> = Vec::new();
+        for entry in pod_claims(&pod.pod) {
+            let Some(name) = claim_name(&pod.pod, entry).map_err(refusal)? else { continue };
+            let missing = || refusal(format!("could not find ResourceClaim \"{}/{name}\"", pod.namespace()));
+            let claim = self.0.claims.get(pod.namespace(), name).ok_or_else(missing)?;
+            if claim.metadata.deletion_timestamp.is_some() {
+                return Err(refusal(format!("resourceclaim \"{name}\" is being deleted")));
+            }
+            check_owner(&pod.pod, entry, &claim).map_err(refusal)?;
+            if claims.iter().all(|other| other.metadata.name != claim.metadata.name) {
+                claims.push(claim);
+            }
+        }
+        Ok(claims)
+    }
+
+    fn observe_claims(&self, pod: &PodInfo) -> Observed {
+        let books = self.0.read();
+        let (allocated, pending): (Vec<_>, Vec<_>) =
+            self.claims(pod)?.into_iter().partition(|claim| allocation(claim).is_some());
+        if allocated.iter().any(|claim| consumers(claim).len() >= CONSUMERS_MAX && !is_reserved_for(claim, &pod.pod)) {
+            return Err(refusal("resourceclaim in use"));
+        }
+        if let Some(claim) = pending.iter().find(|claim| books.is_in_flight(claim)) {
+            let name = claim.metadata.name.as_deref().unwrap_or_default();
+            return Err(refusal(format!(
+                "resource claim {}/{name} is in the process of being allocated",
+                pod.namespace()
+            )));
+        }
+        let allocator = Allocator::new(&books.inventory, pending).map_err(refusal)?;
+        let claims = Claims { allocated, allocator, obstacle: OnceLock::new(), fault: OnceLock::new() };
+        if let Some(failed) = claims.allocated.iter().find(|claim| bind::readiness(claim).is_err()) {
+            claims.note_obstacle(failed, pod);
+        }
+        Ok(claims)
+    }
+
+    fn filter(&self, claims: &Claims, pod: &PodInfo, node: &Node) -> Verdict {
+        for claim in &claims.allocated {
+            let selector = allocation(claim).and_then(|allocation| allocation.node_selector.as_ref());
+            if selector.is_some_and(|selector| !selector_matches(selector, node)) {
+                claims.note_obstacle(claim, pod);
+                return Err(Refusal::unresolvable("resourceclaim not available on the node"));
+            }
+        }
+        if claims.allocator.claims().is_empty() {
+            return Ok(());
+        }
+        claims.allocator.allocate(&self.0.read().inventory, node).map(drop).map_err(|error| {
+            if let Error::Selector(why) = &error {
+                claims.fault.get_or_init(|| why.clone());
+            }
+            refusal(error)
+        })
+    }
+}
+
+impl Plugin for DynamicResources {
+    fn events_to_register(&self) -> &'static [EventKind] {
+        use EventKind::{Node, Object, PodRemoved};
+        // Devices that were chosen for a pod are free again if its binding fails.
+        &[Node, PodRemoved, Object(CLAIM), Object("DeviceClass"), Object("ResourceSlice")]
+    }
+
+    fn is_helped_by(&self, pod: &PodInfo, event: ClusterEvent<'_>, _: &Snapshot) -> bool {
+        match event {
+            ClusterEvent::Object { kind: CLAIM, namespace, name } => {
+                let is_own = namespace == pod.namespace() && claim_names(&pod.pod).any(|own| own == name);
+                let may_be_released = |claim: Arc<ResourceClaim>| allocation(&claim).is_none();
+                is_own || self.0.claims.get(namespace, name).is_none_or(may_be_released)
+            }
+            _ => true,
+        }
+    }
+
+    fn pre_enqueue(&self, pod: &PodInfo) -> Verdict {
+        self.claims(pod).map(drop)
+    }
+
+    fn observe(&self, pod: &PodInfo, state: &mut CycleState) {
+        if pod_claims(&pod.pod).next().is_some() {
+            state.write(self.observe_claims(pod));
+        }
+    }
+
+    fn pre_filter<'a>(&'a self, cycle: Cycle<'a>) -> PreFilterResult<'a> {
+        let Some(claims) = cycle.state.read::<Observed>() else { return Ok(None) };
+        let claims = claims.as_ref().map_err(Refusal::clone)?;
+        claims.allocated.iter().try_for_each(|claim| bind::readiness(claim).map(drop)).map_err(refusal)?;
+        let filter =
+            move |node: &NodeInfo| node.node.as_deref().map_or(Ok(()), |node| self.filter(claims, cycle.pod, node));
+        Ok(Some(Box::new(filter)))
+    }
+
+    fn post_filter<'a>(&'a self, attempt: Attempt<'a>) -> BoxFuture<'a, PostFilterResult> {
+        Box::pin(async move {
+            let Some(claims) = observed(attempt.state) else { return PostFilterResult::Unchanged(None) };
+            let Some(claim) = claims.obstacle.get() else {
+                return PostFilterResult::Unchanged(Some("still not schedulable".to_owned()));
+            };
+            match bind::deallocate(&self.0, attempt.client, claim).await {
+                Ok(()) => PostFilterResult::Changed("deallocation of ResourceClaim completed".to_owned()),
+                Err(why) => PostFilterResult::Unchanged(Some(why)),
+            }
+        })
+    }
+
+    /// Prefers nodes where requests get their first alternatives.
+    fn pre_score<'a>(&'a self, cycle: Cycle<'a>, _: &[&NodeInfo]) -> Option<NodeScore<'a>> {
+        let allocator = &observed(cycle.state).filter(|claims| claims.allocator.has_alternatives())?.allocator;
+        Some(Box::new(move |node| {
+            let rank = node.node.as_ref().and_then(|node| allocator.rank(&self.0.read().inventory, node).ok());
+            rank.and_then(|rank| i64::try_from(rank).ok()).unwrap_or(0)
+        }))
+    }
+
+    fn normalize(&self, scores: &mut [i64]) {
+        scale_to_highest(scores);
+        scores.iter_mut().for_each(|score| *score = SCORE_MAX - *score);
+    }
+
+    fn reserve(&self, _: &PodInfo, state: &mut CycleState, node: &NodeInfo) -> Result<(), String> {
+        let (Some(claims), Some(node)) = (observed(state), &node.node) else { return Ok(()) };
+        if let Some(fault) = claims.fault.get() {
+            return Err(fault.clone());
+        }
+        let reserved = Reserved(self.0.reserve(&claims.allocator, node).map_err(|error| error.to_string())?);
+        state.write(reserved);
+        Ok(())
+    }
+
+    /// What was written stays, because the pod may have been bound all the same. The next attempt
+    /// uses those devices or gives them back, and so does the controller if the pod is deleted.
+    fn unreserve<'a>(&'a self, attempt: Attempt<'a>, _: &'a str) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let Some(claims) = observed(attempt.state).filter(|_| attempt.state.read::<Reserved>().is_some()) else {
+                return;
+            };
+            for claim in claims.allocator.claims() {
+                // A write without an answer may have been done.
+                let _unknown = bind::read(&self.0, attempt.client, claim).await;
+                self.0.land(claim);
+            }
+        })
+    }
+
+    fn pre_bind<'a>(&'a self, attempt: Attempt<'a>, _: &'a str) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let Some((claims, Reserved(chosen))) = observed(attempt.state).zip(attempt.state.read()) else {
+                return Ok(());
+            };
+            let new = claims.allocator.claims().iter().zip(chosen.iter().map(Some));
+            let all: Vec<_> = claims.allocated.iter().map(|claim| (claim, None)).chain(new).collect();
+            for (claim, chosen) in &all {
+                bind::reserve(&self.0, attempt, claim, *chosen).await?;
+            }
+            for (claim, _) in all {
+                bind::wait_until_ready(&self.0, claim).await?;
+            }
+            Ok(())
+        })
+    }
+}

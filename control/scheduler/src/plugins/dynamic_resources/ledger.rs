@@ -1,0 +1,128 @@
+//! The cluster's devices, and which of them are taken: by what the API says, and by what the
+//! scheduler is about to write.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Once, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceClaim, ResourceSlice};
+use kube::ResourceExt as _;
+use skep_allocator::{Allocator, Error, Inventory};
+use skep_informer::{Informer, Watchable};
+use skep_resourceclaim::allocation;
+use tokio::sync::watch;
+
+use crate::handle::Handle;
+
+/// One for all profiles.
+pub(super) struct Ledger {
+    pub(super) claims: Informer<ResourceClaim>,
+    classes: Informer<DeviceClass>,
+    slices: Informer<ResourceSlice>,
+    books: RwLock<Books>,
+    /// Handlers do not hear of objects that were there before them, and hear of a first list only
+    /// after it counts as complete. So the first reader enters all objects.
+    is_filled: Once,
+    /// Changes with each claim.
+    pub(super) changes: watch::Sender<()>,
+}
+
+#[derive(Default)]
+pub(super) struct Books {
+    pub(super) inventory: Inventory,
+    /// Allocations that are chosen and not written yet, by the claims' uids.
+    in_flight: HashMap<String, AllocationResult>,
+}
+
+impl Books {
+    pub(super) fn is_in_flight(&self, claim: &ResourceClaim) -> bool {
+        claim.metadata.uid.as_ref().is_some_and(|uid| self.in_flight.contains_key(uid))
+    }
+}
+
+impl Ledger {
+    pub(super) fn of(handle: &Handle) -> Arc<Self> {
+        let shared = handle.shared(|| {
+            let ledger = Arc::new(Self {
+                claims: handle.informer(),
+                classes: handle.informer(),
+                slices: handle.informer(),
+                books: RwLock::default(),
+                is_filled: Once::new(),
+                changes: watch::Sender::new(()),
+            });
+            ledger.follow(handle, Self::enter_claim);
+            ledger.follow(handle, Self::enter_class);
+            ledger.follow(handle, Self::enter_slice);
+            ledger
+        });
+        Arc::clone(&*shared)
+    }
+
+    /// `enter` reads the informer again, because two changes may be reported in any order.
+    fn follow<K>(self: &Arc<Self>, handle: &Handle, enter: fn(&Self, &K))
+    where
+        K: Watchable<DynamicType = ()> + k8s_openapi::Resource,
+    {
+        let ledger = Arc::downgrade(self);
+        handle.informer::<K>().on_change(move |change| {
+            let Some(ledger) = ledger.upgrade() else { return };
+            let replaced = change.old.iter().filter(|old| change.new.as_ref().is_none_or(|new| new.uid() != old.uid()));
+            replaced.chain(&change.new).for_each(|object| enter(&ledger, object));
+        });
+        handle.watch::<K>();
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, Books> {
+        self.books.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Call it only when the informers are synced.
+    pub(super) fn read(&self) -> RwLockReadGuard<'_, Books> {
+        self.is_filled.call_once(|| {
+            self.claims.all().iter().for_each(|claim| self.enter_claim(claim));
+            self.classes.all().iter().for_each(|class| self.enter_class(class));
+            self.slices.all().iter().for_each(|slice| self.enter_slice(slice));
+        });
+        self.books.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn enter_class(&self, class: &DeviceClass) {
+        let (name, mut books) = (class.name_any(), self.write());
+        books.inventory.set_class(&name, self.classes.get("", &name));
+    }
+
+    fn enter_slice(&self, slice: &ResourceSlice) {
+        let (name, mut books) = (slice.name_any(), self.write());
+        books.inventory.set_slice(&name, self.slices.get("", &name));
+    }
+
+    fn enter_claim(&self, claim: &ResourceClaim) {
+        let (uid, mut books) = (claim.uid().unwrap_or_default(), self.write());
+        let (Books { inventory, in_flight }, latest) = (&mut *books, self.latest(claim));
+        inventory.set_allocation(&uid, latest.as_deref().and_then(allocation).or(in_flight.get(&uid)));
+        self.changes.send_replace(());
+    }
+
+    /// The claim as it is now, unless it was deleted.
+    pub(super) fn latest(&self, claim: &ResourceClaim) -> Option<Arc<ResourceClaim>> {
+        let found = self.claims.get(&claim.namespace().unwrap_or_default(), &claim.name_any());
+        found.filter(|found| found.metadata.uid == claim.metadata.uid)
+    }
+
+    /// Chooses devices on a node, and keeps them from other claims until [`Ledger::land`].
+    pub(super) fn reserve(&self, allocator: &Allocator, node: &Node) -> Result<Vec<AllocationResult>, Error> {
+        let chosen = allocator.allocate(&self.read().inventory, node)?;
+        for (claim, allocation) in allocator.claims().iter().zip(&chosen) {
+            self.write().in_flight.insert(claim.uid().unwrap_or_default(), allocation.clone());
+            self.enter_claim(claim);
+        }
+        Ok(chosen)
+    }
+
+    /// From now on, only the claim's status says which devices it has.
+    pub(super) fn land(&self, claim: &ResourceClaim) {
+        self.write().in_flight.remove(&claim.uid().unwrap_or_default());
+        self.enter_claim(claim);
+    }
+}
