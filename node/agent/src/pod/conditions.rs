@@ -12,6 +12,8 @@ pub(crate) const OWNED: [&str; 6] =
 
 /// Tells controllers that the pod did not fail by itself. It stays.
 const DISRUPTED: &str = "DisruptionTarget";
+/// Its reason if the node has ended the pod.
+pub(super) const TERMINATED: &str = "TerminationByKubelet";
 
 struct Verdict {
     status: bool,
@@ -52,7 +54,7 @@ pub(crate) fn build(
     conditions.extend(held.iter().filter(|other| !OWNED.contains(&other.type_.as_str())).cloned());
     if input.is_evicted && !held.iter().any(|other| other.type_ == DISRUPTED) {
         let message = input.failed.map(|(_, message)| message.clone());
-        let verdict = Verdict { status: true, reason: Some("TerminationByKubelet".to_owned()), message };
+        let verdict = Verdict { status: true, reason: Some(TERMINATED.to_owned()), message };
         conditions.push(condition(input, held, DISRUPTED, verdict));
     }
     conditions

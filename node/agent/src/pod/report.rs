@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::api::{Api, Patch, PatchParams};
 use serde_json::{Map, Value, json};
 
-use super::conditions::OWNED;
+use super::conditions::{OWNED, TERMINATED};
 
 /// The status fields of the agent. A field without a value is removed.
 const FIELDS: [&str; 14] = [
@@ -74,7 +74,9 @@ pub(super) fn changes(old: Option<&PodStatus>, new: &PodStatus) -> Option<Value>
 /// Conditions merge by type, so those of others stay. The patch has to remove fields without a
 /// value, and own conditions that no longer hold.
 fn changed_conditions(before: Option<&Value>, after: &Value) -> Vec<Value> {
-    let own = |condition: &&Value| condition["type"].as_str().is_some_and(|type_| OWNED.contains(&type_));
+    let own = |condition: &&Value| {
+        condition["type"].as_str().is_some_and(|type_| OWNED.contains(&type_)) || condition["reason"] == TERMINATED
+    };
     let list = |value: Option<&Value>| -> Vec<Value> {
         value.and_then(Value::as_array).into_iter().flatten().filter(own).cloned().collect()
     };
@@ -111,6 +113,14 @@ mod tests {
 
     fn status(value: Value) -> PodStatus {
         serde_json::from_value(value).unwrap()
+    }
+
+    #[test]
+    fn a_disruption_is_written_if_it_is_the_nodes() {
+        let disrupted =
+            |reason: &str| json!({"conditions": [{"type": "DisruptionTarget", "status": "True", "reason": reason}]});
+        assert_eq!(changes(None, &status(disrupted(TERMINATED))), Some(disrupted(TERMINATED)));
+        assert_eq!(changes(None, &status(disrupted("EvictionByEvictionAPI"))), None);
     }
 
     #[test]
