@@ -75,7 +75,7 @@ enum Line {
 
 /// Fails if a node did not answer, so that scripts see that lines may be missing.
 async fn print(args: &Args) -> Result<ExitCode> {
-    let client = client(args).await?;
+    let client = client(args.kubeconfig.clone(), &args.name).await?;
     let request = http::Request::get(path(args, Timestamp::now())?).body(Vec::new())?;
     let mut lines = client.request_stream(request).await?.lines();
     let (mut out, colored) = (std::io::stdout().lock(), std::io::stdout().is_terminal());
@@ -105,9 +105,10 @@ async fn print(args: &Args) -> Result<ExitCode> {
     Ok(code)
 }
 
-async fn client(args: &Args) -> Result<Client> {
-    let own = default_state_dir(&args.name).join("admin.kubeconfig");
-    let path = args.kubeconfig.clone().or_else(|| Some(own).filter(|own| own.exists()));
+/// A client by a kubeconfig, else by that of the cluster `name`, else by the user's.
+pub(crate) async fn client(kubeconfig: Option<PathBuf>, name: &str) -> Result<Client> {
+    let own = default_state_dir(name).join("admin.kubeconfig");
+    let path = kubeconfig.or_else(|| Some(own).filter(|own| own.exists()));
     let options = KubeConfigOptions::default();
     let mut config = match path {
         Some(path) => {

@@ -6,6 +6,7 @@ mod clean;
 mod logs;
 mod net;
 mod node;
+mod scheduler;
 mod server;
 mod settings;
 mod store;
@@ -54,6 +55,8 @@ enum Verb {
     Net(net::NetArgs),
     /// Print the logs of many pods, merged by time.
     Logs(logs::Args),
+    /// Explain where a pod can run, and why.
+    Scheduler(scheduler::Args),
     /// Compare the results of benchmarks, and make reports of them.
     Bench(bench::Args),
     /// Remove what a killed node left behind on this machine.
@@ -78,6 +81,7 @@ fn main() -> ExitCode {
         Verb::Store(args) => store::run(args),
         Verb::Net(args) => net::run(args),
         Verb::Logs(args) => logs::run(&args),
+        Verb::Scheduler(args) => scheduler::run(&args),
         Verb::Bench(args) => bench::run(&args),
         Verb::Clean(args) => clean::run(&args),
         Verb::Completion { shell } => {

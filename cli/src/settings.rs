@@ -67,6 +67,10 @@ pub(crate) struct Cluster {
     /// Secrets with a key of this cluster].
     #[arg(long, value_name = "FILE")]
     encryption_provider_config: Option<PathBuf>,
+    /// The scheduler's profiles, plugins and extenders: a KubeSchedulerConfiguration, as in
+    /// kube-scheduler. Give all servers the same one.
+    #[arg(long, value_name = "FILE")]
+    scheduler_config: Option<PathBuf>,
     #[command(flatten)]
     access: Access,
     #[command(flatten)]
@@ -166,6 +170,7 @@ impl Cluster {
             access: self.access.options(),
             audit: self.audit.options(),
             names,
+            scheduler_config: self.scheduler_config.clone(),
             without: skep_server::Without::default(),
             store: skep_server::StoreOptions::default(),
         })

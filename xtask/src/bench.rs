@@ -6,6 +6,7 @@ mod dns;
 mod example;
 mod inspect;
 mod pods;
+mod scheduler;
 mod smoke;
 mod sync;
 mod workloads;
@@ -28,7 +29,8 @@ use crate::shell::{self, say};
 #[command(after_help = "\
 Examples:
   ./x bench pods --out /tmp/pods
-  ./x bench dispatch --quick        takes what `skep bench dispatch --help` lists")]
+  ./x bench dispatch --quick        takes what `skep bench dispatch --help` lists
+  ./x bench scheduler --peer kube-scheduler --sizes 1000:10000        see docs/scheduling.md")]
 pub(crate) struct Args {
     /// Which question.
     name: Name,
@@ -41,13 +43,14 @@ pub(crate) struct Args {
     /// Measure the binary as it was built last, without a look at the sources.
     #[arg(long)]
     built: bool,
-    /// `api`: in turns with this kube-apiserver, on the same disk.
-    #[arg(long, value_name = "KUBE_APISERVER", requires = "etcd")]
+    /// `api`: in turns with this kube-apiserver, on the same disk. `scheduler`: with this
+    /// kube-scheduler.
+    #[arg(long, value_name = "PROGRAM")]
     peer: Option<PathBuf>,
-    /// The etcd for it.
+    /// The etcd for kube-apiserver.
     #[arg(long, requires = "peer")]
     etcd: Option<PathBuf>,
-    /// `dispatch`: its own arguments.
+    /// `dispatch` and `scheduler`: their own arguments.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
     rest: Vec<OsString>,
 }
@@ -77,6 +80,8 @@ enum Name {
     /// How fast is the API server, beside its own store or a kube-apiserver, and what memory does
     /// it take?
     Api,
+    /// How many pods a second are scheduled on thousands of nodes, beside kube-scheduler?
+    Scheduler,
 }
 
 /// All benchmarks with their questions, for `./x help`.
@@ -101,7 +106,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     if let Name::Dispatch = args.name {
         return dispatch(args, profile);
     }
-    ensure!(args.rest.is_empty(), "unexpected arguments: {:?}; see ./x bench --help", args.rest);
+    ensure!(!matches!(args.name, Name::Api) || args.peer.is_some() == args.etcd.is_some(), "--peer needs --etcd");
+    let has_own_args = matches!(args.name, Name::Scheduler);
+    ensure!(has_own_args || args.rest.is_empty(), "unexpected arguments: {:?}; see ./x bench --help", args.rest);
     let described = args.name.to_possible_value().context("a name without a value")?;
     let question = described.get_help().map(ToString::to_string).unwrap_or_default();
     let mut results = Results::begin("./x", described.get_name(), &question);
@@ -115,6 +122,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         Name::Inspect => inspect::run(profile, &mut results)?,
         Name::Dns => dns::run(profile, &mut results)?,
         Name::Workloads => workloads::run(profile, &mut results)?,
+        Name::Scheduler => scheduler::run(profile, args.peer.as_deref(), &args.rest, &mut results)?,
         Name::Api => api::run(profile, args.peer.as_deref().zip(args.etcd.as_deref()), &mut results)?,
     }
     results.end();

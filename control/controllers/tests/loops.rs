@@ -33,6 +33,8 @@ mod quota;
 mod ranges;
 #[path = "loops/rollouts.rs"]
 mod rollouts;
+#[path = "loops/scheduling.rs"]
+mod scheduling;
 #[path = "loops/sets.rs"]
 mod sets;
 #[path = "loops/stateful.rs"]

@@ -1,7 +1,6 @@
 //! `KubeSchedulerConfiguration` of `kubescheduler.config.k8s.io/v1`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -14,20 +13,14 @@ const KIND: &str = "KubeSchedulerConfiguration";
 /// The `schedulerName` of pods that name none.
 pub(crate) const DEFAULT_SCHEDULER: &str = "default-scheduler";
 
-/// A configuration that cannot be used.
+/// The field of a configuration that cannot be used, and what is wrong with it.
 #[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    /// The file cannot be read.
-    #[error("read {}", .0.display())]
-    Read(PathBuf, #[source] std::io::Error),
-    /// The field, and what is wrong with it.
-    #[error("{0}")]
-    Invalid(String),
-}
+#[error("{0}")]
+pub struct ConfigError(String);
 
 impl From<String> for ConfigError {
     fn from(fault: String) -> Self {
-        Self::Invalid(fault)
+        Self(fault)
     }
 }
 
@@ -151,14 +144,6 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Reads a file of YAML or JSON.
-    ///
-    /// # Errors
-    /// It cannot be read, or [`Config::parse`] refuses it.
-    pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        Self::parse(&std::fs::read_to_string(path).map_err(|error| ConfigError::Read(path.to_owned(), error))?)
-    }
-
     /// Parses YAML or JSON. Plugins are checked when the profiles are made.
     ///
     /// # Errors

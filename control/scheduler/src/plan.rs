@@ -58,13 +58,13 @@ pub struct FitError {
 }
 
 impl FitError {
-    /// Counts a node.
-    pub(crate) fn count(&mut self, refusal: &Refusal) {
-        self.resolvable += usize::from(refusal.is_resolvable);
+    /// Counts nodes that have the same refusal.
+    pub(crate) fn count(&mut self, refusal: &Refusal, nodes: usize) {
+        self.resolvable += nodes * usize::from(refusal.is_resolvable);
         for reason in refusal.reasons() {
             match self.reasons.get_mut(reason) {
-                Some(nodes) => *nodes += 1,
-                None => drop(self.reasons.insert(reason.to_owned(), 1)),
+                Some(counted) => *counted += nodes,
+                None => drop(self.reasons.insert(reason.to_owned(), nodes)),
             }
         }
     }
@@ -165,17 +165,15 @@ impl<'a> Filters<'a> {
             let reason = format!("node(s) didn't satisfy plugin(s) [{}]", plugins.join(" "));
             return Err((plugins[0], Refusal::unresolvable(reason)));
         }
-        if let Some(crowded) = self.with_nominated(node) {
-            self.check_as_it_is(&crowded)?;
-        }
-        self.check_as_it_is(node)
+        self.check_as_it_is(node)?;
+        self.with_nominated(node).map_or(Ok(()), |crowded| self.check_as_it_is(&crowded))
     }
 
     /// All plugins that refuse a node.
     pub(crate) fn refusals(&self, node: &NodeInfo) -> Vec<(&'static str, Refusal)> {
         let crowded = self.with_nominated(node);
         let refusal =
-            |filter: &NodeFilter<'_>| crowded.as_deref().into_iter().chain([node]).find_map(|node| filter(node).err());
+            |filter: &NodeFilter<'_>| [node].into_iter().chain(crowded.as_deref()).find_map(|node| filter(node).err());
         self.filters.iter().filter_map(|(name, filter)| Some((*name, refusal(filter)?))).collect()
     }
 
@@ -228,13 +226,25 @@ impl<'a> Filters<'a> {
     /// Counts the reasons of all nodes.
     fn diagnose(&self, extended: &Extended) -> FitError {
         let mut error = FitError { nodes: self.cycle.snapshot.nodes().len(), ..FitError::default() };
+        let mut count = |(plugin, refusal): &(&'static str, Option<Refusal>), nodes: usize| {
+            if nodes > 0 {
+                error.plugins.insert(*plugin);
+                refusal.iter().for_each(|refusal| error.count(refusal, nodes));
+            }
+        };
+        // Most nodes have the same refusal as the one before, and are counted with it.
+        let (mut run, mut nodes) = ((EXTENDER, None), 0);
         for node in self.cycle.snapshot.nodes() {
             let by_extender = || Some((EXTENDER, extended.get(node.name())?.clone().err()?));
             // A node without a refusal was not among those that the extenders saw.
             let (plugin, refusal) = self.check(node).err().or_else(by_extender).unzip();
-            error.plugins.insert(plugin.unwrap_or(EXTENDER));
-            refusal.iter().for_each(|refusal| error.count(refusal));
+            let next = (plugin.unwrap_or(EXTENDER), refusal);
+            if next != run {
+                count(&std::mem::replace(&mut run, next), std::mem::take(&mut nodes));
+            }
+            nodes += 1;
         }
+        count(&run, nodes);
         error
     }
 }

@@ -89,7 +89,6 @@ impl PodResources {
         let spec = effective_spec(pod);
         let status = pod.status.as_ref();
         let is_terminating = pod.metadata.deletion_timestamp.is_some();
-        let mut conditions = status.into_iter().flat_map(|status| status.conditions.iter().flatten());
         Self {
             requests: pod_requests(&spec),
             non_zero_requests: pod_non_zero_requests(&spec),
@@ -100,8 +99,7 @@ impl PodResources {
             name: pod.metadata.name.clone().unwrap_or_default(),
             priority: spec.priority.unwrap_or_default(),
             started: status.and_then(|status| status.start_time.as_ref()).map_or(Timestamp::MAX, |time| time.0),
-            is_preempted: is_terminating
-                && conditions.any(|held| held.status == "True" && held.reason.as_deref() == Some(PREEMPTED)),
+            is_preempted: is_terminating && is_marked_as_victim(pod),
             class: Arc::new(PodClass {
                 namespace: pod.metadata.namespace.clone().unwrap_or_default(),
                 labels: pod.metadata.labels.clone().unwrap_or_default(),
@@ -152,6 +150,12 @@ impl PodInfo {
     pub(crate) fn containers(&self) -> impl Iterator<Item = &Container> {
         self.spec().into_iter().flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers))
     }
+}
+
+/// Whether a scheduler has told the pod that it has to make room.
+pub(crate) fn is_marked_as_victim(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|held| held.status == "True" && held.reason.as_deref() == Some(PREEMPTED))
 }
 
 fn disks(volume: &Volume) -> Vec<Disk> {

@@ -1,6 +1,6 @@
 //! DefaultPreemption: which pods have to go so that one with a higher priority fits. The pure part.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -171,7 +171,7 @@ pub fn plan_preemption(
     let others = snapshot.nodes_from(start).filter(|node| nominated.is_none_or(|first| first.id != node.id));
     for node in nominated.into_iter().chain(others) {
         if !is_resolvable(&node) {
-            error.count(&Refusal::unresolvable(NOT_HELPFUL));
+            error.count(&Refusal::unresolvable(NOT_HELPFUL), 1);
             continue;
         }
         match select_victims(&filters, &pod.resources, node, budgets) {
@@ -181,7 +181,7 @@ pub fn plan_preemption(
             }
             Err((plugin, refusal)) => {
                 error.plugins.insert(plugin);
-                error.count(&refusal);
+                error.count(&refusal, 1);
             }
         }
         if has_harmless && candidates.len() >= enough {
@@ -206,8 +206,7 @@ fn select_victims(
     let mut copy = node.clone();
     lower.iter().rev().for_each(|other| copy.suppose(other, -1));
     filters.check(&copy)?;
-    let importance = |pod: &PodResources| (Reverse(pod.priority), pod.started);
-    lower.sort_by_key(|other| importance(other));
+    lower.sort_by(|a, b| by_importance(a, b));
     let mut used = Vec::new();
     let mut lower: Vec<_> = lower.into_iter().map(|other| (budgets.protects(other, &mut used), other)).collect();
     // Those that should stay come back first.
@@ -221,8 +220,14 @@ fn select_victims(
             candidate.violations += usize::from(is_protected);
         }
     }
-    candidate.victims.sort_by_key(|victim| importance(victim));
+    candidate.victims.sort_by(|a, b| by_importance(a, b));
     Ok(candidate)
+}
+
+/// The higher priority first, then the earlier start. The name decides between equal pods, so that
+/// a scheduler that takes over chooses the same victims.
+fn by_importance(a: &PodResources, b: &PodResources) -> Ordering {
+    b.priority.cmp(&a.priority).then(a.started.cmp(&b.started)).then_with(|| a.name.cmp(&b.name))
 }
 
 #[cfg(test)]

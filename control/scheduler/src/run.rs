@@ -9,9 +9,11 @@ mod state;
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::Context;
 use k8s_openapi::api::core::v1::{EventSource, Pod};
 use kube::Client;
 use skep_informer::{Informer, Informers, Recorder};
@@ -20,7 +22,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
-use crate::config::{Config, ConfigError};
+use crate::config::Config;
 use crate::extender::Extenders;
 use crate::framework::{Attempt, Cycle, CycleState};
 use crate::handle::Handle;
@@ -52,13 +54,20 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Finds the faults at which [`run`] would fail.
+    /// The default plugins with the configuration of a file, or with the default one. It finds the
+    /// faults at which [`run`] would fail.
     ///
     /// # Errors
-    /// A plugin is unknown, its arguments are wrong, or the files of an extender cannot be read.
-    pub async fn check(&self) -> Result<(), ConfigError> {
-        Profile::all(&self.config, &self.plugins, &Handle::default())?;
-        Extenders::new(&self.config, Informer::new(), Informer::new()).await.map(drop)
+    /// The file or those of its extenders cannot be read, or a field is wrong.
+    pub async fn read(path: Option<&Path>) -> anyhow::Result<Self> {
+        let Some(path) = path else { return Ok(Self::default()) };
+        let read = async {
+            let options = Self { config: Config::parse(&std::fs::read_to_string(path)?)?, ..Self::default() };
+            Profile::all(&options.config, &options.plugins, &Handle::default())?;
+            Extenders::new(&options.config, Informer::new(), Informer::new()).await?;
+            anyhow::Ok(options)
+        };
+        read.await.with_context(|| format!("the scheduler's configuration {}", path.display()))
     }
 }
 
@@ -120,7 +129,7 @@ enum Failure {
 /// may share the informers.
 ///
 /// # Errors
-/// Those of [`Options::check`]. Failures of the API are retried.
+/// The configuration is wrong. Failures of the API are retried.
 pub async fn run(
     client: Client,
     informers: Informers,

@@ -94,6 +94,8 @@ pub struct Options {
     pub audit: Option<AuditOptions>,
     /// Additional names of the API server, for its certificate.
     pub names: Vec<String>,
+    /// The scheduler's profiles and extenders, a `KubeSchedulerConfiguration`.
+    pub scheduler_config: Option<PathBuf>,
     /// Parts that do not run in this process.
     pub without: Without,
     /// Where the cluster's state is.
@@ -119,6 +121,8 @@ impl ControlPlane {
         listeners: Vec<TcpListener>,
         stop: CancellationToken,
     ) -> Result<ControlPlane> {
+        let scheduler = skep_scheduler::Options::read(options.scheduler_config.as_deref()).await?;
+        let scheduler = (!options.without.scheduler).then_some(scheduler);
         let authority = Arc::new(Authority::open(&options.state_dir.join("pki"))?);
         let front_proxy = Arc::new(Authority::open_front_proxy(&options.state_dir.join("pki"))?);
         let mut tasks = JoinSet::new();
@@ -156,7 +160,7 @@ impl ControlPlane {
             ..Default::default()
         };
         let has_local_volumes = !controllers.disabled.contains(&Controller::LocalVolume);
-        let workers = Workers { api: api.clone(), identity, controllers, scheduler: !options.without.scheduler };
+        let workers = Workers { api: api.clone(), identity, controllers, scheduler };
         let address = format!("https://{}", options.advertise);
         let front_proxy = front_proxy.certificate_pem();
         discovery::publish(&publisher, &address, authority.certificate_pem(), front_proxy).await?;

@@ -19,8 +19,8 @@ pub(crate) struct Workers {
     /// Identifies this server in the Leases.
     pub(crate) identity: String,
     pub(crate) controllers: skep_controllers::Options,
-    /// Whether the scheduler runs here.
-    pub(crate) scheduler: bool,
+    /// `None` if the scheduler does not run here.
+    pub(crate) scheduler: Option<skep_scheduler::Options>,
 }
 
 impl Workers {
@@ -51,12 +51,9 @@ impl Workers {
         let informers = Informers::new(client, stop.clone());
         let controllers = skep_controllers::run(informers.clone(), self.controllers.clone(), stop.clone());
         let controllers = manager.lead(&stop, controllers);
-        if !self.scheduler {
-            return controllers.await;
-        }
+        let Some(options) = self.scheduler.clone() else { return controllers.await };
         let scheduler = candidate(SCHEDULER_LEASE, "default-scheduler");
         let client = scheduler.client(self.api.service("system:kube-scheduler", &[]));
-        let options = skep_scheduler::Options::default();
         let scheduling = skep_scheduler::run(client, informers, options, stop.clone());
         let (controlled, scheduled) = tokio::join!(controllers, scheduler.lead(&stop, scheduling));
         controlled.and(scheduled)

@@ -5,6 +5,7 @@
 //! * [`connect`]: a veth pair between two namespaces.
 //! * [`Cgroup`]: a directory in the cgroup2 hierarchy.
 //! * [`packet::Packets`]: valid and damaged packets for BPF programs.
+//! * [`scheduling::RandomObjects`]: random nodes and pods.
 //! * [`Etcd`]: an etcd with an empty database.
 //! * [`Process`]: a child process that ends with its guard.
 //! * [`stop_on_signals`]: a signal ends the process only after its guards.
@@ -20,6 +21,7 @@ pub mod fleet;
 mod netns;
 pub mod packet;
 mod process;
+pub mod scheduling;
 mod signal;
 
 pub use cgroup::{Cgroup, cgroup2_root, remove_cgroup_tree};

@@ -67,8 +67,9 @@ impl Connection {
     /// Sends a request and returns the response before its body has arrived.
     pub(crate) async fn open(&mut self, method: Method, path: &str, body: Bytes) -> Result<Response<Incoming>> {
         let uri = format!("https://{}{path}", self.endpoint.address);
+        let media = if method == Method::PATCH { "application/strategic-merge-patch+json" } else { "application/json" };
         let mut request = Request::builder().method(method).uri(uri);
-        request = request.header("content-type", "application/json").header("accept", self.endpoint.accept);
+        request = request.header("content-type", media).header("accept", self.endpoint.accept);
         if let Some(token) = &self.endpoint.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }

@@ -15,6 +15,7 @@ mod load;
 mod peer;
 mod proxy;
 mod report;
+mod scheduler;
 mod server;
 mod store;
 mod workloads;
@@ -68,11 +69,22 @@ struct Args {
     /// The etcd of that kube-apiserver.
     #[arg(long, requires = "peer")]
     etcd: Option<PathBuf>,
+    #[command(subcommand)]
+    verb: Option<Verb>,
+}
+
+#[derive(clap::Subcommand)]
+enum Verb {
+    /// Measure only the scheduler.
+    Scheduler(scheduler::Args),
 }
 
 fn main() -> Result<()> {
     let args = Args::parse();
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(async {
+        if let Some(Verb::Scheduler(own)) = &args.verb {
+            return scheduler::run(&args.skep, own).await;
+        }
         if let Some((apiserver, etcd)) = args.peer.as_ref().zip(args.etcd.as_ref()) {
             return peer::run(&args, apiserver, etcd).await;
         }

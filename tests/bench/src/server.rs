@@ -31,6 +31,11 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) async fn start(skep: &Path) -> Result<Self> {
+        Self::start_with(skep, &[]).await
+    }
+
+    /// The same with more arguments.
+    pub(crate) async fn start_with(skep: &Path, args: &[&str]) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let log = dir.path().join("log");
         // Nodes would be in this namespace. The clients here use loopback.
@@ -39,7 +44,7 @@ impl Server {
         let mut command = Command::new(skep);
         command.args(["server", "--name", "bench", "--listen", "127.0.0.1:0", "--log", "warn"]);
         command.args(["--advertise", &format!("{ADVERTISE}:6443")]).arg("--netns").arg(netns.path());
-        command.arg("--state-dir").arg(dir.path());
+        command.arg("--state-dir").arg(dir.path()).args(args);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(fs::File::create(&log)?);
         let mut process = Process::spawn(&mut command, GRACE)?;
         let kubeconfig = dir.path().join(KUBECONFIG);

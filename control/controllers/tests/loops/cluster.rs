@@ -23,6 +23,7 @@ pub(crate) struct Cluster {
     stop: CancellationToken,
     kubelet: JoinSet<()>,
     control: Control,
+    scheduler: skep_scheduler::Options,
     _dir: TempDir,
 }
 
@@ -34,6 +35,10 @@ struct Control {
 
 impl Cluster {
     pub(crate) async fn start() -> Self {
+        Self::start_with(skep_scheduler::Options::default()).await
+    }
+
+    pub(crate) async fn start_with(scheduler: skep_scheduler::Options) -> Self {
         let dir = TempDir::new().unwrap();
         let store = skep_raft::Store::open(skep_raft::Options::new(dir.path(), 1)).await.unwrap();
         let registry = Arc::new(skep_registry::Registry::builtin());
@@ -41,8 +46,8 @@ impl Cluster {
         let stop = CancellationToken::new();
         let mut kubelet = JoinSet::new();
         kubelet.spawn(play_kubelet(server.client("system:admin", &["system:masters"]), stop.clone()));
-        let control = Control::start(&server, Writes::default());
-        let cluster = Self { server, store, stop, kubelet, control, _dir: dir };
+        let control = Control::start(&server, Writes::default(), scheduler.clone());
+        let cluster = Self { server, store, stop, kubelet, control, scheduler, _dir: dir };
         cluster.add_node("small", "8").await;
         cluster
     }
@@ -71,10 +76,15 @@ impl Cluster {
         self.restart().await;
     }
 
+    /// Lets the controllers and the scheduler write nothing until their next restart.
+    pub(crate) async fn pause(&mut self) {
+        self.restart_with(Writes::limited(0)).await;
+    }
+
     async fn restart_with(&mut self, writes: Writes) {
         self.control.tasks.shutdown().await;
         self.control.stop.cancel();
-        self.control = Control::start(&self.server, writes);
+        self.control = Control::start(&self.server, writes, self.scheduler.clone());
     }
 
     pub(crate) fn client(&self) -> Client {
@@ -105,7 +115,7 @@ impl Cluster {
 }
 
 impl Control {
-    fn start(server: &ApiServer, writes: Writes) -> Self {
+    fn start(server: &ApiServer, writes: Writes, scheduler: skep_scheduler::Options) -> Self {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let range = skep_controllers::PodRange::new("10.42.0.0/22".parse().unwrap(), 24).unwrap();
@@ -120,8 +130,7 @@ impl Control {
         let (shared, token) = (informers.clone(), stop.clone());
         tasks.spawn(async move { skep_controllers::run(shared, options, token).await.unwrap() });
         let (own, token) = (writes.count(server.client("system:kube-scheduler", &[])), stop.clone());
-        let options = skep_scheduler::Options::default();
-        tasks.spawn(async move { skep_scheduler::run(own, informers, options, token).await.unwrap() });
+        tasks.spawn(async move { skep_scheduler::run(own, informers, scheduler, token).await.unwrap() });
         Self { stop, tasks }
     }
 }

@@ -10,11 +10,11 @@ use serde_json::{Value, from_value, json};
 
 use crate::cluster::{Cluster, eventually};
 
-fn pods(client: &Client) -> Api<Pod> {
+pub(crate) fn pods(client: &Client) -> Api<Pod> {
     Api::default_namespaced(client.clone())
 }
 
-async fn create(client: &Client, name: &str, spec: Value) {
+pub(crate) async fn create(client: &Client, name: &str, spec: Value) {
     let mut pod = json!({"metadata": {"name": name}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     for (key, value) in spec.as_object().unwrap() {
         pod["spec"][key] = value.clone();
@@ -28,7 +28,7 @@ async fn patch(client: &Client, node: &str, patch: Value) {
 }
 
 /// The node that a pod is bound to.
-async fn place(client: &Client, name: &str) -> Option<String> {
+pub(crate) async fn place(client: &Client, name: &str) -> Option<String> {
     pods(client).get(name).await.unwrap().spec.and_then(|spec| spec.node_name)
 }
 

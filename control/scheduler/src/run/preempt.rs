@@ -18,7 +18,7 @@ use super::metrics::{self, Outcome};
 use super::state::State;
 use crate::framework::PostFilterResult;
 use crate::plan::{FitError, Hints};
-use crate::pod_info::{PREEMPTED, PodResources};
+use crate::pod_info::{PREEMPTED, PodResources, is_marked_as_victim};
 use crate::preemption::{Candidate, NoPreemption, plan_preemption};
 use crate::profile::Point;
 
@@ -120,7 +120,10 @@ impl Turn {
         let patch = json!({"metadata": {"uid": victim.uid}, "status": {"conditions": [condition]}});
         let preconditions = Some(Preconditions { uid: pod.metadata.uid.clone(), resource_version: None });
         let deleted = async {
-            api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)).await?;
+            // An earlier scheduler may have got this far.
+            if !is_marked_as_victim(&pod) {
+                api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)).await?;
+            }
             api.delete(name, &DeleteParams { preconditions, ..DeleteParams::default() }).await
         };
         match deleted.await {

@@ -21,6 +21,7 @@ mod monitoring;
 mod operators;
 mod pods;
 mod proxy;
+mod scheduling;
 mod schema;
 mod servers;
 mod services;

@@ -1,0 +1,184 @@
+//! Simulated nodes. As real agents, they renew their Leases, report bound pods as running, and end
+//! deleted ones. Unlike those, they share one watch.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use http_body_util::BodyExt as _;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use super::workload::node_name;
+use crate::api::PODS;
+use crate::connection::{Connection, Endpoint};
+
+pub(super) const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+const RENEWAL: Duration = Duration::from_secs(10);
+/// How many requests about pods all agents have open at once.
+const REQUESTS_MAX: usize = 64;
+
+/// What the watch has seen, by the numbers of the pods.
+#[derive(Default)]
+pub(super) struct Seen {
+    /// When a scheduler first wrote to a pending pod.
+    pub(super) first_write: Option<Instant>,
+    /// When each pod that was pending got its node.
+    pub(super) bound: HashMap<usize, Instant>,
+    /// The agents' requests that have no answer yet.
+    pub(super) open_requests: usize,
+    pending: HashSet<usize>,
+    started: HashSet<usize>,
+    ended: HashSet<usize>,
+}
+
+pub(super) struct Agents {
+    seen: Arc<Mutex<Seen>>,
+    tasks: JoinSet<Result<()>>,
+}
+
+#[derive(Deserialize)]
+struct Event {
+    object: Pod,
+}
+
+#[derive(Deserialize)]
+struct Pod {
+    metadata: Meta,
+    spec: Spec,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Meta {
+    name: String,
+    deletion_timestamp: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Spec {
+    node_name: Option<IgnoredAny>,
+}
+
+impl Agents {
+    /// Starts the agents of nodes whose Leases exist, before any pod does.
+    pub(super) async fn start(endpoint: &Endpoint, nodes: usize) -> Result<Self> {
+        let (seen, mut tasks) = (Arc::default(), JoinSet::new());
+        let watch = endpoint.connect().await?.open(Method::GET, &format!("{PODS}?watch=true"), Bytes::new()).await?;
+        ensure!(watch.status() == StatusCode::OK, "watch pods: {}", watch.status());
+        tasks.spawn(follow(watch.into_body(), endpoint.connect().await?, Arc::clone(&seen)));
+        tasks.spawn(renew_leases(endpoint.connect().await?, nodes));
+        Ok(Self { seen, tasks })
+    }
+
+    pub(super) fn seen(&self) -> MutexGuard<'_, Seen> {
+        lock(&self.seen)
+    }
+
+    /// Waits until something was seen, or until a deadline. Returns whether it was.
+    pub(super) async fn wait(&mut self, deadline: Instant, holds: impl Fn(&Seen) -> bool) -> Result<bool> {
+        while !holds(&self.seen()) {
+            if let Some(ended) = self.tasks.try_join_next() {
+                ended??;
+            }
+            if Instant::now() > deadline {
+                return Ok(false);
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        Ok(true)
+    }
+}
+
+pub(super) fn lease(node: usize) -> Value {
+    let spec = json!({"holderIdentity": node_name(node), "leaseDurationSeconds": 40, "renewTime": format!("{:.6}", jiff::Timestamp::now())});
+    json!({"metadata": {"name": node_name(node)}, "spec": spec})
+}
+
+fn lock(seen: &Mutex<Seen>) -> MutexGuard<'_, Seen> {
+    seen.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+async fn renew_leases(connection: Connection, nodes: usize) -> Result<()> {
+    let mut tick = tokio::time::interval(RENEWAL / nodes as u32);
+    for node in (0..nodes).cycle() {
+        tick.tick().await;
+        let (mut connection, path) = (connection.clone(), format!("{LEASES}/{}", node_name(node)));
+        tokio::spawn(async move { connection.send(Method::PATCH, &path, lease(node).to_string().into()).await });
+    }
+    Ok(())
+}
+
+async fn follow(mut watch: hyper::body::Incoming, connection: Connection, seen: Arc<Mutex<Seen>>) -> Result<()> {
+    let (mut rest, requests) = (Vec::new(), Arc::new(Semaphore::new(REQUESTS_MAX)));
+    while let Some(frame) = watch.frame().await {
+        rest.extend_from_slice(frame?.data_ref().map_or(&[], |data| data));
+        let mut events = serde_json::Deserializer::from_slice(&rest).into_iter::<Event>();
+        for event in events.by_ref() {
+            let pod = match event {
+                Err(error) if error.is_eof() => break,
+                event => event?.object,
+            };
+            let Some((method, path, body)) = lock(&seen).answer(&pod)? else { continue };
+            let (mut connection, seen, requests) = (connection.clone(), Arc::clone(&seen), Arc::clone(&requests));
+            tokio::spawn(async move {
+                let _open = requests.acquire().await;
+                // The pod may be gone.
+                let _ = connection.send(method, &path, body).await;
+                lock(&seen).open_requests -= 1;
+            });
+        }
+        let used = events.byte_offset();
+        rest.drain(..used);
+    }
+    bail!("the watch of pods ended")
+}
+
+impl Seen {
+    /// Notes a version of a pod. Returns the request with which its agent answers.
+    fn answer(&mut self, pod: &Pod) -> Result<Option<(Method, String, Bytes)>> {
+        let (name, now) = (&pod.metadata.name, Instant::now());
+        let number: usize = name.trim_start_matches("pod-").parse()?;
+        if self.pending.contains(&number) {
+            self.first_write.get_or_insert(now);
+        }
+        if pod.spec.node_name.is_none() {
+            self.pending.insert(number);
+            return Ok(None);
+        }
+        if self.pending.remove(&number) {
+            self.bound.insert(number, now);
+        }
+        let request = if pod.metadata.deletion_timestamp.is_some() {
+            let path = format!("{PODS}/{name}?gracePeriodSeconds=0");
+            self.ended.insert(number).then(|| (Method::DELETE, path, Bytes::new()))
+        } else {
+            self.started.insert(number).then(|| (Method::PATCH, format!("{PODS}/{name}/status"), running(number)))
+        };
+        self.open_requests += usize::from(request.is_some());
+        Ok(request)
+    }
+}
+
+fn running(number: usize) -> Bytes {
+    let now = format!("{:.0}", jiff::Timestamp::now());
+    let ip = std::net::Ipv4Addr::from(0x0a80_0000 + number as u32).to_string();
+    let conditions = ["Initialized", "ContainersReady", "Ready"];
+    let conditions = conditions.map(|kind| json!({"type": kind, "status": "True", "lastTransitionTime": now}));
+    let container = json!({
+        "name": "app", "image": "registry.example.com/app:v1", "imageID": "", "ready": true, "restartCount": 0,
+        "state": {"running": {"startedAt": now}},
+    });
+    let status = json!({
+        "phase": "Running", "startTime": now, "podIP": ip, "podIPs": [{"ip": ip}],
+        "conditions": conditions, "containerStatuses": [container],
+    });
+    json!({"status": status}).to_string().into()
+}
