@@ -88,8 +88,7 @@ spec: {devices: {requests: [{name: any, exactly: {deviceClassName: file}}]}}
 fn containers_get_devices_and_keep_them_when_the_daemon_restarts() -> Result<()> {
     let mut test = TestCluster::start(NODE)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let client = runtime.block_on(crate::client(&kubeconfig(NODE)))?;
-    let driver = runtime.block_on(Driver::start(&state_dir(NODE), client))?;
+    let driver = runtime.block_on(Driver::start(&state_dir(NODE), kubeconfig(NODE)))?;
     runtime.block_on(driver.register_plugin())?;
     test.wait_until("the DRA driver to be registered", || *driver.is_registered.borrow())?;
     test.wait_for(AMOUNTS, |amounts| amounts == "3 of 3")?;

@@ -33,7 +33,8 @@ type Answer<T> = Result<Response<T>, Status>;
 pub(super) struct Driver {
     /// The node's directory.
     root: PathBuf,
-    client: kube::Client,
+    /// It names another port after a restart of the cluster.
+    kubeconfig: PathBuf,
     /// The files of the device plugin that are not healthy.
     pub(super) broken: watch::Sender<&'static str>,
     /// The names of the claims that are prepared.
@@ -43,9 +44,9 @@ pub(super) struct Driver {
 
 impl Driver {
     /// Registers the DRA driver.
-    pub(super) async fn start(root: &Path, client: kube::Client) -> Result<Self> {
+    pub(super) async fn start(root: &Path, kubeconfig: PathBuf) -> Result<Self> {
         let (broken, is_registered) = (watch::Sender::new(""), watch::Sender::new(false));
-        let driver = Self { root: root.to_owned(), client, broken, prepared: Arc::default(), is_registered };
+        let driver = Self { root: root.to_owned(), kubeconfig, broken, prepared: Arc::default(), is_registered };
         for dir in ["cdi", "files"] {
             fs::create_dir_all(root.join(dir))?;
         }
@@ -74,7 +75,8 @@ impl Driver {
 
     /// Each device is a file with the claim's configuration, a device file, and a hook.
     async fn prepare(&self, claim: &dra::Claim) -> Result<Vec<dra::Device>> {
-        let held = Api::<ResourceClaim>::namespaced(self.client.clone(), &claim.namespace).get(&claim.name).await?;
+        let client = crate::client(&self.kubeconfig).await?;
+        let held = Api::<ResourceClaim>::namespaced(client, &claim.namespace).get(&claim.name).await?;
         let allocated = held.status.unwrap().allocation.unwrap().devices.unwrap();
         let text =
             allocated.config.into_iter().flatten().map(|config| config.opaque.unwrap().parameters.0["text"].clone());
