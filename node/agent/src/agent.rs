@@ -19,6 +19,7 @@ use crate::event::Recorder;
 use crate::eviction::{self, Pressures};
 use crate::host_ports::HostPorts;
 use crate::image::{Providers, Pulls};
+use crate::kubelet_dir::Sockets;
 use crate::node::{self, MachineInfo, PodCidrTaken, StatusReporter, allocatable, keep_lease, watch_presence};
 use crate::options::{CredentialProviders, Options};
 use crate::pod::{Backoffs, Mirrors, PodWorkers};
@@ -154,6 +155,7 @@ fn context(
         host: machine.host(),
         host_dns: HostDns::parse(&resolv),
         drivers: Drivers::default(),
+        sockets: Sockets::open(&options.root_dir).context("open the agent's directory")?,
         devices: Devices::open(&options.root_dir).context("read which devices pods have")?,
         questions: Questions::default(),
         allocations: Allocations::new(&allocatable(&options, machine)),

@@ -13,6 +13,7 @@ use crate::event::Recorder;
 use crate::eviction::Pressures;
 use crate::host_ports::HostPorts;
 use crate::image::{Providers, Pulls};
+use crate::kubelet_dir::Sockets;
 use crate::pod::{Backoffs, Mirrors};
 use crate::probe::ProbeCounts;
 use crate::volume::Questions;
@@ -35,6 +36,7 @@ pub(crate) struct Context {
     pub(crate) host_ports: HostPorts,
     pub(crate) pressures: Pressures,
     pub(crate) drivers: Drivers,
+    pub(crate) sockets: Sockets,
     pub(crate) devices: Devices,
     pub(crate) questions: Questions,
     pub(crate) probe_counts: ProbeCounts,

@@ -16,7 +16,7 @@ use tokio::sync::OwnedMutexGuard;
 
 pub(crate) use csi_node::write as write_csi_node;
 
-use crate::kubelet_dir;
+use crate::kubelet_dir::{self, Sockets};
 use crate::locks::Locks;
 
 /// A driver that has registered itself.
@@ -47,11 +47,11 @@ impl Registered {
 }
 
 /// Asks a driver that speaks one of these versions what it can do.
-pub(crate) async fn connect(root_dir: &Path, endpoint: &Path, versions: &[String]) -> Result<Registered, String> {
+pub(crate) async fn connect(sockets: &Sockets, endpoint: &Path, versions: &[String]) -> Result<Registered, String> {
     if !versions.iter().any(|version| version.trim_start_matches('v').starts_with("1.")) {
         return Err(format!("none of the CSI versions {versions:?} is supported"));
     }
-    let driver = Driver::new(&kubelet_dir::to_node(root_dir, endpoint)).map_err(crate::chain)?;
+    let driver = Driver::new(&sockets.path(endpoint)).map_err(crate::chain)?;
     let info = driver.info().await.map_err(crate::chain)?;
     let capabilities = driver.capabilities().await.map_err(crate::chain)?;
     Ok(Registered {

@@ -1,8 +1,36 @@
 //! `/var/lib/kubelet`: pods that mount it get the agent's own directory (ADR 195).
 
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
 const KUBELET_DIR: &str = "/var/lib/kubelet";
+/// The longest path that fits into `sockaddr_un`.
+const SOCKET_PATH_LEN_MAX: usize = 107;
+
+/// Finds the sockets of drivers. A name that fits below the kubelet's directory may be too long
+/// below the agent's, so that directory is kept open and reached by its descriptor.
+pub(crate) struct Sockets {
+    root_dir: PathBuf,
+    opened: File,
+}
+
+impl Sockets {
+    pub(crate) fn open(root_dir: &Path) -> io::Result<Self> {
+        Ok(Self { root_dir: root_dir.to_owned(), opened: File::open(root_dir)? })
+    }
+
+    /// Where this process can connect to a socket, given its path in a pod or on the node.
+    pub(crate) fn path(&self, socket: &Path) -> PathBuf {
+        let on_node =
+            if socket.starts_with(&self.root_dir) { socket.to_owned() } else { to_node(&self.root_dir, socket) };
+        if on_node.as_os_str().len() <= SOCKET_PATH_LEN_MAX {
+            return on_node;
+        }
+        replace(&on_node, &self.root_dir, Path::new(&format!("/proc/self/fd/{}", self.opened.as_raw_fd())))
+    }
+}
 
 /// Whether a path is in the kubelet's directory.
 pub(crate) fn contains(path: &Path) -> bool {
@@ -29,8 +57,24 @@ fn replace(path: &Path, from: &Path, to: &Path) -> PathBuf {
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
+    use std::os::unix::net::{UnixListener, UnixStream};
+
     use super::*;
+
+    #[test]
+    fn a_socket_is_reached_below_a_long_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let (short, long) = (dir.path().join("s"), dir.path().join("l".repeat(SOCKET_PATH_LEN_MAX)));
+        std::fs::create_dir(&short).unwrap();
+        let _listener = UnixListener::bind(short.join("a.sock")).unwrap();
+        std::fs::rename(short, &long).unwrap();
+        let sockets = Sockets::open(&long).unwrap();
+        for socket in [long.join("a.sock"), "/var/lib/kubelet/a.sock".into()] {
+            UnixStream::connect(sockets.path(&socket)).unwrap();
+        }
+    }
 
     #[test]
     fn only_the_kubelets_directory_is_replaced() {

@@ -11,8 +11,8 @@ use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::SharedContext;
+use crate::csi;
 use crate::devices::{dra, plugin};
-use crate::{csi, kubelet_dir};
 
 const SCAN: Duration = Duration::from_secs(1);
 
@@ -65,7 +65,7 @@ async fn scan(context: &SharedContext, known: &mut BTreeMap<PathBuf, Known>) {
                 context.drivers.set(driver, None);
             }
             // A driver that was killed leaves its socket, but pods must not wait for its devices.
-            Ok(Plugin::Dra(driver)) if !is_there || is_dead(&socket).await => {
+            Ok(Plugin::Dra(driver)) if !is_there || is_dead(&context.sockets.path(&socket)).await => {
                 tracing::info!(driver, "DRA driver is gone");
                 context.devices.claims.deregister(&socket);
             }
@@ -102,15 +102,15 @@ fn sockets(dir: &Path) -> BTreeMap<PathBuf, Identity> {
 
 /// Registers the plugin behind a socket, and tells it the result.
 async fn register(context: &SharedContext, socket: &Path) -> Result<Plugin, String> {
-    let registrar = Registrar::new(socket).map_err(crate::chain)?;
+    let registrar = Registrar::new(&context.sockets.path(socket)).map_err(crate::chain)?;
     let info = registrar.info().await.map_err(crate::chain)?;
     let (name, versions) = (info.name, &info.supported_versions);
     let endpoint = if info.endpoint.is_empty() { socket } else { Path::new(&info.endpoint) };
-    let on_node = kubelet_dir::to_node(&context.options.root_dir, endpoint);
+    let on_node = context.sockets.path(endpoint);
     let notify = async |refusal: Option<&String>| registrar.notify(refusal.cloned()).await.map_err(crate::chain);
     match info.r#type.as_str() {
         "CSIPlugin" => {
-            let driver = csi::connect(&context.options.root_dir, endpoint, versions).await;
+            let driver = csi::connect(&context.sockets, endpoint, versions).await;
             let driver = driver.map_err(|error| format!("driver {name}: {error}"));
             notify(driver.as_ref().err()).await?;
             context.drivers.set(&name, Some(driver?));

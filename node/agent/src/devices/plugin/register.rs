@@ -60,7 +60,7 @@ struct Registrar {
 impl Registration for Registrar {
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<Empty>, Status> {
         let RegisterRequest { version, endpoint, resource_name } = request.into_inner();
-        let socket = self.dir.join(endpoint.trim_start_matches('/'));
+        let socket = self.context.sockets.path(&self.dir.join(endpoint.trim_start_matches('/')));
         let registered = register(&self.context, &resource_name, &socket, &[version]).await;
         registered.map(|()| Response::new(Empty {})).map_err(|why| {
             tracing::warn!(resource = resource_name, error = why, "device plugin not registered");
