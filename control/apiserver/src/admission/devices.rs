@@ -11,7 +11,7 @@ use k8s_openapi::api::resource::v1::{
 use skep_registry::{Errors, Object, Path, typed_ref};
 
 use super::{Admission, Attributes, Operation};
-use crate::authz::Action;
+use crate::authz::{Action, refusal};
 use crate::status::{ApiError, reject_invalid};
 use crate::user_info::UserInfo;
 
@@ -134,9 +134,12 @@ fn check_status(
         let verbs = prefixes.iter().flat_map(|prefix| VERBS.map(|verb| format!("{prefix}:{verb}")));
         let verbs: Vec<String> = verbs.collect();
         if !verbs.iter().any(|verb| may(verb, "driver", namespace, Some(driver))) {
+            let (verb, resource, subresource) = ("arbitrary-node:update", "resourceclaims", "driver");
+            let action = Action::Resource { verb, group: GROUP, resource, subresource, namespace, name: Some(driver) };
             let detail = format!(
-                "changing status.devices requires resource=\"resourceclaims/driver\", verb={verbs:?} permission for \
-                 \"{driver}\""
+                "changing status.devices requires resource=\"resourceclaims/driver\", verb={verbs:?} permission: \
+                 {resource}.{GROUP} \"{driver}\" is forbidden: {}",
+                refusal(user, &action, "")
             );
             errors.forbidden(&Path::root("status.devices"), &detail);
         }

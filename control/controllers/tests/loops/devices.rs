@@ -34,7 +34,7 @@ impl Site {
     async fn publish(&self, node: &str, devices: Value) {
         let pool = json!({"name": node, "generation": 1, "resourceSliceCount": 1});
         let spec = json!({"driver": "gpu.io", "nodeName": node, "pool": pool, "devices": devices});
-        let slice = json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceSlice", "spec": spec});
+        let slice = json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceSlice", "metadata": {"name": node}, "spec": spec});
         let slices: Api<ResourceSlice> = Api::all(self.client.clone());
         slices.patch(node, &PatchParams::apply("driver"), &Patch::Apply(slice)).await.unwrap();
     }
