@@ -56,7 +56,8 @@ pub(super) async fn measure(
         churning.spawn(churn(admin.clone(), workload));
     }
     let is_done = agents.wait(began + within, |seen| seen.bound.len() >= workload.pending()).await?;
-    let (bound, last) = (agents.seen().bound.len(), agents.seen().bound.values().max().copied());
+    let bound = agents.seen().bound.len();
+    let last = agents.seen().bound.values().max().copied();
     let end = last.filter(|_| is_done).unwrap_or_else(Instant::now);
     ensure!(bound > 0, "no pod was bound in {within:?}; try more --seconds");
     churning.try_join_next().transpose()?.transpose()?;
