@@ -87,7 +87,8 @@ impl Extenders {
         Ok(extended)
     }
 
-    /// Lets them drop candidates and change their victims. `victim` finds a pod of a node by its UID.
+    /// Lets them drop candidates and change their victims. `victim` finds a pod of a node by its
+    /// UID.
     pub(crate) async fn judge_candidates(
         &self,
         pod: &PodInfo,

@@ -170,8 +170,9 @@ pub enum PostFilterResult {
 /// A plugin. Its methods are the extension points, in the order in which they run. A method is only
 /// called if the plugin's [`Registration`](crate::Registration) names its point.
 ///
-/// The methods that get the snapshot or a node, and `pre_enqueue`, run while the snapshot is locked.
-/// They may read informers, but must not call `Informer::record`, whose handlers need the lock.
+/// The methods that get the snapshot or a node, and `pre_enqueue`, run while the snapshot is
+/// locked. They may read informers, but must not call `Informer::record`, whose handlers need the
+/// lock.
 #[allow(unused_variables)]
 pub trait Plugin: Send + Sync + 'static {
     /// The events after which a pod that this plugin refused may fit.

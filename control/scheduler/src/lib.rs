@@ -6,11 +6,11 @@
 //!
 //! Invariants: only one scheduling cycle runs at a time, so two pods never get the same resources.
 //! An assumed pod uses its node's resources in the snapshot until the API confirms or refuses the
-//! binding. Binding cycles run in parallel. The snapshot and the queue are behind one lock, which is
-//! never held while something waits.
+//! binding. Binding cycles run in parallel. The snapshot and the queue are behind one lock, which
+//! is never held while something waits.
 //!
-//! Tasks: the loop, and one for each binding cycle and each report of a failure; the number of those
-//! that write is bounded. Queues: the scheduling queue holds each pending pod once.
+//! Tasks: the loop, and one for each binding cycle and each report of a failure; the number of
+//! those that write is bounded. Queues: the scheduling queue holds each pending pod once.
 
 mod affinity_term;
 mod config;

@@ -13,8 +13,8 @@ pub(crate) type NodeId = usize;
 /// A node and the resources that its pods use.
 #[derive(Clone, Debug, Default)]
 pub struct NodeInfo {
-    /// The node, with only `allocatable` and `declaredFeatures` in its status. `None` while only its
-    /// pods are known; plugins never see such a node.
+    /// The node, with only `allocatable` and `declaredFeatures` in its status. `None` while only
+    /// its pods are known; plugins never see such a node.
     pub node: Option<Arc<Node>>,
     /// `status.allocatable`.
     pub allocatable: Resources,
@@ -77,8 +77,8 @@ impl NodeInfo {
         }
     }
 
-    /// The pods that this copy has more (1) or fewer (-1) than the node in the snapshot. A filter that
-    /// has counted pods of the snapshot corrects its count by these.
+    /// The pods that this copy has more (1) or fewer (-1) than the node in the snapshot. A filter
+    /// that has counted pods of the snapshot corrects its count by these.
     pub fn supposed(&self) -> impl Iterator<Item = (&PodResources, i32)> {
         self.supposed.iter().map(|(pod, change)| (pod.as_ref(), *change))
     }

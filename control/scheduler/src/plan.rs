@@ -108,8 +108,8 @@ pub(crate) fn plan_feasible(profile: &Profile, cycle: Cycle<'_>, hints: Hints) -
     nodes.map(NodeInfo::name).collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
 }
 
-/// Like [`plan`], among the nodes that the extenders have accepted. These are checked again, because
-/// they may have changed meanwhile.
+/// Like [`plan`], among the nodes that the extenders have accepted. These are checked again,
+/// because they may have changed meanwhile.
 pub(crate) fn plan_extended(
     profile: &Profile,
     cycle: Cycle<'_>,
@@ -187,7 +187,8 @@ impl<'a> Filters<'a> {
         Ok(())
     }
 
-    /// A copy of the node with the nominated pods whose room this one must not take, if there are any.
+    /// A copy of the node with the nominated pods whose room this one must not take, if there are
+    /// any.
     #[inline]
     fn with_nominated(&self, node: &NodeInfo) -> Option<Box<NodeInfo>> {
         let mut copy = None;

@@ -217,7 +217,8 @@ fn check_names(own: &ProfileConfig, registry: &[Registration]) -> Result<(), Str
     Ok(())
 }
 
-/// The plugins of a point: the default ones, changed by `multiPoint`, and then by the point's own set.
+/// The plugins of a point: the default ones, changed by `multiPoint`, and then by the point's own
+/// set.
 fn select(own: &ProfileConfig, registry: &[Registration], point: Point, name: &str) -> Vec<Registration> {
     let mut selected = registry.to_vec();
     for PluginSet { enabled, disabled } in [MULTI_POINT, name].iter().filter_map(|name| own.plugins.get(*name)) {

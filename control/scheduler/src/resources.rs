@@ -114,7 +114,8 @@ pub(crate) fn pod_requests(spec: &PodSpec) -> Resources {
     requests_with(spec, &Resources::default())
 }
 
-/// The `cpu` and `memory` of [`pod_requests`], with default amounts for containers without requests.
+/// The `cpu` and `memory` of [`pod_requests`], with default amounts for containers without
+/// requests.
 pub(crate) fn pod_non_zero_requests(spec: &PodSpec) -> [i64; 2] {
     let unasked = Resources { standard: [CPU_MILLIS_UNASKED, MEMORY_BYTES_UNASKED, 0, 0], others: BTreeMap::new() };
     let total = requests_with(spec, &unasked);

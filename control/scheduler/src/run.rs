@@ -210,8 +210,8 @@ impl Turn {
         0
     }
 
-    /// Chooses a node, reserves it, and assumes the pod there. `None` if the pod was bound or deleted
-    /// meanwhile.
+    /// Chooses a node, reserves it, and assumes the pod there. `None` if the pod was bound or
+    /// deleted meanwhile.
     async fn place(&mut self, hints: Hints) -> Result<Option<ScheduleResult>, Failure> {
         let shared = Arc::clone(&self.shared);
         let mut extended = None;

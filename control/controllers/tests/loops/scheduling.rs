@@ -219,8 +219,8 @@ async fn a_pod_keeps_its_room_while_it_waits_for_a_permit_and_loses_it_after_a_f
     cluster.stop().await;
 }
 
-/// Checks that no node is overfull and that no pod has moved. Returns how many pods of each priority
-/// are bound.
+/// Checks that no node is overfull and that no pod has moved. Returns how many pods of each
+/// priority are bound.
 async fn count_bound(client: &Client, nodes: &mut BTreeMap<String, String>) -> (usize, usize) {
     let all = pods(client).list(&ListParams::default()).await.unwrap().items;
     let (mut used, mut bound) = (BTreeMap::new(), (0, 0));

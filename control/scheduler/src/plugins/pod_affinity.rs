@@ -60,8 +60,8 @@ impl Plugin for InterPodAffinity {
 
     fn pre_filter<'a>(&'a self, Cycle { pod, snapshot, .. }: Cycle<'a>) -> PreFilterResult<'a> {
         let own = pod.resources.class.as_ref();
-        // Pods that this one wants to be near, those from which it wants to be apart, and those that
-        // want to be apart from it.
+        // Pods that this one wants to be near, those from which it wants to be apart, and those
+        // that want to be apart from it.
         let wanted = PodQuery::Selected(own.terms(Required).map(|term| term.pods.clone()).collect());
         let near: Vec<_> = own.terms(Required).map(|term| count(snapshot, wanted.clone(), term)).collect();
         let apart: Vec<_> = own.terms(RequiredAnti).map(|term| count_selected(snapshot, term)).collect();

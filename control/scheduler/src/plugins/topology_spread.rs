@@ -1,5 +1,5 @@
-//! PodTopologySpread: `topologySpreadConstraints`, and the default ones for the pods of Services and
-//! workloads.
+//! PodTopologySpread: `topologySpreadConstraints`, and the default ones for the pods of Services
+//! and workloads.
 
 use std::sync::Arc;
 

@@ -140,7 +140,8 @@ pub(super) fn limits(args: &Args, handle: &Handle) -> Made {
     }))
 }
 
-/// Filters out nodes where the pod's claims have no volumes and cannot get any, and binds the claims.
+/// Filters out nodes where the pod's claims have no volumes and cannot get any, and binds the
+/// claims.
 pub(super) fn binding(args: &Args, handle: &Handle) -> Made {
     let timeout = Duration::from_secs(args.parse::<BindingArgs>()?.bind_timeout_seconds.into());
     let plugin = VolumePlugin::new(handle, |cycle| {

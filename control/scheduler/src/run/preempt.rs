@@ -50,7 +50,8 @@ impl Turn {
         metrics::observe(&self.profile.scheduler_name, Outcome::Unschedulable, self.began);
         let message = format!("{error} {}", remarks.join(", ")).trim_end().to_owned();
         Arc::clone(&self.shared).spawn(async move {
-            // The nomination is written first: the next scheduler keeps the room if this one is killed.
+            // The nomination is written first: the next scheduler keeps the room if this one is
+            // killed.
             self.report(UNSCHEDULABLE, &message).await;
             if let Some(candidate) = chosen {
                 self.evict_all(&candidate).await;

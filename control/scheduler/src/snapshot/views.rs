@@ -177,7 +177,8 @@ pub(crate) struct Counts<'a> {
 }
 
 impl Counts<'_> {
-    /// The number of a node's domain, below [`Counts::domain_numbers`]. `None` if it lacks the label.
+    /// The number of a node's domain, below [`Counts::domain_numbers`]. `None` if it lacks the
+    /// label.
     pub(crate) fn domain(&self, node: &NodeInfo) -> Option<usize> {
         self.domains.of(node.id)
     }

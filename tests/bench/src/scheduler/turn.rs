@@ -134,8 +134,8 @@ fn start_peer(program: &Path, server: &Server) -> Result<Process> {
     Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()), Duration::from_secs(1))
 }
 
-/// Keeps adding a node that is too small for any pod, removing the previous one, changing a label of
-/// another, and replacing a pod that runs.
+/// Keeps adding a node that is too small for any pod, removing the previous one, changing a label
+/// of another, and replacing a pod that runs.
 async fn churn(admin: Connection, workload: Workload) -> Result<()> {
     let (mut tick, nodes) = (tokio::time::interval(CHURN_EVERY), workload.size.nodes);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
