@@ -56,7 +56,8 @@ pub(super) async fn measure(
         churning.spawn(churn(admin.clone(), workload));
     }
     let is_done = agents.wait(began + within, |seen| seen.bound.len() >= workload.pending()).await?;
-    let (bound, last) = (agents.seen().bound.len(), agents.seen().bound.values().max().copied());
+    let bound = agents.seen().bound.len();
+    let last = agents.seen().bound.values().max().copied();
     let end = last.filter(|_| is_done).unwrap_or_else(Instant::now);
     ensure!(bound > 0, "no pod was bound in {within:?}; try more --seconds");
     churning.try_join_next().transpose()?.transpose()?;
@@ -133,8 +134,8 @@ fn start_peer(program: &Path, server: &Server) -> Result<Process> {
     Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()), Duration::from_secs(1))
 }
 
-/// Keeps adding a node that is too small for any pod, removing the previous one, changing a label of
-/// another, and replacing a pod that runs.
+/// Keeps adding a node that is too small for any pod, removing the previous one, changing a label
+/// of another, and replacing a pod that runs.
 async fn churn(admin: Connection, workload: Workload) -> Result<()> {
     let (mut tick, nodes) = (tokio::time::interval(CHURN_EVERY), workload.size.nodes);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
