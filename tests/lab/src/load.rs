@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use nix::libc::linger;
 use nix::sched::{CpuSet, sched_setaffinity};
-use nix::sys::socket::{setsockopt, sockopt::Linger};
+use nix::sys::socket::{Backlog, listen, setsockopt, sockopt::Linger};
 use nix::unistd::Pid;
 use skep_testkit::Netns;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -44,6 +44,8 @@ impl Server {
             let bind = |port| {
                 let any = (Ipv4Addr::UNSPECIFIED, port);
                 let (streams, datagrams) = (TcpListener::bind(any)?, UdpSocket::bind(any)?);
+                // With a full queue, a connection takes a second.
+                listen(&streams, Backlog::MAXCONN)?;
                 streams.set_nonblocking(true)?;
                 datagrams.set_nonblocking(true)?;
                 Ok((streams, datagrams))
@@ -182,15 +184,18 @@ pub(crate) fn answers_within(client: &Netns, target: SocketAddrV4, time: Duratio
     let end = Instant::now() + time;
     client.enter(|| {
         while Instant::now() < end {
-            let socket = socket(target)?;
-            socket.set_read_timeout(Some(Duration::from_millis(1)))?;
-            if ask(&socket).is_ok() {
-                return Ok(true);
+            // Skep refuses the socket while the Service has no endpoints yet.
+            let asked = socket(target).and_then(|socket| {
+                socket.set_read_timeout(Some(Duration::from_millis(1)))?;
+                ask(&socket)
+            });
+            if asked.is_ok() {
+                return true;
             }
             thread::sleep(Duration::from_micros(100));
         }
-        Ok(false)
-    })?
+        false
+    })
 }
 
 impl Load {

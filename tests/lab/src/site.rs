@@ -362,6 +362,18 @@ mod tests {
     }
 
     #[test]
+    fn a_service_without_endpoints_does_not_answer_yet() {
+        let mut catalog = Catalog::new(Size { services: 1, endpoints: 0 }, &[]);
+        catalog.add_filler();
+        catalog.services[0].protocol = Protocol::Udp;
+        let mut site = Site::start(Subject::Skep.service(), 1).unwrap();
+        site.write(&catalog.services, |_| true, None, SHORT_TIMEOUT).unwrap();
+        let target = SocketAddrV4::new(catalog.services[0].cluster_ip, PORT);
+        let answers = |netns: &Netns| crate::load::answers_within(netns, target, Duration::from_millis(10));
+        assert!(!site.hosts.as_client(POD, answers).unwrap());
+    }
+
+    #[test]
     fn sizes_that_cannot_be_served_in_time_are_not_tried() {
         let slow = [(Size { services: 10_000, endpoints: 4 }, Duration::from_secs(20))];
         let tried = |services, endpoints| ensure_in_time(&slow, Size { services, endpoints }, SHORT_TIMEOUT);
