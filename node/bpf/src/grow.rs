@@ -26,7 +26,8 @@ use crate::{Error, sys};
 pub(crate) fn replace(pins: &Pins, inspector: &Inspector, full: Full) -> Result<u32, Error> {
     let maps = &inspector.maps;
     let Some(spec) = MAPS.iter().find(|spec| spec.name == full.map) else { return Err(full.into()) };
-    let entries = full.capacity.saturating_mul(2).max(full.needed);
+    // With room to spare, or the next change would load all programs again.
+    let entries = full.capacity.saturating_mul(2).max(full.needed.saturating_add(full.needed / 2));
     let what = || format!("make map {} larger, from {} to {entries} entries", spec.name, full.capacity);
     let map = sys::map_create(spec, entries).context(what)?;
     let copy = map.try_clone().context(what)?;
