@@ -54,3 +54,10 @@ fn sizes(dir: &Path) -> io::Result<BTreeMap<String, u64>> {
     }
     Ok(sizes)
 }
+
+/// Replaces the function of the C library, with which each database reserves several MiB when it is
+/// opened. On a file system in memory, that took a fifth of a simulation's time.
+#[unsafe(no_mangle)]
+extern "C" fn fallocate(_file: i32, _mode: i32, _offset: i64, _len: i64) -> i32 {
+    0
+}
