@@ -34,7 +34,8 @@ pub(crate) type StorageError = openraft::StorageError<NodeId>;
 /// What Raft gets as the data of an entry. Only the command is stored and sent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Payload {
-    pub(crate) command: Command,
+    /// Shared by the log's memory, the state machine and the messages to other members.
+    pub(crate) command: Arc<Command>,
     #[serde(skip)]
     logged: Logged,
 }
@@ -43,7 +44,7 @@ impl Payload {
     /// The second value tells later whether the log got the entry.
     pub(crate) fn new(command: Command) -> (Payload, Logged) {
         let logged = Logged(Some(Arc::default()));
-        (Payload { command, logged: logged.clone() }, logged)
+        (Payload { command: Arc::new(command), logged: logged.clone() }, logged)
     }
 
     /// To be called before the entry is written.

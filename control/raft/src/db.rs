@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use rocksdb::{BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, LogLevel};
-use rocksdb::{ErrorKind, Options, WriteBatch, WriteOptions};
+use rocksdb::{ErrorKind, Options, WriteBatch};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -79,9 +79,9 @@ impl Db {
     /// Writes a batch atomically. With `sync`, the batch and everything before it are on disk on
     /// return.
     pub(crate) fn write(&self, batch: WriteBatch, sync: bool) -> io::Result<()> {
-        let mut options = WriteOptions::default();
-        options.set_sync(sync);
-        self.rocks.write_opt(batch, &options).map_err(io_error)
+        self.rocks.write(batch).map_err(io_error)?;
+        // RocksDB's option for this would let all other writes wait for the disk, too.
+        if sync { self.rocks.flush_wal(true).map_err(io_error) } else { Ok(()) }
     }
 
     pub(crate) fn meta<T: DeserializeOwned>(&self, key: MetaKey) -> io::Result<Option<T>> {
@@ -161,6 +161,7 @@ fn is_no_space(reason: &str) -> bool {
 pub(crate) fn io_error(error: rocksdb::Error) -> io::Error {
     let kind = match error.kind() {
         _ if is_no_space(error.as_ref()) => io::ErrorKind::StorageFull,
+        ErrorKind::Incomplete => io::ErrorKind::WouldBlock,
         ErrorKind::Corruption => io::ErrorKind::InvalidData,
         _ => io::ErrorKind::Other,
     };

@@ -15,14 +15,17 @@
 //!
 //! Tasks: Raft's own, and those of `open::run`: one passes proposals to Raft (from a queue of 1024)
 //! and requests snapshots, one asks the leader for the readers (also 1024), one sends heartbeats
-//! and starts elections, one ends leases and watches the quota. With other members, one answers
-//! them, and one keeps the list of members in order. Work that may wait for the disk runs on
-//! tokio's blocking threads.
+//! and starts elections, one ends leases and watches the quota. One forwards writes to the leader
+//! (also 1024). With other members, one answers them, and one keeps the list of members in order.
+//! Work that may wait for the disk runs on tokio's blocking threads.
 
 mod config;
 mod db;
 mod election;
 mod error;
+#[cfg(test)]
+mod format;
+mod forward;
 mod import;
 mod inspect;
 mod log;
@@ -41,6 +44,8 @@ mod service;
 mod snapshot;
 mod space;
 mod state;
+#[cfg(test)]
+mod storage_suite;
 mod store;
 mod tls;
 mod transport;

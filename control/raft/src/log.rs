@@ -1,5 +1,6 @@
 //! Raft's log and vote.
 
+use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
@@ -16,6 +17,9 @@ use crate::db::{self, Db, LOG, blocking, decode, encode, io_error};
 
 /// The largest size of entries in one read, for a member that catches up.
 const READ_BYTES_MAX: usize = 4 << 20;
+/// How many entries before those of the last append stay in memory, and their size.
+const RECENT_LEN_MAX: usize = 8;
+const RECENT_BYTES_MAX: usize = 1 << 20;
 
 /// etcd's name, which people's alerts know.
 static SYNC: LazyLock<Histogram> = LazyLock::new(|| {
@@ -27,25 +31,53 @@ static SYNC: LazyLock<Histogram> = LazyLock::new(|| {
 #[derive(Clone)]
 pub(crate) struct Log {
     db: Arc<Db>,
-    /// The entries of the last append, until they are read. Usually Raft reads them next, to apply
-    /// them, and this saves reading them from disk.
-    appended: Arc<Mutex<Vec<Entry>>>,
+    recent: Arc<Mutex<Recent>>,
+}
+
+/// The end of the log, without gaps. Raft reads these entries next, to send them to the other
+/// members and to apply them.
+#[derive(Default)]
+struct Recent(VecDeque<Entry>);
+
+impl Recent {
+    fn append(&mut self, entries: Vec<Entry>) {
+        let Some(first) = entries.first() else { return };
+        if self.0.back().is_some_and(|last| last.log_id.index + 1 != first.log_id.index) {
+            self.0.clear();
+        }
+        let mut bytes = 0;
+        let kept = self.0.iter().rev().take(RECENT_LEN_MAX).take_while(|entry| {
+            if let EntryPayload::Normal(payload) = &entry.payload {
+                bytes += payload.command.bytes();
+            }
+            bytes <= RECENT_BYTES_MAX
+        });
+        let old = self.0.len() - kept.count();
+        self.0.drain(..old);
+        self.0.extend(entries);
+    }
+
+    /// The entries from `start` up to `end`. `None` if older ones are needed.
+    fn read(&self, start: u64, end: u64) -> Option<Vec<Entry>> {
+        let skipped = usize::try_from(start.checked_sub(self.0.front()?.log_id.index)?).ok()?;
+        Some(self.0.iter().skip(skipped).take_while(|entry| entry.log_id.index < end).cloned().collect())
+    }
 }
 
 impl Log {
     pub(crate) fn new(db: Arc<Db>) -> Log {
-        Log { db, appended: Arc::default() }
+        Log { db, recent: Arc::default() }
     }
 
-    fn appended(&self) -> MutexGuard<'_, Vec<Entry>> {
-        self.appended.lock().unwrap_or_else(PoisonError::into_inner)
+    fn recent(&self) -> MutexGuard<'_, Recent> {
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the entries of the last append if they are exactly the requested ones.
-    fn take_appended(&self, start: u64, end: u64) -> Option<Vec<Entry>> {
-        let mut appended = self.appended();
-        let (first, last) = (appended.first()?.log_id.index, appended.last()?.log_id.index);
-        (first == start && last + 1 == end).then(|| std::mem::take(&mut *appended))
+    async fn read(&self, start: u64, end: u64, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
+        if let Some(entries) = self.recent().read(start, end) {
+            return Ok(entries);
+        }
+        self.run(ErrorSubject::Logs, ErrorVerb::Read, move |db| read(db, start, end, bytes_max)).await
     }
 
     async fn run<T: Send + 'static>(
@@ -65,14 +97,11 @@ impl RaftLogReader<Config> for Log {
         range: RB,
     ) -> Result<Vec<Entry>, StorageError> {
         let (start, end) = half_open(&range);
-        if let Some(entries) = self.take_appended(start, end) {
-            return Ok(entries);
-        }
-        self.run(ErrorSubject::Logs, ErrorVerb::Read, move |db| read(db, start, end, usize::MAX)).await
+        self.read(start, end, usize::MAX).await
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
-        self.run(ErrorSubject::Logs, ErrorVerb::Read, move |db| read(db, start, end, READ_BYTES_MAX)).await
+        self.read(start, end, READ_BYTES_MAX).await
     }
 }
 
@@ -127,13 +156,13 @@ impl RaftLogStorage<Config> for Log {
         let began = Instant::now();
         self.run(ErrorSubject::Logs, ErrorVerb::Write, move |db| db.write(batch, true)).await?;
         SYNC.observe(began.elapsed().as_secs_f64());
-        *self.appended() = entries;
+        self.recent().append(entries);
         callback.log_io_completed(Ok(()));
         Ok(())
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.appended().clear();
+        self.recent().0.clear();
         self.run(ErrorSubject::Log(log_id), ErrorVerb::Delete, move |db| {
             let mut batch = WriteBatch::default();
             batch.delete_range_cf(db.family(LOG), log_id.index.to_be_bytes(), u64::MAX.to_be_bytes());
@@ -145,6 +174,7 @@ impl RaftLogStorage<Config> for Log {
     /// Needs no fsync: in the shared write-ahead log, this comes after the state that these entries
     /// produced.
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
+        self.recent().0.retain(|entry| entry.log_id.index > log_id.index);
         self.run(ErrorSubject::Log(log_id), ErrorVerb::Delete, move |db| {
             let mut batch = WriteBatch::default();
             db.put_meta(&mut batch, db::PURGED, &log_id);

@@ -92,7 +92,7 @@ impl RaftStateMachine<Config> for Machine {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: Box<File>) -> Result<(), StorageError> {
         let (state, snapshots, limits, meta) = (self.state.clone(), self.snapshots.clone(), self.limits, meta.clone());
         let work = move || {
-            file.sync_all()?;
+            snapshots.store_received(*file)?;
             install(&state, &snapshots, limits, &meta)
         };
         self.applied = blocking(work).await.flatten().map_err(|source| snapshot_error(ErrorVerb::Write, source))?;

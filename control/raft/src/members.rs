@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers};
 use skep_store::StoreError;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::config::{Metrics, Response};
 use crate::message::{Change, Done, Failure, Order, Request};
@@ -16,6 +17,8 @@ use crate::{NodeId, Store};
 
 /// How many entries a new member may be behind when it becomes a voter.
 const LAG_MAX: u64 = 64;
+/// How often a member with a full disk gives up the lead. The disks of the others may be full, too.
+const RESIGN_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,10 +96,19 @@ impl Store {
     }
 }
 
-/// Keeps the membership in order: see [`tend`].
+/// Keeps the membership in order: see [`tend`]. A leader with a full disk refuses the writes of all
+/// members, so it lets another one lead.
 pub(crate) async fn run(running: Arc<Running>) {
+    let mut may_resign = Instant::now();
     loop {
         tokio::time::sleep(running.timing.heartbeat).await;
+        if running.leads() && !running.is_alone() && may_resign <= Instant::now() && running.space.is_disk_short() {
+            tracing::warn!(dir = %running.space.dir().display(), "the disk is nearly full: another member is to lead");
+            if let Err(error) = running.hand_over(None).await {
+                tracing::warn!(?error, "no other member takes over");
+            }
+            may_resign = Instant::now() + RESIGN_INTERVAL;
+        }
         if let Err(error) = tend(&running).await {
             tracing::debug!(?error, "the members could not be brought up to date");
         }

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Raft, raft_config};
 use crate::db::{self, Db, blocking};
 use crate::election::{self, Contact};
+use crate::forward::{self, Forwarded};
 use crate::log::Log;
 use crate::machine::Machine;
 use crate::network::Network;
@@ -31,6 +32,7 @@ use crate::state::State;
 use crate::{NodeId, OpenError, Options, members, upkeep};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of the format on disk. `format.txt` has examples.
 const FORMAT: u32 = 1;
 
 /// The member that owns the database, and the format.
@@ -40,10 +42,10 @@ struct Identity {
     node_id: NodeId,
 }
 
-struct Opened {
-    state: Arc<State>,
+pub(crate) struct Opened {
+    pub(crate) state: Arc<State>,
     snapshots: Arc<Snapshots>,
-    machine: Machine,
+    pub(crate) machine: Machine,
     closed: oneshot::Receiver<()>,
 }
 
@@ -51,6 +53,7 @@ struct Opened {
 struct Queues {
     proposals: mpsc::Receiver<Proposal>,
     readers: mpsc::Receiver<Reader>,
+    forwards: mpsc::Receiver<Forwarded>,
 }
 
 pub(crate) async fn open(options: &Options) -> Result<(Arc<Running>, Closing), OpenError> {
@@ -63,6 +66,7 @@ pub(crate) async fn open(options: &Options) -> Result<(Arc<Running>, Closing), O
     let raft = start(options, state.db().clone(), machine).await.map_err(not_ready)?;
     let (proposals, proposed) = mpsc::channel(propose::QUEUE_LEN_MAX);
     let (readers, reading) = mpsc::channel(read_index::QUEUE_LEN_MAX);
+    let (forwards, forwarded) = mpsc::channel(forward::QUEUE_LEN_MAX);
     let running = Arc::new(Running {
         node_id: options.node_id,
         raft,
@@ -74,10 +78,12 @@ pub(crate) async fn open(options: &Options) -> Result<(Arc<Running>, Closing), O
         resumed,
         proposals,
         readers,
+        forwards,
         forwarded: Semaphore::new(FORWARDED_MAX),
         writing: RwLock::new(()),
     });
-    let (queues, stop) = (Queues { proposals: proposed, readers: reading }, CancellationToken::new());
+    let queues = Queues { proposals: proposed, readers: reading, forwards: forwarded };
+    let stop = CancellationToken::new();
     let task = tokio::spawn(run(running.clone(), snapshots, queues, stop.clone()));
     let closing = Closing { task, closed, stop };
     if let Err(reason) = wait_for_leadership(&running).await {
@@ -90,7 +96,7 @@ pub(crate) async fn open(options: &Options) -> Result<(Arc<Running>, Closing), O
     Ok((running, closing))
 }
 
-fn open_database(options: &Options) -> Result<Opened, OpenError> {
+pub(crate) fn open_database(options: &Options) -> Result<Opened, OpenError> {
     let dir = &options.dir;
     create_directory(dir)?;
     let failed = |source: io::Error| disk_error(dir, &source);
@@ -183,6 +189,7 @@ async fn run(running: Arc<Running>, snapshots: Arc<Snapshots>, queues: Queues, s
     }
     tasks.spawn(election::run(running.clone()));
     tasks.spawn(read_index::run(running.clone(), queues.readers));
+    tasks.spawn(forward::run(running.clone(), queues.forwards));
     tasks.spawn(upkeep::run(running.clone()));
     propose::run(&running, queues.proposals, &stop).await;
     tasks.shutdown().await;

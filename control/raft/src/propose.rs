@@ -79,12 +79,12 @@ async fn compact_log(running: &Running) {
 /// Groups proposals into entries, in order. Those for which there is no space are refused.
 fn group(running: &Running, proposals: impl Iterator<Item = Proposal>) -> Vec<Vec<Proposal>> {
     let mut batches = vec![Vec::new()];
-    let mut bytes = 0;
+    let (mut bytes, bytes_free) = (0, running.space.free_bytes());
     for proposal in proposals {
         let size: usize = proposal.txns.iter().map(Txn::bytes).sum();
         let grows = proposal.txns.iter().any(Txn::puts);
         let wanted = if grows { SpaceUse::Grow((bytes + size) as u64) } else { SpaceUse::Free };
-        if let Err(error) = running.space.check(wanted) {
+        if let Err(error) = running.space.check_with(wanted, bytes_free) {
             // The caller may have gone.
             let _ = proposal.reply.send(Err(Failure::Final(error)));
             continue;

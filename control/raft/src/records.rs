@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io;
 use std::ops::ControlFlow;
 
-use rocksdb::{DBIterator, Direction, IteratorMode, WriteBatch};
+use rocksdb::{DBIterator, Direction, IteratorMode, ReadOptions, ReadTier, WriteBatch};
 use skep_store::{Backend, BackendMut, Position, Record};
 
 use crate::db::{Db, STATE, decode, encode, io_error};
@@ -24,6 +24,24 @@ impl Backend for Records<'_> {
         let start = from.encode();
         let rows = self.0.rocks().iterator_cf(self.0.family(STATE), IteratorMode::From(&start, Direction::Forward));
         visit_rows(rows, visit)
+    }
+}
+
+/// The stored records that are in memory. Others are an error of the kind `WouldBlock`.
+pub(crate) struct Cached<'a>(pub(crate) &'a Db);
+
+impl Backend for Cached<'_> {
+    type Error = io::Error;
+
+    fn get(&self, at: Position) -> io::Result<Option<Record>> {
+        let mut options = ReadOptions::default();
+        options.set_read_tier(ReadTier::BlockCache);
+        let bytes = self.0.rocks().get_pinned_cf_opt(self.0.family(STATE), at.encode(), &options).map_err(io_error)?;
+        bytes.map(|bytes| decode(&bytes)).transpose()
+    }
+
+    fn scan(&self, _: Position, _: &mut dyn FnMut(Position, Record) -> ControlFlow<()>) -> io::Result<()> {
+        Err(io::ErrorKind::WouldBlock.into())
     }
 }
 

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::NodeId;
 use crate::config::{Command, Payload, Raft, Response, StorageError, Timing, Vote};
 use crate::election::Contact;
+use crate::forward::Forwarded;
 use crate::log::Log;
 use crate::message::{Done, Failure, Order, Request, unknown};
 use crate::propose::Proposal;
@@ -44,6 +45,7 @@ pub(crate) struct Running {
     pub(crate) resumed: Resumed,
     pub(crate) proposals: mpsc::Sender<Proposal>,
     pub(crate) readers: mpsc::Sender<Reader>,
+    pub(crate) forwards: mpsc::Sender<Forwarded>,
     pub(crate) forwarded: Semaphore,
     /// Writers share it. Who holds it alone knows that nobody writes.
     pub(crate) writing: RwLock<()>,
@@ -83,6 +85,11 @@ impl Running {
             Ok(()) => self.catch_up(index.await.unwrap_or_else(|_| Err(self.ended()))?).await,
             Err(_) => Err(self.ended()),
         }
+    }
+
+    /// Whether this member leads, as far as it knows.
+    pub(crate) fn leads(&self) -> bool {
+        self.raft.metrics().borrow().state.is_leader()
     }
 
     /// Whether this member leads, and no other one votes.

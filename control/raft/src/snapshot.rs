@@ -7,6 +7,7 @@ mod tests;
 
 use std::fs::{self, File};
 use std::io::{self, Seek};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -66,6 +67,19 @@ impl Snapshots {
     /// Creates a file for a snapshot from another member.
     pub(crate) fn receive(&self) -> io::Result<File> {
         File::options().read(true).write(true).create(true).truncate(true).open(self.path("received"))
+    }
+
+    /// Syncs a received snapshot. If it is not in the file from [`Snapshots::receive`], it is copied
+    /// there.
+    pub(crate) fn store_received(&self, mut file: File) -> io::Result<()> {
+        let inode = |found: fs::Metadata| (found.dev(), found.ino());
+        if inode(file.metadata()?) == inode(fs::metadata(self.path("received"))?) {
+            return file.sync_all();
+        }
+        let mut received = self.receive()?;
+        file.rewind()?;
+        io::copy(&mut file, &mut received)?;
+        received.sync_all()
     }
 
     /// What a received snapshot contains. Fails if it is damaged.

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nix::sys::statvfs::statvfs;
 use skep_store::StoreError;
 
+use crate::store::TXN_BYTES_MAX;
+
 /// Keeps enough space free for the database itself: memtables, a compaction, a snapshot.
 pub(crate) struct Space {
     dir: PathBuf,
@@ -36,13 +38,29 @@ impl Space {
         &self.dir
     }
 
-    /// Checks that there is space for a write. Passes if the file system does not report its free
-    /// space.
+    /// Checks that there is space for a write.
     ///
     /// # Errors
     /// [`StoreError::DiskFull`] if the write would use the reserve, [`StoreError::QuotaExceeded`]
     /// if the data would exceed its limit.
     pub(crate) fn check(&self, wanted: SpaceUse) -> Result<(), StoreError> {
+        self.check_with(wanted, self.free_bytes())
+    }
+
+    /// The free space of the disk. Without limit if the file system does not report it.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        #[allow(clippy::useless_conversion, reason = "these types differ between platforms")]
+        statvfs(&self.dir)
+            .map_or(u64::MAX, |stat| u64::from(stat.blocks_available()).saturating_mul(u64::from(stat.fragment_size())))
+    }
+
+    /// Whether the disk is so full that the largest writes are refused.
+    pub(crate) fn is_disk_short(&self) -> bool {
+        self.free_bytes() < self.needed_bytes(SpaceUse::Grow(TXN_BYTES_MAX as u64))
+    }
+
+    /// Like [`Space::check`], for many writes that share one look at the disk.
+    pub(crate) fn check_with(&self, wanted: SpaceUse, bytes_free: u64) -> Result<(), StoreError> {
         if let (SpaceUse::Grow(more), 1..) = (wanted, self.quota_bytes) {
             let bytes = self.used_bytes.load(Ordering::Relaxed).saturating_add(more);
             if bytes > self.quota_bytes {
@@ -50,19 +68,20 @@ impl Space {
                 return Err(StoreError::QuotaExceeded { reason });
             }
         }
-        let bytes_needed = match wanted {
-            // The log and the state each write the data twice: to the write-ahead log, and later to
-            // a table.
-            SpaceUse::Grow(bytes) => self.reserve_bytes.saturating_add(bytes.saturating_mul(4)),
-            SpaceUse::Free => self.reserve_bytes / 4,
-        };
-        let Ok(stat) = statvfs(&self.dir) else { return Ok(()) };
-        #[allow(clippy::useless_conversion, reason = "these types differ between platforms")]
-        let bytes_free = u64::from(stat.blocks_available()).saturating_mul(u64::from(stat.fragment_size()));
+        let bytes_needed = self.needed_bytes(wanted);
         if bytes_free < bytes_needed {
             return Err(StoreError::DiskFull { dir: self.dir.clone(), bytes_free, bytes_needed });
         }
         Ok(())
+    }
+
+    fn needed_bytes(&self, wanted: SpaceUse) -> u64 {
+        match wanted {
+            // The log and the state each write the data twice: to the write-ahead log, and later to
+            // a table.
+            SpaceUse::Grow(bytes) => self.reserve_bytes.saturating_add(bytes.saturating_mul(4)),
+            SpaceUse::Free => self.reserve_bytes / 4,
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::config::{LogId, Membership};
 use crate::db::{self, Db, blocking};
-use crate::records::Records;
+use crate::records::{Cached, Records};
 use crate::upkeep::Deadlines;
 
 /// The last applied entry of Raft's log. Stored together with the state.
@@ -105,6 +105,13 @@ impl State {
     }
 
     pub(crate) async fn range(self: Arc<Self>, range: Range) -> Result<RangeResult, StoreError> {
+        // One key from memory takes less time than the way to another thread.
+        if range.end.is_none()
+            && let Ok(machine) = self.machine.try_read()
+            && let Ok(result) = machine.range(&range, &Cached(&self.db))
+        {
+            return Ok(result);
+        }
         blocking(move || self.machine().range(&range, &Records(&self.db)).map_err(read_error))
             .await
             .map_err(|source| StoreError::Failed { reason: source.to_string() })?

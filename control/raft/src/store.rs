@@ -112,7 +112,7 @@ impl Store {
     /// [`StoreError::Failed`] if the database could not be closed in time.
     pub async fn shutdown(&self) -> Result<(), StoreError> {
         if let Ok(running) = self.running()
-            && running.raft.metrics().borrow().state.is_leader()
+            && running.leads()
             && !running.is_alone()
         {
             match running.hand_over(None).await {
@@ -150,7 +150,11 @@ impl Storage for Store {
             if bytes > TXN_BYTES_MAX {
                 return Err(StoreError::TooLarge { bytes, bytes_max: TXN_BYTES_MAX });
             }
-            match self.running()?.lead(Order::Write(Command::Txns(vec![txn]))).await? {
+            let running = self.running()?;
+            if !running.leads() {
+                return running.forward(txn).await;
+            }
+            match running.lead(Order::Write(Command::Txns(vec![txn]))).await? {
                 Response::Txns(mut results) => Ok(results.pop().ok_or_else(|| unexpected("a transaction"))??),
                 _ => Err(unexpected("a transaction")),
             }

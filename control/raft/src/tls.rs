@@ -123,7 +123,8 @@ impl Transport for Tls {
     fn call(&self, _: NodeId, address: &str, request: Bytes) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let channel = self.channel(address);
         async move {
-            let mut client = MemberClient::new(channel?).max_decoding_message_size(MESSAGE_BYTES_MAX);
+            // The results of transactions have no limit: they include what was read or deleted.
+            let mut client = MemberClient::new(channel?).max_decoding_message_size(usize::MAX);
             let answer = client.call(Message { body: request }).await.map_err(|status| transport_error(&status))?;
             Ok(answer.into_inner().body)
         }

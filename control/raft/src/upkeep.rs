@@ -59,7 +59,7 @@ pub(crate) async fn run(running: Arc<Running>) {
     loop {
         every.tick().await;
         let over = running.state.deadlines.update(running.state.machine().leases());
-        let is_leader = running.raft.metrics().borrow().state.is_leader();
+        let is_leader = running.leads();
         if is_leader && let Err(error) = end(&running, over).await {
             tracing::warn!(%error, "cannot end leases whose time is over");
         }

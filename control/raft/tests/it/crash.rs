@@ -1,6 +1,7 @@
-//! A child process writes and reports what was acknowledged. The test kills it at some point and
-//! checks the store.
+//! A child process writes and reports what was acknowledged. The test kills it at some point,
+//! leaves a torn record in the write-ahead log as a power failure may, and checks the store.
 
+use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -44,7 +45,7 @@ pub(crate) fn read_ack(line: &str) -> Option<Ack> {
 
 /// Prints a line of its own, whatever the test runner has printed, and flushes it. Without a
 /// reader, the child exits.
-fn say(line: &str) {
+pub(crate) fn say(line: &str) {
     let mut out = std::io::stdout().lock();
     if out.write_all(format!("\n{line}\n").as_bytes()).and_then(|()| out.flush()).is_err() {
         std::process::exit(0);
@@ -59,6 +60,31 @@ impl Drop for Killed {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+/// What has reached the disk of a write that was not synced.
+#[derive(Clone, Copy)]
+pub(crate) enum Tear {
+    /// The first half.
+    Short,
+    /// A part of its header.
+    Header,
+    /// The file has grown by the whole record, but its second half is zeros.
+    Hole,
+}
+
+/// Ends the write-ahead log of a killed store with a torn record.
+pub(crate) fn tear_log(dir: &Path, tear: Tear) {
+    let files = fs::read_dir(dir.join("db")).unwrap().map(|file| file.unwrap().path());
+    let newest = files.filter(|path| path.extension().is_some_and(|kind| kind == "log")).max().unwrap();
+    // RocksDB's header: a checksum, the length, and the type of a record in one piece.
+    let mut record = [&[0x5a; 4][..], &200u16.to_le_bytes(), &[1], &[b'v'; 100]].concat();
+    match tear {
+        Tear::Short => {}
+        Tear::Header => record.truncate(5),
+        Tear::Hole => record.extend([0; 100]),
+    }
+    File::options().append(true).open(newest).unwrap().write_all(&record).unwrap();
 }
 
 /// Runs a child, kills it after `kill_after` acknowledgements, and returns all acknowledgements.
@@ -94,6 +120,9 @@ async fn a_killed_store_keeps_acknowledged_writes() {
         let kill_after = usize::try_from(random % 600).unwrap();
         let path = dir.path().to_owned();
         let acks = tokio::task::spawn_blocking(move || run(&path, kill_after)).await.unwrap();
+        if let Some(tear) = [None, Some(Tear::Short), Some(Tear::Header), Some(Tear::Hole)][round as usize % 4] {
+            tear_log(dir.path(), tear);
+        }
         let revision = check(dir.path(), &acks, last).await;
         eprintln!("round {round}: {} acknowledged, revision {revision}", acks.len());
         last = revision;

@@ -7,16 +7,16 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use skep_raft::{Options, Store};
 use tempfile::TempDir;
 
-use crate::support::{all, delete, put};
+use crate::support::{BOUND, all, delete, put};
 
 /// A small temporary file system.
-struct Disk {
+pub(crate) struct Disk {
     dir: TempDir,
 }
 
 impl Disk {
     /// `None` where mounting is not allowed, with a message. Fails under CI.
-    fn new(mib: u32) -> Option<Disk> {
+    pub(crate) fn new(mib: u32) -> Option<Disk> {
         let dir = TempDir::new().unwrap();
         let options = format!("size={mib}m");
         match mount(Some("tmpfs"), dir.path(), Some("tmpfs"), MsFlags::empty(), Some(options.as_str())) {
@@ -29,12 +29,12 @@ impl Disk {
         }
     }
 
-    fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         self.dir.path()
     }
 
     /// Fills the remaining space.
-    fn fill(&self) -> PathBuf {
+    pub(crate) fn fill(&self) -> PathBuf {
         let path = self.path().join("ballast");
         let mut file = File::create(&path).unwrap();
         for size in [1 << 20, 4096, 1] {
@@ -62,6 +62,19 @@ fn options(disk: &Disk, reserve_bytes: u64) -> Options {
     Options { reserve_bytes, ..Options::new(disk.path().join("store"), 1) }
 }
 
+/// Repeats a request while the database uses the reserve to rewrite its files.
+async fn with_room<T>(request: impl AsyncFn() -> Result<T, StoreError>) -> T {
+    let repeated = async {
+        loop {
+            match request().await {
+                Err(StoreError::DiskFull { .. }) => tokio::task::yield_now().await,
+                answer => return answer.unwrap(),
+            }
+        }
+    };
+    tokio::time::timeout(BOUND, repeated).await.expect("what frees space is accepted")
+}
+
 #[tokio::test]
 async fn writes_are_refused_before_the_disk_is_full_and_resume() {
     let Some(disk) = Disk::new(128) else { return };
@@ -78,9 +91,9 @@ async fn writes_are_refused_before_the_disk_is_full_and_resume() {
     assert!(matches!(full, StoreError::DiskFull { .. }), "{full:?}");
     assert!(full.to_string().contains(disk.path().to_str().unwrap()), "{full}");
     assert_eq!(store.range(all(0)).await.unwrap().count, written + 1);
-    store.txn(delete("large/", Some("large0"))).await.unwrap();
+    with_room(async || store.txn(delete("large/", Some("large0"))).await).await;
     let revision = store.read_index().await.unwrap();
-    store.compact(revision).await.unwrap();
+    with_room(async || store.compact(revision).await).await;
 
     let ballast = disk.fill();
     let refused = store.txn(put("kept", "w")).await;

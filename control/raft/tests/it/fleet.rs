@@ -26,25 +26,33 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// Starts member 1, and adds others up to `size`.
     pub(crate) async fn new(size: NodeId) -> Fleet {
-        Fleet::with_timing(size, Timing::default()).await
+        let mut fleet = Fleet::empty();
+        fleet.grow(size).await;
+        fleet
     }
 
     /// Members whose leader may be silent for 4 seconds, as on a disk that others keep busy.
     pub(crate) async fn calm(size: NodeId) -> Fleet {
-        let election = Duration::from_secs(4)..Duration::from_secs(6);
-        Fleet::with_timing(size, Timing { election, ..Timing::default() }).await
+        let mut fleet = Fleet::empty();
+        fleet.timing.election = Duration::from_secs(4)..Duration::from_secs(6);
+        fleet.grow(size).await;
+        fleet
     }
 
-    async fn with_timing(size: NodeId, timing: Timing) -> Fleet {
+    /// A directory and certificates, but no member yet.
+    pub(crate) fn empty() -> Fleet {
         let (dir, pki) = (TempDir::new().unwrap(), Pki::new());
         pki.write(dir.path());
-        let (addresses, stores, lines) = Default::default();
-        let mut fleet = Fleet { dir, addresses, stores, lines, pki, timing };
-        fleet.start(1).await;
+        let (addresses, stores, lines, timing) = Default::default();
+        Fleet { dir, addresses, stores, lines, pki, timing }
+    }
+
+    /// Starts the members of an empty fleet.
+    pub(crate) async fn grow(&mut self, size: NodeId) {
+        self.start(1).await;
         for id in 2..=size {
-            fleet.add(id).await;
+            self.add(id).await;
         }
-        fleet
     }
 
     /// Opens a member's store, which may have been open before.

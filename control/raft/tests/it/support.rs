@@ -85,6 +85,7 @@ pub(crate) async fn write_numbers(store: &Store, writer: &str, value_len: usize,
             Ok(result) if !report(Ack { revision: result.revision, key, n }) => return,
             // Nobody knows whether it was stored.
             Ok(_) | Err(StoreError::Unavailable { .. }) => {}
+            Err(StoreError::DiskFull { .. }) => tokio::task::yield_now().await,
             Err(StoreError::Stopped | StoreError::Failed { .. }) => return,
             Err(error) => panic!("{error:?}"),
         }
