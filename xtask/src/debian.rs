@@ -53,8 +53,12 @@ const LEFT_OUT: [&str; 9] = [
     "usr/lib/postgresql/*/bitcode",
 ];
 
-/// Returns the folder with `etcd` and `etcdctl`, for tests of the store's protocol.
+/// Returns the folder with `etcd` and `etcdctl`, for tests of the store's protocol: the one in
+/// `SKEP_ETCD`, or Debian's.
 pub(crate) fn etcd() -> Result<PathBuf> {
+    if let Some(programs) = std::env::var_os("SKEP_ETCD") {
+        return Ok(std::path::absolute(programs)?);
+    }
     let folder = paths::cache().join("tools/etcd");
     let programs = folder.join("usr/bin");
     if !programs.join("etcdctl").exists() || !programs.join("etcd").exists() {

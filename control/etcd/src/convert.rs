@@ -225,7 +225,8 @@ impl TryFrom<&pb::PutRequest> for Op {
         if put.ignore_lease && put.lease != 0 {
             return Err(Status::invalid_argument("etcdserver: lease is provided"));
         }
-        let (key, value, lease) = (put.key.clone(), put.value.clone(), put.lease);
+        // Copies, because the history in memory would keep the request's whole buffer of 8 KiB.
+        let (key, value, lease) = (Bytes::copy_from_slice(&put.key), Bytes::copy_from_slice(&put.value), put.lease);
         Ok(if put.ignore_value || put.ignore_lease {
             Op::Update { key, value: (!put.ignore_value).then_some(value), lease: (!put.ignore_lease).then_some(lease) }
         } else {

@@ -11,8 +11,10 @@
 //! * A watch goes on where it was when its connection is lost. It ends if the store went back in
 //!   time.
 //! * Events are pulled from the store as a client takes them. There is no queue between them.
+//! * A change costs nothing for watches of other keys.
 //!
-//! Tasks: one for each [`Client`], which reads revisions for all who wait for one; and those of
+//! Tasks: one for each [`Client`], which reads revisions for all who wait for one; one for a
+//! [`Server`] while it has watches, which wakes those whose keys change; and those of
 //! [`skep_https::serve`].
 
 mod client;

@@ -45,6 +45,7 @@ struct Front {
     url: Arc<str>,
     /// Where snapshots are written before they are sent.
     scratch: Arc<PathBuf>,
+    dispatcher: watch::SharedDispatcher,
 }
 
 impl Front {
@@ -75,7 +76,8 @@ impl Server {
         store.found().await?;
         let status = store.status().await?;
         let (cluster_id, member_id) = (status.cluster_id, status.id);
-        let front = Front { store, cluster_id, member_id, url: url.into(), scratch: Arc::new(scratch) };
+        let (url, scratch, dispatcher) = (url.into(), Arc::new(scratch), watch::SharedDispatcher::default());
+        let front = Front { store, cluster_id, member_id, url, scratch, dispatcher };
         Ok(Server { router: router(front) })
     }
 

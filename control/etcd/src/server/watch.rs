@@ -1,7 +1,12 @@
 //! Watches. All of a client's watches can share a stream of responses. It is computed as the client
 //! reads it, so a slow client holds up nobody.
 
+mod dispatch;
+
 use std::collections::HashMap;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use async_stream::stream;
@@ -10,6 +15,8 @@ use prost::Message;
 use skep_store::{Event, Revision, StoreError, WatchBatch};
 use tonic::{Request, Response, Status, Streaming};
 
+pub(super) use self::dispatch::SharedDispatcher;
+use self::dispatch::{Dispatcher, Interest};
 use super::Front;
 use crate::convert::{end, error_status};
 use crate::etcdserverpb::watch_create_request::FilterType;
@@ -42,6 +49,7 @@ type Batches = BoxStream<'static, (i64, Vec<Result<WatchBatch, StoreError>>)>;
 /// The watches of a stream.
 struct Watches {
     front: Front,
+    dispatcher: Arc<Dispatcher>,
     batches: SelectAll<Batches>,
     watches: HashMap<i64, OneWatch>,
     next_id: i64,
@@ -52,7 +60,8 @@ struct Watches {
 struct OneWatch {
     stop: AbortHandle,
     request: WatchCreateRequest,
-    /// The client has all events up to this revision.
+    interest: Interest,
+    /// The client has all events up to this revision. An idle watch may have come further.
     reached: Revision,
     /// Whether it got events since the last report of progress.
     is_busy: bool,
@@ -60,7 +69,8 @@ struct OneWatch {
 
 impl Watches {
     fn new(front: Front) -> Watches {
-        Watches { front, batches: SelectAll::new(), watches: HashMap::new(), next_id: 0, progress: None }
+        let dispatcher = front.dispatcher.get(&front.store);
+        Watches { front, dispatcher, batches: SelectAll::new(), watches: HashMap::new(), next_id: 0, progress: None }
     }
 
     fn responses(
@@ -71,11 +81,19 @@ impl Watches {
             // A client that has nothing more to say still listens.
             let mut requests = requests.chain(stream::pending());
             let mut report = tokio::time::interval(PROGRESS_INTERVAL);
+            let mut dispatched = self.dispatcher.progress();
             loop {
+                // Polled after the watches, which may have become idle without a word.
+                let progress = poll_fn(|_| {
+                    let reached = self.progress.filter(|goal| have_reached(&self.watches, &self.dispatcher, *goal));
+                    reached.map_or(Poll::Pending, Poll::Ready)
+                });
                 let responses = tokio::select! {
                     biased;
                     Some(request) = requests.next() => request.map(|request| self.answer(request)),
                     Some((id, batches)) = self.batches.next() => self.events(id, batches),
+                    revision = progress => Ok(vec![self.progressed(revision)]),
+                    Ok(()) = dispatched.changed(), if self.progress.is_some() => continue,
                     _ = report.tick() => Ok(self.report()),
                 };
                 match responses {
@@ -89,12 +107,18 @@ impl Watches {
                         break;
                     }
                 }
-                if let Some(revision) = self.progress.filter(|goal| self.watches.values().all(|w| w.reached >= *goal)) {
-                    self.progress = None;
-                    yield Ok(WatchResponse { header: self.front.header(revision), watch_id: NO_ID, ..Default::default() });
+                // Under a steady flow of events, the branch above has no turn.
+                if let Some(revision) = self.progress.filter(|goal| have_reached(&self.watches, &self.dispatcher, *goal)) {
+                    yield Ok(self.progressed(revision));
                 }
             }
         }
+    }
+
+    /// The answer to the client's request for progress.
+    fn progressed(&mut self, revision: Revision) -> WatchResponse {
+        self.progress = None;
+        WatchResponse { header: self.front.header(revision), watch_id: NO_ID, ..Default::default() }
     }
 
     fn answer(&mut self, request: WatchRequest) -> Vec<WatchResponse> {
@@ -145,11 +169,14 @@ impl Watches {
             self.next_id += 1;
         }
         let (id, from) = (request.watch_id, if start == 0 { current + 1 } else { start });
-        let batches = self.front.store.watch(request.key.clone(), until, from).ready_chunks(REVISIONS_MAX);
+        let interest = self.dispatcher.interest(&request.key, until.as_ref());
+        // The request would keep the buffer in which it came.
+        (request.key, request.range_end) = Default::default();
+        let batches = self.dispatcher.watch(interest.clone(), from).ready_chunks(REVISIONS_MAX);
         let (batches, stop) = stream::abortable(batches.map(move |batches| (id, batches)));
         self.batches.push(batches.boxed());
         // A watch of the future has missed nothing.
-        self.watches.insert(id, OneWatch { stop, request, reached: from - 1, is_busy: false });
+        self.watches.insert(id, OneWatch { stop, request, interest, reached: from - 1, is_busy: false });
         WatchResponse { header: self.front.header(current), watch_id: id, created: true, ..Default::default() }
     }
 
@@ -187,12 +214,14 @@ impl Watches {
     fn report(&mut self) -> Vec<WatchResponse> {
         let mut responses = Vec::new();
         for (id, watch) in &mut self.watches {
+            let reached = (watch.request.progress_notify && !watch.is_busy).then(|| watch.reached(&self.dispatcher));
             // A watch of the future says nothing yet.
-            let is_due =
-                watch.request.progress_notify && !watch.is_busy && watch.reached <= self.front.store.revision();
-            if is_due {
-                let header = self.front.header(watch.reached);
-                responses.push(WatchResponse { header, watch_id: *id, ..Default::default() });
+            if let Some(reached) = reached.filter(|reached| *reached <= self.front.store.revision()) {
+                responses.push(WatchResponse {
+                    header: self.front.header(reached),
+                    watch_id: *id,
+                    ..Default::default()
+                });
             }
             watch.is_busy = false;
         }
@@ -207,6 +236,11 @@ impl Drop for Watches {
 }
 
 impl OneWatch {
+    /// The revision up to which the client has all events.
+    fn reached(&self, dispatcher: &Dispatcher) -> Revision {
+        self.reached.max(dispatcher.idle_until(&self.interest).unwrap_or_default())
+    }
+
     fn wanted(&self, event: Event) -> Option<mvccpb::Event> {
         let left_out = match &event {
             Event::Put { .. } => FilterType::Noput,
@@ -221,6 +255,10 @@ impl OneWatch {
         }
         Some(event)
     }
+}
+
+fn have_reached(watches: &HashMap<i64, OneWatch>, dispatcher: &Dispatcher, revision: Revision) -> bool {
+    watches.values().all(|watch| watch.reached(dispatcher) >= revision)
 }
 
 fn fragments(response: &WatchResponse, events: Vec<mvccpb::Event>) -> Vec<WatchResponse> {

@@ -3,5 +3,6 @@
 
 mod client;
 mod harness;
+mod semantics;
 mod server;
 mod tour;

@@ -72,6 +72,63 @@ async fn progress_comes_when_all_watches_have_reached_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn watches_that_are_idle_or_behind_get_each_change_once() {
+    const WRITES: usize = 600;
+    let served = Served::start().await;
+    let mut watches = Watches::new(&served).await;
+    let first = served.store.txn(put("x", vec![], 0)).await.unwrap().revision + 1;
+    let writers = ["a", "b", "c"].map(|key| {
+        let store = served.store.clone();
+        tokio::spawn(async move {
+            let mut revisions = Vec::new();
+            for _ in 0..WRITES / 3 {
+                revisions.push(store.txn(put(key, vec![], 0)).await.unwrap().revision.cast_signed());
+            }
+            revisions
+        })
+    });
+    // Each starts at the same revision when the first one has got some more changes.
+    let mut ranges = [("a", ""), ("b", "\0"), ("b", ""), ("a", "c"), ("a", "")].into_iter();
+    let mut seen: [Vec<i64>; 5] = Default::default();
+    let expected = [1, 2, 1, 2, 1].map(|keys| keys * WRITES / 3);
+    while seen.iter().map(Vec::len).ne(expected) {
+        if seen[0].len() >= (seen.len() - ranges.len()) * 30
+            && let Some((key, end)) = ranges.next()
+        {
+            let (key, range_end, start_revision) = (key.into(), end.into(), first.cast_signed());
+            let request = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
+            watches.ask(RequestUnion::CreateRequest(request)).await;
+        }
+        let response = watches.next().await;
+        let revisions = response.events.into_iter().map(|event| event.kv.unwrap().mod_revision);
+        seen[usize::try_from(response.watch_id).unwrap()].extend(revisions);
+    }
+    let written = futures::future::try_join_all(writers).await.unwrap();
+    for (seen, keys) in seen.iter().zip([0..1, 1..3, 1..2, 0..2, 0..1]) {
+        let mut revisions = written[keys].concat();
+        revisions.sort_unstable();
+        assert_eq!(*seen, revisions);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quiet_watch_outlasts_compactions() {
+    let served = Served::start().await;
+    let mut watches = Watches::new(&served).await;
+    watches.create("quiet", |_| {}).await;
+    for _ in 0..3 {
+        let revision = served.store.txn(put("other", vec![], 0)).await.unwrap().revision;
+        watches.ask(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
+        assert_eq!(watches.next().await.header.unwrap().revision, revision.cast_signed());
+        served.store.compact(revision).await.unwrap();
+    }
+    served.store.txn(put("quiet", vec![], 0)).await.unwrap();
+    assert_eq!(watches.next().await.events.len(), 1);
+    served.store.shutdown().await.unwrap();
+    assert!(tokio::time::timeout(BOUND, watches.responses.message()).await.unwrap().is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_watch_says_why_it_ends() {
     let served = Served::start().await;
     for value in 0..5 {
