@@ -93,6 +93,11 @@ impl Fleet {
         self.keep = true;
     }
 
+    /// Lets the processes that start from now on run another binary.
+    pub fn use_binary(&mut self, skep: PathBuf) {
+        self.artifacts.skep = skep;
+    }
+
     /// The nodes' names.
     #[must_use]
     pub fn nodes(&self) -> Vec<String> {

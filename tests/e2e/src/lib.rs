@@ -151,6 +151,19 @@ impl TestFleet {
         Ok(TestFleet { fleet, _turn: turn })
     }
 
+    /// Starts a cluster with the binary of an earlier release, given by `SKEP_FORMER`. Processes that
+    /// start later run the current one. `None` without that variable.
+    ///
+    /// # Errors
+    /// As for [`TestCluster::start`].
+    pub fn start_former(name: &str, options: fleet::Options) -> Result<Option<TestFleet>> {
+        let Ok(former) = path("SKEP_FORMER") else { return Ok(None) };
+        let turn = turn()?;
+        let mut fleet = Fleet::start(name, &Artifacts { skep: former, ..artifacts()? }, options)?;
+        fleet.use_binary(skep()?);
+        Ok(Some(TestFleet { fleet, _turn: turn }))
+    }
+
     /// Applies a manifest.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! A cluster with three control planes, of which one dies at a time.
+//! A cluster with three control planes, of which one dies or is upgraded at a time.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -33,7 +33,7 @@ struct Load {
 }
 
 impl Load {
-    fn start(kubeconfig: PathBuf, prefix: &'static str) -> Self {
+    fn start(kubeconfig: PathBuf, prefix: String) -> Self {
         let done = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&done);
         let thread = std::thread::spawn(move || {
@@ -90,22 +90,12 @@ fn holder(test: &TestFleet, ask: &str, lease: &str) -> Result<String> {
     found.with_context(|| format!("{lease} is held by {identity:?}"))
 }
 
-#[test]
-fn any_server_can_die() -> Result<()> {
-    let mut test = TestFleet::start(NAME, Options { servers: 3, ..Options::default() })?;
+/// Starts a client that asks a Service all the time, and writes down each failure.
+fn start_client(test: &TestFleet) -> Result<()> {
     let nodes = test.fleet.nodes();
-    let servers = test.fleet.servers();
-    for server in &servers {
-        wait_for_endpoints(&test, server, 3)?;
-    }
-    let listed = test.fleet.skep(&["server", "list"])?;
-    wait_until("three voters", WITHIN, || Ok(!test.fleet.skep(&["server", "list"])?.contains("learner")))
-        .with_context(|| listed)?;
-
-    // A client asks a Service all the time, and writes down each failure.
     let service = "apiVersion: v1\nkind: Service\nmetadata: {name: echo}\nspec: {selector: {app: echo}, ports: [{port: 80, targetPort: 8080}]}\n---\n";
     test.apply(&[echo("echo-one", &nodes[0], ""), echo("echo-two", &nodes[1], ""), service.to_owned()].concat())?;
-    wait_ready(&test, &["echo-one", "echo-two"])?;
+    wait_ready(test, &["echo-one", "echo-two"])?;
     let address = test.fleet.kubectl(&["get", "service", "echo", "-o", "jsonpath={.spec.clusterIP}"])?;
     let ask = format!(
         "until wget -q -O /dev/null http://{address}/name; do sleep 0.1; done; echo begins; \
@@ -119,12 +109,37 @@ fn any_server_can_die() -> Result<()> {
     ))?;
     wait_until("the client's first answer", WITHIN, || {
         Ok(test.fleet.kubectl(&["logs", "client"]).is_ok_and(|log| log.contains("begins")))
-    })?;
+    })
+}
+
+/// Checks that neither that client nor any other pod has noticed anything.
+fn check_client(test: &TestFleet, server: &str) -> Result<()> {
+    let log = test.fleet.kubectl_at(server, &["logs", "client"])?;
+    assert!(!log.contains("failed"), "the Service did not always answer:\n{log}");
+    let restarts = "jsonpath={.items[*].status.containerStatuses[*].restartCount}";
+    let restarts = test.fleet.kubectl_at(server, &["get", "pods", "-o", restarts])?;
+    assert!(restarts.split(' ').all(|count| count == "0"), "{restarts}");
+    Ok(())
+}
+
+#[test]
+fn any_server_can_die() -> Result<()> {
+    let mut test = TestFleet::start(NAME, Options { servers: 3, ..Options::default() })?;
+    let nodes = test.fleet.nodes();
+    let servers = test.fleet.servers();
+    for server in &servers {
+        wait_for_endpoints(&test, server, 3)?;
+    }
+    let listed = test.fleet.skep(&["server", "list"])?;
+    wait_until("three voters", WITHIN, || Ok(!test.fleet.skep(&["server", "list"])?.contains("learner")))
+        .with_context(|| listed)?;
+
+    start_client(&test)?;
 
     // The server that the nodes joined dies. They move to another one.
     let [second, third] = [&servers[1], &servers[2]];
-    let loads =
-        [(second, "b"), (third, "c")].map(|(server, prefix)| Load::start(test.fleet.kubeconfig(server), prefix));
+    let loads = [(second, "b"), (third, "c")]
+        .map(|(server, prefix)| Load::start(test.fleet.kubeconfig(server), prefix.to_owned()));
     let mut created = names(&test, second)?;
     test.fleet.kill_server(SERVER)?;
     wait_for_endpoints(&test, second, 2)?;
@@ -160,10 +175,63 @@ fn any_server_can_die() -> Result<()> {
     test.fleet.kubectl_at(other, &["rollout", "status", "deployment/late", "--timeout=120s"])?;
     assert_ne!(holder(&test, other, "kube-controller-manager")?, leader);
 
-    let log = test.fleet.kubectl_at(other, &["logs", "client"])?;
-    assert!(!log.contains("failed"), "the Service did not always answer:\n{log}");
-    let restarts = "jsonpath={.items[*].status.containerStatuses[*].restartCount}";
-    let restarts = test.fleet.kubectl_at(other, &["get", "pods", "-o", restarts])?;
-    assert!(restarts.split(' ').all(|count| count == "0"), "{restarts}");
-    Ok(())
+    check_client(&test, other)
+}
+
+/// Needs the binary of an earlier release in `SKEP_FORMER`.
+#[test]
+fn servers_of_two_versions_work_together() -> Result<()> {
+    let Some(mut test) = TestFleet::start_former("e2e-versions", Options { servers: 3, ..Options::default() })? else {
+        eprintln!("not run: SKEP_FORMER names no earlier release");
+        return Ok(());
+    };
+    let servers = test.fleet.servers();
+    wait_until("three voters", WITHIN, || Ok(!test.fleet.skep(&["server", "list"])?.contains("learner")))?;
+    start_client(&test)?;
+    test.fleet.kubectl(&["create", "deployment", "grows", "--image=busybox:1", "--", "sleep", "3600"])?;
+    let mut created = BTreeSet::new();
+    // Each restart moves the lead of the store and of the controllers, if that server had it.
+    for (step, upgraded) in servers.iter().enumerate() {
+        let load = |test: &TestFleet, server: &String, when: &str| {
+            Load::start(test.fleet.kubeconfig(server), format!("{when}-{step}-{server}"))
+        };
+        let others = servers.iter().filter(|server| *server != upgraded);
+        let mut loads: Vec<Load> = others.map(|server| load(&test, server, "during")).collect();
+        test.fleet.stop_server(upgraded)?;
+        test.fleet.start_server(upgraded)?;
+        loads.push(load(&test, upgraded, "after"));
+
+        // What one server writes, each other one reads: also a Secret, which is encrypted.
+        for writer in &servers {
+            let name = format!("{writer}-{step}");
+            test.fleet.kubectl_at(writer, &["create", "secret", "generic", &name, "--from-literal=key=v"])?;
+            for reader in &servers {
+                assert_eq!(
+                    test.fleet.kubectl_at(reader, &["get", "secret", &name, "-o", "jsonpath={.data.key}"])?,
+                    "dg=="
+                );
+            }
+        }
+        test.fleet.kubectl_at(upgraded, &["scale", "deployment/grows", &format!("--replicas={}", step + 2)])?;
+        test.fleet.kubectl_at(upgraded, &["rollout", "status", "deployment/grows", "--timeout=120s"])?;
+        for load in loads {
+            let (acknowledged, gap) = load.stop()?;
+            ensure!(!acknowledged.is_empty() && gap < GAP_MAX, "no write for {gap:?} while {upgraded} was upgraded");
+            eprintln!("{upgraded} is upgraded: {} writes, at most {gap:?} between two", acknowledged.len());
+            created.extend(acknowledged);
+        }
+        for server in &servers {
+            wait_for_endpoints(&test, server, 3)?;
+            let found = names(&test, server)?;
+            assert!(created.is_subset(&found), "{server} lacks {:?}", created.difference(&found).collect::<Vec<_>>());
+        }
+    }
+    for node in test.fleet.nodes() {
+        test.fleet.kill_node(&node)?;
+        test.fleet.start_node(&node, &[])?;
+    }
+    test.fleet.kubectl(&["scale", "deployment/grows", "--replicas=6"])?;
+    test.fleet.kubectl(&["rollout", "status", "deployment/grows", "--timeout=120s"])?;
+    wait_until("the client's log", WITHIN, || Ok(test.fleet.kubectl(&["logs", "client"]).is_ok()))?;
+    check_client(&test, SERVER)
 }
