@@ -6,6 +6,7 @@ mod dns;
 mod example;
 mod pods;
 mod smoke;
+mod store;
 mod sync;
 mod workloads;
 
@@ -42,8 +43,8 @@ pub(crate) struct Args {
     /// `api`: in turns with this kube-apiserver, on the same disk.
     #[arg(long, value_name = "KUBE_APISERVER", requires = "etcd")]
     peer: Option<PathBuf>,
-    /// The etcd for it.
-    #[arg(long, requires = "peer")]
+    /// `api`: the etcd for it. `store`: another etcd than Debian's.
+    #[arg(long)]
     etcd: Option<PathBuf>,
     /// `dispatch`: its own arguments.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
@@ -72,16 +73,21 @@ enum Name {
     /// How fast is the API server, beside its own store or a kube-apiserver, and what memory does
     /// it take?
     Api,
+    /// How fast is the store beside etcd, with one member and with three, and what memory does it
+    /// take?
+    Store,
 }
 
 /// Runs one benchmark, and prints its figures.
 pub(crate) fn run(args: &Args) -> Result<()> {
+    let takes_etcd = args.peer.is_some() || matches!(args.name, Name::Store);
+    ensure!(args.etcd.is_none() || takes_etcd, "--etcd is for `store`, and for `api` with --peer");
     let profile = if args.dev { Profile::Dev } else { Profile::Release };
     if !args.built {
         match args.name {
             Name::Churn => build::prepare()?,
             Name::Dispatch => build::binaries(profile, &["skep"])?,
-            Name::Smoke | Name::Pods | Name::Sync | Name::Dns | Name::Workloads | Name::Api => {
+            Name::Smoke | Name::Pods | Name::Sync | Name::Dns | Name::Workloads | Name::Api | Name::Store => {
                 build::binaries(profile, &["skep", "skep-echo", "skep-bench"])?;
             }
         }
@@ -103,6 +109,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         Name::Dns => dns::run(profile, &mut results)?,
         Name::Workloads => workloads::run(profile, &mut results)?,
         Name::Api => api::run(profile, args.peer.as_deref().zip(args.etcd.as_deref()), &mut results)?,
+        Name::Store => store::run(profile, args.etcd.as_deref(), &mut results)?,
     }
     results.end();
     println!("{}", table(&results));

@@ -1,14 +1,14 @@
 //! An etcd for tests.
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::{Process, wait_until};
+use crate::{Process, free_ports, wait_until};
 
 /// A cluster of one etcd, without TLS. Its data is removed at the end.
 pub struct Etcd {
@@ -33,10 +33,7 @@ impl Etcd {
     /// # Errors
     /// It does not start in time.
     pub fn with_data(folder: &Path, dir: &Path) -> Result<Etcd> {
-        // Both ports are taken at once, so that they differ.
-        let ports = [TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?, TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?];
-        let (client, peer) = (ports[0].local_addr()?, ports[1].local_addr()?);
-        drop(ports);
+        let [client, peer] = free_ports()?.map(|port| (Ipv4Addr::LOCALHOST, port).into());
         let mut etcd = Etcd { program: folder.join("etcd"), dir: dir.to_owned(), client, peer, process: None };
         etcd.resume()?;
         Ok(etcd)

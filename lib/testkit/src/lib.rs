@@ -25,5 +25,5 @@ mod signal;
 pub use cgroup::{Cgroup, cgroup2_root, remove_cgroup_tree};
 pub use etcd::Etcd;
 pub use netns::{Netns, VethEnd, connect};
-pub use process::{Process, wait_until};
+pub use process::{Process, free_ports, wait_until};
 pub use signal::{stop_on_signals, stopping};

@@ -1,5 +1,6 @@
 //! Child processes that end with their test, and waiting with a time limit.
 
+use std::net::{Ipv4Addr, TcpListener};
 use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
@@ -76,6 +77,20 @@ impl Drop for Process {
             tracing::warn!(pid = self.child.id(), %error, "process not stopped");
         }
     }
+}
+
+/// Different ports of the loopback address that are free now, for programs that cannot choose one.
+///
+/// # Errors
+/// The system's error.
+pub fn free_ports<const N: usize>() -> Result<[u16; N]> {
+    let (mut ports, mut held) = ([0; N], Vec::new());
+    for port in &mut ports {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("find a free port")?;
+        *port = listener.local_addr()?.port();
+        held.push(listener);
+    }
+    Ok(ports)
 }
 
 /// Checks `condition` every 20 ms until it is true.

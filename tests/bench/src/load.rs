@@ -12,17 +12,31 @@ use crate::connection::Connection;
 use crate::report::LoadResult;
 use crate::server::Measured;
 
-/// Sends the requests with the numbers `from..to`.
+/// Sends the requests with these numbers, the last one excluded.
 pub(crate) async fn run(
     server: &dyn Measured,
     connections: &[Connection],
-    (from, to): (usize, usize),
+    numbers: (usize, usize),
     request: impl Fn(usize) -> (Method, String, Bytes) + Send + Sync + 'static,
 ) -> Result<LoadResult> {
-    let (next, request) = (Arc::new(AtomicUsize::new(from)), Arc::new(request));
+    let send = move |mut connection: Connection, number| {
+        let (method, path, body) = request(number);
+        async move { connection.send(method, &path, body).await.map(|_| connection) }
+    };
+    run_with(server, connections.iter().cloned(), numbers, send).await
+}
+
+/// The same with any kind of client. `send` gives the client back when it has its answer.
+pub(crate) async fn run_with<C: Send + 'static, F: Future<Output = Result<C>> + Send>(
+    server: &dyn Measured,
+    clients: impl Iterator<Item = C>,
+    (from, to): (usize, usize),
+    send: impl Fn(C, usize) -> F + Send + Sync + 'static,
+) -> Result<LoadResult> {
+    let (next, send) = (Arc::new(AtomicUsize::new(from)), Arc::new(send));
     let (began, cpu) = (Instant::now(), server.cpu()?);
-    let tasks = connections.iter().cloned().map(|mut connection| {
-        let (next, request) = (Arc::clone(&next), Arc::clone(&request));
+    let tasks = clients.map(|mut client| {
+        let (next, send) = (Arc::clone(&next), Arc::clone(&send));
         tokio::spawn(async move {
             let mut each = Vec::new();
             loop {
@@ -30,9 +44,9 @@ pub(crate) async fn run(
                 if number >= to {
                     return anyhow::Ok(each);
                 }
-                let (method, path, body) = request(number);
+                let answered = send(client, number);
                 let sent = Instant::now();
-                connection.send(method, &path, body).await?;
+                client = answered.await?;
                 each.push(sent.elapsed());
             }
         })

@@ -16,6 +16,7 @@ mod proxy;
 mod report;
 mod server;
 mod store;
+mod stores;
 mod workloads;
 
 use std::path::PathBuf;
@@ -25,7 +26,7 @@ use clap::Parser;
 
 const MIB: f64 = 1024.0 * 1024.0;
 
-/// Measures the API of a `skep server`, its controllers, or the memory of a service proxy.
+/// Measures the API of a `skep server`, its controllers, its store, or the memory of a service proxy.
 #[derive(Parser)]
 struct Args {
     /// The binary to measure.
@@ -64,6 +65,12 @@ struct Args {
     /// The etcd of that kube-apiserver.
     #[arg(long, requires = "peer")]
     etcd: Option<PathBuf>,
+    /// Measure only `skep store serve`, in turns with this etcd.
+    #[arg(long, value_name = "ETCD", conflicts_with_all = ["proxy", "workloads", "admission", "peer"])]
+    stores: Option<PathBuf>,
+    /// Decides the order of those turns.
+    #[arg(long, default_value_t = 0)]
+    seed: u64,
 }
 
 fn main() -> Result<()> {
@@ -71,6 +78,9 @@ fn main() -> Result<()> {
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(async {
         if let Some((apiserver, etcd)) = args.peer.as_ref().zip(args.etcd.as_ref()) {
             return peer::run(&args, apiserver, etcd).await;
+        }
+        if let Some(etcd) = &args.stores {
+            return stores::run(&args.skep, etcd, args.seed).await;
         }
         if args.admission {
             return admission::run(&args.skep, args.connections).await;

@@ -1,7 +1,6 @@
 //! Upstream's kube-apiserver with etcd, and what it and our server do in turns.
 
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -14,7 +13,7 @@ use rustls::crypto::ring::default_provider;
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::json;
 use skep_benchmark::Unit;
-use skep_testkit::Process;
+use skep_testkit::{Process, free_ports};
 use tempfile::TempDir;
 
 use crate::api::{IDLE_WAIT, MAPS, config_maps, lists, wait_until_idle};
@@ -119,16 +118,6 @@ impl Peer {
         let Ok(mut connection) = self.endpoint.connect().await else { return false };
         connection.read("/readyz").await.is_ok() && connection.read("/api/v1/namespaces/default").await.is_ok()
     }
-}
-
-fn free_ports() -> Result<[u16; 3]> {
-    let bind = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
-    let held = [bind()?, bind()?, bind()?];
-    let mut ports = [0; 3];
-    for (port, listener) in ports.iter_mut().zip(&held) {
-        *port = listener.local_addr()?.port();
-    }
-    Ok(ports)
 }
 
 /// The figures of one server, a value for each round.
