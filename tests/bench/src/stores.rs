@@ -21,11 +21,11 @@ use crate::server::{Measured, memory};
 /// The fewest with which an interval of 95 % exists.
 const ROUNDS: usize = 6;
 /// Numbers of clients, each with the puts and the gets of a turn.
-const LOADS: [(usize, usize, usize); 3] = [(1, 500, 1_500), (64, 6_000, 10_000), (512, 12_000, 15_000)];
+const LOADS: [(usize, usize, usize); 3] = [(1, 300, 1_000), (64, 6_000, 6_000), (512, 12_000, 10_000)];
 const WATCHERS: usize = 10_000;
 /// Changes that all watchers get in a turn, and puts of other keys.
-const CHANGES: usize = 20;
-const PUTS_BESIDE: usize = 200;
+const CHANGES: usize = 10;
+const PUTS_BESIDE: usize = 100;
 /// For work that a subject has left to do, before the other one has its turn.
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long a put waits for a leader before it is sent again.

@@ -212,12 +212,12 @@ async fn read(channel: Channel) -> Result<()> {
 }
 
 /// Writes a CA, and a certificate that etcd's members and their clients share.
-pub(crate) fn write_credentials(dir: &Path) -> Result<()> {
+fn write_credentials(dir: &Path) -> Result<()> {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, "bench-ca");
     let authority = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
-    let mut params = CertificateParams::new(["127.0.0.1".to_owned(), skep_raft::SERVER_NAME.to_owned()])?;
+    let mut params = CertificateParams::new(["127.0.0.1".to_owned()])?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let key = KeyPair::generate()?;
     let texts = [authority.pem(), params.signed_by(&key, &authority)?.pem(), key.serialize_pem()];
