@@ -1,6 +1,6 @@
 //! Compares what members store and send with `format.txt`. Members of two versions work together
-//! during an upgrade, and a new version opens the database of the old one. The encoding has no field
-//! names, so a changed field, a moved variant or another version of a library would break that.
+//! during an upgrade, and a new version opens the database of the old one. The encoding has no
+//! field names, so a changed field, a moved variant or a new version of a library would break that.
 //!
 //! A line of `format.txt` never changes. A new variant gets an example here, and a line there.
 

@@ -69,8 +69,8 @@ impl Snapshots {
         File::options().read(true).write(true).create(true).truncate(true).open(self.path("received"))
     }
 
-    /// Syncs a received snapshot. If it is not in the file from [`Snapshots::receive`], it is copied
-    /// there.
+    /// Syncs a received snapshot. If it is not in the file from [`Snapshots::receive`], it is
+    /// copied there.
     pub(crate) fn store_received(&self, mut file: File) -> io::Result<()> {
         let inode = |found: fs::Metadata| (found.dev(), found.ino());
         if inode(file.metadata()?) == inode(fs::metadata(self.path("received"))?) {

@@ -9,6 +9,7 @@ mod admission;
 mod api;
 mod baseline;
 mod connection;
+mod dashboard;
 mod fanout;
 mod load;
 mod peer;
@@ -26,7 +27,7 @@ use clap::Parser;
 
 const MIB: f64 = 1024.0 * 1024.0;
 
-/// Measures the API of a `skep server`, its controllers, its store, or the memory of a service proxy.
+/// Measures a `skep server`'s API, controllers or store, or the memory of a service proxy.
 #[derive(Parser)]
 struct Args {
     /// The binary to measure.
@@ -56,6 +57,9 @@ struct Args {
     /// Measure only how fast controllers create this many pods.
     #[arg(long, value_name = "PODS", conflicts_with = "proxy")]
     workloads: Option<usize>,
+    /// Measure only the dashboard, with this many pods.
+    #[arg(long, value_name = "PODS", conflicts_with_all = ["proxy", "workloads"])]
+    dashboard: Option<usize>,
     /// Measure only what webhooks and policies for other kinds cost a creation.
     #[arg(long, conflicts_with_all = ["proxy", "workloads"])]
     admission: bool,
@@ -81,6 +85,9 @@ fn main() -> Result<()> {
         }
         if let Some(etcd) = &args.stores {
             return stores::run(&args.skep, etcd, args.seed).await;
+        }
+        if let Some(pods) = args.dashboard {
+            return dashboard::run(&args.skep, pods, args.connections).await;
         }
         if args.admission {
             return admission::run(&args.skep, args.connections).await;

@@ -151,8 +151,8 @@ impl TestFleet {
         Ok(TestFleet { fleet, _turn: turn })
     }
 
-    /// Starts a cluster with the binary of an earlier release, given by `SKEP_FORMER`. Processes that
-    /// start later run the current one. `None` without that variable.
+    /// Starts a cluster with the binary of an earlier release, given by `SKEP_FORMER`. Processes
+    /// that start later run the current one. `None` without that variable.
     ///
     /// # Errors
     /// As for [`TestCluster::start`].

@@ -186,7 +186,7 @@ impl Cluster {
         command.args(["--listen-client-urls", &listen, "--advertise-client-urls", &listen]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
         command.args(["--initial-cluster", &all.join(",")]);
-        // With this, gRPC has the clients' port to itself, which is faster. etcd has it since 3.4.25.
+        // With this, gRPC has the clients' port to itself, which is faster. 3.4.23 lacks it.
         let help = Command::new(program).arg("--help").output();
         let help = help.map(|help| [help.stdout, help.stderr].concat()).unwrap_or_default();
         if String::from_utf8_lossy(&help).contains("--listen-client-http-urls") {
