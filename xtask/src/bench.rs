@@ -8,6 +8,7 @@ mod inspect;
 mod pods;
 mod scheduler;
 mod smoke;
+mod store;
 mod sync;
 mod workloads;
 
@@ -47,8 +48,8 @@ pub(crate) struct Args {
     /// kube-scheduler.
     #[arg(long, value_name = "PROGRAM")]
     peer: Option<PathBuf>,
-    /// The etcd for kube-apiserver.
-    #[arg(long, requires = "peer")]
+    /// `api`: the etcd for it. `store`: another etcd than Debian's.
+    #[arg(long)]
     etcd: Option<PathBuf>,
     /// `dispatch` and `scheduler`: their own arguments.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
@@ -82,6 +83,9 @@ enum Name {
     Api,
     /// How many pods a second are scheduled on thousands of nodes, beside kube-scheduler?
     Scheduler,
+    /// How fast is the store beside etcd, with one member and with three, and what memory does it
+    /// take?
+    Store,
 }
 
 /// All benchmarks with their questions, for `./x help`.
@@ -93,6 +97,8 @@ pub(crate) fn questions() -> String {
 
 /// Runs one benchmark, and prints its figures.
 pub(crate) fn run(args: &Args) -> Result<()> {
+    let takes_etcd = args.peer.is_some() || matches!(args.name, Name::Store);
+    ensure!(args.etcd.is_none() || takes_etcd, "--etcd is for `store`, and for `api` with --peer");
     let profile = if args.dev { Profile::Dev } else { Profile::Release };
     if !args.built {
         match args.name {
@@ -124,6 +130,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         Name::Workloads => workloads::run(profile, &mut results)?,
         Name::Scheduler => scheduler::run(profile, args.peer.as_deref(), &args.rest, &mut results)?,
         Name::Api => api::run(profile, args.peer.as_deref().zip(args.etcd.as_deref()), &mut results)?,
+        Name::Store => store::run(profile, args.etcd.as_deref(), &mut results)?,
     }
     results.end();
     println!("{}", table(&results));

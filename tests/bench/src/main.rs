@@ -18,6 +18,7 @@ mod report;
 mod scheduler;
 mod server;
 mod store;
+mod stores;
 mod workloads;
 
 use std::path::PathBuf;
@@ -27,7 +28,7 @@ use clap::Parser;
 
 const MIB: f64 = 1024.0 * 1024.0;
 
-/// Measures the API of a `skep server`, its controllers, or the memory of a service proxy.
+/// Measures a `skep server`'s API, controllers or store, or the memory of a service proxy.
 #[derive(Parser)]
 struct Args {
     /// The binary to measure.
@@ -69,6 +70,12 @@ struct Args {
     /// The etcd of that kube-apiserver.
     #[arg(long, requires = "peer")]
     etcd: Option<PathBuf>,
+    /// Measure only `skep store serve`, in turns with this etcd.
+    #[arg(long, value_name = "ETCD", conflicts_with_all = ["proxy", "workloads", "admission", "peer"])]
+    stores: Option<PathBuf>,
+    /// Decides the order of those turns.
+    #[arg(long, default_value_t = 0)]
+    seed: u64,
     #[command(subcommand)]
     verb: Option<Verb>,
 }
@@ -87,6 +94,9 @@ fn main() -> Result<()> {
         }
         if let Some((apiserver, etcd)) = args.peer.as_ref().zip(args.etcd.as_ref()) {
             return peer::run(&args, apiserver, etcd).await;
+        }
+        if let Some(etcd) = &args.stores {
+            return stores::run(&args.skep, etcd, args.seed).await;
         }
         if let Some(pods) = args.dashboard {
             return dashboard::run(&args.skep, pods, args.connections).await;
