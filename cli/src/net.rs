@@ -41,7 +41,7 @@ const EXAMPLES: &str = "\
 Examples:
   skep net service list
   skep net service get default/web            every port of a Service
-  skep net service get 10.96.0.10:53/UDP      what answers there
+  skep net service get 10.96.0.1:443/TCP      what answers there
   skep net backend list --pod default/web-0
   skep net explain default/client default/web what a connection meets, and which entry decides
   skep net explain node 10.42.0.7:80/TCP
@@ -372,6 +372,11 @@ async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Optio
             Ok(if explain::is_forwarded(&answers) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
         Noun::Verify { repair, yes } => {
+            let can_repair = matches!(source, Source::Daemon(_));
+            ensure!(
+                !repair || can_repair,
+                "only the daemon on this machine puts its tables right: run this on the node"
+            );
             let mut differences = source.verify().await?;
             out.rows(&differences, policy::differences)?;
             if *repair && !differences.is_empty() && (*yes || confirm()?) {

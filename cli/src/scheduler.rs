@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use skep_informer::Informers;
@@ -38,7 +38,7 @@ enum Verb {
 
 #[derive(clap::Args)]
 struct Explain {
-    /// The name of the pod.
+    /// The pod: NAME, or NAMESPACE/NAME.
     pod: String,
     /// Its namespace [default: that of the kubeconfig].
     #[arg(long, short)]
@@ -69,10 +69,12 @@ async fn explain(args: &Explain) -> Result<Explanation> {
     let options = Options::read(args.config.as_deref()).await?;
     let client = crate::logs::client(args.kubeconfig.clone(), &args.name).await?;
     let namespace = args.namespace.as_deref().unwrap_or(client.default_namespace());
+    let (namespace, pod) = args.pod.split_once('/').unwrap_or((namespace, &args.pod));
+    ensure!(!namespace.is_empty() && !pod.is_empty(), "{:?} is neither NAME nor NAMESPACE/NAME of a pod", args.pod);
     // Informers retry for ever, and this fails at once.
-    Api::<Pod>::namespaced(client.clone(), namespace).get(&args.pod).await?;
+    Api::<Pod>::namespaced(client.clone(), namespace).get(pod).await?;
     let informers = Informers::new(client.clone(), CancellationToken::new());
-    let explained = tokio::time::timeout(args.timeout, explain_pod(&informers, &options, namespace, &args.pod)).await;
+    let explained = tokio::time::timeout(args.timeout, explain_pod(&informers, &options, namespace, pod)).await;
     explained.context("read the cluster; you may lack a permission that --help names, or need a longer --timeout")?
 }
 

@@ -2,20 +2,18 @@
 
 use std::fmt::Write as _;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use futures::future::join_all;
 use skep_observe::v1;
 
-use super::remote::RemoteNode;
+use super::remote::{PATIENCE, RemoteNode};
 use super::source::Source;
 use super::table::{Text, or_dash};
 
 /// Nodes that one packet can pass: that of the client, that of the Service's address, that of the
 /// backend.
 const NODES_MAX: usize = 4;
-/// How long another node has for its answer.
-const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A connection.
 #[derive(Clone, Debug, clap::Args)]
@@ -49,9 +47,23 @@ pub(super) async fn ask(
         without_socket: args.without_socket,
     };
     let answer: v1::Explanation = source.get("explain", &query(&question)).await?;
-    let mut answers = vec![answer];
-    while answers.len() < NODES_MAX
-        && let Some(outcome) = answers.last().and_then(|answer| answer.outcome.clone())
+    let further = go_on(answer.outcome.as_ref(), kubeconfig).await;
+    let mut answers: Vec<_> = std::iter::once(answer).chain(further).collect();
+    // Of the other backends, only the ends of their ways are shown.
+    let finish = async |other: &mut v1::Outcome| {
+        if let Some(end) = go_on(Some(other), kubeconfig).await.pop().and_then(|answer| answer.outcome) {
+            *other = end;
+        }
+    };
+    join_all(answers.iter_mut().flat_map(|answer| &mut answer.others).map(finish)).await;
+    Ok(answers)
+}
+
+/// The answers of the nodes that follow an outcome, as far as they can be asked.
+async fn go_on(first: Option<&v1::Outcome>, kubeconfig: Option<&Path>) -> Vec<v1::Explanation> {
+    let mut answers: Vec<v1::Explanation> = Vec::new();
+    while answers.len() + 1 < NODES_MAX
+        && let Some(outcome) = answers.last().map_or(first, |answer| answer.outcome.as_ref()).cloned()
         && let Some(question) = outcome.question.filter(|_| !outcome.next.is_empty())
     {
         let asked = async {
@@ -72,7 +84,7 @@ pub(super) async fn ask(
             }
         }
     }
-    Ok(answers)
+    answers
 }
 
 fn query(question: &v1::ExplainRequest) -> [(&str, &str); 3] {

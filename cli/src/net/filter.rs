@@ -2,20 +2,25 @@
 
 use std::net::IpAddr;
 
+use anyhow::{Result, ensure};
 use ipnet::IpNet;
 use serde_json::Value;
-use skep_observe::v1;
+use skep_observe::{full_name, port_name, v1};
+
+const SERVICE_FIELDS: [&str; 2] = ["service", "name"];
+const POD_FIELDS: [&str; 2] = ["pod", "receiver"];
 
 /// Only rows that have all of these. A row has what one of its parts has, such as a backend of a
 /// Service.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(next_help_heading = "Filters")]
 pub(super) struct Filter {
-    /// Only rows about this Service: NAMESPACE/NAME or NAMESPACE/NAME:PORT.
-    #[arg(long, global = true, value_name = "SERVICE")]
+    /// Only rows about this Service: [NAMESPACE/]NAME, or NAMESPACE/NAME:PORT with the name of
+    /// a port.
+    #[arg(long, global = true, value_name = "SERVICE", value_parser = |text: &str| anyhow::Ok(full_name(text)))]
     service: Option<String>,
-    /// Only rows about this pod: NAMESPACE/NAME.
-    #[arg(long, global = true, value_name = "POD")]
+    /// Only rows about this pod: [NAMESPACE/]NAME. Tables name only the pods of their own node.
+    #[arg(long, global = true, value_name = "POD", value_parser = |text: &str| anyhow::Ok(full_name(text)))]
     pod: Option<String>,
     /// Only rows with this address, or with a prefix that contains it.
     #[arg(long, global = true, value_name = "IP")]
@@ -41,13 +46,29 @@ impl Filter {
         }
     }
 
+    /// Fails if no row has a field that a filter looks at. The empty result would read as an answer.
+    pub(super) fn check(&self, rows: &[Value]) -> Result<()> {
+        let is_address = |text: &str| text.parse::<IpAddr>().is_ok() || text.parse::<IpNet>().is_ok();
+        let filters: [(&str, bool, &dyn Fn(&str, &Value) -> bool); 4] = [
+            ("service", self.service.is_some(), &|field, _| SERVICE_FIELDS.contains(&field)),
+            ("pod", self.pod.is_some(), &|field, _| POD_FIELDS.contains(&field)),
+            ("address", self.address.is_some(), &|_, value| value.as_str().is_some_and(is_address)),
+            ("port", self.port.is_some(), &|field, _| field.ends_with("port")),
+        ];
+        for (name, is_given, fits) in filters {
+            let applies = !is_given || rows.is_empty() || rows.iter().any(|row| any(row, fits));
+            ensure!(applies, "these rows name no {name}, so --{name} cannot select any: leave it out, or use `get`");
+        }
+        Ok(())
+    }
+
     pub(super) fn matches(&self, row: &Value) -> bool {
         let is = |wanted: bool, found: &dyn Fn(&str, &Value) -> bool| !wanted || any(row, found);
         let service = self.service.as_deref().unwrap_or_default();
         is(self.service.is_some(), &|field, value| {
-            matches!(field, "service" | "name") && value.as_str().is_some_and(|held| is_service(held, service))
+            SERVICE_FIELDS.contains(&field) && value.as_str().is_some_and(|held| is_service(held, service))
         }) && is(self.pod.is_some(), &|field, value| {
-            matches!(field, "pod" | "receiver") && value.as_str() == self.pod.as_deref()
+            POD_FIELDS.contains(&field) && value.as_str() == self.pod.as_deref()
         }) && is(self.address.is_some(), &|_, value| {
             self.address.is_some_and(|address| value.as_str().is_some_and(|held| is_address(held, address)))
         }) && is(self.port.is_some(), &|field, value| {
@@ -65,8 +86,9 @@ fn any(value: &Value, fits: &dyn Fn(&str, &Value) -> bool) -> bool {
     }
 }
 
-fn is_service(held: &str, wanted: &str) -> bool {
-    let held = held.strip_suffix(" (external)").unwrap_or(held);
+/// Whether a list of backends is of a Service, or of a port of it.
+pub(super) fn is_service(held: &str, wanted: &str) -> bool {
+    let held = port_name(held);
     held == wanted || held.rsplit_once(':').is_some_and(|(service, _)| service == wanted)
 }
 
@@ -79,6 +101,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_filter_that_cannot_select_is_refused() {
+        let filter = Filter { port: Some(80), ..Filter::default() };
+        let difference = json!({"key": "10.96.0.5:80/TCP", "desired": "a/web", "held": ""});
+        assert!(filter.check(&[difference]).is_err_and(|error| error.to_string().contains("--port")));
+        assert!(filter.check(&[json!({"backends": [{"port": 8080}]})]).is_ok());
+        assert!(filter.check(&[]).is_ok());
+    }
 
     #[test]
     fn a_row_has_what_its_parts_have() {

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use anyhow::{Context as _, Result};
 use skep_observe::v1;
 
+use super::filter::is_service;
 use super::translation::end;
 
 /// `NAMESPACE/NAME[:PORT]`, `ADDRESS[:PORT[/PROTOCOL]]`, or `node:PORT` for a node port.
@@ -19,9 +20,8 @@ pub(super) fn services(rows: Vec<v1::Service>, target: &str) -> Result<Vec<v1::S
 /// By row, `ADDRESS`, `ADDRESS:PORT`, Service or pod.
 pub(super) fn backends(rows: Vec<v1::Backend>, target: &str) -> Vec<v1::Backend> {
     let is = |row: &v1::Backend| {
-        let held = row.service.strip_suffix(" (external)").unwrap_or(&row.service);
-        let service = held.rsplit_once(':').map_or(held, |(service, _)| service);
-        [held, service, &row.address, &row.pod].contains(&target)
+        is_service(&row.service, target)
+            || [&row.address, &row.pod].iter().any(|held| *held == target)
             || row.row.to_string() == target
             || end(&row.address, row.port) == target
     };
@@ -30,11 +30,7 @@ pub(super) fn backends(rows: Vec<v1::Backend>, target: &str) -> Vec<v1::Backend>
 
 /// By Service or address.
 pub(super) fn maglev(rows: Vec<v1::Maglev>, target: &str) -> Vec<v1::Maglev> {
-    let is = |row: &v1::Maglev| {
-        let held = row.service.strip_suffix(" (external)").unwrap_or(&row.service);
-        held == target || row.address == target || held.rsplit_once(':').is_some_and(|(service, _)| service == target)
-    };
-    rows.into_iter().filter(is).collect()
+    rows.into_iter().filter(|row| is_service(&row.service, target) || row.address == target).collect()
 }
 
 /// By `ADDRESS`, `NAMESPACE/NAME`, or interface name.
@@ -56,7 +52,7 @@ pub(super) fn remotes(rows: Vec<v1::Remote>, target: &str) -> Vec<v1::Remote> {
 
 enum ServiceTarget<'a> {
     Name(&'a str),
-    Frontend { address: Ipv4Addr, port: Option<u32>, protocol: Option<&'a str> },
+    Frontend { address: IpAddr, port: Option<u32>, protocol: Option<&'a str> },
 }
 
 impl<'a> ServiceTarget<'a> {
@@ -67,9 +63,12 @@ impl<'a> ServiceTarget<'a> {
             }
             _ => (target, None),
         };
-        let (host, port) = rest.split_once(':').map_or((rest, None), |(host, port)| (host, Some(port)));
+        let (host, port) = match rest.rsplit_once(':') {
+            Some((host, port)) if rest.parse::<IpAddr>().is_err() => (host.trim_matches(['[', ']']), Some(port)),
+            _ => (rest, None),
+        };
         let address = match host {
-            "node" => Some(Ipv4Addr::UNSPECIFIED),
+            "node" => Some(Ipv4Addr::UNSPECIFIED.into()),
             other => other.parse().ok(),
         };
         let Some(address) = address else { return Ok(ServiceTarget::Name(target)) };
@@ -79,11 +78,7 @@ impl<'a> ServiceTarget<'a> {
 
     fn matches(&self, row: &v1::Service) -> bool {
         match self {
-            ServiceTarget::Name(name) => {
-                // All backend lists of a Service, including the one for external clients.
-                let held = row.name.strip_suffix(" (external)").unwrap_or(&row.name);
-                held == *name || held.rsplit_once(':').is_some_and(|(service, _)| service == *name)
-            }
+            ServiceTarget::Name(name) => is_service(&row.name, name),
             ServiceTarget::Frontend { address, port, protocol } => {
                 row.address.parse() == Ok(*address)
                     && port.is_none_or(|port| row.port == port)
@@ -155,12 +150,15 @@ mod tests {
             row("a/web:http", "0.0.0.0", 30080, "TCP"),
             row("a/web:dns", "10.96.0.5", 53, "UDP"),
             row("a/web2", "10.96.0.6", 80, "TCP"),
+            row("a/web2 (IPv6)", "fd00::6", 80, "TCP"),
         ];
         let count = |target: &str| services(rows.clone(), target).unwrap().len();
         for (target, expected) in [
             ("a/web", 3),
             ("a/web:http", 2),
-            ("a/web2", 1),
+            ("a/web2", 2),
+            ("fd00::6", 1),
+            ("[fd00::6]:80/TCP", 1),
             ("a/none", 0),
             ("10.96.0.5", 2),
             ("10.96.0.5:53", 1),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use jiff::{SignedDuration, Timestamp};
-use skep_observe::v1;
+use skep_observe::{full_name, port_name, v1};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::explain::ExplainArgs;
@@ -88,12 +88,6 @@ async fn wait(until: Option<Instant>) {
     }
 }
 
-/// With the namespace `default` if there is none. Addresses stay as they are.
-fn full_name(name: &str) -> String {
-    let is_full = name.contains('/') || name.parse::<std::net::IpAddr>().is_ok();
-    if is_full { name.to_owned() } else { format!("default/{name}") }
-}
-
 /// Where the connection goes to.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Target {
@@ -117,7 +111,7 @@ impl Target {
             },
         };
         let is_wanted = |row: &&v1::Service| {
-            let held = row.name.strip_suffix(" (external)").unwrap_or(&row.name);
+            let held = port_name(&row.name);
             let (service, name) = held.split_once(':').unwrap_or((held, ""));
             let is_port = |port: &String| port == name || *port == row.port.to_string();
             (service == host || row.address == host) && port.as_ref().is_none_or(is_port)

@@ -69,12 +69,11 @@ impl Printer {
         if self.filter.is_empty() {
             return self.print(&rows, || table(rows));
         }
-        let mut chosen = Vec::new();
-        for row in rows {
-            if self.filter.matches(&serde_json::to_value(row).context("encode as JSON")?) {
-                chosen.push(row.clone());
-            }
-        }
+        let values: Vec<_> =
+            rows.iter().map(serde_json::to_value).collect::<Result<_, _>>().context("encode as JSON")?;
+        self.filter.check(&values)?;
+        let matching = rows.iter().zip(&values).filter(|(_, value)| self.filter.matches(value));
+        let chosen: Vec<T> = matching.map(|(row, _)| row.clone()).collect();
         self.print(&chosen, || table(&chosen))
     }
 

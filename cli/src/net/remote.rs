@@ -1,8 +1,10 @@
 //! Another node, by way of the API server.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use futures::future::join_all;
 use futures::{AsyncBufReadExt as _, StreamExt as _};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Api, ListParams};
@@ -16,6 +18,8 @@ use super::flows::Batches;
 
 /// Events that are printed at once.
 const BATCH_MAX: usize = 1024;
+/// How long another node has for its answer.
+pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A node whose kubelet API the API server forwards requests to (`nodes/proxy`).
 pub(super) struct RemoteNode {
@@ -59,7 +63,8 @@ impl RemoteNode {
         let port = wanted.port.to_string();
         let query = [("pod", &wanted.pod), ("service", &wanted.service), ("port", &port), ("verdict", &wanted.verdict)];
         let request = self.request("flows", &query.map(|(name, value)| (name, value.as_str())))?;
-        let lines = self.client.request_stream(request).await;
+        let lines = tokio::time::timeout(PATIENCE, self.client.request_stream(request)).await;
+        let lines = lines.ok().with_context(|| format!("node {} does not answer", self.name))?;
         let lines = lines.with_context(|| format!("ask node {} for its flows", self.name))?.lines();
         let event = |line: std::io::Result<String>| Ok(serde_json::from_str(&line?)?);
         Ok(lines.map(event).ready_chunks(BATCH_MAX).map(|batch| batch.into_iter().collect()).boxed())
@@ -92,15 +97,12 @@ impl RemoteNode {
         let nodes = Api::<Node>::all(client.clone()).list(&ListParams::default()).await.context("list the nodes")?;
         let names: Vec<String> = nodes.items.iter().map(ResourceExt::name_any).collect();
         ensure!(own.is_empty() || names.iter().any(|name| name == own), "the kubeconfig is for another cluster");
-        let mut followed = Vec::new();
-        for name in names.into_iter().filter(|name| name != own) {
-            let node = Self { client: client.clone(), name: name.clone() };
-            match node.watch_flows(wanted).await {
-                Ok(batches) => followed.push((name, batches)),
-                Err(error) => eprintln!("skep: {error:#}"),
-            }
-        }
-        Ok(followed)
+        let follow = async |name: String| {
+            let batches = Self { client: client.clone(), name: name.clone() }.watch_flows(wanted).await;
+            Some((name, batches.inspect_err(|error| eprintln!("skep: {error:#}")).ok()?))
+        };
+        let followed = join_all(names.into_iter().filter(|name| name != own).map(follow)).await;
+        Ok(followed.into_iter().flatten().collect())
     }
 
     fn request(&self, noun: &str, query: &[(&str, &str)]) -> Result<http::Request<Vec<u8>>> {
@@ -122,5 +124,7 @@ async fn client(kubeconfig: Option<&Path>) -> Result<Client> {
     };
     // There may be no flows for a long time.
     config.read_timeout = None;
+    // A node that is down is a 503, which the client would repeat for minutes.
+    config.default_retry = false;
     Ok(Client::try_from(config)?)
 }

@@ -316,8 +316,11 @@ impl<'a> Explainer<'a> {
 
     /// Whether an address is on this node.
     fn is_here(&self, address: IpAddr) -> Result<bool, Error> {
-        let key = address.into();
-        Ok(self.kernel.maps.endpoints.get(&key)?.is_some() || self.kernel.maps.node_addresses.get(&key)?.is_some())
+        let (maps, key) = (&self.kernel.maps, address.into());
+        // An address of the node's range is here even if no pod has it.
+        let owner = maps.ipcache.get(&skep_abi::PrefixKey { bits: 128, addr: key })?.map_or(key, |range| range.node);
+        let is_own = |address| maps.node_addresses.get(&address).map(|found| found.is_some());
+        Ok(maps.endpoints.get(&key)?.is_some() || is_own(key)? || (!owner.is_none() && is_own(owner)?))
     }
 
     fn endpoint(&self, address: IpAddr) -> Result<Option<Endpoint>, Error> {

@@ -176,9 +176,9 @@ impl Names<'_> {
                 "UDP" => Target { address: row.address, port: row.port, proto: PROTO_UDP },
                 _ => continue,
             };
-            let held = row.name.strip_suffix(" (external)").unwrap_or(&row.name);
-            let (service, port_name) = held.split_once(':').unwrap_or((held, ""));
-            let is_port = port.is_none_or(|port| port == port_name || port.parse() == Ok(target.port));
+            let held = port_name(&row.name);
+            let (service, own_port) = held.split_once(':').unwrap_or((held, ""));
+            let is_port = port.is_none_or(|port| port == own_port || port.parse() == Ok(target.port));
             if service == name && is_port && proto.is_none_or(|proto| proto == target.proto) {
                 found.push(target);
             }
@@ -217,16 +217,23 @@ fn only_port(targets: Vec<Target>, text: &str) -> Result<Vec<Target>, ExplainErr
 }
 
 fn unknown(text: &str, kind: &str) -> ExplainError {
-    ExplainError::Question(format!("this node knows no {kind} {text}: give an address"))
+    ExplainError::Question(format!(
+        "this node's tables have no {kind} {text}: check the name and the port, or give an address"
+    ))
 }
 
 fn number(port: &str, text: &str) -> Result<u16, ExplainError> {
     port.parse().map_err(|_| ExplainError::Question(format!("{port:?} in {text} is not a port")))
 }
 
-/// With the namespace `default` if there is none.
-fn full_name(name: &str) -> String {
-    if name.contains('/') { name.to_owned() } else { format!("default/{name}") }
+/// `NAMESPACE/NAME[:PORT]` of a list of backends, without ` (external)` and ` (IPv6)`.
+pub fn port_name(list: &str) -> &str {
+    list.split_once(" (").map_or(list, |(name, _)| name)
+}
+
+/// With the namespace `default` if there is none. Addresses stay as they are.
+pub fn full_name(name: &str) -> String {
+    if name.contains('/') || name.parse::<IpAddr>().is_ok() { name.to_owned() } else { format!("default/{name}") }
 }
 
 /// `HOST/PROTOCOL`. A Service may be called `default/tcp`.

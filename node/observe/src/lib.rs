@@ -28,7 +28,7 @@ pub mod v1 {
 }
 
 pub use client::{ClientError, connect};
-pub use explain::{ExplainError, FindPod, explain};
+pub use explain::{ExplainError, FindPod, explain, full_name, port_name};
 pub use nouns::{Query, get};
 pub use service::InspectService;
 pub use skep_bpf::{Inspector, Surroundings, pin_dir};

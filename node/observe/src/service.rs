@@ -161,7 +161,10 @@ impl InspectService {
         let name = noun.to_owned();
         let found = self.read(move |kernel| nouns::get(kernel, &name, &query, true)).await?;
         found.ok_or_else(|| {
-            Status::not_found(format!("this node has no `skep net {noun}`, or nothing that it can list"))
+            Status::not_found(match noun {
+                "entries" => "no map of this name has elements that can be listed: see skep net map list".to_owned(),
+                _ => format!("this node has no `skep net {noun}`"),
+            })
         })
     }
 

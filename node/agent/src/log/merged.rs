@@ -141,7 +141,8 @@ impl Source {
     /// The next wanted line. `None` at the current end of the newest file.
     fn next(&mut self, filter: &Filter) -> Option<Line> {
         loop {
-            let line = self.line(filter.since)?;
+            // A container may end without a line break. For a follower, the rest may yet come.
+            let line = self.line(filter.since).or_else(|| self.partial.take_if(|_| !filter.follow))?;
             let wanted = filter.since.is_none_or(|since| line.time >= since)
                 && filter.pattern.as_ref().is_none_or(|pattern| pattern.is_match(&line.text));
             if wanted {
@@ -308,6 +309,14 @@ mod tests {
         let labels = |labels: &BTreeMap<String, String>| labels.contains_key("app");
         let one = Filter { labels: Box::new(labels), pattern: Some(Regex::new("[37]$").unwrap()), ..filter() };
         assert_eq!(texts(root.path(), one).await, ["a line 3", "a line 7"]);
+    }
+
+    #[tokio::test]
+    async fn the_last_line_needs_no_line_break() {
+        let root = tempfile::tempdir().unwrap();
+        add(root.path(), "n_a_u/main/0.log", []);
+        fs::write(root.path().join("n_a_u/main/0.log"), "1970-01-01T00:00:01Z stdout P fatal\n").unwrap();
+        assert_eq!(texts(root.path(), filter()).await, ["a fatal"]);
     }
 
     #[tokio::test]

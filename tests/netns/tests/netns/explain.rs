@@ -332,3 +332,13 @@ fn an_explanation_changes_nothing() {
         assert_eq!(*before, after, "{map}");
     }
 }
+
+/// As for a backend whose pod is gone.
+#[test]
+fn an_address_without_a_pod_is_refused_by_the_node_that_has_its_range() {
+    let stage = Stage::new(Native);
+    stage.with_explainers(|explainers| {
+        let answer = stage.compare(explainers, "no pod", Caller::Pod, ([10, 42, 2, 99], 80).into(), false);
+        assert_eq!((answer.outcome.reason.as_str(), answer.outcome.next), ("no_route", None));
+    });
+}

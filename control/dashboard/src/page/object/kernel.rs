@@ -52,7 +52,8 @@ struct Stats {
     connections: u64,
     refused: u64,
     retransmits: u64,
-    connect_latency_us: Latency,
+    /// `None` until a connection was established.
+    connect_latency_us: Option<Latency>,
 }
 
 #[derive(Default, Deserialize)]
@@ -157,10 +158,8 @@ fn rows(node: &str, report: &Result<Report, ApiError>) -> Markup {
                     },
                     None => span.none { "–" },
                 } }
-                td data-label="Connect time" { @match stats.filter(|stats| stats.connections > 0) {
-                    Some(stats) => {
-                        (duration(stats.connect_latency_us.p50 as u64)) ", 1 % over " (duration(stats.connect_latency_us.p99 as u64))
-                    },
+                td data-label="Connect time" { @match stats.and_then(|stats| stats.connect_latency_us.as_ref()) {
+                    Some(latency) => { (duration(latency.p50 as u64)) ", 1 % over " (duration(latency.p99 as u64)) },
                     None => span.none { "–" },
                 } }
             }
@@ -187,6 +186,12 @@ fn or_nothing(text: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_service_without_a_connection_has_figures() {
+        let text = r#"[{"service": "a/web", "refused": 2, "connect_latency_us": null}]"#;
+        assert!(serde_json::from_str::<Vec<Stats>>(text).is_ok_and(|stats| stats[0].refused == 2));
+    }
 
     #[test]
     fn ports_may_have_no_name() {
