@@ -30,10 +30,10 @@ impl Install {
     /// The directory is not writable.
     pub fn install_plugins(&self, program: &Path) -> io::Result<()> {
         fs::create_dir_all(&self.bin_dir)?;
-        for name in [PLUGIN, LOOPBACK] {
-            install(program, &self.bin_dir.join(name))?;
-        }
-        Ok(())
+        let plugin = self.bin_dir.join(PLUGIN);
+        install(program, &plugin)?;
+        // On another file system than the program's, one copy is enough.
+        install(&plugin, &self.bin_dir.join(LOOPBACK))
     }
 
     /// Writes the network configuration. From then on the runtime reports that its network is
@@ -84,6 +84,17 @@ fn install(program: &Path, to: &Path) -> io::Result<()> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn both_plugins_are_one_file() {
+        use std::os::unix::fs::MetadataExt as _;
+        let dir = tempfile::tempdir().unwrap();
+        let install = Install { bin_dir: dir.path().into(), conf_dir: "".into(), socket: "".into() };
+        // No directory can have a link to this file.
+        install.install_plugins(Path::new("/proc/version")).unwrap();
+        let [plugin, loopback] = [PLUGIN, LOOPBACK].map(|name| fs::metadata(dir.path().join(name)).unwrap().ino());
+        assert_eq!(plugin, loopback);
+    }
 
     #[test]
     fn installed_published_withdrawn_and_again() {
