@@ -78,9 +78,9 @@ impl Driver {
         let client = crate::client(&self.kubeconfig).await?;
         let held = Api::<ResourceClaim>::namespaced(client, &claim.namespace).get(&claim.name).await?;
         let allocated = held.status.unwrap().allocation.unwrap().devices.unwrap();
-        let text =
+        let mut text =
             allocated.config.into_iter().flatten().map(|config| config.opaque.unwrap().parameters.0["text"].clone());
-        let text = text.last().and_then(|text| text.as_str().map(str::to_owned)).unwrap_or_default();
+        let text = text.next_back().and_then(|text| text.as_str().map(str::to_owned)).unwrap_or_default();
         let (mut described, mut devices) = (Vec::new(), Vec::new());
         for result in allocated.results.unwrap() {
             let (name, file) = (&result.device, self.file(&result.device));
