@@ -1,7 +1,6 @@
 //! The dashboard's pages in a cluster with many pods.
 
 use std::path::Path;
-use std::time::Instant;
 
 use anyhow::Result;
 use http::Method;
@@ -21,10 +20,6 @@ pub(crate) async fn run(skep: &Path, count: usize, connections: usize) -> Result
     wait_until_idle(&mut connections[0]).await?;
     load::run(&server, &connections, (0, count), |number| pods().write(Method::POST, number, "")).await?;
     tokio::time::sleep(IDLE_WAIT).await;
-    // The first viewer starts the watches that all others share.
-    let began = Instant::now();
-    connections[0].read(OVERVIEW).await?;
-    row("", "dashboard_first_viewer", Unit::Milliseconds, &[began.elapsed().as_secs_f64() * 1e3]);
     for (metric, path) in [("dashboard_overview", OVERVIEW), ("dashboard_pods", "/ui/pods")] {
         row("", metric, Unit::Milliseconds, &lists(&mut connections[0], path).await?.1);
     }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use futures::StreamExt as _;
-use nix::sys::socket::{setsockopt, sockopt::Linger};
+use nix::sys::socket::{Backlog, listen, setsockopt, sockopt::Linger};
 use skep_benchmark::{Row, Turns, Unit, World};
 use skep_netmodel::Protocol;
 use skep_netns::{Cluster, Setup, cluster_ip, ignore_sock_ops, service, take_cpu};
@@ -93,6 +93,8 @@ async fn watch(routes: axum::Router) -> Result<()> {
 /// Accepts connections and closes them, until the process ends.
 fn start_server(urgent: bool) -> Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
+    // The client has the CPU for a whole turn. With a full queue, it would wait a second.
+    listen(&listener, Backlog::MAXCONN)?;
     std::thread::spawn(move || -> Result<()> {
         if urgent {
             take_cpu()?;
