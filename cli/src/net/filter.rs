@@ -46,7 +46,8 @@ impl Filter {
         }
     }
 
-    /// Fails if no row has a field that a filter looks at. The empty result would read as an answer.
+    /// Fails if no row has a field that a filter looks at. The empty result would read as an
+    /// answer.
     pub(super) fn check(&self, rows: &[Value]) -> Result<()> {
         let is_address = |text: &str| text.parse::<IpAddr>().is_ok() || text.parse::<IpNet>().is_ok();
         let filters: [(&str, bool, &dyn Fn(&str, &Value) -> bool); 4] = [

@@ -16,8 +16,8 @@
 //! containers and probes. One each for the node's status, its lease, evictions, the watch of
 //! Services, events, log rotation, the registration of drivers and that of device plugins, the
 //! devices of each such plugin, CSI volumes that no pod uses any more, the node's shutdown, and the
-//! HTTPS server. Channels: a bounded queue of events, which drops what does not fit; a watch channel
-//! with the desired state of each pod; a [`tokio::sync::Notify`] that wakes each worker.
+//! HTTPS server. Channels: a bounded queue of events, which drops what does not fit; a watch
+//! channel with the desired state of each pod; a [`tokio::sync::Notify`] that wakes each worker.
 
 mod agent;
 mod allocation;

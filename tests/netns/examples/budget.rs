@@ -34,8 +34,8 @@ struct Traffic {
     services: [SocketAddr; 2],
     listener: TcpListener,
     backend: UdpSocket,
-    /// Clients and their servers: from outside to the node port, from a pod to the outside, and from
-    /// the node to its pod.
+    /// Clients and their servers: from outside to the node port, from a pod to the outside, and
+    /// from the node to its pod.
     flows: [(UdpSocket, UdpSocket); 3],
 }
 

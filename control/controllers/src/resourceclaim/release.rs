@@ -70,8 +70,8 @@ fn plan(observed: &Observed) -> Plan {
     let claim = observed.claim.as_ref();
     let is_deleted = claim.metadata.deletion_timestamp.is_some();
     let has_shrunk = observed.consumers.len() < consumers(claim).len();
-    // Without the finalizer, somebody else has allocated the claim. And the scheduler adds it before
-    // it writes the allocation, so an unused claim keeps it until it is deleted.
+    // Without the finalizer, somebody else has allocated the claim. And the scheduler adds it
+    // before it writes the allocation, so an unused claim keeps it until it is deleted.
     let is_ours = claim.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER);
     let is_released = is_ours && observed.consumers.is_empty() && (has_shrunk || is_deleted);
     let mut status = claim.status.clone().unwrap_or_default();
