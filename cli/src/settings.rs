@@ -346,6 +346,7 @@ struct Eviction {
     eviction_pressure_transition_period: Duration,
     /// Remove unused images when more of the disk is in use, in percent. 100 never does.
     #[arg(long, default_value_t = 85, value_parser = clap::value_parser!(u8).range(..=100), value_name = "PERCENT")]
+    #[arg(overrides_with = "image_gc_high_threshold")]
     image_gc_high_threshold: u8,
     /// Remove them until less of it is in use.
     #[arg(long, default_value_t = 80, value_parser = clap::value_parser!(u8).range(..=100), value_name = "PERCENT")]
@@ -363,8 +364,10 @@ impl Eviction {
         if options.image_gc_low_percent > options.image_gc_high_percent {
             bail!("--image-gc-low-threshold must not be above --image-gc-high-threshold");
         }
-        options.thresholds.retain(|usual| self.eviction_hard.iter().all(|given| given.signal != usual.signal));
-        options.thresholds.extend(&self.eviction_hard);
+        for given in &self.eviction_hard {
+            options.thresholds.retain(|earlier| earlier.signal != given.signal);
+            options.thresholds.push(*given);
+        }
         for soft in &self.eviction_soft {
             let time = self.eviction_soft_grace_period.iter().find(|(signal, _)| *signal == soft.signal);
             let signal = soft.signal;

@@ -18,6 +18,10 @@ use crate::{Netns, Process, VethEnd, cgroup2_root, connect, wait_until};
 
 /// The image of the pause container, which the demo builds.
 pub(crate) const PAUSE: &str = "docker.io/library/skep-pause:1";
+/// These nodes share their disk with everything else on the machine. With the defaults, they would
+/// run no pod on a large disk that is nine tenths full.
+pub(crate) const SHARED_DISK: [&str; 2] =
+    ["--eviction-hard=nodefs.available<100Mi,nodefs.inodesFree<1000", "--image-gc-high-threshold=100"];
 /// The node's address on its link.
 pub const NODE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 /// A host outside the cluster on the same link.
@@ -292,7 +296,8 @@ fn spawn(name: &str, artifacts: &Artifacts, netns: &Path, listen: SocketAddr, op
     let mut command = Command::new(&artifacts.skep);
     command.arg("up").args(["--name", name]).arg("--netns").arg(netns).arg("--state-dir").arg(state_dir(name));
     command.args(["--node-ip", &NODE.to_string(), "--link", LINK, "--listen", &listen.to_string()]);
-    command.arg("--kubeconfig").arg(kubeconfig(name)).args(["--sandbox-image", PAUSE]).args(options);
+    command.arg("--kubeconfig").arg(kubeconfig(name)).args(["--sandbox-image", PAUSE]);
+    command.args(SHARED_DISK).args(options);
     for archive in &artifacts.images {
         command.arg("--image").arg(archive);
     }

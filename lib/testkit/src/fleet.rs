@@ -440,7 +440,8 @@ impl Fleet {
         let addresses = self.record.addresses(self.record.number(node)?);
         command.args(["--link", switch::LINK, "--node-ip", &addresses]);
         command.args(["--service-cidr", &self.record.options.family.service_cidr()]);
-        command.args(["--sandbox-image", cluster::PAUSE]).args(&self.record.options.node_args);
+        command.args(["--sandbox-image", cluster::PAUSE]).args(cluster::SHARED_DISK);
+        command.args(&self.record.options.node_args);
         for archive in &self.artifacts.images {
             command.arg("--image").arg(archive);
         }

@@ -49,6 +49,8 @@ impl Site {
         let socket = self.containerd.as_ref().unwrap().socket().to_owned();
         let mut options = Options::new("node", "127.0.0.1".parse().unwrap(), self.root(), socket);
         options.cgroup_parent.clone_from(&self.cgroup);
+        // However full this machine's disk is, the pods run.
+        (options.eviction.thresholds, options.eviction.image_gc_high_percent) = (Vec::new(), 100);
         let stop = CancellationToken::new();
         let task = tokio::spawn(skep_agent::run(options, api.client(), stop.clone()));
         Agent { stop, task }
