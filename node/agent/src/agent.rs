@@ -105,10 +105,11 @@ pub async fn run_with(
     let gone = Arc::new(Notify::new());
     tracing::info!(node = context.options.node_name, port, "node registered");
     tasks.spawn(keep_lease(context.clone(), uid.subscribe(), stop.clone()));
-    tasks.spawn(watch_presence(watches.node, Arc::clone(&gone), stop.clone()));
+    let (sees, seen) = watch::channel(None);
+    tasks.spawn(watch_presence(watches.node, Arc::clone(&gone), sees, stop.clone()));
     tasks.spawn(plugins::run(context.clone(), stop.clone()));
     tasks.spawn(volume::release_volumes(context.clone(), stop.clone()));
-    let reporter = StatusReporter { context: context.clone(), machine, node, port, gone, uid };
+    let reporter = StatusReporter { context: context.clone(), machine, node, port, gone, seen, uid };
     let (reports, ends) = (stop.clone(), stop.clone());
     let mut reporter = tokio::spawn(async move {
         let outcome = reporter.run(reports).await;

@@ -39,6 +39,8 @@ pub(crate) struct StatusReporter {
     pub(crate) port: i32,
     /// Notified when the Node is missing.
     pub(crate) gone: Arc<Notify>,
+    /// The status that the API has. The control plane changes it when it misses the node.
+    pub(crate) seen: watch::Receiver<Option<NodeStatus>>,
     /// The Node's current UID, for objects that it owns.
     pub(crate) uid: watch::Sender<String>,
 }
@@ -76,18 +78,20 @@ impl StatusReporter {
     /// The Node was deleted, and its pod CIDR now belongs to another node.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), PodCidrTaken> {
         let mut written = Timestamp::UNIX_EPOCH;
-        let mut was_ready = false;
+        let (mut sent, mut was_ready) = (None, false);
         let context = self.context.clone();
         let shutdown = &context.options.shutdown.begin;
         loop {
             let health = self.observe().await;
             let now = Timestamp::now();
+            if self.is_overwritten() {
+                sent = None;
+            }
             let status = self.status(&health, now);
-            if !is_unchanged(self.node.status.as_ref(), &status) || now.duration_since(written) >= REPORT {
+            if sent != Some(own_part(&status)) || now.duration_since(written) >= REPORT {
                 match self.write(&status).await {
                     Ok(node) => {
-                        self.node = node;
-                        written = now;
+                        (self.node, sent, written) = (node, Some(own_part(&status)), now);
                         self.report_ready(was_ready, health.ready);
                         was_ready = health.ready;
                     }
@@ -110,6 +114,16 @@ impl StatusReporter {
                 }
             }
         }
+    }
+
+    /// Whether somebody else has changed what this node wrote last.
+    fn is_overwritten(&mut self) -> bool {
+        let seen = self.seen.borrow_and_update();
+        let is_other = seen.has_changed() && seen.as_ref().map(own_part) != self.node.status.as_ref().map(own_part);
+        if is_other {
+            self.node.status.clone_from(&seen);
+        }
+        is_other
     }
 
     /// Returns whether the Node object is a new one. The watch may have reported a time before the
@@ -294,30 +308,15 @@ fn image(image: v1::Image) -> ContainerImage {
     }
 }
 
-/// Whether two statuses are equal except for the time of the last heartbeat.
-fn is_unchanged(held: Option<&NodeStatus>, new: &NodeStatus) -> bool {
-    let Some(held) = held else { return false };
-    let plain = |status: &NodeStatus| {
-        let mut conditions = status.conditions.clone().unwrap_or_default();
-        conditions.retain(|condition| OWNED.contains(&condition.type_.as_str()));
-        conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
-        conditions.iter_mut().for_each(|condition| condition.last_heartbeat_time = None);
-        let status = NodeStatus { conditions: None, ..status.clone() };
-        (serde_json::to_value(&status).ok(), serde_json::to_value(&conditions).ok())
-    };
-    // Fields that others have added do not count.
-    let own = NodeStatus {
-        conditions: held.conditions.clone(),
-        addresses: held.addresses.clone(),
-        capacity: held.capacity.clone(),
-        allocatable: held.allocatable.clone(),
-        daemon_endpoints: held.daemon_endpoints.clone(),
-        images: held.images.clone(),
-        node_info: held.node_info.clone(),
-        volumes_in_use: held.volumes_in_use.clone(),
-        ..NodeStatus::default()
-    };
-    plain(&own) == plain(new)
+/// What a node writes of its status, without times.
+fn own_part(status: &NodeStatus) -> NodeStatus {
+    let mut conditions = status.conditions.clone().unwrap_or_default();
+    conditions.retain(|condition| OWNED.contains(&condition.type_.as_str()));
+    conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
+    for condition in &mut conditions {
+        (condition.last_heartbeat_time, condition.last_transition_time) = (None, None);
+    }
+    NodeStatus { conditions: Some(conditions), volumes_attached: None, ..status.clone() }
 }
 
 const OWNED: [&str; 4] = ["MemoryPressure", "DiskPressure", "PIDPressure", "Ready"];
