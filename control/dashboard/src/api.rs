@@ -1,5 +1,7 @@
 //! Requests to the API, as the user of a page.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full};
@@ -16,6 +18,8 @@ const JSON: &str = "application/json";
 const DISCOVERY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 
+/// How long a page waits for a node.
+const NODE_PATIENCE: Duration = Duration::from_secs(10);
 /// The name by which managed fields and the audit log know these requests.
 const USER_AGENT: &str = "skep-dashboard";
 
@@ -115,7 +119,8 @@ impl Api {
 
     /// Reads a table of a node's kernel, as `skep net NOUN list -o json` prints it.
     pub(crate) async fn kernel<T: DeserializeOwned>(&self, node: &str, noun: &str) -> Result<T, ApiError> {
-        self.get(&kernel_path(node, noun)).await
+        let answer = tokio::time::timeout(NODE_PATIENCE, self.get(&kernel_path(node, noun))).await;
+        answer.map_err(|_| ApiError::new(StatusCode::GATEWAY_TIMEOUT, "The node does not answer."))?
     }
 
     /// Reads a stream.

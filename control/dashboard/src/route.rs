@@ -93,7 +93,9 @@ async fn show(visit: &Visit, segments: &[&str]) -> Result<Response<Body>, ApiErr
     match tab {
         "" => page::object::show(visit, kind, namespace, name).await,
         "yaml" => page::yaml::show(visit, kind, namespace, name).await,
-        "delete" => page::action::ask(visit, kind, namespace, name),
+        "delete" => page::action::ask(visit, kind, (namespace, name), tab),
+        "scale" if kind.is_scalable() => page::action::ask(visit, kind, (namespace, name), tab),
+        "restart" if kind.is_restartable() => page::action::ask(visit, kind, (namespace, name), tab),
         "logs" if kind.plural == "pods" => page::log::show(visit, namespace, name).await,
         "shell" if kind.plural == "pods" => page::shell::show(visit, namespace, name).await,
         _ => Err(no_such_page()),

@@ -32,14 +32,15 @@ pub(super) async fn buttons(visit: &Visit, kind: &Kind<'_>, namespace: &str, obj
     html! {
         div.actions {
             @if kind.is_scalable() && scales {
-                form method="post" action=(path("scale")) {
+                form action=(path("scale")) {
+                    input type="hidden" name="namespace" value=(visit.namespace.as_deref().unwrap_or_default());
                     label for="replicas" { "Replicas" }
                     input #replicas name="replicas" type="number" min="0" max="100000" required
                         value=(object["spec"]["replicas"]);
-                    button { "Scale" }
+                    button { "Scale…" }
                 }
             }
-            @if kind.is_restartable() && patches { (button(&path("restart"), "Restart")) }
+            @if kind.is_restartable() && patches { a.button href=(path("restart")) { "Restart…" } }
             @if kind.plural == "cronjobs" && patches {
                 @if object["spec"]["suspend"] == true { (button(&path("resume"), "Resume")) }
                 @else { (button(&path("suspend"), "Suspend")) }
@@ -53,21 +54,45 @@ pub(super) async fn buttons(visit: &Visit, kind: &Kind<'_>, namespace: &str, obj
     }
 }
 
-/// The question before an object is deleted.
-pub(crate) fn ask(visit: &Visit, kind: &Kind<'_>, namespace: &str, name: &str) -> Result<Response<Body>, ApiError> {
+/// The question before an object is deleted, scaled or restarted.
+pub(crate) fn ask(
+    visit: &Visit,
+    kind: &Kind<'_>,
+    (namespace, name): (&str, &str),
+    action: &str,
+) -> Result<Response<Body>, ApiError> {
     let page = visit.link(&kind.page_path(namespace, name));
     let content = html! {
-        (head(visit, kind, namespace, name, "delete"))
-        form.question method="post" action=(visit.link("delete")) {
-            h2 { "Delete this " (kind.kind) "?" }
-            p {
-                (consequence(kind)) " This cannot be undone."
+        (head(visit, kind, namespace, name, action))
+        form.question method="post" action=(visit.link(action)) {
+            @match action {
+                "scale" => {
+                    @let replicas = replicas(&visit.query)?;
+                    h2 { "Scale this " (kind.kind) " to " (replicas) "?" }
+                    p { "Pods are started or stopped until there are so many." }
+                    input type="hidden" name="replicas" value=(replicas);
+                    button { "Scale " (name) }
+                },
+                "restart" => {
+                    h2 { "Restart this " (kind.kind) "?" }
+                    p { "New pods take the place of all its pods, as in an update." }
+                    button { "Restart " (name) }
+                },
+                _ => {
+                    h2 { "Delete this " (kind.kind) "?" }
+                    p { (consequence(kind)) " This cannot be undone." }
+                    button.danger { "Delete " (name) }
+                },
             }
-            button.danger { "Delete " (name) }
             a.button href=(page) autofocus { "Keep it" }
         }
     };
     Ok(Page { title: name, section: kind.section(), content }.render(visit))
+}
+
+fn replicas(form: &Query) -> Result<u32, ApiError> {
+    let wrong = |_| ApiError::new(StatusCode::BAD_REQUEST, "Replicas must be a whole number, 0 or more.");
+    form.get("replicas").parse().map_err(wrong)
 }
 
 fn consequence(kind: &Kind<'_>) -> &'static str {
@@ -99,9 +124,7 @@ pub(crate) async fn perform(
             return Ok(answer::redirect(&visit.list_link(kind)));
         }
         "scale" if kind.is_scalable() => {
-            let replicas: u32 =
-                form.get("replicas").parse().map_err(|error| ApiError::new(StatusCode::BAD_REQUEST, error))?;
-            visit.api.patch(&format!("{path}/scale"), &json!({"spec": {"replicas": replicas}})).await?;
+            visit.api.patch(&format!("{path}/scale"), &json!({"spec": {"replicas": replicas(form)?}})).await?;
             "scaled"
         }
         "restart" if kind.is_restartable() => {

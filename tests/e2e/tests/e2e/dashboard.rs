@@ -132,6 +132,8 @@ async fn click_through(test: &TestCluster) -> Result<()> {
     browser.page.goto(&format!("{server}/ui/deployments/default/echo")).await?;
     browser.run("document.querySelector('#replicas').value = 4").await?;
     browser.click("form[action*='/scale'] button").await?;
+    browser.wait_for(".question", "Scale this Deployment to 4?").await?;
+    browser.click(".question button").await?;
     browser.wait_for("[role=status]", "The number of replicas is set").await?;
     test.wait_for(&["deployment", "echo", "-o", "jsonpath={.status.readyReplicas}"], |ready| ready == "4")?;
     browser.wait_for("#live", "4").await?;

@@ -70,6 +70,17 @@ struct Report {
     stats: Vec<Stats>,
 }
 
+impl Report {
+    /// The differences of a port, and those of ports that have no row because they are missing.
+    fn differences_of(&self, entry: &Entry) -> Vec<&Difference> {
+        let is_of = |one: &Difference, entry: &Entry| {
+            [&one.desired, &one.held].iter().any(|text| text.split(' ').next() == entry.name.split(' ').next())
+        };
+        let is_shown = |one: &&Difference| is_of(one, entry) || !self.entries.iter().any(|other| is_of(one, other));
+        self.differences.iter().filter(is_shown).collect()
+    }
+}
+
 pub(super) async fn view(visit: &Visit, namespace: &str, name: &str) -> Markup {
     let nodes: Value = match visit.api.get(&NODES.list_path(None)).await {
         Ok(nodes) => nodes,
@@ -134,7 +145,7 @@ fn rows(node: &str, report: &Result<Report, ApiError>) -> Markup {
                 th scope="row" { (node) }
                 td data-label="Port" { "–" }
                 td data-label="Backends" { "not there" }
-                td.long data-label="As it should be" colspan="3" { (agreement(&report.differences)) }
+                td.long data-label="As it should be" colspan="3" { (agreement(report.differences.iter().collect())) }
             }
         }
         @for entry in &report.entries {
@@ -149,7 +160,7 @@ fn rows(node: &str, report: &Result<Report, ApiError>) -> Markup {
                         div { (backend.address) ":" (backend.port) @if backend.state != "active" { " " (backend.state) } }
                     }
                 } }
-                td.long data-label="As it should be" { (agreement(&report.differences)) }
+                td.long data-label="As it should be" { (agreement(report.differences_of(entry))) }
                 td data-label="Connections" { @match stats {
                     Some(stats) => {
                         (stats.connections)
@@ -168,7 +179,7 @@ fn rows(node: &str, report: &Result<Report, ApiError>) -> Markup {
 }
 
 /// Whether the tables hold what the API's objects say.
-fn agreement(differences: &[Difference]) -> Markup {
+fn agreement(differences: Vec<&Difference>) -> Markup {
     html! {
         @if differences.is_empty() { span.state.good { "Yes" } }
         @for one in differences {
@@ -191,6 +202,15 @@ mod tests {
     fn a_service_without_a_connection_has_figures() {
         let text = r#"[{"service": "a/web", "refused": 2, "connect_latency_us": null}]"#;
         assert!(serde_json::from_str::<Vec<Stats>>(text).is_ok_and(|stats| stats[0].refused == 2));
+    }
+
+    #[test]
+    fn a_difference_is_in_the_row_of_its_port() {
+        let entries = ["a/web:http", "a/web:dns"].map(|name| Entry { name: name.to_owned(), ..Entry::default() });
+        let differences = ["a/web:dns to [x]", "a/web:lost to [x]"]
+            .map(|text| Difference { desired: text.to_owned(), ..Difference::default() });
+        let report = Report { entries: entries.into(), differences: differences.into(), stats: Vec::new() };
+        assert_eq!(report.entries.iter().map(|entry| report.differences_of(entry).len()).collect::<Vec<_>>(), [1, 2]);
     }
 
     #[test]
