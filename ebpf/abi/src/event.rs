@@ -14,10 +14,10 @@ pub const FLOW_DECIDED: u8 = 1 << 3;
 
 /// Reason of [`FlowEvent::reason`]: the service's address does not have this port.
 pub const REASON_UNKNOWN_PORT: u32 = 1_000;
-/// Reason of [`FlowEvent::reason`]: the destination refused the connection, or the client gave up
-/// before it sent a second SYN.
+/// Reason of [`FlowEvent::reason`]: the destination refused the connection.
 pub const REASON_RESET: u32 = 1_001;
-/// Reason of [`FlowEvent::reason`]: the destination did not answer, and the client gave up.
+/// Reason of [`FlowEvent::reason`]: the destination's TCP did not answer. The client gave up, or
+/// got an ICMP error.
 pub const REASON_UNANSWERED: u32 = 1_002;
 /// Reason of [`FlowEvent::reason`]: any of several backends may have had the connection, whose flow
 /// was evicted.

@@ -1,6 +1,6 @@
 //! Which events a watcher wants, and the histogram of latencies.
 
-use skep_abi::{FlowEvent, FlowWatch, LATENCY_BUCKETS};
+use skep_abi::{FLOW_DROPPED, FlowEvent, FlowWatch, LATENCY_BUCKETS};
 
 /// Whether a watcher wants an event.
 #[inline(always)]
@@ -12,7 +12,10 @@ pub fn is_wanted(watch: &FlowWatch, event: &FlowEvent) -> bool {
     if port != 0 && port != event.dst_port.to_ne() && port != event.service_port.to_ne() {
         return false;
     }
-    if watch.services[0] != 0 && !has_service(watch, event.service) {
+    // A packet that was translated before it is dropped has no service. The reader tells by its
+    // destination.
+    let may_be_of_any = event.service == 0 && event.verdict == FLOW_DROPPED && event.dst_port.to_ne() != 0;
+    if watch.services[0] != 0 && !may_be_of_any && !has_service(watch, event.service) {
         return false;
     }
     let [first, second] = &watch.addrs;
@@ -100,5 +103,7 @@ mod tests {
         assert!(is_wanted(&of_pod, &refused) && !is_wanted(&FlowWatch { netns: 6, ..of_pod }, &refused));
         let without = FlowEvent { service: 0, ..event };
         assert!(!is_wanted(&FlowWatch { services: services(7), ..all }, &without));
+        let dropped = FlowEvent { verdict: FLOW_DROPPED, ..without };
+        assert!(is_wanted(&FlowWatch { services: services(7), verdicts: FLOW_DROPPED.into(), ..all }, &dropped));
     }
 }

@@ -83,8 +83,8 @@ fn latency(ctx: &SockOpsContext, origin: &SockOrigin) -> u32 {
 #[inline(always)]
 fn fail(ctx: &SockOpsContext) {
     // SAFETY: the context is valid for the whole program.
-    let repeated = unsafe { (*ctx.ops).total_retrans } != 0;
-    let reason = if repeated { REASON_UNANSWERED } else { REASON_RESET };
+    let is_answered = unsafe { (*ctx.ops).segs_in } != 0;
+    let reason = if is_answered { REASON_RESET } else { REASON_UNANSWERED };
     let (mut service, mut service_port) = (0, Be16::new(0));
     if let Some(origin) = stored(ctx, 0) {
         (service, service_port) = (origin.service, origin.port);

@@ -1,6 +1,6 @@
 //! Watchers of flows: what each wants is filtered in the kernel, and one thread reads the events.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -56,6 +56,24 @@ struct Watcher {
     sender: mpsc::Sender<Vec<v1::FlowEvent>>,
     /// Events that were lost since the last batch.
     lost: u64,
+    /// Addresses and ports of the backends of the watched Service, once they were needed.
+    backends: Option<HashSet<(String, u32)>>,
+}
+
+impl Watcher {
+    /// Whether an event that the kernel selected is wanted. For a watcher of a Service, it selects
+    /// all drops of packets that have no Service (any more): wanted are those to its backends.
+    fn wants(&mut self, kernel: &Inspector, event: &v1::FlowEvent) -> bool {
+        if self.wanted.service.is_empty() || event.service.is_some() {
+            return true;
+        }
+        let backends = self.backends.get_or_insert_with(|| {
+            let services = kernel.services().unwrap_or_default().into_iter();
+            let backends = services.filter(|row| self.watch.services.contains(&row.id)).flat_map(|row| row.backends);
+            backends.map(|row| (row.address.to_string(), row.port.into())).collect()
+        });
+        event.destination.as_ref().is_some_and(|to| backends.contains(&(to.ip().to_owned(), to.port())))
+    }
 }
 
 impl FlowWatchers {
@@ -77,7 +95,7 @@ impl FlowWatchers {
         let is_free = |slot: &&mut Option<Watcher>| slot.as_ref().is_none_or(|one| one.sender.is_closed());
         let slot = slots.watchers.iter_mut().find(is_free);
         let full = || Status::resource_exhausted(format!("{WATCHES_MAX} others watch flows already"));
-        *slot.ok_or_else(full)? = Some(Watcher { wanted, watch, sender, lost: 0 });
+        *slot.ok_or_else(full)? = Some(Watcher { wanted, watch, sender, lost: 0, backends: None });
         if !slots.is_read {
             let events = datapath.flow_events().map_err(|error| Status::internal(error.to_string()))?;
             let reader = Reader::new(self.clone(), sources, events);
@@ -249,6 +267,7 @@ impl Reader {
         let mut slots = self.watchers.slots();
         let mut changed = false;
         for watcher in slots.watchers.iter_mut().flatten() {
+            watcher.backends = None;
             // If the pod or Service is gone, the filter stays until there is a new one.
             let Ok(mut watch) = filter(&watcher.wanted, kernel, &self.sources) else { continue };
             watch.netns = netns_of(&watch, kernel, &self.names.netns);
@@ -277,6 +296,7 @@ impl Reader {
         for (watcher, mut batch) in slots.watchers.iter_mut().zip(batches) {
             let Some(watcher) = watcher else { continue };
             watcher.lost += newly;
+            batch.retain(|event| watcher.wants(kernel, event));
             let count = batch.len() as u64;
             if watcher.lost > 0 {
                 let node = Some(self.sources.node.clone());

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-use skep_abi::{REASON_RESET, REASON_UNKNOWN_PORT};
+use skep_abi::{REASON_RESET, REASON_UNANSWERED, REASON_UNKNOWN_PORT};
 use skep_bpf::{
     FLOW_DECIDED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowEvents, FlowWatch, WATCHES_MAX, reason_name,
 };
@@ -86,6 +86,12 @@ fn connections_and_refusals_are_reported_while_somebody_watches() {
     call_tcp(&client.netns, SocketAddrV4::new(*pod.ip(), 9)).unwrap_err();
     let event = next(&mut events, |event| event.verdict == FLOW_REFUSED);
     assert_eq!((event.dst_port.get(), event.reason), (9, REASON_RESET));
+    // This client gives up before it sends its SYN again.
+    let silent = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 1), 7).into();
+    world.node.ip(&["route", "add", "blackhole", "192.0.2.1"]).unwrap();
+    client.netns.enter(|| TcpStream::connect_timeout(&silent, Duration::from_millis(50))).unwrap().unwrap_err();
+    let event = next(&mut events, |event| event.verdict == FLOW_REFUSED);
+    assert_eq!((event.dst_port.get(), event.reason), (7, REASON_UNANSWERED));
 
     ask_udp(&udp_socket(&client.netns), DNS).unwrap();
     let event = next(&mut events, |event| event.proto == skep_abi::PROTO_UDP);
