@@ -127,8 +127,10 @@ pub(crate) async fn client(kubeconfig: Option<PathBuf>, name: &str) -> Result<Cl
 fn path(args: &Args, now: Timestamp) -> Result<String> {
     let scope = args.namespace.as_ref().map(|name| format!("/namespaces/{name}")).unwrap_or_default();
     let mut query = format!("follow={}&labelSelector={}", args.follow, encoded(&args.selector));
-    if !args.since.is_zero() {
-        query.push_str(&format!("&sinceTime={}", encoded(&now.checked_sub(args.since)?.to_string())));
+    // No log is older than the clock's beginning.
+    let since = now.checked_sub(args.since).ok().filter(|since| *since >= Timestamp::UNIX_EPOCH);
+    if let Some(since) = since.filter(|_| !args.since.is_zero()) {
+        query.push_str(&format!("&sinceTime={}", encoded(&since.to_string())));
     }
     if let Some(pattern) = &args.grep {
         query.push_str(&format!("&grep={}", encoded(pattern)));

@@ -61,7 +61,8 @@ Examples:
   skep net service list -o 'jsonpath={[*].name}'
   skep net debug                              follow the programs' own lines
 
-Exit codes: 0 done, 1 failed, not found, different or not forwarded, 2 wrong usage.";
+Exit codes: 0 done, 1 failed, not found, different or not forwarded, 2 wrong usage,
+3 explain could not ask a node on the way.";
 
 /// Arguments of `skep net`.
 #[derive(clap::Args)]
@@ -369,7 +370,7 @@ async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Optio
         Noun::Explain(question) => {
             let answers = explain::ask(source, question, kubeconfig).await?;
             out.rows(&answers, explain::text)?;
-            Ok(if explain::is_forwarded(&answers) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+            Ok(explain::exit_code(&answers))
         }
         Noun::Verify { repair, yes } => {
             let can_repair = matches!(source, Source::Daemon(_));

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 use std::path::Path;
+use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use futures::future::join_all;
@@ -92,10 +93,13 @@ fn query(question: &v1::ExplainRequest) -> [(&str, &str); 3] {
     [("source", &question.source), ("destination", &question.destination), ("without_socket", without_socket)]
 }
 
-/// Whether the connection succeeds, as far as the nodes were asked.
-pub(super) fn is_forwarded(answers: &[v1::Explanation]) -> bool {
-    let last = answers.last().and_then(|answer| answer.outcome.as_ref());
-    last.is_some_and(|outcome| outcome.verdict == "forwarded")
+/// 0 if the connection succeeds, 1 if it does not, and 3 if a node on its way could not be asked.
+pub(super) fn exit_code(answers: &[v1::Explanation]) -> ExitCode {
+    match answers.last().and_then(|answer| answer.outcome.as_ref()) {
+        Some(outcome) if outcome.question.is_some() => ExitCode::from(3),
+        Some(outcome) if outcome.verdict == "forwarded" => ExitCode::SUCCESS,
+        _ => ExitCode::FAILURE,
+    }
 }
 
 pub(super) fn text(answers: &[v1::Explanation]) -> Text {
@@ -136,6 +140,7 @@ fn sentence(outcome: &v1::Outcome) -> String {
         names => format!(", by {}", names.join(", ")),
     };
     match outcome.verdict.as_str() {
+        "forwarded" if outcome.question.is_some() => format!("sent on to {to}"),
         "forwarded" => format!("forwarded to {to}"),
         verdict => format!("{verdict}: {}{policies}, on the way to {to}", outcome.reason),
     }
@@ -187,6 +192,7 @@ mod tests {
             }],
             node: "a".to_owned(),
         };
+        assert_eq!(exit_code(std::slice::from_ref(&answer)), ExitCode::from(3));
         assert_eq!(
             text(&[answer]).render(false),
             "\
@@ -195,7 +201,7 @@ a/client (10.42.0.7) to a/web (10.96.0.10:80) TCP, on node a
   connect4  Service a/web, one of 2 backends at random: 10.42.1.5:8080
               SVC 10.96.0.10:80/TCP = service 3, rows from 16, 2 active
 
-forwarded to b (10.42.1.5:8080)
+sent on to b (10.42.1.5:8080)
 to go on, on node b: skep net explain 10.42.0.7 10.42.1.5:8080/TCP
 with the other backends:
   dropped: ingress_policy, by a/deny, on the way to 10.42.0.9:8080

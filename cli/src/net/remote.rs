@@ -20,6 +20,8 @@ use super::flows::Batches;
 const BATCH_MAX: usize = 1024;
 /// How long another node has for its answer.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+/// How long the node that the user named has: its tables may be large.
+const ANSWER_MAX: Duration = Duration::from_secs(60);
 
 /// A node whose kubelet API the API server forwards requests to (`nodes/proxy`).
 pub(super) struct RemoteNode {
@@ -49,9 +51,10 @@ impl RemoteNode {
     /// # Errors
     /// As for [`RemoteNode::get`].
     pub(super) async fn text(&self, noun: &str, query: &[(&str, &str)]) -> Result<String> {
-        self.client
-            .request_text(self.request(noun, query)?)
-            .await
+        let answer = tokio::time::timeout(ANSWER_MAX, self.client.request_text(self.request(noun, query)?)).await;
+        answer
+            .ok()
+            .with_context(|| format!("node {} does not answer", self.name))?
             .with_context(|| format!("ask node {} for its {noun}", self.name))
     }
 

@@ -32,10 +32,15 @@ impl Source {
     pub(super) async fn open(socket: Option<&Path>, name: Option<&str>) -> Result<Self> {
         let socket = match (socket, name) {
             (Some(socket), _) => socket.to_owned(),
-            (None, Some(name)) => Path::new(STATE_ROOT).join(name).join(SOCKET),
+            (None, Some(name)) => {
+                let found = sockets().into_iter().find(|socket| node_of(socket).as_deref() == Some(name));
+                found.unwrap_or_else(|| Path::new(STATE_ROOT).join(name).join(SOCKET))
+            }
             (None, None) => only_socket()?,
         };
-        if let Ok(client) = connect(&socket).await {
+        if let Ok(mut client) = connect(&socket).await
+            && answers(&mut client).await
+        {
             return Ok(Source::Daemon(client));
         }
         let name = name.map(str::to_owned).or_else(|| node_of(&socket));
@@ -253,13 +258,25 @@ fn node_error(status: tonic::Status) -> anyhow::Error {
     anyhow::anyhow!("the node answers: {}", status.message())
 }
 
+/// Whether the daemon is there, and neither stopped nor frozen.
+async fn answers(client: &mut InspectClient<Channel>) -> bool {
+    let asked = client.get(v1::GetRequest { noun: "config".to_owned(), ..v1::GetRequest::default() }).await;
+    // An error with a source is one of the connection.
+    asked.err().is_none_or(|status| std::error::Error::source(&status).is_none())
+}
+
+/// The sockets of the nodes on this machine, also of those that share a folder as one cluster's.
+fn sockets() -> Vec<PathBuf> {
+    let inside = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let dirs = inside(Path::new(STATE_ROOT)).flat_map(|dir| inside(&dir).chain([dir]).collect::<Vec<_>>());
+    let mut sockets: Vec<PathBuf> = dirs.map(|dir| dir.join(SOCKET)).filter(|socket| socket.exists()).collect();
+    sockets.sort();
+    sockets
+}
+
 /// The socket of the only node on this machine.
 fn only_socket() -> Result<PathBuf> {
-    let entries = std::fs::read_dir(STATE_ROOT).into_iter().flatten().flatten();
-    let mut sockets: Vec<PathBuf> =
-        entries.map(|entry| entry.path().join(SOCKET)).filter(|socket| socket.exists()).collect();
-    sockets.sort();
-    match sockets.as_slice() {
+    match sockets().as_slice() {
         [] => {
             bail!("there is no node in {STATE_ROOT}: start one with `skep up`, or give its socket with --socket")
         }

@@ -1,5 +1,6 @@
 //! `skep net top`: Services by connections, live.
 
+use std::collections::HashMap;
 use std::io::{IsTerminal as _, stdout};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -95,9 +96,10 @@ fn next_key(until: Instant) -> Result<Option<KeyCode>> {
 
 fn compare(before: &[v1::ServiceStats], now: &[v1::ServiceStats], passed: Duration) -> Vec<Load> {
     let seconds = passed.as_secs_f64().max(1e-3);
+    let before: HashMap<&str, &v1::ServiceStats> = before.iter().map(|held| (held.service.as_str(), held)).collect();
     let load = |one: &v1::ServiceStats| {
         let none = v1::ServiceStats::default();
-        let held = before.iter().find(|held| held.service == one.service).unwrap_or(&none);
+        let held = before.get(one.service.as_str()).copied().unwrap_or(&none);
         let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / seconds;
         let buckets = |stats: &v1::ServiceStats| stats.connect_latency_us.clone().unwrap_or_default().buckets;
         let (former, mut latest) = (buckets(held), buckets(one));
@@ -154,13 +156,13 @@ fn draw(frame: &mut Frame<'_>, loads: &mut [Load], order: Order) {
         Row::new([service, connections, new, refused, retransmits, latency(load.p50), latency(load.p99)])
     };
     let widths = [
-        Constraint::Fill(1),
-        Constraint::Length(12),
-        Constraint::Length(8),
-        Constraint::Length(10),
-        Constraint::Length(14),
-        Constraint::Length(8),
-        Constraint::Length(8),
+        Constraint::Min(20),
+        Constraint::Length(11),
+        Constraint::Length(7),
+        Constraint::Length(9),
+        Constraint::Length(13),
+        Constraint::Length(7),
+        Constraint::Length(7),
     ];
     let header = ["SERVICE", "CONNECTIONS", "NEW/S", "REFUSED/S", "RETRANSMITS/S", "P50-US", "P99-US"];
     frame.render_widget(Table::new(loads.iter().map(row), widths).header(Row::new(header).bold()), body);
@@ -202,6 +204,9 @@ mod tests {
         assert_eq!(lines[2][..3], ["SERVICE", "CONNECTIONS", "NEW/S"]);
         assert_eq!(lines[3], ["a/web:http", "300", "100", "50", "0", "100", "100"]);
         assert_eq!(lines[4], ["a/new", "10", "5", "0", "0", "100", "100"]);
+        let mut narrow = Terminal::new(TestBackend::new(45, 6)).unwrap();
+        narrow.draw(|frame| draw(frame, &mut loads, Order::New)).unwrap();
+        assert!(narrow.backend().to_string().contains("a/web:http"));
         terminal.draw(|frame| draw(frame, &mut [], Order::New)).unwrap();
         assert!(terminal.backend().to_string().contains("0 Services, 0 new connections/s"));
     }

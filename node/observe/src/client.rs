@@ -8,6 +8,8 @@ use tonic::transport::{Channel, Endpoint};
 use crate::v1::inspect_client::InspectClient;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a daemon may leave a ping unanswered. One that is stopped still accepts connections.
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
 /// Why a node cannot be reached.
@@ -32,6 +34,7 @@ pub enum ClientError {
 pub async fn connect(socket: &Path) -> Result<InspectClient<Channel>, ClientError> {
     let unreachable = |source| ClientError::Unreachable { socket: socket.display().to_string(), source };
     let endpoint = Endpoint::from_shared(format!("unix:{}", socket.display())).map_err(unreachable)?;
+    let endpoint = endpoint.http2_keep_alive_interval(Duration::from_secs(1)).keep_alive_timeout(PING_TIMEOUT);
     let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect().await.map_err(unreachable)?;
     Ok(InspectClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }

@@ -185,9 +185,10 @@ impl Names<'_> {
         }
         found.sort_unstable();
         found.dedup();
-        // Without a protocol, it is TCP, unless only UDP has this port.
-        if port.is_some() && found.iter().any(|target| target.proto == PROTO_TCP) {
-            found.retain(|target| target.proto == PROTO_TCP);
+        // A number without a protocol is a port of TCP, also if its row is missing.
+        if proto.is_none() && port.is_some_and(|port| port.parse::<u16>().is_ok()) {
+            found.iter_mut().for_each(|target| target.proto = PROTO_TCP);
+            found.dedup();
         }
         Ok(found)
     }
@@ -223,7 +224,11 @@ fn unknown(text: &str, kind: &str) -> ExplainError {
 }
 
 fn number(port: &str, text: &str) -> Result<u16, ExplainError> {
-    port.parse().map_err(|_| ExplainError::Question(format!("{port:?} in {text} is not a port")))
+    let wrong = || match port.split_once('/') {
+        Some((_, protocol)) => format!("{protocol:?} in {text} is not one of the protocols TCP, UDP and ICMP"),
+        None => format!("{port:?} in {text} is not a port"),
+    };
+    port.parse().map_err(|_| ExplainError::Question(wrong()))
 }
 
 /// `NAMESPACE/NAME[:PORT]` of a list of backends, without ` (external)` and ` (IPv6)`.

@@ -150,6 +150,7 @@ fn pods_of_two_nodes_reach_each_other() -> Result<()> {
     let there = test.fleet.skep(&[&["net", "--node", &two], &list[..]].concat())?;
     assert_eq!(there, test.fleet.net(&two, &list)?);
     assert!(there.contains("default/echo-two"), "{there}");
+    assert!(test.fleet.skep(&["net", "--name", &two, "route", "list"]).is_ok(), "its daemon is found by its name");
 
     // A connection is followed from node to node.
     let to = format!("{address}:8080");
@@ -346,6 +347,12 @@ fn pods_reach_each_other_through_a_tunnel_unless_policy_forbids() -> Result<()> 
     test.apply(deny)?;
     says("ask-v4", "none")?;
     says("ask-v6", "none")?;
+    // What is dropped on the way to a backend concerns those who watch its Service.
+    let flows = Lines::of(&mut test.fleet.skep_command(&["net", "flows", "--cluster", "--service", "default/echo"]))?;
+    wait_until("a drop at the backend", WITHIN, || Ok(flows.any(|line| line.contains("default/closed"))))?;
+    // The connection is followed to each backend, on whichever node it is.
+    let explained = test.fleet.skep_command(&["net", "--node", &one, "explain", "ask-v4", "echo:80"]).output()?;
+    assert!(String::from_utf8(explained.stdout)?.contains("dropped: ingress_policy, by default/closed"));
     test.apply(&format!("{deny}  ingress: [{{from: [{{podSelector: {{matchLabels: {{asks: 'yes'}}}}}}]}}]\n"))?;
     says("ask-v4", "echo-two")?;
     says("ask-v6", "echo-two")

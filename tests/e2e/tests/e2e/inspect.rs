@@ -1,6 +1,7 @@
 //! `skep net`, with and without a running daemon.
 
 use anyhow::Result;
+use nix::sys::signal::Signal;
 use skep_e2e::{Lines, TestCluster};
 
 use crate::{ask, serve_echo, wait_for_agreement};
@@ -22,6 +23,9 @@ fn tables_are_read_from_the_kernel_also_without_the_daemon() -> Result<()> {
     test.wait_until("no Maglev table", || details().is_ok_and(|text| !text.contains("maglev")))?;
     let alive: serde_json::Value = serde_json::from_str(&test.cluster.skep_net(&get)?)?;
     every_noun_answers(&test)?;
+    test.cluster.process().signal(Signal::SIGSTOP)?;
+    let stopped: serde_json::Value = serde_json::from_str(&test.cluster.skep_net(&get)?)?;
+    assert_eq!(alive, stopped, "a daemon that accepts connections and never answers is like a dead one");
     test.cluster.kill()?;
     let dead: serde_json::Value = serde_json::from_str(&test.cluster.skep_net(&get)?)?;
     assert_eq!(alive, dead, "the pins show what the daemon showed");
@@ -50,6 +54,8 @@ fn every_noun_answers(test: &TestCluster) -> Result<()> {
         let text = net(args)?;
         assert!(text.contains(part), "{args:?}: {text}");
     }
+    let wrong = net(&["explain", "node", "default/echo:80/SCTP"]).unwrap_err().to_string();
+    assert!(wrong.contains("TCP, UDP and ICMP"), "{wrong}");
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("report.tar");
     net(&["bugreport", "--file", &file.display().to_string()])?;
