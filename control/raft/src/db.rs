@@ -42,6 +42,7 @@ const MEMTABLE_BYTES: usize = 4 << 20;
 const MEMTABLES_BYTES_MAX: usize = 10 << 20;
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
 const WAL_BYTES_MAX: u64 = 16 << 20;
+const FILE_BYTES: u64 = 8 << 20;
 const BACKGROUND_JOBS: i32 = 2;
 const OPEN_FILES_MAX: i32 = 128;
 
@@ -135,7 +136,11 @@ fn family_options(cache: &Cache, compression: DBCompressionType) -> Options {
     options.set_compression_type(compression);
     options.set_write_buffer_size(MEMTABLE_BYTES);
     options.set_max_write_buffer_number(2);
-    options.set_target_file_size_base(8 << 20);
+    options.set_target_file_size_base(FILE_BYTES);
+    // A compaction needs room for a copy of its files, which the disk's reserve must hold. By
+    // default, it would rewrite up to 256 MiB whenever old entries or records were deleted.
+    options.set_max_bytes_for_level_base(2 * FILE_BYTES);
+    options.set_max_compaction_bytes(4 * FILE_BYTES);
     options
 }
 

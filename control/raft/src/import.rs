@@ -43,7 +43,7 @@ pub fn import(
     let fill = || {
         write(&db, options.node_id, records)?;
         // Members that join need the records, which are not in the log.
-        Snapshots::open(dir.join("snapshots"))?.build(&db)?;
+        Snapshots::open(dir.join("snapshots"), 0)?.build(&db)?;
         db.flush()
     };
     fill().map_err(failed)?;

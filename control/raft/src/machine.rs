@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, ErrorSubject, ErrorVerb, OptionalSend};
@@ -41,13 +42,16 @@ impl Machine {
 
     fn count(&mut self, entries: &[Entry]) {
         self.entries_since_snapshot += entries.len() as u64;
+        let mut shrinks = false;
         for entry in entries {
             if let EntryPayload::Normal(payload) = &entry.payload {
                 self.bytes_since_snapshot += payload.command.bytes() as u64;
+                shrinks |= matches!(*payload.command, Command::Compact(_));
             }
         }
         let enough = self.snapshots.bytes().max(LOG_BYTES_MIN);
-        if self.bytes_since_snapshot >= enough || self.entries_since_snapshot >= LOG_ENTRIES_MAX {
+        let may_fit_now = shrinks && self.snapshots.is_owed.load(Ordering::Relaxed);
+        if may_fit_now || self.bytes_since_snapshot >= enough || self.entries_since_snapshot >= LOG_ENTRIES_MAX {
             (self.bytes_since_snapshot, self.entries_since_snapshot) = (0, 0);
             self.state.snapshot_due.notify_one();
         }
@@ -189,7 +193,7 @@ pub(crate) struct Builder {
 impl RaftSnapshotBuilder<Config> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Config>, StorageError> {
         let (db, snapshots) = (self.db.clone(), self.snapshots.clone());
-        let (meta, file) = blocking(move || snapshots.build(&db))
+        let (meta, file) = blocking(move || snapshots.build_if_room(&db))
             .await
             .flatten()
             .map_err(|source| snapshot_error(ErrorVerb::Write, source))?;

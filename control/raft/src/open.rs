@@ -102,7 +102,7 @@ pub(crate) fn open_database(options: &Options) -> Result<Opened, OpenError> {
     let failed = |source: io::Error| disk_error(dir, &source);
     let (db, closed) = Db::open(dir, &dir.join("db"))?;
     check_identity(&db, dir, options.node_id)?;
-    let snapshots = Arc::new(Snapshots::open(dir.join("snapshots")).map_err(failed)?);
+    let snapshots = Arc::new(Snapshots::open(dir.join("snapshots"), options.reserve_bytes / 4 * 3).map_err(failed)?);
     snapshots.resume(&db).map_err(failed)?;
     let state = Arc::new(State::restore(Arc::new(db), options.watch_log).map_err(failed)?);
     let machine = Machine::new(state.clone(), snapshots.clone(), options.watch_log).map_err(failed)?;

@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io::{self, Seek};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use rocksdb::{IteratorMode, WriteBatch};
@@ -18,22 +18,30 @@ use skep_store::Position;
 use self::file::{Reader, Writer, invalid, verify};
 use crate::config::SnapshotMeta;
 use crate::db::{self, Db, META, STATE, decode, encode, io_error};
+use crate::space::free_bytes;
 use crate::state::Applied;
 
 const LOAD_BATCH_BYTES: usize = 1 << 20;
+/// So many bytes are written between two looks at the free space.
+const LOOK_BYTES: usize = 1 << 20;
 
 /// The directory of snapshots: the current one and unfinished ones.
 pub(crate) struct Snapshots {
     dir: PathBuf,
     bytes: AtomicU64,
+    /// The free space that a new snapshot must leave on the disk.
+    spared_bytes: u64,
+    /// Whether the last snapshot was given up, because the disk had no room for it.
+    pub(crate) is_owed: AtomicBool,
     /// Held while `current` is replaced.
     replace: Mutex<()>,
 }
 
 impl Snapshots {
-    pub(crate) fn open(dir: PathBuf) -> io::Result<Snapshots> {
+    pub(crate) fn open(dir: PathBuf, spared_bytes: u64) -> io::Result<Snapshots> {
         fs::create_dir_all(&dir)?;
-        let snapshots = Snapshots { dir, bytes: AtomicU64::new(0), replace: Mutex::new(()) };
+        let (bytes, is_owed, replace) = Default::default();
+        let snapshots = Snapshots { dir, bytes, spared_bytes, is_owed, replace };
         for unfinished in [snapshots.path("building"), snapshots.path("received")] {
             match fs::remove_file(unfinished) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -93,10 +101,23 @@ impl Snapshots {
     /// Writes a snapshot of the current state and makes it the current snapshot.
     pub(crate) fn build(&self, db: &Db) -> io::Result<(SnapshotMeta, File)> {
         let path = self.path("building");
-        let applied = write(db, &path)?;
+        let applied = write(db, &path, self.spared_bytes).inspect_err(|_| drop(fs::remove_file(&path)))?;
         let meta = meta_of(&applied);
         self.replace(&path, &meta)?;
         Ok((meta, File::open(self.path("current"))?))
+    }
+
+    /// As [`Snapshots::build`]. If the disk has no room, the former snapshot stays, and with it the
+    /// log: Raft would stop after an error, and it ignores a snapshot that is not newer.
+    pub(crate) fn build_if_room(&self, db: &Db) -> io::Result<(SnapshotMeta, File)> {
+        let built = self.build(db);
+        let is_full = built.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
+        self.is_owed.store(is_full, Ordering::Relaxed);
+        if !is_full {
+            return built;
+        }
+        tracing::warn!(dir = %self.dir.display(), "the disk has no room for a snapshot, so the log stays");
+        self.current().map_or_else(|| Ok((SnapshotMeta::default(), File::open(&self.dir)?)), Ok)
     }
 
     /// Makes the [received](Snapshots::received) snapshot the current one.
@@ -185,14 +206,19 @@ fn read_applied<R: io::Read>(file: R) -> io::Result<(Applied, Reader<R>)> {
 }
 
 /// Writes the current state. Other writes may continue meanwhile.
-fn write(db: &Db, path: &Path) -> io::Result<Applied> {
+fn write(db: &Db, path: &Path, spared_bytes: u64) -> io::Result<Applied> {
     let view = db.rocks().snapshot();
     let applied = view.get_cf(db.family(META), db::APPLIED.name()).map_err(io_error)?;
     let applied: Applied = applied.map(|bytes| decode(&bytes)).transpose()?.unwrap_or_default();
     let mut out = Writer::create(path)?;
     out.frame(&[&encode(&applied)])?;
+    let mut unseen_bytes = 0;
     for row in view.iterator_cf(db.family(STATE), IteratorMode::Start) {
         let (at, record) = row.map_err(io_error)?;
+        unseen_bytes += at.len() + record.len();
+        if unseen_bytes >= LOOK_BYTES && free_bytes(path) < spared_bytes + std::mem::take(&mut unseen_bytes) as u64 {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         out.frame(&[&at, &record])?;
     }
     out.finish()?;

@@ -9,7 +9,8 @@ use skep_store::StoreError;
 
 use crate::store::TXN_BYTES_MAX;
 
-/// Keeps enough space free for the database itself: memtables, a compaction, a snapshot.
+/// Keeps enough space free for the database itself: memtables and a compaction. A snapshot may use a
+/// quarter of this reserve.
 pub(crate) struct Space {
     dir: PathBuf,
     reserve_bytes: u64,
@@ -47,11 +48,8 @@ impl Space {
         self.check_with(wanted, self.free_bytes())
     }
 
-    /// The free space of the disk. Without limit if the file system does not report it.
     pub(crate) fn free_bytes(&self) -> u64 {
-        #[allow(clippy::useless_conversion, reason = "these types differ between platforms")]
-        statvfs(&self.dir)
-            .map_or(u64::MAX, |stat| u64::from(stat.blocks_available()).saturating_mul(u64::from(stat.fragment_size())))
+        free_bytes(&self.dir)
     }
 
     /// Whether the disk is so full that the largest writes are refused.
@@ -83,6 +81,13 @@ impl Space {
             SpaceUse::Free => self.reserve_bytes / 4,
         }
     }
+}
+
+/// The free space of a file's disk. Without limit if the file system does not report it.
+pub(crate) fn free_bytes(path: &Path) -> u64 {
+    #[allow(clippy::useless_conversion, reason = "these types differ between platforms")]
+    statvfs(path)
+        .map_or(u64::MAX, |stat| u64::from(stat.blocks_available()).saturating_mul(u64::from(stat.fragment_size())))
 }
 
 /// The size of a directory's files. Files that are removed meanwhile do not count.

@@ -54,7 +54,7 @@ impl Options {
         Options {
             dir: dir.into(),
             node_id,
-            reserve_bytes: 48 << 20,
+            reserve_bytes: 96 << 20,
             quota_bytes: 0,
             watch_log: WatchLogLimits::default(),
             peers: None,

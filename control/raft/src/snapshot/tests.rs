@@ -25,7 +25,7 @@ impl Member {
     fn new() -> Member {
         let dir = TempDir::new().unwrap();
         let (db, _) = Db::open(dir.path(), &dir.path().join("db")).unwrap();
-        let snapshots = Arc::new(Snapshots::open(dir.path().join("snapshots")).unwrap());
+        let snapshots = Arc::new(Snapshots::open(dir.path().join("snapshots"), 0).unwrap());
         let limits = WatchLogLimits::default();
         let state = Arc::new(State::restore(Arc::new(db), limits).unwrap());
         let machine = Machine::new(state.clone(), snapshots.clone(), limits).unwrap();

@@ -7,7 +7,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use skep_raft::{Options, Store};
 use tempfile::TempDir;
 
-use crate::support::{BOUND, all, delete, put};
+use crate::support::{all, delete, put};
 
 /// A small temporary file system.
 pub(crate) struct Disk {
@@ -62,23 +62,10 @@ fn options(disk: &Disk, reserve_bytes: u64) -> Options {
     Options { reserve_bytes, ..Options::new(disk.path().join("store"), 1) }
 }
 
-/// Repeats a request while the database uses the reserve to rewrite its files.
-async fn with_room<T>(request: impl AsyncFn() -> Result<T, StoreError>) -> T {
-    let repeated = async {
-        loop {
-            match request().await {
-                Err(StoreError::DiskFull { .. }) => tokio::task::yield_now().await,
-                answer => return answer.unwrap(),
-            }
-        }
-    };
-    tokio::time::timeout(BOUND, repeated).await.expect("what frees space is accepted")
-}
-
 #[tokio::test]
 async fn writes_are_refused_before_the_disk_is_full_and_resume() {
-    let Some(disk) = Disk::new(128) else { return };
-    let store = Store::open(options(&disk, 32 << 20)).await.unwrap();
+    let Some(disk) = Disk::new(192) else { return };
+    let store = Store::open(options(&disk, 96 << 20)).await.unwrap();
     store.txn(put("kept", "v")).await.unwrap();
     let mut written = 0;
     let full = loop {
@@ -91,9 +78,9 @@ async fn writes_are_refused_before_the_disk_is_full_and_resume() {
     assert!(matches!(full, StoreError::DiskFull { .. }), "{full:?}");
     assert!(full.to_string().contains(disk.path().to_str().unwrap()), "{full}");
     assert_eq!(store.range(all(0)).await.unwrap().count, written + 1);
-    with_room(async || store.txn(delete("large/", Some("large0"))).await).await;
+    store.txn(delete("large/", Some("large0"))).await.unwrap();
     let revision = store.read_index().await.unwrap();
-    with_room(async || store.compact(revision).await).await;
+    store.compact(revision).await.unwrap();
 
     let ballast = disk.fill();
     let refused = store.txn(put("kept", "w")).await;
@@ -104,6 +91,22 @@ async fn writes_are_refused_before_the_disk_is_full_and_resume() {
     let store = Store::open(options(&disk, 0)).await.unwrap();
     assert_eq!(store.txn(put("kept", "x")).await.unwrap().revision, revision + 1);
     assert_eq!(store.range(all(0)).await.unwrap().count, 1);
+    store.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_snapshot_that_does_not_fit_stops_nothing() {
+    let Some(disk) = Disk::new(256) else { return };
+    let store = Store::open(options(&disk, 96 << 20)).await.unwrap();
+    // The database compresses these values, and a snapshot does not: soon it does not fit.
+    for number in 0..400 {
+        match store.txn(put(format!("large/{number}"), vec![7; 1 << 20])).await {
+            Ok(_) | Err(StoreError::DiskFull { .. }) => {}
+            Err(error) => panic!("{error}"),
+        }
+    }
+    let revision = store.txn(delete("large/", Some("large0"))).await.unwrap().revision;
+    store.compact(revision).await.unwrap();
     store.shutdown().await.unwrap();
 }
 
