@@ -11,9 +11,11 @@ use openraft::storage::{LogFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, ErrorSubject, ErrorVerb, OptionalSend};
 use rocksdb::{Direction, IteratorMode, WriteBatch};
 use skep_telemetry::{Histogram, Labels, Registry};
+use tokio::sync::watch;
 
 use crate::config::{Config, Entry, LogId, StorageError, Vote, storage_error};
 use crate::db::{self, Db, LOG, blocking, decode, encode, io_error};
+use crate::state::{State, Tip};
 
 /// The largest size of entries in one read, for a member that catches up.
 const READ_BYTES_MAX: usize = 4 << 20;
@@ -32,6 +34,8 @@ static SYNC: LazyLock<Histogram> = LazyLock::new(|| {
 pub(crate) struct Log {
     db: Arc<Db>,
     recent: Arc<Mutex<Recent>>,
+    /// What is applied. Entries are removed only after that.
+    applied: Option<watch::Receiver<Tip>>,
 }
 
 /// The end of the log, without gaps. Raft reads these entries next, to send them to the other
@@ -66,7 +70,12 @@ impl Recent {
 
 impl Log {
     pub(crate) fn new(db: Arc<Db>) -> Log {
-        Log { db, recent: Arc::default() }
+        Log { db, recent: Arc::default(), applied: None }
+    }
+
+    /// The log that Raft writes, beside this state.
+    pub(crate) fn of(state: &State) -> Log {
+        Log { applied: Some(state.tip()), ..Log::new(state.db().clone()) }
     }
 
     fn recent(&self) -> MutexGuard<'_, Recent> {
@@ -172,8 +181,16 @@ impl RaftLogStorage<Config> for Log {
     }
 
     /// Needs no fsync: in the shared write-ahead log, this comes after the state that these entries
-    /// produced.
+    /// produced. openraft 0.9 asks for it as soon as it has passed a received snapshot on. A crash
+    /// before that is installed would leave neither the entries nor their state, so this waits.
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
+        if let Some(applied) = &mut self.applied {
+            let tip = applied.wait_for(|tip| tip.index >= log_id.index || tip.failed.is_some()).await;
+            if !tip.is_ok_and(|tip| tip.index >= log_id.index) {
+                let source = io::Error::other("the snapshot was not installed");
+                return Err(storage_error(ErrorSubject::Log(log_id), ErrorVerb::Delete, source));
+            }
+        }
         self.recent().0.retain(|entry| entry.log_id.index > log_id.index);
         self.run(ErrorSubject::Log(log_id), ErrorVerb::Delete, move |db| {
             let mut batch = WriteBatch::default();

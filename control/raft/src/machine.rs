@@ -99,7 +99,9 @@ impl RaftStateMachine<Config> for Machine {
             snapshots.store_received(*file)?;
             install(&state, &snapshots, limits, &meta)
         };
-        self.applied = blocking(work).await.flatten().map_err(|source| snapshot_error(ErrorVerb::Write, source))?;
+        // The log waits for this, and Raft with it.
+        let installed = blocking(work).await.flatten().inspect_err(|error| self.state.fail(&error.to_string()));
+        self.applied = installed.map_err(|source| snapshot_error(ErrorVerb::Write, source))?;
         (self.bytes_since_snapshot, self.entries_since_snapshot) = (0, 0);
         self.state.publish(&self.applied);
         Ok(())

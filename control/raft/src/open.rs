@@ -63,7 +63,7 @@ pub(crate) async fn open(options: &Options) -> Result<(Arc<Running>, Closing), O
     let not_ready = |reason| OpenError::NotReady { dir: options.dir.clone(), reason };
     let resumed = Resumed::read(&mut Log::new(state.db().clone())).await;
     let resumed = resumed.map_err(|error| not_ready(error.to_string()))?;
-    let raft = start(options, state.db().clone(), machine).await.map_err(not_ready)?;
+    let raft = start(options, Log::of(&state), machine).await.map_err(not_ready)?;
     let (proposals, proposed) = mpsc::channel(propose::QUEUE_LEN_MAX);
     let (readers, reading) = mpsc::channel(read_index::QUEUE_LEN_MAX);
     let (forwards, forwarded) = mpsc::channel(forward::QUEUE_LEN_MAX);
@@ -147,14 +147,13 @@ pub(crate) fn disk_error(dir: &Path, source: &io::Error) -> OpenError {
 
 /// Starts Raft. A new store founds a cluster, unless it is to join one. The error says why this
 /// failed.
-async fn start(options: &Options, db: Arc<Db>, machine: Machine) -> Result<Raft, String> {
+async fn start(options: &Options, log: Log, machine: Machine) -> Result<Raft, String> {
     let peers = options.peers.clone();
     let (address, join) = peers.as_ref().map_or_else(Default::default, |peers| (peers.advertise.clone(), peers.join));
     let config = raft_config(&options.timing, peers.is_none()).validate().map_err(|error| error.to_string())?;
     let network = Network { peers, pause: options.timing.heartbeat };
-    let raft = Raft::new(options.node_id, Arc::new(config), network, Log::new(db), machine)
-        .await
-        .map_err(|error| error.to_string())?;
+    let raft =
+        Raft::new(options.node_id, Arc::new(config), network, log, machine).await.map_err(|error| error.to_string())?;
     if !join && !raft.is_initialized().await.map_err(|error| error.to_string())? {
         let members = BTreeMap::from([(options.node_id, openraft::BasicNode::new(address))]);
         raft.initialize(members).await.map_err(|error| error.to_string())?;

@@ -111,6 +111,11 @@ impl Checked {
         let from = previous.map_or(0, |id| id.index + 1);
         let entries = life.store.log_from(from);
         let entries = entries.map_err(|error| Violation::of("logs can be read")(error.to_string()))?;
+        // A snapshot may have taken the place of the entries that follow the last checked one.
+        let is_applied = |index| state.applied.is_some_and(|applied| index <= applied.index);
+        if entries.first().is_some_and(|first| first.id.index > from && is_applied(first.id.index - 1)) {
+            previous = None;
+        }
         for entry in &entries {
             let fits = self.logs.check(previous, entry);
             fits.map_err(|detail| Violation::of("logs match")(format!("member {}: {detail}", life.id)))?;

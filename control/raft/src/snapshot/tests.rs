@@ -1,13 +1,14 @@
 use std::fs;
 use std::sync::Arc;
 
-use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
+use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{CommittedLeaderId, EntryPayload};
 use skep_store::{Op, Range, Txn, WatchLogLimits};
 use tempfile::TempDir;
 
 use super::*;
 use crate::config::{Command, Entry, LogId, Payload};
+use crate::log::Log;
 use crate::machine::Machine;
 use crate::records::Records;
 use crate::state::State;
@@ -74,7 +75,11 @@ async fn another_member_installs_a_snapshot() {
     to.put("x", "to be replaced").await;
     let file = to.machine.begin_receiving_snapshot().await.unwrap();
     fs::copy(from.path("current"), to.path("received")).unwrap();
+    let mut log = Log::of(&to.state);
+    let mut purge = std::pin::pin!(log.purge(meta.last_log_id.unwrap()));
+    assert!(futures::poll!(&mut purge).is_pending(), "entries stay until the snapshot is installed");
     to.machine.install_snapshot(&meta, file).await.unwrap();
+    purge.await.unwrap();
 
     assert_eq!(to.machine.applied_state().await.unwrap().0, meta.last_log_id);
     assert_eq!(to.records(), from.records()[..3]);
