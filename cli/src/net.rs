@@ -122,6 +122,9 @@ enum Noun {
     /// Routes to pods in the node's routing table.
     #[command(subcommand)]
     Route(List),
+    /// Sessions with routers, and the addresses of load balancers that they get.
+    #[command(subcommand)]
+    Bgp(List),
     /// Neighbours of the node: the Ethernet addresses of other hosts.
     #[command(subcommand)]
     Neigh(List),
@@ -335,6 +338,7 @@ async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Optio
             print_found(out, "ipcache", target, &found, table::remotes)
         }
         Noun::Route(List::List) => out.rows(&source.routes().await?, table::routes),
+        Noun::Bgp(List::List) => out.rows(&source.get::<Vec<v1::BgpSession>>("bgp", &[]).await?, table::sessions),
         Noun::Neigh(List::List) => out.rows(&source.get::<Vec<v1::Neighbour>>("neigh", &[]).await?, table::neighbours),
         Noun::Map(Map::List) => out.rows(&source.maps().await?, table::maps),
         Noun::Map(Map::Get { map }) => {

@@ -90,7 +90,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         settings::enter_netns(args.netns.as_deref())?;
         return settings::block_on(proxy::run(args)).map(|()| ExitCode::SUCCESS);
     }
-    skep_noded::check_host()?;
+    skep_noded::check_host(args.node.has_own_runtime())?;
     let name = args.name()?;
     settings::enter_node(args.netns.as_deref(), &name)?;
     settings::block_on(join_and_run(args, name)).map(|()| ExitCode::SUCCESS)

@@ -1,5 +1,7 @@
 //! Options that several commands share.
 
+mod kubelet;
+
 use std::fs::File;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::fd::AsFd;
@@ -314,13 +316,8 @@ pub(crate) struct Node {
     /// Leave pods and their network running at the end. The next start adopts them.
     #[arg(long)]
     keep: bool,
-    /// At the end, the node reports that it shuts down and gives its pods this long to end, e.g.
-    /// 30s. Controllers replace them at once [default: pods are stopped without a report].
-    #[arg(long, value_parser = duration, value_name = "TIME", conflicts_with = "keep")]
-    shutdown_grace_period: Option<Duration>,
-    /// The last part of that time, which is kept for critical pods.
-    #[arg(long, value_parser = duration, value_name = "TIME", requires = "shutdown_grace_period")]
-    shutdown_grace_period_critical_pods: Option<Duration>,
+    #[command(flatten)]
+    kubelet: kubelet::Kubelet,
     #[command(flatten)]
     dns: Dns,
     #[command(flatten)]
@@ -420,6 +417,10 @@ impl Node {
         Ok((links, node_ips, self.keep))
     }
 
+    pub(crate) fn has_own_runtime(&self) -> bool {
+        self.kubelet.outside_runtime().is_none()
+    }
+
     /// The settings of a node. The process must be in the node's network namespace.
     pub(crate) fn options(
         &self,
@@ -450,8 +451,15 @@ impl Node {
             xdp: self.xdp,
             masquerade_except: self.masquerade_except.clone(),
             teardown: !keep,
-            shutdown_grace: self.shutdown_grace_period.unwrap_or_default(),
-            shutdown_critical_grace: self.shutdown_grace_period_critical_pods.unwrap_or_default(),
+            shutdown_stages: self.kubelet.shutdown_stages()?,
+            labels: self.kubelet.labels(),
+            register_taints: self.kubelet.register_with_taints.clone(),
+            outside_runtime: self.kubelet.outside_runtime(),
+            registry_mirrors: self.kubelet.registry_mirrors.clone(),
+            runtime_handlers: self.kubelet.runtime_handlers.iter().cloned().collect(),
+            pods_max: self.kubelet.max_pods,
+            resources: self.kubelet.resources()?,
+            security: self.kubelet.security(),
             eviction: self.eviction.options()?,
             manifests_dir: self.pod_manifest_path.clone(),
             credential_providers: providers.map(|(config, dir)| skep_noded::CredentialProviders { config, dir }),

@@ -52,7 +52,7 @@ pub(crate) struct Args {
 /// Runs the cluster until SIGINT or SIGTERM.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     args.log.init("skep-up")?;
-    skep_noded::check_host()?;
+    skep_noded::check_host(args.node.has_own_runtime())?;
     // A socket stays in the network namespace in which it was created, here the caller's.
     let outside = settings::listen(args.listen)?;
     settings::enter_node(args.netns.as_deref(), &args.name)?;

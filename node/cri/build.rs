@@ -1,6 +1,6 @@
 //! Compiles the protocol.
 
 fn main() -> std::io::Result<()> {
-    let protos = ["proto/runtime.proto", "proto/image.proto", "proto/snapshots.proto", "proto/containers.proto"];
-    tonic_prost_build::configure().build_server(false).compile_protos(&protos, &["proto"])
+    let protos = ["runtime", "image", "snapshots", "containers", "events"].map(|name| format!("proto/{name}.proto"));
+    tonic_prost_build::configure().build_server(false).compile_protos(&protos, &["proto".to_owned()])
 }

@@ -13,5 +13,6 @@ fn main() -> std::io::Result<()> {
     for message in KEPT {
         builder = builder.type_attribute(message, "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]");
     }
-    builder.compile_protos(&["proto/deviceplugin.proto", "proto/dra.proto"], &["proto"])
+    let files = ["deviceplugin", "dra", "dra_v1beta1", "dra_health"].map(|name| format!("proto/{name}.proto"));
+    builder.compile_protos(&files, &["proto".to_owned()])
 }

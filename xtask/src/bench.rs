@@ -5,6 +5,7 @@ mod churn;
 mod dns;
 mod example;
 mod inspect;
+mod node;
 mod pods;
 mod scheduler;
 mod smoke;
@@ -45,7 +46,7 @@ pub(crate) struct Args {
     #[arg(long)]
     built: bool,
     /// `api`: in turns with this kube-apiserver, on the same disk. `scheduler`: with this
-    /// kube-scheduler.
+    /// kube-scheduler. `node`: with this kubelet.
     #[arg(long, value_name = "PROGRAM")]
     peer: Option<PathBuf>,
     /// `api`: the etcd for it. `store`: another etcd than Debian's.
@@ -81,6 +82,8 @@ enum Name {
     /// How fast is the API server, beside its own store or a kube-apiserver, and what memory does
     /// it take?
     Api,
+    /// How fast do pods start, and what do idle ones cost, beside bare CRI calls and a kubelet?
+    Node,
     /// How many pods a second are scheduled on thousands of nodes, beside kube-scheduler?
     Scheduler,
     /// How fast is the store beside etcd, with one member and with three, and what memory does it
@@ -128,6 +131,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         Name::Inspect => inspect::run(profile, &mut results)?,
         Name::Dns => dns::run(profile, &mut results)?,
         Name::Workloads => workloads::run(profile, &mut results)?,
+        Name::Node => node::run(profile, args.peer.as_deref(), &mut results)?,
         Name::Scheduler => scheduler::run(profile, args.peer.as_deref(), &args.rest, &mut results)?,
         Name::Api => api::run(profile, args.peer.as_deref().zip(args.etcd.as_deref()), &mut results)?,
         Name::Store => store::run(profile, args.etcd.as_deref(), &mut results)?,

@@ -177,7 +177,10 @@ impl Run<'_> {
         if tests.is_empty() {
             return Ok(());
         }
-        let cluster = step(&format!("start the cluster {name}"), || Fleet::start(name, artifacts, Options::default()))?;
+        // Tests of RuntimeClasses expect this handler.
+        let options =
+            Options { node_args: vec!["--runtime-handler=test-handler=runc".to_owned()], ..Options::default() };
+        let cluster = step(&format!("start the cluster {name}"), || Fleet::start(name, artifacts, options))?;
         let roomy = ["wait", "nodes", "--all", "--for=condition=DiskPressure=false", "--timeout=10s"];
         cluster.kubectl(&roomy).context("the disk of /var/lib/skep is nearly full, so that nodes take no pods")?;
         // Long tests mostly wait, and short ones need the processors: half of the workers take the

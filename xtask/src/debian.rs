@@ -72,6 +72,21 @@ pub(crate) fn etcd() -> Result<PathBuf> {
     Ok(programs)
 }
 
+/// Returns a root directory with the router BIRD and all that it needs.
+pub(crate) fn bird() -> Result<PathBuf> {
+    let root = paths::cache().join("tools/bird");
+    if !root.exists() {
+        let downloads = tempfile::tempdir_in(paths::cache())?;
+        download(&["bird2"], downloads.path())?;
+        let unpacked = downloads.path().join("root");
+        for archive in closure(&["bird2"])? {
+            run(Command::new("dpkg-deb").arg("--extract").arg(downloads.path().join(archive)).arg(&unpacked))?;
+        }
+        fs::rename(unpacked, &root)?;
+    }
+    Ok(root)
+}
+
 /// Returns the archive of all these images. Makes it if there is none, or if Debian has newer
 /// packages.
 pub(crate) fn archive() -> Result<PathBuf> {

@@ -48,7 +48,9 @@ pub(crate) fn variables() -> Vec<(&'static str, PathBuf)> {
     let tools =
         VARIABLES.iter().map(|(variable, tool, path)| (*variable, tool.folder().map(|folder| folder.join(path))));
     let mut variables = Vec::new();
-    for (variable, path) in tools.chain([("SKEP_APPLICATIONS", debian::archive()), ("SKEP_ETCD", debian::etcd())]) {
+    let packages =
+        [("SKEP_APPLICATIONS", debian::archive()), ("SKEP_ETCD", debian::etcd()), ("SKEP_BIRD", debian::bird())];
+    for (variable, path) in tools.chain(packages) {
         match path {
             Ok(path) => variables.push((variable, path)),
             Err(error) => say(&format!("no {variable}, so that tests fail which need it: {error:#}")),

@@ -9,13 +9,14 @@ use skep_observe::v1;
 use super::source::Source;
 
 /// The tables, with their parameters. Names, labels and addresses are in them, but nothing secret.
-const NOUNS: [(&str, &[(&str, &str)]); 19] = [
+const NOUNS: [(&str, &[(&str, &str)]); 20] = [
     ("status", &[]),
     ("service", &[]),
     ("endpoint", &[]),
     ("ipcache", &[]),
     ("route", &[]),
     ("neigh", &[]),
+    ("bgp", &[]),
     ("policy", &[]),
     ("identity", &[]),
     ("ct", &[]),

@@ -229,6 +229,17 @@ pub(super) fn neighbours(rows: &[v1::Neighbour]) -> Text {
     table(&["ADDRESS", "LINK", "MAC", "STATE", "NODE"], rows.iter().map(row))
 }
 
+pub(super) fn sessions(rows: &[v1::BgpSession]) -> Text {
+    let row = |one: &v1::BgpSession| {
+        let numbers =
+            [one.asn.to_string(), one.state.clone(), format!("{}s", one.for_s), one.announced.len().to_string()];
+        let (names, texts) =
+            ([one.peer.clone(), one.address.clone()], [&one.error, &one.announced.join(",")].map(|text| or_dash(text)));
+        [&names[..], &numbers, &texts].concat()
+    };
+    table(&["PEER", "ADDRESS", "AS", "STATE", "FOR", "ROUTES", "ERROR", "+ANNOUNCED"], rows.iter().map(row))
+}
+
 pub(super) fn entries(rows: &[v1::Entry]) -> Text {
     table(&["KEY", "VALUE"], rows.iter().map(|one| vec![one.key.clone(), one.value.clone()]))
 }

@@ -1,11 +1,13 @@
 //! The pod spec, which pods and the templates of workloads share.
 
 mod effective;
+mod pod_level;
 mod qos;
 mod validate;
 mod warn;
 
 pub use effective::effective_spec;
+pub(crate) use pod_level::default_pod_level;
 pub use qos::qos_class;
 pub(crate) use skep_poddefaults::{default_pod, default_spec};
 pub(crate) use validate::{

@@ -1,4 +1,4 @@
-//! The custom resource for the addresses of Services of type LoadBalancer.
+//! The custom resources for the addresses of Services of type LoadBalancer.
 
 use anyhow::{Context as _, Result};
 use kube::api::PostParams;
@@ -6,12 +6,17 @@ use kube::{Api, Client};
 
 use crate::storage::unless_present;
 
-/// Creates the definition of LoadBalancerIPPools, unless the cluster has one.
+/// Creates the definitions of LoadBalancerIPPools and BGPPeers, unless the cluster has them.
 ///
 /// # Errors
 /// Errors of the API.
 pub(crate) async fn publish(client: &Client) -> Result<()> {
-    let definition = skep_controllers::load_balancer_ip_pools()?;
-    let created = Api::all(client.clone()).create(&PostParams::default(), &definition).await;
-    unless_present(created).context("create the definition of LoadBalancerIPPools")
+    let peers = serde_json::from_str(include_str!("bgp_peers.json"))?;
+    for (kinds, definition) in
+        [("LoadBalancerIPPools", skep_controllers::load_balancer_ip_pools()?), ("BGPPeers", peers)]
+    {
+        let created = Api::all(client.clone()).create(&PostParams::default(), &definition).await;
+        unless_present(created).with_context(|| format!("create the definition of {kinds}"))?;
+    }
+    Ok(())
 }

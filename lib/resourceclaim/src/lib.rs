@@ -1,7 +1,7 @@
 //! Which ResourceClaims a pod uses, and whether it may (KEP-4381). The controllers, the scheduler
 //! and the node must agree on this.
 
-use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
+use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceRequestAllocationResult, ResourceClaim, ResourceClaimConsumerReference,
 };
@@ -41,7 +41,15 @@ pub fn claim_name<'a>(pod: &'a Pod, entry: &'a PodResourceClaim) -> Result<Optio
 
 /// The names of the pod's claims, as far as they are known.
 pub fn claim_names(pod: &Pod) -> impl Iterator<Item = &str> {
-    pod_claims(pod).filter_map(|entry| claim_name(pod, entry).ok().flatten())
+    pod_claims(pod)
+        .filter_map(|entry| claim_name(pod, entry).ok().flatten())
+        .chain(extended_claim(pod).map(|made| made.resource_claim_name.as_str()))
+}
+
+/// The claim that the scheduler has made for the pod's extended resources (KEP-5004).
+#[must_use]
+pub fn extended_claim(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
+    pod.status.as_ref()?.extended_resource_claim_status.as_ref()
 }
 
 /// Checks that a claim from a template belongs to the pod.

@@ -44,7 +44,7 @@ pub struct Artifacts {
 
 /// A running cluster. Dropping it stops the cluster.
 pub struct Cluster {
-    name: String,
+    pub(crate) name: String,
     artifacts: Artifacts,
     listen: SocketAddr,
     options: Vec<String>,
@@ -268,7 +268,7 @@ pub(crate) fn kill_processes(node: &str) -> Result<()> {
 }
 
 /// The processes in a cgroup and below it.
-fn processes(cgroup: &Path) -> Result<Vec<i32>> {
+pub(crate) fn processes(cgroup: &Path) -> Result<Vec<i32>> {
     let text = fs::read_to_string(cgroup.join("cgroup.procs")).with_context(|| format!("read {}", cgroup.display()))?;
     let mut pids: Vec<i32> = text.lines().filter_map(|line| line.parse().ok()).collect();
     for entry in fs::read_dir(cgroup).with_context(|| format!("read {}", cgroup.display()))? {

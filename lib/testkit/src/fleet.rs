@@ -204,6 +204,12 @@ impl Fleet {
         state_dir(&self.record.name).join(node)
     }
 
+    /// The host outside the cluster that is the nodes' router.
+    #[must_use]
+    pub fn router(&self) -> Netns {
+        self.switch().into_outside()
+    }
+
     /// The log of a node's daemon.
     #[must_use]
     pub fn node_log(&self, node: &str) -> String {

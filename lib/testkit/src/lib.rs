@@ -18,6 +18,7 @@ mod cgroup;
 pub mod cluster;
 mod etcd;
 pub mod fleet;
+mod leaks;
 mod netns;
 pub mod packet;
 mod process;

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::allocation::Allocations;
-use crate::config::HostDns;
+use crate::config::{HostDns, MemoryPolicy, all_pods_resources};
 use crate::context::{Context, SharedContext};
 use crate::csi::Drivers;
 use crate::devices::{self, Devices};
@@ -20,10 +20,13 @@ use crate::eviction::{self, Pressures};
 use crate::host_ports::HostPorts;
 use crate::image::{Providers, Pulls};
 use crate::kubelet_dir::Sockets;
-use crate::node::{self, MachineInfo, PodCidrTaken, StatusReporter, allocatable, keep_lease, watch_presence};
+use crate::node::{
+    self, MachineInfo, PodCidrTaken, StatusReporter, allocatable, keep_lease, unreserved, watch_presence,
+};
 use crate::options::{CredentialProviders, Options};
-use crate::pod::{Backoffs, Mirrors, PodWorkers};
+use crate::pod::{Backoffs, Mirrors, PodWorkers, RUNTIME_NAME, ensure_cgroup};
 use crate::probe::ProbeCounts;
+use crate::userns::IdRanges;
 use crate::volume::Questions;
 use crate::watches::Watches;
 use crate::{log, plugins, server, shutdown, volume};
@@ -83,7 +86,10 @@ pub async fn run_with(
     tasks.spawn(async move {
         ends.run_until_cancelled(follower.services.follow(watches.services)).await;
     });
+    enforce_reservations(&context, &machine)?;
     configure_runtime(&context).await;
+    let (shares, ends) = (devices::cpus::reconcile(context.clone()), stop.clone());
+    tasks.spawn(async move { ends.run_until_cancelled(shares).await.unwrap_or(()) });
     // Containers get environment variables for Services. Without the first list, these would be
     // missing.
     let (synced, mut registered) = (context.clone(), uid.subscribe());
@@ -147,17 +153,20 @@ fn context(
 ) -> anyhow::Result<SharedContext> {
     let cri = skep_cri::Client::connect(&options.cri_socket)?;
     let resolv = std::fs::read_to_string(&options.resolv_conf).unwrap_or_default();
+    let cgroups = Cgroups::detect()?;
+    let memory = memory_policy(&options, &cgroups, machine)?;
     Ok(Arc::new(Context {
         cri,
         client,
         recorder,
         services,
-        cgroups: Cgroups::detect()?,
-        host: machine.host(),
+        cgroups,
+        host: machine.host(memory),
         host_dns: HostDns::parse(&resolv),
         drivers: Drivers::default(),
         sockets: Sockets::open(&options.root_dir).context("open the agent's directory")?,
-        devices: Devices::open(&options.root_dir).context("read which devices pods have")?,
+        devices: Devices::open(&options).context("read which devices pods have")?,
+        id_ranges: IdRanges::open(&options.root_dir).context("read which user ids pods have")?,
         questions: Questions::default(),
         allocations: Allocations::new(&allocatable(&options, machine)),
         host_ports: HostPorts::default(),
@@ -176,8 +185,35 @@ fn context(
     }))
 }
 
-/// Sends the runtime the pod CIDR, for network plugins that the runtime configures itself.
+fn memory_policy(options: &Options, cgroups: &Cgroups, machine: &MachineInfo) -> anyhow::Result<MemoryPolicy> {
+    let (wanted, pods) = (options.resources, options.pods_cgroup());
+    cgroups.ensure(&pods)?;
+    let has = |file: &str| cgroups.unified().dir(&pods).join(file).exists();
+    ensure!(!wanted.has_swap || has("memory.swap.max"), "swap for pods needs the memory controller in cgroup2");
+    ensure!(!wanted.has_memory_qos || has("memory.high"), "memory QoS needs the memory controller in cgroup2");
+    Ok(MemoryPolicy {
+        swap_bytes: has("memory.swap.max").then_some(if wanted.has_swap { machine.swap_bytes } else { 0 }),
+        throttled_below: wanted.has_memory_qos.then(|| unreserved(options, machine).memory),
+    })
+}
+
+/// Limits all pods together to what is not reserved.
+fn enforce_reservations(context: &Context, machine: &MachineInfo) -> anyhow::Result<()> {
+    let limits = all_pods_resources(unreserved(&context.options, machine));
+    ensure!(limits.memory_limit_in_bytes > 0, "all of the machine's memory is reserved: none is left for pods");
+    // If the pods use more already, they are evicted by and by.
+    if let Err(error) = ensure_cgroup(&context.cgroups, &context.options.pods_cgroup(), &limits) {
+        tracing::warn!(error, "pods may use what is reserved");
+    }
+    Ok(())
+}
+
+/// Asks the runtime for its name, and sends it the pod CIDR, for network plugins that it configures
+/// itself.
 async fn configure_runtime(context: &Context) {
+    if let Ok(version) = context.cri.version(v1::VersionRequest::default()).await {
+        RUNTIME_NAME.get_or_init(|| version.runtime_name);
+    }
     if context.options.pod_cidrs.is_empty() {
         return;
     }

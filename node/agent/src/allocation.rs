@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use tokio::sync::Notify;
 
-use crate::config::{ContainerResources, Requests, pod_requests, qos_class, set_resources};
+use crate::config::{ContainerResources, POD_LEVEL, Requests, pod_requests, qos_class, set_resources};
 use crate::quantity;
 
 /// What every pod of the node has been given.
@@ -97,6 +97,9 @@ impl Entry {
     fn adopt(pod: &Pod, wanted: &ContainerResources, wake: &Arc<Notify>) -> Self {
         let mut resources = wanted.clone();
         let status = pod.status.clone().unwrap_or_default();
+        if let (Some(own), Some(held)) = (resources.get_mut(POD_LEVEL), status.resources) {
+            (own.limits, own.requests) = (held.limits, status.allocated_resources);
+        }
         let statuses = status.init_container_statuses.into_iter().chain(status.container_statuses).flatten();
         for status in statuses {
             if let (Some(own), Some(held)) = (resources.get_mut(&status.name), status.resources) {

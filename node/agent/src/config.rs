@@ -2,6 +2,7 @@
 
 mod container;
 mod dns;
+mod memory;
 mod names;
 mod resources;
 mod sandbox;
@@ -9,10 +10,12 @@ mod security;
 
 pub(crate) use container::{ContainerInput, container_config, message_path};
 pub(crate) use dns::{HostDns, hosts_file, pod_dns};
+pub(crate) use memory::MemoryPolicy;
 pub(crate) use names::{ANNOTATION, LABEL, hostname};
 pub(crate) use resources::{
-    ContainerResources, Host, RESIZABLE, Requests, container_resources, differs, memory_limit, pod_requests,
-    pod_resources, qos_class, resources_of, set_resources,
+    ContainerResources, HUGE_PAGES, Host, POD_LEVEL, RESIZABLE, Requests, all_pods_resources, container_resources,
+    differs, effective, exclusive_cpus, inherit, memory_limit, pod_requests, pod_resources, qos_class, resources_of,
+    set_resources,
 };
 pub(crate) use sandbox::sandbox_config;
 pub(crate) use security::{NonRootError, forbidden_sysctl, fs_group, run_as_user};

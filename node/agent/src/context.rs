@@ -16,6 +16,7 @@ use crate::image::{Providers, Pulls};
 use crate::kubelet_dir::Sockets;
 use crate::pod::{Backoffs, Mirrors};
 use crate::probe::ProbeCounts;
+use crate::userns::IdRanges;
 use crate::volume::Questions;
 
 /// The state that all parts of the agent share.
@@ -38,6 +39,7 @@ pub(crate) struct Context {
     pub(crate) drivers: Drivers,
     pub(crate) sockets: Sockets,
     pub(crate) devices: Devices,
+    pub(crate) id_ranges: IdRanges,
     pub(crate) questions: Questions,
     pub(crate) probe_counts: ProbeCounts,
     pub(crate) pulls: Pulls,

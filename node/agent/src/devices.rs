@@ -1,25 +1,26 @@
-//! The devices of pods: those of device plugins, and those of ResourceClaims.
+//! The devices of pods: those of device plugins and of ResourceClaims, and processors.
 //!
 //! A pod gets its devices before its sandbox, and returns them before its status says that it has
 //! ended. What it has is written to its directory first, so that the next agent knows it (ADR 272).
 
+pub(crate) mod cpus;
 pub(crate) mod dra;
+mod health;
 pub(crate) mod plugin;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::path::PathBuf;
 
-use k8s_openapi::api::core::v1::{Container, Pod};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use skep_cri::v1;
 use skep_devices::CdiEdits;
+use tokio_stream::wrappers::WatchStream;
+use tokio_stream::{Stream, StreamExt as _};
 
 use crate::context::SharedContext;
-use crate::pod::PodKey;
-use crate::{kubelet_dir, state_file};
+use crate::pod::{PodKey, containers};
+use crate::{Options, kubelet_dir};
 
 /// Where drivers describe CDI devices. The node's own directory `cdi` follows these.
 const CDI_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
@@ -28,12 +29,35 @@ const CDI_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 pub(crate) struct Devices {
     pub(crate) plugins: plugin::Plugins,
     pub(crate) claims: dra::Claims,
+    cpus: cpus::Cpus,
 }
 
 impl Devices {
     /// Reads what earlier agents have given to pods.
-    pub(crate) fn open(root_dir: &Path) -> io::Result<Self> {
-        Ok(Self { plugins: plugin::Plugins::open(root_dir)?, claims: dra::Claims::open(root_dir)? })
+    pub(crate) fn open(Options { root_dir, resources, .. }: &Options) -> io::Result<Self> {
+        let reserved = usize::try_from(resources.reserved.cpu_millis.div_ceil(1000)).ok();
+        let cpus = cpus::Cpus::open(root_dir, reserved.filter(|_| resources.has_static_cpus))?;
+        Ok(Self { plugins: plugin::Plugins::open(root_dir)?, claims: dra::Claims::open(root_dir)?, cpus })
+    }
+
+    /// Adds the health of a pod's devices to its status.
+    pub(crate) fn add_health(&self, pod: &Pod, uid: &str, status: &mut PodStatus) {
+        for status in status.container_statuses.iter_mut().flatten() {
+            let Some(container) = containers(pod).find(|held| held.name == status.name) else { continue };
+            let all = [self.plugins.statuses(uid, &status.name), self.claims.statuses(uid, container)].concat();
+            status.allocated_resources_status = Some(all).filter(|all| !all.is_empty());
+        }
+    }
+
+    /// Changes when the health of a device may have changed.
+    pub(crate) fn changes(&self) -> impl Stream<Item = ()> + Send + use<> {
+        let plugins = WatchStream::from_changes(self.plugins.versions.subscribe());
+        plugins.merge(WatchStream::from_changes(self.claims.health.subscribe()).map(drop))
+    }
+
+    /// Whether the pod has any.
+    pub(crate) fn has(&self, uid: &str) -> bool {
+        self.plugins.assignments.has(uid) || self.claims.uses.has(uid)
     }
 }
 
@@ -53,7 +77,7 @@ pub(crate) async fn prepare(context: &SharedContext, pod: &Pod, key: &PodKey) ->
         context.recorder.warning(pod, None, reason, text.clone());
         text
     };
-    let allocated = plugin::allocate(context, pod, key).await;
+    let allocated = plugin::allocate(context, pod, key).await.and_then(|()| context.devices.cpus.assign(pod, &key.uid));
     allocated.map_err(|why| report("FailedAllocateDevices", format!("Failed to allocate devices: {why}")))?;
     let prepared = dra::prepare(context, pod, key).await;
     prepared
@@ -63,6 +87,7 @@ pub(crate) async fn prepare(context: &SharedContext, pod: &Pod, key: &PodKey) ->
 /// Takes the devices of a pod whose containers have ended.
 pub(crate) async fn release(context: &SharedContext, uid: &str) -> Result<(), String> {
     context.devices.plugins.release(uid)?;
+    context.devices.cpus.release(uid)?;
     dra::unprepare(context, uid).await
 }
 
@@ -70,12 +95,16 @@ pub(crate) async fn release(context: &SharedContext, uid: &str) -> Result<(), St
 /// CDI describes.
 pub(crate) async fn add_to(
     context: &SharedContext,
+    pod: &Pod,
     key: &PodKey,
     container: &Container,
     config: &mut v1::ContainerConfig,
 ) -> Result<Option<CdiEdits>, String> {
+    if let Some(resources) = config.linux.as_mut().and_then(|linux| linux.resources.as_mut()) {
+        resources.cpuset_cpus = context.devices.cpus.cpuset(&key.uid, &container.name);
+    }
     let mut added = plugin::before_start(context, &key.uid, &container.name).await?;
-    added.cdi_names.extend(context.devices.claims.cdi_names(&key.uid, container));
+    added.cdi_names.extend(context.devices.claims.cdi_names(pod, &key.uid, container));
     // The pod's own variables and the agent's annotations take precedence.
     config.envs.splice(..0, added.env);
     config.annotations = added.annotations.into_iter().chain(std::mem::take(&mut config.annotations)).collect();
@@ -90,52 +119,4 @@ pub(crate) async fn add_to(
         CdiEdits::resolve(&dirs, &added.cdi_names, |path| kubelet_dir::to_node(&root_dir, path))
     });
     resolved.await.map_err(crate::chain)?.map(Some).map_err(crate::chain)
-}
-
-/// A list for each pod, with a copy in the pod's directory.
-struct PodRecords<T> {
-    pods_dir: PathBuf,
-    file_name: &'static str,
-    /// By the pods' uids. No list is empty.
-    lists: Mutex<BTreeMap<String, Vec<T>>>,
-}
-
-impl<T: Clone + Serialize + DeserializeOwned> PodRecords<T> {
-    fn open(root_dir: &Path, file_name: &'static str) -> io::Result<Self> {
-        let (pods_dir, mut lists) = (root_dir.join("pods"), BTreeMap::new());
-        for entry in std::fs::read_dir(&pods_dir)? {
-            let entry = entry?;
-            let list: Vec<T> = state_file::read(&entry.path().join(file_name))?;
-            if !list.is_empty() {
-                lists.insert(entry.file_name().to_string_lossy().into_owned(), list);
-            }
-        }
-        Ok(Self { pods_dir, file_name, lists: Mutex::new(lists) })
-    }
-
-    fn all(&self) -> MutexGuard<'_, BTreeMap<String, Vec<T>>> {
-        self.lists.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn of(&self, uid: &str) -> Vec<T> {
-        self.all().get(uid).cloned().unwrap_or_default()
-    }
-
-    /// Changes a pod's list, if the file can be written.
-    fn change(&self, uid: &str, change: impl FnOnce(&mut Vec<T>)) -> Result<(), String> {
-        let mut lists = self.all();
-        let mut list = lists.get(uid).cloned().unwrap_or_default();
-        change(&mut list);
-        let file = self.pods_dir.join(uid).join(self.file_name);
-        let failed = |error: io::Error| format!("cannot write {}: {error}", file.display());
-        if !list.is_empty() {
-            std::fs::create_dir_all(self.pods_dir.join(uid)).map_err(failed)?;
-            state_file::write(&file, &list).map_err(failed)?;
-            lists.insert(uid.to_owned(), list);
-        } else if lists.contains_key(uid) {
-            std::fs::remove_file(&file).or_else(|error| if file.exists() { Err(failed(error)) } else { Ok(()) })?;
-            lists.remove(uid);
-        }
-        Ok(())
-    }
 }

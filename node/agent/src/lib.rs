@@ -15,9 +15,10 @@
 //! Tasks: one for all pods (watch and relist), with a worker per pod; each worker has tasks for its
 //! containers and probes. One each for the node's status, its lease, evictions, the watch of
 //! Services, events, log rotation, the registration of drivers and that of device plugins, the
-//! devices of each such plugin, CSI volumes that no pod uses any more, the node's shutdown, and the
-//! HTTPS server. Channels: a bounded queue of events, which drops what does not fit; a watch
-//! channel with the desired state of each pod; a [`tokio::sync::Notify`] that wakes each worker.
+//! devices of each such plugin, the health of each DRA driver's, the shared processors, CSI volumes
+//! that no pod uses any more, the node's shutdown, and the HTTPS server. Channels: a bounded queue
+//! of events, which drops what does not fit; a watch channel with the desired state of each pod; a
+//! [`tokio::sync::Notify`] that wakes each worker.
 
 mod agent;
 mod allocation;
@@ -37,19 +38,21 @@ mod node;
 mod options;
 mod plugins;
 mod pod;
+mod pod_records;
 mod probe;
 mod quantity;
 mod server;
 mod shutdown;
 mod state_file;
 mod stats;
+mod userns;
 mod volume;
 mod watches;
 
 pub use agent::{register, run, run_with};
 pub use eviction::{Amount, EvictionOptions, Signal, Threshold, ThresholdError};
 pub use node::PodCidrTaken;
-pub use options::{CredentialProviders, Options};
+pub use options::{CredentialProviders, Options, Reserved, ResourceOptions, SecurityOptions};
 pub use shutdown::Shutdown;
 pub use watches::Watches;
 

@@ -11,4 +11,4 @@ pub(crate) use machine::{MachineInfo, machine_usage, meminfo};
 pub(crate) use presence::run as watch_presence;
 pub use register::PodCidrTaken;
 pub(crate) use register::run as register;
-pub(crate) use status::{StatusReporter, allocatable};
+pub(crate) use status::{StatusReporter, allocatable, unreserved};

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use axum::Router;
 use k8s_openapi::api::core::v1::Taint;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use crate::{EvictionOptions, Shutdown};
+use crate::{EvictionOptions, Shutdown, quantity};
 
 /// Credential provider plugins, as for the kubelet.
 #[derive(Clone, Debug)]
@@ -15,6 +16,70 @@ pub struct CredentialProviders {
     pub config: PathBuf,
     /// The directory of the programs.
     pub dir: PathBuf,
+}
+
+/// What of the machine is not for pods.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Reserved {
+    /// Thousandths of a processor.
+    pub cpu_millis: u64,
+    /// Memory.
+    pub memory_bytes: u64,
+    /// Space on the disk of the node's directory.
+    pub storage_bytes: u64,
+}
+
+impl Reserved {
+    /// An amount of one resource.
+    ///
+    /// # Errors
+    /// What is wrong with the name or the amount.
+    pub fn new(resource: &str, amount: &Quantity) -> Result<Self, String> {
+        let read = |read: fn(&Quantity) -> Option<i64>| {
+            let read = read(amount).and_then(|amount| u64::try_from(amount).ok());
+            read.ok_or_else(|| format!("{:?} is not an amount such as 500m or 1Gi", amount.0))
+        };
+        match resource {
+            "cpu" => Ok(Self { cpu_millis: read(quantity::milli)?, ..Self::default() }),
+            "memory" => Ok(Self { memory_bytes: read(quantity::whole)?, ..Self::default() }),
+            "ephemeral-storage" => Ok(Self { storage_bytes: read(quantity::whole)?, ..Self::default() }),
+            other => Err(format!("{other:?} cannot be reserved, only cpu, memory and ephemeral-storage")),
+        }
+    }
+}
+
+impl std::iter::Sum for Reserved {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::default(), |a, b| Self {
+            cpu_millis: a.cpu_millis.saturating_add(b.cpu_millis),
+            memory_bytes: a.memory_bytes.saturating_add(b.memory_bytes),
+            storage_bytes: a.storage_bytes.saturating_add(b.storage_bytes),
+        })
+    }
+}
+
+/// How the machine is divided.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ResourceOptions {
+    /// The node does not offer this, and the cgroup of all pods leaves it.
+    pub reserved: Reserved,
+    /// The most processes and threads of a pod.
+    pub pod_pids_max: Option<u32>,
+    /// Whether containers can have processors for themselves. The reserved ones stay shared.
+    pub has_static_cpus: bool,
+    /// Whether containers of Burstable pods may swap, in proportion to their requests.
+    pub has_swap: bool,
+    /// Whether containers are slowed down before they reach their memory limit.
+    pub has_memory_qos: bool,
+}
+
+/// What pods may do.
+#[derive(Clone, Debug, Default)]
+pub struct SecurityOptions {
+    /// Containers without a seccomp profile get the runtime's.
+    pub seccomp_default: bool,
+    /// Sysctls that pods may set besides the safe ones. A `*` at the end stands for any rest.
+    pub unsafe_sysctls: Vec<String>,
 }
 
 /// The agent's configuration. It does not change while the agent runs.
@@ -62,6 +127,10 @@ pub struct Options {
     pub resolv_conf: PathBuf,
     /// Plugins that know credentials of registries.
     pub credential_providers: Option<CredentialProviders>,
+    /// How the machine is divided.
+    pub resources: ResourceOptions,
+    /// What pods may do.
+    pub security: SecurityOptions,
     /// When the node removes images and evicts pods.
     pub eviction: EvictionOptions,
     /// When and how the node ends its pods before it stops.
@@ -94,6 +163,8 @@ impl Options {
             cluster_domain: "cluster.local".to_owned(),
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
             credential_providers: None,
+            resources: ResourceOptions::default(),
+            security: SecurityOptions::default(),
             eviction: EvictionOptions::default(),
             shutdown: Shutdown::default(),
             version: "v1.37.0+skep".to_owned(),
@@ -117,6 +188,11 @@ impl Options {
 
     /// The pod's cgroup, relative to the hierarchies' mount points.
     pub(crate) fn pod_cgroup(&self, uid: &str) -> String {
-        format!("{}/pods/pod{uid}", self.cgroup_parent.trim_end_matches('/'))
+        format!("{}/pod{uid}", self.pods_cgroup())
+    }
+
+    /// The parent of all pods' cgroups.
+    pub(crate) fn pods_cgroup(&self) -> String {
+        format!("{}/pods", self.cgroup_parent.trim_end_matches('/'))
     }
 }

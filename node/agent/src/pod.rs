@@ -5,12 +5,14 @@ mod backoff;
 mod cgroup;
 mod cleanup;
 mod conditions;
+mod features;
 mod hook;
 mod manifest;
 mod mirror;
 mod observe;
 mod phase;
 mod plan;
+mod relist;
 mod report;
 mod resize;
 mod runtime;
@@ -24,11 +26,11 @@ mod workers;
 use k8s_openapi::api::core::v1::Pod;
 
 pub(crate) use backoff::Backoffs;
+pub(crate) use cgroup::ensure as ensure_cgroup;
 pub(crate) use mirror::Mirrors;
-pub(crate) use observe::relist;
 pub(crate) use plan::{Unhealthy, spec_hash};
 pub(crate) use runtime::{Container, Runtime, State};
-pub(crate) use status::container_id;
+pub(crate) use status::{RUNTIME_NAME, container_id};
 pub(crate) use worker::terminal;
 pub(crate) use workers::{Eviction, PodWorkers};
 

@@ -1,6 +1,7 @@
 //! Graceful node shutdown (KEP-2000): the node says that it is not ready, takes no more pods, and
 //! ends those that it has, so that controllers replace them at once.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,8 +11,6 @@ use tokio_util::sync::CancellationToken;
 use crate::context::SharedContext;
 use crate::pod::{Eviction, PodWorkers, terminal};
 
-/// The lowest priority of the classes `system-cluster-critical` and `system-node-critical`.
-const CRITICAL: i32 = 2_000_000_000;
 const POLL: Duration = Duration::from_millis(100);
 /// The time for killing containers that have not ended, and for writing the status of their pods.
 const REPORT: Duration = Duration::from_secs(3);
@@ -21,23 +20,23 @@ const REPORT: Duration = Duration::from_secs(3);
 pub struct Shutdown {
     /// Cancelled when the shutdown begins. The agent ends after it.
     pub begin: CancellationToken,
-    /// The time for all pods.
-    pub grace: Duration,
-    /// The last part of `grace`, which is for critical pods.
-    pub critical_grace: Duration,
+    /// The time for the pods from each priority up to the next (KEP-2712). They end in this order,
+    /// and pods with a lower priority end with the first.
+    pub stages: BTreeMap<i32, Duration>,
 }
 
 /// Waits for the shutdown, ends the pods, and then the agent. Static pods are left to the caller:
 /// no controller replaces them, and one that has failed would not start with the node again.
 pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: CancellationToken) {
-    let Shutdown { begin, grace, critical_grace } = &context.options.shutdown;
+    let Shutdown { begin, stages } = &context.options.shutdown;
     let shutdown = async {
         begin.cancelled().await;
         context.recorder.node(&context.options.node_name, "Shutdown", "Shutdown manager detected shutdown event");
-        let critical_grace = *critical_grace.min(grace);
-        let is_critical = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority) >= Some(CRITICAL);
-        end(&pods, *grace - critical_grace, |pod| !is_critical(pod)).await;
-        end(&pods, critical_grace, is_critical).await;
+        let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
+        for (index, grace) in stages.values().enumerate() {
+            let next = stages.keys().nth(index + 1);
+            end(&pods, *grace, |pod| next.is_none_or(|next| priority(pod) < *next)).await;
+        }
     };
     stop.run_until_cancelled(shutdown).await;
     stop.cancel();

@@ -7,6 +7,7 @@ use tonic::transport::{Channel, Endpoint};
 use tracing::{Instrument as _, trace_span};
 
 use crate::containers::containers_client::ContainersClient;
+use crate::events::events_client::EventsClient;
 use crate::snapshots::snapshots_client::SnapshotsClient;
 use crate::v1::image_service_client::ImageServiceClient;
 use crate::v1::runtime_service_client::RuntimeServiceClient;
@@ -86,9 +87,10 @@ fn code_name(code: tonic::Code) -> String {
 /// restarts.
 #[derive(Debug, Clone)]
 pub struct Client {
-    runtime: RuntimeServiceClient<Channel>,
+    pub(crate) runtime: RuntimeServiceClient<Channel>,
     image: ImageServiceClient<Channel>,
     pub(crate) containers: ContainersClient<Channel>,
+    pub(crate) events: EventsClient<Channel>,
     pub(crate) snapshots: SnapshotsClient<Channel>,
 }
 
@@ -112,6 +114,7 @@ impl Client {
         Ok(Client {
             runtime: RuntimeServiceClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
             containers: ContainersClient::new(channel.clone()),
+            events: EventsClient::new(channel.clone()),
             snapshots: SnapshotsClient::new(channel.clone()),
             image: ImageServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX),
         })
@@ -159,6 +162,7 @@ fn with_wait(seconds: i64) -> Option<Duration> {
 calls! { runtime:
     version(VersionRequest) -> VersionResponse: |_| Some(CALL_TIMEOUT);
     status(StatusRequest) -> StatusResponse: |_| Some(CALL_TIMEOUT);
+    runtime_config(RuntimeConfigRequest) -> RuntimeConfigResponse: |_| Some(CALL_TIMEOUT);
     update_runtime_config(UpdateRuntimeConfigRequest) -> UpdateRuntimeConfigResponse: |_| Some(CALL_TIMEOUT);
     // Twice the usual deadline: the runtime may have to pull the sandbox image first.
     run_pod_sandbox(RunPodSandboxRequest) -> RunPodSandboxResponse: |_| Some(CALL_TIMEOUT * 2);

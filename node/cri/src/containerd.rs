@@ -3,7 +3,9 @@
 mod config;
 mod images;
 mod launch;
+mod mirrors;
 
+use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
 
+pub use self::images::import_image;
 use self::launch::Launch;
 use crate::cgroup::{CgroupError, Cgroups};
 use crate::client::{self, Client};
@@ -40,6 +43,10 @@ pub struct Options {
     pub sandbox_image: String,
     /// The snapshotter, normally `overlayfs`.
     pub snapshotter: String,
+    /// The handlers of RuntimeClasses besides `runc`, each with a program that is used like runc.
+    pub handlers: BTreeMap<String, PathBuf>,
+    /// Registries, each with the URL of a mirror. Mirrors are tried in this order, before it.
+    pub mirrors: Vec<(String, String)>,
     /// A socket that must stay open while no daemon runs. containerd gets it as its standard input,
     /// and never reads from it.
     pub kept_socket: Option<Arc<OwnedFd>>,
@@ -56,6 +63,8 @@ impl Options {
             cni_conf_dir: state_dir.join("cni/net.d"),
             sandbox_image: sandbox_image.to_owned(),
             snapshotter: "overlayfs".to_owned(),
+            handlers: BTreeMap::new(),
+            mirrors: Vec::new(),
             kept_socket: None,
         }
     }
@@ -206,7 +215,7 @@ impl Containerd {
     /// # Errors
     /// containerd refuses the file, or the file names no image.
     pub async fn import_image(&self, path: &Path) -> Result<Vec<String>, ContainerdError> {
-        images::import(&self.launch, &self.client, path).await
+        import_image(self.socket(), self.launch.snapshotter(), path).await
     }
 
     /// The names of all images in containerd.

@@ -14,6 +14,7 @@
 mod cgroup;
 mod client;
 mod containerd;
+mod ends;
 mod metrics;
 mod mount;
 mod oci_spec;
@@ -38,12 +39,18 @@ mod containers {
     tonic::include_proto!("containerd.services.containers.v1");
 }
 
+/// The messages of containerd's event service, generated from `proto/`.
+#[allow(missing_docs, unreachable_pub, clippy::all)]
+mod events {
+    tonic::include_proto!("containerd.services.events.v1");
+}
+
 /// The longest path that fits into `sockaddr_un`, without the final zero.
 pub(crate) const SOCKET_PATH_LEN_MAX: usize = 107;
 
 pub use cgroup::{CgroupError, Cgroups, Hierarchy};
 pub use client::{Client, Error};
-pub use containerd::{Containerd, ContainerdError, Options, clean, kill_all};
+pub use containerd::{Containerd, ContainerdError, Options, clean, import_image, kill_all};
 pub use mount::{make_shared, mounts_below, receives_mounts};
 pub use process::has_sys_resource;
 pub use view::Mount;

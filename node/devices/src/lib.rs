@@ -20,5 +20,20 @@ pub mod dra {
     tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1");
 }
 
+/// Their service before Kubernetes 1.34, generated from `proto/dra_v1beta1.proto`.
+#[allow(missing_docs, unreachable_pub, clippy::all)]
+pub mod dra_v1beta1 {
+    tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1beta1");
+}
+
+/// Their reports of health, generated from `proto/dra_health.proto`.
+#[allow(missing_docs, unreachable_pub, clippy::all)]
+pub mod health {
+    tonic::include_proto!("v1alpha1");
+}
+
+// By this name, the generated code of the older service finds the messages.
+use dra as v1;
+
 pub use cdi::{CdiEdits, CdiError};
 pub use socket::incoming;

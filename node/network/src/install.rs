@@ -30,10 +30,12 @@ impl Install {
     /// The directory is not writable.
     pub fn install_plugins(&self, program: &Path) -> io::Result<()> {
         fs::create_dir_all(&self.bin_dir)?;
-        let plugin = self.bin_dir.join(PLUGIN);
+        let [plugin, loopback] = [PLUGIN, LOOPBACK].map(|name| self.bin_dir.join(name));
+        // In a shared directory, the host may have the standard plugin of this name.
+        let [ours, held] = [&plugin, &loopback].map(|path| fs::metadata(path).ok().map(|file| file.len()));
         install(program, &plugin)?;
         // On another file system than the program's, one copy is enough.
-        install(&plugin, &self.bin_dir.join(LOOPBACK))
+        if held.is_none() || held == ours { install(&plugin, &loopback) } else { Ok(()) }
     }
 
     /// Writes the network configuration. From then on the runtime reports that its network is

@@ -13,16 +13,19 @@
 //!
 //! Tasks: one for each watch, the loop for external links, the removal of stale sockets, the
 //! service loop with a listener for each health check node port, the health checks of the proxy,
-//! the policy loop, the routing loop, the garbage collection of flows, the name server with its
-//! zone, the driver of local volumes, the agent, the socket's server, and containerd's supervisor.
-//! All end before [`run`] returns.
+//! the policy loop, the routing loop, the loop for BGP with a task for each session, the garbage
+//! collection of flows, the name server with its zone, the driver of local volumes, the agent, the
+//! socket's server, and containerd's supervisor. All end before [`run`] returns.
 
+mod bgp;
 mod dns;
 mod endpoints;
 mod host_ports;
+mod inhibitor;
 mod inputs;
 mod kube_proxy;
 mod links;
+mod load_balancers;
 mod lock;
 mod metrics;
 mod node;
@@ -47,15 +50,18 @@ use anyhow::{Context as _, Result, anyhow};
 use skep_netmodel::NodeIdentity;
 use tokio_util::sync::CancellationToken;
 
+use self::inhibitor::Inhibitor;
 use self::lock::Lock;
 use self::node::Node;
 use self::watches::Watches;
 
 pub use dns::StubDomain;
 pub use kube_proxy::remove_kube_proxy;
-pub use options::Options;
+pub use options::{Options, OutsideRuntime};
 pub use proxy::{ProxyOptions, run_service_proxy};
-pub use skep_agent::{CredentialProviders, EvictionOptions, Signal, Threshold, ThresholdError};
+pub use skep_agent::{
+    CredentialProviders, EvictionOptions, Reserved, ResourceOptions, SecurityOptions, Signal, Threshold, ThresholdError,
+};
 pub use skep_bpf::Xdp;
 pub use skep_netmodel::RoutingMode;
 
@@ -66,8 +72,8 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 ///
 /// # Errors
 /// The first missing requirement, in one line that says what to do.
-pub fn check_host() -> Result<()> {
-    preflight::check().map(|_| ())
+pub fn check_host(has_own_runtime: bool) -> Result<()> {
+    preflight::check(has_own_runtime).map(|_| ())
 }
 
 /// Runs the node until `stop`. The process must be in the node's network namespace. `serving_tls`
@@ -83,7 +89,7 @@ pub async fn run(
     stop: CancellationToken,
 ) -> Result<()> {
     options.validate()?;
-    let cgroups = preflight::check()?;
+    let cgroups = preflight::check(options.outside_runtime.is_none())?;
     let _lock = Lock::acquire(&options.state_dir)?;
     if options.pod_cidrs.is_empty() {
         let agent = agent_options(&options, PathBuf::new(), None);
@@ -96,27 +102,39 @@ pub async fn run(
     }
     let mut node = Node::new(options.clone(), cgroups);
     // In a graceful shutdown, the agent ends the pods first, which need the other parts until then.
-    let is_graceful = options.teardown && !options.shutdown_grace.is_zero();
-    let (parts, shutdown) = if is_graceful {
-        (CancellationToken::new(), stop.clone())
-    } else {
-        (stop.child_token(), CancellationToken::new())
+    let (parts, shutdown) = (CancellationToken::new(), CancellationToken::new());
+    let mut inhibitor = Inhibitor::start(options.shutdown_stages.values().sum()).await;
+    let begin_end = async |inhibitor: &mut Inhibitor| {
+        let is_graceful = tokio::select! {
+            () = stop.cancelled() => options.teardown && !options.shutdown_stages.is_empty(),
+            () = inhibitor.announced() => true,
+        };
+        if is_graceful { &shutdown } else { &parts }.cancel();
+        std::future::pending::<Result<()>>().await
     };
     let started = tokio::select! {
         () = stop.cancelled() => Ok(false),
         started = node.start() => started.map(|()| true),
     };
     let served = match started {
-        Ok(true) => serve(&node, &options, client, serving_tls, shutdown, &parts).await,
+        Ok(true) => tokio::select! {
+            served = serve(&node, &options, client, serving_tls, shutdown.clone(), &parts) => served,
+            never = begin_end(&mut inhibitor) => never,
+        },
         Ok(false) => Ok(()),
         Err(error) => Err(error),
     };
     parts.cancel();
-    if !options.teardown {
+    if !options.teardown && !shutdown.is_cancelled() {
         node.release().await;
         return served;
     }
     let ended = node.tear_down().await.context("stop the node");
+    drop(inhibitor);
+    // If it ended now, systemd might start it again.
+    if shutdown.is_cancelled() {
+        stop.cancelled().await;
+    }
     served.and(ended)
 }
 
@@ -153,7 +171,10 @@ async fn serve(
     let health = Arc::default();
     let nodes = watches.nodes.subscribe();
     let healthz = tokio::spawn(proxy_health::run(options.name.clone(), nodes, Arc::clone(&health), stop.clone()));
-    let services = tokio::spawn(services::run(inputs, identity, tables, timing, health, stop.clone()));
+    let balancers = load_balancers::LoadBalancers::default();
+    let announced = bgp::Inputs::new(&options.name, &client, &mut watches, &balancers);
+    let bgp = tokio::spawn(bgp::run(options.clone(), announced, Arc::clone(&node.peers), stop.clone()));
+    let services = tokio::spawn(services::run(inputs, identity, tables, timing, health, balancers, stop.clone()));
     let timing = Arc::clone(&node.policy_timing);
     let inputs = policy::follow(watches.pods.subscribe(), watches.namespaces.subscribe(), watches.policies.subscribe());
     let policy = tokio::spawn(policy::run(inputs, Arc::clone(&policy_tables), timing, stop.clone()));
@@ -164,22 +185,15 @@ async fn serve(
         None
     };
     let volumes = tokio::spawn(serve_local_volumes(options.clone(), stop.clone()));
-    let mut agent = agent_options(options, node.cri_socket()?, Some(serving_tls));
+    let mut agent = agent_options(options, node.cri_socket(), Some(serving_tls));
     agent.eviction.kept_images.clone_from(&node.kept_images);
-    let (grace, critical_grace) = (options.shutdown_grace, options.shutdown_critical_grace);
-    agent.shutdown = skep_agent::Shutdown { begin: shutdown, grace, critical_grace };
+    agent.shutdown = skep_agent::Shutdown { begin: shutdown, stages: options.shutdown_stages.clone() };
     agent.routes = node.inspect.clone().map(skep_observe::routes).unwrap_or_default();
     let own = skep_agent::Watches::share(&options.name, &mut watches.pods, &mut watches.services, &mut watches.nodes);
     let mut watching = watches.start(&client);
     let ended = skep_agent::run_with(agent, client, own, stop.clone()).await.context("node agent");
     stop.cancel();
-    services.await.context("the service loop panicked")?;
-    healthz.await.context("the health checks panicked")?;
-    stale.await.context("the removal of stale sockets panicked")?;
-    links.await.context("the link loop panicked")?;
-    routing.await.context("the routing loop panicked")?;
-    policy.await.context("the policy loop panicked")?;
-    sweep.await.context("the garbage collection of flows panicked")?;
+    futures::future::try_join_all([bgp, services, healthz, stale, links, routing, policy, sweep]).await?;
     watching.shutdown().await;
     if let Some(dns) = dns {
         tokio::task::spawn_blocking(|| dns.join()).await?.map_err(|_| anyhow!("the name server panicked"))?;
@@ -222,6 +236,9 @@ fn agent_options(
         cluster_dns: options.cluster_dns.clone(),
         cluster_domain: options.cluster_domain.clone(),
         resolv_conf: options.resolv_conf.clone(),
+        register_taints: options.register_taints.clone(),
+        resources: options.resources,
+        security: options.security.clone(),
         eviction: options.eviction.clone(),
         credential_providers: options.credential_providers.clone(),
         manifests_dir: options.manifests_dir.clone().unwrap_or_else(|| options.state_dir.join("manifests")),

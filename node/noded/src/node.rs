@@ -1,10 +1,10 @@
 //! Starts and stops the parts of one node.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use skep_bpf::Datapath;
 use skep_cri::{Cgroups, Client, Containerd, v1};
@@ -12,6 +12,7 @@ use skep_network::{Install, Network};
 use skep_observe::{InspectService, Timing};
 
 use crate::Options;
+use crate::bgp::Peers;
 use crate::dns;
 use crate::endpoints::PodEndpoints;
 use crate::links::Links;
@@ -25,6 +26,7 @@ use crate::socket::Socket;
 const CONTAINER_GRACE_S: i64 = 2;
 const SANDBOXES_AT_ONCE: usize = 8;
 const SANDBOXES_TIMEOUT: Duration = Duration::from_secs(30);
+const RUNTIME_RETRY: Duration = Duration::from_secs(1);
 const DATAPATH_TIMEOUT: Duration = Duration::from_secs(5);
 const DATAPATH_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -36,6 +38,7 @@ pub(crate) struct Node {
     former_cgroup: String,
     pub(crate) programming: Arc<Timing>,
     pub(crate) policy_timing: Arc<Timing>,
+    pub(crate) peers: Arc<Peers>,
     pub(crate) datapath: Option<Arc<Datapath>>,
     pub(crate) links: Option<Arc<Links>>,
     pub(crate) tables: Option<Arc<ServiceTables>>,
@@ -45,6 +48,8 @@ pub(crate) struct Node {
     /// Images that came from files, and the one of the pause container.
     pub(crate) kept_images: Vec<String>,
     socket: Option<Socket>,
+    /// Set once the runtime answers.
+    cri: Option<Client>,
     containerd: Option<Containerd>,
 }
 
@@ -56,6 +61,7 @@ impl Node {
             former_cgroup: String::new(),
             programming: Arc::default(),
             policy_timing: Arc::default(),
+            peers: Arc::default(),
             datapath: None,
             links: None,
             tables: None,
@@ -64,6 +70,7 @@ impl Node {
             inspect: None,
             kept_images: Vec::new(),
             socket: None,
+            cri: None,
             containerd: None,
         }
     }
@@ -107,17 +114,19 @@ impl Node {
             Some(&network),
             [Arc::clone(&self.programming), Arc::clone(&self.policy_timing)],
             &[tables, links, policy_tables, uplinks],
-        );
+        )
+        .with_bgp(Arc::clone(&self.peers) as _);
         self.inspect = Some(inspect.clone());
         self.socket = Some(Socket::serve(&self.options.socket(), Some(Arc::clone(&network)), inspect)?);
-        self.start_containerd().await?;
+        self.start_runtime().await?;
         tracing::info!(ms = began.elapsed().as_millis(), node = self.options.name, "node is up");
         Ok(())
     }
 
-    /// The runtime's socket. Call [`Node::start`] first.
-    pub(crate) fn cri_socket(&self) -> Result<std::path::PathBuf> {
-        Ok(self.containerd.as_ref().context("containerd is not running")?.socket().to_owned())
+    /// The runtime's socket.
+    pub(crate) fn cri_socket(&self) -> PathBuf {
+        let outside = self.options.outside_runtime.as_ref();
+        outside.map_or_else(|| self.containerd_options().socket(), |runtime| runtime.socket.clone())
     }
 
     fn enter_cgroup(&mut self) -> Result<()> {
@@ -144,32 +153,40 @@ impl Node {
         Datapath::open(&options).context("start the datapath")
     }
 
-    async fn start_containerd(&mut self) -> Result<()> {
-        let Options { state_dir, sandbox_image, images, .. } = &self.options;
-        let mut options = skep_cri::Options::new(state_dir, &self.options.cgroup(), sandbox_image);
-        options.kept_socket = dns::reserve(&self.options).await?.map(Arc::new);
-        let install = self.install(&options);
+    fn containerd_options(&self) -> skep_cri::Options {
+        let Options { state_dir, sandbox_image, runtime_handlers, registry_mirrors, .. } = &self.options;
+        let usual = skep_cri::Options::new(state_dir, &self.options.cgroup(), sandbox_image);
+        skep_cri::Options { handlers: runtime_handlers.clone(), mirrors: registry_mirrors.clone(), ..usual }
+    }
+
+    async fn start_runtime(&mut self) -> Result<()> {
+        let (mut options, install, socket) = (self.containerd_options(), self.install(), self.cri_socket());
+        let snapshotter = options.snapshotter.clone();
         let program = std::env::current_exe().context("find the path of this program")?;
         // An upgrade may have replaced the binary since this process started.
         let program = if program.exists() { program } else { "/proc/self/exe".into() };
         install.install_plugins(&program).context("install the CNI plugin")?;
-        let containerd = Containerd::start(options).await?;
-        let containerd = self.containerd.insert(containerd);
-        for image in images {
-            let names = containerd.import_image(image).await?;
+        options.kept_socket = dns::reserve(&self.options).await?.map(Arc::new);
+        self.cri = Some(match self.options.outside_runtime {
+            Some(_) => wait_for_runtime(&socket).await?,
+            None => self.containerd.insert(Containerd::start(options).await?).client(),
+        });
+        for image in &self.options.images {
+            let names = skep_cri::import_image(&socket, &snapshotter, image).await?;
             tracing::info!(?names, archive = ?image, "images imported");
             self.kept_images.extend(names);
         }
-        self.kept_images.push(sandbox_image.clone());
+        self.kept_images.push(self.options.sandbox_image.clone());
         install.publish().context("write the CNI configuration")
     }
 
-    fn install(&self, containerd: &skep_cri::Options) -> Install {
-        Install {
-            bin_dir: containerd.cni_bin_dir.clone(),
-            conf_dir: containerd.cni_conf_dir.clone(),
-            socket: self.options.socket(),
-        }
+    fn install(&self) -> Install {
+        let own = self.containerd_options();
+        let (bin_dir, conf_dir) = match self.options.outside_runtime.clone() {
+            Some(outside) => (outside.cni_bin_dir, outside.cni_conf_dir),
+            None => (own.cni_bin_dir, own.cni_conf_dir),
+        };
+        Install { bin_dir, conf_dir, socket: self.options.socket() }
     }
 
     /// Stops the daemon's parts. Pods, their network and containerd keep running.
@@ -189,17 +206,17 @@ impl Node {
     pub(crate) async fn tear_down(&mut self) -> Result<()> {
         let mut outcome = Ok(());
         let cgroup = self.options.cgroup();
-        let options = skep_cri::Options::new(&self.options.state_dir, &cgroup, &self.options.sandbox_image);
-        let containerd = self.containerd.take();
-        // The start was interrupted: containerd may be running, with containers of an earlier
-        // daemon.
-        let unknown = containerd.is_none();
-        if let Some(containerd) = containerd {
-            keep_first_error(&mut outcome, stop_sandboxes(&containerd.client()).await);
+        // The runtime is outside, or the start was interrupted: containerd may be running, with
+        // containers of an earlier daemon.
+        let unknown = self.containerd.is_none();
+        if let Some(cri) = self.cri.take() {
+            keep_first_error(&mut outcome, stop_sandboxes(&cri).await);
+        }
+        if let Some(containerd) = self.containerd.take() {
             keep_first_error(&mut outcome, containerd.stop().await.context("stop containerd"));
         }
         // Closed after the pods end, because containerd needs it to release their network.
-        keep_first_error(&mut outcome, self.install(&options).withdraw().context("remove the CNI configuration"));
+        keep_first_error(&mut outcome, self.install().withdraw().context("remove the CNI configuration"));
         if let Some(network) = self.network.take() {
             keep_first_error(&mut outcome, network.remove_all().await.context("remove pods' interfaces"));
             keep_first_error(&mut outcome, routing::remove_routes(&network).await);
@@ -218,7 +235,7 @@ impl Node {
             let state_dir = &self.options.state_dir;
             keep_first_error(
                 &mut outcome,
-                skep_cri::kill_all(state_dir, &cgroup).context("stop a containerd that was starting"),
+                skep_cri::kill_all(state_dir, &cgroup).context("remove what is left of containers"),
             );
         }
         keep_first_error(
@@ -228,6 +245,23 @@ impl Node {
         keep_first_error(&mut outcome, self.cgroups.remove(&cgroup).context("remove the node's cgroup"));
         outcome
     }
+}
+
+/// After a restart of the host, a runtime outside may come later than the node.
+async fn wait_for_runtime(socket: &Path) -> Result<Client> {
+    let client = Client::connect(socket)?;
+    while let Err(error) = client.version(v1::VersionRequest::default()).await {
+        tracing::warn!(?socket, %error, "waiting for the container runtime");
+        tokio::time::sleep(RUNTIME_RETRY).await;
+    }
+    // Runtimes from before KEP-4033 do not tell.
+    let told = client.runtime_config(v1::RuntimeConfigRequest {}).await.ok().and_then(|config| config.linux);
+    ensure!(
+        told.is_none_or(|linux| linux.cgroup_driver() == v1::CgroupDriver::Cgroupfs),
+        "the runtime uses the cgroup driver systemd, which Skep does not have: set SystemdCgroup = false \
+         in containerd, or cgroup_manager = \"cgroupfs\" in CRI-O"
+    );
+    Ok(client)
 }
 
 /// Closes a datapath and removes it from the kernel.

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use ipnet::{IpNet, Ipv4Net};
-use skep_agent::{CredentialProviders, EvictionOptions};
+use k8s_openapi::api::core::v1::Taint;
+use skep_agent::{CredentialProviders, EvictionOptions, ResourceOptions, SecurityOptions};
 use skep_bpf::Xdp;
 use skep_netmodel::RoutingMode;
 
@@ -17,6 +18,17 @@ use crate::links;
 /// The longest name. It becomes part of the names of a cgroup and a directory, and it is the name
 /// of the Node object.
 const NAME_LEN_MAX: usize = 63;
+
+/// A container runtime that somebody else runs.
+#[derive(Debug, Clone)]
+pub struct OutsideRuntime {
+    /// Its socket for CRI v1.
+    pub socket: PathBuf,
+    /// Where it looks for CNI plugins.
+    pub cni_bin_dir: PathBuf,
+    /// Where it looks for their configuration.
+    pub cni_conf_dir: PathBuf,
+}
 
 /// The options of a node. They do not change while it runs.
 #[derive(Debug, Clone)]
@@ -80,10 +92,21 @@ pub struct Options {
     /// Whether pods, network and containerd stop with the daemon. Otherwise the next daemon adopts
     /// them.
     pub teardown: bool,
-    /// With `teardown`: the time that pods get to end, while the API is told of it. Zero for none.
-    pub shutdown_grace: Duration,
-    /// The last part of that time, which is for critical pods.
-    pub shutdown_critical_grace: Duration,
+    /// At the machine's shutdown, and with `teardown`: the time that the pods from each priority on
+    /// get to end, while the API is told of it. Empty for none.
+    pub shutdown_stages: BTreeMap<i32, Duration>,
+    /// With this, the node runs no containerd of its own.
+    pub outside_runtime: Option<OutsideRuntime>,
+    /// Registries, each with the URL of a mirror.
+    pub registry_mirrors: Vec<(String, String)>,
+    /// The handlers of RuntimeClasses, each with a program that is used like runc.
+    pub runtime_handlers: BTreeMap<String, PathBuf>,
+    /// Taints of a newly created Node.
+    pub register_taints: Vec<Taint>,
+    /// How the machine is divided.
+    pub resources: ResourceOptions,
+    /// What pods may do.
+    pub security: SecurityOptions,
 }
 
 impl Default for Options {
@@ -114,8 +137,13 @@ impl Default for Options {
             manifests_dir: None,
             credential_providers: None,
             teardown: false,
-            shutdown_grace: Duration::ZERO,
-            shutdown_critical_grace: Duration::ZERO,
+            shutdown_stages: BTreeMap::new(),
+            outside_runtime: None,
+            registry_mirrors: Vec::new(),
+            runtime_handlers: BTreeMap::new(),
+            register_taints: Vec::new(),
+            resources: ResourceOptions::default(),
+            security: SecurityOptions::default(),
         }
     }
 }
@@ -124,10 +152,6 @@ impl Options {
     /// # Errors
     /// The first invalid option, by name.
     pub(crate) fn validate(&self) -> Result<()> {
-        ensure!(
-            self.shutdown_critical_grace <= self.shutdown_grace,
-            "--shutdown-grace-period-critical-pods is a part of --shutdown-grace-period and must not be longer"
-        );
         validate_name(&self.name)?;
         ensure!(self.state_dir.is_absolute(), "state_dir: {:?} is not an absolute path", self.state_dir);
         ensure!(!self.node_ips.is_empty(), "node_ips: at least one address is required");

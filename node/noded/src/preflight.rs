@@ -12,10 +12,10 @@ const PROGRAM_DIRS: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin
 
 /// # Errors
 /// The first missing requirement.
-pub(crate) fn check() -> Result<Cgroups> {
+pub(crate) fn check(has_own_runtime: bool) -> Result<Cgroups> {
     check_kernel_and_user()?;
     let cgroups = Cgroups::detect()?;
-    for program in PROGRAMS {
+    for program in PROGRAMS.into_iter().filter(|_| has_own_runtime) {
         ensure!(is_installed(program), "{program} is not installed: apt-get install containerd runc");
     }
     Ok(cgroups)

@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::node::NodeState;
 use crate::links::{self, Links};
+use crate::load_balancers::LoadBalancers;
 use crate::lock::Lock;
 use crate::node::detach;
 use crate::proxy_health::{self, ProxyHealth};
@@ -190,6 +191,7 @@ async fn follow(
             Arc::clone(tables),
             Arc::clone(timing),
             Arc::clone(health),
+            LoadBalancers::default(),
             part.clone(),
         ));
         // The zone affects the choice of every backend. A new zone restarts the loop, which then

@@ -20,6 +20,7 @@ pub(crate) use self::tables::ServiceTables;
 pub(crate) use self::tracker::Input;
 use self::tracker::{ServiceTracker, TableUpdate};
 use crate::inputs::{Inputs, inputs};
+use crate::load_balancers::LoadBalancers;
 use crate::proxy_health::ProxyHealth;
 use crate::service_health::HealthPorts;
 
@@ -50,6 +51,7 @@ pub(crate) async fn run(
     tables: Arc<ServiceTables>,
     timing: Arc<Timing>,
     health: Arc<ProxyHealth>,
+    mut balancers: LoadBalancers,
     stop: CancellationToken,
 ) {
     let mut tracker = ServiceTracker::new(identity);
@@ -57,6 +59,9 @@ pub(crate) async fn run(
     while let Some(batch) = inputs.next(&stop).await {
         let arrived = Instant::now();
         for input in batch {
+            if let Input::Service(event) = &input {
+                balancers.observe(event);
+            }
             tracker.handle(input);
         }
         if !inputs.is_waiting()
@@ -69,8 +74,12 @@ pub(crate) async fn run(
         }
         // Load balancers must not be sent here before the tables hold the endpoints.
         if !inputs.is_waiting() {
-            tracker.health().iter().for_each(|(service, check)| ports.set(service, *check));
+            for (service, check) in tracker.health() {
+                ports.set(&service, check);
+                balancers.set_health(&service, check);
+            }
             if tracker.is_complete() {
+                balancers.publish();
                 health.synced();
             }
         }

@@ -30,7 +30,7 @@ pub mod v1 {
 pub use client::{ClientError, connect};
 pub use explain::{ExplainError, FindPod, explain, full_name, port_name};
 pub use nouns::{Query, get};
-pub use service::InspectService;
+pub use service::{Bgp, InspectService};
 pub use skep_bpf::{Inspector, Surroundings, pin_dir};
 pub use skep_datapath::Difference;
 pub use timing::Timing;

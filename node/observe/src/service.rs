@@ -24,6 +24,12 @@ use crate::{read, v1};
 /// oldest lines.
 const LINES_QUEUED_MAX: usize = 256;
 
+/// The node's BGP speaker.
+pub trait Bgp: Send + Sync {
+    /// Its sessions.
+    fn sessions(&self) -> Vec<v1::BgpSession>;
+}
+
 /// Answers `skep net`. It is part of the server on the node's socket, and of the kubelet's API.
 #[derive(Clone)]
 pub struct InspectService {
@@ -36,6 +42,7 @@ pub struct InspectService {
     verifiers: Vec<Weak<dyn Verify>>,
     started: Instant,
     watchers: FlowWatchers,
+    bgp: Option<Arc<dyn Bgp>>,
 }
 
 impl std::fmt::Debug for InspectService {
@@ -60,7 +67,13 @@ impl InspectService {
         let (datapath, network) = (Arc::downgrade(datapath), network.map(Arc::downgrade));
         let (node, started) = (node.to_owned(), Instant::now());
         let watchers = FlowWatchers::default();
-        Self { node, datapath, network, programming, policy, verifiers, started, watchers }
+        Self { node, datapath, network, programming, policy, verifiers, started, watchers, bgp: None }
+    }
+
+    /// Also shows the sessions of a speaker.
+    #[must_use]
+    pub fn with_bgp(self, bgp: Arc<dyn Bgp>) -> Self {
+        Self { bgp: Some(bgp), ..self }
     }
 
     fn datapath(&self) -> Result<Arc<Datapath>, Status> {
@@ -155,6 +168,11 @@ impl InspectService {
         match noun {
             "status" => return Ok(json(&self.status().await?).unwrap_or_default()),
             "route" => return Ok(json(&self.routes().await?).unwrap_or_default()),
+            "bgp" => {
+                return Ok(
+                    json(&self.bgp.iter().flat_map(|bgp| bgp.sessions()).collect::<Vec<_>>()).unwrap_or_default()
+                );
+            }
             "verify" => return Ok(json(&self.differences().await?).unwrap_or_default()),
             _ => {}
         }

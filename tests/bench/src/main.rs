@@ -12,6 +12,7 @@ mod connection;
 mod dashboard;
 mod fanout;
 mod load;
+mod node;
 mod peer;
 mod proxy;
 mod report;
@@ -84,13 +85,17 @@ struct Args {
 enum Verb {
     /// Measure only the scheduler.
     Scheduler(scheduler::Args),
+    /// Measure only a node.
+    Node(node::Args),
 }
 
 fn main() -> Result<()> {
     let args = Args::parse();
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(async {
-        if let Some(Verb::Scheduler(own)) = &args.verb {
-            return scheduler::run(&args.skep, own).await;
+        match &args.verb {
+            Some(Verb::Scheduler(own)) => return scheduler::run(&args.skep, own).await,
+            Some(Verb::Node(own)) => return node::run(&args.skep, own).await,
+            None => {}
         }
         if let Some((apiserver, etcd)) = args.peer.as_ref().zip(args.etcd.as_ref()) {
             return peer::run(&args, apiserver, etcd).await;

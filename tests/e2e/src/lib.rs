@@ -43,6 +43,19 @@ pub struct TestCluster {
     _turn: Turn,
 }
 
+/// Fails a test after which the node keeps something of pods that are gone. A cluster that the test
+/// has stopped is not checked.
+impl Drop for TestCluster {
+    fn drop(&mut self) {
+        let mut leaks = Vec::new();
+        let _timeout = self.wait_until("no leaks", || {
+            leaks = self.cluster.leaks().unwrap_or_default();
+            leaks.is_empty()
+        });
+        assert!(leaks.is_empty() || std::thread::panicking(), "the node has leaked {leaks:?}");
+    }
+}
+
 /// The cluster's state on disk. Must be dropped after the cluster.
 struct State {
     name: String,

@@ -37,6 +37,7 @@ pub(super) fn node_rules() -> Vec<PolicyRule> {
         rule(&["get"], &[RESOURCE], &["resourceclaims"]),
         rule(&["deletecollection"], &[RESOURCE], &["resourceslices"]),
         rule(&["get"], &[CORE], &["serviceaccounts"]),
+        rule(READ, &["skep.io"], &["bgppeers"]),
     ]
 }
 
@@ -84,6 +85,7 @@ fn processes() -> Vec<ClusterRole> {
         rule(READ, &[STORAGE], &["csistoragecapacities"]),
         rule(READ, &[RESOURCE], &["deviceclasses"]),
         rule(READ_UPDATE, &[RESOURCE], &["resourceclaims"]),
+        rule(&["create", "delete"], &[RESOURCE], &["resourceclaims"]),
         rule(READ_UPDATE, &[RESOURCE], &["resourceclaims/status"]),
         rule(READ_UPDATE, &[CORE], &["pods/finalizers"]),
         rule(READ, &[RESOURCE], &["resourceslices"]),

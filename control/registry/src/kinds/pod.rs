@@ -55,6 +55,7 @@ impl Kind for Pods {
         let spec = object.spec.get_or_insert_default();
         pod_spec::default_spec(spec);
         pod_spec::default_pod(spec);
+        pod_spec::default_pod_level(spec);
     }
 
     fn set_status(object: &mut Pod, from: Option<&Pod>) {
@@ -68,7 +69,15 @@ impl Kind for Pods {
         if spec.termination_grace_period_seconds.is_some_and(|seconds| seconds < 0) {
             spec.termination_grace_period_seconds = Some(1);
         }
+        let gated = spec.scheduling_gates.iter().flatten().next().map(|_| PodCondition {
+            type_: "PodScheduled".to_owned(),
+            status: "False".to_owned(),
+            reason: Some("SchedulingGated".to_owned()),
+            message: Some("Scheduling is blocked due to non-empty scheduling gates".to_owned()),
+            ..Default::default()
+        });
         object.status = Some(PodStatus {
+            conditions: gated.map(|gated| vec![gated]),
             phase: Some("Pending".to_owned()),
             qos_class: Some(pod_spec::qos_class(spec).to_owned()),
             ..Default::default()

@@ -37,6 +37,16 @@ pub fn effective_spec(pod: &Pod) -> Cow<'_, PodSpec> {
             *own = changed;
         }
     }
+    if let Some((wanted, held)) = spec.resources.as_ref().zip(status.resources.as_ref()).filter(|(a, b)| a != b) {
+        let mut largest = wanted.clone();
+        raise(&mut largest.requests, &held.requests);
+        raise(&mut largest.limits, &held.limits);
+        // Upstream's kubelet also reports resources that only the containers name.
+        for (list, named) in [(&mut largest.requests, &wanted.requests), (&mut largest.limits, &wanted.limits)] {
+            list.iter_mut().for_each(|list| list.retain(|name, _| named.iter().any(|named| named.contains_key(name))));
+        }
+        effective.to_mut().resources = Some(largest);
+    }
     effective
 }
 

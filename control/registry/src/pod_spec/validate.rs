@@ -30,6 +30,8 @@ const HOSTNAME_LEN_MAX: usize = 64;
 pub(crate) fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
     let volumes = volume::validate_volumes(errors, &path.child("volumes"), spec.volumes.as_deref().unwrap_or_default());
     validate_containers(errors, path, spec, &volumes);
+    resources::validate_pod_level(errors, path, spec);
+    validate_host_users(errors, path, spec);
     match spec.restart_policy.as_deref().unwrap_or_default() {
         "Always" | "OnFailure" | "Never" => {}
         "" => errors.required(&path.child("restartPolicy"), ""),
@@ -91,6 +93,16 @@ fn validate_containers(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec, vol
     }
     validate_host_ports(errors, &path.child("containers"), &spec.containers);
     ephemeral::validate_all(errors, path, spec, &context, &mut seen);
+}
+
+/// A pod in a user namespace has no rights in the node's other namespaces.
+fn validate_host_users(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
+    for (field, is_set) in [("hostNetwork", spec.host_network), ("HostPID", spec.host_pid), ("HostIPC", spec.host_ipc)]
+    {
+        if spec.host_users == Some(false) && is_set == Some(true) {
+            errors.forbidden(&path.child(field), "when `hostUsers` is false");
+        }
+    }
 }
 
 /// Two containers cannot have the same port of the node.

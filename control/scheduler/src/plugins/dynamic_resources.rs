@@ -1,16 +1,19 @@
 //! DynamicResources: a pod fits where its ResourceClaims have devices, or can get them (KEP-4381).
 
 mod bind;
+mod extended;
 mod ledger;
 
-use std::sync::{Arc, OnceLock};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use futures::future::BoxFuture;
-use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 use skep_allocator::{Allocator, Error};
 use skep_nodeaffinity::selector_matches;
-use skep_resourceclaim::{allocation, check_owner, claim_name, claim_names, consumers, is_reserved_for, pod_claims};
+use skep_resourceclaim::{
+    allocation, check_owner, claim_name, claim_names, consumers, extended_claim, is_reserved_for, pod_claims,
+};
 
 use crate::framework::{
     Attempt, ClusterEvent, Cycle, CycleState, EventKind, NodeScore, Plugin, PostFilterResult, PreFilterResult, Refusal,
@@ -21,6 +24,8 @@ use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
 use crate::profile::{Args, Made, Point};
 use crate::snapshot::Snapshot;
+pub(super) use extended::Providers;
+use extended::{Provided, plan_claim};
 use ledger::Ledger;
 
 const CLAIM: &str = "ResourceClaim";
@@ -31,17 +36,21 @@ pub(super) const POINTS: &[Point] =
     &[Point::PreEnqueue, Point::Filter, Point::PostFilter, Point::Score, Point::Reserve, Point::PreBind];
 
 pub(super) fn make(args: &Args, handle: &Handle) -> Made {
-    args.none(DynamicResources(Ledger::of(handle)))
+    args.none(DynamicResources(Ledger::of(handle), handle.shared(|| Providers::new(handle))))
 }
 
-struct DynamicResources(Arc<Ledger>);
+struct DynamicResources(Arc<Ledger>, Arc<Providers>);
 
 /// The claims of the pod, at the start of an attempt.
 struct Claims {
     /// Those that have devices.
     allocated: Vec<Arc<ResourceClaim>>,
     /// For the others.
-    allocator: Allocator,
+    allocator: Arc<Allocator>,
+    /// The pod's extended resources that classes provide, unless it has a claim for them.
+    provided: Provided,
+    /// For the others and a new claim, by the extended resources that nodes have no plugin for.
+    extended: Mutex<BTreeMap<Provided, Arc<Allocator>>>,
     /// One of the first whose devices are in the pod's way, and that no other pod uses.
     obstacle: OnceLock<Arc<ResourceClaim>>,
     /// A selector had no value on some node. The pod gets none, so that the fault is noticed.
@@ -50,8 +59,14 @@ struct Claims {
 
 type Observed = Result<Claims, Refusal>;
 
-/// The devices that Reserve has chosen, in the order of the allocator's claims.
-struct Reserved(Vec<AllocationResult>);
+/// What Reserve has chosen.
+struct Reserved {
+    allocator: Arc<Allocator>,
+    /// In the order of the allocator's claims.
+    chosen: Vec<AllocationResult>,
+    /// If there are any, the last claim is for these, and still to be created.
+    provided: Provided,
+}
 
 fn observed(state: &CycleState) -> Option<&Claims> {
     state.read::<Observed>()?.as_ref().ok()
@@ -62,6 +77,13 @@ fn refusal(why: impl ToString) -> Refusal {
 }
 
 impl Claims {
+    /// The extended resources that need a claim on a node.
+    fn provided_on(&self, node: &NodeInfo) -> Provided {
+        let mut provided = self.provided.clone();
+        provided.retain(|resource, _| node.allocatable.get(resource) == 0);
+        provided
+    }
+
     fn note_obstacle(&self, claim: &Arc<ResourceClaim>, pod: &PodInfo) {
         if consumers(claim).iter().all(|consumer| consumer.uid == pod.uid()) {
             self.obstacle.get_or_init(|| Arc::clone(claim));
@@ -85,10 +107,33 @@ impl DynamicResources {
                 claims.push(claim);
             }
         }
+        claims.extend(self.extended_claim(pod));
         Ok(claims)
     }
 
-    fn observe_claims(&self, pod: &PodInfo) -> Observed {
+    /// The claim that an earlier attempt has made for the pod's extended resources.
+    fn extended_claim(&self, pod: &PodInfo) -> Option<Arc<ResourceClaim>> {
+        let claim = self.0.claims.get(pod.namespace(), &extended_claim(&pod.pod)?.resource_claim_name)?;
+        claim.metadata.deletion_timestamp.is_none().then_some(claim)
+    }
+
+    /// For the claims that need devices on a node.
+    fn allocator_on(&self, claims: &Claims, pod: &PodInfo, node: &NodeInfo) -> Result<Arc<Allocator>, Error> {
+        let provided = claims.provided_on(node);
+        if provided.is_empty() {
+            return Ok(Arc::clone(&claims.allocator));
+        }
+        let mut known = claims.extended.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(allocator) = known.get(&provided) {
+            return Ok(Arc::clone(allocator));
+        }
+        let all = [claims.allocator.claims(), &[Arc::new(plan_claim(&pod.pod, &provided).0)]].concat();
+        let allocator = Arc::new(Allocator::new(&self.0.read().inventory, all)?);
+        known.insert(provided, Arc::clone(&allocator));
+        Ok(allocator)
+    }
+
+    fn observe_claims(&self, pod: &PodInfo, provided: Provided) -> Observed {
         let books = self.0.read();
         let (allocated, pending): (Vec<_>, Vec<_>) =
             self.claims(pod)?.into_iter().partition(|claim| allocation(claim).is_some());
@@ -102,15 +147,18 @@ impl DynamicResources {
                 pod.namespace()
             )));
         }
-        let allocator = Allocator::new(&books.inventory, pending).map_err(refusal)?;
-        let claims = Claims { allocated, allocator, obstacle: OnceLock::new(), fault: OnceLock::new() };
+        let allocator = Arc::new(Allocator::new(&books.inventory, pending).map_err(refusal)?);
+        let (extended, obstacle, fault) = Default::default();
+        let provided = if self.extended_claim(pod).is_some() { Provided::new() } else { provided };
+        let claims = Claims { allocated, allocator, provided, extended, obstacle, fault };
         if let Some(failed) = claims.allocated.iter().find(|claim| bind::readiness(claim).is_err()) {
             claims.note_obstacle(failed, pod);
         }
         Ok(claims)
     }
 
-    fn filter(&self, claims: &Claims, pod: &PodInfo, node: &Node) -> Verdict {
+    fn filter(&self, claims: &Claims, pod: &PodInfo, info: &NodeInfo) -> Verdict {
+        let Some(node) = info.node.as_deref() else { return Ok(()) };
         for claim in &claims.allocated {
             let selector = allocation(claim).and_then(|allocation| allocation.node_selector.as_ref());
             if selector.is_some_and(|selector| !selector_matches(selector, node)) {
@@ -118,10 +166,11 @@ impl DynamicResources {
                 return Err(Refusal::unresolvable("resourceclaim not available on the node"));
             }
         }
-        if claims.allocator.claims().is_empty() {
+        let allocator = self.allocator_on(claims, pod, info).map_err(refusal)?;
+        if allocator.claims().is_empty() {
             return Ok(());
         }
-        claims.allocator.allocate(&self.0.read().inventory, node).map(drop).map_err(|error| {
+        allocator.allocate(&self.0.read().inventory, node).map(drop).map_err(|error| {
             if let Error::Selector(why) = &error {
                 claims.fault.get_or_init(|| why.clone());
             }
@@ -153,8 +202,9 @@ impl Plugin for DynamicResources {
     }
 
     fn observe(&self, pod: &PodInfo, state: &mut CycleState) {
-        if pod_claims(&pod.pod).next().is_some() {
-            state.write(self.observe_claims(pod));
+        let provided = self.1.of(&pod.resources.requests);
+        if pod_claims(&pod.pod).next().is_some() || !provided.is_empty() {
+            state.write(self.observe_claims(pod, provided));
         }
     }
 
@@ -162,9 +212,7 @@ impl Plugin for DynamicResources {
         let Some(claims) = cycle.state.read::<Observed>() else { return Ok(None) };
         let claims = claims.as_ref().map_err(Refusal::clone)?;
         claims.allocated.iter().try_for_each(|claim| bind::readiness(claim).map(drop)).map_err(refusal)?;
-        let filter =
-            move |node: &NodeInfo| node.node.as_deref().map_or(Ok(()), |node| self.filter(claims, cycle.pod, node));
-        Ok(Some(Box::new(filter)))
+        Ok(Some(Box::new(move |node| self.filter(claims, cycle.pod, node))))
     }
 
     fn post_filter<'a>(&'a self, attempt: Attempt<'a>) -> BoxFuture<'a, PostFilterResult> {
@@ -194,12 +242,14 @@ impl Plugin for DynamicResources {
         scores.iter_mut().for_each(|score| *score = SCORE_MAX - *score);
     }
 
-    fn reserve(&self, _: &PodInfo, state: &mut CycleState, node: &NodeInfo) -> Result<(), String> {
-        let (Some(claims), Some(node)) = (observed(state), &node.node) else { return Ok(()) };
+    fn reserve(&self, pod: &PodInfo, state: &mut CycleState, info: &NodeInfo) -> Result<(), String> {
+        let (Some(claims), Some(node)) = (observed(state), &info.node) else { return Ok(()) };
         if let Some(fault) = claims.fault.get() {
             return Err(fault.clone());
         }
-        let reserved = Reserved(self.0.reserve(&claims.allocator, node).map_err(|error| error.to_string())?);
+        let allocator = self.allocator_on(claims, pod, info).map_err(|error| error.to_string())?;
+        let chosen = self.0.reserve(&allocator, node).map_err(|error| error.to_string())?;
+        let reserved = Reserved { allocator, chosen, provided: claims.provided_on(info) };
         state.write(reserved);
         Ok(())
     }
@@ -208,12 +258,11 @@ impl Plugin for DynamicResources {
     /// uses those devices or gives them back, and so does the controller if the pod is deleted.
     fn unreserve<'a>(&'a self, attempt: Attempt<'a>, _: &'a str) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let Some(claims) = observed(attempt.state).filter(|_| attempt.state.read::<Reserved>().is_some()) else {
-                return;
-            };
-            for claim in claims.allocator.claims() {
+            for claim in attempt.state.read::<Reserved>().into_iter().flat_map(|reserved| reserved.allocator.claims()) {
                 // A write without an answer may have been done.
-                let _unknown = bind::read(&self.0, attempt.client, claim).await;
+                if claim.metadata.name.is_some() {
+                    let _unknown = bind::read(&self.0, attempt.client, claim).await;
+                }
                 self.0.land(claim);
             }
         })
@@ -221,13 +270,22 @@ impl Plugin for DynamicResources {
 
     fn pre_bind<'a>(&'a self, attempt: Attempt<'a>, _: &'a str) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            let Some((claims, Reserved(chosen))) = observed(attempt.state).zip(attempt.state.read()) else {
+            let Some((claims, reserved)) = observed(attempt.state).zip(attempt.state.read::<Reserved>()) else {
                 return Ok(());
             };
-            let new = claims.allocator.claims().iter().zip(chosen.iter().map(Some));
+            let mut new = reserved.allocator.claims().to_vec();
+            let mut planned = None;
+            if let Some(last) = new.last_mut().filter(|_| !reserved.provided.is_empty()) {
+                let created = bind::create_extended(&self.0, attempt, &reserved.provided).await?;
+                planned = Some(std::mem::replace(last, Arc::new(created)));
+            }
+            let new = new.iter().zip(reserved.chosen.iter().map(Some));
             let all: Vec<_> = claims.allocated.iter().map(|claim| (claim, None)).chain(new).collect();
             for (claim, chosen) in &all {
                 bind::reserve(&self.0, attempt, claim, *chosen).await?;
+            }
+            if let Some(planned) = planned {
+                self.0.land(&planned);
             }
             for (claim, _) in all {
                 bind::wait_until_ready(&self.0, claim).await?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 
+use super::dynamic_resources::Providers;
 use crate::framework::{
     ClusterEvent, Cycle, EventKind, NodeScore, Plugin, PreFilterResult, Refusal, SCORE_MAX, Verdict,
 };
@@ -25,6 +26,8 @@ struct Fit {
     ignored_resources: Vec<String>,
     ignored_resource_groups: Vec<String>,
     scoring_strategy: Strategy,
+    #[serde(skip)]
+    providers: Option<Arc<Providers>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -77,10 +80,12 @@ struct Need<'a> {
     resource: Resource<'a>,
     amount: i64,
     reason: Cow<'static, str>,
+    /// A DeviceClass provides it on nodes that do not count it.
+    has_class: bool,
 }
 
-pub(super) fn make(args: &Args, _: &Handle) -> Made {
-    let mut fit: Fit = args.parse()?;
+pub(super) fn make(args: &Args, handle: &Handle) -> Made {
+    let mut fit = Fit { providers: Some(handle.shared(|| Providers::new(handle))), ..args.parse()? };
     if let Some(group) = fit.ignored_resource_groups.iter().find(|group| group.contains('/')) {
         return Err(format!("ignoredResourceGroups: {group:?} must not contain \"/\""));
     }
@@ -124,7 +129,7 @@ pub(super) fn scored<'a>(resources: &'a [Weighted], pod: &PodInfo) -> Vec<Scored
 
 impl Plugin for Fit {
     fn events_to_register(&self) -> &'static [EventKind] {
-        &[EventKind::Node, EventKind::PodRemoved]
+        &[EventKind::Node, EventKind::PodRemoved, EventKind::Object("DeviceClass")]
     }
 
     fn is_helped_by(&self, pod: &PodInfo, event: ClusterEvent<'_>, _: &Snapshot) -> bool {
@@ -132,15 +137,16 @@ impl Plugin for Fit {
         match event {
             ClusterEvent::Node(node) => filter(&needs, node).err().is_none_or(|refusal| refusal.is_resolvable),
             ClusterEvent::PodRemoved(removed, node) => {
-                let has_room = needs.iter().all(|Need { resource, amount, .. }| {
-                    let kept: i64 = node.nominated_before(own).map(|other| other.requests.amount(*resource)).sum();
-                    amount + kept <= node.allocatable.amount(*resource) - node.requested.amount(*resource)
-                });
+                let has_room =
+                    needs.iter().filter(|need| need.is_counted_by(node)).all(|Need { resource, amount, .. }| {
+                        let kept: i64 = node.nominated_before(own).map(|other| other.requests.amount(*resource)).sum();
+                        amount + kept <= node.allocatable.amount(*resource) - node.requested.amount(*resource)
+                    });
                 // A pod with a lower priority could have been a victim before.
                 let has_victims = || node.pods().iter().any(|other| other.priority < own.priority);
                 has_room || (removed.priority >= own.priority && has_victims())
             }
-            _ => false,
+            _ => needs.iter().any(|need| need.has_class),
         }
     }
 
@@ -183,9 +189,16 @@ impl Fit {
                 "memory" => "Insufficient memory".into(),
                 _ => format!("Insufficient {name}").into(),
             };
-            Need { resource: Resource::named(name), amount, reason }
+            let has_class = self.providers.as_ref().is_some_and(|providers| providers.class_of(name).is_some());
+            Need { resource: Resource::named(name), amount, reason, has_class }
         };
         pod.resources.requests.iter().filter(|(name, _)| !is_ignored(name)).map(need).collect()
+    }
+}
+
+impl Need<'_> {
+    fn is_counted_by(&self, node: &NodeInfo) -> bool {
+        !self.has_class || node.allocatable.amount(self.resource) > 0
     }
 }
 
@@ -194,7 +207,7 @@ fn filter(needs: &[Need<'_>], node: &NodeInfo) -> Verdict {
     if node.pods().len() as i64 >= node.allocatable.amount(Resource::PODS) {
         verdict = Err(Refusal::unschedulable("Too many pods"));
     }
-    for Need { resource, amount, reason } in needs {
+    for Need { resource, amount, reason, .. } in needs.iter().filter(|need| need.is_counted_by(node)) {
         let allocatable = node.allocatable.amount(*resource);
         if *amount > allocatable {
             Refusal::unresolvable(reason.clone()).add_to(&mut verdict);

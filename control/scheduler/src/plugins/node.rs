@@ -45,9 +45,6 @@ pub(super) struct NodeDeclaredFeatures;
 impl Plugin for NodeDeclaredFeatures {
     fn pre_filter<'a>(&'a self, cycle: Cycle<'a>) -> PreFilterResult<'a> {
         let mut needed = Vec::new();
-        if cycle.pod.spec().is_some_and(|spec| spec.host_network == Some(true) && spec.host_users == Some(false)) {
-            needed.push("UserNamespacesHostNetworkSupport");
-        }
         let mut rules = cycle.pod.containers().flat_map(|container| container.restart_policy_rules.iter().flatten());
         if rules.any(|rule| rule.action == "RestartAllContainers") {
             needed.push("RestartAllContainersOnContainerExits");

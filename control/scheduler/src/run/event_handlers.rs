@@ -134,6 +134,7 @@ pub(crate) fn nominated_to(pod: &Pod) -> Option<&str> {
 
 /// The fields of a pending pod that plugins use. The scheduler's own condition must not requeue it.
 fn schedulable_part(pod: &Pod) -> impl PartialEq + use<'_> {
-    let claims = pod.status.as_ref().and_then(|status| status.resource_claim_statuses.as_ref());
+    let claims =
+        pod.status.as_ref().map(|status| (&status.resource_claim_statuses, &status.extended_resource_claim_status));
     (&pod.metadata.uid, &pod.metadata.labels, &pod.metadata.owner_references, &pod.spec, claims)
 }

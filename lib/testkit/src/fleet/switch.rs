@@ -29,6 +29,10 @@ impl Switch {
         Self { netns: netns("sw"), outside: netns("out") }
     }
 
+    pub(super) fn into_outside(self) -> Netns {
+        self.outside
+    }
+
     /// Creates the bridge and all namespaces.
     pub(super) fn create(&self, record: &Record) -> Result<()> {
         Netns::make(self.netns.name())?;

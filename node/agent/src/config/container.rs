@@ -5,6 +5,7 @@ use skep_cri::v1;
 
 use super::names::{ANNOTATION, LABEL};
 use super::{Host, NonRootError, resources, security};
+use crate::Options;
 use crate::env::expand;
 use crate::pod::{PodKey, grace_s, spec_hash};
 
@@ -12,7 +13,10 @@ use crate::pod::{PodKey, grace_s, spec_hash};
 #[derive(Debug)]
 pub(crate) struct ContainerInput<'a> {
     pub(crate) key: &'a PodKey,
+    pub(crate) options: &'a Options,
     pub(crate) attempt: u32,
+    /// How often all containers of the pod were restarted.
+    pub(crate) round: u32,
     /// For an ephemeral container: the id of the container whose process namespace it shares.
     pub(crate) target: Option<String>,
     /// The image's name in the runtime.
@@ -52,8 +56,9 @@ pub(crate) fn container_config(
             container.termination_message_policy.clone().unwrap_or_else(|| "File".to_owned()),
         ),
         (ANNOTATION.grace.to_owned(), grace_s(pod).to_string()),
+        (ANNOTATION.round.to_owned(), input.round.to_string()),
     ]);
-    let mut security = security::container_security(&spec, container, input.image_user)?;
+    let mut security = security::container_security(&spec, container, input.image_user, input.options)?;
     if let (Some(target), Some(namespaces)) = (input.target, &mut security.namespace_options) {
         namespaces.pid = v1::NamespaceMode::Target as i32;
         namespaces.target_id = target;

@@ -23,15 +23,17 @@ pub(crate) struct Annotations {
     pub(crate) message_path: &'static str,
     pub(crate) message_policy: &'static str,
     pub(crate) grace: &'static str,
+    pub(crate) round: &'static str,
 }
 
-/// The kubelet's annotations.
+/// All but the last are the kubelet's.
 pub(crate) const ANNOTATION: Annotations = Annotations {
     hash: "io.kubernetes.container.hash",
     restart_count: "io.kubernetes.container.restartCount",
     message_path: "io.kubernetes.container.terminationMessagePath",
     message_policy: "io.kubernetes.container.terminationMessagePolicy",
     grace: "io.kubernetes.pod.terminationGracePeriod",
+    round: "skep.io/restarts-of-all-containers",
 };
 
 /// The longest host name that the kernel accepts.

@@ -6,11 +6,14 @@ use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skep_cri::v1;
 
+use super::MemoryPolicy;
 use crate::quantity;
 
 const CPU_PERIOD_US: i64 = 100_000;
 /// The kernel refuses a shorter quota.
 const CPU_QUOTA_MIN_US: i64 = 1000;
+/// The lowest priority of the classes for the system.
+const CRITICAL: i32 = 2_000_000_000;
 const CPU_SHARES_MIN: i64 = 2;
 const CPU_SHARES_MAX: i64 = 262_144;
 
@@ -20,22 +23,56 @@ pub(crate) struct Host {
     pub(crate) memory_bytes: i64,
     /// The lowest `oom_score_adj` that this process may set.
     pub(crate) oom_score_adj_min: i64,
+    /// The sum of the sizes of huge pages in bytes. Each is another power of two.
+    pub(crate) huge_page_sizes: u64,
+    pub(crate) memory: MemoryPolicy,
+}
+
+impl Host {
+    fn page_sizes(self) -> impl Iterator<Item = u64> {
+        (0..u64::BITS).map(|bit| 1 << bit).filter(move |size| self.huge_page_sizes & size != 0)
+    }
 }
 
 /// What a resize can change.
 pub(crate) const RESIZABLE: [&str; 2] = ["cpu", "memory"];
 
-/// The containers' requests and limits, by name.
+/// The key of the pod's own requests and limits (KEP-2837). No container can have this name.
+pub(crate) const POD_LEVEL: &str = "/pod";
+/// The beginning of the names of huge pages, before their size.
+pub(crate) const HUGE_PAGES: &str = "hugepages-";
+
+/// The containers' requests and limits by name, and the pod's under [`POD_LEVEL`].
 pub(crate) type ContainerResources = BTreeMap<String, ResourceRequirements>;
 
 /// The requests and limits of all containers except the ephemeral ones, which have none.
 pub(crate) fn resources_of(spec: &PodSpec) -> ContainerResources {
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
-    containers.map(|held| (held.name.clone(), held.resources.clone().unwrap_or_default())).collect()
+    let own = spec.resources.clone().map(|own| (POD_LEVEL.to_owned(), own));
+    containers.map(|held| (held.name.clone(), held.resources.clone().unwrap_or_default())).chain(own).collect()
+}
+
+/// What a container runs with: where it has no limit, it has the pod's.
+pub(crate) fn inherit(pod: Option<&ResourceRequirements>, own: Option<&ResourceRequirements>) -> ResourceRequirements {
+    let mut own = own.cloned().unwrap_or_default();
+    for (name, limit) in pod.iter().flat_map(|pod| pod.limits.iter().flatten()) {
+        if amount(&own.limits, name).unwrap_or(0) == 0 {
+            own.limits.get_or_insert_default().insert(name.clone(), limit.clone());
+        }
+    }
+    own
+}
+
+/// [`inherit`] for a container of a pod.
+pub(crate) fn effective(spec: &PodSpec, container: &Container) -> ResourceRequirements {
+    inherit(spec.resources.as_ref(), container.resources.as_ref())
 }
 
 /// Replaces the requests and limits of the containers that `resources` names.
 pub(crate) fn set_resources(spec: &mut PodSpec, resources: &ContainerResources) {
+    if !resources.is_empty() {
+        spec.resources = resources.get(POD_LEVEL).cloned();
+    }
     for container in spec.init_containers.iter_mut().flatten().chain(&mut spec.containers) {
         if let Some(own) = resources.get(&container.name) {
             container.resources = Some(own.clone());
@@ -57,40 +94,53 @@ fn amount(list: &List, name: &str) -> Option<i64> {
     if name == "cpu" { quantity::milli(quantity) } else { quantity::whole(quantity) }
 }
 
-fn limit(container: &Container, name: &str) -> Option<i64> {
-    container.resources.as_ref().and_then(|resources| amount(&resources.limits, name)).filter(|value| *value > 0)
+fn limit(held: &ResourceRequirements, name: &str) -> Option<i64> {
+    amount(&held.limits, name).filter(|value| *value > 0)
 }
 
 /// The memory limit in bytes; 0 if there is none.
-pub(crate) fn memory_limit(container: &Container) -> i64 {
-    limit(container, "memory").unwrap_or(0)
+pub(crate) fn memory_limit(spec: &PodSpec, container: &Container) -> i64 {
+    limit(&effective(spec, container), "memory").unwrap_or(0)
 }
 
-/// The request. A container with a limit alone requests as much as its limit.
-fn request(container: &Container, name: &str) -> Option<i64> {
-    let own = container.resources.as_ref().and_then(|resources| amount(&resources.requests, name));
-    own.or_else(|| limit(container, name))
+/// The request. With a limit alone, it is as much as the limit.
+fn request(held: &ResourceRequirements, name: &str) -> Option<i64> {
+    amount(&held.requests, name).or_else(|| limit(held, name))
+}
+
+/// The pod's own requests and limits, if it has any.
+fn pod_level(spec: &PodSpec) -> Option<&ResourceRequirements> {
+    spec.resources.as_ref().filter(|own| RESIZABLE.iter().any(|name| request(own, name).is_some()))
 }
 
 /// The pod's quality of service class.
 pub(crate) fn qos_class(spec: &PodSpec) -> &'static str {
-    let all = || spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let asks = |container: &Container| {
-        ["cpu", "memory"].iter().any(|name| request(container, name).is_some_and(|value| value > 0))
+    let all = pod_level(spec).map_or_else(|| resources_of(spec).into_values().collect(), |own| vec![own.clone()]);
+    let asks = |held: &ResourceRequirements| RESIZABLE.iter().any(|name| request(held, name) > Some(0));
+    let exact = |held: &ResourceRequirements| {
+        RESIZABLE.iter().all(|name| limit(held, name).is_some_and(|limit| Some(limit) == request(held, name)))
     };
-    let exact = |container: &Container| {
-        ["cpu", "memory"].iter().all(|name| {
-            let limit = limit(container, name);
-            limit.is_some() && limit == request(container, name)
-        })
-    };
-    if !all().any(asks) {
+    if !all.iter().any(asks) {
         "BestEffort"
-    } else if all().all(exact) {
+    } else if all.iter().all(exact) {
         "Guaranteed"
     } else {
         "Burstable"
     }
+}
+
+/// The containers and sidecars that may have processors for themselves, and how many.
+pub(crate) fn exclusive_cpus(spec: &PodSpec) -> Vec<(&str, usize)> {
+    if pod_level(spec).is_some() || qos_class(spec) != "Guaranteed" {
+        return Vec::new();
+    }
+    let sidecars =
+        spec.init_containers.iter().flatten().filter(|init| init.restart_policy.as_deref() == Some("Always"));
+    let whole = sidecars.chain(&spec.containers).filter_map(|container| {
+        let milli = limit(container.resources.as_ref()?, "cpu").filter(|milli| milli % 1000 == 0)?;
+        Some((container.name.as_str(), usize::try_from(milli / 1000).ok()?))
+    });
+    whole.collect()
 }
 
 fn shares(milli: i64) -> i64 {
@@ -103,14 +153,28 @@ fn quota(milli: i64) -> i64 {
 
 /// The resource settings of one container.
 pub(crate) fn container_resources(spec: &PodSpec, container: &Container, host: Host) -> v1::LinuxContainerResources {
+    let own = effective(spec, container);
+    let memory_limit = limit(&own, "memory").unwrap_or(0);
+    let memory_request = container.resources.as_ref().and_then(|own| request(own, "memory")).unwrap_or(0);
+    let may_swap = spec.priority.unwrap_or(0) < CRITICAL && qos_class(spec) == "Burstable";
     v1::LinuxContainerResources {
         cpu_period: CPU_PERIOD_US,
-        cpu_quota: limit(container, "cpu").map_or(0, quota),
-        cpu_shares: shares(request(container, "cpu").unwrap_or(0)),
-        memory_limit_in_bytes: limit(container, "memory").unwrap_or(0),
+        cpu_quota: limit(&own, "cpu").map_or(0, quota),
+        cpu_shares: shares(request(&own, "cpu").unwrap_or(0)),
+        memory_limit_in_bytes: memory_limit,
+        unified: host.memory.files(host.memory_bytes, memory_request, memory_limit, may_swap),
         oom_score_adj: oom_score_adj(spec, container, host),
+        hugepage_limits: host.page_sizes().map(|size| huge_page_limit(&own, size)).collect(),
         ..v1::LinuxContainerResources::default()
     }
+}
+
+/// The limit for huge pages of a size in bytes. Who asks for none gets none.
+fn huge_page_limit(own: &ResourceRequirements, size: u64) -> v1::HugepageLimit {
+    let name = quantity::binary(size);
+    let limit = limit(own, &format!("{HUGE_PAGES}{name}")).unwrap_or(0).unsigned_abs();
+    // The kernel's files have `2MB` for `2Mi`.
+    v1::HugepageLimit { page_size: name.replace('i', "B"), limit }
 }
 
 /// The container's `oom_score_adj`. When memory runs out, the kernel kills the highest first.
@@ -119,7 +183,10 @@ fn oom_score_adj(spec: &PodSpec, container: &Container, host: Host) -> i64 {
         "Guaranteed" => -997,
         "BestEffort" => 1000,
         _ => {
-            let asked = request(container, "memory").unwrap_or(0);
+            // What only the pod requests counts for all its containers alike.
+            let shared = total_request(spec, "memory") - containers_request(spec, "memory");
+            let own = container.resources.as_ref().and_then(|own| request(own, "memory")).unwrap_or(0);
+            let asked = own + shared / i64::try_from(spec.containers.len().max(1)).unwrap_or(1);
             let share = asked.saturating_mul(1000).checked_div(host.memory_bytes).unwrap_or(0);
             (1000 - share).clamp(3, 999)
         }
@@ -127,13 +194,29 @@ fn oom_score_adj(spec: &PodSpec, container: &Container, host: Host) -> i64 {
     wanted.max(host.oom_score_adj_min)
 }
 
-/// The resource settings of the pod's cgroup. It has a limit only if every container has one.
+/// The resource settings of the pod's cgroup, with its overhead. It has a limit if the pod has one,
+/// or if every container has one.
 pub(crate) fn pod_resources(spec: &PodSpec) -> v1::LinuxContainerResources {
+    let most = |name: &str| {
+        let own = spec.resources.as_ref().and_then(|own| limit(own, name));
+        Some(own.or_else(|| total(spec, name, limit))? + amount(&spec.overhead, name).unwrap_or(0))
+    };
     v1::LinuxContainerResources {
         cpu_period: CPU_PERIOD_US,
-        cpu_quota: total(spec, "cpu", limit).map_or(-1, quota),
-        cpu_shares: shares(total_request(spec, "cpu")),
-        memory_limit_in_bytes: total(spec, "memory", limit).unwrap_or(-1),
+        cpu_quota: most("cpu").map_or(-1, quota),
+        cpu_shares: shares(pod_requests(spec).cpu),
+        memory_limit_in_bytes: most("memory").unwrap_or(-1),
+        ..v1::LinuxContainerResources::default()
+    }
+}
+
+/// The settings of the cgroup of all pods, which may have this much.
+pub(crate) fn all_pods_resources(most: Requests) -> v1::LinuxContainerResources {
+    v1::LinuxContainerResources {
+        cpu_period: CPU_PERIOD_US,
+        cpu_quota: -1,
+        cpu_shares: shares(most.cpu),
+        memory_limit_in_bytes: most.memory,
         ..v1::LinuxContainerResources::default()
     }
 }
@@ -160,21 +243,27 @@ pub(crate) fn pod_requests(spec: &PodSpec) -> Requests {
 }
 
 fn total_request(spec: &PodSpec, name: &str) -> i64 {
-    total(spec, name, |container, name| Some(request(container, name).unwrap_or(0))).unwrap_or(0)
+    spec.resources.as_ref().and_then(|own| request(own, name)).unwrap_or_else(|| containers_request(spec, name))
+}
+
+fn containers_request(spec: &PodSpec, name: &str) -> i64 {
+    total(spec, name, |held, name| Some(request(held, name).unwrap_or(0))).unwrap_or(0)
 }
 
 /// The sum for a pod: what all containers and sidecars need together, or what an init container
 /// needs with the sidecars before it, if that is more. `None` if a container has no amount.
-fn total(spec: &PodSpec, name: &str, of: fn(&Container, &str) -> Option<i64>) -> Option<i64> {
+fn total(spec: &PodSpec, name: &str, of: fn(&ResourceRequirements, &str) -> Option<i64>) -> Option<i64> {
+    let none = ResourceRequirements::default();
+    let of = |container: &Container| of(container.resources.as_ref().unwrap_or(&none), name);
     let (mut sidecars, mut peak) = (0, 0);
     for container in spec.init_containers.iter().flatten() {
-        let own = of(container, name)?;
+        let own = of(container)?;
         peak = peak.max(sidecars + own);
         if container.restart_policy.as_deref() == Some("Always") {
             sidecars += own;
         }
     }
-    let mains: Option<i64> = spec.containers.iter().map(|container| of(container, name)).sum();
+    let mains: Option<i64> = spec.containers.iter().map(of).sum();
     Some(peak.max(mains? + sidecars))
 }
 
@@ -185,7 +274,12 @@ mod tests {
 
     use super::*;
 
-    const HOST: Host = Host { memory_bytes: 1000, oom_score_adj_min: -1000 };
+    const HOST: Host = Host {
+        memory_bytes: 1000,
+        oom_score_adj_min: -1000,
+        huge_page_sizes: 2 << 20 | 1 << 30,
+        memory: MemoryPolicy { swap_bytes: None, throttled_below: None },
+    };
 
     fn spec(resources: &[serde_json::Value]) -> PodSpec {
         let containers: Vec<_> =
@@ -213,6 +307,19 @@ mod tests {
         assert_eq!((made.cpu_shares, made.cpu_quota, made.memory_limit_in_bytes), (256, 50_000, 64 << 20));
         let pod = pod_resources(&spec);
         assert_eq!((pod.cpu_shares, pod.cpu_quota, pod.memory_limit_in_bytes), (256, 50_000, 64 << 20));
+    }
+
+    #[test]
+    fn containers_share_the_limits_of_their_pod() {
+        let mut spec = spec(&[json!({"limits": {"cpu": "100m", "hugepages-2Mi": "4Mi"}}), json!({})]);
+        spec.resources = serde_json::from_value(json!({"limits": {"cpu": "1", "memory": "500"}})).unwrap();
+        spec.overhead = serde_json::from_value(json!({"memory": "10"})).unwrap();
+        assert_eq!((qos_class(&spec), pod_requests(&spec)), ("Guaranteed", Requests { cpu: 1000, memory: 510 }));
+        let [first, second] = [0, 1].map(|index| container_resources(&spec, &spec.containers[index], HOST));
+        let limits = [&first, &second, &pod_resources(&spec)].map(|made| (made.cpu_quota, made.memory_limit_in_bytes));
+        assert_eq!(limits, [(10_000, 500), (100_000, 500), (100_000, 510)]);
+        let pages: Vec<_> = first.hugepage_limits.iter().map(|held| (held.page_size.as_str(), held.limit)).collect();
+        assert_eq!(pages, [("2MB", 4 << 20), ("1GB", 0)]);
     }
 
     #[test]

@@ -49,7 +49,9 @@ pub(crate) fn sandbox_config(
                 run_as_group: context.run_as_group.map(|value| v1::Int64Value { value }),
                 supplemental_groups: security::supplemental_groups(&spec),
                 privileged,
-                seccomp: Some(security::seccomp(context.seccomp_profile.as_ref())),
+                seccomp: Some(security::seccomp(context.seccomp_profile.as_ref(), options)),
+                selinux_options: context.se_linux_options.map(security::selinux),
+                supplemental_groups_policy: security::groups_policy(&spec).into(),
                 ..v1::LinuxSandboxSecurityContext::default()
             }),
             sysctls,

@@ -1,7 +1,10 @@
 //! Security contexts. A container's setting wins over the pod's, and the pod's over the default.
 
-use k8s_openapi::api::core::v1::{Container, PodSpec, SeccompProfile};
+use k8s_openapi::api::core::v1::{AppArmorProfile, Container, PodSpec, SELinuxOptions, SeccompProfile};
 use skep_cri::v1;
+use skep_cri::v1::security_profile::ProfileType;
+
+use crate::Options;
 
 /// Paths hidden from containers that are not privileged.
 const MASKED_PATHS: [&str; 10] = [
@@ -34,15 +37,20 @@ const SAFE_SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_wmem",
 ];
 
+/// All others are the node's, whatever its administrator allows.
+const NAMESPACED_SYSCTLS: [&str; 5] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue.", "net."];
+
 /// Why a pod's first forbidden sysctl is forbidden. Names may have slashes instead of dots.
-pub(crate) fn forbidden_sysctl(spec: &PodSpec) -> Option<String> {
+pub(crate) fn forbidden_sysctl(spec: &PodSpec, allowed: &[String]) -> Option<String> {
     let sysctls = spec.security_context.as_ref().and_then(|context| context.sysctls.as_deref()).unwrap_or_default();
     sysctls.iter().map(|sysctl| sysctl.name.replace('/', ".")).find_map(|name| {
         let (shared, namespace) = match name.starts_with("net.") {
             true => (spec.host_network, "net"),
             false => (spec.host_ipc, "ipc"),
         };
-        if !SAFE_SYSCTLS.contains(&name.as_str()) {
+        let allows = |rule: &String| rule.strip_suffix('*').map_or(*rule == name, |prefix| name.starts_with(prefix));
+        let is_namespaced = NAMESPACED_SYSCTLS.iter().any(|prefix| name.starts_with(prefix));
+        if !SAFE_SYSCTLS.contains(&name.as_str()) && !(is_namespaced && allowed.iter().any(allows)) {
             Some(format!("{name:?} not allowlisted"))
         } else if shared == Some(true) {
             Some(format!("{name:?} not allowed with host {namespace} enabled"))
@@ -98,15 +106,38 @@ pub(crate) fn namespaces(spec: &PodSpec) -> v1::NamespaceOption {
     }
 }
 
-/// The seccomp profile. Containers without one are not confined, as with the kubelet's defaults.
-pub(crate) fn seccomp(profile: Option<&SeccompProfile>) -> v1::SecurityProfile {
-    use v1::security_profile::ProfileType;
-    let (kind, localhost) = match profile.map(|profile| (profile.type_.as_str(), &profile.localhost_profile)) {
-        Some(("RuntimeDefault", _)) => (ProfileType::RuntimeDefault, String::new()),
-        Some(("Localhost", path)) => (ProfileType::Localhost, path.clone().unwrap_or_default()),
+fn profile(kind: &str, localhost: impl FnOnce() -> String) -> v1::SecurityProfile {
+    let (kind, localhost_ref) = match kind {
+        "RuntimeDefault" => (ProfileType::RuntimeDefault, String::new()),
+        "Localhost" => (ProfileType::Localhost, localhost()),
         _ => (ProfileType::Unconfined, String::new()),
     };
-    v1::SecurityProfile { profile_type: kind as i32, localhost_ref: localhost }
+    v1::SecurityProfile { profile_type: kind as i32, localhost_ref }
+}
+
+/// The seccomp profile. The node's own ones are in its directory `seccomp`.
+pub(crate) fn seccomp(own: Option<&SeccompProfile>, options: &Options) -> v1::SecurityProfile {
+    let usual = if options.security.seccomp_default { "RuntimeDefault" } else { "Unconfined" };
+    let file = own.and_then(|own| own.localhost_profile.as_deref()).unwrap_or_default();
+    profile(own.map_or(usual, |own| &own.type_), || format!("{}/seccomp/{file}", options.root_dir.display()))
+}
+
+/// Without a profile, the runtime applies its own if the node has AppArmor.
+pub(crate) fn apparmor(own: AppArmorProfile) -> v1::SecurityProfile {
+    profile(&own.type_, || own.localhost_profile.clone().unwrap_or_default())
+}
+
+pub(crate) fn selinux(SELinuxOptions { level, role, type_, user }: SELinuxOptions) -> v1::SeLinuxOption {
+    let [level, role, r#type, user] = [level, role, type_, user].map(Option::unwrap_or_default);
+    v1::SeLinuxOption { level, role, r#type, user }
+}
+
+/// Whether processes also get the groups that the image has for their user (KEP-3619).
+pub(crate) fn groups_policy(spec: &PodSpec) -> v1::SupplementalGroupsPolicy {
+    match spec.security_context.as_ref().and_then(|context| context.supplemental_groups_policy.as_deref()) {
+        Some("Strict") => v1::SupplementalGroupsPolicy::Strict,
+        _ => v1::SupplementalGroupsPolicy::Merge,
+    }
 }
 
 pub(crate) fn supplemental_groups(spec: &PodSpec) -> Vec<i64> {
@@ -120,6 +151,7 @@ pub(crate) fn container_security(
     spec: &PodSpec,
     container: &Container,
     image_user: Result<i64, String>,
+    options: &Options,
 ) -> Result<v1::LinuxContainerSecurityContext, NonRootError> {
     let own = container.security_context.clone().unwrap_or_default();
     let user = run_as_user(spec, container);
@@ -137,12 +169,7 @@ pub(crate) fn container_security(
         }
     }
     let privileged = own.privileged == Some(true);
-    let profile = container_or_pod(
-        spec,
-        container,
-        |context| context.seccomp_profile.clone(),
-        |context| context.seccomp_profile.clone(),
-    );
+    let pods = spec.security_context.clone().unwrap_or_default();
     let unmasked = privileged || own.proc_mount.as_deref() == Some("Unmasked");
     let paths = |paths: &[&str]| {
         if unmasked { Vec::new() } else { paths.iter().map(|path| (*path).to_owned()).collect() }
@@ -163,7 +190,10 @@ pub(crate) fn container_security(
         no_new_privs: own.allow_privilege_escalation == Some(false),
         masked_paths: paths(&MASKED_PATHS),
         readonly_paths: paths(&READONLY_PATHS),
-        seccomp: Some(seccomp(profile.as_ref())),
+        seccomp: Some(seccomp(own.seccomp_profile.or(pods.seccomp_profile).as_ref(), options)),
+        apparmor: own.app_armor_profile.or(pods.app_armor_profile).map(apparmor),
+        selinux_options: own.se_linux_options.or(pods.se_linux_options).map(selinux),
+        supplemental_groups_policy: groups_policy(spec).into(),
         ..v1::LinuxContainerSecurityContext::default()
     })
 }
@@ -180,10 +210,12 @@ mod tests {
         let refusal = |name: &str, host_network: bool| {
             let spec = json!({"containers": [], "hostNetwork": host_network, "hostIPC": host_network,
                 "securityContext": {"sysctls": [{"name": "kernel/shm_rmid_forced", "value": "1"}, {"name": name, "value": "0"}]}});
-            forbidden_sysctl(&serde_json::from_value(spec).unwrap())
+            forbidden_sysctl(&serde_json::from_value(spec).unwrap(), &["net.core.*", "vm.*"].map(str::to_owned))
         };
         assert_eq!(refusal("net.ipv4.tcp_syncookies", false), None);
         assert_eq!(refusal("kernel.msgmax", false).unwrap(), "\"kernel.msgmax\" not allowlisted");
+        assert_eq!(refusal("net.core.somaxconn", false), None);
+        assert!(refusal("vm.swappiness", false).is_some(), "it is not the pod's own");
         let shared = refusal("net.ipv4.tcp_syncookies", true).unwrap();
         assert_eq!(shared, "\"kernel.shm_rmid_forced\" not allowed with host ipc enabled");
     }

@@ -7,40 +7,63 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Container, Pod, PodResourceClaim};
+use k8s_openapi::api::core::v1::{Container, Pod, PodResourceClaim, ResourceHealth, ResourceStatus};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
 use kube::api::{Api, DeleteParams, ListParams};
 use serde::{Deserialize, Serialize};
 use skep_devices::dra::dra_plugin_client::DraPluginClient;
 use skep_devices::dra::{self, Device};
-use skep_resourceclaim::{allocation, check_owner, claim_name, is_reserved_for, pod_claims, results};
+use skep_devices::dra_v1beta1::dra_plugin_client::DraPluginClient as BetaClient;
+use skep_resourceclaim::{allocation, check_owner, claim_name, extended_claim, is_reserved_for, pod_claims, results};
+use tokio::sync::watch;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
-use super::PodRecords;
+use super::health::{self, Reports};
 use crate::context::SharedContext;
 use crate::locks::Locks;
 use crate::pod::PodKey;
+use crate::pod_records::PodRecords;
 
 const SERVICE: &str = "v1.DRAPlugin";
+const BETA_SERVICE: &str = "v1beta1.DRAPlugin";
+const HEALTH_SERVICE: &str = "v1alpha1.DRAResourceHealth";
+/// Stands for the claim of extended resources. No entry of a pod can have this name.
+const EXTENDED: &str = "/extended";
 /// The slices of a driver outlast it for this long, so that an upgrade does not remove them.
 const SLICES_KEPT: Duration = Duration::from_secs(30);
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) type Driver = DraPluginClient<Channel>;
+/// The connection to a driver.
+#[derive(Clone)]
+pub(crate) struct Driver {
+    channel: Channel,
+    is_beta: bool,
+    reports_health: bool,
+}
+
+/// A driver with its name and its registration socket.
+struct Registered {
+    name: String,
+    socket: PathBuf,
+    driver: Driver,
+    /// Ends the task that follows the health of its devices.
+    _follows: DropGuard,
+}
 
 /// The registered drivers, and the claims that they may have prepared.
 pub(crate) struct Claims {
-    /// With their names and registration sockets, the latest last. During an upgrade there are two
-    /// of one name.
-    drivers: Mutex<Vec<(String, PathBuf, Driver)>>,
-    uses: PodRecords<Use>,
+    /// The latest is last. During an upgrade there are two of one name.
+    drivers: Mutex<Vec<Registered>>,
+    pub(super) health: watch::Sender<Reports>,
+    pub(super) uses: PodRecords<Use>,
     /// By the claims' uids. The last pod of a claim has it unprepared.
     locks: Locks,
 }
 
 /// An entry of a pod's `spec.resourceClaims`.
 #[derive(Clone, Serialize, Deserialize)]
-struct Use {
+pub(super) struct Use {
     entry: String,
     namespace: String,
     name: String,
@@ -59,53 +82,117 @@ impl Use {
 
 /// A client for a driver that speaks one of these versions.
 pub(crate) fn connect(endpoint: &Path, versions: &[String]) -> Result<Driver, String> {
-    if !versions.iter().any(|version| version == SERVICE) {
-        return Err(format!("none of the services {versions:?} is supported, only {SERVICE}"));
+    let has = |service: &str| versions.iter().any(|version| version == service);
+    if !has(SERVICE) && !has(BETA_SERVICE) {
+        return Err(format!("none of the services {versions:?} is supported, only {SERVICE} and {BETA_SERVICE}"));
     }
-    skep_csi::channel(endpoint).map(Driver::new).map_err(crate::chain)
+    let channel = skep_csi::channel(endpoint).map_err(crate::chain)?;
+    Ok(Driver { channel, is_beta: !has(SERVICE), reports_health: has(HEALTH_SERVICE) })
+}
+
+impl Driver {
+    async fn prepare(self, claims: dra::Claims) -> Result<dra::PrepareResponse, skep_csi::Error> {
+        skep_csi::answer(match self.is_beta {
+            true => BetaClient::new(self.channel).node_prepare_resources(claims).await,
+            false => DraPluginClient::new(self.channel).node_prepare_resources(claims).await,
+        })
+    }
+
+    async fn unprepare(self, claims: dra::Claims) -> Result<dra::UnprepareResponse, skep_csi::Error> {
+        skep_csi::answer(match self.is_beta {
+            true => BetaClient::new(self.channel).node_unprepare_resources(claims).await,
+            false => DraPluginClient::new(self.channel).node_unprepare_resources(claims).await,
+        })
+    }
 }
 
 impl Claims {
     pub(super) fn open(root_dir: &Path) -> io::Result<Self> {
         Ok(Self {
             drivers: Mutex::default(),
+            health: watch::Sender::default(),
             uses: PodRecords::open(root_dir, "claims.json")?,
             locks: Locks::default(),
         })
     }
 
-    fn drivers(&self) -> MutexGuard<'_, Vec<(String, PathBuf, Driver)>> {
+    fn drivers(&self) -> MutexGuard<'_, Vec<Registered>> {
         self.drivers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn register(&self, socket: &Path, name: &str, driver: Driver) {
-        self.drivers().push((name.to_owned(), socket.to_owned(), driver));
+        let gone = CancellationToken::new();
+        if driver.reports_health {
+            let (name, channel, reports, gone) =
+                (name.to_owned(), driver.channel.clone(), self.health.clone(), gone.clone());
+            tokio::spawn(async move {
+                gone.run_until_cancelled(health::follow(&name, channel, &reports)).await;
+                health::retain(&reports, |id| id[0] != name);
+            });
+        }
+        let (name, socket) = (name.to_owned(), socket.to_owned());
+        self.drivers().push(Registered { name, socket, driver, _follows: gone.drop_guard() });
     }
 
     pub(crate) fn deregister(&self, socket: &Path) {
-        self.drivers().retain(|(_, own, _)| own != socket);
+        self.drivers().retain(|held| held.socket != socket);
     }
 
     fn driver(&self, name: &str) -> Result<Driver, String> {
-        let found = self.drivers().iter().rfind(|(own, ..)| own == name).map(|(.., driver)| driver.clone());
+        let found = self.drivers().iter().rfind(|held| held.name == name).map(|held| held.driver.clone());
         found.ok_or_else(|| format!("DRA driver {name} is not registered"))
     }
 
-    /// The CDI devices of the claims, or of their requests, that a container names.
-    pub(super) fn cdi_names(&self, uid: &str, container: &Container) -> Vec<String> {
-        let (uses, mut names) = (self.uses.of(uid), Vec::new());
-        for wanted in container.resources.iter().flat_map(|resources| resources.claims.iter().flatten()) {
-            let request = wanted.request.as_deref().filter(|request| !request.is_empty());
-            // A name may be that of an alternative: `request/alternative`.
-            let is_named = |name: &String| name.split('/').next() == request;
-            let is_wanted = |device: &&Device| {
-                request.is_none() || device.request_names.is_empty() || device.request_names.iter().any(is_named)
-            };
-            let devices = uses.iter().filter(|held| held.entry == wanted.name).flat_map(|held| &held.devices);
-            names.extend(devices.filter(is_wanted).flat_map(|device| device.cdi_device_ids.clone()));
-        }
-        names
+    /// The CDI devices of the claims, or of their requests, that a container names, and those of
+    /// its extended resources.
+    pub(super) fn cdi_names(&self, pod: &Pod, uid: &str, container: &Container) -> Vec<String> {
+        let mappings = extended_claim(pod).into_iter().flat_map(|made| &made.request_mappings);
+        let own = mappings.filter(|mapping| mapping.container_name == container.name);
+        let wanted = named_claims(container).chain(own.map(|mapping| (EXTENDED, Some(mapping.request_name.as_str()))));
+        let uses = self.uses.of(uid);
+        wanted.flat_map(|wanted| devices_of(&uses, wanted)).flat_map(|(_, one)| one.cdi_device_ids.clone()).collect()
     }
+
+    /// The health of the devices of the claims that a container names.
+    pub(super) fn statuses(&self, uid: &str, container: &Container) -> Vec<ResourceStatus> {
+        let (uses, reports) = (self.uses.of(uid), self.health.borrow());
+        let health = |(own, device): (&Use, &Device)| {
+            let id = |driver: &String| [driver.clone(), device.pool_name.clone(), device.device_name.clone()];
+            let report = own.drivers.iter().find_map(|driver| reports.get(&id(driver)));
+            let (health, message) = report.cloned().unwrap_or(("Unknown", String::new()));
+            let named = || own.drivers.first().map(|driver| id(driver).join("/"));
+            ResourceHealth {
+                resource_id: device.cdi_device_ids.first().cloned().or_else(named).unwrap_or_default(),
+                health: Some(health.to_owned()),
+                message: Some(message).filter(|message| !message.is_empty()),
+            }
+        };
+        let status = |(entry, request): (&str, Option<&str>)| {
+            let mut resources: Vec<_> = devices_of(&uses, (entry, request)).map(health).collect();
+            resources.dedup_by(|a, b| a.resource_id == b.resource_id);
+            let name = format!("claim:{entry}{}", request.map(|name| format!("/{name}")).unwrap_or_default());
+            (!resources.is_empty()).then_some(ResourceStatus { name, resources: Some(resources) })
+        };
+        named_claims(container).filter_map(status).collect()
+    }
+}
+
+/// The pod's entries that a container names, each with one of its requests, or for all.
+fn named_claims(container: &Container) -> impl Iterator<Item = (&str, Option<&str>)> {
+    let claims = container.resources.iter().flat_map(|resources| resources.claims.iter().flatten());
+    claims.map(|wanted| (wanted.name.as_str(), wanted.request.as_deref().filter(|request| !request.is_empty())))
+}
+
+fn devices_of<'a>(
+    uses: &'a [Use],
+    (entry, request): (&'a str, Option<&'a str>),
+) -> impl Iterator<Item = (&'a Use, &'a Device)> {
+    // A name may be that of an alternative: `request/alternative`.
+    let is_named = move |name: &String| name.split('/').next() == request;
+    let all = uses.iter().filter(move |held| held.entry == entry);
+    all.flat_map(|held| held.devices.iter().map(move |device| (held, device))).filter(move |(_, device)| {
+        request.is_none() || device.request_names.is_empty() || device.request_names.iter().any(is_named)
+    })
 }
 
 /// Has the drivers prepare all claims of a pod. They do so again after a restart of the machine,
@@ -113,7 +200,12 @@ impl Claims {
 pub(super) async fn prepare(context: &SharedContext, pod: &Pod, key: &PodKey) -> Result<(), String> {
     let claims = &context.devices.claims;
     let mut uses = Vec::new();
-    for entry in pod_claims(pod) {
+    let extended = extended_claim(pod).map(|made| PodResourceClaim {
+        name: EXTENDED.to_owned(),
+        resource_claim_name: Some(made.resource_claim_name.clone()),
+        ..PodResourceClaim::default()
+    });
+    for entry in pod_claims(pod).chain(&extended) {
         uses.extend(observe(context, pod, key, entry).await?);
     }
     for mut own in uses {
@@ -134,8 +226,8 @@ pub(super) async fn prepare(context: &SharedContext, pod: &Pod, key: &PodKey) ->
         };
         // A call that fails or is interrupted may have done a part of its work.
         record(&own)?;
-        for mut driver in drivers {
-            let answer = skep_csi::answer(driver.node_prepare_resources(own.request()).await);
+        for driver in drivers {
+            let answer = driver.prepare(own.request()).await;
             let prepared = answer.map_err(|error| format!("NodePrepareResources: {error}"))?.claims.remove(&own.uid);
             let prepared =
                 prepared.ok_or_else(|| format!("NodePrepareResources skipped ResourceClaim {}", own.name))?;
@@ -181,7 +273,7 @@ pub(super) async fn unprepare(context: &SharedContext, pod_uid: &str) -> Result<
         let _alone = claims.locks.lock(&own.uid).await;
         let is_last = claims.uses.all().values().flatten().filter(|held| held.uid == own.uid).count() == 1;
         for name in own.drivers.iter().filter(|_| is_last) {
-            let answer = skep_csi::answer(claims.driver(name)?.node_unprepare_resources(own.request()).await);
+            let answer = claims.driver(name)?.unprepare(own.request()).await;
             let done = answer.map_err(|error| format!("NodeUnprepareResources: {error}"))?.claims.remove(&own.uid);
             let done = done.ok_or_else(|| format!("NodeUnprepareResources skipped ResourceClaim {}", own.name))?;
             if !done.error.is_empty() {
@@ -206,7 +298,7 @@ pub(crate) struct Slices {
 impl Slices {
     pub(crate) async fn withdraw(&mut self, context: &SharedContext) {
         let now = Instant::now();
-        self.seen.extend(context.devices.claims.drivers().iter().map(|(name, ..)| (name.clone(), now)));
+        self.seen.extend(context.devices.claims.drivers().iter().map(|held| (held.name.clone(), now)));
         if !self.is_swept {
             let others: String = self.seen.keys().map(|name| format!(",spec.driver!={name}")).collect();
             self.is_swept = delete_slices(context, &others).await;

@@ -14,15 +14,15 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skep_devices::plugin::DevicePluginOptions;
 use skep_devices::plugin::device_plugin_client::DevicePluginClient;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 pub(super) use allocate::{allocate, before_start};
 pub(crate) use register::{register, serve};
 
-use super::PodRecords;
 use crate::locks::Locks;
+use crate::pod_records::PodRecords;
 use crate::state_file;
 use allocate::Assignment;
 
@@ -36,11 +36,13 @@ pub(crate) struct Plugins {
     resources: Mutex<BTreeMap<String, Resource>>,
     /// How many devices of each resource the admitted pods need, by their uids.
     admitted: Mutex<BTreeMap<String, BTreeMap<String, usize>>>,
-    assignments: PodRecords<Assignment>,
+    pub(super) assignments: PodRecords<Assignment>,
     /// By resource: held from the choice of devices until they are assigned.
     locks: Locks,
     /// Notified when the numbers of devices change.
     pub(crate) changed: Notify,
+    /// The same for many receivers.
+    pub(super) versions: watch::Sender<()>,
     /// Cancelled when the agent ends.
     stop: CancellationToken,
 }
@@ -79,6 +81,7 @@ impl Plugins {
             assignments: PodRecords::open(root_dir, "devices.json")?,
             locks: Locks::default(),
             changed: Notify::new(),
+            versions: watch::Sender::default(),
             stop: CancellationToken::new(),
         })
     }
@@ -97,6 +100,7 @@ impl Plugins {
             tracing::warn!(%error, file = %self.file.display(), "the list of devices was not written");
         }
         self.changed.notify_one();
+        self.versions.send_replace(());
     }
 
     /// The node's capacity and allocatable amounts: all devices, and the healthy ones.

@@ -74,7 +74,7 @@ pub(crate) fn resource(
     };
     let unsupported = || Error::Resource(reference.resource.clone());
     let (kind, name) = reference.resource.split_once('.').ok_or_else(unsupported)?;
-    let resources = container.resources.clone().unwrap_or_default();
+    let resources = crate::config::inherit(spec.and_then(|spec| spec.resources.as_ref()), container.resources.as_ref());
     let value = match kind {
         "limits" => {
             resources.limits.and_then(|map| map.get(name).cloned()).or_else(|| node.allocatable.get(name).cloned())

@@ -1,12 +1,13 @@
 //! Properties of the machine.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 use jiff::Timestamp;
 use nix::sys::statvfs::statvfs;
 
-use crate::config::Host;
+use crate::config::{Host, MemoryPolicy};
 
 /// The kernel's `USER_HZ` is 100 everywhere.
 const TICK_NS: u64 = 10_000_000;
@@ -16,7 +17,10 @@ const TICK_NS: u64 = 10_000_000;
 pub(crate) struct MachineInfo {
     pub(crate) cpus: usize,
     pub(crate) memory_bytes: i64,
+    pub(crate) swap_bytes: i64,
     pub(crate) storage_bytes: u64,
+    /// The bytes that are set aside as huge pages, by the size of a page.
+    pub(crate) huge_pages: BTreeMap<u64, u64>,
     pub(crate) machine_id: String,
     pub(crate) system_uuid: String,
     pub(crate) boot_id: String,
@@ -51,7 +55,9 @@ impl MachineInfo {
         Self {
             cpus: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
             memory_bytes: meminfo("MemTotal:").unwrap_or(0),
+            swap_bytes: meminfo("SwapTotal:").unwrap_or(0),
             storage_bytes: statvfs(root_dir).map_or(0, |stat| stat.blocks() * stat.fragment_size()),
+            huge_pages: huge_pages(),
             system_uuid: if system_uuid.is_empty() { machine_id.clone() } else { system_uuid },
             machine_id,
             boot_id: line("/proc/sys/kernel/random/boot_id"),
@@ -66,9 +72,19 @@ impl MachineInfo {
     }
 
     /// The properties that resource settings depend on.
-    pub(crate) fn host(&self) -> Host {
-        Host { memory_bytes: self.memory_bytes, oom_score_adj_min: oom_score_adj_min() }
+    pub(crate) fn host(&self, memory: MemoryPolicy) -> Host {
+        let huge_page_sizes = self.huge_pages.keys().sum();
+        Host { memory_bytes: self.memory_bytes, oom_score_adj_min: oom_score_adj_min(), huge_page_sizes, memory }
     }
+}
+
+fn huge_pages() -> BTreeMap<u64, u64> {
+    let sizes = fs::read_dir("/sys/kernel/mm/hugepages").into_iter().flatten().flatten().filter_map(|entry| {
+        let kib: u64 = entry.file_name().to_str()?.strip_prefix("hugepages-")?.strip_suffix("kB")?.parse().ok()?;
+        let pages: u64 = line(entry.path().join("nr_hugepages").to_str()?).parse().ok()?;
+        Some((kib << 10, pages * (kib << 10)))
+    });
+    sizes.collect()
 }
 
 /// Reads what the machine uses, from `/proc`.

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
-    ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeStatus, NodeSystemInfo,
+    ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
+    NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSystemInfo,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -19,8 +20,10 @@ use tokio_util::sync::CancellationToken;
 use super::MachineInfo;
 use super::register::{PodCidrTaken, run as register};
 use crate::Options;
+use crate::config::{HUGE_PAGES, Requests};
 use crate::context::SharedContext;
 use crate::eviction::Resource;
+use crate::quantity::binary;
 use crate::volume::volumes_in_use;
 
 const CHECK: Duration = Duration::from_secs(10);
@@ -30,6 +33,13 @@ const CHECK_UNREADY: Duration = Duration::from_millis(250);
 const REPORT: SignedDuration = SignedDuration::from_secs(300);
 const IMAGES_MAX: usize = 50;
 const MEMORY_RESERVED_BYTES: i64 = 100 << 20;
+/// The scheduler and upstream's API server use these only with nodes that declare them (KEP-5328).
+const FEATURES: [&str; 4] = [
+    "ExtendWebSocketsToKubelet",
+    "InPlacePodLevelResourcesVerticalScaling",
+    "InPlacePodVerticalScalingInitContainers",
+    "RestartAllContainersOnContainerExits",
+];
 
 /// Writes the Node's status.
 pub(crate) struct StatusReporter {
@@ -45,21 +55,37 @@ pub(crate) struct StatusReporter {
     pub(crate) uid: watch::Sender<String>,
 }
 
-/// The Node's `allocatable` resources.
-pub(crate) fn allocatable(options: &Options, machine: &MachineInfo) -> BTreeMap<String, Quantity> {
-    resources(options, machine, (machine.memory_bytes - MEMORY_RESERVED_BYTES).max(0), machine.storage_bytes / 10 * 9)
+/// What all pods together may use.
+pub(crate) fn unreserved(options: &Options, machine: &MachineInfo) -> Requests {
+    let reserved = options.resources.reserved;
+    let less = |all: i64, reserved: u64| all.saturating_sub_unsigned(reserved).max(0);
+    Requests {
+        cpu: less(capacity(machine).cpu, reserved.cpu_millis),
+        memory: less(machine.memory_bytes, reserved.memory_bytes.saturating_add(machine.huge_pages.values().sum())),
+    }
 }
 
-fn resources(options: &Options, machine: &MachineInfo, memory: i64, storage: u64) -> BTreeMap<String, Quantity> {
-    [
-        ("cpu", machine.cpus.to_string()),
-        ("memory", format!("{}Ki", memory / 1024)),
+fn capacity(machine: &MachineInfo) -> Requests {
+    Requests { cpu: i64::try_from(machine.cpus).unwrap_or(1) * 1000, memory: machine.memory_bytes }
+}
+
+/// The Node's `allocatable` resources. Pods are evicted before they use all that is not reserved.
+pub(crate) fn allocatable(options: &Options, machine: &MachineInfo) -> BTreeMap<String, Quantity> {
+    let Requests { cpu, memory } = unreserved(options, machine);
+    let storage = (machine.storage_bytes / 10 * 9).saturating_sub(options.resources.reserved.storage_bytes);
+    resources(options, machine, Requests { cpu, memory: (memory - MEMORY_RESERVED_BYTES).max(0) }, storage)
+}
+
+fn resources(options: &Options, machine: &MachineInfo, has: Requests, storage: u64) -> BTreeMap<String, Quantity> {
+    let usual = [
+        ("cpu", if has.cpu % 1000 == 0 { (has.cpu / 1000).to_string() } else { format!("{}m", has.cpu) }),
+        ("memory", format!("{}Ki", has.memory / 1024)),
         ("ephemeral-storage", format!("{}Ki", storage / 1024)),
         ("pods", options.pods_max.to_string()),
-    ]
-    .into_iter()
-    .map(|(name, value)| (name.to_owned(), Quantity(value)))
-    .collect()
+    ];
+    let pages = machine.huge_pages.iter().map(|(size, all)| (format!("{HUGE_PAGES}{}", binary(*size)), binary(*all)));
+    let all = usual.into_iter().map(|(name, value)| (name.to_owned(), value)).chain(pages);
+    all.map(|(name, value)| (name, Quantity(value))).collect()
 }
 
 /// The runtime's own status.
@@ -69,6 +95,8 @@ struct RuntimeHealth {
     message: String,
     version: String,
     images: Vec<ContainerImage>,
+    handlers: Vec<NodeRuntimeHandler>,
+    features: Option<NodeFeatures>,
 }
 
 impl StatusReporter {
@@ -157,9 +185,16 @@ impl StatusReporter {
             message: String::new(),
             version: String::new(),
             images: Vec::new(),
+            handlers: Vec::new(),
+            features: None,
         };
         match cri.status(v1::StatusRequest::default()).await {
             Ok(answer) => {
+                health.handlers = answer.runtime_handlers.into_iter().map(handler).collect();
+                health.handlers.sort_by(|a, b| a.name.cmp(&b.name));
+                health.features = answer
+                    .features
+                    .map(|held| NodeFeatures { supplemental_groups_policy: Some(held.supplemental_groups_policy) });
                 let conditions = answer.status.unwrap_or_default().conditions;
                 let bad: Vec<String> = conditions
                     .iter()
@@ -191,7 +226,7 @@ impl StatusReporter {
         }
         if let Ok(listed) = cri.list_images(v1::ListImagesRequest::default()).await {
             let mut images: Vec<_> = listed.images.into_iter().map(image).collect();
-            images.sort_by_key(|image| std::cmp::Reverse(image.size_bytes));
+            images.sort_by(|a, b| (b.size_bytes, &a.names).cmp(&(a.size_bytes, &b.names)));
             images.truncate(IMAGES_MAX);
             health.images = images;
         }
@@ -222,13 +257,11 @@ impl StatusReporter {
             condition(type_, low, what[index], &format!("kubelet has {}", text[index]))
         };
         let [all, healthy] = self.context.devices.plugins.amounts();
-        let capacity = resources(options, machine, machine.memory_bytes, machine.storage_bytes);
+        let capacity = resources(options, machine, capacity(machine), machine.storage_bytes);
         NodeStatus {
-            // For nodes that do not declare these, an API server of upstream translates the streams
-            // itself, and refuses to resize init containers.
-            declared_features: Some(
-                ["ExtendWebSocketsToKubelet", "InPlacePodVerticalScalingInitContainers"].map(str::to_owned).to_vec(),
-            ),
+            declared_features: Some(FEATURES.map(str::to_owned).to_vec()),
+            runtime_handlers: Some(health.handlers.clone()).filter(|handlers| !handlers.is_empty()),
+            features: health.features.clone(),
             addresses: Some(addresses(options)),
             capacity: Some(capacity.into_iter().chain(all).collect()),
             allocatable: Some(allocatable(options, machine).into_iter().chain(healthy).collect()),
@@ -299,6 +332,14 @@ pub(crate) fn addresses(options: &Options) -> Vec<NodeAddress> {
 
 fn address(type_: &str, address: String) -> NodeAddress {
     NodeAddress { type_: type_.to_owned(), address }
+}
+
+fn handler(handler: v1::RuntimeHandler) -> NodeRuntimeHandler {
+    let features = handler.features.map(|held| NodeRuntimeHandlerFeatures {
+        recursive_read_only_mounts: Some(held.recursive_read_only_mounts),
+        user_namespaces: Some(held.user_namespaces),
+    });
+    NodeRuntimeHandler { name: Some(handler.name), features }
 }
 
 fn image(image: v1::Image) -> ContainerImage {

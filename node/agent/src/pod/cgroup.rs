@@ -7,9 +7,17 @@ use skep_cri::{Cgroups, v1};
 /// Creates a pod's cgroup and sets the pod's limits.
 pub(crate) fn ensure(cgroups: &Cgroups, cgroup: &str, limits: &v1::LinuxContainerResources) -> Result<(), String> {
     cgroups.ensure(cgroup).map_err(crate::chain)?;
+    write(cgroups, cgroup, |is_unified| if is_unified { files_v2(limits) } else { files_v1(limits) })
+}
+
+/// Writes the files that `files` names for a hierarchy of version 2, or of version 1.
+pub(crate) fn write(
+    cgroups: &Cgroups,
+    cgroup: &str,
+    files: impl Fn(bool) -> Vec<(&'static str, String)>,
+) -> Result<(), String> {
     for hierarchy in cgroups.hierarchies() {
-        let files = if hierarchy.unified { files_v2(limits) } else { files_v1(limits) };
-        for (name, value) in files {
+        for (name, value) in files(hierarchy.unified) {
             let path = hierarchy.dir(cgroup).join(name);
             // Each hierarchy has the files of its own controllers only.
             if path.exists()

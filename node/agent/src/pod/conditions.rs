@@ -3,12 +3,20 @@
 use k8s_openapi::api::core::v1::{ContainerStatus, PodCondition, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::plan::{RESIZE, is_sidecar};
+use super::plan::{RESIZE, is_sidecar, round};
 use super::status::StatusInput;
 
 /// The conditions that the agent writes.
-pub(crate) const OWNED: [&str; 6] =
-    ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodResizePending", "PodResizeInProgress"];
+pub(crate) const OWNED: [&str; 7] = [
+    "PodReadyToStartContainers",
+    "Initialized",
+    "Ready",
+    "ContainersReady",
+    "PodResizePending",
+    "PodResizeInProgress",
+    RESTARTING,
+];
+const RESTARTING: &str = "AllContainersRestarting";
 
 /// Tells controllers that the pod did not fail by itself. It stays.
 const DISRUPTED: &str = "DisruptionTarget";
@@ -50,6 +58,12 @@ pub(crate) fn build(
     ];
     let mut conditions: Vec<PodCondition> =
         verdicts.into_iter().map(|(type_, verdict)| condition(input, held, type_, verdict)).collect();
+    let round = round(spec, input.runtime);
+    if round > 0 {
+        let status = !input.stop && input.runtime.containers.iter().all(|instance| instance.round < round);
+        let reason = status.then(|| "RestartAllContainersStarted".to_owned());
+        conditions.push(condition(input, held, RESTARTING, Verdict { status, reason, message: None }));
+    }
     conditions.extend(resize_conditions(input, held));
     conditions.extend(held.iter().filter(|other| !OWNED.contains(&other.type_.as_str())).cloned());
     if input.is_evicted && !held.iter().any(|other| other.type_ == DISRUPTED) {

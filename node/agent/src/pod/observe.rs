@@ -6,6 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::LinuxContainerUser;
 use skep_cri::v1::{self, ContainerState, PodSandboxState};
 
 use super::PodKey;
@@ -111,11 +112,19 @@ impl Observer {
             }),
             _ => State::Unknown,
         };
+        let recursive = status.mounts.into_iter().filter(|mount| mount.recursive_read_only);
         Ok(Some(Container {
             id: item.id.clone(),
             sandbox: item.pod_sandbox_id.clone(),
             name,
             attempt,
+            round: item.annotations.get(ANNOTATION.round).and_then(|round| round.parse().ok()).unwrap_or(0),
+            user: status.user.and_then(|user| user.linux).map(|user| LinuxContainerUser {
+                uid: user.uid,
+                gid: user.gid,
+                supplemental_groups: Some(user.supplemental_groups),
+            }),
+            recursive_mounts: recursive.map(|mount| mount.container_path).collect(),
             hash: item.annotations.get(ANNOTATION.hash).cloned().unwrap_or_default(),
             image: status.image.map(|image| image.image).unwrap_or_default(),
             image_id: status.image_ref,

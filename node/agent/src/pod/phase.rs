@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{ContainerStatus, PodSpec, PodStatus};
 
-use super::plan::is_sidecar;
+use super::plan::{finished, is_sidecar};
 use super::status::StatusInput;
 
 #[derive(Default)]
@@ -24,7 +24,6 @@ pub(crate) fn phase(
     if let Some(phase @ ("Failed" | "Succeeded")) = old.phase.as_deref() {
         return phase.to_owned();
     }
-    let policy = spec.restart_policy.as_deref().unwrap_or("Always");
     // The phase becomes terminal only when nothing of the pod runs.
     let ended = input.stop && input.runtime.stopped();
     if ended && input.failed.is_some() {
@@ -34,8 +33,8 @@ pub(crate) fn phase(
         inits.iter().any(|status| !sidecar(spec, status) && exit_code(status).is_some_and(|code| code != 0));
     let init_pending = inits.iter().any(|status| pending_init(spec, status));
     if (init_pending || init_failed) && !main_ran(mains) {
-        let over = ended || (init_failed && policy == "Never" && input.runtime.stopped());
-        return if over { "Failed" } else { "Pending" }.to_owned();
+        let is_final = spec.restart_policy.as_deref() == Some("Never") && finished(input.pod, input.runtime);
+        return if ended || (is_final && input.runtime.stopped()) { "Failed" } else { "Pending" }.to_owned();
     }
     let tally = tally(mains);
     let verdict = || if tally.stopped == tally.succeeded { "Succeeded" } else { "Failed" };

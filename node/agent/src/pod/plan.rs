@@ -2,6 +2,7 @@
 //! failures.
 
 mod resize;
+mod restart;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +13,7 @@ use super::backoff::Backoffs;
 use super::runtime::{Container, Runtime};
 
 pub(crate) use resize::{Applied, RESIZE, Resize};
+pub(crate) use restart::{AtExit, at_exit, round};
 
 /// The key of tasks that work on the sandbox. No container can have this name.
 pub(crate) const SANDBOX: &str = "/sandbox";
@@ -86,6 +88,8 @@ pub(crate) enum StopReason {
     /// The container gets other resources only by a restart.
     Resized,
     SandboxGone,
+    /// A rule restarts all containers of the pod.
+    RestartAll,
     Probe(&'static str),
 }
 
@@ -99,31 +103,6 @@ pub(crate) struct Plan {
 impl Plan {
     fn wake(&mut self, at: Timestamp) {
         self.wake_at = Some(self.wake_at.map_or(at, |held| held.min(at)));
-    }
-}
-
-/// When a container is restarted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RestartPolicy {
-    Always,
-    OnFailure,
-    Never,
-}
-
-/// The restart policy of a container: its own, or else the pod's.
-pub(crate) fn restart_policy(spec: &PodSpec, container: &v1::Container) -> RestartPolicy {
-    match container.restart_policy.as_deref().or(spec.restart_policy.as_deref()) {
-        Some("Never") => RestartPolicy::Never,
-        Some("OnFailure") => RestartPolicy::OnFailure,
-        _ => RestartPolicy::Always,
-    }
-}
-
-/// The restart policy of an init container. `Always` in the pod's spec means: until it succeeds.
-fn init_restart_policy(spec: &PodSpec, container: &v1::Container) -> RestartPolicy {
-    match restart_policy(spec, container) {
-        RestartPolicy::Always if !is_sidecar(container) => RestartPolicy::OnFailure,
-        policy => policy,
     }
 }
 
@@ -151,24 +130,13 @@ pub(crate) fn backoff_key(container: &v1::Container) -> String {
 /// Whether the pod has finished by itself: no container runs, and none will be restarted.
 pub(crate) fn finished(pod: &Pod, runtime: &Runtime) -> bool {
     let Some(spec) = &pod.spec else { return false };
-    let inits = spec.init_containers.as_deref().unwrap_or_default();
-    let over = |container: &v1::Container, policy: RestartPolicy| {
-        runtime.latest(&container.name).and_then(Container::exit).is_some_and(|exit| !restarts(policy, exit.code))
+    let round = round(spec, runtime);
+    let last_code = |container: &v1::Container| {
+        let code = runtime.latest(&container.name).filter(|held| held.round == round)?.exit()?.code;
+        (at_exit(spec, container, code) == AtExit::Nothing).then_some(code)
     };
-    let mains_over = spec.containers.iter().all(|container| over(container, restart_policy(spec, container)));
-    let init_failed = inits.iter().any(|container| {
-        let failed = runtime.latest(&container.name).and_then(Container::exit).is_some_and(|exit| exit.code != 0);
-        failed && over(container, init_restart_policy(spec, container))
-    });
-    (mains_over && !spec.containers.is_empty()) || init_failed
-}
-
-fn restarts(policy: RestartPolicy, code: i32) -> bool {
-    match policy {
-        RestartPolicy::Always => true,
-        RestartPolicy::OnFailure => code != 0,
-        RestartPolicy::Never => false,
-    }
+    let init_failed = spec.init_containers.iter().flatten().filter_map(last_code).any(|code| code != 0);
+    init_failed || (!spec.containers.is_empty() && spec.containers.iter().all(|held| last_code(held).is_some()))
 }
 
 /// Plans the next step for a pod.
@@ -184,8 +152,8 @@ pub(crate) fn plan(input: &PlanInput<'_>) -> Plan {
         plan_sandbox(input, spec, &mut plan);
         return plan;
     };
-    let planner = Planner { input, spec, sandbox: &sandbox.id };
-    if planner.plan_resize(&mut plan) {
+    let planner = Planner { input, spec, sandbox: &sandbox.id, round: round(spec, input.runtime) };
+    if planner.plan_restart_all(&mut plan) || planner.plan_resize(&mut plan) {
         return plan;
     }
     for container in super::ephemeral(spec) {
@@ -193,7 +161,7 @@ pub(crate) fn plan(input: &PlanInput<'_>) -> Plan {
     }
     if planner.plan_init(&mut plan) {
         for container in &spec.containers {
-            planner.plan_container(container, restart_policy(spec, container), &mut plan);
+            planner.plan_container(container, &mut plan);
         }
     }
     plan
@@ -248,7 +216,9 @@ fn plan_sandbox(input: &PlanInput<'_>, spec: &PodSpec, plan: &mut Plan) {
         return;
     }
     let never_ran = input.runtime.containers.iter().all(|container| container.exit().is_none());
-    if spec.restart_policy.as_deref() == Some("Never") && !never_ran {
+    let mut all = spec.init_containers.iter().flatten().filter(|init| !is_sidecar(init)).chain(&spec.containers);
+    let may_restart = all.any(|container| container.restart_policy.is_some());
+    if spec.restart_policy.as_deref() == Some("Never") && !never_ran && !may_restart {
         return;
     }
     if let Some(at) = input.retry_at.get(SANDBOX).filter(|at| **at > input.now) {
@@ -285,25 +255,51 @@ struct Planner<'a> {
     input: &'a PlanInput<'a>,
     spec: &'a PodSpec,
     sandbox: &'a str,
+    round: u32,
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
+    /// The newest instance of a container in this sandbox and round.
+    fn latest(&self, name: &'a str) -> Option<&'a Container> {
+        self.input.runtime.latest_in(self.sandbox, name).filter(|held| held.round == self.round)
+    }
+
+    /// Kills the containers of the last round, and waits for the back-off of the one that has ended
+    /// it. Returns whether the next round has to wait.
+    fn plan_restart_all(&self, plan: &mut Plan) -> bool {
+        let (input, mut waits) = (self.input, false);
+        let all = &input.runtime.containers;
+        let has_begun = all.iter().any(|held| held.round == self.round);
+        for held in all.iter().filter(|held| held.round < self.round) {
+            if held.alive() && !input.busy.contains(&held.name) {
+                let (id, name) = (held.id.clone(), held.name.clone());
+                plan.actions.push(Action::Stop { id, name, why: StopReason::RestartAll, grace_s: Some(0) });
+            }
+            waits |= held.alive();
+            let cause = restart::ends_round(self.spec, held).zip(held.exit()).filter(|_| !has_begun);
+            let backoff =
+                cause.and_then(|(own, exit)| input.backoffs.waiting(&backoff_key(own), exit.finished, input.now));
+            if let Some((_, end)) = backoff {
+                plan.wake(end);
+                waits = true;
+            }
+        }
+        waits
+    }
+
     /// Starts the init containers in order. Returns whether the main containers may run.
     fn plan_init(&self, plan: &mut Plan) -> bool {
         let inits = self.spec.init_containers.as_deref().unwrap_or_default();
-        let latest = |name| self.input.runtime.latest_in(self.sandbox, name);
-        let initialized = self.spec.containers.iter().any(|container| latest(&container.name).is_some());
+        let initialized = self.spec.containers.iter().any(|container| self.latest(&container.name).is_some());
         for container in inits {
-            let instance = latest(&container.name);
+            let instance = self.latest(&container.name);
             let done = match instance {
                 Some(held) if is_sidecar(container) => held.running() && self.input.started.contains(&held.id),
                 Some(held) => held.exit().is_some_and(|exit| exit.code == 0),
                 None => false,
             };
-            if is_sidecar(container) {
-                self.plan_container(container, RestartPolicy::Always, plan);
-            } else if !done && !initialized {
-                self.plan_container(container, init_restart_policy(self.spec, container), plan);
+            if is_sidecar(container) || (!done && !initialized) {
+                self.plan_container(container, plan);
             }
             if !done && !initialized {
                 return false;
@@ -322,12 +318,12 @@ impl Planner<'_> {
         }
     }
 
-    fn plan_container(&self, container: &v1::Container, policy: RestartPolicy, plan: &mut Plan) {
+    fn plan_container(&self, container: &'a v1::Container, plan: &mut Plan) {
         let input = self.input;
         if input.busy.contains(&container.name) {
             return;
         }
-        let Some(held) = input.runtime.latest_in(self.sandbox, &container.name) else {
+        let Some(held) = self.latest(&container.name) else {
             self.plan_start(container, plan);
             return;
         };
@@ -337,7 +333,7 @@ impl Planner<'_> {
             let why = match unhealthy {
                 _ if changed => StopReason::SpecChanged,
                 Some(unhealthy) => StopReason::Probe(unhealthy.probe),
-                None if held.running() && input.applied.resize_of(container) == Some(Resize::Restart) => {
+                None if held.running() && input.applied.resize_of(self.spec, container) == Some(Resize::Restart) => {
                     StopReason::Resized
                 }
                 None if held.running() => return,
@@ -349,7 +345,7 @@ impl Planner<'_> {
         }
         let changed = changed || input.restarting.contains(&held.id);
         match held.exit() {
-            Some(exit) if !changed && !restarts(policy, exit.code) => {}
+            Some(exit) if !changed && at_exit(self.spec, container, exit.code) == AtExit::Nothing => {}
             Some(exit) => {
                 let waiting = input.backoffs.waiting(&backoff_key(container), exit.finished, input.now);
                 match waiting.filter(|_| !changed) {

@@ -7,7 +7,9 @@ use serde_json::{Map, Value, json};
 use super::conditions::{OWNED, TERMINATED};
 
 /// The status fields of the agent. A field without a value is removed.
-const FIELDS: [&str; 14] = [
+const FIELDS: [&str; 16] = [
+    "allocatedResources",
+    "resources",
     "conditions",
     "containerStatuses",
     "hostIP",

@@ -8,7 +8,7 @@ use skep_cri::{Cgroups, v1};
 
 use super::plan::Applied;
 use super::{PodKey, cgroup};
-use crate::config::{container_resources, memory_limit, pod_resources, resources_of, set_resources};
+use crate::config::{container_resources, effective, memory_limit, pod_resources, resources_of, set_resources};
 use crate::context::SharedContext;
 
 /// Gives the containers, which have these ids, the resources in the pod's spec.
@@ -22,7 +22,8 @@ pub(crate) async fn resize(
     let lock = || applied.lock().unwrap_or_else(PoisonError::into_inner);
     let spec = pod.spec.unwrap_or_default();
     let mut before = spec.clone();
-    set_resources(&mut before, &lock().containers);
+    let applied = lock().clone();
+    set_resources(&mut before, &applied.pod.unwrap_or(applied.containers));
     let (old, new) = (pod_resources(&before), pod_resources(&spec));
     let (cgroups, parent) = (context.cgroups.clone(), context.options.pod_cgroup(&key.uid));
     let fits = check_memory(&cgroups, &parent, (&before, &old), (&spec, &new), &containers);
@@ -38,7 +39,7 @@ pub(crate) async fn resize(
             ..v1::UpdateContainerResourcesRequest::default()
         };
         context.cri.update_container_resources(request).await.map_err(|error| error.message())?;
-        lock().containers.insert(container.name, container.resources.unwrap_or_default());
+        lock().containers.insert(container.name.clone(), effective(&spec, &container));
     }
     set_cgroup(&cgroups, &parent, new).await?;
     lock().pod = Some(resources_of(&spec));
@@ -66,7 +67,7 @@ fn check_memory(
     };
     let limit = |spec: &PodSpec, name: &str| {
         let mut all = spec.init_containers.iter().flatten().chain(&spec.containers);
-        all.find(|held| held.name == name).map_or(0, memory_limit)
+        all.find(|held| held.name == name).map_or(0, |held| memory_limit(spec, held))
     };
     let mut faults: Vec<String> =
         exceeded("pod", pod_cgroup, old.memory_limit_in_bytes, new.memory_limit_in_bytes).into_iter().collect();
@@ -93,6 +94,9 @@ pub(crate) fn message(what: &str, spec: &PodSpec, generation: i64, error: Option
         summary["initContainers"] = list(inits).into();
     }
     summary["containers"] = list(&spec.containers).into();
+    if let Some(own) = &spec.resources {
+        summary["resources"] = json!(own);
+    }
     summary["generation"] = generation.into();
     if let Some(error) = error {
         summary["error"] = error.into();

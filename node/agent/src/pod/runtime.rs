@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::net::IpAddr;
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::LinuxContainerUser;
 
 /// A pod's sandboxes and containers, the newest first.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -29,6 +30,12 @@ pub(crate) struct Container {
     pub(crate) name: String,
     /// The restart count of this instance.
     pub(crate) attempt: u32,
+    /// How often all containers of the pod were restarted before it.
+    pub(crate) round: u32,
+    /// The identity of its first process, if the runtime reports it.
+    pub(crate) user: Option<LinuxContainerUser>,
+    /// The paths of its mounts that are read-only with all mounts below them.
+    pub(crate) recursive_mounts: Vec<String>,
     /// The hash of its spec.
     pub(crate) hash: String,
     /// The image's name in the pod's spec.

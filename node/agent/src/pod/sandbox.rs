@@ -3,14 +3,15 @@
 use std::fs;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::Api;
 use skep_cri::v1;
 
+use super::features::Features;
 use super::{PodKey, cgroup, host_network};
 use crate::config::{hostname, hosts_file, pod_dns, pod_resources, sandbox_config};
-use crate::context::SharedContext;
+use crate::context::{Context, SharedContext};
 use crate::devices;
 use crate::volume::{self, Occasion};
 
@@ -29,16 +30,24 @@ pub(crate) async fn create(context: SharedContext, pod: Pod, key: PodKey, attemp
         error
     };
     let spec = pod.spec.clone().unwrap_or_default();
+    Features::require(&context, &spec).await.map_err(failed)?;
+    if spec.host_users == Some(false) {
+        context.id_ranges.assign(&key.uid).map_err(failed)?;
+    }
+    let runtime_handler = handler(&context, &spec).await.map_err(failed)?;
     let log_dir = context.options.log_dir(&key.namespace, &key.name, &key.uid);
     fs::create_dir_all(&log_dir).map_err(|error| failed(format!("log directory {}: {error}", log_dir.display())))?;
     let (cgroups, cgroup) = (context.cgroups.clone(), context.options.pod_cgroup(&key.uid));
-    let made = tokio::task::spawn_blocking(move || cgroup::ensure(&cgroups, &cgroup, &pod_resources(&spec))).await;
-    made.map_err(|error| failed(error.to_string()))?.map_err(failed)?;
-    let config = sandbox_config(&pod, &key, attempt, &context.options, &context.host_dns);
+    let pids_max = context.options.resources.pod_pids_max;
+    let made = tokio::task::spawn_blocking(move || {
+        cgroup::ensure(&cgroups, &cgroup, &pod_resources(&spec))?;
+        pids_max.map_or(Ok(()), |most| cgroup::write(&cgroups, &cgroup, |_| vec![("pids.max", most.to_string())]))
+    });
+    made.await.map_err(|error| failed(error.to_string()))?.map_err(failed)?;
+    let config = config(&context, &pod, &key, attempt);
     for (reason, message) in pod_dns(&pod, &context.options, &context.host_dns).warnings {
         context.recorder.warning(&pod, None, reason, message);
     }
-    let runtime_handler = handler(&context, &pod).await.map_err(failed)?;
     let request = v1::RunPodSandboxRequest { config: Some(config), runtime_handler };
     let answer = context.cri.run_pod_sandbox(request).await.map_err(|error| failed(error.to_string()))?;
     let request = v1::PodSandboxStatusRequest { pod_sandbox_id: answer.pod_sandbox_id, verbose: false };
@@ -47,9 +56,17 @@ pub(crate) async fn create(context: SharedContext, pod: Pod, key: PodKey, attemp
     write_hosts(&context, &pod, &key, ip).map_err(|error| failed(format!("hosts file: {error}")))
 }
 
+/// The sandbox as the runtime gets it, also with each container.
+pub(super) fn config(context: &Context, pod: &Pod, key: &PodKey, attempt: u32) -> v1::PodSandboxConfig {
+    let mut config = sandbox_config(pod, key, attempt, &context.options, &context.host_dns);
+    let security = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
+    context.id_ranges.map(&key.uid, security.and_then(|held| held.namespace_options.as_mut()), &mut []);
+    config
+}
+
 /// The runtime handler of the pod's RuntimeClass. Empty for the default one.
-async fn handler(context: &SharedContext, pod: &Pod) -> Result<String, String> {
-    let class = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref()).unwrap_or_default();
+pub(super) async fn handler(context: &Context, spec: &PodSpec) -> Result<String, String> {
+    let class = spec.runtime_class_name.as_deref().unwrap_or_default();
     if class.is_empty() {
         return Ok(String::new());
     }

@@ -6,9 +6,10 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodIP};
 use skep_cri::v1;
 
+use super::features::Features;
 use super::status::Failure;
 use super::{PodKey, hook};
-use crate::config::{ContainerInput, container_config, sandbox_config};
+use crate::config::{ContainerInput, container_config};
 use crate::context::SharedContext;
 use crate::env::{self, Sources};
 use crate::{devices, image, volume};
@@ -25,6 +26,8 @@ pub(crate) struct Placement {
     pub(crate) sandbox_attempt: u32,
     pub(crate) ips: Vec<IpAddr>,
     pub(crate) attempt: u32,
+    /// How often all containers of the pod were restarted.
+    pub(crate) round: u32,
     /// For an ephemeral container: the id of the container whose process namespace it shares.
     pub(crate) target: Option<String>,
 }
@@ -47,14 +50,14 @@ pub(crate) async fn start(
         context.recorder.warning(&pod, at, "Failed", format!("Error: {message}"));
         failed(reason, message)
     };
-    let sandbox = sandbox_config(&pod, &key, placement.sandbox_attempt, &context.options, &context.host_dns);
+    let sandbox = super::sandbox::config(&context, &pod, &key, placement.sandbox_attempt);
     let image = image::ensure(&context, &pod, &container, &sandbox)
         .await
         .map_err(|missing| Failure { retry_at: missing.retry_at, ..failed(missing.reason, missing.message) })?;
     let mut config = config(&context, &pod, &key, &container, &placement, image)
         .await
         .map_err(|message| refused("CreateContainerConfigError", message))?;
-    let cdi = devices::add_to(&context, &key, &container, &mut config).await;
+    let cdi = devices::add_to(&context, &pod, &key, &container, &mut config).await;
     let cdi = cdi.map_err(|message| refused("CreateContainerError", message))?;
     let log_dir = context.options.log_dir(&key.namespace, &key.name, &key.uid).join(&container.name);
     std::fs::create_dir_all(&log_dir)
@@ -119,9 +122,20 @@ async fn config(
     let env = env::build(pod, container, &sources, &links.variables, &context.node);
     let env = env.map_err(|error| error.to_string())?;
     let (owned, own, vars) = (pod.clone(), container.clone(), env.clone());
+    let Features { recursive_read_only, .. } = match &pod.spec {
+        Some(spec) => Features::require(context, spec).await?,
+        None => Features::default(),
+    };
     let (attempt, pod_dir) = (placement.attempt, context.options.pod_dir(&key.uid));
     let mounts = tokio::task::spawn_blocking(move || {
-        let input = volume::MountInput { pod: &owned, container: &own, attempt, pod_dir: &pod_dir, env: &vars };
+        let input = volume::MountInput {
+            pod: &owned,
+            container: &own,
+            attempt,
+            pod_dir: &pod_dir,
+            env: &vars,
+            recursive_read_only,
+        };
         Ok((volume::container_mounts(&input)?, volume::container_devices(&input)?))
     });
     let (mounts, devices) =
@@ -129,7 +143,9 @@ async fn config(
     let (target, host) = (placement.target.clone(), context.host);
     let input = ContainerInput {
         key,
+        options: &context.options,
         attempt,
+        round: placement.round,
         target,
         image_ref: &image.id,
         image_user: image.user,
@@ -138,5 +154,8 @@ async fn config(
         devices,
         host,
     };
-    container_config(pod, container, input).map_err(|error| error.to_string())
+    let mut config = container_config(pod, container, input).map_err(|error| error.to_string())?;
+    let security = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
+    context.id_ranges.map(&key.uid, security.and_then(|held| held.namespace_options.as_mut()), &mut config.mounts);
+    Ok(config)
 }

@@ -12,10 +12,11 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::backoff::Backoffs;
-use super::plan::{Applied, backoff_key, is_sidecar, restart_policy};
+use super::plan::{Applied, AtExit, at_exit, backoff_key, is_sidecar, round};
 use super::runtime::{Container, Exit, Runtime, State};
 use super::{conditions, phase};
 use crate::allocation::Deferred;
+use crate::config::POD_LEVEL;
 
 /// The input of [`build`].
 #[derive(Debug)]
@@ -72,7 +73,10 @@ pub(crate) fn build(input: &StatusInput<'_>) -> PodStatus {
     let phase = phase::phase(input, spec, &old, &init_statuses, &statuses);
     let conditions = conditions::build(input, spec, &old, &phase, &init_statuses, &statuses);
     let pod_ips = pod_ips(input, &old);
+    let applied = input.applied.pod.as_ref().map_or(old.resources.as_ref(), |applied| applied.get(POD_LEVEL));
     PodStatus {
+        resources: spec.resources.as_ref().map(|allocated| applied.unwrap_or(allocated).clone()),
+        allocated_resources: spec.resources.as_ref().and_then(|allocated| allocated.requests.clone()),
         conditions: Some(conditions),
         container_statuses: Some(statuses),
         init_container_statuses: (!init_statuses.is_empty()).then_some(init_statuses),
@@ -139,9 +143,11 @@ fn container_status(
     status.container_id = Some(container_id(&held.id));
     status.image.clone_from(&held.image);
     status.image_id.clone_from(&held.image_id);
+    status.user = held.user.clone().map(|user| v1::ContainerUser { linux: Some(user) });
+    status.volume_mounts = container.volume_mounts.as_ref().map(|all| all.iter().map(|one| mount(one, held)).collect());
     let allocated = container.resources.clone().unwrap_or_default();
     status.allocated_resources.clone_from(&allocated.requests);
-    let other = held.running() && input.applied.resize_of(container).is_some();
+    let other = held.running() && input.applied.resize_of(spec, container).is_some();
     status.resources = input.applied.containers.get(name).filter(|_| other).cloned().or(Some(allocated));
     match &held.state {
         State::Running { started } => {
@@ -154,7 +160,7 @@ fn container_status(
         }
         State::Exited(exit) => {
             let terminated = terminated(held).unwrap_or_default();
-            match restart_reason(input, spec, container, exit) {
+            match restart_reason(input, spec, container, held.round, exit) {
                 Some(reason) => {
                     status.state = Some(ContainerState { waiting: Some(reason), ..ContainerState::default() });
                     status.last_state = Some(terminated);
@@ -169,6 +175,18 @@ fn container_status(
         State::Created | State::Unknown => status.last_state = Some(previous.unwrap_or_default()),
     }
     status
+}
+
+fn mount(mount: &v1::VolumeMount, held: &Container) -> v1::VolumeMountStatus {
+    let recursive = if held.recursive_mounts.contains(&mount.mount_path) { "Enabled" } else { "Disabled" };
+    let read_only = mount.read_only.filter(|is| *is);
+    v1::VolumeMountStatus {
+        name: mount.name.clone(),
+        mount_path: mount.mount_path.clone(),
+        read_only,
+        recursive_read_only: read_only.map(|_| recursive.to_owned()),
+        ..v1::VolumeMountStatus::default()
+    }
 }
 
 /// The runtime does not know the container: keeps what the API knows of it.
@@ -224,6 +242,7 @@ fn restart_reason(
     input: &StatusInput<'_>,
     spec: &PodSpec,
     container: &v1::Container,
+    own_round: u32,
     exit: &Exit,
 ) -> Option<ContainerStateWaiting> {
     if input.stop {
@@ -238,10 +257,10 @@ fn restart_reason(
     if spec.ephemeral_containers.iter().flatten().any(|added| added.name == container.name) {
         return None;
     }
-    let policy = restart_policy(spec, container);
-    if policy == super::plan::RestartPolicy::Never
-        || (exit.code == 0 && policy == super::plan::RestartPolicy::OnFailure)
-    {
+    if own_round < round(spec, input.runtime) {
+        return Some(waiting_state("RestartingAllContainers", ""));
+    }
+    if at_exit(spec, container, exit.code) == AtExit::Nothing {
         return None;
     }
     let (delay, _) = input.backoffs.waiting(&backoff_key(container), exit.finished, input.now)?;
@@ -275,9 +294,12 @@ fn waiting_state(reason: &str, message: &str) -> ContainerStateWaiting {
     }
 }
 
+/// The runtime's name for itself, such as `containerd` or `cri-o`.
+pub(crate) static RUNTIME_NAME: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+
 /// A container id in the API's format.
 pub(crate) fn container_id(id: &str) -> String {
-    format!("containerd://{id}")
+    format!("{}://{id}", RUNTIME_NAME.get().map_or("containerd", String::as_str))
 }
 
 /// Formats seconds as Go does: `10s`, `2m40s`, `5m0s`.

@@ -34,6 +34,7 @@ pub(crate) async fn stop(
     let text = match &target.why {
         StopReason::PodEnds | StopReason::SandboxGone => format!("Stopping container {name}"),
         StopReason::SpecChanged => format!("Container {name} definition changed, will be restarted"),
+        StopReason::RestartAll => format!("Stopping container {name} to restart all containers"),
         StopReason::Resized => format!("Container {name} resize requires restart"),
         StopReason::Probe("Startup") => format!("Container {name} failed startup probe, will be restarted"),
         StopReason::Probe(_) => format!("Container {name} failed liveness probe, will be restarted"),

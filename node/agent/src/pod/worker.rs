@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use futures::StreamExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::api::{Api, DeleteParams, Preconditions};
@@ -25,7 +26,7 @@ use super::stop::{self, StopTarget};
 use super::workers::Eviction;
 use super::{PodKey, cleanup, container, grace_s, host_network, report, sandbox, target_of};
 use crate::allocation::Allocation;
-use crate::config::{ContainerResources, resources_of};
+use crate::config::{ContainerResources, effective, resources_of};
 use crate::context::SharedContext;
 use crate::probe::Probes;
 use crate::{devices, stats};
@@ -160,6 +161,7 @@ impl Worker {
     /// Runs until the pod is gone from the API and from the node. Containers survive if the future
     /// is dropped.
     pub(crate) async fn run(mut self) {
+        let mut devices = self.context.devices.changes();
         loop {
             self.update_desired();
             let wait = match self.sync_pod().await {
@@ -169,6 +171,7 @@ impl Worker {
             tokio::select! {
                 _ = self.desired.changed() => {}
                 () = self.wake.notified() => {}
+                _ = devices.next(), if self.context.devices.has(&self.key.uid) => {}
                 Some(done) = self.work.join_next(), if !self.work.is_empty() => self.finish_task(done.ok()),
                 () = tokio::time::sleep(wait) => {}
             }
@@ -313,7 +316,8 @@ impl Worker {
             stop,
             now,
         };
-        let status = status::build(&input);
+        let mut status = status::build(&input);
+        self.context.devices.add_health(&self.pod, &self.key.uid, &mut status);
         if matches!(status.phase.as_deref(), Some("Failed" | "Succeeded")) {
             // As soon as the status says so, the scheduler gives the pod's place to another one.
             self.context.allocations.remove(&self.key.uid);
@@ -424,14 +428,16 @@ impl Worker {
             self.backoffs.step(&plan::backoff_key(&container), exit.finished, now);
         }
         let target = target_of(&self.pod, name).and_then(|target| runtime.latest_in(&sandbox.id, target));
+        let Some(spec) = &self.pod.spec else { return };
         let placement = Placement {
+            round: plan::round(spec, runtime),
             sandbox: sandbox.id.clone(),
             sandbox_attempt: sandbox.attempt,
             ips: sandbox.ips.clone(),
             attempt,
             target: target.map(|held| held.id.clone()),
         };
-        self.applied().containers.insert(name.to_owned(), container.resources.clone().unwrap_or_default());
+        self.applied().containers.insert(name.to_owned(), effective(spec, &container));
         let work = start::start(self.context.clone(), self.pod.clone(), self.key.clone(), container, placement);
         self.spawn(name, async move { work.await.err() });
     }
@@ -442,7 +448,8 @@ impl Worker {
             self.restarting.insert(id.clone());
         }
         let most = self.eviction.get().map_or(i64::MAX, |eviction| eviction.grace_s);
-        let grace_s = grace.unwrap_or_else(|| grace_s(&self.pod)).min(most).max(GRACE_MIN_S);
+        let least = if why == StopReason::RestartAll { 0 } else { GRACE_MIN_S };
+        let grace_s = grace.unwrap_or_else(|| grace_s(&self.pod)).min(most).max(least);
         let ip = runtime.sandboxes.first().and_then(|sandbox| sandbox.ips.first().copied());
         let target = StopTarget { id, name: name.clone(), why, grace_s, ip };
         let work = stop::stop(self.context.clone(), self.pod.clone(), container, target);

@@ -14,14 +14,16 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::PodKey;
 use super::manifest::Manifests;
 use super::mirror::{self, Name, is_mirror, name_of};
+use super::observe::relist;
+use super::relist::pace;
 use super::worker::{Desired, Worker};
-use super::{PodKey, relist};
 use crate::context::SharedContext;
 use crate::log::GonePod;
 
-const RELIST: Duration = Duration::from_secs(1);
+const READ_MANIFESTS: Duration = Duration::from_secs(1);
 /// The grace period of a pod that the API does not know.
 const ORPHAN_GRACE_S: i64 = 1;
 
@@ -101,8 +103,10 @@ impl PodWorkers {
         let mut ready = std::pin::pin!(ready);
         let mut is_ready = false;
         let mut workers: JoinSet<String> = JoinSet::new();
-        let mut tick = tokio::time::interval(RELIST);
+        let mut tick = tokio::time::interval(READ_MANIFESTS);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (relist_due, mut pacer) = (Arc::new(Notify::new()), JoinSet::new());
+        pacer.spawn(pace(self.context.cri.clone(), Arc::clone(&relist_due)));
         let mut fingerprints: BTreeMap<PodKey, u64> = BTreeMap::new();
         let mut listing: Option<Vec<Arc<Pod>>> = None;
         let mut synced = false;
@@ -125,6 +129,7 @@ impl PodWorkers {
                         // Only now can orphans be recognised, so every pod in the runtime is
                         // compared again.
                         fingerprints.clear();
+                        relist_due.notify_one();
                     }
                     Some(Event::Apply(pod)) => self.apply(&mut workers, pod),
                     Some(Event::Delete(pod)) if is_mirror(&pod) => {
@@ -140,7 +145,9 @@ impl PodWorkers {
                         fingerprints.retain(|key, _| key.uid != uid);
                     }
                 }
-                _ = tick.tick() => {
+                _ = tick.tick() => self.sync_static(&mut workers, manifests.pods()),
+                () = relist_due.notified() => {
+                    // Otherwise a static pod of the last agent would look like an orphan.
                     self.sync_static(&mut workers, manifests.pods());
                     match relist(&self.context.cri).await {
                         Ok(now) => {

@@ -42,6 +42,11 @@ fn configuration(options: &Options) -> Value {
         "evictionPressureTransitionPeriod": seconds(eviction.pressure_transition),
         "imageGCHighThresholdPercent": eviction.image_gc_high_percent,
         "imageGCLowThresholdPercent": eviction.image_gc_low_percent,
+        "podPidsLimit": options.resources.pod_pids_max.map_or(-1, i64::from),
+        "cpuManagerPolicy": if options.resources.has_static_cpus { "static" } else { "none" },
+        "memorySwap": {"swapBehavior": if options.resources.has_swap { "LimitedSwap" } else { "NoSwap" }},
+        "seccompDefault": options.security.seccomp_default,
+        "allowedUnsafeSysctls": options.security.unsafe_sysctls,
         "registerWithTaints": options.register_taints,
     })
 }

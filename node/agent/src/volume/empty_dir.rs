@@ -1,16 +1,20 @@
-//! `emptyDir`: a directory that lives as long as the pod, on disk or in memory.
+//! `emptyDir`: a directory that lives as long as the pod, on disk, in memory or in huge pages.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use k8s_openapi::api::core::v1::EmptyDirVolumeSource;
+use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::claim::Source;
 use super::plugin::{MountRequest, VolumePlugin};
 use super::usage::{Usage, of_directory};
 use super::{Error, blocking, file, make_dir, mount, set_mode};
+use crate::config::{HUGE_PAGES, resources_of};
 use crate::context::SharedContext;
+use crate::quantity;
 
 pub(super) struct EmptyDir;
 
@@ -27,7 +31,8 @@ impl VolumePlugin for EmptyDir {
         let volume = request.source.volume;
         let source = volume.empty_dir.clone().unwrap_or_default();
         let (name, path, group) = (volume.name.clone(), request.record.clone(), request.fs_group());
-        blocking(move || ensure(&source, &name, &path, group)).boxed()
+        let page_bytes = page_bytes(request.pod, source.medium.as_deref().unwrap_or_default());
+        blocking(move || ensure(&source, &name, &path, group, page_bytes)).boxed()
     }
 
     fn usage<'a>(&'a self, _: &'a SharedContext, record: &'a Path) -> BoxFuture<'a, Option<Usage>> {
@@ -39,23 +44,44 @@ impl VolumePlugin for EmptyDir {
     }
 }
 
-fn ensure(source: &EmptyDirVolumeSource, name: &str, path: &Path, group: Option<u32>) -> Result<(), Error> {
-    if path.is_dir() && source.medium.as_deref() != Some("Memory") {
+/// The size of the huge pages of a medium: the one that it names, or the only one that the pod has.
+fn page_bytes(pod: &Pod, medium: &str) -> Option<i64> {
+    let wanted = medium.strip_prefix("HugePages")?.strip_prefix('-');
+    let resources = resources_of(pod.spec.as_ref()?);
+    let names = resources.values().flat_map(|own| own.limits.iter().flat_map(|limits| limits.keys()));
+    let mut sizes: BTreeSet<&str> = names.filter_map(|name| name.strip_prefix(HUGE_PAGES)).collect();
+    sizes.retain(|size| wanted.is_none_or(|wanted| wanted == *size));
+    quantity::whole(&Quantity(sizes.pop_first().filter(|_| sizes.is_empty())?.to_owned()))
+}
+
+fn ensure(
+    source: &EmptyDirVolumeSource,
+    name: &str,
+    path: &Path,
+    group: Option<u32>,
+    page_bytes: Option<i64>,
+) -> Result<(), Error> {
+    let medium = source.medium.as_deref().unwrap_or_default();
+    if path.is_dir() && medium.is_empty() {
         return Ok(());
     }
     make_dir(path, 0o777)?;
-    match source.medium.as_deref().unwrap_or_default() {
-        "" => {}
-        "Memory" => {
-            let size = source.size_limit.as_ref().and_then(crate::quantity::whole).filter(|size| *size > 0);
-            let fresh = mount::ensure_tmpfs(path, size).map_err(file("cannot mount a tmpfs at", path))?;
-            if !fresh {
-                return Ok(());
-            }
-            set_mode(path, 0o777)?;
+    let is_new = match (medium, page_bytes) {
+        ("", _) => true,
+        ("Memory", _) => {
+            let size = source.size_limit.as_ref().and_then(quantity::whole).filter(|size| *size > 0);
+            mount::ensure_tmpfs(path, size).map_err(file("cannot mount a tmpfs at", path))?
         }
-        other => return Err(Error::set_up(name, format!("emptyDir medium {other} is not supported"))),
+        (_, Some(bytes)) => mount::ensure_huge_pages(path, bytes).map_err(file("cannot mount a hugetlbfs at", path))?,
+        _ if medium.starts_with("HugePages") => {
+            return Err(Error::set_up(name, format!("medium {medium} needs a limit for huge pages of just one size")));
+        }
+        _ => return Err(Error::set_up(name, format!("emptyDir medium {medium} is not supported"))),
+    };
+    if !is_new {
+        return Ok(());
     }
+    set_mode(path, 0o777)?;
     if let Some(group) = group {
         std::os::unix::fs::chown(path, None, Some(group)).map_err(file("cannot change the group of", path))?;
         set_mode(path, 0o2777)?;

@@ -26,6 +26,16 @@ pub(super) fn ensure_tmpfs(path: &Path, size_bytes: Option<i64>) -> io::Result<b
     Ok(true)
 }
 
+/// Mounts a hugetlbfs at `path` unless something is mounted there. Returns whether it did.
+pub(super) fn ensure_huge_pages(path: &Path, page_bytes: i64) -> io::Result<bool> {
+    if is_mounted(path)? {
+        return Ok(false);
+    }
+    let options = format!("pagesize={page_bytes}");
+    mount(Some("nodev"), path, Some("hugetlbfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some(options.as_str()))?;
+    Ok(true)
+}
+
 /// Unmounts what is at `path`, and removes the directory, which must be empty then.
 pub(super) async fn unmount(path: &Path) -> Result<(), Error> {
     let path = path.to_owned();

@@ -18,6 +18,8 @@ pub(crate) struct MountInput<'a> {
     pub(crate) attempt: u32,
     pub(crate) pod_dir: &'a Path,
     pub(crate) env: &'a [(String, String)],
+    /// Whether the runtime can make the mounts below a mount read-only, too (KEP-3857).
+    pub(crate) recursive_read_only: bool,
 }
 
 /// Prepares and lists a container's mounts: its volumes, the hosts file and the termination
@@ -30,6 +32,7 @@ pub(crate) fn container_mounts(input: &MountInput<'_>) -> Result<Vec<v1::Mount>,
     let plain = |container_path: &str, host_path: &Path| v1::Mount {
         container_path: container_path.to_owned(),
         host_path: host_path.display().to_string(),
+        selinux_relabel: true,
         ..v1::Mount::default()
     };
     let has = |path: &str| input.container.volume_mounts.iter().flatten().any(|mount| mount.mount_path == path);
@@ -122,6 +125,9 @@ fn volume_mount(input: &MountInput<'_>, index: usize, mount: &VolumeMount) -> Re
         container_path,
         host_path: host_path.display().to_string(),
         readonly: plugin.is_generated() || mount.read_only == Some(true) || is_read_only(input.pod, &mount.name),
+        recursive_read_only: input.recursive_read_only
+            && mount.recursive_read_only.as_deref().is_some_and(|mode| mode != "Disabled"),
+        selinux_relabel: plugin.is_generated() || plugin.name() == "empty-dir",
         propagation: propagation as i32,
         ..v1::Mount::default()
     })

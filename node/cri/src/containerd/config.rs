@@ -56,12 +56,23 @@ pub(super) fn render(options: &Options, host: Host) -> String {
     section(&mut out, &format!("{cri}.containerd"));
     put(&mut out, "snapshotter", &text(&options.snapshotter));
     put(&mut out, "default_runtime_name", "\"runc\"");
-    let runc = format!("{cri}.containerd.runtimes.runc");
-    section(&mut out, &runc);
-    put(&mut out, "runtime_type", "\"io.containerd.runc.v2\"");
-    section(&mut out, &format!("{runc}.options"));
-    put(&mut out, "SystemdCgroup", "false");
-    put(&mut out, "Root", &path(&base.join("runc")));
+    let mut handlers = options.handlers.clone();
+    handlers.entry("runc".to_owned()).or_default();
+    for (name, program) in handlers {
+        let handler = format!("{cri}.containerd.runtimes.{name}");
+        section(&mut out, &handler);
+        put(&mut out, "runtime_type", "\"io.containerd.runc.v2\"");
+        section(&mut out, &format!("{handler}.options"));
+        put(&mut out, "SystemdCgroup", "false");
+        if name == "runc" {
+            put(&mut out, "Root", &path(&base.join("runc")));
+        } else {
+            put(&mut out, "Root", &path(&base.join("handlers").join(name)));
+        }
+        if !program.as_os_str().is_empty() {
+            put(&mut out, "BinaryName", &path(&program));
+        }
+    }
     out
 }
 
@@ -82,7 +93,7 @@ fn path(path: &Path) -> String {
 }
 
 /// Every JSON string is a valid TOML basic string.
-fn text(value: &str) -> String {
+pub(super) fn text(value: &str) -> String {
     serde_json::Value::from(value).to_string()
 }
 

@@ -5,19 +5,31 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use super::ContainerdError;
-use super::launch::Launch;
+use super::launch::search_path;
 use crate::client::Client;
 use crate::v1;
 
 const VISIBLE_TIMEOUT: Duration = Duration::from_secs(10);
 const VISIBLE_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(super) async fn import(launch: &Launch, client: &Client, path: &Path) -> Result<Vec<String>, ContainerdError> {
+/// Imports an image archive into the containerd at `socket`, and returns the images' names when CRI
+/// lists them.
+///
+/// # Errors
+/// The runtime is no containerd or refuses the file, or the file names no image.
+pub async fn import_image(socket: &Path, snapshotter: &str, path: &Path) -> Result<Vec<String>, ContainerdError> {
     let refused = |reason: String| ContainerdError::Import { path: path.to_owned(), reason };
-    let mut command = tokio::process::Command::from(launch.ctr());
-    command.args(["images", "import", "--snapshotter", launch.snapshotter()]).arg(path);
-    command.stdin(Stdio::null()).kill_on_drop(true);
-    let output = command.output().await.map_err(|error| refused(error.to_string()))?;
+    let import = |options: &[&str]| {
+        let mut command = tokio::process::Command::new("ctr");
+        command.env("PATH", search_path()).arg("--address").arg(socket).args(["--namespace", "k8s.io"]);
+        command.args(["images", "import", "--snapshotter", snapshotter]).args(options).arg(path);
+        command.stdin(Stdio::null()).kill_on_drop(true).output()
+    };
+    // Without this option, which 1.6 does not know, `ctr` 2 prints progress instead of the names.
+    let mut output = import(&["--local"]).await.map_err(|error| refused(format!("ctr: {error}")))?;
+    if String::from_utf8_lossy(&output.stderr).contains("not defined: -local") {
+        output = import(&[]).await.map_err(|error| refused(format!("ctr: {error}")))?;
+    }
     if !output.status.success() {
         return Err(refused(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
     }
@@ -27,8 +39,9 @@ pub(super) async fn import(launch: &Launch, client: &Client, path: &Path) -> Res
             "the archive names no image (annotation io.containerd.image.name in index.json)".to_owned(),
         ));
     }
+    let client = Client::connect(socket)?;
     for name in &names {
-        wait_visible(client, name).await.map_err(refused)?;
+        wait_visible(&client, name).await.map_err(refused)?;
     }
     Ok(names)
 }

@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use nix::mount::{MntFlags, umount2};
 
 use super::config::{self, Host};
-use super::{ContainerdError, Options};
+use super::{ContainerdError, Options, mirrors};
 use crate::SOCKET_PATH_LEN_MAX;
 use crate::cgroup::Cgroups;
 use crate::mount::mounts_below;
@@ -54,6 +54,8 @@ impl Launch {
         for dir in [&dir, &options.state_dir.join("run"), &options.cni_bin_dir, &options.cni_conf_dir] {
             fs::DirBuilder::new().recursive(true).mode(0o711).create(dir).map_err(|source| file(dir, source))?;
         }
+        let hosts = dir.join("certs.d");
+        mirrors::write(&hosts, &options.mirrors).map_err(|source| file(&hosts, source))?;
         let cgroups = Cgroups::detect()?;
         let settings = config::render(&options, Host::observe());
         Ok(Launch { settings, program, path, socket, log: dir.join("containerd.log"), dir, cgroups, options })
@@ -172,13 +174,6 @@ impl Launch {
         lines[lines.len().saturating_sub(TAIL_LINES)..].join(" | ")
     }
 
-    /// `ctr` for this containerd and for CRI's namespace.
-    pub(super) fn ctr(&self) -> Command {
-        let mut command = Command::new("ctr");
-        command.env("PATH", &self.path).arg("--address").arg(&self.socket).args(["--namespace", "k8s.io"]);
-        command
-    }
-
     pub(super) fn snapshotter(&self) -> &str {
         &self.options.snapshotter
     }
@@ -188,7 +183,7 @@ fn file(path: &Path, source: io::Error) -> ContainerdError {
     ContainerdError::File { path: path.to_owned(), source }
 }
 
-fn search_path() -> OsString {
+pub(super) fn search_path() -> OsString {
     let mut path = std::env::var_os("PATH").unwrap_or_default();
     if !path.is_empty() {
         path.push(":");

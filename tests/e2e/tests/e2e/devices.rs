@@ -143,6 +143,9 @@ fn containers_get_devices_and_keep_them_when_the_daemon_restarts() -> Result<()>
     test.wait_for(&["pod", "greedy", "-o", "jsonpath={.status.reason}"], |why| why == "UnexpectedAdmissionError")?;
     apply_pod(&test, "modest", json!({"containers": [stays("main", files(1))]}))?;
     assert_eq!(shown(&test, "modest", "main")?, "FILES=b B /dev/files");
+    driver.broken.send_replace("b");
+    let health = "jsonpath={.status.containerStatuses[0].allocatedResourcesStatus[0].resources[0].health}";
+    test.wait_for(&["pod", "modest", "-o", health], |health| health == "Unhealthy")?;
 
     test.cluster.kubectl(&["delete", "pod", "right", "second", "--force"])?;
     test.wait_until("all claims to be unprepared", || !prepared(""))?;
@@ -150,5 +153,14 @@ fn containers_get_devices_and_keep_them_when_the_daemon_restarts() -> Result<()>
         &["resourceclaims", "-o", "jsonpath={.items[*].metadata.name}{.items[*].status.allocation}"],
         |left| left == "shared",
     )?;
+
+    // A class provides an extended resource that no plugin has.
+    apply_pod(&test, "counted", json!({"containers": [stays("main", json!({"limits": {"skep.io/any": 1}}))]}))?;
+    test.wait_for(&["pod", "counted", "-o", why[3]], |why| why.contains("Insufficient skep.io/any"))?;
+    let named = r#"{"spec": {"extendedResourceName": "skep.io/any"}}"#;
+    test.cluster.kubectl(&["patch", "deviceclass", "file", "-p", named])?;
+    assert_eq!(shown(&test, "counted", "main")?, "FILE_dra1=/files/dra1 dra1 plain hooked /dev/dra1");
+    test.cluster.kubectl(&["delete", "pod", "counted"])?;
+    test.wait_for(&["resourceclaims", "-o", "jsonpath={.items[*].metadata.name}"], |left| left == "shared")?;
     Ok(())
 }

@@ -21,6 +21,8 @@ pub(super) fn references(pod: &Pod) -> Vec<Reference> {
     // Claims that were made from templates.
     let made = pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
     let made = made.filter_map(|claim| claim.resource_claim_name.clone());
+    let extended = pod.status.iter().flat_map(|status| &status.extended_resource_claim_status);
+    let made = made.chain(extended.map(|claim| claim.resource_claim_name.clone()));
     names.extend(claims.chain(made).map(|name| ("resourceclaims", name)));
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     names.sort();

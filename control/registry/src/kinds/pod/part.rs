@@ -21,6 +21,7 @@ pub(super) fn prepare(part: Subresource, new: &mut Pod, old: &Pod) {
     match part {
         Subresource::EphemeralContainers => kept.ephemeral_containers = spec.ephemeral_containers,
         Subresource::Resize => {
+            kept.resources = spec.resources;
             copy_resources(&mut kept.containers, spec.containers);
             copy_resources(kept.init_containers.get_or_insert_default(), spec.init_containers.unwrap_or_default());
             kept.init_containers = kept.init_containers.take().filter(|inits| !inits.is_empty());
@@ -89,6 +90,7 @@ fn validate_resize(errors: &mut Errors, path: &Path<'_>, (new, spec): (&Pod, &Po
     if running.any(|held| held.resources.is_none()) {
         errors.forbidden(path, "Pod running on node without support for resize");
     }
+    validate_pod_level(errors, path, spec.resources.as_ref(), was.resources.as_ref());
     let (inits, were) = (spec.init_containers.as_deref(), was.init_containers.as_deref());
     let lists = [
         ("initContainers", inits.unwrap_or_default(), were.unwrap_or_default()),
@@ -105,7 +107,7 @@ fn validate_resize(errors: &mut Errors, path: &Path<'_>, (new, spec): (&Pod, &Po
         for (i, (new, old)) in new.iter().zip(old).enumerate() {
             let at = path.child(field);
             let at = at.index(i);
-            validate_kept(errors, &at.child("resources"), new.resources.as_ref(), old.resources.as_ref());
+            validate_kept(errors, &at.child("resources"), "", new.resources.as_ref(), old.resources.as_ref());
             if other_resources(new.resources.as_ref()) != other_resources(old.resources.as_ref())
                 || new.resize_policy != old.resize_policy
             {
@@ -125,6 +127,21 @@ fn validate_resize(errors: &mut Errors, path: &Path<'_>, (new, spec): (&Pod, &Po
     }
 }
 
+fn validate_pod_level(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    new: Option<&ResourceRequirements>,
+    old: Option<&ResourceRequirements>,
+) {
+    if new.is_none() && old.is_some() {
+        return errors.forbidden(&path.child("resources"), "pod-level resources cannot be removed");
+    }
+    validate_kept(errors, &path.child("resources"), "pod-level ", new, old);
+    if other_resources(new) != other_resources(old) {
+        errors.forbidden(path, "only cpu and memory resources are mutable at pod-level");
+    }
+}
+
 fn validate_same_containers(errors: &mut Errors, path: &Path<'_>, field: &str, new: &[Container], old: &[Container]) {
     if new.len() != old.len() {
         errors.forbidden(path, &format!("{field} may not be added or removed on resize"));
@@ -139,6 +156,7 @@ fn validate_same_containers(errors: &mut Errors, path: &Path<'_>, field: &str, n
 fn validate_kept(
     errors: &mut Errors,
     path: &Path<'_>,
+    level: &str,
     new: Option<&ResourceRequirements>,
     old: Option<&ResourceRequirements>,
 ) {
@@ -148,7 +166,7 @@ fn validate_kept(
     };
     for ((field, new), (_, old)) in lists(new).into_iter().zip(lists(old)) {
         if old.keys().any(|name| !new.contains_key(name)) {
-            errors.forbidden(&path.child(field), &format!("resource {field} cannot be removed"));
+            errors.forbidden(&path.child(field), &format!("{level}resource {field} cannot be removed"));
         }
     }
 }

@@ -30,6 +30,7 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, container: &Contain
         errors.invalid(&path.child("image"), image, "must not have leading or trailing whitespace");
     }
     validate_policies(errors, path, container);
+    validate_restart_rules(errors, path, container);
     validate_ports(errors, &path.child("ports"), container.ports.as_deref().unwrap_or_default(), context.host_network);
     env::validate_env(errors, &path.child("env"), container.env.as_deref().unwrap_or_default());
     env::validate_env_from(errors, &path.child("envFrom"), container.env_from.as_deref().unwrap_or_default());
@@ -82,6 +83,37 @@ fn validate_policies(errors: &mut Errors, path: &Path<'_>, container: &Container
         && !matches!(policy, "Always" | "Never" | "OnFailure")
     {
         errors.not_supported(&path.child("restartPolicy"), policy, &["Always", "Never", "OnFailure"]);
+    }
+}
+
+/// KEP-5307.
+fn validate_restart_rules(errors: &mut Errors, path: &Path<'_>, container: &Container) {
+    const RULES_MAX: usize = 20;
+    const CODES_MAX: usize = 255;
+    let rules = container.restart_policy_rules.as_deref().unwrap_or_default();
+    if !rules.is_empty() && container.restart_policy.is_none() {
+        errors.required(&path.child("restartPolicy"), "must specify restartPolicy when restart rules are used");
+    }
+    let path = path.child("restartPolicyRules");
+    if rules.len() > RULES_MAX {
+        errors.too_many(&path, rules.len(), RULES_MAX);
+    }
+    for (i, rule) in rules.iter().enumerate() {
+        let (path, actions, operators) = (path.index(i), ["Restart", "RestartAllContainers"], ["In", "NotIn"]);
+        if !actions.contains(&rule.action.as_str()) {
+            errors.not_supported(&path.child("action"), rule.action.as_str(), &actions);
+        }
+        let path = path.child("exitCodes");
+        let Some(codes) = &rule.exit_codes else {
+            errors.required(&path, "must be specified");
+            continue;
+        };
+        if !operators.contains(&codes.operator.as_str()) {
+            errors.not_supported(&path.child("operator"), codes.operator.as_str(), &operators);
+        }
+        if let Some(values) = codes.values.as_ref().filter(|values| values.len() > CODES_MAX) {
+            errors.too_many(&path.child("values"), values.len(), CODES_MAX);
+        }
     }
 }
 
@@ -143,6 +175,18 @@ fn validate_mounts(errors: &mut Errors, path: &Path<'_>, mounts: &[VolumeMount],
         if !sub_path.is_empty() && !expression.is_empty() {
             let detail = "subPathExpr and subPath are mutually exclusive";
             errors.invalid(&path.child("subPathExpr"), expression, detail);
+        }
+        let at = path.child("recursiveReadOnly");
+        match mount.recursive_read_only.as_deref() {
+            None | Some("Disabled") => {}
+            Some("Enabled" | "IfPossible") if mount.read_only != Some(true) => {
+                errors.forbidden(&at, "may only be specified when readOnly is true");
+            }
+            Some("Enabled" | "IfPossible") if mount.mount_propagation.as_deref().is_some_and(|mode| mode != "None") => {
+                errors.forbidden(&at, "may only be specified when mountPropagation is None or not specified");
+            }
+            Some("Enabled" | "IfPossible") => {}
+            Some(other) => errors.not_supported(&at, other, &["Disabled", "Enabled", "IfPossible"]),
         }
         if let Some(propagation) = mount.mount_propagation.as_deref() {
             let supported = ["Bidirectional", "HostToContainer", "None"];

@@ -1,10 +1,11 @@
 //! Validation of requests and limits.
 
-use k8s_openapi::api::core::v1::ResourceRequirements;
+use k8s_openapi::api::core::v1::{PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
 use crate::field::{Errors, Path};
 use crate::names;
+use crate::pod_spec::pod_level;
 use crate::quantity::Quantity;
 
 /// Validates a quantity, which may not be negative.
@@ -42,6 +43,38 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, resources: &Resourc
         } else if name.contains('/') && wanted != most {
             let detail = format!("must be equal to {name} limit of {}", limit.0);
             errors.invalid(&path, request.0.as_str(), &detail);
+        }
+    }
+}
+
+/// Validates `resources` of the pod at `spec_path`: they must have room for those of its containers.
+pub(super) fn validate_pod_level(errors: &mut Errors, spec_path: &Path<'_>, spec: &PodSpec) {
+    let Some(own) = &spec.resources else { return };
+    let path = spec_path.child("resources");
+    if own.claims.as_ref().is_some_and(|claims| !claims.is_empty()) {
+        errors.forbidden(&path.child("claims"), "claims may not be set for Resources at pod-level");
+    }
+    validate(errors, &path, own);
+    for (field, list) in [("limits", &own.limits), ("requests", &own.requests)] {
+        for name in list.iter().flat_map(|list| list.keys()).filter(|name| !pod_level::is_supported(name)) {
+            errors.not_supported(&path.child(field).key(name), name.as_str(), &["cpu", "hugepages-", "memory"]);
+        }
+    }
+    let amount = |quantity: &ApiQuantity| Quantity::try_from(quantity).unwrap_or_default();
+    for (name, request) in own.requests.iter().flatten() {
+        if let Some(sum) = pod_level::requested(spec, name).filter(|sum| *sum > amount(request)) {
+            let sum = if name == "cpu" { sum.to_string() } else { sum.in_binary() };
+            let detail = format!("must be greater than or equal to aggregate container requests of {sum}");
+            errors.invalid(&path.child("requests").key(name), request.0.as_str(), &detail);
+        }
+    }
+    for (i, container) in spec.containers.iter().enumerate() {
+        for (name, limit) in container.resources.iter().flat_map(|held| held.limits.iter().flatten()) {
+            let most = own.limits.as_ref().and_then(|limits| limits.get(name));
+            if let Some(most) = most.filter(|most| amount(limit) > amount(most)) {
+                let detail = format!("must be less than or equal to pod limits of {}", most.0);
+                errors.invalid(&path.child("containers").index(i).key(name).child("limits"), limit.0.as_str(), &detail);
+            }
         }
     }
 }

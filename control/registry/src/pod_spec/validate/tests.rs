@@ -8,6 +8,7 @@ fn text(change: impl FnOnce(&mut Value)) -> Vec<String> {
     let mut spec: PodSpec = crate::decode::decode(value).unwrap().0;
     crate::pod_spec::default_spec(&mut spec);
     crate::pod_spec::default_pod(&mut spec);
+    crate::pod_spec::default_pod_level(&mut spec);
     let mut errors = Errors::new();
     validate_spec(&mut errors, &Path::root("spec"), &spec);
     errors.into_vec().iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
@@ -24,6 +25,32 @@ fn container(fault: Value) -> Vec<String> {
 /// The errors of a pod spec into which an object was merged.
 fn spec(fault: Value) -> Vec<String> {
     text(|spec| spec.as_object_mut().unwrap().extend(fault.as_object().unwrap().clone()))
+}
+
+#[test]
+fn a_pod_has_room_for_its_containers() {
+    let with = |resources: Value| {
+        let container = json!({"name": "c", "image": "i", "resources": {"limits": {"memory": "2Gi"}}});
+        spec(json!({"resources": resources, "containers": [container]}))
+    };
+    assert_eq!(with(json!({"limits": {"cpu": "1", "memory": "2Gi"}})), Vec::<String>::new());
+    let small = with(json!({"requests": {"memory": "1Gi"}, "limits": {"memory": "1Gi"}}));
+    assert!(
+        small[0].ends_with("aggregate container requests of 2Gi") && small[1].ends_with("pod limits of 1Gi"),
+        "{small:?}"
+    );
+    assert!(with(json!({"requests": {"ephemeral-storage": "1"}}))[0].contains("Unsupported value"));
+}
+
+#[test]
+fn restart_rules_need_a_policy_and_codes() {
+    assert_eq!(
+        container(json!({"restartPolicyRules": [{"action": "Restart"}]})),
+        [
+            "spec.containers[0].restartPolicy: Required value: must specify restartPolicy when restart rules are used",
+            "spec.containers[0].restartPolicyRules[0].exitCodes: Required value: must be specified",
+        ]
+    );
 }
 
 #[test]

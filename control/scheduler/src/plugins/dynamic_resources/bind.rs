@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kube::api::PostParams;
+use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt as _};
 use skep_resourceclaim::{FINALIZER, allocation, consumer, is_reserved_for, results};
 
+use super::extended::{Provided, plan_claim};
 use super::ledger::Ledger;
 use crate::framework::Attempt;
 
@@ -36,6 +38,26 @@ fn failure(what: &str, claim: &ResourceClaim, error: kube::Error) -> String {
 pub(super) async fn read(ledger: &Ledger, client: &Client, claim: &ResourceClaim) -> Result<(), String> {
     let read = api(client, claim).get(&claim.name_any()).await;
     read.map(|read| ledger.claims.record(read)).map_err(|error| failure("get", claim, error))
+}
+
+/// Creates the claim for a pod's extended resources. It gets its devices only when the pod's status
+/// names it, so that none are lost if the scheduler ends between two writes.
+pub(super) async fn create_extended(
+    ledger: &Ledger,
+    attempt: Attempt<'_>,
+    provided: &Provided,
+) -> Result<ResourceClaim, String> {
+    let (mut claim, mappings) = plan_claim(&attempt.pod.pod, provided);
+    let pod_uid = claim.metadata.uid.take();
+    let created = api(attempt.client, &claim).create(&PostParams::default(), &claim).await;
+    let created = created.map_err(|error| failure("create", &claim, error))?;
+    ledger.claims.record(created.clone());
+    let status = serde_json::json!({"resourceClaimName": created.name_any(), "requestMappings": mappings});
+    let patch = serde_json::json!({"metadata": {"uid": pod_uid}, "status": {"extendedResourceClaimStatus": status}});
+    let pods = Api::<Pod>::namespaced(attempt.client.clone(), attempt.pod.namespace());
+    let named = pods.patch_status(attempt.pod.name(), &PatchParams::default(), &Patch::Merge(patch)).await;
+    named.map_err(|error| failure("update the pod's status with", &created, error))?;
+    Ok(created)
 }
 
 /// Reserves a claim for the pod, with the devices that were `chosen` or with those that it had.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, Pod, ResourceHealth, ResourceStatus};
 use serde::{Deserialize, Serialize};
 use skep_cri::v1;
 use skep_devices::plugin::{
@@ -24,7 +24,7 @@ type Ids = BTreeSet<String>;
 
 /// The devices of one resource that a container has.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Assignment {
+pub(in crate::devices) struct Assignment {
     container: String,
     resource: String,
     ids: Ids,
@@ -45,10 +45,12 @@ fn limits(pod: &Pod) -> Vec<Limit<'_>> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let is_brief = |init: &Container| init.restart_policy.as_deref() != Some("Always");
     let inits = spec.init_containers.iter().flatten().map(|init| (init, is_brief(init)));
+    let mappings = || skep_resourceclaim::extended_claim(pod).into_iter().flat_map(|made| &made.request_mappings);
+    let is_claimed = |resource: &str| mappings().any(|mapping| mapping.resource_name == resource);
     let mut found = Vec::new();
     for (container, is_brief) in inits.chain(spec.containers.iter().map(|container| (container, false))) {
         let own = container.resources.iter().flat_map(|resources| resources.limits.iter().flatten());
-        for (resource, amount) in own.filter(|(name, _)| name.contains('/')) {
+        for (resource, amount) in own.filter(|(name, _)| name.contains('/') && !is_claimed(name)) {
             let count = quantity::whole(amount).and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
             found.extend((count > 0).then_some(Limit { container: &container.name, resource, count, is_brief }));
         }
@@ -72,6 +74,24 @@ pub(super) fn needs(pod: &Pod) -> BTreeMap<String, usize> {
 }
 
 impl Plugins {
+    /// The health of a container's devices.
+    pub(in crate::devices) fn statuses(&self, uid: &str, container: &str) -> Vec<ResourceStatus> {
+        let (assignments, resources) = (self.assignments.of(uid), self.resources());
+        let status = |Assignment { resource, ids, .. }: Assignment| {
+            let devices = resources.get(&resource).filter(|held| held.plugin.is_ok()).map(|held| &held.devices);
+            let health = |id: String| {
+                let health = match devices.and_then(|devices| devices.get(&id)) {
+                    Some(true) => "Healthy",
+                    Some(false) => "Unhealthy",
+                    None => "Unknown",
+                };
+                ResourceHealth { resource_id: id, health: Some(health.to_owned()), message: None }
+            };
+            ResourceStatus { resources: Some(ids.into_iter().map(health).collect()), name: resource }
+        };
+        assignments.into_iter().filter(|held| held.container == container).map(status).collect()
+    }
+
     /// The plugin of a resource and its healthy devices. `None` if no plugin has offered it.
     fn offer(&self, resource: &str) -> Option<Result<(Plugin, Ids), String>> {
         let resources = self.resources();

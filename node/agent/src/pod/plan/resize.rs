@@ -1,9 +1,9 @@
 //! Plans the resize of running containers.
 
-use k8s_openapi::api::core::v1::{self, PodSpec, ResourceRequirements};
+use k8s_openapi::api::core::v1::{self, PodSpec};
 
 use super::{Action, Plan, Planner};
-use crate::config::{ContainerResources, RESIZABLE, differs};
+use crate::config::{ContainerResources, RESIZABLE, differs, effective, inherit, resources_of};
 use crate::pod::Runtime;
 
 /// The key of the task that resizes the pod's cgroups. No container can have this name.
@@ -12,7 +12,7 @@ pub(crate) const RESIZE: &str = "/resize";
 /// What the pod's cgroups are set to.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Applied {
-    /// What the newest instance of each container has.
+    /// What the newest instance of each container has, with the limits that it inherits.
     pub(crate) containers: ContainerResources,
     /// What the containers had when the pod's own cgroup was set. `None` if this is not known.
     pub(crate) pod: Option<ContainerResources>,
@@ -30,12 +30,14 @@ impl Applied {
     pub(crate) fn of_status(pod: &v1::Pod) -> Self {
         let status = pod.status.clone().unwrap_or_default();
         let statuses = status.init_container_statuses.into_iter().chain(status.container_statuses).flatten();
-        Self { containers: statuses.filter_map(|held| Some((held.name, held.resources?))).collect(), pod: None }
+        let applied =
+            |held: v1::ContainerStatus| Some((held.name, inherit(status.resources.as_ref(), Some(&held.resources?))));
+        Self { containers: statuses.filter_map(applied).collect(), pod: None }
     }
 
     /// How a running container gets the resources in its spec. `None` if it has them.
-    pub(crate) fn resize_of(&self, container: &v1::Container) -> Option<Resize> {
-        let wanted = container.resources.clone().unwrap_or_default();
+    pub(crate) fn resize_of(&self, spec: &PodSpec, container: &v1::Container) -> Option<Resize> {
+        let wanted = effective(spec, container);
         let held = self.containers.get(&container.name)?;
         let changed: Vec<&str> = RESIZABLE.into_iter().filter(|name| differs(held, &wanted, name)).collect();
         let restarts = container.resize_policy.iter().flatten().any(|policy| {
@@ -52,17 +54,12 @@ impl Applied {
     pub(crate) fn resizes<'a>(&self, spec: &'a PodSpec, runtime: &Runtime) -> Vec<(&'a v1::Container, Resize)> {
         let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
         let running = containers.filter(|held| runtime.latest(&held.name).is_some_and(super::Container::running));
-        running.filter_map(|container| Some((container, self.resize_of(container)?))).collect()
+        running.filter_map(|container| Some((container, self.resize_of(spec, container)?))).collect()
     }
 
     /// Whether the pod's own cgroup is made for the resources in its spec.
     pub(crate) fn fits_pod(&self, spec: &PodSpec) -> bool {
-        let none = ResourceRequirements::default();
-        let fits = |held: &ContainerResources, container: &v1::Container| {
-            held.get(&container.name) == Some(container.resources.as_ref().unwrap_or(&none))
-        };
-        let mut containers = spec.init_containers.iter().flatten().chain(&spec.containers);
-        self.pod.as_ref().is_some_and(|held| containers.all(|container| fits(held, container)))
+        self.pod.as_ref().is_some_and(|held| *held == resources_of(spec))
     }
 }
 

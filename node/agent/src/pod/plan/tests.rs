@@ -73,6 +73,9 @@ impl World {
             sandbox: sandbox.to_owned(),
             name: name.to_owned(),
             attempt,
+            round: 0,
+            user: None,
+            recursive_mounts: Vec::new(),
             hash: spec_hash(&spec),
             image: String::new(),
             image_id: String::new(),
@@ -305,4 +308,24 @@ fn what_is_added_runs_once_and_beside_all_else() {
     let ended = ended.sandbox("s", 0, true).has("i", 0, running()).has("shell", 0, exited(1));
     assert_eq!(ended.lines(), Vec::<String>::new(), "it has ended for good");
     assert_eq!(crate::pod::target_of(&world.pod, "shell"), Some("a"));
+}
+
+#[test]
+fn rules_decide_before_the_policy() {
+    let rule = |action: &str, operator: &str, code: i32| json!({"action": action, "exitCodes": {"operator": operator, "values": [code]}});
+    let rules = [rule("RestartAllContainers", "In", 42), rule("Restart", "NotIn", 1)];
+    let source = json!({"name": "a", "restartPolicy": "Never", "restartPolicyRules": rules});
+    let spec = json!({"initContainers": [{"name": "i"}], "containers": [source, {"name": "b"}]});
+    let after = |code: i32, other: State| {
+        world(spec.clone()).sandbox("s", 0, true).has("i", 0, exited(0)).has("a", 0, exited(code)).has("b", 0, other)
+    };
+    assert_eq!(after(0, running()).lines(), ["start a 1"]);
+    assert!(after(1, running()).lines().is_empty());
+    assert_eq!(after(42, running()).lines(), ["stop b.0 RestartAll"]);
+    let world = after(42, exited(137));
+    assert!(!finished(&world.pod, &world.runtime));
+    assert_eq!(world.lines(), ["start i 1"], "init containers run again");
+    let mut world = world.has("i", 1, exited(0));
+    world.runtime.containers[0].round = 1;
+    assert_eq!(world.lines(), ["start a 1", "start b 1"]);
 }

@@ -85,13 +85,17 @@ impl Worker {
         } else if !self.context.host_ports.reserve(&self.pod, has_run) {
             let text = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
             self.reject("NodePorts", text);
-        } else if !has_run && let Some(why) = self.pod.spec.as_ref().and_then(forbidden_sysctl) {
+        } else if !has_run && let Some(why) = self.forbidden_sysctl() {
             self.reject("SysctlForbidden", &format!("forbidden sysctl: {why}"));
         } else if !has_run && let Some(condition) = refusal(&self.context.pressures, &self.pod) {
             self.reject("Evicted", &format!("The node had condition: [{condition}]. "));
         } else if let Err(why) = self.context.devices.plugins.admit(&self.pod, &self.key.uid, has_run) {
             self.reject("UnexpectedAdmissionError", &why);
         }
+    }
+
+    fn forbidden_sysctl(&self) -> Option<String> {
+        forbidden_sysctl(self.pod.spec.as_ref()?, &self.context.options.security.unsafe_sysctls)
     }
 
     fn reject(&mut self, reason: &'static str, text: &str) {

@@ -1,0 +1,172 @@
+//! The options of a node that decide what its pods get. They have the kubelet's names.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use k8s_openapi::api::core::v1::Taint;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use skep_noded::{OutsideRuntime, Reserved, ResourceOptions, SecurityOptions};
+
+use super::duration;
+
+/// The lowest priority of the classes `system-cluster-critical` and `system-node-critical`.
+const CRITICAL: i32 = 2_000_000_000;
+
+#[derive(clap::Args)]
+pub(super) struct Kubelet {
+    /// Labels of the Node.
+    #[arg(long, value_delimiter = ',', value_name = "KEY=VALUE,…", value_parser = pair)]
+    node_labels: Vec<(String, String)>,
+    /// Taints that the Node has when it is created.
+    #[arg(long, value_delimiter = ',', value_name = "KEY[=VALUE]:EFFECT,…", value_parser = taint)]
+    pub(super) register_with_taints: Vec<Taint>,
+    /// The most pods that the node runs.
+    #[arg(long, default_value_t = 110, value_name = "COUNT")]
+    pub(super) max_pods: u32,
+    /// What pods do not get, because the operating system needs it, e.g. cpu=500m,memory=1Gi. Also
+    /// ephemeral-storage.
+    #[arg(long, value_delimiter = ',', value_name = "RESOURCE=AMOUNT,…", value_parser = reserved)]
+    system_reserved: Vec<Reserved>,
+    /// The same for this daemon and the container runtime.
+    #[arg(long, value_delimiter = ',', value_name = "RESOURCE=AMOUNT,…", value_parser = reserved)]
+    kube_reserved: Vec<Reserved>,
+    /// The most processes and threads of a pod [default: no limit].
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    pod_max_pids: Option<u32>,
+    /// With static, containers of Guaranteed pods that request whole processors have these for
+    /// themselves. It needs reserved cpu, which stays for all others.
+    #[arg(long, default_value = "none", value_parser = ["none", "static"], value_name = "POLICY")]
+    cpu_manager_policy: String,
+    /// With LimitedSwap, containers of Burstable pods may use as much of the swap as they request
+    /// of the memory. It needs cgroup2.
+    #[arg(long, default_value = "NoSwap", value_parser = ["NoSwap", "LimitedSwap"], value_name = "BEHAVIOR")]
+    swap_behavior: String,
+    /// Slow containers down at nine tenths of the way from their memory request to their limit. It
+    /// needs cgroup2.
+    #[arg(long)]
+    memory_qos: bool,
+    /// The CRI socket of a runtime that runs already, e.g. unix:///run/containerd/containerd.sock.
+    /// All its pods are this node's [default: the node runs a containerd of its own].
+    #[arg(long, value_name = "SOCKET", value_parser = socket, conflicts_with_all = ["runtime_handlers", "registry_mirrors"])]
+    container_runtime_endpoint: Option<PathBuf>,
+    /// Where that runtime looks for CNI plugins.
+    #[arg(long, default_value = "/opt/cni/bin", value_name = "DIR", requires = "container_runtime_endpoint")]
+    cni_bin_dir: PathBuf,
+    /// Where it looks for their configuration.
+    #[arg(long, default_value = "/etc/cni/net.d", value_name = "DIR", requires = "container_runtime_endpoint")]
+    cni_conf_dir: PathBuf,
+    /// A mirror that is asked before a registry, e.g. registry.example=https://mirror.example. May
+    /// be repeated.
+    #[arg(long = "registry-mirror", value_name = "REGISTRY=URL", value_parser = mirror)]
+    pub(super) registry_mirrors: Vec<(String, String)>,
+    /// A handler that RuntimeClasses can name, and its program, which is used like runc, e.g.
+    /// crun=crun. May be repeated.
+    #[arg(long = "runtime-handler", value_name = "NAME=PROGRAM", value_parser = handler)]
+    pub(super) runtime_handlers: Vec<(String, PathBuf)>,
+    /// Containers without a seccomp profile get the runtime's, instead of none.
+    #[arg(long)]
+    seccomp_default: bool,
+    /// Further sysctls that pods may set: names, or their beginnings with a *.
+    #[arg(long, value_delimiter = ',', value_name = "NAME,…")]
+    allowed_unsafe_sysctls: Vec<String>,
+    /// When systemd announces a shutdown, and at the end unless with --keep, the node reports that
+    /// it shuts down and gives its pods this long to end, e.g. 30s. Controllers replace them at
+    /// once [default: pods are stopped without a report].
+    #[arg(long, value_parser = duration, value_name = "TIME")]
+    shutdown_grace_period: Option<Duration>,
+    /// The last part of that time, which is kept for critical pods.
+    #[arg(long, value_parser = duration, value_name = "TIME", requires = "shutdown_grace_period")]
+    shutdown_grace_period_critical_pods: Option<Duration>,
+    /// Instead of these two: a time for the pods from each priority on, e.g. 0=30s,1000=10s. The
+    /// lowest end first.
+    #[arg(long, value_delimiter = ',', value_name = "PRIORITY=TIME,…", value_parser = stage)]
+    #[arg(conflicts_with = "shutdown_grace_period")]
+    shutdown_grace_period_by_pod_priority: Vec<(i32, Duration)>,
+}
+
+impl Kubelet {
+    pub(super) fn labels(&self) -> BTreeMap<String, String> {
+        self.node_labels.iter().cloned().collect()
+    }
+
+    pub(super) fn outside_runtime(&self) -> Option<OutsideRuntime> {
+        let (cni_bin_dir, cni_conf_dir) = (self.cni_bin_dir.clone(), self.cni_conf_dir.clone());
+        Some(OutsideRuntime { socket: self.container_runtime_endpoint.clone()?, cni_bin_dir, cni_conf_dir })
+    }
+
+    pub(super) fn resources(&self) -> Result<ResourceOptions> {
+        let reserved: Reserved = self.system_reserved.iter().chain(&self.kube_reserved).copied().sum();
+        let has_static_cpus = self.cpu_manager_policy == "static";
+        ensure!(
+            !has_static_cpus || reserved.cpu_millis > 0,
+            "--cpu-manager-policy static needs processors that stay shared: add e.g. --system-reserved cpu=1"
+        );
+        let (has_swap, has_memory_qos) = (self.swap_behavior == "LimitedSwap", self.memory_qos);
+        Ok(ResourceOptions { reserved, pod_pids_max: self.pod_max_pids, has_static_cpus, has_swap, has_memory_qos })
+    }
+
+    pub(super) fn security(&self) -> SecurityOptions {
+        SecurityOptions { seccomp_default: self.seccomp_default, unsafe_sysctls: self.allowed_unsafe_sysctls.clone() }
+    }
+
+    pub(super) fn shutdown_stages(&self) -> Result<BTreeMap<i32, Duration>> {
+        let Some(all) = self.shutdown_grace_period.filter(|all| !all.is_zero()) else {
+            return Ok(self.shutdown_grace_period_by_pod_priority.iter().copied().collect());
+        };
+        let critical = self.shutdown_grace_period_critical_pods.unwrap_or_default();
+        ensure!(
+            critical <= all,
+            "--shutdown-grace-period-critical-pods is a part of --shutdown-grace-period and must not be longer"
+        );
+        Ok([(0, all - critical), (CRITICAL, critical)].into())
+    }
+}
+
+fn pair(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text.split_once('=').ok_or_else(|| format!("{text:?} has no ="))?;
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+fn socket(text: &str) -> Result<PathBuf, &'static str> {
+    let path = PathBuf::from(text.strip_prefix("unix://").unwrap_or(text));
+    path.is_absolute().then_some(path).ok_or("it must be unix:///PATH or /PATH")
+}
+
+fn mirror(text: &str) -> Result<(String, String), String> {
+    let (registry, url) = pair(text)?;
+    if registry.is_empty() || registry.starts_with('.') || registry.contains('/') {
+        return Err(format!("{registry:?} must be HOST or HOST:PORT"));
+    }
+    if !url.starts_with("https://") && !url.starts_with("http://") {
+        return Err(format!("{url:?} must begin with https:// or http://"));
+    }
+    Ok((registry, url))
+}
+
+fn handler(text: &str) -> Result<(String, PathBuf), String> {
+    let (name, program) = pair(text)?;
+    if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-') {
+        return Err(format!("{name:?} must consist of lower-case letters, digits and dashes"));
+    }
+    Ok((name, program.into()))
+}
+
+fn reserved(text: &str) -> Result<Reserved, String> {
+    let (resource, amount) = pair(text)?;
+    Reserved::new(&resource, &Quantity(amount))
+}
+
+fn stage(text: &str) -> Result<(i32, Duration), String> {
+    let (priority, time) = pair(text)?;
+    Ok((priority.parse().map_err(|_| format!("{priority:?} is not a priority"))?, duration(&time)?))
+}
+
+fn taint(text: &str) -> Result<Taint, String> {
+    let known = |(_, effect): &(&str, &str)| ["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(effect);
+    let (rest, effect) =
+        text.rsplit_once(':').filter(known).ok_or("it must end in :NoSchedule, :PreferNoSchedule or :NoExecute")?;
+    let (key, value) = rest.split_once('=').map_or((rest, None), |(key, value)| (key, Some(value.to_owned())));
+    Ok(Taint { key: key.to_owned(), value, effect: effect.to_owned(), time_added: None })
+}

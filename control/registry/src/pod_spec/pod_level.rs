@@ -1,0 +1,45 @@
+//! Requests and limits of a pod as a whole, which its containers share (KEP-2837).
+
+use k8s_openapi::api::core::v1::{Container, PodSpec};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
+
+use crate::quantity::Quantity;
+
+/// Whether a pod as a whole can ask for a resource.
+pub(super) fn is_supported(name: &str) -> bool {
+    matches!(name, "cpu" | "memory") || name.starts_with("hugepages-")
+}
+
+/// A pod with limits requests what its containers request, or else as much as its limit.
+pub(crate) fn default_pod_level(spec: &mut PodSpec) {
+    let Some(mut own) = spec.resources.take() else { return };
+    if let Some(limits) = own.limits.as_ref().filter(|limits| !limits.is_empty()) {
+        let sums = ["cpu", "memory"].into_iter().filter_map(|name| {
+            let sum = requested(spec, name)?;
+            let text = if name == "cpu" { sum.to_string() } else { sum.in_binary() };
+            Some((name.to_owned(), ApiQuantity(text)))
+        });
+        let requests = own.requests.get_or_insert_default();
+        for (name, amount) in sums.chain(limits.clone()).filter(|(name, _)| is_supported(name)) {
+            requests.entry(name).or_insert(amount);
+        }
+    }
+    spec.resources = Some(own);
+}
+
+/// The most that the containers request at one time. `None` if none of them names the resource.
+pub(super) fn requested(spec: &PodSpec, name: &str) -> Option<Quantity> {
+    let of =
+        |container: &Container| Quantity::try_from(container.resources.as_ref()?.requests.as_ref()?.get(name)?).ok();
+    let inits = spec.init_containers.as_deref().unwrap_or_default();
+    inits.iter().chain(&spec.containers).find_map(of)?;
+    let (mut sidecars, mut peak) = (Quantity::ZERO, Quantity::ZERO);
+    for init in inits {
+        let with_own = sidecars + of(init).unwrap_or_default();
+        peak = peak.max(with_own);
+        if init.restart_policy.as_deref() == Some("Always") {
+            sidecars = with_own;
+        }
+    }
+    Some(peak.max(sidecars + spec.containers.iter().filter_map(of).sum()))
+}

@@ -1,0 +1,53 @@
+//! A container's swap (KEP-2400) and its throttling below the memory limit (KEP-2570). Both exist
+//! only in cgroup2.
+
+use std::collections::HashMap;
+
+const PAGE_BYTES: i64 = 4096;
+/// The kubelet's default `memoryThrottlingFactor`, in tenths.
+const THROTTLED_AT: i64 = 9;
+
+/// What the node can do and is told to.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct MemoryPolicy {
+    /// The swap that containers share. `None` if the kernel cannot limit it.
+    pub(crate) swap_bytes: Option<i64>,
+    /// With memory QoS: the most that a container without a limit could get.
+    pub(crate) throttled_below: Option<i64>,
+}
+
+impl MemoryPolicy {
+    /// The files of a container's cgroup. Amounts are in bytes; without a limit, it is 0.
+    pub(super) fn files(self, machine: i64, request: i64, limit: i64, may_swap: bool) -> HashMap<String, String> {
+        let is_exact = limit > 0 && request >= limit;
+        let swap = self.swap_bytes.map(|all| {
+            let share = i128::from(request) * i128::from(all) / i128::from(machine.max(1));
+            ("memory.swap.max", if may_swap && !is_exact { share } else { 0 }.to_string())
+        });
+        let high = self.throttled_below.map(|all| {
+            let room = if limit > 0 { limit } else { all } - request;
+            let high = (request + room / 10 * THROTTLED_AT) / PAGE_BYTES * PAGE_BYTES;
+            ("memory.high", if room > 0 { high.to_string() } else { "max".to_owned() })
+        });
+        swap.into_iter().chain(high).map(|(file, value)| (file.to_owned(), value)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn swap_and_throttling_follow_the_request() {
+        const UNIT: i64 = 10 * PAGE_BYTES;
+        let policy = MemoryPolicy { swap_bytes: Some(50 * UNIT), throttled_below: Some(90 * UNIT) };
+        let files = |request, limit, may_swap| {
+            let files = policy.files(100 * UNIT, request * UNIT, limit * UNIT, may_swap);
+            ["memory.swap.max", "memory.high"].map(|file| files[file].parse::<i64>().ok().map(|bytes| bytes / UNIT))
+        };
+        assert_eq!(files(10, 20, true), [Some(5), Some(19)]);
+        assert_eq!(files(10, 0, false), [Some(0), Some(82)]);
+        assert_eq!(files(10, 10, true), [Some(0), None]);
+        assert!(MemoryPolicy::default().files(100, 1, 2, true).is_empty());
+    }
+}

@@ -1,0 +1,54 @@
+//! Mirrors of registries, as containerd's `hosts.toml` files. It reads them at each pull.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::Path;
+use std::{fs, io};
+
+use super::config::text;
+
+/// Files without this line are an administrator's.
+const MARK: &str = "# The node writes this file from --registry-mirror.\n";
+
+/// Writes a file for each registry, and removes those of earlier starts.
+pub(super) fn write(dir: &Path, mirrors: &[(String, String)]) -> io::Result<()> {
+    for entry in fs::read_dir(dir).into_iter().flatten() {
+        let file = entry?.path().join("hosts.toml");
+        if fs::read_to_string(&file).is_ok_and(|held| held.starts_with(MARK)) {
+            fs::remove_file(file)?;
+        }
+    }
+    let mut files = BTreeMap::<&str, String>::new();
+    for (registry, url) in mirrors {
+        let file = files.entry(registry).or_insert_with(|| MARK.to_owned());
+        let _ = writeln!(file, "[host.{}]\ncapabilities = [\"pull\", \"resolve\"]", text(url));
+    }
+    for (registry, content) in files {
+        let file = dir.join(registry).join("hosts.toml");
+        if file.exists() {
+            return Err(io::Error::other(format!("{registry}/hosts.toml exists: name the mirror there, or remove it")));
+        }
+        fs::create_dir_all(dir.join(registry))?;
+        fs::write(file, content)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_an_administrator_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |registry: &str| dir.path().join(registry).join("hosts.toml");
+        let mirror = |registry: &str| [(registry.to_owned(), "https://mirror.example".to_owned())];
+        write(dir.path(), &mirror("a.example")).unwrap();
+        write(dir.path(), &mirror("b.example")).unwrap();
+        assert!(!file("a.example").exists() && file("b.example").exists());
+        fs::write(file("a.example"), "own").unwrap();
+        write(dir.path(), &mirror("a.example")).unwrap_err();
+        assert_eq!(fs::read_to_string(file("a.example")).unwrap(), "own");
+    }
+}

@@ -1,0 +1,83 @@
+//! The addresses of load balancers for which this node wants packets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Service;
+use kube::ResourceExt as _;
+use kube::runtime::watcher::Event;
+use skep_netmodel::{HealthCheck, ObjectName};
+use tokio::sync::watch;
+
+/// Services of another class belong to others.
+const CLASS: &str = "skep.io/load-balancer";
+
+/// `None` until the kernel has all Services.
+pub(crate) type Addresses = Option<BTreeSet<IpAddr>>;
+
+/// Follows the Services of type LoadBalancer.
+#[derive(Default)]
+pub(crate) struct LoadBalancers {
+    services: BTreeMap<ObjectName, Balanced>,
+    /// Those of a list in progress.
+    listed: BTreeMap<ObjectName, Balanced>,
+    /// Services with `externalTrafficPolicy: Local` and a ready endpoint on this node.
+    served_here: BTreeSet<ObjectName>,
+    is_changed: bool,
+    addresses: watch::Sender<Addresses>,
+}
+
+struct Balanced {
+    addresses: Vec<IpAddr>,
+    is_local: bool,
+}
+
+fn decode(service: &Service) -> Option<Balanced> {
+    let spec = service.spec.as_ref().filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))?;
+    let ingress = service.status.as_ref()?.load_balancer.as_ref()?.ingress.as_ref()?;
+    // A load balancer that is a proxy has its address itself.
+    let own = ingress.iter().filter(|one| one.ip_mode.as_deref() != Some("Proxy"));
+    spec.load_balancer_class.as_deref().is_none_or(|class| class == CLASS).then(|| Balanced {
+        addresses: own.filter_map(|one| one.ip.as_ref()?.parse().ok()).collect(),
+        is_local: spec.external_traffic_policy.as_deref() == Some("Local"),
+    })
+}
+
+impl LoadBalancers {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Addresses> {
+        self.addresses.subscribe()
+    }
+
+    pub(crate) fn observe(&mut self, event: &Event<Arc<Service>>) {
+        let name = |service: &Service| ObjectName {
+            namespace: service.namespace().unwrap_or_default(),
+            name: service.name_any(),
+        };
+        match event {
+            Event::Init => self.listed.clear(),
+            Event::InitApply(service) => self.listed.extend(decode(service).map(|one| (name(service), one))),
+            Event::InitDone => (self.services, self.is_changed) = (std::mem::take(&mut self.listed), true),
+            Event::Apply(service) | Event::Delete(service) => {
+                let new = decode(service).filter(|_| matches!(event, Event::Apply(_)));
+                self.is_changed |= self.services.remove(&name(service)).is_some() || new.is_some();
+                self.services.extend(new.map(|one| (name(service), one)));
+            }
+        }
+    }
+
+    pub(crate) fn set_health(&mut self, service: &ObjectName, check: Option<HealthCheck>) {
+        self.is_changed |= match check.is_some_and(|check| check.local > 0) {
+            true => self.served_here.insert(service.clone()),
+            false => self.served_here.remove(service),
+        };
+    }
+
+    /// Call it when the kernel has the Services: packets come at once.
+    pub(crate) fn publish(&mut self) {
+        if std::mem::take(&mut self.is_changed) {
+            let served = self.services.iter().filter(|(name, one)| !one.is_local || self.served_here.contains(name));
+            self.addresses.send_replace(Some(served.flat_map(|(_, one)| one.addresses.clone()).collect()));
+        }
+    }
+}
