@@ -157,11 +157,19 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
                 .map(|()| ExitCode::SUCCESS)
         }
         Verb::Snapshot(Snapshot::Status { file }) => {
+            warn_without_hash(file);
             let summary = snapshot::status(file).with_context(|| format!("read {}", file.display()))?;
             Printer::new_plain(args.output).one(&SnapshotRow::from(summary), snapshot_text)
         }
         Verb::Snapshot(Snapshot::Restore { file, keep_revision }) => {
+            warn_without_hash(file);
             skep_server::restore_store(file, &state_dir, *keep_revision)?;
+            if !state_dir.join("pki").exists() {
+                eprintln!(
+                    "warning: copy the cluster's pki/ to {} first, or Secrets cannot be read",
+                    state_dir.display()
+                );
+            }
             println!("restored to {}: start `skep server --state-dir {0}`", state_dir.display());
             Ok(ExitCode::SUCCESS)
         }
@@ -246,6 +254,12 @@ struct SnapshotRow {
     revision: u64,
     total_keys: u64,
     size_bytes: u64,
+}
+
+fn warn_without_hash(file: &std::path::Path) {
+    if file.metadata().is_ok_and(|held| !snapshot::has_hash(held.len())) {
+        eprintln!("warning: {} has no hash at its end, so damage may go unnoticed", file.display());
+    }
 }
 
 impl From<snapshot::Summary> for SnapshotRow {

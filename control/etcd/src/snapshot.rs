@@ -247,11 +247,17 @@ pub fn records(path: &Path, visit: &mut dyn FnMut(Position, &Record) -> io::Resu
     Ok(header)
 }
 
-/// Opens a snapshot, and checks its hash if it has one. A copy of an etcd's own file has none.
+/// Whether a snapshot of so many bytes ends in a hash. A copy of an etcd's own file has none.
+#[must_use]
+pub fn has_hash(len: u64) -> bool {
+    len % BLOCK_LEN == HASH_LEN
+}
+
+/// Opens a snapshot, and checks its hash if it has one.
 fn open(path: &Path) -> io::Result<bolt::Reader> {
     let mut file = File::open(path)?;
     let len = file.metadata()?.len();
-    if len % BLOCK_LEN == HASH_LEN {
+    if has_hash(len) {
         let (hash, _) = hash(&mut file, len - HASH_LEN)?;
         let mut given = [0; 32];
         file.seek(SeekFrom::Start(len - HASH_LEN))?;

@@ -73,7 +73,8 @@ impl Store {
     /// replace a member, add the new one first, and wait until it votes.
     ///
     /// # Errors
-    /// It is the only voter ([`StoreError::Invalid`]), or the cluster has no leader or no majority.
+    /// No majority of the other voters answers ([`StoreError::Invalid`]), or the cluster has no
+    /// leader or no majority.
     pub async fn remove_member(&self, id: NodeId) -> Result<(), StoreError> {
         self.change(Change::Remove(id)).await
     }
@@ -182,6 +183,10 @@ impl Running {
             Change::Remove(id) if membership.voter_ids().eq([id]) => {
                 return Err(Failure::Final(StoreError::Invalid { reason: format!("member {id} is the only voter") }));
             }
+            Change::Remove(id) if !self.has_majority_without(id, membership.voter_ids()).await => {
+                let reason = format!("without member {id}, no majority would answer: first remove those that do not");
+                return Err(Failure::Final(StoreError::Invalid { reason }));
+            }
             Change::Remove(id) if id == self.node_id => {
                 self.hand_over(None).await?;
                 return Err(Failure::Retry("another member leads now".to_owned()));
@@ -190,6 +195,12 @@ impl Running {
         };
         tracing::info!(member = id, ?changes, "the members of the store change");
         self.change_membership(changes).await
+    }
+
+    /// A removal needs a majority of those that stay. Once begun, it cannot be taken back.
+    async fn has_majority_without(&self, leaving: NodeId, voters: impl Iterator<Item = NodeId>) -> bool {
+        let answers = join_all(voters.filter(|id| *id != leaving).map(|id| self.applied(id))).await;
+        2 * answers.iter().flatten().count() > answers.len()
     }
 
     async fn change_membership(&self, changes: ChangeMembers<NodeId, BasicNode>) -> Result<Done, Failure> {

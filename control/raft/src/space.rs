@@ -9,8 +9,8 @@ use skep_store::StoreError;
 
 use crate::store::TXN_BYTES_MAX;
 
-/// Keeps enough space free for the database itself: memtables and a compaction. A snapshot may use a
-/// quarter of this reserve.
+/// Keeps enough space free for the database itself: memtables and a compaction. A snapshot may use
+/// a quarter of this reserve.
 pub(crate) struct Space {
     dir: PathBuf,
     reserve_bytes: u64,

@@ -334,7 +334,9 @@ impl Inner {
     async fn remove(&self, id: &str) -> Result<Value, Refusal> {
         let store = self.store()?;
         let members = store.members().await.context("list the members of the store")?;
-        let member = members.iter().find(|member| member.id.to_string() == id).ok_or_else(|| {
+        // `skep store members` and etcdctl print it in hexadecimal.
+        let is_named = |member: &&skep_raft::Member| member.id.to_string() == id || format!("{:x}", member.id) == id;
+        let member = members.iter().find(is_named).ok_or_else(|| {
             let why = "there is none with this ID: `skep server list` shows them".to_owned();
             Refusal(StatusCode::NOT_FOUND, why)
         })?;
@@ -381,6 +383,10 @@ async fn check_access(caller: &Caller, path: &str, method: &Method) -> Result<()
     let answer: Value = serde_json::from_slice(&answer).unwrap_or_default();
     if answer.pointer("/status/allowed") == Some(&Value::Bool(true)) {
         return Ok(());
+    }
+    if answer["code"].as_u64().is_some_and(|code| code >= 500) {
+        let why = format!("your rights cannot be checked: {}", answer["message"].as_str().unwrap_or_default());
+        return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, why));
     }
     Err(Refusal(StatusCode::FORBIDDEN, format!("you may not {verb} {path}")))
 }

@@ -6,22 +6,27 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use skep_backup::Schedule;
 use skep_etcd::etcdserverpb::MemberAddRequest;
 use skep_etcd::etcdserverpb::cluster_client::ClusterClient;
 use skep_etcd::{Client, ClientOptions, Credentials};
 use skep_raft::{Compactor, Retention, Store};
-use skep_store::Storage;
+use skep_store::{Compare, CompareOp, CompareTarget, Op, Storage, Txn};
 use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::pki::{self, Authority};
-use crate::{FOUNDER, membership};
+use crate::{FOUNDER, discovery, membership};
 
 /// Added to the revision of a restored store. More than any cluster has written since the snapshot.
 const REVISIONS_SKIPPED: u64 = 1_000_000_000;
+
+/// In an etcd outside: the hash of the authority of the cluster that it belongs to.
+const OWNER_KEY: &str = "/skep/authority";
+/// In the state directory of a server that has used an etcd outside.
+const OUTSIDE_FILE: &str = "store-is-outside";
 
 /// Where a cluster's state is.
 #[derive(Debug)]
@@ -74,6 +79,12 @@ impl ClusterStore {
     ) -> Result<ClusterStore> {
         match options {
             StoreOptions::Embedded(options) => {
+                let outside = state_dir.join(OUTSIDE_FILE);
+                ensure!(
+                    !outside.exists() || state_dir.join("store").exists(),
+                    "this cluster's state is in an etcd: give --store at each start, or remove {} to start empty",
+                    outside.display()
+                );
                 let store = open(&options, peer, state_dir).await?;
                 serve(&store, options, state_dir, tasks, stop).await?;
                 tasks.spawn(compact(store.clone(), Retention::default(), stop.clone()));
@@ -82,6 +93,7 @@ impl ClusterStore {
             StoreOptions::Etcd { client, compact: compacts } => {
                 let store = Client::new(&client)?;
                 store.ready().await;
+                claim(&store, state_dir).await?;
                 if compacts {
                     tasks.spawn(compact(store.clone(), Retention::default(), stop.clone()));
                 }
@@ -103,6 +115,28 @@ impl ClusterStore {
             ClusterStore::Etcd(_) => Ok(()),
         }
     }
+}
+
+/// Makes sure that only servers with the same keys use an etcd. Others could not read its Secrets.
+async fn claim(store: &impl Storage, state_dir: &Path) -> Result<()> {
+    let own = discovery::authority_hash(Authority::open(&state_dir.join("pki"))?.certificate_pem())?;
+    let when = |target, success| Txn {
+        compare: vec![Compare { key: OWNER_KEY.into(), target, op: CompareOp::Equal }],
+        success,
+        failure: Vec::new(),
+    };
+    let put = Op::Put { key: OWNER_KEY.into(), value: own.clone().into(), lease: 0 };
+    let is_own = when(CompareTarget::Value(own.into()), Vec::new());
+    // The last one is for a server with the same keys that was faster.
+    for attempt in [is_own.clone(), when(CompareTarget::Version(0), vec![put]), is_own] {
+        if store.txn(attempt).await.context("ask the etcd whose it is")?.succeeded {
+            return std::fs::write(state_dir.join(OUTSIDE_FILE), "").context("record that the store is outside");
+        }
+    }
+    bail!(
+        "the etcd belongs to a cluster with other keys: remove {} and use --join, or copy that cluster's pki/ there",
+        state_dir.display()
+    )
 }
 
 /// Settings of a store without a control plane.
@@ -311,7 +345,7 @@ async fn compact(store: impl Storage, retention: Retention, stop: CancellationTo
 #[allow(clippy::unwrap_used)]
 mod tests {
     use skep_backup::Place;
-    use skep_store::{Op, Range, Txn};
+    use skep_store::Range;
 
     use super::*;
 
@@ -335,6 +369,19 @@ mod tests {
 
     fn put(key: &'static str) -> Txn {
         Txn { success: vec![Op::Put { key: key.into(), value: "v".into(), lease: 0 }], ..Txn::default() }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_etcd_and_its_servers_stay_together() {
+        let [etcd, first, stranger] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let (client, stop) = serve(etcd.path(), None).await;
+        claim(&client, first.path()).await.unwrap();
+        assert!(claim(&client, stranger.path()).await.unwrap_err().to_string().contains("--join"));
+        claim(&client, first.path()).await.unwrap();
+        let (mut tasks, never) = (JoinSet::new(), CancellationToken::new());
+        let empty = ClusterStore::open(StoreOptions::default(), None, first.path(), &mut tasks, &never).await;
+        assert!(empty.is_err_and(|error| error.to_string().contains("--store")));
+        stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -147,7 +147,7 @@ impl XdpFrame {
         true
     }
 
-    /// Bytes in the frame's first buffer. Packets whose headers go beyond it are for the tc programs.
+    /// Bytes in the frame's first buffer. Packets whose headers go beyond it are left to tc.
     #[inline(always)]
     fn at<const N: usize>(&self, offset: usize) -> Option<*mut [u8; N]> {
         let ctx = XdpContext::new(self.0);

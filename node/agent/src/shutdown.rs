@@ -32,6 +32,8 @@ pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: Cancella
     let shutdown = async {
         begin.cancelled().await;
         context.recorder.node(&context.options.node_name, "Shutdown", "Shutdown manager detected shutdown event");
+        // An agent that has only just started does not know its pods yet.
+        let _either = tokio::time::timeout(REPORT, pods.listed.cancelled()).await;
         let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
         for (index, grace) in stages.values().enumerate() {
             let next = stages.keys().nth(index + 1);

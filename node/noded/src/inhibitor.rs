@@ -55,6 +55,6 @@ impl Inhibitor {
             }
             tracing::warn!("the inhibitor lock is lost: a shutdown will not wait for pods");
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 }

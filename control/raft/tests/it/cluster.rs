@@ -245,6 +245,20 @@ async fn a_store_that_was_alone_becomes_the_first_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_removal_that_would_lose_the_majority_is_refused() {
+    let mut fleet = Fleet::calm(3).await;
+    let (leader, _) = fleet.leader().await;
+    let (dead, follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    fleet.kill(dead);
+    for alive in [leader, follower] {
+        let refused = fleet.store(leader).remove_member(alive).await;
+        assert!(matches!(refused, Err(StoreError::Invalid { .. })), "{refused:?}");
+    }
+    fleet.store(leader).remove_member(dead).await.unwrap();
+    fleet.store(follower).txn(put("a", "1")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn clients_without_a_certificate_are_refused() {
     let fleet = Fleet::new(1).await;
     let pki = Pki::read(fleet.dir.path());

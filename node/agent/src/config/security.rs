@@ -50,7 +50,8 @@ pub(crate) fn forbidden_sysctl(spec: &PodSpec, allowed: &[String]) -> Option<Str
         };
         let allows = |rule: &String| rule.strip_suffix('*').map_or(*rule == name, |prefix| name.starts_with(prefix));
         let is_namespaced = NAMESPACED_SYSCTLS.iter().any(|prefix| name.starts_with(prefix));
-        if !SAFE_SYSCTLS.contains(&name.as_str()) && !(is_namespaced && allowed.iter().any(allows)) {
+        let is_allowed = SAFE_SYSCTLS.contains(&name.as_str()) || (is_namespaced && allowed.iter().any(allows));
+        if !is_allowed {
             Some(format!("{name:?} not allowlisted"))
         } else if shared == Some(true) {
             Some(format!("{name:?} not allowed with host {namespace} enabled"))

@@ -32,6 +32,8 @@ const ORPHAN_GRACE_S: i64 = 1;
 pub(crate) struct PodWorkers {
     context: SharedContext,
     handles: Arc<Mutex<BTreeMap<String, Handle>>>,
+    /// Cancelled when the first list of the API has arrived.
+    pub(crate) listed: CancellationToken,
 }
 
 struct Handle {
@@ -54,7 +56,7 @@ pub(crate) struct Eviction {
 
 impl PodWorkers {
     pub(crate) fn new(context: SharedContext) -> Self {
-        Self { context, handles: Arc::default() }
+        Self { context, handles: Arc::default(), listed: CancellationToken::new() }
     }
 
     /// The pods, as the API last sent them.
@@ -109,7 +111,6 @@ impl PodWorkers {
         pacer.spawn(pace(self.context.cri.clone(), Arc::clone(&relist_due)));
         let mut fingerprints: BTreeMap<PodKey, u64> = BTreeMap::new();
         let mut listing: Option<Vec<Arc<Pod>>> = None;
-        let mut synced = false;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -122,10 +123,10 @@ impl PodWorkers {
                     },
                     Some(Event::InitDone) => {
                         self.replace(&mut workers, listing.take().unwrap_or_default());
-                        if !synced {
+                        if !self.listed.is_cancelled() {
                             self.remove_orphaned_dirs(&mut workers);
                         }
-                        synced = true;
+                        self.listed.cancel();
                         // Only now can orphans be recognised, so every pod in the runtime is
                         // compared again.
                         fingerprints.clear();
@@ -151,7 +152,7 @@ impl PodWorkers {
                     self.sync_static(&mut workers, manifests.pods());
                     match relist(&self.context.cri).await {
                         Ok(now) => {
-                            self.sync_runtime(&mut workers, &fingerprints, &now, synced);
+                            self.sync_runtime(&mut workers, &fingerprints, &now);
                             fingerprints = now;
                         }
                         Err(error) => tracing::debug!(%error, "the runtime did not list its pods"),
@@ -263,19 +264,13 @@ impl PodWorkers {
 
     /// Wakes the workers of pods that changed in the runtime. Pods that the API does not know get a
     /// worker that ends them.
-    fn sync_runtime(
-        &self,
-        workers: &mut JoinSet<String>,
-        before: &BTreeMap<PodKey, u64>,
-        now: &BTreeMap<PodKey, u64>,
-        synced: bool,
-    ) {
+    fn sync_runtime(&self, workers: &mut JoinSet<String>, before: &BTreeMap<PodKey, u64>, now: &BTreeMap<PodKey, u64>) {
         for key in before.keys().chain(now.keys()).filter(|key| before.get(key) != now.get(key)) {
             if let Some(handle) = self.lock().get(&key.uid) {
                 handle.wake.notify_one();
                 continue;
             }
-            if synced && now.contains_key(key) {
+            if self.listed.is_cancelled() && now.contains_key(key) {
                 tracing::info!(pod = %key, uid = key.uid, "the API has no such pod; stopping it");
                 self.update(workers, Desired::Gone(Arc::new(orphan(key))), false);
             }

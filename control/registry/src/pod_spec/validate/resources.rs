@@ -47,7 +47,7 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, resources: &Resourc
     }
 }
 
-/// Validates `resources` of the pod at `spec_path`: they must have room for those of its containers.
+/// Validates `resources` of the pod at `spec_path`: they must have room for its containers'.
 pub(super) fn validate_pod_level(errors: &mut Errors, spec_path: &Path<'_>, spec: &PodSpec) {
     let Some(own) = &spec.resources else { return };
     let path = spec_path.child("resources");
