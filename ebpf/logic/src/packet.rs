@@ -31,12 +31,6 @@ pub trait Packet {
     /// Reads the bytes at an offset into `into`; `false` if the packet is too short.
     fn read<const N: usize>(&self, offset: usize, into: &mut [u8; N]) -> bool;
 
-    /// Reads the first bytes. Implementations may have a faster way.
-    #[inline(always)]
-    fn read_headers(&self, into: &mut [u8; HEADERS_LEN]) -> bool {
-        self.read(0, into)
-    }
-
     /// `N` bytes at an offset; `None` if the packet is too short.
     #[inline(always)]
     fn load<const N: usize>(&self, offset: usize) -> Option<[u8; N]> {
@@ -148,7 +142,7 @@ impl Frame {
     /// As for [`Frame::parse`].
     #[inline(always)]
     pub fn read<P: Packet + ?Sized>(&mut self, packet: &P) -> Result<bool, Malformed> {
-        if !packet.read_headers(&mut self.raw) {
+        if !packet.read(0, &mut self.raw) {
             return match packet.load::<2>(ETH_LEN - 2) {
                 Some(ETHERTYPE_IPV4 | ETHERTYPE_IPV6) => Err(Malformed),
                 _ => Ok(false),

@@ -2,7 +2,7 @@
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_skb_load_bytes, programs::TcContext};
 use skep_abi::Mac;
-use skep_logic::{ETH_LEN, Frame, HEADERS_LEN, Malformed, Packet};
+use skep_logic::{ETH_LEN, Frame, Malformed, Packet};
 
 use crate::checked::{MALFORMED, arguments, code, verdict};
 use crate::maps::FRAME;
@@ -17,37 +17,6 @@ const TRANSPORT_V4: usize = ETH_LEN + 20;
 /// Offset of the transport header after an IPv6 header without extensions.
 const TRANSPORT_V6: usize = ETH_LEN + 40;
 
-/// Headers that begin later are not accessed in place.
-const OFFSET_MAX: usize = 255;
-
-/// The bytes at an offset of the packet's linear part, which is from `data` to `end`.
-#[inline(always)]
-pub(crate) fn in_place<const N: usize>(data: usize, end: usize, offset: usize) -> Option<*mut [u8; N]> {
-    if offset > OFFSET_MAX {
-        return None;
-    }
-    let at = data + offset;
-    (at + N <= end).then_some(at as *mut [u8; N])
-}
-
-/// Copies headers between a packet and a map in words. The compiler would take them byte by byte.
-///
-/// # Safety
-/// Both are valid, and neither is on the stack: there, the verifier demands alignment.
-#[inline(always)]
-pub(crate) unsafe fn copy_words<const N: usize>(from: *const [u8; N], to: *mut [u8; N]) {
-    const { assert!(N % 2 == 0) };
-    // SAFETY: all offsets are below `N`.
-    unsafe {
-        for word in 0..N / 8 {
-            to.cast::<u64>().add(word).write_volatile(from.cast::<u64>().add(word).read_volatile());
-        }
-        for half in N / 8 * 4..N / 2 {
-            to.cast::<u16>().add(half).write_volatile(from.cast::<u16>().add(half).read_volatile());
-        }
-    }
-}
-
 /// A socket buffer at a tc hook.
 pub struct Skb(pub(crate) TcContext);
 
@@ -59,20 +28,12 @@ impl Packet for Skb {
         unsafe { bpf_skb_load_bytes(self.0.skb.skb.cast(), offset as u32, into.as_mut_ptr().cast(), N as u32) == 0 }
     }
 
-    #[inline(always)]
-    fn read_headers(&self, into: &mut [u8; HEADERS_LEN]) -> bool {
-        let Some(head) = in_place(self.0.data(), self.0.data_end(), 0) else { return self.read(0, into) };
-        // SAFETY: the bytes are within the packet, and frames are in a map.
-        unsafe { copy_words(head, into) };
-        true
-    }
-
     /// Reads nearly all transport headers without a call.
     #[inline(always)]
     fn peek<const N: usize>(&self, offset: usize) -> Option<[u8; N]> {
         let found = match offset {
-            TRANSPORT_V4 => self.in_head(TRANSPORT_V4),
-            TRANSPORT_V6 => self.in_head(TRANSPORT_V6),
+            TRANSPORT_V4 => self.in_head::<TRANSPORT_V4, N>(),
+            TRANSPORT_V6 => self.in_head::<TRANSPORT_V6, N>(),
             _ => None,
         };
         found.or_else(|| self.load(offset))
@@ -96,9 +57,13 @@ impl Skb {
 
     /// Bytes at a fixed offset, if they are in the linear part of the buffer.
     #[inline(always)]
-    fn in_head<const N: usize>(&self, offset: usize) -> Option<[u8; N]> {
+    fn in_head<const AT: usize, const N: usize>(&self) -> Option<[u8; N]> {
+        let (start, end) = (self.0.data(), self.0.data_end());
+        if start + AT + N > end {
+            return None;
+        }
         // SAFETY: the bytes are within the packet, which the verifier has checked too.
-        in_place(self.0.data(), self.0.data_end(), offset).map(|bytes| unsafe { *bytes })
+        Some(unsafe { *((start + AT) as *const [u8; N]) })
     }
 
     /// The context.

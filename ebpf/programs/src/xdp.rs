@@ -6,18 +6,17 @@
 
 use aya_ebpf::{
     bindings::{BPF_FIB_LOOKUP_OUTPUT, bpf_fib_lookup, xdp_action, xdp_md},
-    helpers::{bpf_xdp_get_buff_len, bpf_xdp_load_bytes},
+    helpers::{bpf_xdp_get_buff_len, bpf_xdp_load_bytes, bpf_xdp_store_bytes},
     programs::XdpContext,
 };
 use skep_abi::{Metric, NAT_ENDED, NAT_FORWARD, NAT_REVERSE, PROTO_TCP, SCOPE_EXTERNAL, SvcKey};
 use skep_logic::{
-    ETH_LEN, Frame, HEADERS_LEN, Malformed, NatTable as _, Packet, Previous, RELAY_V4_LEN, RELAY_V6_LEN, Relayed,
+    ETH_LEN, Frame, Malformed, NatTable as _, Packet, Previous, RELAY_V4_LEN, RELAY_V6_LEN, Relayed,
     changes_connection, find, is_fresh, is_in_place,
 };
 
 use crate::maps::{FRAME, REPLY, TRANSLATION};
 use crate::nat::Flows;
-use crate::packet::{copy_words, in_place};
 use crate::route::fib_lookup;
 use crate::scratch::Translation;
 use crate::{Kernel, config, count};
@@ -41,18 +40,6 @@ impl Packet for XdpFrame {
         // SAFETY: the context is valid for the whole program, and `into` for the `N` bytes that the
         // helper writes.
         unsafe { bpf_xdp_load_bytes(self.0, offset as u32, into.as_mut_ptr().cast(), N as u32) == 0 }
-    }
-
-    #[inline(always)]
-    fn peek<const N: usize>(&self, offset: usize) -> Option<[u8; N]> {
-        // SAFETY: the bytes are within the packet, which the verifier has checked too.
-        self.at(offset).map(|bytes| unsafe { *bytes })
-    }
-
-    #[inline(always)]
-    fn read_headers(&self, into: &mut [u8; HEADERS_LEN]) -> bool {
-        // SAFETY: the bytes are within the packet, and frames are in a map.
-        self.at(0).map(|head| unsafe { copy_words(head, into) }).is_some()
     }
 }
 
@@ -81,7 +68,7 @@ impl XdpFrame {
         if !self.is_relayed(translation) {
             return Ok(false);
         }
-        let checksum = self.peek::<2>(packet.checksum_at()).ok_or(Malformed)?;
+        let checksum = self.load::<2>(packet.checksum_at()).ok_or(Malformed)?;
         Ok(!packet.is_partial(checksum) && self.send(frame, &packet, translation, checksum))
     }
 
@@ -127,31 +114,21 @@ impl XdpFrame {
         if !packet.write(flow, fib.dmac, fib.smac, head) {
             return false;
         }
-        let Some(checksum_at) = self.at(packet.checksum_at()) else { return false };
-        if !(if frame.ip.v4 { self.store::<RELAY_V4_LEN>(head) } else { self.store::<RELAY_V6_LEN>(head) }) {
+        let head_len = if frame.ip.v4 { RELAY_V4_LEN } else { RELAY_V6_LEN };
+        if !self.store(0, head, head_len) || !self.store(packet.checksum_at(), &packet.checksum(flow, checksum), 2) {
             return false;
         }
-        // SAFETY: the bytes are within the packet, which the verifier has checked too.
-        unsafe { *checksum_at = packet.checksum(flow, checksum) };
         count(if key.dir == NAT_FORWARD { Metric::NodePortForward } else { Metric::NodePortReverse }, len);
         count(Metric::XdpForward, len);
         true
     }
 
-    /// Replaces the first `N` bytes of the packet by those of a map; `false` if it is too short.
+    /// Writes bytes into the packet; `false` if it is too short.
     #[inline(always)]
-    fn store<const N: usize>(&self, bytes: &[u8]) -> bool {
-        let (Some(at), Some(bytes)) = (self.at::<N>(0), bytes.first_chunk()) else { return false };
-        // SAFETY: the bytes are within the packet, which the verifier has checked too.
-        unsafe { copy_words(bytes, at) };
-        true
-    }
-
-    /// Bytes in the frame's first buffer. Packets whose headers go beyond it are left to tc.
-    #[inline(always)]
-    fn at<const N: usize>(&self, offset: usize) -> Option<*mut [u8; N]> {
-        let ctx = XdpContext::new(self.0);
-        in_place(ctx.data(), ctx.data_end(), offset)
+    fn store<const N: usize>(&self, offset: usize, bytes: &[u8; N], len: usize) -> bool {
+        let len = if len > N { N } else { len };
+        // SAFETY: the context is valid for the whole program, and `bytes` has at least `len` bytes.
+        unsafe { bpf_xdp_store_bytes(self.0, offset as u32, bytes.as_ptr().cast_mut().cast(), len as u32) == 0 }
     }
 
     #[inline(always)]

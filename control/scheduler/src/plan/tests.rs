@@ -63,7 +63,7 @@ fn ports_and_disks_are_kept_apart() {
 
 #[test]
 fn selectors_names_features_and_affinity() {
-    let features = json!({"status": {"declaredFeatures": ["UserNamespacesHostNetworkSupport"]}});
+    let features = json!({"status": {"declaredFeatures": ["RestartAllContainersOnContainerExits"]}});
     let snapshot = cluster(&[("a", "4", Value::Null), ("b", "4", features)]);
     let affinity =
         |term: Value| json!({"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}});
@@ -77,7 +77,7 @@ fn selectors_names_features_and_affinity() {
         ("b", required(not_a.clone())),
         ("b", required(json!({"matchFields": [named("b")]}))),
         ("b", json!({"affinity": {"nodeAffinity": preferred}})),
-        ("b", json!({"hostNetwork": true, "hostUsers": false})),
+        ("b", json!({"initContainers": [{"name": "i", "restartPolicyRules": [{"action": "RestartAllContainers"}]}]})),
         (
             "0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector.",
             json!({"nodeSelector": {"zone": "x"}}),

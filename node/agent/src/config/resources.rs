@@ -283,7 +283,7 @@ mod tests {
 
     fn spec(resources: &[serde_json::Value]) -> PodSpec {
         let containers: Vec<_> =
-            resources.iter().map(|resources| json!({"name": "c", "resources": resources})).collect();
+            resources.iter().enumerate().map(|(n, own)| json!({"name": format!("c{n}"), "resources": own})).collect();
         serde_json::from_value(json!({"containers": containers})).unwrap()
     }
 

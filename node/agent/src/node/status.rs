@@ -257,6 +257,7 @@ impl StatusReporter {
             condition(type_, low, what[index], &format!("kubelet has {}", text[index]))
         };
         let [all, healthy] = self.context.devices.plugins.amounts();
+        let advertised = extended(self.node.status.as_ref().and_then(|held| held.capacity.as_ref()));
         let capacity = resources(options, machine, capacity(machine), machine.storage_bytes);
         NodeStatus {
             declared_features: Some(FEATURES.map(str::to_owned).to_vec()),
@@ -264,7 +265,7 @@ impl StatusReporter {
             features: health.features.clone(),
             addresses: Some(addresses(options)),
             capacity: Some(capacity.into_iter().chain(all).collect()),
-            allocatable: Some(allocatable(options, machine).into_iter().chain(healthy).collect()),
+            allocatable: Some(allocatable(options, machine).into_iter().chain(advertised).chain(healthy).collect()),
             conditions: Some(vec![
                 pressed(
                     "MemoryPressure",
@@ -314,6 +315,11 @@ impl StatusReporter {
         if status.volumes_in_use.is_none() {
             patch["status"]["volumesInUse"] = serde_json::Value::Null;
         }
+        for (name, _) in extended(self.node.status.as_ref().and_then(|held| held.allocatable.as_ref())) {
+            if status.allocatable.as_ref().is_some_and(|offered| !offered.contains_key(&name)) {
+                patch["status"]["allocatable"][name] = serde_json::Value::Null;
+            }
+        }
         // Addresses merge by type, but a dual-stack node has two of one type.
         if let Some(addresses) = patch.pointer_mut("/status/addresses").and_then(|list| list.as_array_mut()) {
             addresses.push(json!({"$patch": "replace"}));
@@ -321,6 +327,13 @@ impl StatusReporter {
         let patch = Patch::Strategic(patch);
         api.patch_status(&self.context.options.node_name, &PatchParams::default(), &patch).await
     }
+}
+
+/// Resources with a domain in their name. Pods get those that an administrator adds to `capacity`.
+fn extended(all: Option<&BTreeMap<String, Quantity>>) -> BTreeMap<String, Quantity> {
+    let mut all = all.cloned().unwrap_or_default();
+    all.retain(|name, _| name.contains('/'));
+    all
 }
 
 /// The node's addresses.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use skep_cri::v1;
 
 use super::PodKey;
-use super::runtime::Runtime;
+use super::runtime::{Runtime, Sandbox};
 use crate::context::SharedContext;
 use crate::{devices, log, volume};
 
@@ -61,6 +61,15 @@ pub(crate) async fn remove_sandbox(context: &SharedContext, id: &str) -> Result<
 pub(crate) async fn stop_sandbox(context: &SharedContext, id: &str) -> Result<(), String> {
     let stopped = context.cri.stop_pod_sandbox(v1::StopPodSandboxRequest { pod_sandbox_id: id.to_owned() }).await;
     ignore_missing(stopped.map(drop))
+}
+
+/// A sandbox whose process has died keeps its veth and its addresses until it is stopped.
+pub(crate) async fn disconnect(context: &SharedContext, dead: &[Sandbox]) {
+    for Sandbox { id, .. } in dead {
+        if let Err(error) = stop_sandbox(context, id).await {
+            tracing::warn!(sandbox = id, error, "a dead sandbox keeps its network until it is removed");
+        }
+    }
 }
 
 fn ignore_missing(answer: Result<(), skep_cri::Error>) -> Result<(), String> {

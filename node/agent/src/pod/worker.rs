@@ -383,7 +383,9 @@ impl Worker {
             match action {
                 Action::CreateSandbox { attempt } => {
                     self.applied().pod = pod.spec.as_ref().map(resources_of);
+                    let dead = runtime.sandboxes.clone();
                     self.spawn(SANDBOX, async move {
+                        cleanup::disconnect(&context, &dead).await;
                         let made = sandbox::create(context, pod, key, attempt).await;
                         made.err().map(|message| failure("FailedCreatePodSandBox", message, sandbox::retry_at()))
                     });
@@ -466,6 +468,7 @@ impl Worker {
         let done = if deleting {
             cleanup::remove_pod(&self.context, &self.key, self.pod.metadata.labels.as_ref(), runtime).await
         } else if !self.released {
+            cleanup::disconnect(&self.context, &runtime.sandboxes).await;
             cleanup::release_resources(&self.context, &self.key).await
         } else {
             Ok(())

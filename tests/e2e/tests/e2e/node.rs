@@ -60,12 +60,23 @@ fn pods_get_what_the_node_is_told_to_give() -> Result<()> {
     assert_eq!([&node["status"]["allocatable"]["pods"], &node["metadata"]["labels"]["team"]], ["30", "bees"]);
     assert!(node["spec"]["taints"].to_string().contains("bees"), "{node}");
 
+    advertised_resources(&test)?;
     mirror(&test)?;
     security(&test)?;
     shared_limits(&test)?;
     all_containers_restart(&test)?;
     user_namespaces(&test, node["status"]["runtimeHandlers"][0]["features"]["userNamespaces"] == true)?;
     if cpus > 1 { own_processors(&mut test) } else { Ok(()) }
+}
+
+fn advertised_resources(test: &TestCluster) -> Result<()> {
+    for amount in [Some("4"), None] {
+        let patch = json!({"status": {"capacity": {"example.com/dongle": amount}}}).to_string();
+        test.cluster.kubectl(&["patch", "node", NODE, "--subresource=status", "--type=merge", "-p", &patch])?;
+        let offered = ["node", NODE, "-o", r"jsonpath={.status.allocatable.example\.com/dongle}"];
+        test.wait_for(&offered, |found| found == amount.unwrap_or_default())?;
+    }
+    Ok(())
 }
 
 fn mirror(test: &TestCluster) -> Result<()> {

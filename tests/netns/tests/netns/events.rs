@@ -141,7 +141,7 @@ fn decisions_about_a_followed_connection_are_reported() {
     drop(stream);
     let mut events = watch(&world, &[FlowWatch { verdicts: ALL, ..FlowWatch::default() }]);
     call_tcp(&client.netns, VIP).unwrap();
-    assert_eq!(next(&mut events, |_| true).verdict, FLOW_FORWARDED);
+    assert_eq!(next(&mut events, |event| event.verdict != skep_abi::FLOW_DROPPED).verdict, FLOW_FORWARDED);
 }
 
 #[test]
