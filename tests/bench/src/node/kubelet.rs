@@ -15,8 +15,14 @@ pub(super) const NODE: &str = "kubelet";
 const WITHIN: Duration = Duration::from_secs(60);
 
 /// A kubelet sets sysctls of the whole machine, and writes to places that no option changes.
-const CONFINED: &str = "mount -o bind,ro /proc/sys /proc/sys && mount -t tmpfs none /var/log && \
-                        mkdir -p /var/lib/kubelet && mount -t tmpfs none /var/lib/kubelet && exec \"$@\"";
+const CONFINED: &str = r#"set -e
+mkdir -p /var/lib/kubelet
+mount -t tmpfs none /var/lib/kubelet
+mount -t tmpfs none /var/log
+mount -o bind,ro /proc/sys /proc/sys
+echo 0 > sysctl
+for name in kernel/panic kernel/panic_on_oops vm/overcommit_memory; do mount --bind sysctl /proc/sys/$name; done
+exec "$@""#;
 
 pub(super) struct Kubelet {
     process: Process,
@@ -56,6 +62,7 @@ impl Kubelet {
         let mut command = fleet.on_node(super::NODE, "unshare")?;
         command.args(["--mount", "sh", "-c", CONFINED, "sh"]).arg(std::path::absolute(program)?).current_dir(&dir);
         command.args(["--config=config.json", "--kubeconfig=kubeconfig", "--hostname-override", NODE]);
+        command.arg(format!("--node-ip={}", fleet.address(super::NODE)?));
         command.args(["--root-dir", &at("peer/kubelet"), "--cert-dir", &at("peer/pki")]);
         let process = Process::spawn(command.stderr(fs::File::create(dir.join("log"))?), WITHIN)?;
         let is_ready = || fleet.kubectl(&["wait", "--for=condition=Ready", "--timeout=1s", "node", NODE]).is_ok();
