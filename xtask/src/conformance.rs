@@ -66,6 +66,10 @@ pub(crate) struct Args {
     /// How many tests run at once. Those marked [Serial] run one by one in a cluster of their own.
     #[arg(long, default_value_t = 6)]
     jobs: usize,
+    /// The nodes of the cluster in which tests run at once. Each has all of this machine's processors
+    /// as its capacity, and a test of autoscaling requests 2.5.
+    #[arg(long, default_value_t = 2)]
+    nodes: u8,
     /// The time limit of a test. Some wait ten minutes for a pod that must not start.
     #[arg(long, value_name = "SECONDS", default_value_t = 900)]
     limit: u64,
@@ -164,8 +168,8 @@ fn run_tests(args: &Args, suite: &Suite, folder: &Path, mut names: Vec<String>, 
         record: Mutex::new(record),
     };
     thread::scope(|scope| {
-        let alone = scope.spawn(|| run.in_cluster(SERIAL_CLUSTER, &artifacts, &run.alone, 1));
-        let together = run.in_cluster(CLUSTER, &artifacts, &run.together, run.jobs);
+        let alone = scope.spawn(|| run.in_cluster(SERIAL_CLUSTER, &artifacts, &run.alone, 1, 2));
+        let together = run.in_cluster(CLUSTER, &artifacts, &run.together, run.jobs, args.nodes);
         together.and(alone.join().unwrap_or_else(|cause| panic::resume_unwind(cause)))
     })?;
     Ok(run.record.into_inner().unwrap_or_else(PoisonError::into_inner))
@@ -173,13 +177,13 @@ fn run_tests(args: &Args, suite: &Suite, folder: &Path, mut names: Vec<String>, 
 
 impl Run<'_> {
     /// Runs tests in a new cluster, some at once, until all have run or Ctrl-C asks for the end.
-    fn in_cluster(&self, name: &str, artifacts: &Artifacts, tests: &[String], jobs: usize) -> Result<()> {
+    fn in_cluster(&self, name: &str, artifacts: &Artifacts, tests: &[String], jobs: usize, nodes: u8) -> Result<()> {
         if tests.is_empty() {
             return Ok(());
         }
         // Tests of RuntimeClasses expect this handler.
-        let options =
-            Options { node_args: vec!["--runtime-handler=test-handler=runc".to_owned()], ..Options::default() };
+        let node_args = vec!["--runtime-handler=test-handler=runc".to_owned()];
+        let options = Options { nodes, node_args, ..Options::default() };
         let cluster = step(&format!("start the cluster {name}"), || Fleet::start(name, artifacts, options))?;
         let roomy = ["wait", "nodes", "--all", "--for=condition=DiskPressure=false", "--timeout=10s"];
         cluster.kubectl(&roomy).context("the disk of /var/lib/skep is nearly full, so that nodes take no pods")?;
