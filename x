@@ -27,8 +27,9 @@ musl-tools"
 conformance_packages="curl bind9-dnsutils netcat-openbsd openssl wget"
 # To build the eBPF programs from their source. The repository holds them built.
 ebpf_packages="rustc-web cargo-web libstd-rust-web-dev-bpf llvm-22-dev libpolly-22-dev"
-# To click through the dashboard. Other hosts may have their own, or skip that test.
-browser_packages="chromium chromium-driver"
+# To click through the dashboard; to boot a machine in namespaces. Other hosts may skip these tests.
+ci_packages="chromium chromium-driver
+systemd dbus-daemon dbus-system-bus-common crun"
 
 installed() { [ "$(dpkg-query -W -f='${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }
 
@@ -54,7 +55,7 @@ install_bpf_linker() {
 # CI holds the built eBPF programs against their source.
 case "${1:-help}${CI:+-ci}" in ebpf* | test-ci) builds_ebpf=yes ;; *) builds_ebpf= ;; esac
 [ "${1:-}" != conformance ] || packages="$packages $conformance_packages"
-[ "${1:-}${CI:+-ci}" != test-ci ] || packages="$packages $browser_packages"
+[ "${1:-}${CI:+-ci}" != test-ci ] || packages="$packages $ci_packages"
 
 case "${1:-help}" in
 help | --help | -h) ;;

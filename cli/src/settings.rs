@@ -454,6 +454,7 @@ impl Node {
             shutdown_stages: self.kubelet.shutdown_stages()?,
             labels: self.kubelet.labels(),
             register_taints: self.kubelet.register_with_taints.clone(),
+            cgroup_driver: self.kubelet.cgroup_driver(),
             outside_runtime: self.kubelet.outside_runtime(),
             registry_mirrors: self.kubelet.registry_mirrors.clone(),
             runtime_handlers: self.kubelet.runtime_handlers.iter().cloned().collect(),

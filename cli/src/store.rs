@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
 use serde::Serialize;
 use skep_backup::{Place, Schedule};
@@ -196,7 +196,13 @@ async fn ask(args: Args, state_dir: PathBuf) -> Result<ExitCode> {
     let credentials = Credentials { ca: args.cacert, identity: args.cert.zip(args.key) };
     let mut endpoints = args.endpoints;
     if endpoints.is_empty() {
-        endpoints.push(format!("unix://{}", store_socket(&state_dir).display()));
+        let socket = store_socket(&state_dir);
+        ensure!(
+            socket.exists(),
+            "there is no {}: start the server; or, if its store is outside, pass --endpoints and the certificates",
+            socket.display()
+        );
+        endpoints.push(format!("unix://{}", socket.display()));
     }
     let members = endpoints.into_iter().map(|endpoint| {
         let channel = skep_etcd::connect(&endpoint, &credentials)?;

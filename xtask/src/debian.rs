@@ -27,6 +27,8 @@ const RECIPES: [Recipe; 5] = [
     Recipe { name: "docker.io/library/debian-registry:2", packages: &["docker-registry"] },
 ];
 
+const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
+
 const PATH: &str = "PATH=/usr/lib/postgresql/15/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// What the packages' installation scripts would create: users, of which no package contains a
@@ -72,14 +74,51 @@ pub(crate) fn etcd() -> Result<PathBuf> {
     Ok(programs)
 }
 
-/// Returns a root directory with the router BIRD and all that it needs.
-pub(crate) fn bird() -> Result<PathBuf> {
-    let root = paths::cache().join("tools/bird");
+/// Returns the folder with containerd 2, which only Debian's next release has: the one in
+/// `SKEP_CONTAINERD`, or that of `unstable`.
+pub(crate) fn containerd() -> Result<PathBuf> {
+    if let Some(programs) = std::env::var_os("SKEP_CONTAINERD") {
+        return Ok(std::path::absolute(programs)?);
+    }
+    let folder = paths::cache().join("tools/containerd");
+    if !folder.exists() {
+        let work = tempfile::tempdir_in(paths::cache())?;
+        let site = read(Command::new("apt-get").args([
+            "indextargets",
+            "--format=$(SITE)",
+            "Origin: Debian",
+            "Label: Debian",
+        ]))?;
+        let site = site.lines().next().context("apt has no source of Debian")?;
+        fs::write(work.path().join("sources.list"), format!("deb [signed-by={KEYRING}] {site} unstable main\n"))?;
+        fs::create_dir_all(work.path().join("lists/partial"))?;
+        for verb in [&["update"][..], &["download", "containerd"]] {
+            let mut apt = Command::new("apt-get");
+            for (option, file) in [
+                ("Etc::SourceList", "sources.list"),
+                ("Etc::SourceParts", "none"),
+                ("State::Lists", "lists"),
+                ("Cache", "."),
+            ] {
+                apt.arg(format!("-oDir::{option}={}", work.path().join(file).display()));
+            }
+            run(apt.arg("-qq").args(verb).current_dir(work.path()))?;
+        }
+        run(Command::new("sh").args(["-c", "dpkg-deb --extract containerd_*.deb root"]).current_dir(work.path()))?;
+        fs::create_dir_all(paths::cache().join("tools"))?;
+        fs::rename(work.path().join("root/usr/bin"), &folder)?;
+    }
+    Ok(folder)
+}
+
+/// Returns a root directory with a package and all that it needs.
+pub(crate) fn root(package: &str) -> Result<PathBuf> {
+    let root = paths::cache().join("tools").join(package);
     if !root.exists() {
         let downloads = tempfile::tempdir_in(paths::cache())?;
-        download(&["bird2"], downloads.path())?;
+        download(&[package], downloads.path())?;
         let unpacked = downloads.path().join("root");
-        for archive in closure(&["bird2"])? {
+        for archive in closure(&[package])? {
             run(Command::new("dpkg-deb").arg("--extract").arg(downloads.path().join(archive)).arg(&unpacked))?;
         }
         fs::rename(unpacked, &root)?;

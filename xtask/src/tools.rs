@@ -48,8 +48,13 @@ pub(crate) fn variables() -> Vec<(&'static str, PathBuf)> {
     let tools =
         VARIABLES.iter().map(|(variable, tool, path)| (*variable, tool.folder().map(|folder| folder.join(path))));
     let mut variables = Vec::new();
-    let packages =
-        [("SKEP_APPLICATIONS", debian::archive()), ("SKEP_ETCD", debian::etcd()), ("SKEP_BIRD", debian::bird())];
+    let packages = [
+        ("SKEP_APPLICATIONS", debian::archive()),
+        ("SKEP_ETCD", debian::etcd()),
+        ("SKEP_CONTAINERD", debian::containerd()),
+        ("SKEP_BIRD", debian::root("bird2")),
+        ("SKEP_FRR", debian::root("frr")),
+    ];
     for (variable, path) in tools.chain(packages) {
         match path {
             Ok(path) => variables.push((variable, path)),

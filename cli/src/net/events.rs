@@ -12,8 +12,20 @@ use super::output::Printer;
 use super::source::Source;
 
 /// Maps that only the daemon writes. Those that programs write change with every connection.
-const MAPS: [&str; 10] =
-    ["SVC", "BACKENDS", "SOURCES", "ENDPOINTS", "IPCACHE", "NODE_ADDRS", "LINKS", "IDENTITIES", "BLOCKS", "POLICY"];
+const MAPS: [&str; 12] = [
+    "SVC",
+    "BACKENDS",
+    "SOURCES",
+    "ENDPOINTS",
+    "IPCACHE",
+    "NODE_ADDRS",
+    "LINKS",
+    "ANNOUNCED",
+    "EGRESS",
+    "IDENTITIES",
+    "BLOCKS",
+    "POLICY",
+];
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// A change of an element.

@@ -212,6 +212,7 @@ fn decision(event: &v1::FlowEvent) -> String {
         ("decided", "pod_to_tunnel") => "leaves through the tunnel".to_owned(),
         ("decided", "pod_to_stack") => "is left to the node's network stack".to_owned(),
         ("decided", "masquerade_forward") => "leaves the cluster with the node's address".to_owned(),
+        ("decided", "dsr_forward") => "goes unchanged to the node of its backend".to_owned(),
         ("forwarded", _) => match (event.latency_us, &event.service) {
             (Some(latency_us), _) => format!("established with {to} after {latency_us} µs"),
             (None, Some(service)) => format!("Service {service} sends it to {to}"),

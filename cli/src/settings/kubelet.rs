@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use skep_noded::{OutsideRuntime, Reserved, ResourceOptions, SecurityOptions};
+use skep_noded::{CgroupDriver, OutsideRuntime, Reserved, ResourceOptions, SecurityOptions};
 
 use super::duration;
 
@@ -47,6 +47,10 @@ pub(super) struct Kubelet {
     /// needs cgroup2.
     #[arg(long)]
     memory_qos: bool,
+    /// With systemd, pods are slices and containers are scopes of systemd. A runtime that runs
+    /// already must use the same driver. Drain the node before you change it.
+    #[arg(long, default_value = "cgroupfs", value_parser = ["cgroupfs", "systemd"], value_name = "DRIVER")]
+    cgroup_driver: String,
     /// The CRI socket of a runtime that runs already, e.g. unix:///run/containerd/containerd.sock.
     /// All its pods are this node's [default: the node runs a containerd of its own].
     #[arg(long, value_name = "SOCKET", value_parser = socket, conflicts_with_all = ["runtime_handlers", "registry_mirrors"])]
@@ -94,6 +98,10 @@ impl Kubelet {
     pub(super) fn outside_runtime(&self) -> Option<OutsideRuntime> {
         let (cni_bin_dir, cni_conf_dir) = (self.cni_bin_dir.clone(), self.cni_conf_dir.clone());
         Some(OutsideRuntime { socket: self.container_runtime_endpoint.clone()?, cni_bin_dir, cni_conf_dir })
+    }
+
+    pub(super) fn cgroup_driver(&self) -> CgroupDriver {
+        if self.cgroup_driver == CgroupDriver::Systemd.name() { CgroupDriver::Systemd } else { CgroupDriver::Cgroupfs }
     }
 
     pub(super) fn resources(&self) -> Result<ResourceOptions> {

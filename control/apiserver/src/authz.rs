@@ -19,6 +19,7 @@ pub use skep_rbac::Action;
 
 pub(crate) use self::escalation::check_grant;
 use self::node::Nodes;
+pub(crate) use self::node::is_own_lease;
 use self::order::Mode;
 pub(crate) use self::order::Order;
 use self::roles::Roles;

@@ -265,6 +265,8 @@ fn open(path: &Path) -> io::Result<bolt::Reader> {
         if hash != given {
             return Err(io::Error::new(ErrorKind::InvalidData, "the snapshot is damaged: its SHA-256 does not match"));
         }
+    } else if len % BLOCK_LEN != 0 {
+        return Err(invalid(&format!("none has {len} bytes; if it was one, its end is missing")));
     }
     bolt::Reader::new(file)
 }

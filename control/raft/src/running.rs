@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::error::{CheckIsLeaderError, ClientWriteError, RaftError};
 use openraft::storage::RaftLogStorage;
 use serde::de::DeserializeOwned;
 use skep_store::{LeaseOp, StoreError};
@@ -191,7 +191,12 @@ impl Running {
                     let least = if is_resumed { self.resumed.last_index } else { 0 };
                     Ok(Done { index: log_id.map_or(0, |log_id| log_id.index).max(least), response: Response::None })
                 }
-                Err(RaftError::APIError(error)) => Err(Failure::Retry(error.to_string())),
+                Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
+                    Err(Failure::Retry("the leader does not reach a majority of the members".to_owned()))
+                }
+                Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_))) => {
+                    Err(Failure::Retry("this member no longer leads".to_owned()))
+                }
                 Err(RaftError::Fatal(fatal)) => Err(Failure::Final(StoreError::Failed { reason: fatal.to_string() })),
             },
             Order::Change(change) => self.change(change).await,

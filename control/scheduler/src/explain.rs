@@ -84,7 +84,9 @@ pub async fn explain_pod(
         pods.get(namespace, name).with_context(|| format!("there is no pod {name} in the namespace {namespace}"))?;
     let profile = profile_of(&profiles, &pod).with_context(|| {
         let named = pod.spec.as_ref().and_then(|spec| spec.scheduler_name.as_deref()).unwrap_or_default();
-        format!("the configuration has no profile for the pod's schedulerName {named:?}")
+        format!(
+            "the configuration has no profile for the pod's schedulerName {named:?}: pass the servers' file as --config"
+        )
     })?;
     let (mut snapshot, mut budgets) = (Snapshot::default(), Budgets::default());
     for node in nodes.all() {

@@ -1,22 +1,40 @@
-//! The custom resources for the addresses of Services of type LoadBalancer.
+//! The custom resources for the addresses of Services of type LoadBalancer, and for egress addresses.
 
 use anyhow::{Context as _, Result};
 use kube::api::PostParams;
-use kube::{Api, Client};
+use kube::{Api, Client, ResourceExt as _};
+use serde_json::{Value, json};
 
 use crate::storage::unless_present;
 
-/// Creates the definitions of LoadBalancerIPPools and BGPPeers, unless the cluster has them.
+/// The definitions of what nodes follow. Their `nodeSelector` has only its description.
+const FOR_NODES: [&str; 3] =
+    [include_str!("bgp_peers.json"), include_str!("l2_announcements.json"), include_str!("egress_addresses.json")];
+
+/// Creates the definitions, unless the cluster has them.
 ///
 /// # Errors
 /// Errors of the API.
 pub(crate) async fn publish(client: &Client) -> Result<()> {
-    let peers = serde_json::from_str(include_str!("bgp_peers.json"))?;
-    for (kinds, definition) in
-        [("LoadBalancerIPPools", skep_controllers::load_balancer_ip_pools()?), ("BGPPeers", peers)]
-    {
+    let mut definitions = vec![skep_controllers::load_balancer_ip_pools()?];
+    for text in FOR_NODES {
+        let mut definition: Value = serde_json::from_str(text)?;
+        let spec = &mut definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"];
+        let selector = &mut spec["properties"]["nodeSelector"];
+        selector["type"] = "object".into();
+        selector["properties"] = json!({
+            "matchLabels": {"type": "object", "additionalProperties": {"type": "string"}},
+            "matchExpressions": {"type": "array", "items": {"type": "object", "required": ["key", "operator"], "properties": {
+                "key": {"type": "string"},
+                "operator": {"type": "string", "enum": ["In", "NotIn", "Exists", "DoesNotExist"]},
+                "values": {"type": "array", "items": {"type": "string"}},
+            }}},
+        });
+        definitions.push(serde_json::from_value(definition)?);
+    }
+    for definition in definitions {
         let created = Api::all(client.clone()).create(&PostParams::default(), &definition).await;
-        unless_present(created).with_context(|| format!("create the definition of {kinds}"))?;
+        unless_present(created).with_context(|| format!("create the definition {}", definition.name_any()))?;
     }
     Ok(())
 }

@@ -226,6 +226,8 @@ async fn open(options: &Embedded, peer: Option<SocketAddr>, state_dir: &Path) ->
 /// # Errors
 /// The snapshot is damaged, or there is a store already.
 pub fn restore_store(snapshot: &Path, state_dir: &Path, keep_revision: bool) -> Result<()> {
+    // First, so that a fault of the file is not reported as one of the disk.
+    skep_etcd::snapshot::status(snapshot).with_context(|| format!("read {}", snapshot.display()))?;
     let options = skep_raft::Options::new(state_dir.join("store"), FOUNDER);
     let restored = skep_raft::import(&options, |put| {
         let mut header = skep_etcd::snapshot::records(snapshot, put)?;

@@ -15,6 +15,8 @@ pub const CONFIG_WATCHED: u32 = 1 << 3;
 /// Flag of [`Config::flags`]: a watcher follows connections, so programs also report decisions
 /// about packets that go on.
 pub const CONFIG_FOLLOWED: u32 = 1 << 4;
+/// Flag of [`Config::flags`]: `EGRESS` may have entries.
+pub const CONFIG_EGRESS: u32 = 1 << 5;
 
 /// Value of `NODE_ADDRS`: an address of the node's own.
 pub const NODE_OWN: u32 = 0;

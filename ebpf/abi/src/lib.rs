@@ -7,6 +7,7 @@
 #![no_std]
 
 mod affinity;
+mod announce;
 mod config;
 mod endpoint;
 mod event;
@@ -24,8 +25,10 @@ mod policy;
 mod service;
 
 pub use affinity::{Affinity, AffinityKey};
+pub use announce::{Announced, AnnouncedKey, Egress};
 pub use config::{
-    CONFIG_DEBUG, CONFIG_FOLLOWED, CONFIG_FOREIGN, CONFIG_MASQUERADE, CONFIG_WATCHED, Config, Link, NODE_OWN, NODE_POD,
+    CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_FOLLOWED, CONFIG_FOREIGN, CONFIG_MASQUERADE, CONFIG_WATCHED, Config, Link,
+    NODE_OWN, NODE_POD,
 };
 pub use endpoint::{EP_TRANSLATED, Endpoint, Mac};
 pub use event::{
@@ -40,9 +43,10 @@ pub use flow::{
 pub use ip::Ip;
 pub use ipcache::{OVERLAY_VNI, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, Remote, TUNNEL_MAC, TUNNEL_PORT};
 pub use map::{
-    ABI_VERSION, AFFINITY, BACKENDS, BLOCKS, CONFIG, CT, CT_CACHE, CT_SHARE, ENDPOINTS, F_MMAPABLE, F_NO_PREALLOC,
-    FIGURES, FLOW_EVENTS, FRAGMENTS, IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV, MAPS, METRICS, MapKind, MapSpec, NAMES,
-    NAT, NODE_ADDRS, POLICY, POLICY_HITS, POLICY_STATE, SOCK_ORIGIN, SOURCES, SVC, UDP_ORIGIN, WATCHES, size,
+    ABI_VERSION, AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, CONFIG, CT, CT_CACHE, CT_SHARE, EGRESS, ENDPOINTS, F_MMAPABLE,
+    F_NO_PREALLOC, FIGURES, FLOW_EVENTS, FRAGMENTS, IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV, MAPS, METRICS, MapKind,
+    MapSpec, NAMES, NAT, NODE_ADDRS, POLICY, POLICY_HITS, POLICY_STATE, SOCK_ORIGIN, SOURCES, SVC, UDP_ORIGIN, WATCHES,
+    size,
 };
 pub use metric::{Counter, Metric};
 pub use name::{NAME_ENDPOINT, NAME_LEN_MAX, NAME_NODE, NAME_POLICY, NAME_SERVICE, Name, NameKey};
@@ -55,8 +59,8 @@ pub use policy::{
     POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow,
 };
 pub use service::{
-    BACKEND_TERMINATING, Backend, MaglevRow, SCOPE_EXTERNAL, SCOPE_INTERNAL, SVC_ADDRESS, SVC_EXTERNAL, SVC_NODE_PORT,
-    SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES, SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
+    BACKEND_TERMINATING, Backend, MaglevRow, SCOPE_EXTERNAL, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, SVC_EXTERNAL,
+    SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES, SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
 };
 
 macro_rules! layout {
@@ -78,6 +82,9 @@ layout! {
     RuleKey = 8,
     AffinityKey = 20,
     Affinity = 32,
+    AnnouncedKey = 20,
+    Announced = 16,
+    Egress = 32,
     Ip4 = 4,
     Ip = 16,
     Be16 = 2,

@@ -1,16 +1,16 @@
 //! The maps: names, types, layouts, flags and default sizes.
 
 use crate::{
-    Affinity, AffinityKey, Backend, BlockPrefix, CT_WAYS, Config, Counter, Ct, CtBucket, CtKey, Endpoint, FlowWatch,
-    FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Metric, Name, NameKey, NatFlow, NatKey, Origin, Peer, PolicyEpoch,
-    PolicyPrefix, PolicyRow, PrefixKey, Remote, RuleKey, ServiceFigures, SockOrigin, SourcePrefix, Svc, SvcKey,
-    UdpOriginKey, WATCHES_MAX,
+    Affinity, AffinityKey, Announced, AnnouncedKey, Backend, BlockPrefix, CT_WAYS, Config, Counter, Ct, CtBucket,
+    CtKey, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Metric, Name, NameKey,
+    NatFlow, NatKey, Origin, Peer, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote, RuleKey, ServiceFigures,
+    SockOrigin, SourcePrefix, Svc, SvcKey, UdpOriginKey, WATCHES_MAX,
 };
 
 /// Raised when the layout or the meaning of a map changes. The daemon then fills its own maps anew
 /// (ADR 166) and copies those that programs write. Their values may only grow at the end, and 0
 /// there must mean the behaviour before. A map with another meaning needs another name.
-pub const ABI_VERSION: u32 = 9;
+pub const ABI_VERSION: u32 = 10;
 
 /// `BPF_F_NO_PREALLOC`.
 pub const F_NO_PREALLOC: u32 = 1;
@@ -44,6 +44,10 @@ pub mod size {
     pub const NODE_ADDRS: usize = 2_048;
     /// `LINKS`.
     pub const LINKS: usize = 256;
+    /// `ANNOUNCED`: a row for each address and link.
+    pub const ANNOUNCED: usize = 16_384;
+    /// `EGRESS`.
+    pub const EGRESS: usize = 65_536;
     /// `NAMES`.
     pub const NAMES: usize = 131_072;
     /// `IDENTITIES`.
@@ -158,6 +162,11 @@ pub const NAT: MapSpec = map::<NatKey, NatFlow>("NAT", MapKind::LruHash, 0, size
 pub const NODE_ADDRS: MapSpec = map::<Ip, u32>("NODE_ADDRS", MapKind::Hash, 0, size::NODE_ADDRS);
 /// The node's links to the outside.
 pub const LINKS: MapSpec = map::<u32, Link>("LINKS", MapKind::Hash, 0, size::LINKS);
+/// Addresses for which the node answers ARP and neighbour discovery.
+pub const ANNOUNCED: MapSpec =
+    map::<AnnouncedKey, Announced>("ANNOUNCED", MapKind::Hash, F_NO_PREALLOC, size::ANNOUNCED);
+/// Pods that leave the cluster with an egress address.
+pub const EGRESS: MapSpec = map::<Ip, Egress>("EGRESS", MapKind::Hash, F_NO_PREALLOC, size::EGRESS);
 /// Pods of the cluster, with their identities.
 pub const IDENTITIES: MapSpec = map::<Ip, Peer>("IDENTITIES", MapKind::Hash, F_NO_PREALLOC, size::IDENTITIES);
 /// Address blocks of policies.
@@ -202,7 +211,7 @@ pub const LOGS: MapSpec =
     MapSpec { name: "AYA_LOGS", kind: MapKind::RingBuf, key_size: 0, value_size: 0, flags: 0, entries: 1 << 17 };
 
 /// Every map of a node.
-pub const MAPS: [MapSpec; 28] = [
+pub const MAPS: [MapSpec; 30] = [
     SVC,
     BACKENDS,
     MAGLEV,
@@ -215,6 +224,8 @@ pub const MAPS: [MapSpec; 28] = [
     NAT,
     NODE_ADDRS,
     LINKS,
+    ANNOUNCED,
+    EGRESS,
     CONFIG,
     METRICS,
     NAMES,

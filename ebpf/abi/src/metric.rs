@@ -26,6 +26,8 @@ pub enum Metric {
     DropNoLocalBackend = 11,
     /// A packet for a backend of another node cannot be sent there.
     DropNoRoute = 12,
+    /// A packet of a pod with an egress address cannot reach a node that has the address.
+    DropNoGateway = 13,
     /// A packet came through the tunnel with a network identifier that is not the cluster's.
     DropTunnelId = 9,
     /// No policy of the destination allows it.
@@ -66,10 +68,14 @@ pub enum Metric {
     Echo = 77,
     /// The XDP program forwarded a packet of a known flow.
     XdpForward = 78,
+    /// A packet from outside went unchanged to the node of its backend (direct server return).
+    DsrForward = 79,
     /// A flow was looked up in the policy tables.
     PolicyLookup = 80,
     /// An event of a flow was lost, because watchers read too slowly.
     FlowEventLost = 81,
+    /// An ARP request or a neighbour solicitation for an announced address was answered.
+    NeighbourReply = 82,
 }
 
 impl Metric {
@@ -77,7 +83,7 @@ impl Metric {
     pub const ROWS: u32 = 128;
 
     /// Every metric, by number.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 36] = [
         Self::DropNoBackend,
         Self::DropBackendRace,
         Self::DropMalformed,
@@ -90,6 +96,7 @@ impl Metric {
         Self::DropSource,
         Self::DropNoLocalBackend,
         Self::DropNoRoute,
+        Self::DropNoGateway,
         Self::DropIngressPolicy,
         Self::DropEgressPolicy,
         Self::DropFragment,
@@ -109,8 +116,10 @@ impl Metric {
         Self::Rejected,
         Self::Echo,
         Self::XdpForward,
+        Self::DsrForward,
         Self::PolicyLookup,
         Self::FlowEventLost,
+        Self::NeighbourReply,
     ];
 
     /// Its name in tables and metrics.
@@ -128,6 +137,7 @@ impl Metric {
             Self::DropSource => "source",
             Self::DropNoLocalBackend => "no_local_backend",
             Self::DropNoRoute => "no_route",
+            Self::DropNoGateway => "no_gateway",
             Self::DropIngressPolicy => "ingress_policy",
             Self::DropEgressPolicy => "egress_policy",
             Self::DropFragment => "fragment",
@@ -147,8 +157,10 @@ impl Metric {
             Self::Rejected => "rejected",
             Self::Echo => "echo",
             Self::XdpForward => "xdp_forward",
+            Self::DsrForward => "dsr_forward",
             Self::PolicyLookup => "policy_lookup",
             Self::FlowEventLost => "flow_event_lost",
+            Self::NeighbourReply => "neighbour_reply",
         }
     }
 

@@ -63,6 +63,8 @@ pub struct NatFlow {
     pub server_closed: u8,
     /// 1 after a RST.
     pub is_reset: u8,
+    /// 1 for direct server return: packets are not translated here, but on the backend's node.
+    pub is_direct: u8,
     /// Zero.
-    pub pad: [u8; 4],
+    pub pad: [u8; 3],
 }

@@ -16,6 +16,7 @@ mod flow;
 mod icmp;
 mod maglev;
 mod nat;
+mod neighbour;
 mod packet;
 mod police;
 #[cfg(test)]
@@ -44,6 +45,7 @@ pub use nat::{
     Added, Existing, NatTable, Opened, Outbound, SnatPorts, changes_connection, current, expel, forget, is_alike,
     is_fresh, note_tcp, open, outbound, reserve,
 };
+pub use neighbour::{ON_LINK_HOPS, Solicitation};
 pub use packet::{
     ETH_LEN, Frame, HEADERS_LEN, HOP_LEN, IpHeader, Malformed, Packet, Part, Ports, TCP_ACK, TCP_SYN, opens_flow,
 };

@@ -338,7 +338,7 @@ pub fn outbound<T: NatTable>(table: &T, key: &NatKey, opens: bool, snat: &SnatPo
         return Outbound::Unknown;
     }
     (flow.dst, flow.dst_port) = (key.dst, key.dst_port);
-    (flow.service, flow.row, flow.ifindex) = (0, 0, 0);
+    (flow.service, flow.row, flow.ifindex, flow.is_direct) = (0, 0, 0, 0);
     match open(table, key, snat, flow) {
         Opened::Yes => Outbound::As(flow.src, flow.src_port),
         Opened::NoPort => Outbound::NoPort,

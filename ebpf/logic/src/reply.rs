@@ -199,14 +199,14 @@ fn quote<P: Packet + ?Sized, const MAX: usize>(
 
 /// Writes bytes at an offset that is known at compile time.
 #[inline(always)]
-fn put<const N: usize, const M: usize>(into: &mut [u8; M], at: usize, bytes: &[u8; N]) {
+pub(crate) fn put<const N: usize, const M: usize>(into: &mut [u8; M], at: usize, bytes: &[u8; N]) {
     into[at..at + N].copy_from_slice(bytes);
 }
 
 /// Sum of `N` bytes as words, not folded. It does not overflow for the start of a packet. The byte
 /// order does not matter as long as it is the same everywhere (RFC 1071, 2).
 #[inline(always)]
-fn sum<const N: usize, const M: usize>(bytes: &[u8; M], at: usize) -> u32 {
+pub(crate) fn sum<const N: usize, const M: usize>(bytes: &[u8; M], at: usize) -> u32 {
     bytes[at..at + N].chunks_exact(2).fold(0, |sum, word| sum + u32::from(u16::from_ne_bytes([word[0], word[1]])))
 }
 
@@ -220,7 +220,7 @@ fn pseudo(ip: &IpHeader, proto: u8, len: usize) -> u32 {
 }
 
 #[inline(always)]
-const fn checksum(sum: u32) -> [u8; 2] {
+pub(crate) const fn checksum(sum: u32) -> [u8; 2] {
     let sum = (sum & 0xffff) + (sum >> 16);
     (!((sum & 0xffff) + (sum >> 16)) as u16).to_ne_bytes()
 }

@@ -6,7 +6,7 @@ use skep_logic::{Frame, Malformed, Tables as _};
 
 use crate::checked::{MALFORMED, arguments, code, verdict};
 use crate::{
-    Kernel, NEXT, NOT_SERVICE, Skb, TRANSLATED, drop_packet, endpoint, is_of_stack, note_decision, remote, reverse,
+    Kernel, NEXT, NOT_SERVICE, Skb, TRANSLATED, drop_packet, egress, endpoint, is_of_stack, note_decision, remote, reverse,
     serve,
 };
 
@@ -20,7 +20,7 @@ pub fn receive(skb: &Skb, frame: &Frame) -> Result<i32, Malformed> {
     }
     match serve(skb, frame, false)? {
         TRANSLATED => forward_to_backend(skb),
-        NOT_SERVICE if Kernel::at_link().is_node_address(&frame.ip.dst) => forward_reply(skb, frame),
+        NOT_SERVICE if Kernel::at_link().is_node_address(&frame.ip.dst) || egress(&frame.ip.dst).is_some_and(|own| own.addr == frame.ip.dst) => forward_reply(skb, frame),
         NOT_SERVICE => Ok(NEXT),
         verdict => Ok(verdict),
     }
@@ -44,7 +44,7 @@ fn forward_to_backend(skb: &Skb) -> Result<i32, Malformed> {
     }
 }
 
-/// Forwards a reply that was sent to the node's address.
+/// Forwards a reply that was sent to the node's address, or to an egress address.
 #[inline(always)]
 fn forward_reply(skb: &Skb, frame: &Frame) -> Result<i32, Malformed> {
     let Some(ifindex) = reverse(skb, frame)? else { return Ok(NEXT) };

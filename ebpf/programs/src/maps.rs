@@ -6,7 +6,7 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use skep_abi::{
-    Affinity, AffinityKey, Backend, Config, Counter, Ct, CtBucket, CtKey, Endpoint, F_MMAPABLE, F_NO_PREALLOC,
+    Affinity, AffinityKey, Announced, AnnouncedKey, Egress, Backend, Config, Counter, Ct, CtBucket, CtKey, Endpoint, F_MMAPABLE, F_NO_PREALLOC,
     FlowEvent, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Metric, NatFlow, NatKey, Origin, Peer,
     PolicyEpoch, PolicyKey, PolicyRow, Remote, RuleKey, ServiceFigures, SockOrigin, Source, Svc, SvcKey, UdpOriginKey,
     WATCHES_MAX, size,
@@ -39,6 +39,10 @@ pub static NAT: LruHashMap<NatKey, NatFlow, { size::NAT }> = LruHashMap::new();
 pub static NODE_ADDRS: HashMap<Ip, u32, { size::NODE_ADDRS }> = HashMap::new();
 #[btf_map]
 pub static LINKS: HashMap<u32, Link, { size::LINKS }> = HashMap::new();
+#[btf_map]
+pub static ANNOUNCED: HashMap<AnnouncedKey, Announced, { size::ANNOUNCED }, { F_NO_PREALLOC as usize }> = HashMap::new();
+#[btf_map]
+pub static EGRESS: HashMap<Ip, Egress, { size::EGRESS }, { F_NO_PREALLOC as usize }> = HashMap::new();
 #[btf_map]
 pub static CONFIG: Array<Config, 1> = Array::new();
 #[btf_map]

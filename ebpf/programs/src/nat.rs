@@ -5,7 +5,7 @@ use aya_ebpf::{
     helpers::{bpf_get_prandom_u32, bpf_ktime_get_coarse_ns},
 };
 use skep_abi::{
-    CONFIG_MASQUERADE, FRAGMENT_TRANSLATED, FragmentKey, FragmentPorts, Metric, NAT_FORWARD, NAT_REVERSE, NatFlow,
+    CONFIG_MASQUERADE, Egress, FRAGMENT_TRANSLATED, FragmentKey, FragmentPorts, Metric, NAT_FORWARD, NAT_REVERSE, NatFlow,
     NatKey,
 };
 use skep_logic::{
@@ -119,9 +119,13 @@ extern "C" fn expel_flow(key: *const NatKey, flow: *const NatFlow) -> i32 {
 /// Source address and ports for flows that leave by a link; `None` if masquerading is off or the
 /// link has no address of the family.
 #[inline(always)]
-fn snat_ports(ifindex: u32, v4: bool) -> Option<SnatPorts> {
-    let config = config().filter(|config| config.flags & CONFIG_MASQUERADE != 0)?;
-    let addr = link(ifindex)?.addr(v4);
+fn snat_ports(ifindex: u32, v4: bool, egress: Option<&Egress>) -> Option<SnatPorts> {
+    let config = config()?;
+    let addr = match egress {
+        Some(egress) => egress.addr,
+        None if config.flags & CONFIG_MASQUERADE != 0 => link(ifindex)?.addr(v4),
+        None => return None,
+    };
     let snat = SnatPorts { addr, port_min: config.nat_port_min, port_max: config.nat_port_max };
     (!addr.is_none()).then_some(snat)
 }
@@ -276,10 +280,14 @@ extern "C" fn write_end(skb: *mut __sk_buff, frame: *const Frame, translation: *
     })
 }
 
-/// Gives the node's address to a pod's packet that leaves the cluster (SNAT).
+/// Gives the node's address, or its egress address, to a pod's packet that leaves the cluster
+/// (SNAT). One that is on its way to its gateway stays as it is.
 #[inline(always)]
-pub fn masquerade(skb: &Skb, frame: &Frame) -> Result<i32, Malformed> {
-    let Some(snat) = snat_ports(skb.ifindex(), frame.ip.v4) else { return Ok(NEXT) };
+pub fn masquerade(skb: &Skb, frame: &Frame, egress: Option<&Egress>) -> Result<i32, Malformed> {
+    if egress.is_some_and(|egress| egress.addr.is_none()) && !skb.is_sent_via() {
+        return Ok(drop_packet(skb, Metric::DropNoGateway));
+    }
+    let Some(snat) = snat_ports(skb.ifindex(), frame.ip.v4, egress) else { return Ok(NEXT) };
     let Some(translation) = read_translation(skb, frame, NAT_FORWARD)? else {
         return Ok(drop_packet(skb, Metric::DropNatProtocol));
     };

@@ -101,14 +101,20 @@ impl Skb {
     /// Replaces the packet by a reply.
     #[inline(always)]
     fn become_reply(&self, ip: &IpHeader, bytes: &[u8; REPLY_MAX], len: u32) -> Result<(), Malformed> {
-        if len as usize > REPLY_MAX {
-            return Err(Malformed);
-        }
         // The kernel cannot cut a packet before the checksum field that a device fills in, so IP
         // options are removed first.
         let options = ip.l4 - ETH_LEN - if ip.v4 { V4_LEN } else { V6_LEN };
         if options > 0 && (len as usize) < ip.l4 + TCP_LEN {
             self.0.adjust_room(-(options as i32), BPF_ADJ_ROOM_NET, 0).map_err(|_| Malformed)?;
+        }
+        self.replace_frame(bytes, len)
+    }
+
+    /// Replaces the whole frame by the first `len` bytes.
+    #[inline(always)]
+    pub(crate) fn replace_frame(&self, bytes: &[u8; REPLY_MAX], len: u32) -> Result<(), Malformed> {
+        if len as usize > REPLY_MAX || (len as usize) < ETH_LEN {
+            return Err(Malformed);
         }
         let skb = self.raw();
         // SAFETY: the program owns the buffer and holds no pointer into it, and the reply has `len`
@@ -122,7 +128,7 @@ impl Skb {
 
     /// Sends the packet back to its sender. Into a pod, it goes without the programs of the link.
     #[inline(always)]
-    fn send_back(&self, sender: u32) -> i32 {
+    pub(crate) fn send_back(&self, sender: u32) -> i32 {
         // SAFETY: the helpers take no pointer.
         let verdict = unsafe {
             match sender {

@@ -13,7 +13,7 @@ use aya_ebpf::{
     },
 };
 use skep_abi::{
-    CONFIG_FOLLOWED, CONFIG_FOREIGN, Config, Ip, Metric, PROTO_TCP, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, TUNNEL_MAC,
+    CONFIG_FOLLOWED, CONFIG_FOREIGN, Config, Ip, Ip4, Metric, PROTO_TCP, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, TUNNEL_MAC,
 };
 use skep_logic::{ETH_LEN, Frame, Malformed, Packet as _};
 
@@ -26,6 +26,8 @@ const AF_INET6: u8 = 10;
 const UDP_LEN: usize = 8;
 const CHECK_SEGMENTS: u64 = 1;
 const TUNNEL_TTL: u8 = 64;
+/// The mark of a packet between [`Skb::send_via`] and its link.
+const SENT_VIA: u32 = 0x736b_7076;
 /// `PACKET_HOST`
 const FOR_THIS_HOST: u32 = 0;
 
@@ -38,6 +40,29 @@ extern "C" fn forward(skb: *mut __sk_buff, frame: *const Frame) -> i32 {
         Some(config) => code(Skb::of(skb).tunnel_or_route(frame, config)),
         None => NEXT,
     }
+}
+
+/// Sends a packet to the node that has `via`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn send_via(skb: *mut __sk_buff, frame: *const Frame, via: *const Ip) -> i32 {
+    arguments!(frame, via or MALFORMED);
+    let (skb, Some(config), Some(remote)) = (Skb::of(skb), config(), remote(via)) else { return NEXT };
+    if remote.flags & REMOTE_TUNNEL != 0 {
+        return code(skb.tunnel(frame, &remote.node, config));
+    }
+    code(skb.send_to_neighbour(frame, via, remote.id))
+}
+
+/// Whether [`send_via`] reaches the node that has `via`: 1 or 0.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn reaches_via(skb: *mut __sk_buff, via: *const Ip) -> i32 {
+    arguments!(via or 0);
+    let Some(remote) = remote(via) else { return 0 };
+    // SAFETY: the struct is made of integers, so zeros are valid.
+    let mut fib: bpf_fib_lookup = unsafe { core::mem::zeroed() };
+    i32::from(remote.flags & REMOTE_TUNNEL != 0 || Skb::of(skb).is_next_hop(via, remote.id, &mut fib))
 }
 
 /// Looks up the route between two addresses. `ctx` is the context of the packet.
@@ -78,6 +103,67 @@ impl Skb {
     #[inline(always)]
     pub fn forward(&self, frame: &Frame) -> Result<i32, Malformed> {
         verdict(forward(self.raw(), frame))
+    }
+
+    /// Sends the packet to the node that has `via`, whatever its destination is: through the tunnel,
+    /// or to a neighbour. [`NEXT`] if that cannot be done.
+    #[inline(always)]
+    pub(crate) fn send_via(&self, frame: &Frame, via: &Ip) -> Result<i32, Malformed> {
+        verdict(send_via(self.raw(), frame, via))
+    }
+
+    /// Whether no router is between this node and the one that has `via`, or the tunnel is.
+    #[inline(always)]
+    pub(crate) fn reaches_via(&self, via: &Ip) -> bool {
+        reaches_via(self.raw(), via) != 0
+    }
+
+    /// Whether [`Skb::send_via`] has sent the packet out of this link.
+    #[inline(always)]
+    pub(crate) fn is_sent_via(&self) -> bool {
+        // SAFETY: the context is valid for the whole program.
+        unsafe { (*self.raw()).mark == SENT_VIA }
+    }
+
+    #[inline(never)]
+    fn send_to_neighbour(&self, frame: &Frame, via: &Ip, node: u32) -> Result<i32, Malformed> {
+        // SAFETY: the struct is made of integers, so zeros are valid.
+        let mut fib: bpf_fib_lookup = unsafe { core::mem::zeroed() };
+        if !self.is_next_hop(via, node, &mut fib) {
+            return Ok(NEXT);
+        }
+        let verdict = self.redirect_by_route(frame, &fib)?;
+        if verdict != NEXT {
+            // SAFETY: the context is valid for the whole program.
+            unsafe { (*self.raw()).mark = SENT_VIA };
+        }
+        Ok(verdict)
+    }
+
+    /// Whether the route to `via` leads straight to the node with this id.
+    #[inline(always)]
+    fn is_next_hop(&self, via: &Ip, node: u32, fib: &mut bpf_fib_lookup) -> bool {
+        fib.ifindex = self.ifindex();
+        // The link checks the packet's length.
+        fib.__bindgen_anon_1.tot_len = 1;
+        if !self.fib_lookup(&via.any(), via, fib, 0) {
+            return false;
+        }
+        // SAFETY: the look-up has written the next hop.
+        let next = unsafe { fib.__bindgen_anon_4.ipv6_dst };
+        let next = if fib.family == AF_INET { Ip::from_v4(Ip4(next[0].to_ne_bytes())) } else { Ip::from_words(next) };
+        remote(&next).is_some_and(|next| next.flags & REMOTE_NODE != 0 && next.id == node)
+    }
+
+    /// Sets the time to live, after a hop.
+    #[inline(always)]
+    pub(crate) fn set_hops(&self, frame: &Frame, hops: u8) -> Result<(), Malformed> {
+        let ip = &frame.ip;
+        if ip.v4 {
+            let word = |hops| u64::from(u16::from_ne_bytes([hops, ip.proto]));
+            self.0.l3_csum_replace(ETH_LEN + 10, word(ip.hops.wrapping_sub(1)), word(hops), 2).map_err(|_| Malformed)?;
+        }
+        self.0.store(ETH_LEN + if ip.v4 { 8 } else { 7 }, &hops, 0).map_err(|_| Malformed)
     }
 
     #[inline(always)]

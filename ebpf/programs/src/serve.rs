@@ -4,7 +4,7 @@
 use aya_ebpf::{bindings::__sk_buff, btf_maps::lpm_trie::Key};
 use skep_abi::{
     Be16, CONFIG_FOREIGN, FLOW_FORWARDED, FlowEvent, Ip, Metric, NAT_ENDED, NAT_FORWARD, PROTO_ICMP, PROTO_ICMPV6,
-    REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, REMOTE_TUNNEL, SCOPE_EXTERNAL, SVC_EXTERNAL, SVC_NODE_PORT,
+    REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, REMOTE_TUNNEL, SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL, SVC_NODE_PORT,
     SVC_REMOTE_ONLY, SVC_SOURCES, Source, Svc, SvcKey,
 };
 use skep_logic::{
@@ -19,11 +19,15 @@ use crate::maps::{NAT, SOURCES};
 use crate::nat::{Flows, create, is_known, is_reply, read_translation, translate};
 use crate::scratch::Translation;
 use crate::{
-    Kernel, Skb, config, count, drop_for, drop_packet, endpoint, is_of_stack, is_watched, note_refusal, remote,
+    Kernel, NEXT, note_decision, Skb, config, count, drop_for, drop_packet, endpoint, is_of_stack, is_watched, note_refusal, remote,
 };
 
 /// Instead of an MTU: nothing listens at the packet's port.
 const NO_PORT: u16 = 0;
+
+/// The time to live of a packet that a node has forwarded unchanged. No other node does so again,
+/// even if their tables differ (ADR 277).
+const DSR_HOPS: u8 = 255;
 
 /// Result of [`serve`]: the packet was translated and goes to a backend. It is no verdict of tc.
 pub const TRANSLATED: i32 = 1_000;
@@ -65,7 +69,7 @@ fn dispatch(skb: &Skb, frame: &Frame, inside: bool) -> Result<i32, Malformed> {
             update_row(translation);
             forward(skb, frame, translation, inside)
         }
-        NEW_FLOW if !set_backend(skb, translation, inside) => Ok(NOT_SERVICE),
+        NEW_FLOW if !set_backend(skb, frame, translation, inside) => Ok(NOT_SERVICE),
         NEW_FLOW => match create(translation) {
             Opened::Yes => {
                 if translation.opens {
@@ -160,9 +164,27 @@ fn forward(skb: &Skb, frame: &Frame, translation: &Translation, inside: bool) ->
         }
         return skb.reject(frame, mtu, false);
     }
+    if translation.flow.is_direct != 0 {
+        return verdict(forward_unchanged(skb.raw(), frame, translation));
+    }
     translate(skb, frame, translation)?;
     count(if inside { Metric::ServiceForward } else { Metric::NodePortForward }, skb.len());
     Ok(TRANSLATED)
+}
+
+/// Direct server return: the backend's node chooses the same backend, by the Maglev table.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn forward_unchanged(skb: *mut __sk_buff, frame: *const Frame, translation: *const Translation) -> i32 {
+    arguments!(frame, translation or MALFORMED);
+    let skb = Skb::of(skb);
+    match if frame.ip.hops == DSR_HOPS { Ok(NEXT) } else { skb.send_via(frame, &translation.flow.dst) } {
+        Ok(NEXT) => drop_packet(&skb, Metric::DropNoRoute),
+        sent => {
+            note_decision(&skb, Metric::DsrForward);
+            code(sent.and_then(|verdict| skb.set_hops(frame, DSR_HOPS).map(|()| verdict)))
+        }
+    }
 }
 
 /// Finds the service of a packet and writes it to `translation`.
@@ -245,9 +267,9 @@ fn update_row(translation: &Translation) {
 /// backend is on this node, or the client is. A pod that gets its own connection sees the node's
 /// address.
 #[inline(always)]
-fn set_backend(skb: &Skb, translation: &mut Translation, inside: bool) -> bool {
+fn set_backend(skb: &Skb, frame: &Frame, translation: &mut Translation, inside: bool) -> bool {
     let Some(config) = config() else { return false };
-    let Translation { key, flow, picked: Selected { backend, row, .. }, known, snat, .. } = translation;
+    let Translation { key, flow, picked: Selected { backend, row, head, .. }, known, snat, .. } = translation;
     if *known {
         forget(&Flows, key, flow);
     }
@@ -256,7 +278,9 @@ fn set_backend(skb: &Skb, translation: &mut Translation, inside: bool) -> bool {
     flow.ifindex = if inside { 0 } else { skb.ifindex() };
     (snat.port_min, snat.port_max) = (config.nat_port_min, config.nat_port_max);
     let sees_client = if inside { backend.addr != key.src } else { is_here(&backend.addr) };
-    if sees_client {
+    let is_direct = !sees_client && !inside && head.flags & SVC_DSR != 0 && frame.ip.hops != DSR_HOPS && skb.reaches_via(&backend.addr);
+    flow.is_direct = is_direct.into();
+    if sees_client || is_direct {
         snat.addr = key.src;
         return true;
     }

@@ -92,6 +92,7 @@ pub(crate) fn specs_of(
                 sources: Vec::new(),
                 maglev: false,
                 reset: false,
+                dsr: false,
             };
             specs.insert(name, spec);
         }

@@ -351,6 +351,7 @@ fn specs_of(port: &Port, slices: &[(String, Slice)]) -> Vec<ServiceSpec> {
             sources: port.sources.clone(),
             maglev: port.maglev,
             reset: port.reset,
+            dsr: port.dsr,
         }
     };
     if port.internal == port.external || port.frontends.iter().all(|frontend| frontend.address.is_internal()) {

@@ -19,6 +19,8 @@ const HEADLESS: &str = "service.kubernetes.io/headless";
 
 /// Annotation for the choice of backends for flows from outside: `random` (default) or `maglev`.
 const ALGORITHM: &str = "service.skep.io/lb-algorithm";
+/// Annotation for flows from outside to backends on other nodes: `snat` (default) or `dsr`.
+const FORWARDING_MODE: &str = "service.skep.io/forwarding-mode";
 /// Annotation for TCP connections to removed backends: `keep` (default) or `reset`.
 const REMOVED_BACKENDS: &str = "service.skep.io/removed-backends";
 
@@ -47,6 +49,8 @@ pub(crate) struct Port {
     pub(crate) maglev: bool,
     /// Whether TCP connections are reset when their backend is removed.
     pub(crate) reset: bool,
+    /// Direct server return.
+    pub(crate) dsr: bool,
     /// Traffic policy for clients inside the cluster.
     pub(crate) internal: Policy,
     /// Traffic policy for clients outside the cluster.
@@ -103,7 +107,8 @@ pub(crate) fn decode_service(service: &Service, name: &ObjectName, problems: &mu
         addresses.retain(|address| !matches!(address, FrontendAddress::Balancer(_)));
         sources.clear();
     }
-    let maglev = asks_for(service, name, ALGORITHM, ["random", "maglev"], problems);
+    let dsr = asks_for(service, name, FORWARDING_MODE, ["snat", "dsr"], problems);
+    let maglev = asks_for(service, name, ALGORITHM, ["random", "maglev"], problems) || dsr;
     let reset = asks_for(service, name, REMOVED_BACKENDS, ["keep", "reset"], problems);
     let mut ports = Vec::new();
     for (index, port) in spec.ports.iter().flatten().enumerate() {
@@ -123,6 +128,7 @@ pub(crate) fn decode_service(service: &Service, name: &ObjectName, problems: &mu
                 affinity_timeout_s,
                 maglev,
                 reset,
+                dsr,
                 sources: sources.iter().copied().filter(|range| range.addr().is_ipv4() == v4).collect(),
                 internal: Policy::of(spec.internal_traffic_policy.as_deref()),
                 external: Policy::of(spec.external_traffic_policy.as_deref()),
@@ -243,6 +249,7 @@ fn decode_port(port: &ServicePort, index: usize, name: &ObjectName, problems: &m
         sources: Vec::new(),
         maglev: false,
         reset: false,
+        dsr: false,
         internal: Policy::default(),
         external: Policy::default(),
     })

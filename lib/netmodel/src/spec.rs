@@ -31,6 +31,8 @@ pub struct ServiceSpec {
     pub maglev: bool,
     /// Whether TCP connections are reset when their backend is removed.
     pub reset: bool,
+    /// Direct server return: whether backends on other nodes answer clients outside themselves.
+    pub dsr: bool,
 }
 
 /// Reply to the health check of a load balancer (`healthCheckNodePort`).

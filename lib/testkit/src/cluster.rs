@@ -17,10 +17,10 @@ use nix::unistd::Pid;
 use crate::{Netns, Process, VethEnd, cgroup2_root, connect, wait_until};
 
 /// The image of the pause container, which the demo builds.
-pub(crate) const PAUSE: &str = "docker.io/library/skep-pause:1";
+pub const PAUSE: &str = "docker.io/library/skep-pause:1";
 /// These nodes share their disk with everything else on the machine. With the defaults, they would
 /// run no pod on a large disk that is nine tenths full.
-pub(crate) const SHARED_DISK: [&str; 2] =
+pub const SHARED_DISK: [&str; 2] =
     ["--eviction-hard=nodefs.available<100Mi,nodefs.inodesFree<1000", "--image-gc-high-threshold=100"];
 /// The node's address on its link.
 pub const NODE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);

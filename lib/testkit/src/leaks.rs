@@ -2,13 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::Result;
 use serde_json::Value;
 
 use crate::cgroup2_root;
 use crate::cluster::{Cluster, processes, read, state_dir};
+use crate::fleet::Fleet;
 
 impl Cluster {
     /// Describes each directory, mount and cgroup of an unknown pod, and each kind of which there
@@ -17,44 +20,69 @@ impl Cluster {
     /// # Errors
     /// The API server does not answer, or the node does not run.
     pub fn leaks(&self) -> Result<Vec<String>> {
-        let (state, cgroup) = (state_dir(&self.name), cgroup2_root()?.join(format!("skep-{}", self.name)));
-        let list: Value = serde_json::from_str(&self.kubectl(&["get", "--raw", "/api/v1/pods"])?)?;
-        let pods = list["items"].as_array().map_or(&[][..], Vec::as_slice);
-        let uids: BTreeSet<&str> = pods.iter().filter_map(uid_on_node).collect();
-        let mountinfo = fs::read_to_string("/proc/self/mountinfo")?;
-        let mounts = || mountinfo.lines().filter_map(|line| line.split(' ').nth(4)).map(Path::new);
+        let pods = self.kubectl(&["get", "--raw", "/api/v1/pods"])?;
+        find(&self.name, &state_dir(&self.name), self.node.command("ip")?, &pods)
+    }
+}
 
-        let mut paths = Vec::new();
-        for dir in [state.join("pods"), cgroup.join("pods")] {
-            paths.extend(fs::read_dir(dir)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()));
-        }
-        paths.extend(
-            mounts()
-                .filter(|mount| mount.parent().is_some_and(|up| up.starts_with(state.join("pods"))))
-                .map(Into::into),
-        );
-        let paths = paths.iter().map(|path| path.display().to_string());
-        let mut leaks: Vec<String> = paths.filter(|path| !uids.iter().any(|uid| path.contains(uid))).collect();
-
-        let running =
-            || pods.iter().filter(|pod| !matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")));
-
-        let connected = running().filter(|pod| pod["spec"]["hostNetwork"] != true).count();
-        let leases = fs::read_to_string(state.join("cni/leases.json")).unwrap_or_default();
-        let is_shim =
-            |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.contains("shim"));
-        let links = read(self.node.command("ip")?.args(["-brief", "link"]))?;
-        let namespaces = mounts().filter(|mount| mount.starts_with(&state) && mount.iter().any(|part| part == "netns"));
-        for (kind, held, most) in [
-            ("veths", links.lines().filter(|line| line.starts_with("skp")).count(), connected),
-            ("addresses", leases.matches("containerId").count(), connected),
-            ("network namespaces", namespaces.collect::<BTreeSet<_>>().len(), connected),
-            ("shims", processes(&cgroup)?.into_iter().filter(is_shim).count(), running().count()),
-        ] {
-            leaks.extend((held > most).then(|| format!("{held} {kind} for {most} pods")));
+impl Fleet {
+    /// As [`Cluster::leaks`], for all nodes whose daemon runs and that are ready.
+    ///
+    /// # Errors
+    /// The API server does not answer.
+    pub fn leaks(&self) -> Result<Vec<String>> {
+        let get = |what: &[&str]| self.kubectl(&[&["get", "--request-timeout=5s"], what].concat());
+        let (nodes, pods) = (get(&["nodes", "--no-headers"])?, get(&["--raw", "/api/v1/pods"])?);
+        let mut leaks = Vec::new();
+        for node in self.nodes() {
+            let is_ready = nodes
+                .lines()
+                .any(|line| line.split([' ', ',']).filter(|word| !word.is_empty()).take(2).eq([&*node, "Ready"]));
+            if is_ready && UnixStream::connect(self.node_dir(&node).join("run/skep.sock")).is_ok() {
+                let found = find(&node, &self.node_dir(&node), self.on_node(&node, "ip")?, &pods)?;
+                leaks.extend(found.iter().map(|leak| format!("{node}: {leak}")));
+            }
         }
         Ok(leaks)
     }
+}
+
+/// `ip` runs on the node. `pods` is the API's list of all pods.
+fn find(node: &str, state: &Path, mut ip: Command, pods: &str) -> Result<Vec<String>> {
+    let cgroup = cgroup2_root()?.join(format!("skep-{node}"));
+    let list: Value = serde_json::from_str(pods)?;
+    let pods: Vec<&Value> =
+        list["items"].as_array().into_iter().flatten().filter(|pod| pod["spec"]["nodeName"] == node).collect();
+    let uids: BTreeSet<&str> = pods.iter().copied().filter_map(uid_on_node).collect();
+    let mountinfo = fs::read_to_string("/proc/self/mountinfo")?;
+    let mounts = || mountinfo.lines().filter_map(|line| line.split(' ').nth(4)).map(Path::new);
+
+    let mut paths = Vec::new();
+    for dir in [state.join("pods"), cgroup.join("pods")] {
+        paths.extend(fs::read_dir(dir)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()));
+    }
+    paths.extend(
+        mounts().filter(|mount| mount.parent().is_some_and(|up| up.starts_with(state.join("pods")))).map(Into::into),
+    );
+    let paths = paths.iter().map(|path| path.display().to_string());
+    let mut leaks: Vec<String> = paths.filter(|path| !uids.iter().any(|uid| path.contains(uid))).collect();
+
+    let running = || pods.iter().filter(|pod| !matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")));
+
+    let connected = running().filter(|pod| pod["spec"]["hostNetwork"] != true).count();
+    let leases = fs::read_to_string(state.join("cni/leases.json")).unwrap_or_default();
+    let is_shim = |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.contains("shim"));
+    let links = read(ip.args(["-brief", "link"]))?;
+    let namespaces = mounts().filter(|mount| mount.starts_with(state) && mount.iter().any(|part| part == "netns"));
+    for (kind, held, most) in [
+        ("veths", links.lines().filter(|line| line.starts_with("skp")).count(), connected),
+        ("addresses", leases.matches("containerId").count(), connected),
+        ("network namespaces", namespaces.collect::<BTreeSet<_>>().len(), connected),
+        ("shims", processes(&cgroup)?.into_iter().filter(is_shim).count(), running().count()),
+    ] {
+        leaks.extend((held > most).then(|| format!("{held} {kind} for {most} pods")));
+    }
+    Ok(leaks)
 }
 
 /// A static pod has another uid than its mirror.

@@ -122,7 +122,7 @@ pub async fn run_with(
         ends.cancel();
         outcome
     });
-    tasks.spawn(log::rotate(context.clone(), stop.clone()));
+    tasks.spawn(log::rotate(context.clone(), pods.clone(), stop.clone()));
     tasks.spawn(eviction::run(context.clone(), pods.clone(), stop.clone()));
     if let (Some(listener), Some(tls)) = (listener, context.options.tls.clone()) {
         tasks.spawn(server::run(listener, tls, context.clone(), pods.clone(), stop.clone()));
@@ -202,7 +202,7 @@ fn enforce_reservations(context: &Context, machine: &MachineInfo) -> anyhow::Res
     let limits = all_pods_resources(unreserved(&context.options, machine));
     ensure!(limits.memory_limit_in_bytes > 0, "all of the machine's memory is reserved: none is left for pods");
     // If the pods use more already, they are evicted by and by.
-    if let Err(error) = ensure_cgroup(&context.cgroups, &context.options.pods_cgroup(), &limits) {
+    if let Err(error) = ensure_cgroup(&context.cgroups, &context.options.pods_cgroup(), &limits, None) {
         tracing::warn!(error, "pods may use what is reserved");
     }
     Ok(())

@@ -22,6 +22,7 @@
 
 mod agent;
 mod allocation;
+mod clock;
 mod config;
 mod context;
 mod csi;

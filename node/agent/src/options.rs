@@ -188,11 +188,11 @@ impl Options {
 
     /// The pod's cgroup, relative to the hierarchies' mount points.
     pub(crate) fn pod_cgroup(&self, uid: &str) -> String {
-        format!("{}/pod{uid}", self.pods_cgroup())
+        skep_cri::child_cgroup(&self.pods_cgroup(), &format!("pod{uid}"))
     }
 
     /// The parent of all pods' cgroups.
     pub(crate) fn pods_cgroup(&self) -> String {
-        format!("{}/pods", self.cgroup_parent.trim_end_matches('/'))
+        skep_cri::child_cgroup(&self.cgroup_parent, "pods")
     }
 }

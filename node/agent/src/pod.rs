@@ -26,7 +26,7 @@ mod workers;
 use k8s_openapi::api::core::v1::Pod;
 
 pub(crate) use backoff::Backoffs;
-pub(crate) use cgroup::ensure as ensure_cgroup;
+pub(crate) use cgroup::{ensure as ensure_cgroup, of_container as container_cgroup};
 pub(crate) use mirror::Mirrors;
 pub(crate) use plan::{Unhealthy, spec_hash};
 pub(crate) use runtime::{Container, Runtime, State};

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::Flock;
 use skep_abi::{
-    ABI_VERSION, BACKENDS, Backend, CONFIG_DEBUG, CONFIG_FOREIGN, CONFIG_MASQUERADE, Config, EP_EGRESS, EP_INGRESS, Ip,
-    MAGLEV, MaglevRow, NAME_SERVICE, Name, NameKey, OVERLAY_VNI,
+    ABI_VERSION, BACKENDS, Backend, CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_FOREIGN, CONFIG_MASQUERADE, Config, EP_EGRESS,
+    EP_INGRESS, Ip, MAGLEV, MaglevRow, NAME_SERVICE, Name, NameKey, OVERLAY_VNI,
 };
 use skep_datapath::{Difference, Full, Limits, Plan, Tables};
 use skep_netmodel::{Change, RemoteSpec, ServiceSpec};
@@ -457,7 +457,7 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
     let held = inspector.maps.config.get(&0)?.unwrap_or_default();
     let config = Config {
         netns_cookie: probe::netns_cookie()?,
-        flags: held.flags & CONFIG_DEBUG
+        flags: held.flags & (CONFIG_DEBUG | CONFIG_EGRESS)
             | if options.foreign_pods { CONFIG_FOREIGN } else { 0 }
             | if options.masquerade { CONFIG_MASQUERADE } else { 0 },
         abi: ABI_VERSION,

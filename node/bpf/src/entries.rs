@@ -2,9 +2,9 @@
 
 use aya::Pod;
 use skep_abi::{
-    AFFINITY, BACKENDS, BLOCKS, Backend, CONFIG, CT, CT_CACHE, CT_SHARE, ENDPOINTS, FRAGMENTS, FragmentKey,
-    FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MaglevRow, MapSpec, NAMES, NAT, NODE_ADDRS,
-    POLICY, POLICY_STATE, SOURCES, SVC, UDP_ORIGIN,
+    AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, Backend, CONFIG, CT, CT_CACHE, CT_SHARE, EGRESS, ENDPOINTS, FRAGMENTS,
+    FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MaglevRow, MapSpec, NAMES, NAT,
+    NODE_ADDRS, POLICY, POLICY_STATE, SOURCES, SVC, UDP_ORIGIN,
 };
 use skep_datapath::{MapEntry, Show};
 
@@ -31,6 +31,8 @@ impl Inspector {
             NAT => list(spec, &maps.nat)?,
             NODE_ADDRS => list(spec, &maps.node_addresses)?,
             LINKS => list(spec, &maps.links)?,
+            ANNOUNCED => list(spec, &maps.announced)?,
+            EGRESS => list(spec, &maps.egress)?,
             CONFIG => list(spec, &maps.config)?,
             NAMES => list(spec, &maps.names)?,
             IDENTITIES => list(spec, &maps.identities)?,

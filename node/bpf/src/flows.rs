@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use skep_abi::{CT_SHARE, Ct, CtKey, NAT_ENDED, NAT_FORWARD, NatFlow, PROTO_TCP};
+use skep_abi::{Ct, CtKey, NAT_ENDED, NAT_FORWARD, NatFlow, PROTO_TCP};
 use skep_logic::is_expired;
 
 use crate::sys::Cursor;
@@ -60,9 +60,9 @@ impl Datapath {
         }
         if round.finished {
             let shares = &inspector.maps.ct_share;
-            for owner in 0..CT_SHARE.entries {
+            for (owner, held) in shares.dump()? {
                 let counted = sweep.shares.get(&owner).copied().unwrap_or(0);
-                if shares.get(&owner)?.unwrap_or_default() != counted {
+                if held != counted {
                     shares.put(&owner, &counted)?;
                 }
             }

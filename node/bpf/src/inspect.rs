@@ -8,12 +8,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use skep_abi::{
-    AFFINITY, Affinity, AffinityKey, BACKENDS, BLOCKS, BlockPrefix, CONFIG, CT, CT_CACHE, CT_SHARE, Config, Counter,
-    Ct, CtBucket, CtKey, ENDPOINTS, Endpoint, FIGURES, FlowWatch, IDENTITIES, IPCACHE, Ip, LINKS, Link, MAGLEV, MAPS,
-    METRICS, Mac, MaglevRow, MapKind, MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NAT, NODE_ADDRS, NODE_OWN,
-    Name, NameKey, NatFlow, NatKey, Origin, POLICY, POLICY_HITS, POLICY_STATE, Peer, PolicyEpoch, PolicyPrefix,
-    PolicyRow, PrefixKey, Remote, RuleKey, SOURCES, SVC, ServiceFigures, SourcePrefix, Svc, SvcKey, UDP_ORIGIN,
-    UdpOriginKey, WATCHES,
+    AFFINITY, ANNOUNCED, Affinity, AffinityKey, Announced, AnnouncedKey, BACKENDS, BLOCKS, BlockPrefix, CONFIG, CT,
+    CT_CACHE, CT_SHARE, Config, Counter, Ct, CtBucket, CtKey, EGRESS, ENDPOINTS, Egress, Endpoint, FIGURES, FlowWatch,
+    IDENTITIES, IPCACHE, Ip, LINKS, Link, MAGLEV, MAPS, METRICS, Mac, MaglevRow, MapKind, MapSpec, Metric,
+    NAME_ENDPOINT, NAME_SERVICE, NAMES, NAT, NODE_ADDRS, NODE_OWN, Name, NameKey, NatFlow, NatKey, Origin, POLICY,
+    POLICY_HITS, POLICY_STATE, Peer, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote, RuleKey, SOURCES, SVC,
+    ServiceFigures, SourcePrefix, Svc, SvcKey, UDP_ORIGIN, UdpOriginKey, WATCHES,
 };
 use skep_datapath::{Dump, ServiceRow, decode_services};
 
@@ -34,6 +34,8 @@ pub(crate) struct Maps {
     pub(crate) nat: Table<NatKey, NatFlow>,
     pub(crate) node_addresses: Table<Ip, u32>,
     pub(crate) links: Table<u32, Link>,
+    pub(crate) announced: Table<AnnouncedKey, Announced>,
+    pub(crate) egress: Table<Ip, Egress>,
     pub(crate) config: Table<u32, Config>,
     pub(crate) names: Table<NameKey, Name>,
     pub(crate) identities: Table<Ip, Peer>,
@@ -145,6 +147,8 @@ impl Inspector {
             nat: Table::new(pins.require_map(&NAT)?, NAT),
             node_addresses: Table::new(pins.require_map(&NODE_ADDRS)?, NODE_ADDRS),
             links: Table::new(pins.require_map(&LINKS)?, LINKS),
+            announced: Table::new(pins.require_map(&ANNOUNCED)?, ANNOUNCED),
+            egress: Table::new(pins.require_map(&EGRESS)?, EGRESS),
             config: Table::new(pins.require_map(&CONFIG)?, CONFIG),
             names: Table::new(pins.require_map(&NAMES)?, NAMES),
             identities: Table::new(pins.require_map(&IDENTITIES)?, IDENTITIES),
@@ -383,6 +387,8 @@ impl Inspector {
             name if name == ENDPOINTS.name => Some(maps.endpoints.dump()?.len()),
             name if name == NODE_ADDRS.name => Some(maps.node_addresses.dump()?.len()),
             name if name == LINKS.name => Some(maps.links.dump()?.len()),
+            name if name == ANNOUNCED.name => Some(maps.announced.dump()?.len()),
+            name if name == EGRESS.name => Some(maps.egress.dump()?.len()),
             name if name == UDP_ORIGIN.name => Some(maps.udp_origin.dump()?.len()),
             name if name == NAMES.name => Some(maps.names.dump()?.len()),
             name if name == SOURCES.name => Some(maps.sources.dump()?.len()),

@@ -16,6 +16,7 @@
 //! [`Datapath`].
 
 mod address;
+mod announce;
 mod attach;
 mod datapath;
 mod debug;
@@ -47,6 +48,7 @@ mod trial;
 mod uplink;
 mod xdp;
 
+pub use announce::{Gateway, Memberships};
 pub use datapath::{Applied, Datapath};
 pub use debug::DebugLines;
 pub use endpoint::EndpointSpec;

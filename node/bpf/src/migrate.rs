@@ -9,8 +9,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use skep_abi::{
-    ABI_VERSION, AFFINITY, CONFIG, CT, CT_CACHE, CT_SHARE, FIGURES, FRAGMENTS, LOGS, MAPS, METRICS, MapKind, MapSpec,
-    NAMES, NAT, POLICY_HITS, POLICY_STATE, SOCK_ORIGIN, UDP_ORIGIN,
+    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CT, CT_CACHE, CT_SHARE, EGRESS, FIGURES, FRAGMENTS, LOGS, MAPS, METRICS,
+    MapKind, MapSpec, NAMES, NAT, POLICY_HITS, POLICY_STATE, SOCK_ORIGIN, UDP_ORIGIN,
 };
 
 use crate::error::Context as _;
@@ -19,7 +19,7 @@ use crate::pin::{Pins, difference, is_fixed};
 use crate::{Error, sys};
 
 /// Maps that are kept, and the consequence if one cannot be.
-const KEPT: [(MapSpec, &str); 14] = [
+const KEPT: [(MapSpec, &str); 16] = [
     (NAMES, "services and pods get new ids"),
     (POLICY_STATE, "open connections are evaluated again at the next change of policy"),
     (NAT, "connections from and to the outside break"),
@@ -29,6 +29,8 @@ const KEPT: [(MapSpec, &str); 14] = [
     (AFFINITY, "clients may get another backend"),
     (SOCK_ORIGIN, "open sockets show the address of their backend"),
     (UDP_ORIGIN, "open sockets may show the address of their backend"),
+    (ANNOUNCED, "neighbours get no answer for a moment"),
+    (EGRESS, "pods leave the cluster with their node's address for a moment"),
     (FRAGMENTS, "some fragmented datagrams are lost"),
     (METRICS, "counters start at 0"),
     (FIGURES, "figures of services start at 0"),

@@ -108,6 +108,7 @@ fn reply_key(key: &NatKey, flow: &NatFlow) -> NatKey {
 fn state(flow: &NatFlow, reply: Option<&NatFlow>) -> &'static str {
     match reply {
         _ if flow.row == NAT_ENDED => "ended",
+        _ if flow.is_direct != 0 => "direct",
         Some(reply) if reply.is_reset != 0 => "closed",
         Some(reply) => match (reply.client_closed + reply.server_closed, reply.is_opening) {
             (2.., _) => "closed",

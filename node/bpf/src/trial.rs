@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use skep_abi::{
-    AFFINITY, Affinity, AffinityKey, BACKENDS, BLOCKS, CONFIG, CONFIG_DEBUG, CONFIG_FOLLOWED, CONFIG_WATCHED, Counter,
-    ENDPOINTS, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MapKind, MapSpec, Metric, NAT, NODE_ADDRS, NatFlow,
-    NatKey, POLICY, POLICY_STATE, SOURCES, SVC,
+    AFFINITY, ANNOUNCED, Affinity, AffinityKey, BACKENDS, BLOCKS, CONFIG, CONFIG_DEBUG, CONFIG_FOLLOWED,
+    CONFIG_WATCHED, Counter, EGRESS, ENDPOINTS, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MapKind, MapSpec,
+    Metric, NAT, NODE_ADDRS, NatFlow, NatKey, POLICY, POLICY_STATE, SOURCES, SVC,
 };
 
 use crate::error::Context as _;
@@ -25,8 +25,21 @@ use crate::{Error, Inspector, Sizes, sys};
 const PROGRAMS: [&str; 4] = ["pod_egress", "pod_ingress", "host_ingress", "host_egress"];
 
 /// Maps that programs only read.
-const READ: [MapSpec; 11] =
-    [SVC, BACKENDS, MAGLEV, SOURCES, IPCACHE, NODE_ADDRS, LINKS, IDENTITIES, BLOCKS, POLICY, POLICY_STATE];
+const READ: [MapSpec; 13] = [
+    SVC,
+    BACKENDS,
+    MAGLEV,
+    SOURCES,
+    IPCACHE,
+    NODE_ADDRS,
+    LINKS,
+    ANNOUNCED,
+    EGRESS,
+    IDENTITIES,
+    BLOCKS,
+    POLICY,
+    POLICY_STATE,
+];
 
 static NUMBER: AtomicU32 = AtomicU32::new(0);
 

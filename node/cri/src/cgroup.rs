@@ -26,6 +26,14 @@ pub enum CgroupError {
         #[source]
         source: io::Error,
     },
+    /// systemd did not start, change or stop a slice.
+    #[error("systemd's {unit}: {reason}")]
+    Systemd {
+        /// The slice's name.
+        unit: String,
+        /// What systemd answered.
+        reason: String,
+    },
     /// Processes survived SIGKILL.
     #[error("processes in cgroup {cgroup} survived SIGKILL: {pids:?}")]
     Survivors {
@@ -157,11 +165,12 @@ impl Cgroups {
     }
 
     /// Removes the directory of `cgroup` and all directories below it. A missing directory is not
-    /// an error.
+    /// an error. A slice is stopped.
     ///
     /// # Errors
     /// A directory still holds processes.
     pub fn remove(&self, cgroup: &str) -> Result<(), CgroupError> {
+        crate::slice::stop(cgroup)?;
         self.hierarchies.iter().try_for_each(|hierarchy| remove_tree(&hierarchy.dir(cgroup)))
     }
 }

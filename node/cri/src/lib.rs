@@ -19,6 +19,7 @@ mod metrics;
 mod mount;
 mod oci_spec;
 mod process;
+mod slice;
 mod view;
 
 /// The messages of CRI v1, generated from `proto/`.
@@ -53,4 +54,5 @@ pub use client::{Client, Error};
 pub use containerd::{Containerd, ContainerdError, Options, clean, import_image, kill_all};
 pub use mount::{make_shared, mounts_below, receives_mounts};
 pub use process::has_sys_resource;
+pub use slice::{CgroupDriver, child_cgroup, container_cgroup, ensure_slice, has_systemd};
 pub use view::Mount;

@@ -4,10 +4,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::Serialize;
 use skep_abi::{
-    Affinity, AffinityKey, BACKEND_TERMINATING, Backend, Be16, BlockPrefix, Config, Ct, CtKey, Endpoint, FragmentKey,
-    FragmentPorts, Ip, Link, MaglevRow, NAT_ENDED, NAT_FORWARD, Name, NameKey, NatFlow, NatKey, Origin, POLICY_ALLOW,
-    POLICY_INGRESS, Peer, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote, SCOPE_INTERNAL, SVC_ADDRESS, Source,
-    SourcePrefix, Svc, SvcKey, UdpOriginKey,
+    Affinity, AffinityKey, Announced, AnnouncedKey, BACKEND_TERMINATING, Backend, Be16, BlockPrefix, Config, Ct, CtKey,
+    Egress, Endpoint, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, NAT_ENDED, NAT_FORWARD, Name, NameKey, NatFlow,
+    NatKey, Origin, POLICY_ALLOW, POLICY_INGRESS, Peer, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote,
+    SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey, UdpOriginKey,
 };
 
 use crate::decode::protocol;
@@ -87,6 +87,9 @@ impl Show for Svc {
         if self.slots > 0 {
             text += &format!(", maglev rows from {}, {} slots", self.maglev, self.slots);
         }
+        if self.flags & SVC_DSR != 0 {
+            text += ", direct server return";
+        }
         text
     }
 }
@@ -143,6 +146,28 @@ impl Show for NatFlow {
     fn show(&self) -> String {
         let ended = if self.row == NAT_ENDED { ", ended" } else { "" };
         format!("{} to {}{ended}", end(&self.src, self.src_port), end(&self.dst, self.dst_port))
+    }
+}
+
+impl Show for AnnouncedKey {
+    fn show(&self) -> String {
+        format!("{} on link {}", self.addr, self.ifindex)
+    }
+}
+
+impl Show for Announced {
+    fn show(&self) -> String {
+        format!("at {}", self.mac.map(|byte| format!("{byte:02x}")).join(":"))
+    }
+}
+
+impl Show for Egress {
+    fn show(&self) -> String {
+        match (self.addr.is_none(), self.via.is_none()) {
+            (false, _) => format!("leaves as {}", self.addr),
+            (true, false) => format!("leaves through the node of {}", self.via),
+            (true, true) => "has no gateway".to_owned(),
+        }
     }
 }
 

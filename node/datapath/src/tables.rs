@@ -7,8 +7,8 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use skep_abi::{
     BACKEND_TERMINATING, BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_TCP, PROTO_UDP, SCOPE_EXTERNAL,
-    SCOPE_INTERNAL, SOURCES, SVC, SVC_EXTERNAL, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES, SVC_TWO_SCOPES,
-    Source, SourcePrefix, Svc, SvcKey,
+    SCOPE_INTERNAL, SOURCES, SVC, SVC_DSR, SVC_EXTERNAL, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES,
+    SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
 };
 use skep_netmodel::{BackendState, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec, maglev_table};
 
@@ -362,12 +362,13 @@ fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, u32)> + '_ {
     let all = flag(spec.name.external, SVC_TWO_SCOPES)
         | flag(spec.remote_only, SVC_REMOTE_ONLY)
         | flag(spec.reset, SVC_RESET);
+    let external = SVC_EXTERNAL | flag(spec.dsr, SVC_DSR);
     let closed = flag(!spec.sources.is_empty(), SVC_SOURCES);
     spec.frontends.iter().map(move |frontend| {
         let (addr, flags) = match frontend.address {
             FrontendAddress::Ip(ip) => (ip.into(), 0),
-            FrontendAddress::External(ip) => (ip.into(), SVC_EXTERNAL),
-            FrontendAddress::Balancer(ip) => (ip.into(), SVC_EXTERNAL | closed),
+            FrontendAddress::External(ip) => (ip.into(), external),
+            FrontendAddress::Balancer(ip) => (ip.into(), external | closed),
             FrontendAddress::Node => (if spec.name.v6 { Ip::NONE } else { Ip::ANY_V4 }, SVC_NODE_PORT),
         };
         let scope = match frontend.scope {

@@ -7,37 +7,24 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use futures::StreamExt as _;
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::Node;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use kube::ResourceExt as _;
-use kube::core::{ClusterResourceScope, Selector, SelectorExt as _};
-use kube::runtime::watcher::{Config, Event};
 use serde::Deserialize;
 use skep_bgp::{Session, Settings, Status};
-use skep_informer::Events;
 use skep_observe::v1;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::Options;
-use crate::inputs::{Listing, Update};
-use crate::load_balancers::{Addresses, LoadBalancers};
-use crate::watches::Watches;
+use crate::announce::Routed;
+use crate::resources::{Kind, Object, Objects};
 
-/// A node with this label announces nothing.
-const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// How often the files with passwords are read again.
 const RESYNC: Duration = Duration::from_secs(10);
 
-/// A router, as a custom resource. Its definition has the defaults.
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct BgpPeer {
-    metadata: ObjectMeta,
-    spec: Spec,
-}
+type BgpPeer = Object<Spec>;
 
+/// A router.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Spec {
@@ -52,28 +39,11 @@ struct Spec {
     #[serde(default)]
     communities: Vec<String>,
     password_file: Option<String>,
-    node_selector: Option<LabelSelector>,
 }
 
-impl k8s_openapi::Resource for BgpPeer {
-    const API_VERSION: &str = "skep.io/v1alpha1";
-    const GROUP: &str = "skep.io";
+impl Kind for Spec {
     const KIND: &str = "BGPPeer";
-    const VERSION: &str = "v1alpha1";
-    const URL_PATH_SEGMENT: &str = "bgppeers";
-    type Scope = ClusterResourceScope;
-}
-
-impl k8s_openapi::Metadata for BgpPeer {
-    type Ty = ObjectMeta;
-
-    fn metadata(&self) -> &ObjectMeta {
-        &self.metadata
-    }
-
-    fn metadata_mut(&mut self) -> &mut ObjectMeta {
-        &mut self.metadata
-    }
+    const PLURAL: &str = "bgppeers";
 }
 
 /// A peer with its session's status, or with the reason why it has no session.
@@ -90,8 +60,8 @@ impl skep_observe::Bgp for Peers {
             let held = status.as_ref().ok();
             v1::BgpSession {
                 peer: peer.name_any(),
-                address: peer.spec.address.clone(),
-                asn: peer.spec.peer_asn,
+                address: peer.spec().address.clone(),
+                asn: peer.spec().peer_asn,
                 state: held.map_or_else(|| "Idle".to_owned(), |status| format!("{:?}", status.state)),
                 for_s: held.map_or(0, |status| status.since.elapsed().as_secs()),
                 announced: held.iter().flat_map(|status| &status.announced).map(ToString::to_string).collect(),
@@ -102,63 +72,34 @@ impl skep_observe::Bgp for Peers {
     }
 }
 
-/// What the sessions depend on.
-pub(crate) struct Inputs {
-    peers: Events<BgpPeer>,
-    /// Those of this node.
-    node: Events<Node>,
-    addresses: watch::Receiver<Addresses>,
-}
-
-impl Inputs {
-    pub(crate) fn new(name: &str, client: &kube::Client, watches: &mut Watches, balancers: &LoadBalancers) -> Self {
-        let name = Some(name.to_owned());
-        Self {
-            peers: skep_informer::watch(client, Config::default()),
-            node: watches.nodes.subscribe_to(move |node| node.metadata.name == name),
-            addresses: balancers.subscribe(),
-        }
-    }
-}
-
 /// Runs until `stop`. Routers are told of the end, unless the pods go on without the daemon.
-pub(crate) async fn run(options: Options, mut inputs: Inputs, shown: Arc<Peers>, stop: CancellationToken) {
-    let (mut listing, mut peers) = (Listing::new(), BTreeMap::<String, Arc<BgpPeer>>::new());
-    let (mut labels, mut sessions) = (None::<BTreeMap<String, String>>, BTreeMap::new());
+pub(crate) async fn run(
+    options: Options,
+    client: kube::Client,
+    mut routed: watch::Receiver<Routed>,
+    shown: Arc<Peers>,
+    stop: CancellationToken,
+) {
+    let (mut peers, mut sessions) = (Objects::<Spec>::watch(&client), BTreeMap::new());
     let announced = watch::Sender::new(BTreeSet::new());
     loop {
+        let has_peers = peers.iter().next().is_some();
         tokio::select! {
             () = stop.cancelled() => break,
-            () = tokio::time::sleep(RESYNC), if !peers.is_empty() => {}
-            Ok(()) = inputs.addresses.changed() => {}
-            Some(event) = inputs.node.next() => if let Event::Apply(node) | Event::InitApply(node) = event {
-                labels = Some(node.labels().clone());
-            },
-            Some(event) = inputs.peers.next() => match listing.update(event) {
-                Some(Update::Apply(peer)) => drop(peers.insert(peer.name_any(), peer)),
-                Some(Update::Delete(peer)) => drop(peers.remove(&peer.name_any())),
-                Some(Update::Replace(all)) => peers = all.into_iter().map(|peer| (peer.name_any(), peer)).collect(),
-                None => {}
-            },
+            () = tokio::time::sleep(RESYNC), if has_peers => {}
+            Ok(()) = routed.changed() => {}
+            () = peers.changed() => {}
         }
-        // With an incomplete list, a router would forget routes of the last daemon too early.
-        let Some((labels, addresses)) = labels.as_ref().zip(inputs.addresses.borrow().clone()) else { continue };
-        let wanted = if labels.contains_key(EXCLUDED) { BTreeSet::new() } else { addresses };
-        announced.send_if_modified(|held| std::mem::replace(held, wanted) != *held);
-        let selected = peers.values().filter(|peer| selects(peer, labels));
-        let planned = selected.map(|peer| (Arc::clone(peer), settings(&peer.spec, &options))).collect();
+        let Some((labels, addresses)) = routed.borrow().clone() else { continue };
+        announced.send_if_modified(|held| std::mem::replace(held, addresses) != *held);
+        let selected = peers.iter().filter(|peer| peer.selects(&labels));
+        let planned = selected.map(|peer| (Arc::clone(peer), settings(peer.spec(), &options))).collect();
         let statuses = apply(&mut sessions, planned, &announced).await;
         *shown.0.lock().unwrap_or_else(PoisonError::into_inner) = statuses;
     }
-    drop(inputs);
     if options.teardown {
         join_all(sessions.into_values().map(|(_, session)| session.cease())).await;
     }
-}
-
-fn selects(peer: &BgpPeer, labels: &BTreeMap<String, String>) -> bool {
-    Selector::try_from(peer.spec.node_selector.clone().unwrap_or_default())
-        .is_ok_and(|selector| selector.matches(labels))
 }
 
 fn settings(spec: &Spec, options: &Options) -> Result<Settings> {

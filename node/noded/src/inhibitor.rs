@@ -1,7 +1,6 @@
 //! Delays the machine's shutdown until the pods have ended, by an inhibitor lock of logind
 //! (KEP-2000). systemd's own programs hold the lock and listen, so no D-Bus library is needed.
 
-use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -25,7 +24,7 @@ pub(crate) struct Inhibitor(Option<Child>);
 impl Inhibitor {
     /// Holds nothing if no time is needed, or on a machine without systemd.
     pub(crate) async fn start(needed: Duration) -> Self {
-        if needed.is_zero() || !Path::new("/run/systemd/system").exists() {
+        if needed.is_zero() || !skep_cri::has_systemd() {
             return Self(None);
         }
         let allowed = Command::new("busctl").args(DELAY_MAX).output().await.ok().and_then(|output| {

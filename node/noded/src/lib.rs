@@ -13,12 +13,15 @@
 //!
 //! Tasks: one for each watch, the loop for external links, the removal of stale sockets, the
 //! service loop with a listener for each health check node port, the health checks of the proxy,
-//! the policy loop, the routing loop, the loop for BGP with a task for each session, the garbage
+//! the policy loop, the routing loop, the loop for announcements with its election, the loop for BGP with a task for each session, the garbage
 //! collection of flows, the name server with its zone, the driver of local volumes, the agent, the
 //! socket's server, and containerd's supervisor. All end before [`run`] returns.
 
+mod announce;
 mod bgp;
 mod dns;
+mod egress;
+mod election;
 mod endpoints;
 mod host_ports;
 mod inhibitor;
@@ -35,6 +38,7 @@ mod policy;
 mod preflight;
 mod proxy;
 mod proxy_health;
+mod resources;
 mod routing;
 mod service_health;
 mod services;
@@ -63,6 +67,7 @@ pub use skep_agent::{
     CredentialProviders, EvictionOptions, Reserved, ResourceOptions, SecurityOptions, Signal, Threshold, ThresholdError,
 };
 pub use skep_bpf::Xdp;
+pub use skep_cri::CgroupDriver;
 pub use skep_netmodel::RoutingMode;
 
 /// The label that holds a node's zone.
@@ -157,7 +162,7 @@ async fn serve(
     let addresses = links.addresses();
     let links = tokio::spawn(links.run(stop.clone()));
     let mut watches = Watches::default();
-    let routing = routing::Routing::new(options.clone(), datapath, Arc::clone(&network));
+    let routing = routing::Routing::new(options.clone(), Arc::clone(&datapath), Arc::clone(&network));
     let routing = tokio::spawn(routing.run(watches.nodes.subscribe(), stop.clone()));
     let timing = Arc::clone(&node.programming);
     let identity = NodeIdentity {
@@ -172,8 +177,17 @@ async fn serve(
     let nodes = watches.nodes.subscribe();
     let healthz = tokio::spawn(proxy_health::run(options.name.clone(), nodes, Arc::clone(&health), stop.clone()));
     let balancers = load_balancers::LoadBalancers::default();
-    let announced = bgp::Inputs::new(&options.name, &client, &mut watches, &balancers);
-    let bgp = tokio::spawn(bgp::run(options.clone(), announced, Arc::clone(&node.peers), stop.clone()));
+    let name = Some(options.name.clone());
+    let own = watches.nodes.subscribe_to(move |node| node.metadata.name == name);
+    let announcer = announce::Announcer::new(options, &client, datapath, own, balancers.subscribe());
+    let bgp = tokio::spawn(bgp::run(
+        options.clone(),
+        client.clone(),
+        announcer.routed(),
+        Arc::clone(&node.peers),
+        stop.clone(),
+    ));
+    let announcer = tokio::spawn(announcer.run(stop.clone()));
     let services = tokio::spawn(services::run(inputs, identity, tables, timing, health, balancers, stop.clone()));
     let timing = Arc::clone(&node.policy_timing);
     let inputs = policy::follow(watches.pods.subscribe(), watches.namespaces.subscribe(), watches.policies.subscribe());
@@ -193,7 +207,7 @@ async fn serve(
     let mut watching = watches.start(&client);
     let ended = skep_agent::run_with(agent, client, own, stop.clone()).await.context("node agent");
     stop.cancel();
-    futures::future::try_join_all([bgp, services, healthz, stale, links, routing, policy, sweep]).await?;
+    futures::future::try_join_all([announcer, bgp, services, healthz, stale, links, routing, policy, sweep]).await?;
     watching.shutdown().await;
     if let Some(dns) = dns {
         tokio::task::spawn_blocking(|| dns.join()).await?.map_err(|_| anyhow!("the name server panicked"))?;
@@ -259,7 +273,11 @@ fn agent_options(
 pub fn clean(state_dir: &Path, name: &str) -> Result<()> {
     options::validate_name(name)?;
     let _lock = if state_dir.exists() { Some(Lock::acquire(state_dir)?) } else { None };
-    skep_cri::clean(state_dir, &options::cgroup(name)).context("stop what the node left running")?;
+    // The slice first: containerd's files can only go when nothing runs any more.
+    let cgroups = skep_cri::Cgroups::detect()?;
+    let slice = CgroupDriver::Systemd.node_cgroup(name);
+    cgroups.kill(&slice).and_then(|()| cgroups.remove(&slice)).context("stop the node's slice")?;
+    skep_cri::clean(state_dir, &CgroupDriver::Cgroupfs.node_cgroup(name)).context("stop what the node left running")?;
     skep_bpf::detach_all(&skep_bpf::pin_dir(name)).context("detach the datapath")?;
     skep_localvolume::remove_devices(&volumes_dir(state_dir)).context("remove the devices of volumes")?;
     for part in ["run", "cni", "pods", "logs", "plugins", "plugins_registry", "device-plugins"] {

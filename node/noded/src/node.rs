@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use skep_bpf::Datapath;
-use skep_cri::{Cgroups, Client, Containerd, v1};
+use skep_cri::{CgroupDriver, Cgroups, Client, Containerd, v1};
 use skep_network::{Install, Network};
 use skep_observe::{InspectService, Timing};
 
@@ -137,7 +137,7 @@ impl Node {
             "/".clone_into(&mut self.former_cgroup);
         }
         self.cgroups.ensure(&cgroup)?;
-        self.cgroups.ensure(&format!("{cgroup}/pods"))?;
+        self.cgroups.ensure(&skep_cri::child_cgroup(&cgroup, "pods"))?;
         // Connections of the daemon to Services are translated too.
         self.cgroups.join_unified(&format!("{cgroup}/daemon"), 0)?;
         Ok(())
@@ -168,7 +168,7 @@ impl Node {
         install.install_plugins(&program).context("install the CNI plugin")?;
         options.kept_socket = dns::reserve(&self.options).await?.map(Arc::new);
         self.cri = Some(match self.options.outside_runtime {
-            Some(_) => wait_for_runtime(&socket).await?,
+            Some(_) => wait_for_runtime(&socket, self.options.cgroup_driver).await?,
             None => self.containerd.insert(Containerd::start(options).await?).client(),
         });
         for image in &self.options.images {
@@ -248,7 +248,7 @@ impl Node {
 }
 
 /// After a restart of the host, a runtime outside may come later than the node.
-async fn wait_for_runtime(socket: &Path) -> Result<Client> {
+async fn wait_for_runtime(socket: &Path, driver: CgroupDriver) -> Result<Client> {
     let client = Client::connect(socket)?;
     while let Err(error) = client.version(v1::VersionRequest::default()).await {
         tracing::warn!(?socket, %error, "waiting for the container runtime");
@@ -256,10 +256,14 @@ async fn wait_for_runtime(socket: &Path) -> Result<Client> {
     }
     // Runtimes from before KEP-4033 do not tell.
     let told = client.runtime_config(v1::RuntimeConfigRequest {}).await.ok().and_then(|config| config.linux);
+    let told = told.map_or(driver, |linux| match linux.cgroup_driver() {
+        v1::CgroupDriver::Systemd => CgroupDriver::Systemd,
+        v1::CgroupDriver::Cgroupfs => CgroupDriver::Cgroupfs,
+    });
     ensure!(
-        told.is_none_or(|linux| linux.cgroup_driver() == v1::CgroupDriver::Cgroupfs),
-        "the runtime uses the cgroup driver systemd, which Skep does not have: set SystemdCgroup = false \
-         in containerd, or cgroup_manager = \"cgroupfs\" in CRI-O"
+        told == driver,
+        "the runtime uses another cgroup driver: start the node with --cgroup-driver {}",
+        told.name()
     );
     Ok(client)
 }

@@ -10,6 +10,7 @@ use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Taint;
 use skep_agent::{CredentialProviders, EvictionOptions, ResourceOptions, SecurityOptions};
 use skep_bpf::Xdp;
+use skep_cri::CgroupDriver;
 use skep_netmodel::RoutingMode;
 
 use crate::dns::{self, StubDomain};
@@ -97,6 +98,8 @@ pub struct Options {
     pub shutdown_stages: BTreeMap<i32, Duration>,
     /// With this, the node runs no containerd of its own.
     pub outside_runtime: Option<OutsideRuntime>,
+    /// Whether cgroups are slices of systemd.
+    pub cgroup_driver: CgroupDriver,
     /// Registries, each with the URL of a mirror.
     pub registry_mirrors: Vec<(String, String)>,
     /// The handlers of RuntimeClasses, each with a program that is used like runc.
@@ -139,6 +142,7 @@ impl Default for Options {
             teardown: false,
             shutdown_stages: BTreeMap::new(),
             outside_runtime: None,
+            cgroup_driver: CgroupDriver::default(),
             registry_mirrors: Vec::new(),
             runtime_handlers: BTreeMap::new(),
             register_taints: Vec::new(),
@@ -175,6 +179,10 @@ impl Options {
             let own = self.node_ips.iter().find(|ip| range.contains(*ip));
             ensure!(own.is_none(), "{field}: {range} contains the node's own address {own:?}");
         }
+        ensure!(
+            self.cgroup_driver == CgroupDriver::Cgroupfs || skep_cri::has_systemd(),
+            "cgroup_driver: systemd does not run on this machine: use cgroupfs"
+        );
         links::validate(&self.links)?;
         dns::validate(self)?;
         ensure!(
@@ -190,7 +198,7 @@ impl Options {
 
     /// The node's directory in every cgroup hierarchy.
     pub(crate) fn cgroup(&self) -> String {
-        cgroup(&self.name)
+        self.cgroup_driver.node_cgroup(&self.name)
     }
 
     /// The node's directory in bpffs.
@@ -214,10 +222,6 @@ pub(crate) fn validate_name(name: &str) -> Result<()> {
         "name: {name:?} is not a DNS label: up to 63 of a-z, 0-9 and '-', with '-' neither first nor last"
     );
     Ok(())
-}
-
-pub(crate) fn cgroup(name: &str) -> String {
-    format!("/skep-{name}")
 }
 
 fn overlap(a: &IpNet, b: &IpNet) -> bool {

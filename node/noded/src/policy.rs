@@ -80,11 +80,11 @@ pub(crate) async fn run(
 
 /// Removes idle flows until `stop`, a limited number at a time.
 pub(crate) async fn sweep(policy_tables: Arc<PolicyTables>, stop: CancellationToken) {
-    let mut sweep = Sweep::default();
+    let (mut sweep, mut pause) = (Sweep::default(), SWEEP_INTERVAL);
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(SWEEP_INTERVAL) => {}
+            () = tokio::time::sleep(pause) => {}
         }
         let tables = Arc::clone(&policy_tables);
         let round = tokio::task::spawn_blocking(move || {
@@ -93,6 +93,8 @@ pub(crate) async fn sweep(policy_tables: Arc<PolicyTables>, stop: CancellationTo
         });
         let Ok((next, round)) = round.await else { return };
         sweep = next;
+        // The kernel walks through all buckets, also of an empty table.
+        pause = if round.as_ref().is_ok_and(|round| round.seen == 0) { 10 * SWEEP_INTERVAL } else { SWEEP_INTERVAL };
         match round {
             Ok(round) if round.deleted > 0 => tracing::debug!(flows = round.deleted, "idle flows removed"),
             Ok(_) => {}

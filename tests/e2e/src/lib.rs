@@ -4,10 +4,10 @@ mod disk;
 mod lines;
 
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use futures::executor::block_on;
 use skep_testkit::cluster::{Artifacts, Cluster, remove};
 use skep_testkit::fleet::{self, Fleet};
@@ -47,13 +47,17 @@ pub struct TestCluster {
 /// has stopped is not checked.
 impl Drop for TestCluster {
     fn drop(&mut self) {
-        let mut leaks = Vec::new();
-        let _timeout = self.wait_until("no leaks", || {
-            leaks = self.cluster.leaks().unwrap_or_default();
-            leaks.is_empty()
-        });
-        assert!(leaks.is_empty() || std::thread::panicking(), "the node has leaked {leaks:?}");
+        assert_no_leaks(|| self.cluster.leaks().unwrap_or_default());
     }
+}
+
+fn assert_no_leaks(find: impl Fn() -> Vec<String>) {
+    let mut leaks = Vec::new();
+    let _timeout = wait_until("no leaks", WITHIN, || {
+        leaks = find();
+        Ok(leaks.is_empty() || std::thread::panicking())
+    });
+    assert!(leaks.is_empty() || std::thread::panicking(), "a node has leaked {leaks:?}");
 }
 
 /// The cluster's state on disk. Must be dropped after the cluster.
@@ -97,7 +101,11 @@ impl TestCluster {
         Self::start_as(name, path("SKEP_FORMER").or_else(|_| skep())?, &[])
     }
 
-    fn start_as(name: &str, skep: PathBuf, options: &[&str]) -> Result<TestCluster> {
+    /// Like [`TestCluster::start_with`], with another program in the place of `skep`.
+    ///
+    /// # Errors
+    /// As for [`TestCluster::start`].
+    pub fn start_as(name: &str, skep: PathBuf, options: &[&str]) -> Result<TestCluster> {
         let turn = turn()?;
         let artifacts = artifacts()?;
         let state = State { name: name.to_owned(), skep: artifacts.skep.clone() };
@@ -151,6 +159,13 @@ pub struct TestFleet {
     /// The cluster.
     pub fleet: Fleet,
     _turn: Turn,
+}
+
+/// As for a [`TestCluster`], for each node that runs and is ready.
+impl Drop for TestFleet {
+    fn drop(&mut self) {
+        assert_no_leaks(|| self.fleet.leaks().unwrap_or_default());
+    }
 }
 
 impl TestFleet {
@@ -229,7 +244,23 @@ fn path(name: &str) -> Result<PathBuf> {
     std::env::var_os(name).map(PathBuf::from).with_context(|| format!("{name} is not set: run ./x test"))
 }
 
-fn artifacts() -> Result<Artifacts> {
+/// Whether a test has the files of Debian's packages that `./x test` installs only in CI. Without
+/// them it is skipped.
+///
+/// # Errors
+/// One is missing in CI.
+pub fn is_installed(files: &[&str]) -> Result<bool> {
+    let Some(missing) = files.iter().find(|file| !Path::new(file).exists()) else { return Ok(true) };
+    ensure!(std::env::var_os("CI").is_none(), "{missing} is missing");
+    eprintln!("skipped: {missing} is missing; CI=1 ./x test installs it");
+    Ok(false)
+}
+
+/// The programs and images that `./x test` has made.
+///
+/// # Errors
+/// The environment does not name them.
+pub fn artifacts() -> Result<Artifacts> {
     let mut images = Vec::new();
     for entry in std::fs::read_dir(path("SKEP_IMAGES")?).context("read the folder of images")? {
         images.push(entry?.path());

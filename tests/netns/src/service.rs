@@ -41,5 +41,6 @@ pub fn service(name: &str, protocol: Protocol, frontends: &[Frontend], backends:
         sources: Vec::new(),
         maglev: false,
         reset: false,
+        dsr: false,
     }))
 }

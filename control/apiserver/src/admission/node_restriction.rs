@@ -59,7 +59,7 @@ fn check(attributes: &Attributes<'_>, object: Option<&dyn Object>) -> Result<(),
         ("coordination.k8s.io", "leases") if target.namespace.as_deref() != Some(LEASES) => {
             Some(format!("can only access leases in the \"{LEASES}\" system namespace"))
         }
-        ("coordination.k8s.io", "leases") if target.name != node => {
+        ("coordination.k8s.io", "leases") if !crate::authz::is_own_lease(node, &target.name) => {
             Some("can only access node lease with the same name as the requesting node".to_owned())
         }
         ("storage.k8s.io", "csinodes") if target.name != node => {

@@ -17,6 +17,7 @@ use crate::cache::EventHandler;
 use crate::object::Cached;
 
 const LEASES: &str = "kube-node-lease";
+const HEARTBEAT: &str = "heartbeat.skep.io.";
 
 static RULES: LazyLock<Vec<PolicyRule>> = LazyLock::new(skep_rbac::node_rules);
 
@@ -161,13 +162,21 @@ fn check(holds: bool, why: &str) -> Result<(), String> {
     if holds { Ok(()) } else { Err(why.to_owned()) }
 }
 
+/// Whether a node may write a Lease in `kube-node-lease`: its own two, and those of addresses.
+pub(crate) fn is_own_lease(node: &str, name: &str) -> bool {
+    name.strip_prefix(HEARTBEAT).unwrap_or(name) == node || name.starts_with("address.skep.io.")
+}
+
 fn own_lease(node: &str, verb: &str, namespace: Option<&str>, name: Option<&str>) -> Result<(), String> {
-    let known = matches!(verb, "get" | "create" | "update" | "patch" | "delete");
-    check(known, "can only get, create, update, patch, or delete a node lease")?;
+    // Nodes follow the election for addresses, and check each other's heartbeats.
+    let reads =
+        matches!(verb, "list" | "watch") || verb == "get" && name.is_some_and(|name| name.starts_with(HEARTBEAT));
+    let known = reads || matches!(verb, "get" | "create" | "update" | "patch" | "delete");
+    check(known, "can only read, create, update, patch, or delete a node lease")?;
     let why = format!("can only access leases in the \"{LEASES}\" system namespace");
     check(namespace == Some(LEASES), &why)?;
     check(
-        verb == "create" || name == Some(node),
+        reads || verb == "create" || name.is_some_and(|name| is_own_lease(node, name)),
         "can only access node lease with the same name as the requesting node",
     )
 }
@@ -296,6 +305,11 @@ mod tests {
         let nodes = Nodes::default();
         assert_eq!(nodes.decide("a", &to("update", "leases", Some(LEASES), Some("a"))), Ok(()));
         assert!(nodes.decide("a", &to("update", "leases", Some(LEASES), Some("b"))).is_err());
+        for (name, may) in
+            [("heartbeat.skep.io.a", true), ("heartbeat.skep.io.b", false), ("address.skep.io.192.0.2.1", true)]
+        {
+            assert_eq!(nodes.decide("a", &to("patch", "leases", Some(LEASES), Some(name))).is_ok(), may, "{name}");
+        }
         assert!(nodes.decide("a", &to("get", "leases", Some("kube-system"), Some("a"))).is_err());
         assert_eq!(nodes.decide("a", &to("patch", "pods/status", Some("n"), Some("p"))), Ok(()));
         assert!(nodes.decide("a", &to("patch", "pods", Some("n"), Some("p"))).is_err());

@@ -8,7 +8,7 @@
 use aya_ebpf::{macros::classifier, programs::TcContext};
 use skep_abi::{Be16, Metric, PROTO_UDP, REASON_UNKNOWN_PORT, TUNNEL_PORT};
 use skep_logic::{Frame, Malformed, Packet as _, is_service_address};
-use skep_programs::{Kernel, NEXT, Skb, drop_packet, endpoint, is_of_stack, masquerade, note_refusal, remote, reverse};
+use skep_programs::{Kernel, NEXT, Skb, drop_packet, egress, endpoint, is_of_stack, masquerade, note_refusal, remote, reverse};
 
 #[classifier]
 pub fn host_egress(ctx: TcContext) -> i32 {
@@ -19,8 +19,9 @@ pub fn host_egress(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn translate(skb: &Skb) -> Result<i32, Malformed> {
     let Some(frame) = skb.frame()? else { return Ok(NEXT) };
-    if endpoint(&frame.ip.src).is_some() {
-        return if remote(&frame.ip.dst).is_none() { masquerade(skb, frame) } else { Ok(NEXT) };
+    let egress = egress(&frame.ip.src).filter(|egress| egress.addr != frame.ip.src);
+    if egress.is_some() || endpoint(&frame.ip.src).is_some() {
+        return if remote(&frame.ip.dst).is_none() { masquerade(skb, frame, egress) } else { Ok(NEXT) };
     }
     if !is_of_stack(&frame.ip.src) || is_tunnel(skb, frame) {
         return Ok(NEXT);

@@ -1,13 +1,13 @@
 //! Packets that come in by a link to the outside: to pods, to services, and replies to masqueraded
-//! flows.
+//! flows. Also ARP and neighbour discovery for announced addresses.
 
 #![no_std]
 #![no_main]
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
-use skep_abi::Metric;
+use skep_abi::{Metric, PROTO_ICMPV6};
 use skep_logic::Malformed;
-use skep_programs::{NEXT, Skb, drop_packet, receive};
+use skep_programs::{NEXT, Skb, answer_neighbour, drop_packet, receive};
 
 #[classifier]
 pub fn host_ingress(ctx: TcContext) -> i32 {
@@ -18,7 +18,10 @@ pub fn host_ingress(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn read(skb: &Skb) -> Result<i32, Malformed> {
     match skb.frame()? {
-        Some(frame) => receive(skb, frame),
-        None => Ok(NEXT),
+        Some(frame) => match receive(skb, frame)? {
+            NEXT if frame.ip.proto == PROTO_ICMPV6 => Ok(answer_neighbour(skb)),
+            verdict => Ok(verdict),
+        },
+        None => Ok(answer_neighbour(skb)),
     }
 }

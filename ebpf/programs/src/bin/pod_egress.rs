@@ -93,7 +93,7 @@ fn forward_or_reply(skb: &Skb, frame: &Frame) -> Result<i32, Malformed> {
             None => Err(Malformed),
         };
     }
-    skb.forward(frame)
+    skb.forward_for_pod(frame)
 }
 
 /// Debug line: a packet goes to a pod of this node.

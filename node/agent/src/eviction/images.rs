@@ -70,7 +70,7 @@ impl Images {
         let times = |image: &v1::Image| self.0.get(&image.id).copied().unwrap_or(Times { seen: now, used: None });
         images.retain(|image| {
             let is_kept = image.pinned || image.repo_tags.iter().any(|tag| kept.contains(tag));
-            let is_old = now.duration_since(times(image).seen) >= AGE_MIN;
+            let is_old = !crate::clock::is_within(times(image).seen, AGE_MIN, now);
             !is_kept && is_old && !used.contains(&image.id)
         });
         images.sort_by_key(|image| {

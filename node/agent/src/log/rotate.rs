@@ -3,10 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt as _;
 use skep_cri::v1;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::SharedContext;
+use crate::pod::PodWorkers;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 const FILE_BYTES_MAX: u64 = 10 << 20;
@@ -14,17 +17,36 @@ const FILE_BYTES_MAX: u64 = 10 << 20;
 const FILES_MAX: usize = 5;
 
 /// Rotates logs of running containers until `stop`.
-pub(crate) async fn run(context: SharedContext, stop: CancellationToken) {
+pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: CancellationToken) {
     let mut tick = tokio::time::interval(INTERVAL);
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
             _ = tick.tick() => {}
         }
-        if let Err(error) = rotate_all(&context).await {
+        let dir = |pod: &Pod| {
+            context.options.log_dir(
+                &pod.namespace().unwrap_or_default(),
+                &pod.name_any(),
+                &pod.uid().unwrap_or_default(),
+            )
+        };
+        let dirs: Vec<PathBuf> = pods.pods().iter().map(|pod| dir(pod)).collect();
+        // Looking at the files costs less than a list from the runtime.
+        let is_due = tokio::task::spawn_blocking(move || dirs.iter().any(|dir| has_large_log(dir))).await;
+        if is_due.unwrap_or(true)
+            && let Err(error) = rotate_all(&context).await
+        {
             tracing::debug!(%error, "log rotation could not list containers");
         }
     }
+}
+
+fn has_large_log(pod_dir: &Path) -> bool {
+    let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let logs = entries(pod_dir).flat_map(|container| entries(&container.path()));
+    logs.filter(|log| log.path().extension().is_some_and(|extension| extension == "log"))
+        .any(|log| log.metadata().is_ok_and(|meta| meta.len() > FILE_BYTES_MAX))
 }
 
 async fn rotate_all(context: &SharedContext) -> Result<(), skep_cri::Error> {

@@ -116,7 +116,7 @@ impl StatusReporter {
                 sent = None;
             }
             let status = self.status(&health, now);
-            if sent != Some(own_part(&status)) || now.duration_since(written) >= REPORT {
+            if sent != Some(own_part(&status)) || !crate::clock::is_within(written, REPORT, now) {
                 match self.write(&status).await {
                     Ok(node) => {
                         (self.node, sent, written) = (node, Some(own_part(&status)), now);

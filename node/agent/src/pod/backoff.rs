@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
 
+use crate::clock::is_within;
+
 const INITIAL: SignedDuration = SignedDuration::from_secs(10);
 const MAX: SignedDuration = SignedDuration::from_secs(300);
 /// An entry that is not used for this long starts over.
@@ -29,8 +31,7 @@ impl Backoffs {
     /// The current delay and its end, if `now` is within the delay that began at `event`.
     pub(crate) fn waiting(&self, key: &str, event: Timestamp, now: Timestamp) -> Option<(SignedDuration, Timestamp)> {
         let entry = self.0.get(key)?;
-        let end = event + entry.delay;
-        (!entry.expired(event) && now < end).then_some((entry.delay, end))
+        (!entry.expired(event) && is_within(event, entry.delay, now)).then_some((entry.delay, event + entry.delay))
     }
 
     /// Records another attempt at `now` after `event`, and returns the delay after the next

@@ -2,20 +2,38 @@
 
 use std::fs;
 
-use skep_cri::{Cgroups, v1};
+use skep_cri::{CgroupDriver, Cgroups, v1};
 
-/// Creates a pod's cgroup and sets the pod's limits.
-pub(crate) fn ensure(cgroups: &Cgroups, cgroup: &str, limits: &v1::LinuxContainerResources) -> Result<(), String> {
+use super::status::runtime_name;
+
+/// Creates a pod's cgroup and sets the pod's limits. Without `pids_max`, that limit stays as it is.
+pub(crate) fn ensure(
+    cgroups: &Cgroups,
+    cgroup: &str,
+    limits: &v1::LinuxContainerResources,
+    pids_max: Option<u32>,
+) -> Result<(), String> {
+    if CgroupDriver::of(cgroup) == CgroupDriver::Systemd {
+        let mut properties = slice_properties(limits, cgroups.hierarchies().len() == 1);
+        properties.extend(pids_max.map(|most| ("TasksMax", most.into())));
+        skep_cri::ensure_slice(cgroup, &properties).map_err(crate::chain)?;
+    }
+    // systemd starts a slice a little later, and only in the hierarchies that it manages.
     cgroups.ensure(cgroup).map_err(crate::chain)?;
-    write(cgroups, cgroup, |is_unified| if is_unified { files_v2(limits) } else { files_v1(limits) })
+    write(cgroups, cgroup, |is_unified| {
+        let mut files = if is_unified { files_v2(limits) } else { files_v1(limits) };
+        files.extend(pids_max.map(|most| ("pids.max", most.to_string())));
+        files
+    })
+}
+
+/// The cgroup of a container of the pod with this cgroup.
+pub(crate) fn of_container(pod: &str, id: &str) -> String {
+    skep_cri::container_cgroup(pod, runtime_name(), id)
 }
 
 /// Writes the files that `files` names for a hierarchy of version 2, or of version 1.
-pub(crate) fn write(
-    cgroups: &Cgroups,
-    cgroup: &str,
-    files: impl Fn(bool) -> Vec<(&'static str, String)>,
-) -> Result<(), String> {
+fn write(cgroups: &Cgroups, cgroup: &str, files: impl Fn(bool) -> Vec<(&'static str, String)>) -> Result<(), String> {
     for hierarchy in cgroups.hierarchies() {
         for (name, value) in files(hierarchy.unified) {
             let path = hierarchy.dir(cgroup).join(name);
@@ -60,11 +78,29 @@ fn files_v1(limits: &v1::LinuxContainerResources) -> Vec<(&'static str, String)>
 
 fn files_v2(limits: &v1::LinuxContainerResources) -> Vec<(&'static str, String)> {
     let or_max = |value: i64| if value > 0 { value.to_string() } else { "max".to_owned() };
-    // The kernel maps shares of 2 to 262144 to weights of 1 to 10000.
-    let weight = 1 + (limits.cpu_shares.max(2) - 2) * 9999 / 262_142;
     vec![
-        ("cpu.weight", weight.to_string()),
+        ("cpu.weight", weight(limits).to_string()),
         ("cpu.max", format!("{} {}", or_max(limits.cpu_quota), limits.cpu_period)),
         ("memory.max", or_max(limits.memory_limit_in_bytes)),
     ]
+}
+
+fn slice_properties(limits: &v1::LinuxContainerResources, is_unified: bool) -> Vec<(&'static str, u64)> {
+    let positive = |value: i64| u64::try_from(value).ok().filter(|value| *value > 0);
+    let period_us = positive(limits.cpu_period).unwrap_or(100_000);
+    // systemd keeps whole per cents over a reload, and would round down.
+    let quota = positive(limits.cpu_quota).map(|quota| (quota.saturating_mul(100).div_ceil(period_us)) * 10_000);
+    let memory = positive(limits.memory_limit_in_bytes).unwrap_or(u64::MAX);
+    let mut properties = vec![("CPUQuotaPerSecUSec", quota.unwrap_or(u64::MAX)), ("CPUQuotaPeriodUSec", period_us)];
+    properties.extend(if is_unified {
+        [("CPUWeight", weight(limits).cast_unsigned()), ("MemoryMax", memory)]
+    } else {
+        [("CPUShares", limits.cpu_shares.max(2).cast_unsigned()), ("MemoryLimit", memory)]
+    });
+    properties
+}
+
+/// Maps shares of 2 to 262144 to weights of 1 to 10000.
+fn weight(limits: &v1::LinuxContainerResources) -> i64 {
+    1 + (limits.cpu_shares.max(2) - 2) * 9999 / 262_142
 }

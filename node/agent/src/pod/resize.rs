@@ -48,7 +48,7 @@ pub(crate) async fn resize(
 
 async fn set_cgroup(cgroups: &Cgroups, cgroup: &str, limits: v1::LinuxContainerResources) -> Result<(), String> {
     let (cgroups, cgroup) = (cgroups.clone(), cgroup.to_owned());
-    let set = tokio::task::spawn_blocking(move || cgroup::ensure(&cgroups, &cgroup, &limits));
+    let set = tokio::task::spawn_blocking(move || cgroup::ensure(&cgroups, &cgroup, &limits, None));
     set.await.map_err(|error| error.to_string())?
 }
 
@@ -73,7 +73,12 @@ fn check_memory(
         exceeded("pod", pod_cgroup, old.memory_limit_in_bytes, new.memory_limit_in_bytes).into_iter().collect();
     faults.extend(containers.iter().filter_map(|(id, container)| {
         let name = &container.name;
-        exceeded(&format!("container {name:?}"), &format!("{pod_cgroup}/{id}"), limit(before, name), limit(spec, name))
+        exceeded(
+            &format!("container {name:?}"),
+            &cgroup::of_container(pod_cgroup, id),
+            limit(before, name),
+            limit(spec, name),
+        )
     }));
     match faults.as_slice() {
         [] => Ok(()),

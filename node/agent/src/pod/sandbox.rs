@@ -39,10 +39,7 @@ pub(crate) async fn create(context: SharedContext, pod: Pod, key: PodKey, attemp
     fs::create_dir_all(&log_dir).map_err(|error| failed(format!("log directory {}: {error}", log_dir.display())))?;
     let (cgroups, cgroup) = (context.cgroups.clone(), context.options.pod_cgroup(&key.uid));
     let pids_max = context.options.resources.pod_pids_max;
-    let made = tokio::task::spawn_blocking(move || {
-        cgroup::ensure(&cgroups, &cgroup, &pod_resources(&spec))?;
-        pids_max.map_or(Ok(()), |most| cgroup::write(&cgroups, &cgroup, |_| vec![("pids.max", most.to_string())]))
-    });
+    let made = tokio::task::spawn_blocking(move || cgroup::ensure(&cgroups, &cgroup, &pod_resources(&spec), pids_max));
     made.await.map_err(|error| failed(error.to_string()))?.map_err(failed)?;
     let config = config(&context, &pod, &key, attempt);
     for (reason, message) in pod_dns(&pod, &context.options, &context.host_dns).warnings {

@@ -299,7 +299,11 @@ pub(crate) static RUNTIME_NAME: std::sync::OnceLock<String> = std::sync::OnceLoc
 
 /// A container id in the API's format.
 pub(crate) fn container_id(id: &str) -> String {
-    format!("{}://{id}", RUNTIME_NAME.get().map_or("containerd", String::as_str))
+    format!("{}://{id}", runtime_name())
+}
+
+pub(super) fn runtime_name() -> &'static str {
+    RUNTIME_NAME.get().map_or("containerd", String::as_str)
 }
 
 /// Formats seconds as Go does: `10s`, `2m40s`, `5m0s`.

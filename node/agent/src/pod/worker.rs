@@ -245,7 +245,9 @@ impl Worker {
         let ready = if self.eviction.get().is_some() { BTreeSet::new() } else { self.probes.ready() };
         let unhealthy = self.probes.unhealthy();
         let busy: BTreeSet<String> = self.busy.keys().cloned().collect();
-        let retry_at = self.failures.iter().map(|(key, failure)| (key.clone(), failure.retry_at)).collect();
+        // The clock may have been set back since a failure.
+        let past = self.failures.iter().filter(|(_, failure)| failure.since <= now);
+        let retry_at = past.map(|(key, failure)| (key.clone(), failure.retry_at)).collect();
         let input = PlanInput {
             pod: &self.pod,
             runtime: &runtime,

@@ -32,6 +32,7 @@ fn configuration(options: &Options) -> Value {
         "clusterDomain": options.cluster_domain,
         "clusterDNS": options.cluster_dns,
         "resolvConf": options.resolv_conf,
+        "cgroupDriver": skep_cri::CgroupDriver::of(&options.cgroup_parent).name(),
         "cgroupRoot": options.cgroup_parent,
         "containerRuntimeEndpoint": format!("unix://{}", options.cri_socket.display()),
         "maxPods": options.pods_max,

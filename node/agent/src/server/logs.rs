@@ -60,7 +60,7 @@ async fn instance(server: &Server, pod: &Pod, container: &str, previous: bool) -
     let filter = v1::ContainerFilter { label_selector: selector, ..v1::ContainerFilter::default() };
     let listed = server.context.cri.list_containers(v1::ListContainersRequest { filter: Some(filter) }).await;
     let mut listed = listed.map_err(|error| internal(&error.to_string()))?.containers;
-    listed.sort_by_key(|held| std::cmp::Reverse(held.created_at));
+    listed.sort_by_key(|held| std::cmp::Reverse(held.metadata.as_ref().map(|own| own.attempt)));
     let mut ran = listed.into_iter().filter(|held| held.state != v1::ContainerState::ContainerCreated as i32);
     let newest = ran.next();
     if previous {

@@ -160,7 +160,11 @@ async fn running_container(server: &Server, names: &Names) -> Result<Option<Stri
     let state = Some(v1::ContainerStateValue { state: v1::ContainerState::ContainerRunning as i32 });
     let filter = v1::ContainerFilter { label_selector: selector, state, ..v1::ContainerFilter::default() };
     let listed = server.context.cri.list_containers(v1::ListContainersRequest { filter: Some(filter) }).await;
-    let newest = listed.map_err(runtime_error)?.containers.into_iter().max_by_key(|held| held.created_at);
+    let newest = listed
+        .map_err(runtime_error)?
+        .containers
+        .into_iter()
+        .max_by_key(|held| held.metadata.as_ref().map(|own| own.attempt));
     Ok(newest.map(|held| held.id))
 }
 
@@ -176,7 +180,11 @@ async fn ready_sandbox(server: &Server, pod: &Pod, names: &Names) -> Result<Stri
     let label_selector = HashMap::from([(LABEL.pod_uid.to_owned(), uid)]);
     let filter = Some(v1::PodSandboxFilter { label_selector, state, ..v1::PodSandboxFilter::default() });
     let listed = server.context.cri.list_pod_sandbox(v1::ListPodSandboxRequest { filter }).await;
-    let newest = listed.map_err(runtime_error)?.items.into_iter().max_by_key(|held| held.created_at);
+    let newest = listed
+        .map_err(runtime_error)?
+        .items
+        .into_iter()
+        .max_by_key(|held| held.metadata.as_ref().map(|own| own.attempt));
     let full = format!("{}_{}", name(names, "pod"), name(names, "namespace"));
     newest.map(|held| held.id).ok_or_else(|| internal(&format!("pod not found ({full:?})")))
 }

@@ -109,7 +109,7 @@ fn add_pod(context: &SharedContext, pod: &Measured, rows: &mut Vec<Row>) {
     });
     for (container, stats) in pod.containers() {
         let id = stats.attributes.as_ref().map(|attributes| attributes.id.as_str()).unwrap_or_default();
-        let cgroup = format!("{parent}/{id}");
+        let cgroup = crate::pod::container_cgroup(&parent, id);
         rows.push(Row {
             labels: labels_of(&cgroup, namespace, name, container, pod.image(container), id),
             cpu_ns: stats.cpu.as_ref().and_then(|cpu| number(cpu.usage_core_nano_seconds)),

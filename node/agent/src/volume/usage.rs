@@ -60,7 +60,7 @@ impl Questions {
     async fn ask(&self, path: PathBuf, question: BoxFuture<'static, Option<Usage>>) -> Option<(Usage, Timestamp)> {
         let now = Timestamp::now();
         let is_valid =
-            |answer: &Option<(Usage, Timestamp)>| answer.is_some_and(|(_, at)| now.duration_since(at) < VALID);
+            |answer: &Option<(Usage, Timestamp)>| answer.is_some_and(|(_, at)| crate::clock::is_within(at, VALID, now));
         let answer = {
             let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             answers.retain(|_, answer| answer.peek().is_none_or(is_valid));

@@ -107,6 +107,15 @@ impl Explainer<'_> {
 
     /// The program has sent the packet out of a link.
     fn redirect(&self, at: &str, link: u32, seen: &Ends, ran: &Ran, steps: &mut Vec<Step>) -> Result<After, Error> {
+        if let Some((why, via)) = self.via(seen, ran)?
+            && let Some((entry, node)) = self.remote(via)?
+        {
+            steps.push(step(at, &format!("sends it unchanged to node {node}, {why}"), vec![entry]));
+            return Ok(After::End(Outcome {
+                next: Some(node.clone()),
+                ..forwarded(seen.source, seen.destination, &node)
+            }));
+        }
         if ran.counted.contains(&Metric::PodToTunnel) {
             return Ok(After::End(self.leave(at, "through the tunnel", seen, steps)?));
         }
@@ -119,6 +128,19 @@ impl Explainer<'_> {
         }
         steps.push(step(at, &format!("sends it by {}", link_name(out)), Vec::new()));
         Ok(After::Program("host_egress", out))
+    }
+
+    /// An address of the node to which a packet went although its destination is not there, and why.
+    fn via(&self, seen: &Ends, ran: &Ran) -> Result<Option<(&'static str, IpAddr)>, Error> {
+        let source = Ip::from(seen.source.ip());
+        if ran.counted.contains(&Metric::DsrForward) {
+            let is_own = |key: &NatKey| key.src == source && key.src_port.get() == seen.source.port();
+            let flow = self.trial.nat.dump()?.into_iter().find(|(key, _)| is_own(key));
+            return Ok(flow.map(|(_, flow)| ("whose backend answers the client directly", flow.dst.into())));
+        }
+        let leaves = self.remote(seen.destination.ip())?.is_none();
+        let egress = self.kernel.maps.egress.get(&source)?.filter(|egress| leaves && !egress.via.is_none());
+        Ok(egress.map(|egress| ("which has its egress address", egress.via.into())))
     }
 
     /// What follows a program that lets the packet pass.

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::Options;
 use crate::process::has_sys_resource;
+use crate::slice::CgroupDriver;
 
 /// The host's properties that affect the configuration.
 #[derive(Debug, Clone, Copy)]
@@ -63,7 +64,7 @@ pub(super) fn render(options: &Options, host: Host) -> String {
         section(&mut out, &handler);
         put(&mut out, "runtime_type", "\"io.containerd.runc.v2\"");
         section(&mut out, &format!("{handler}.options"));
-        put(&mut out, "SystemdCgroup", "false");
+        put(&mut out, "SystemdCgroup", flag(CgroupDriver::of(&options.cgroup) == CgroupDriver::Systemd));
         if name == "runc" {
             put(&mut out, "Root", &path(&base.join("runc")));
         } else {

@@ -133,14 +133,10 @@ impl Launch {
 
     /// Kills every process in the cgroups of containerd and of the pods.
     pub(super) fn end_containers(&self) -> Result<(), ContainerdError> {
-        for part in ["pods", "containerd"] {
-            let cgroup = format!("{}/{part}", self.options.cgroup);
-            self.cgroups.kill(&cgroup)?;
-        }
+        let parts = [crate::child_cgroup(&self.options.cgroup, "pods"), format!("{}/containerd", self.options.cgroup)];
+        parts.iter().try_for_each(|cgroup| self.cgroups.kill(cgroup))?;
         unmount_and_remove_sockets(&self.options.state_dir)?;
-        for part in ["pods", "containerd"] {
-            self.cgroups.remove(&format!("{}/{part}", self.options.cgroup))?;
-        }
+        parts.iter().try_for_each(|cgroup| self.cgroups.remove(cgroup))?;
         let record = self.dir.join("process.json");
         fs::remove_file(&record).map_err(|source| file(&record, source))
     }

@@ -29,6 +29,7 @@ fn spec(text: &str, vip: u8, node_port: Option<u16>, hosts: &[(u8, BackendState)
         sources: Vec::new(),
         maglev: false,
         reset: false,
+        dsr: false,
     }
 }
 

@@ -27,8 +27,13 @@ pub(crate) struct Config {
     #[serde(default)]
     pub(crate) runtime_config: RuntimeConfig,
     /// GC: the attachments that are still in use.
-    #[serde(rename = "cni.dev/valid-attachments", default)]
+    #[serde(rename = "cni.dev/valid-attachments", default, deserialize_with = "null_is_empty")]
     pub(crate) valid_attachments: Option<Vec<AttachmentKey>>,
+}
+
+/// CRI-O 1.37 sends `null` if it has no pods, as Go writes an empty list.
+fn null_is_empty<'a, D: serde::Deserializer<'a>>(from: D) -> Result<Option<Vec<AttachmentKey>>, D::Error> {
+    Ok(Some(Option::deserialize(from)?.unwrap_or_default()))
 }
 
 /// The declared capabilities.
@@ -88,6 +93,8 @@ mod tests {
         assert_eq!(config.valid_attachments.unwrap()[0].container_id, "a");
         let mapping = PortMapping { host_port: 8080, container_port: 80, protocol: "udp".to_owned(), host_ip: None };
         assert_eq!(config.runtime_config.port_mappings, [mapping.clone(), mapping], "with and without capitals");
+        let without_pods = br#"{"cniVersion":"1.1.0","socket":"/s","cni.dev/valid-attachments":null}"#;
+        assert!(Config::decode(without_pods).unwrap().valid_attachments.unwrap().is_empty());
     }
 
     #[test]

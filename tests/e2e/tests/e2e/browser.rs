@@ -18,8 +18,10 @@ use skep_testkit::wait_until;
 use url::{ParseError, Url};
 
 /// Nothing that looks for other hosts. Certificates are those of test clusters.
-const ARGUMENTS: [&str; 10] = [
+const ARGUMENTS: [&str; 11] = [
     "--headless",
+    // With a pipe in the place of a port, Chromium ends when its driver does.
+    "--remote-debugging-pipe",
     "--disable-gpu",
     "--disable-quic",
     "--no-first-run",
@@ -66,14 +68,6 @@ impl WebDriverCompatibleCommand for Console {
     fn method_and_body(&self, _: &Url) -> (Method, Option<String>) {
         (Method::POST, Some(json!({"type": "browser"}).to_string()))
     }
-}
-
-/// Whether Chromium and its driver are installed.
-pub(crate) fn has_browser() -> bool {
-    ["chromium", "chromedriver"].iter().all(|program| {
-        let paths = std::env::var_os("PATH").unwrap_or_default();
-        std::env::split_paths(&paths).any(|path| path.join(program).is_file())
-    })
 }
 
 impl Browser {

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use skep_e2e::TestCluster;
 
-use crate::browser::{Browser, has_browser};
+use crate::browser::Browser;
 use crate::serve_echo;
 
 /// One ends soon. Two talk to the Service, but only one of them may.
@@ -58,9 +58,7 @@ async fn look(browser: &Browser, name: &str) -> Result<()> {
 
 #[test]
 fn people_find_and_mend_things_in_the_dashboard() -> Result<()> {
-    if !has_browser() {
-        ensure!(std::env::var_os("CI").is_none(), "chromium and chromedriver are missing");
-        eprintln!("skipped: chromium or chromedriver is missing (apt-get install chromium chromium-driver)");
+    if !skep_e2e::is_installed(&["/usr/bin/chromium", "/usr/bin/chromedriver"])? {
         return Ok(());
     }
     let test = TestCluster::start("e2e-dashboard")?;

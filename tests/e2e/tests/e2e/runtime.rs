@@ -1,11 +1,11 @@
-//! A node with a runtime that somebody else runs. `SKEP_CONTAINERD` may name the folder of another
-//! containerd than the installed one, with its shim, `ctr` and runc.
+//! A node with a runtime that somebody else runs: containerd 2, from the folder `SKEP_CONTAINERD`.
+//! All other tests use the installed one.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use skep_e2e::{TestCluster, WITHIN, skep};
 use skep_testkit::cluster::{netns_names, remove, state_dir};
 use skep_testkit::{Netns, Process};
@@ -38,9 +38,9 @@ spec:
 
 fn start_containerd(dir: &Path) -> Result<Process> {
     fs::write(dir.join("config.toml"), CONFIG.replace("DIR", &dir.to_string_lossy()))?;
-    let other = std::env::var_os("SKEP_CONTAINERD").map(PathBuf::from);
+    let other = PathBuf::from(std::env::var_os("SKEP_CONTAINERD").context("SKEP_CONTAINERD is not set: run ./x test")?);
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let path = std::env::join_paths(other.into_iter().chain(std::env::split_paths(&path)))?;
+    let path = std::env::join_paths(std::iter::once(other).chain(std::env::split_paths(&path)))?;
     let mut command = Netns::existing(&netns_names(NODE)[0]).command("containerd")?;
     command.env("PATH", path).arg("--config").arg(dir.join("config.toml"));
     Process::spawn(command.stderr(fs::File::create(dir.join("log"))?), WITHIN)
@@ -61,6 +61,10 @@ fn a_node_waits_for_a_runtime_outside_and_outlasts_its_restart() -> Result<()> {
     let test = starting.join().map_err(|_| anyhow!("the start panicked"))??;
     let mut containerd = containerd?;
     ensure!(!state_dir(NODE).join("containerd").exists(), "the node has a runtime of its own");
+
+    test.wait_for(&["nodes", "-o", "jsonpath={..containerRuntimeVersion}"], |name| {
+        name.starts_with("containerd://2.")
+    })?;
 
     test.apply(POD)?;
     let state = ["pod", "once", "-o", "jsonpath={.status.phase} {..exitCode}"];

@@ -1,6 +1,7 @@
 //! Tests of the datapath with real sockets.
 #![allow(clippy::unwrap_used)]
 
+mod announce;
 mod churn;
 mod client_ports;
 mod events;

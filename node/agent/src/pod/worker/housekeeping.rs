@@ -8,6 +8,7 @@ use jiff::{SignedDuration, Timestamp};
 use super::super::runtime::Runtime;
 use super::super::{containers, plan, sandbox};
 use super::{RESYNC, VOLUMES, Worker, log_failure, terminal, until};
+use crate::clock::is_within;
 use crate::config::forbidden_sysctl;
 use crate::eviction::refusal;
 use crate::volume::Occasion;
@@ -24,7 +25,7 @@ impl Worker {
                 continue;
             }
             let shown_until = failure.since + PULL_ERROR_SHOWN;
-            if now < shown_until {
+            if is_within(failure.since, PULL_ERROR_SHOWN, now) {
                 wait = wait.min(until(shown_until, now));
                 continue;
             }
@@ -107,7 +108,7 @@ impl Worker {
         let meta = &self.pod.metadata;
         // Users change an annotation to have a volume updated at once.
         let changed = self.volumes_metadata.each_ref() != [&meta.labels, &meta.annotations];
-        let old = now.duration_since(self.volumes_at) >= SignedDuration::from_secs(RESYNC.as_secs().cast_signed());
+        let old = !is_within(self.volumes_at, SignedDuration::from_secs(RESYNC.as_secs().cast_signed()), now);
         let due = changed || old;
         if stop || !due || runtime.ready_sandbox().is_none() || self.busy.contains_key(VOLUMES) {
             return;

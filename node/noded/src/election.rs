@@ -1,0 +1,251 @@
+//! Which node has an address: the one that holds its Lease (ADR 276).
+//!
+//! Such a Lease is never renewed. Each holder renews one Lease of its own instead, its heartbeat.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::join_all;
+use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use kube::runtime::WatchStreamExt as _;
+use kube::runtime::watcher::{Config, watcher};
+use kube::{Api, ResourceExt as _};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::inputs::{Listing, Update};
+
+const NAMESPACE: &str = "kube-node-lease";
+/// The label of both kinds of Leases.
+const LABEL: &str = "skep.io/address-election";
+/// The beginnings of their names. The API server lets nodes write no others.
+const ADDRESS: &str = "address.skep.io.";
+const HEARTBEAT: &str = "heartbeat.skep.io.";
+/// An annotation: an address of each of the holder's pod CIDRs.
+const VIA: &str = "skep.io/via";
+
+const TICK: Duration = Duration::from_millis(100);
+const BEAT: Duration = Duration::from_millis(400);
+/// A holder is dead if the watch shows no beat for this long, and then the API server none for as
+/// long again.
+const SILENCE: Duration = Duration::from_millis(600);
+/// Candidates wait for a random part of this, so that addresses are spread over them.
+const JITTER_MS: u64 = 100;
+/// After a write, the time for the watch to show it.
+const PAUSE: Duration = Duration::from_millis(300);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The node that has an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Holder {
+    pub(crate) node: String,
+    /// An address in its pod CIDR of that family.
+    pub(crate) via: Option<IpAddr>,
+    /// That of the Lease.
+    uid: Option<String>,
+}
+
+/// `None` until the Leases are listed.
+pub(crate) type Holders = Option<BTreeMap<IpAddr, Holder>>;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Action {
+    Beat,
+    Acquire(IpAddr),
+    Release(IpAddr),
+    /// Releases the wanted addresses of this node for it, if it is dead.
+    Check(String),
+}
+
+/// This node as a candidate.
+#[derive(Clone)]
+pub(crate) struct Candidate {
+    pub(crate) client: kube::Client,
+    pub(crate) node: String,
+    /// An address of each of its pod CIDRs.
+    pub(crate) via: Vec<IpAddr>,
+    /// The addresses that it could have.
+    pub(crate) wanted: watch::Receiver<BTreeSet<IpAddr>>,
+    pub(crate) holders: watch::Sender<Holders>,
+}
+
+impl Candidate {
+    /// Runs until `stop`. With `releases`, other nodes get its addresses then without a wait.
+    pub(crate) async fn run(self, releases: bool, stop: CancellationToken) {
+        let mut leases = watcher(self.api(), Config::default().labels(LABEL)).default_backoff().boxed();
+        let (mut listing, mut heard) = (Listing::new(), BTreeMap::new());
+        let (mut work, mut busy) = (JoinSet::new(), BTreeSet::new());
+        let mut tick = tokio::time::interval(TICK);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => break,
+                Some(Ok(done)) = work.join_next() => drop(busy.remove(&done)),
+                Some(event) = leases.next() => match event {
+                    Ok(event) => listing.update(event).into_iter().for_each(|update| self.observe(update, &mut heard)),
+                    Err(error) => tracing::warn!(%error, "watch of the addresses' Leases failed"),
+                },
+                _ = tick.tick() => {
+                    let actions = self.holders.borrow().as_ref().map(|holders| plan(&self.node, &self.wanted.borrow(), holders, &heard));
+                    for action in actions.into_iter().flatten().filter(|action| busy.insert(action.clone())) {
+                        work.spawn(self.clone().apply(action));
+                    }
+                }
+            }
+        }
+        work.shutdown().await;
+        if releases {
+            let _late = timeout(REQUEST_TIMEOUT, self.delete(self.held_by(&self.node))).await;
+        }
+    }
+
+    fn api(&self) -> Api<Lease> {
+        Api::namespaced(self.client.clone(), NAMESPACE)
+    }
+
+    fn observe(&self, update: Update<Lease>, heard: &mut BTreeMap<String, Instant>) {
+        match update {
+            Update::Replace(all) => drop(self.holders.send_replace(Some(all.iter().filter_map(decode).collect()))),
+            Update::Apply(lease) => {
+                heard
+                    .extend(lease.spec.as_ref().and_then(|spec| Some((spec.holder_identity.clone()?, Instant::now()))));
+                if let Some((address, holder)) = decode(&lease) {
+                    self.holders.send_modify(|all| drop(all.get_or_insert_default().insert(address, holder)));
+                }
+            }
+            Update::Delete(lease) => {
+                if let Some((address, _)) = decode(&lease) {
+                    self.holders.send_modify(|all| drop(all.get_or_insert_default().remove(&address)));
+                }
+            }
+        }
+    }
+
+    async fn apply(self, action: Action) -> Action {
+        let began = Instant::now();
+        let done = timeout(REQUEST_TIMEOUT + SILENCE, async {
+            match &action {
+                Action::Beat => self.beat().await,
+                Action::Acquire(address) => self.acquire(*address).await,
+                Action::Release(address) => {
+                    self.delete(self.held_by(&self.node).into_iter().filter(|(held, _)| held == address).collect())
+                        .await
+                }
+                Action::Check(node) => self.check(node).await,
+            }
+        });
+        match done.await {
+            // Another node was quicker.
+            Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => {}
+            Ok(Err(error)) => {
+                tracing::warn!(?action, %error, "a Lease of the addresses' election was not written");
+                sleep(SILENCE).await;
+            }
+            Ok(Ok(())) | Err(_) => {}
+        }
+        tokio::time::sleep_until(if action == Action::Beat { began + BEAT - TICK / 2 } else { Instant::now() + PAUSE })
+            .await;
+        action
+    }
+
+    fn lease(&self, name: String) -> Lease {
+        let now = Some(MicroTime(jiff::Timestamp::now()));
+        let via = self.via.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        Lease {
+            metadata: ObjectMeta {
+                name: Some(name),
+                labels: Some([(LABEL.to_owned(), String::new())].into()),
+                annotations: Some([(VIA.to_owned(), via)].into()),
+                ..ObjectMeta::default()
+            },
+            spec: Some(LeaseSpec { holder_identity: Some(self.node.clone()), renew_time: now, ..LeaseSpec::default() }),
+        }
+    }
+
+    async fn beat(&self) -> kube::Result<()> {
+        let (api, lease) = (self.api(), self.lease(format!("{HEARTBEAT}{}", self.node)));
+        match api.patch(&lease.name_any(), &PatchParams::default(), &Patch::Merge(&lease)).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => api.create(&PostParams::default(), &lease).await,
+            patched => patched,
+        }
+        .map(drop)
+    }
+
+    async fn acquire(&self, address: IpAddr) -> kube::Result<()> {
+        sleep(Duration::from_millis(RandomState::new().hash_one(address) % JITTER_MS)).await;
+        if self.holders.borrow().iter().any(|all| all.contains_key(&address)) {
+            return Ok(());
+        }
+        self.api().create(&PostParams::default(), &self.lease(lease_name(address))).await.map(drop)
+    }
+
+    /// Both reads must succeed: while the API server is away, nobody can renew.
+    async fn check(&self, node: &str) -> kube::Result<()> {
+        let (api, name, mut held) = (self.api(), format!("{HEARTBEAT}{node}"), self.held_by(node));
+        let first = api.get_opt(&name).await?;
+        sleep(SILENCE).await;
+        if api.get_opt(&name).await? != first {
+            return Ok(());
+        }
+        held.retain(|(address, _)| self.wanted.borrow().contains(address));
+        tracing::info!(node, addresses = held.len(), "a node is silent; its addresses are released");
+        self.delete(held).await
+    }
+
+    fn held_by(&self, node: &str) -> Vec<(IpAddr, Option<String>)> {
+        let all = self.holders.borrow();
+        let own = all.iter().flatten().filter(|(_, holder)| holder.node == node);
+        own.map(|(address, holder)| (*address, holder.uid.clone())).collect()
+    }
+
+    async fn delete(&self, leases: Vec<(IpAddr, Option<String>)>) -> kube::Result<()> {
+        let each = leases.into_iter().map(async |(address, uid)| {
+            let params = DeleteParams::default().preconditions(Preconditions { uid, resource_version: None });
+            self.api().delete(&lease_name(address), &params).await.map(drop)
+        });
+        join_all(each).await.into_iter().collect()
+    }
+}
+
+fn plan(
+    own: &str,
+    wanted: &BTreeSet<IpAddr>,
+    holders: &BTreeMap<IpAddr, Holder>,
+    heard: &BTreeMap<String, Instant>,
+) -> BTreeSet<Action> {
+    let free = wanted.iter().filter(|address| !holders.contains_key(address));
+    let mut actions: BTreeSet<Action> = free.map(|address| Action::Acquire(*address)).collect();
+    for (address, Holder { node, .. }) in holders {
+        actions.extend(match (node == own, wanted.contains(address)) {
+            (true, true) => Some(Action::Beat),
+            (true, false) => Some(Action::Release(*address)),
+            (false, true) => {
+                heard.get(node).is_none_or(|at| at.elapsed() > SILENCE).then(|| Action::Check(node.clone()))
+            }
+            (false, false) => None,
+        });
+    }
+    actions
+}
+
+/// A name cannot have colons, nor end in a dash.
+fn lease_name(address: IpAddr) -> String {
+    match address {
+        IpAddr::V4(address) => format!("{ADDRESS}{address}"),
+        IpAddr::V6(address) => format!("{ADDRESS}{}", address.segments().map(|part| format!("{part:x}")).join("-")),
+    }
+}
+
+fn decode(lease: &Lease) -> Option<(IpAddr, Holder)> {
+    let address: IpAddr = lease.name_any().strip_prefix(ADDRESS)?.replace('-', ":").parse().ok()?;
+    let mut via = lease.annotations().get(VIA)?.split(',').filter_map(|via| via.parse::<IpAddr>().ok());
+    let via = via.find(|via| via.is_ipv4() == address.is_ipv4());
+    Some((address, Holder { node: lease.spec.as_ref()?.holder_identity.clone()?, via, uid: lease.uid() }))
+}

@@ -1,0 +1,116 @@
+//! One node at a time answers for an address on its link: for a load balancer, and as the gateway of
+//! a namespace.
+
+use std::time::Instant;
+
+use anyhow::Result;
+use skep_e2e::{TestFleet, WITHIN};
+use skep_testkit::fleet::{Family, Options};
+use skep_testkit::{Process, wait_until};
+
+use crate::bgp::ask;
+use crate::fleet::{echo, wait_ready};
+
+const WEB: [&str; 2] = ["198.18.0.200", "fd00:18::200"];
+const EGRESS: &str = "198.18.0.210";
+const ROUTER: &str = "198.18.0.254";
+
+const OBJECTS: &str = "
+apiVersion: skep.io/v1alpha1
+kind: LoadBalancerIPPool
+metadata: {name: link}
+spec: {addresses: [198.18.0.200-198.18.0.200, 'fd00:18::200-fd00:18::200']}
+---
+apiVersion: skep.io/v1alpha1
+kind: L2Announcement
+metadata: {name: all}
+spec: {nodeSelector: {matchLabels: {edge: 'yes'}}}
+---
+apiVersion: skep.io/v1alpha1
+kind: EgressAddress
+metadata: {name: default}
+spec: {addresses: [198.18.0.210], namespaces: [default], nodeSelector: {matchLabels: {edge: 'yes'}}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: web, annotations: {service.skep.io/forwarding-mode: dsr}}
+spec: {type: LoadBalancer, ipFamilyPolicy: RequireDualStack, selector: {app: echo}, ports: [{port: 80, targetPort: 8080}]}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: client}
+spec:
+  nodeName: e2e-l2-3
+  terminationGracePeriodSeconds: 1
+  containers: [{name: c, image: 'busybox:1', command: [sleep, '1000']}]
+";
+
+#[test]
+fn another_node_takes_the_addresses_of_one_that_fails() -> Result<()> {
+    let mut test = TestFleet::start("e2e-l2", Options { nodes: 3, family: Family::Dual, ..Options::default() })?;
+    let ([one, two, three], router) = ([1, 2, 3].map(|number| format!("e2e-l2-{number}")), test.fleet.router());
+    let dir = tempfile::tempdir()?;
+    std::fs::create_dir(dir.path().join("cgi-bin"))?;
+    let script = dir.path().join("cgi-bin/peer");
+    std::fs::write(&script, "#!/bin/sh\necho; echo $REMOTE_ADDR\n")?;
+    std::fs::set_permissions(script, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+    let mut httpd = router.command("busybox")?;
+    let _httpd =
+        Process::spawn(httpd.args(["httpd", "-f", "-p", &format!("{ROUTER}:80"), "-h"]).arg(dir.path()), WITHIN)?;
+
+    let holders = ["leases", "-n", "kube-node-lease", "-l", "skep.io/address-election", "--no-headers"];
+    let held_by = |test: &TestFleet, node: &str| {
+        test.wait_for(&holders, |rows| {
+            rows.lines().filter(|row| row.starts_with("address.") && row.contains(node)).count() == 3
+        })
+    };
+    let leaves_as = |test: &TestFleet, source: &str| {
+        let url = format!("http://{ROUTER}/cgi-bin/peer");
+        wait_until(&format!("the pod to be seen as {source}"), WITHIN, || {
+            let seen = test.fleet.kubectl(&["exec", "client", "--", "timeout", "2", "wget", "-qO-", &url]);
+            Ok(seen.is_ok_and(|seen| seen.trim() == source))
+        })
+    };
+    // The backend sees the client, although it is on another node.
+    let answers = |address: &str, client: &str| {
+        wait_until(&format!("an answer at {address}"), WITHIN, || {
+            Ok(ask(&router, address, "/").is_ok_and(|answer| answer.contains(client)))
+        })
+    };
+    test.fleet.kubectl(&["label", "node", &one, "edge=yes"])?;
+    test.apply(&[&echo("echo", &three, ""), OBJECTS].concat())?;
+    wait_ready(&test, &["echo", "client"])?;
+    held_by(&test, &one)?;
+    answers(WEB[0], ROUTER)?;
+    answers(WEB[1], "fd00:18::fe")?;
+    leaves_as(&test, EGRESS)?;
+    let explain = |node: &str, from: &str, to: &str| {
+        test.fleet.skep(&["net", "--node", node, "explain", from, &format!("{to}:80")])
+    };
+    let explained = explain(&three, "default/client", ROUTER)?;
+    assert!(explained.contains(&format!("unchanged to node {one}")), "{explained}");
+    println!("{explained}");
+    let explained = explain(&one, ROUTER, WEB[0])?;
+    assert!(explained.contains(&format!("unchanged to node {three}")), "{explained}");
+    println!("{explained}");
+
+    test.fleet.kubectl(&["label", "node", &two, "edge=yes"])?;
+    test.wait_for(&["node", &two, "--show-labels"], |row| row.contains("edge=yes"))?;
+    test.fleet.kill_node(&one)?;
+    test.fleet.on_node(&one, "ip")?.args(["link", "set", "eth0", "down"]).status()?;
+    let failed = Instant::now();
+    answers(WEB[0], ROUTER)?;
+    println!("a client has lost at most {:?}", failed.elapsed());
+    held_by(&test, &two)?;
+    answers(WEB[1], "fd00:18::fe")?;
+    leaves_as(&test, EGRESS)?;
+
+    test.fleet.kubectl(&["delete", "egressaddress/default", "l2announcement/all"])?;
+    test.wait_for(&holders, |rows| !rows.contains("address."))?;
+    leaves_as(&test, &test.fleet.address(&three)?.to_string())?;
+    let refused = test.apply(
+        "apiVersion: skep.io/v1alpha1\nkind: L2Announcement\nmetadata: {name: a}\nspec: {addresses: [192.0.2.1]}",
+    );
+    assert!(refused.is_err_and(|error| error.to_string().contains("must be a prefix")));
+    Ok(())
+}
