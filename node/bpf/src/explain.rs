@@ -213,7 +213,9 @@ impl<'a> Explainer<'a> {
             Some(_) => return Ok(Ok(Origin::ForeignPod(address))),
             None => {}
         }
+        let is_gateway = self.kernel.maps.egress.get(&address.into())?.is_some();
         if let Some((entry, node)) = self.remote(address)?
+            && !(is_gateway && self.remote(question.destination)?.is_none())
             && !self.is_here(question.destination)?
         {
             return Ok(Err(starts_elsewhere(question, address, entry, &node)));

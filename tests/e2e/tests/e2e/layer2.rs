@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use skep_e2e::{TestFleet, WITHIN};
 use skep_testkit::fleet::{Family, Options};
 use skep_testkit::{Process, wait_until};
@@ -48,7 +48,8 @@ spec:
 #[test]
 fn another_node_takes_the_addresses_of_one_that_fails() -> Result<()> {
     let mut test = TestFleet::start("e2e-l2", Options { nodes: 3, family: Family::Dual, ..Options::default() })?;
-    let ([one, two, three], router) = ([1, 2, 3].map(|number| format!("e2e-l2-{number}")), test.fleet.router());
+    // The one that fails does not share its host with the server.
+    let ([first, second, inner], router) = ([2, 1, 3].map(|number| format!("e2e-l2-{number}")), test.fleet.router());
     let dir = tempfile::tempdir()?;
     std::fs::create_dir(dir.path().join("cgi-bin"))?;
     let script = dir.path().join("cgi-bin/peer");
@@ -77,37 +78,38 @@ fn another_node_takes_the_addresses_of_one_that_fails() -> Result<()> {
             Ok(ask(&router, address, "/").is_ok_and(|answer| answer.contains(client)))
         })
     };
-    test.fleet.kubectl(&["label", "node", &one, "edge=yes"])?;
-    test.apply(&[&echo("echo", &three, ""), OBJECTS].concat())?;
+    test.fleet.kubectl(&["label", "node", &first, "edge=yes"])?;
+    test.apply(&[&echo("echo", &inner, ""), OBJECTS].concat())?;
     wait_ready(&test, &["echo", "client"])?;
-    held_by(&test, &one)?;
+    held_by(&test, &first)?;
     answers(WEB[0], ROUTER)?;
     answers(WEB[1], "fd00:18::fe")?;
     leaves_as(&test, EGRESS)?;
     let explain = |node: &str, from: &str, to: &str| {
         test.fleet.skep(&["net", "--node", node, "explain", from, &format!("{to}:80")])
     };
-    let explained = explain(&three, "default/client", ROUTER)?;
-    assert!(explained.contains(&format!("unchanged to node {one}")), "{explained}");
-    println!("{explained}");
-    let explained = explain(&one, ROUTER, WEB[0])?;
-    assert!(explained.contains(&format!("unchanged to node {three}")), "{explained}");
-    println!("{explained}");
+    let explained = explain(&inner, "default/client", ROUTER)?;
+    assert!(explained.contains(&format!("unchanged to node {first}")) && explained.contains(EGRESS), "{explained}");
+    let explained = explain(&first, ROUTER, WEB[0])?;
+    assert!(explained.contains(&format!("unchanged to node {inner}")), "{explained}");
 
-    test.fleet.kubectl(&["label", "node", &two, "edge=yes"])?;
-    test.wait_for(&["node", &two, "--show-labels"], |row| row.contains("edge=yes"))?;
-    test.fleet.kill_node(&one)?;
-    test.fleet.on_node(&one, "ip")?.args(["link", "set", "eth0", "down"]).status()?;
-    let failed = Instant::now();
+    test.fleet.kubectl(&["label", "node", &second, "edge=yes"])?;
+    test.wait_for(&["node", &second, "--show-labels"], |row| row.contains("edge=yes"))?;
+    test.fleet.kill_node(&first)?;
+    assert!(test.fleet.on_node(&first, "ip")?.args(["link", "set", "eth0", "down"]).status()?.success());
+    let neighbour = || anyhow::Ok(router.command("ip")?.args(["-brief", "neigh", "show", WEB[0]]).output()?.stdout);
+    let (failed, former) = (Instant::now(), neighbour()?);
+    wait_until("the client to be told of another node", WITHIN, || Ok(neighbour()? != former))
+        .with_context(|| test.fleet.node_log(&second))?;
     answers(WEB[0], ROUTER)?;
     println!("a client has lost at most {:?}", failed.elapsed());
-    held_by(&test, &two)?;
+    held_by(&test, &second)?;
     answers(WEB[1], "fd00:18::fe")?;
     leaves_as(&test, EGRESS)?;
 
     test.fleet.kubectl(&["delete", "egressaddress/default", "l2announcement/all"])?;
     test.wait_for(&holders, |rows| !rows.contains("address."))?;
-    leaves_as(&test, &test.fleet.address(&three)?.to_string())?;
+    leaves_as(&test, &test.fleet.address(&inner)?.to_string())?;
     let refused = test.apply(
         "apiVersion: skep.io/v1alpha1\nkind: L2Announcement\nmetadata: {name: a}\nspec: {addresses: [192.0.2.1]}",
     );
