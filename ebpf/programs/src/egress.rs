@@ -1,11 +1,11 @@
 //! Egress addresses: packets of some pods leave the cluster through a gateway node, with its
 //! address for them.
 
-use skep_abi::{CONFIG_EGRESS, Egress, Ip};
+use skep_abi::{CONFIG_EGRESS, CONFIG_MASQUERADE, Egress, Ip, Metric, REMOTE_PODS};
 use skep_logic::{Frame, Malformed};
 
 use crate::maps::EGRESS;
-use crate::{Skb, config, remote};
+use crate::{NEXT, Skb, config, drop_packet, remote};
 
 /// The entry of a pod, or of an egress address that this node has.
 #[inline(always)]
@@ -15,13 +15,28 @@ pub fn egress(addr: &Ip) -> Option<&'static Egress> {
     unsafe { EGRESS.get(addr) }
 }
 
+/// The verdict for a packet of another host that the node's stack would forward. If it is a pod's on
+/// its way out of the cluster and this node is not its gateway, it would leave with the pod's address.
+#[inline(never)]
+pub fn guard_transit(skb: &Skb, frame: &Frame) -> i32 {
+    let is_exposed = config().is_some_and(|config| config.flags & CONFIG_MASQUERADE != 0)
+        && remote(&frame.ip.src).is_some_and(|remote| remote.flags & REMOTE_PODS != 0)
+        && remote(&frame.ip.dst).is_none()
+        && egress(&frame.ip.src).is_none();
+    if is_exposed { drop_packet(skb, Metric::DropNoGateway) } else { NEXT }
+}
+
 impl Skb {
     /// Forwards a pod's packet, to its gateway if it has one and the packet leaves the cluster.
     #[inline(always)]
     pub fn forward_for_pod(&self, frame: &Frame) -> Result<i32, Malformed> {
+        // What the node's stack gets is for the node itself, such as its name server.
+        let verdict = self.forward(frame)?;
         match egress(&frame.ip.src) {
-            Some(egress) if !egress.via.is_none() && remote(&frame.ip.dst).is_none() => self.send_via(frame, &egress.via),
-            _ => self.forward(frame),
+            Some(egress) if verdict != NEXT && !egress.via.is_none() && remote(&frame.ip.dst).is_none() => {
+                self.send_via(frame, &egress.via).map(|sent| if sent == NEXT { verdict } else { sent })
+            }
+            _ => Ok(verdict),
         }
     }
 }

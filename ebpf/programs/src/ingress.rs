@@ -1,10 +1,11 @@
 //! Packets from other hosts, by a link or through the tunnel.
 
 use aya_ebpf::bindings::__sk_buff;
-use skep_abi::{Metric, REMOTE_PODS};
+use skep_abi::{Metric, PROTO_ICMPV6, REMOTE_PODS};
 use skep_logic::{Frame, Malformed, Tables as _};
 
 use crate::checked::{MALFORMED, arguments, code, verdict};
+use crate::egress::guard_transit;
 use crate::{
     Kernel, NEXT, NOT_SERVICE, Skb, TRANSLATED, drop_packet, egress, endpoint, is_of_stack, note_decision, remote, reverse,
     serve,
@@ -20,8 +21,14 @@ pub fn receive(skb: &Skb, frame: &Frame) -> Result<i32, Malformed> {
     }
     match serve(skb, frame, false)? {
         TRANSLATED => forward_to_backend(skb),
-        NOT_SERVICE if Kernel::at_link().is_node_address(&frame.ip.dst) || egress(&frame.ip.dst).is_some_and(|own| own.addr == frame.ip.dst) => forward_reply(skb, frame),
-        NOT_SERVICE => Ok(NEXT),
+        NOT_SERVICE => {
+            let is_own = Kernel::at_link().is_node_address(&frame.ip.dst);
+            if is_own || egress(&frame.ip.dst).is_some_and(|own| own.addr == frame.ip.dst) {
+                forward_reply(skb, frame, is_own)
+            } else {
+                Ok(guard_transit(skb, frame))
+            }
+        }
         verdict => Ok(verdict),
     }
 }
@@ -46,8 +53,11 @@ fn forward_to_backend(skb: &Skb) -> Result<i32, Malformed> {
 
 /// Forwards a reply that was sent to the node's address, or to an egress address.
 #[inline(always)]
-fn forward_reply(skb: &Skb, frame: &Frame) -> Result<i32, Malformed> {
-    let Some(ifindex) = reverse(skb, frame)? else { return Ok(NEXT) };
+fn forward_reply(skb: &Skb, frame: &Frame, is_own: bool) -> Result<i32, Malformed> {
+    let Some(ifindex) = reverse(skb, frame)? else {
+        // The stack would send a packet to an egress address back to the router. Neighbours ask by ICMPv6.
+        return Ok(if is_own || frame.ip.proto == PROTO_ICMPV6 { NEXT } else { drop_packet(skb, Metric::DropNoRoute) });
+    };
     let Some(frame) = skb.frame()? else { return Ok(NEXT) };
     match endpoint(&frame.ip.dst) {
         Some(endpoint) => skb.deliver(frame, &endpoint),

@@ -241,10 +241,16 @@ pub fn translate(skb: &Skb, frame: &Frame, translation: &Translation) -> Result<
     if (flow.src, flow.src_port) != (key.src, key.src_port) {
         is_done(write_end(skb.raw(), frame, translation, SOURCE))?;
     }
+    track(translation);
+    Ok(())
+}
+
+/// Notes a packet that opens or closes its connection.
+#[inline(always)]
+pub fn track(translation: &Translation) {
     if changes_connection(translation.tcp_flags) {
         note_packet(translation);
     }
-    Ok(())
 }
 
 /// Notes what a TCP packet does to its connection.

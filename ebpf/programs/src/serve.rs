@@ -16,7 +16,7 @@ use crate::checked::{MALFORMED, arguments, code, verdict};
 use crate::event::report;
 use crate::figures::{FLOW, REFUSED, add_figure};
 use crate::maps::{NAT, SOURCES};
-use crate::nat::{Flows, create, is_known, is_reply, read_translation, translate};
+use crate::nat::{Flows, create, is_known, is_reply, read_translation, track, translate};
 use crate::scratch::Translation;
 use crate::{
     Kernel, NEXT, note_decision, Skb, config, count, drop_for, drop_packet, endpoint, is_of_stack, is_watched, note_refusal, remote,
@@ -178,6 +178,8 @@ fn forward(skb: &Skb, frame: &Frame, translation: &Translation, inside: bool) ->
 extern "C" fn forward_unchanged(skb: *mut __sk_buff, frame: *const Frame, translation: *const Translation) -> i32 {
     arguments!(frame, translation or MALFORMED);
     let skb = Skb::of(skb);
+    // No answer is seen, so the flow stays half-open, and soon makes room for others.
+    track(translation);
     match if frame.ip.hops == DSR_HOPS { Ok(NEXT) } else { skb.send_via(frame, &translation.flow.dst) } {
         Ok(NEXT) => drop_packet(&skb, Metric::DropNoRoute),
         sent => {

@@ -17,7 +17,7 @@ use skep_cri::v1;
 use skep_telemetry::{Sample, labels, write_metric};
 
 pub(crate) use self::cadvisor::cadvisor_metrics;
-pub(crate) use self::kubelet::{kubelet_metrics, observe_pod_start};
+pub(crate) use self::kubelet::{count_termination, kubelet_metrics, observe_pod_start};
 pub(crate) use self::usages::{PodUsage, usages};
 
 use crate::context::SharedContext;

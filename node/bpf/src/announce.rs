@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 use nix::sys::socket::{self, AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType};
-use skep_abi::{Announced, AnnouncedKey, CONFIG_EGRESS, Egress, Ip};
+use skep_abi::{Announced, AnnouncedKey, CONFIG_EGRESS, Egress, Ip, PrefixKey};
 use skep_logic::{REPLY_MAX, Reply, Solicitation};
 
 use crate::error::Context as _;
@@ -62,6 +62,15 @@ impl Datapath {
         // A link that is down must not keep the others silent.
         let sent = links.iter().map(|link| send_gratuitous(link, fresh)).fold(Ok(()), Result::and);
         memberships.sync(wanted.keys()).and(sent).context(|| "announce addresses on the links".to_owned())
+    }
+
+    /// Whether a node has this address, for itself or for its pods.
+    ///
+    /// # Errors
+    /// The map cannot be read.
+    pub fn is_of_a_node(&self, address: IpAddr) -> Result<bool, Error> {
+        let held = self.inspect().maps.ipcache.get(&PrefixKey { bits: 128, addr: address.into() })?;
+        Ok(held.is_some_and(|remote| !remote.node.is_none()))
     }
 
     /// Sets or removes the gateways of pods. With `is_all`, all other entries are removed. An

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
+use kube::{Resource as _, ResourceExt as _};
 use serde::Deserialize;
 use skep_bpf::{Datapath, Gateway, Memberships};
 use skep_informer::Events;
@@ -28,11 +28,10 @@ use crate::resources::{Kind, Objects};
 /// A node with this label announces no address of a load balancer.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// How long the kernel answers without the daemon.
-const VALID: Duration = Duration::from_secs(15);
-const RENEW: Duration = Duration::from_secs(5);
-/// Neighbours are told of a new address so often, since one packet may be lost.
-const REPEATS: u32 = 3;
-const REPEAT_AFTER: Duration = Duration::from_secs(1);
+const VALID: Duration = Duration::from_secs(4);
+const RENEW: Duration = Duration::from_secs(1);
+/// Neighbours are told of a new address at each renewal in this time, since a packet may be lost.
+const FRESH: Duration = Duration::from_secs(3);
 
 /// Which addresses are announced on the links.
 #[derive(Clone, Debug, Deserialize)]
@@ -61,6 +60,9 @@ pub(crate) type Routed = Option<(BTreeMap<String, String>, BTreeSet<IpAddr>)>;
 pub(crate) struct Announcer {
     datapath: Arc<Datapath>,
     releases: bool,
+    service_cidrs: Vec<IpNet>,
+    /// Egress addresses that were refused.
+    in_use: Vec<IpAddr>,
     /// Events of this node.
     node: Events<Node>,
     labels: Option<BTreeMap<String, String>>,
@@ -76,8 +78,8 @@ pub(crate) struct Announcer {
     routed: watch::Sender<Routed>,
     /// `None` if the kernel may have anything.
     gateways: Option<Gateways>,
-    /// With the time since which each is announced.
-    on_links: BTreeMap<IpAddr, Instant>,
+    /// With the time since which each is announced. `None` if the kernel may have anything.
+    on_links: Option<BTreeMap<IpAddr, Instant>>,
     renew_at: Option<Instant>,
     memberships: Memberships,
 }
@@ -94,6 +96,8 @@ impl Announcer {
         Self {
             datapath,
             releases: options.teardown,
+            service_cidrs: options.service_cidrs.clone(),
+            in_use: Vec::new(),
             node,
             labels: None,
             balancers,
@@ -105,6 +109,7 @@ impl Announcer {
                 client: client.clone(),
                 node: options.name.clone(),
                 via: options.pod_cidrs.iter().filter_map(|range| range.hosts().nth(1)).collect(),
+                owner: None,
                 wanted: wanted.subscribe(),
                 holders,
             },
@@ -112,7 +117,7 @@ impl Announcer {
             wanted,
             routed: watch::Sender::default(),
             gateways: None,
-            on_links: BTreeMap::new(),
+            on_links: None,
             renew_at: None,
             memberships: Memberships::default(),
         }
@@ -136,6 +141,7 @@ impl Announcer {
                 Ok(()) = self.holders.changed() => {}
                 Some(event) = self.node.next() => if let Event::Apply(node) | Event::InitApply(node) = event {
                     self.labels = Some(node.labels().clone());
+                    self.candidate.owner = node.owner_ref(&());
                 },
             }
             let written = match self.gateways.clone().filter(|_| is_pods) {
@@ -164,13 +170,23 @@ impl Announcer {
         }
         let selected: Vec<_> = self.layer2.iter().filter(|one| one.selects(&labels)).collect();
         let is_on_link = |address: &&IpAddr| selected.iter().any(|one| one.spec().covers(address));
-        let egress: BTreeSet<IpAddr> = self
-            .egress
-            .iter()
-            .filter(|one| one.selects(&labels))
-            .flat_map(|one| one.spec().addresses.clone())
-            .collect();
-        let wanted: BTreeSet<IpAddr> = balanced.iter().filter(is_on_link).chain(&egress).copied().collect();
+        let own = self.egress.iter().filter(|one| one.selects(&labels)).flat_map(|one| &one.spec().addresses);
+        // If some nodes announce an address on their links, its holder must be one of them.
+        let can_announce =
+            |address: &&IpAddr| is_on_link(address) || !self.layer2.iter().any(|one| one.spec().covers(address));
+        let mut egress: BTreeSet<IpAddr> = own.filter(can_announce).copied().collect();
+        let is_of_node = |address: &IpAddr| self.datapath.is_of_a_node(*address).unwrap_or(true);
+        let is_of_service = |address: &IpAddr| {
+            balanced.contains(address) || self.service_cidrs.iter().any(|range| range.contains(address))
+        };
+        let in_use: Vec<IpAddr> =
+            egress.extract_if(.., |address| is_of_node(address) || is_of_service(address)).collect();
+        if in_use != self.in_use {
+            tracing::warn!(addresses = ?in_use, "these egress addresses are not used: nodes, pods or Services have them");
+            self.in_use = in_use;
+        }
+        let on_links = balanced.iter().filter(is_on_link).filter(|address| !is_of_node(address));
+        let wanted: BTreeSet<IpAddr> = on_links.chain(&egress).copied().collect();
         self.wanted.send_replace(wanted.clone());
         if self.election.is_empty() && (!wanted.is_empty() || self.egress.iter().next().is_some()) {
             self.election.spawn(self.candidate.clone().run(self.releases, stop.clone()));
@@ -218,20 +234,21 @@ impl Announcer {
 
     fn write_links(&mut self, addresses: &BTreeSet<IpAddr>) -> Result<(), skep_bpf::Error> {
         let now = Instant::now();
-        let is_same = self.on_links.keys().eq(addresses);
+        let is_same = self.on_links.as_ref().is_some_and(|held| held.keys().eq(addresses));
         if is_same && (addresses.is_empty() || self.renew_at.is_some_and(|at| at > now)) {
             return Ok(());
         }
-        self.on_links.retain(|address, _| addresses.contains(address));
+        let held = self.on_links.get_or_insert_default();
+        held.retain(|address, _| addresses.contains(address));
         for address in addresses {
-            self.on_links.entry(*address).or_insert_with(|| {
+            held.entry(*address).or_insert_with(|| {
                 tracing::info!(%address, "this node announces an address on its links");
                 now
             });
         }
-        let fresh = self.on_links.iter().filter(|(_, since)| now - **since < REPEAT_AFTER * REPEATS);
+        let fresh = held.iter().filter(|(_, since)| now - **since < FRESH);
         let fresh: BTreeSet<IpAddr> = fresh.map(|(address, _)| *address).collect();
-        self.renew_at = Some(now + if fresh.is_empty() { RENEW } else { REPEAT_AFTER });
+        self.renew_at = Some(now + RENEW);
         self.datapath.announce(addresses, &fresh, VALID, &mut self.memberships)
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{Config, watcher};
@@ -71,6 +71,8 @@ pub(crate) struct Candidate {
     pub(crate) node: String,
     /// An address of each of its pod CIDRs.
     pub(crate) via: Vec<IpAddr>,
+    /// Its Node, with which its Leases are deleted.
+    pub(crate) owner: Option<OwnerReference>,
     /// The addresses that it could have.
     pub(crate) wanted: watch::Receiver<BTreeSet<IpAddr>>,
     pub(crate) holders: watch::Sender<Holders>,
@@ -163,6 +165,7 @@ impl Candidate {
                 name: Some(name),
                 labels: Some([(LABEL.to_owned(), String::new())].into()),
                 annotations: Some([(VIA.to_owned(), via)].into()),
+                owner_references: self.owner.clone().map(|owner| vec![owner]),
                 ..ObjectMeta::default()
             },
             spec: Some(LeaseSpec { holder_identity: Some(self.node.clone()), renew_time: now, ..LeaseSpec::default() }),

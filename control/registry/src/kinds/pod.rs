@@ -56,6 +56,10 @@ impl Kind for Pods {
         pod_spec::default_spec(spec);
         pod_spec::default_pod(spec);
         pod_spec::default_pod_level(spec);
+        // A negative grace period means the shortest one.
+        if spec.termination_grace_period_seconds.is_some_and(|seconds| seconds < 0) {
+            spec.termination_grace_period_seconds = Some(1);
+        }
     }
 
     fn set_status(object: &mut Pod, from: Option<&Pod>) {
@@ -65,10 +69,6 @@ impl Kind for Pods {
     fn prepare_for_create(object: &mut Pod) {
         let spec = object.spec.get_or_insert_default();
         admit(spec);
-        // A negative grace period means the shortest one.
-        if spec.termination_grace_period_seconds.is_some_and(|seconds| seconds < 0) {
-            spec.termination_grace_period_seconds = Some(1);
-        }
         let gated = spec.scheduling_gates.iter().flatten().next().map(|_| PodCondition {
             type_: "PodScheduled".to_owned(),
             status: "False".to_owned(),

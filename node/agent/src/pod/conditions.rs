@@ -18,6 +18,8 @@ pub(crate) const OWNED: [&str; 7] = [
 ];
 const RESTARTING: &str = "AllContainersRestarting";
 
+/// The scheduler sets it, and the node keeps its generation current.
+pub(super) const SCHEDULED: &str = "PodScheduled";
 /// Tells controllers that the pod did not fail by itself. It stays.
 const DISRUPTED: &str = "DisruptionTarget";
 /// Its reason if the node has ended the pod.
@@ -66,6 +68,9 @@ pub(crate) fn build(
     }
     conditions.extend(resize_conditions(input, held));
     conditions.extend(held.iter().filter(|other| !OWNED.contains(&other.type_.as_str())).cloned());
+    if let Some(scheduled) = conditions.iter_mut().find(|held| held.type_ == SCHEDULED) {
+        scheduled.observed_generation = input.pod.metadata.generation;
+    }
     if input.is_evicted && !held.iter().any(|other| other.type_ == DISRUPTED) {
         let message = input.failed.map(|(_, message)| message.clone());
         let verdict = Verdict { status: true, reason: Some(TERMINATED.to_owned()), message };

@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::LinuxContainerUser;
+use k8s_openapi::api::core::v1::{LinuxContainerUser, Pod};
 use skep_cri::v1::{self, ContainerState, PodSandboxState};
 
 use super::PodKey;
@@ -28,7 +28,12 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
-    pub(crate) async fn observe(&mut self, context: &Context, key: &PodKey) -> Result<Runtime, skep_cri::Error> {
+    pub(crate) async fn observe(
+        &mut self,
+        context: &Context,
+        key: &PodKey,
+        pod: &Pod,
+    ) -> Result<Runtime, skep_cri::Error> {
         let selector = HashMap::from([(LABEL.pod_uid.to_owned(), key.uid.clone())]);
         let filter = v1::PodSandboxFilter { label_selector: selector.clone(), ..v1::PodSandboxFilter::default() };
         let listed = context.cri.list_pod_sandbox(v1::ListPodSandboxRequest { filter: Some(filter) }).await?.items;
@@ -46,9 +51,27 @@ impl Observer {
             }
         }
         runtime.sort();
+        self.count_terminations(&runtime, pod);
         self.sandboxes = runtime.sandboxes.iter().map(|held| (held.id.clone(), held.clone())).collect();
         self.containers = runtime.containers.iter().map(|held| (held.id.clone(), held.clone())).collect();
         Ok(runtime)
+    }
+
+    /// What had ended before this agent first saw the pod is not counted.
+    fn count_terminations(&self, runtime: &Runtime, pod: &Pod) {
+        let Some(spec) = pod.spec.as_ref().filter(|_| !self.sandboxes.is_empty()) else { return };
+        let is_new = |held: &&Container| self.containers.get(&held.id).is_none_or(|known| known.exit().is_none());
+        for (name, exit) in runtime.containers.iter().filter(is_new).filter_map(|held| Some((&held.name, held.exit()?)))
+        {
+            let kind = if spec.containers.iter().any(|own| own.name == *name) {
+                "container"
+            } else if spec.init_containers.iter().flatten().any(|own| own.name == *name) {
+                "init_container"
+            } else {
+                "ephemeral_container"
+            };
+            crate::stats::count_termination(kind, exit.code, &exit.reason);
+        }
     }
 
     async fn sandbox(&self, context: &Context, item: &v1::PodSandbox) -> Result<Option<Sandbox>, skep_cri::Error> {

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::api::{Api, Patch, PatchParams};
 use serde_json::{Map, Value, json};
 
-use super::conditions::{OWNED, TERMINATED};
+use super::conditions::{OWNED, SCHEDULED, TERMINATED};
 
 /// The status fields of the agent. A field without a value is removed.
 const FIELDS: [&str; 16] = [
@@ -77,7 +77,8 @@ pub(super) fn changes(old: Option<&PodStatus>, new: &PodStatus) -> Option<Value>
 /// value, and own conditions that no longer hold.
 fn changed_conditions(before: Option<&Value>, after: &Value) -> Vec<Value> {
     let own = |condition: &&Value| {
-        condition["type"].as_str().is_some_and(|type_| OWNED.contains(&type_)) || condition["reason"] == TERMINATED
+        condition["type"].as_str().is_some_and(|type_| OWNED.contains(&type_) || type_ == SCHEDULED)
+            || condition["reason"] == TERMINATED
     };
     let list = |value: Option<&Value>| -> Vec<Value> {
         value.and_then(Value::as_array).into_iter().flatten().filter(own).cloned().collect()

@@ -222,7 +222,7 @@ impl Worker {
     }
 
     async fn sync_pod(&mut self) -> Next {
-        let runtime = match self.observer.observe(&self.context, &self.key).await {
+        let runtime = match self.observer.observe(&self.context, &self.key, &self.pod).await {
             Ok(runtime) => runtime,
             Err(error) => {
                 tracing::warn!(pod = %self.key, %error, "the runtime did not report the pod's state");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use skep_cri::v1;
-use skep_telemetry::{Family, Histogram, Labels, Registry, Sample, labels, write_metric};
+use skep_telemetry::{Counter, Family, Histogram, Labels, Registry, Sample, labels, write_metric};
 
 use super::volume_metrics;
 use crate::context::SharedContext;
@@ -15,6 +15,16 @@ static POD_START: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
     let help = "From the pod's arrival at the node until it runs";
     Registry::global().durations("kubelet_pod_start_duration", help)
 });
+
+static TERMINATED: LazyLock<Family<Labels, Counter>> =
+    LazyLock::new(|| Registry::global().counters("kubelet_terminated_containers", "Containers that have ended"));
+
+/// Counts the end of a container. `kind` is `container`, `init_container` or `ephemeral_container`.
+pub(crate) fn count_termination(kind: &str, exit_code: i32, reason: &str) {
+    let labels =
+        vec![("container_type", kind.to_owned()), ("exit_code", exit_code.to_string()), ("reason", reason.to_owned())];
+    TERMINATED.get_or_create(&labels).inc();
+}
 
 /// Records how long a pod took until it ran.
 pub(crate) fn observe_pod_start(took: Duration) {

@@ -29,7 +29,12 @@ spec: {nodeSelector: {matchLabels: {edge: 'yes'}}}
 apiVersion: skep.io/v1alpha1
 kind: EgressAddress
 metadata: {name: default}
-spec: {addresses: [198.18.0.210], namespaces: [default], nodeSelector: {matchLabels: {edge: 'yes'}}}
+spec: {addresses: [198.18.0.210], namespaces: [default]}
+---
+apiVersion: skep.io/v1alpha1
+kind: EgressAddress
+metadata: {name: of-a-node}
+spec: {addresses: [198.18.0.1], namespaces: [other]}
 ---
 apiVersion: v1
 kind: Service
@@ -85,6 +90,16 @@ fn another_node_takes_the_addresses_of_one_that_fails() -> Result<()> {
     answers(WEB[0], ROUTER)?;
     answers(WEB[1], "fd00:18::fe")?;
     leaves_as(&test, EGRESS)?;
+    test.fleet.kubectl(&[
+        "exec",
+        "client",
+        "--",
+        "timeout",
+        "20",
+        "wget",
+        "-qO-",
+        "http://web.default.svc.cluster.local",
+    ])?;
     let explain = |node: &str, from: &str, to: &str| {
         test.fleet.skep(&["net", "--node", node, "explain", from, &format!("{to}:80")])
     };
@@ -107,7 +122,7 @@ fn another_node_takes_the_addresses_of_one_that_fails() -> Result<()> {
     answers(WEB[1], "fd00:18::fe")?;
     leaves_as(&test, EGRESS)?;
 
-    test.fleet.kubectl(&["delete", "egressaddress/default", "l2announcement/all"])?;
+    test.fleet.kubectl(&["delete", "egressaddress/default", "egressaddress/of-a-node", "l2announcement/all"])?;
     test.wait_for(&holders, |rows| !rows.contains("address."))?;
     leaves_as(&test, &test.fleet.address(&inner)?.to_string())?;
     let refused = test.apply(

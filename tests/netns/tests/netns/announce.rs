@@ -135,11 +135,16 @@ fn pods_leave_with_their_egress_address_or_not_at_all() {
             assert_eq!(call(&other.netns, to).unwrap().1.ip(), node.spec.addresses[family]);
             assert_eq!(call(&far.netns, near.addresses[family]).unwrap().1.ip(), far.addresses[family]);
 
+            let is_dropped_at = |node: &Member| {
+                let dropped = node.counter(Metric::DropNoGateway);
+                datagrams(&far.netns, 0, to).send(b"who").unwrap();
+                wait_until("the drop", Duration::from_secs(30), || Ok(node.counter(Metric::DropNoGateway) > dropped))
+                    .unwrap();
+            };
+            set(gateway, &[], Gateway::Missing);
+            is_dropped_at(gateway);
             set(node, &[far.addresses[family]], Gateway::Missing);
-            let dropped = node.counter(Metric::DropNoGateway);
-            datagrams(&far.netns, 0, to).send(b"who").unwrap();
-            wait_until("the drop", Duration::from_secs(30), || Ok(node.counter(Metric::DropNoGateway) > dropped))
-                .unwrap();
+            is_dropped_at(node);
             set(node, &[], Gateway::Missing);
             assert_eq!(call(&far.netns, to).unwrap().1.ip(), node.spec.addresses[family]);
         }

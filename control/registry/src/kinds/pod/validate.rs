@@ -72,11 +72,6 @@ fn without_updatable(spec: &PodSpec, was: &PodSpec) -> PodSpec {
     spec.active_deadline_seconds = was.active_deadline_seconds;
     spec.tolerations.clone_from(&was.tolerations);
     spec.scheduling_gates.clone_from(&was.scheduling_gates);
-    if was.termination_grace_period_seconds.is_some_and(|seconds| seconds < 0)
-        && spec.termination_grace_period_seconds == Some(1)
-    {
-        spec.termination_grace_period_seconds = was.termination_grace_period_seconds;
-    }
     // While a pod has scheduling gates, its node selector and affinity may become stricter.
     if was.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()) {
         let had = was.node_selector.clone().unwrap_or_default();
