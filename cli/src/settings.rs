@@ -73,6 +73,14 @@ pub(crate) struct Cluster {
     /// kube-scheduler. Give all servers the same one.
     #[arg(long, value_name = "FILE")]
     scheduler_config: Option<PathBuf>,
+    /// Serve Gateways and Ingresses of the class skep. If off, the cluster gets neither these
+    /// classes nor the definitions of the Gateway API.
+    #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL")]
+    ingress: bool,
+    /// What knows the machines, routes and load balancers of the cloud: the path of a program, or a
+    /// gRPC server as unix:///PATH or http://HOST:PORT. Give all servers the same one.
+    #[arg(long, value_name = "PLUGIN")]
+    cloud_plugin: Option<skep_server::CloudPlugin>,
     #[command(flatten)]
     access: Access,
     #[command(flatten)]
@@ -173,6 +181,8 @@ impl Cluster {
             audit: self.audit.options(),
             names,
             scheduler_config: self.scheduler_config.clone(),
+            ingress: self.ingress,
+            cloud: self.cloud_plugin.clone(),
             without: skep_server::Without::default(),
             store: skep_server::StoreOptions::default(),
         })
@@ -454,6 +464,7 @@ impl Node {
             shutdown_stages: self.kubelet.shutdown_stages()?,
             labels: self.kubelet.labels(),
             register_taints: self.kubelet.register_with_taints.clone(),
+            cloud: self.kubelet.cloud(),
             outside_runtime: self.kubelet.outside_runtime(),
             registry_mirrors: self.kubelet.registry_mirrors.clone(),
             runtime_handlers: self.kubelet.runtime_handlers.iter().cloned().collect(),

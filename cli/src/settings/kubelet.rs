@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use skep_noded::{OutsideRuntime, Reserved, ResourceOptions, SecurityOptions};
+use skep_noded::{ExternalCloud, OutsideRuntime, Reserved, ResourceOptions, SecurityOptions};
 
 use super::duration;
 
@@ -22,6 +22,13 @@ pub(super) struct Kubelet {
     /// Taints that the Node has when it is created.
     #[arg(long, value_delimiter = ',', value_name = "KEY[=VALUE]:EFFECT,…", value_parser = taint)]
     pub(super) register_with_taints: Vec<Taint>,
+    /// With external, the Node is tainted until a cloud's plugin or a cloud-controller-manager has
+    /// initialized it, and that keeps its addresses.
+    #[arg(long, value_parser = ["external"], value_name = "PROVIDER")]
+    cloud_provider: Option<String>,
+    /// The cloud's name for this machine [default: the cloud finds it].
+    #[arg(long, requires = "cloud_provider", value_name = "ID")]
+    provider_id: Option<String>,
     /// The most pods that the node runs.
     #[arg(long, default_value_t = 110, value_name = "COUNT")]
     pub(super) max_pods: u32,
@@ -89,6 +96,10 @@ pub(super) struct Kubelet {
 impl Kubelet {
     pub(super) fn labels(&self) -> BTreeMap<String, String> {
         self.node_labels.iter().cloned().collect()
+    }
+
+    pub(super) fn cloud(&self) -> Option<ExternalCloud> {
+        self.cloud_provider.as_ref().map(|_| ExternalCloud { provider_id: self.provider_id.clone() })
     }
 
     pub(super) fn outside_runtime(&self) -> Option<OutsideRuntime> {

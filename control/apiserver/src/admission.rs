@@ -8,6 +8,7 @@
 mod certificates;
 mod devices;
 mod grants;
+mod ingress;
 mod lifecycle;
 mod limits;
 mod node;
@@ -117,6 +118,7 @@ const MUTATING: &[(&str, Mutate)] = &[
     ("DefaultStorageClass", storage::fill_class),
     ("StorageObjectInUseProtection", storage::protect),
     ("RuntimeClass", runtime::fill),
+    ("DefaultIngressClass", ingress::fill_class),
 ];
 
 /// Validating plugins by upstream's names.
@@ -144,6 +146,7 @@ pub(crate) struct Admission {
     policies: Policies,
     webhooks: Webhooks,
     extensions: Arc<ExtensionClients>,
+    ingress_classes: Option<Served>,
     limit_ranges: Option<Served>,
     namespaces: Option<Served>,
     nodes: Option<Served>,
@@ -173,6 +176,7 @@ impl Admission {
             policies,
             webhooks,
             extensions,
+            ingress_classes: find("networking.k8s.io", "ingressclasses"),
             limit_ranges: find("", "limitranges"),
             namespaces: find("", "namespaces"),
             nodes: find("", "nodes"),

@@ -7,14 +7,15 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::ReplicationController;
 
+use crate::cloud::{self, Cloud};
 use crate::context::Context;
 use crate::csr::Stage;
 use crate::options::Options;
 use crate::{
     admissionpolicy, attachdetach, bootstrap, clusterrole, cronjob, csr, daemonset, deployment, devicetaint,
-    disruption, endpoints, endpointslice, ephemeral, garbagecollector, job, legacytoken, loadbalancer, localvolume,
-    namespace, nodeipam, nodelifecycle, persistentvolume, podautoscaler, podgc, protection, replicaset, resourceclaim,
-    resourcequota, rootca, serviceaccount, servicecidr, statefulset, ttlafterfinished,
+    disruption, endpoints, endpointslice, ephemeral, garbagecollector, gateway, job, legacytoken, loadbalancer,
+    localvolume, namespace, nodeipam, nodelifecycle, persistentvolume, podautoscaler, podgc, protection, replicaset,
+    resourceclaim, resourcequota, rootca, serviceaccount, servicecidr, statefulset, ttlafterfinished,
 };
 
 /// The work of a controller, until it is stopped.
@@ -66,7 +67,12 @@ controllers! {
     EndpointSlice, "endpointslice-controller", |context, _| task(endpointslice::run(context));
     EndpointSliceMirroring, "endpointslice-mirroring-controller", |context, _| task(endpointslice::mirror(context));
     Endpoints, "endpoints-controller", |context, _| task(endpoints::run(context));
-    ServiceLb, "service-lb-controller", |context, _| task(loadbalancer::run(context));
+    ServiceLb, "service-lb-controller", |context, options| task(loadbalancer::run(context, options.cloud.clone()));
+    CloudNode, "cloud-node-controller",
+        |context, options| task(cloud::node::run(context.clone(), Cloud::new(&context, options.cloud.clone()?)));
+    NodeRoute, "node-route-controller",
+        |context, options| task(cloud::route::run(context.clone(), Cloud::new(&context, options.cloud.clone()?)));
+    Gateway, "gateway-controller", |context, options| task(gateway::run(options.ingress.then_some(context)?));
     Namespace, "namespace-controller", |context, _| task(namespace::run(context));
     GarbageCollector, "garbage-collector-controller", |context, _| task(garbagecollector::run(context));
     NodeLifecycle, "node-lifecycle-controller",

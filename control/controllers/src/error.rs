@@ -22,6 +22,9 @@ pub(crate) enum Error {
         /// What is wrong.
         message: String,
     },
+    /// A call of the cloud failed.
+    #[error(transparent)]
+    Cloud(#[from] skep_cloud::Error),
     /// Another object has the name. The name contains a hash, so the next `collisionCount` gives
     /// another one.
     #[error("the name of {object} is taken")]
@@ -46,7 +49,7 @@ impl Error {
                 kube::Error::Api(status) => Some(status),
                 _ => None,
             },
-            Self::Unusable { .. } | Self::NameTaken { .. } => None,
+            Self::Unusable { .. } | Self::NameTaken { .. } | Self::Cloud(_) => None,
         }
     }
 
@@ -81,7 +84,7 @@ impl Error {
             (Some(status), _) => status.message.clone(),
             (None, Self::Api { source, .. }) => source.to_string(),
             (None, Self::Unusable { message, .. }) => message.clone(),
-            (None, Self::NameTaken { .. }) => self.to_string(),
+            (None, Self::NameTaken { .. } | Self::Cloud(_)) => self.to_string(),
         }
     }
 }

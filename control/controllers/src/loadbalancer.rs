@@ -1,70 +1,74 @@
-//! Addresses for Services of type LoadBalancer, from the cluster's LoadBalancerIPPools. The nodes
-//! serve them as soon as they are in the Service's status.
+//! Load balancers for Services of that type: from a cloud's plugin, or else from the cluster's
+//! LoadBalancerIPPools.
 //!
 //! Services with another `loadBalancerClass`, and those whose address comes from somebody else, are
 //! left alone.
 
+mod bare_metal;
 mod choose;
 mod pool;
 
-use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use skep_informer::{Index, Informers, Recorder, reference};
-use skep_reconcile::{Options, Reconciler};
+use kube::ResourceExt as _;
+use serde_json::json;
+use skep_cloud::Plugin;
+use skep_informer::{Recorder, reference};
+use skep_reconcile::{Options, Reconciler, Requeue, WorkQueue};
 
-use self::choose::{Choice, addresses, choose};
-use self::pool::LoadBalancerIPPool;
+use self::bare_metal::BareMetal;
+use crate::cloud::{Balancer, Cloud, Provider, capabilities};
 use crate::context::{Context, normal, now, warning};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects};
 
+pub(crate) use self::choose::REQUESTED;
+pub(crate) use self::pool::LoadBalancerIPPool;
 pub use self::pool::definition;
 
 /// The class of Services that want their address from here, besides those without a class.
 const CLASS: &str = "skep.io/load-balancer";
 /// The condition by which a Service shows that its address comes from here.
 const CONDITION: &str = "skep.io/LoadBalancerIP";
-/// The index key of Services that have no address yet.
-const WAITING: &str = "";
+/// Keeps a Service until its load balancer in the cloud is deleted.
+const FINALIZER: &str = "skep.io/load-balancer-cleanup";
 
-/// Runs the controller until it is stopped.
-pub(crate) async fn run(context: Context) {
-    // Only this controller waits if somebody has deleted the definition of the pools.
-    let own = Informers::new(context.client.clone(), context.stop.clone());
-    let services = Objects::<Service>::namespaced(&context.informers);
-    let controller = Controller {
-        by_address: services.informer().index("load-balancer-address", index),
-        pools: Objects::cluster(&own),
-        recorder: context.recorder("service-lb-controller"),
-        services,
-    };
-    let queue = context.queue::<Controller>();
-    let (keys, waiting) = (queue.clone(), controller.by_address.clone());
-    controller.services.informer().on_change(move |change| {
-        if let Some(service) =
-            change.new.as_ref().filter(|service| is_balanced(service) || condition(service).is_some())
-        {
-            keys.add(ObjectKey::of(service.as_ref()), "Service");
-        }
-        // Somebody may wait for the address that is free now.
-        let (old, new) = (change.old.as_ref(), change.new.as_ref());
-        if old.is_some_and(|old| !addresses(old).is_empty() && new.is_none_or(|new| addresses(new) != addresses(old))) {
-            waiting.get(WAITING).iter().for_each(|service| keys.add(ObjectKey::of(service.as_ref()), "Service"));
-        }
-    });
-    let (keys, all) = (queue.clone(), controller.services.clone());
-    controller.pools.informer().on_change(move |_| {
-        let balanced = all.all().into_iter().filter(|service| is_balanced(service));
-        balanced.for_each(|service| keys.add(ObjectKey::of(service.as_ref()), "LoadBalancerIPPool"));
-    });
-    if own.synced().await {
-        // One after the other, so that no address is given twice.
-        let options = Options { workers: 1, ..context.reconcile.clone() };
-        context.run_with(controller, queue, options).await;
+/// Runs the controller until it is stopped. The pools serve unless the cloud has load balancers.
+pub(crate) async fn run(context: Context, plugin: Option<Plugin>) {
+    if let Some(plugin) = plugin {
+        serve(&context, Cloud::new(&context, plugin)).await;
     }
+    if let Some(provider) = BareMetal::start(&context).await {
+        serve(&context, provider).await;
+    }
+}
+
+async fn serve<P: Provider>(context: &Context, provider: P) {
+    if !capabilities(context, &provider).await.load_balancers {
+        return;
+    }
+    let (services, queue) = (Objects::<Service>::namespaced(&context.informers), context.queue::<Controller<P>>());
+    let keys = queue.clone();
+    services.informer().on_change(move |change| {
+        if let Some(service) = change.new.as_deref().filter(|service| is_concerned(service)) {
+            keys.add(ObjectKey::of(service), "Service");
+        }
+    });
+    provider.watch_load_balancers(&queue);
+    // From the pools one after the other, so that no address is given twice.
+    let workers = if P::IS_REMOTE { context.reconcile.workers } else { 1 };
+    let options = Options { workers, backoff_max: Duration::from_mins(5), ..context.reconcile.clone() };
+    let controller = Controller { provider, services, recorder: context.recorder("service-lb-controller") };
+    context.run_with(controller, queue, options).await;
+}
+
+/// Enqueues all Services that want a load balancer.
+pub(crate) fn enqueue_all(services: &Objects<Service>, queue: &WorkQueue<ObjectKey>, cause: &'static str) {
+    let balanced = services.all().into_iter().filter(|service| is_balanced(service));
+    balanced.for_each(|service| queue.add(ObjectKey::of(service.as_ref()), cause));
 }
 
 /// Whether a Service wants an address from here.
@@ -75,12 +79,12 @@ fn is_balanced(service: &Service) -> bool {
     })
 }
 
-fn index(service: &Service) -> Vec<String> {
-    let held = addresses(service);
-    match held.is_empty() {
-        true if is_balanced(service) => vec![WAITING.to_owned()],
-        _ => held.iter().map(ToString::to_string).collect(),
-    }
+fn has_finalizer(service: &Service) -> bool {
+    service.finalizers().iter().any(|finalizer| finalizer == FINALIZER)
+}
+
+fn is_concerned(service: &Service) -> bool {
+    is_balanced(service) || condition(service).is_some() || has_finalizer(service)
 }
 
 fn condition(service: &Service) -> Option<&Condition> {
@@ -88,101 +92,74 @@ fn condition(service: &Service) -> Option<&Condition> {
     conditions.iter().find(|condition| condition.type_ == CONDITION)
 }
 
-struct Controller {
+/// The addresses in a Service's status.
+pub(crate) fn ingress(service: &Service) -> &[LoadBalancerIngress] {
+    let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    balancer.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default()
+}
+
+/// IP addresses or hostnames.
+pub(crate) fn names(ingress: &[LoadBalancerIngress]) -> Vec<String> {
+    ingress.iter().filter_map(|one| one.ip.clone().or_else(|| one.hostname.clone())).collect()
+}
+
+struct Controller<P> {
+    provider: P,
     services: Objects<Service>,
-    by_address: Index<Service>,
-    pools: Objects<LoadBalancerIPPool>,
     recorder: Recorder,
 }
 
 struct Observed {
     service: Arc<Service>,
-    /// `None` if the Service wants no address from here.
-    choice: Option<Choice>,
+    /// Whether the provider takes further Services.
+    is_offered: bool,
 }
 
 #[derive(Debug, PartialEq)]
 enum Plan {
     Nothing,
-    /// The Service's addresses, and why it has not all that it wants.
-    Set(Vec<IpAddr>, Option<String>),
+    AddFinalizer,
+    Ensure,
     /// The Service is no longer served from here.
-    Forget,
+    Delete,
 }
 
-fn plan(observed: &Observed) -> Plan {
-    let held = condition(&observed.service);
-    let has_others = held.is_none() && !addresses(&observed.service).is_empty();
-    match &observed.choice {
-        None if held.is_some() => Plan::Forget,
-        None => Plan::Nothing,
-        Some(_) if has_others => Plan::Nothing,
-        Some(Choice { given, missing }) => {
-            let shown = held.map(|held| (held.status.as_str(), held.message.as_str()));
-            let wanted = texts(given, missing.as_deref());
-            let same = shown == Some((wanted.0, wanted.2.as_str())) && addresses(&observed.service) == *given;
-            if same { Plan::Nothing } else { Plan::Set(given.clone(), missing.clone()) }
+fn plan(Observed { service, is_offered }: &Observed, is_remote: bool) -> Plan {
+    let is_own = condition(service).is_some() || has_finalizer(service);
+    let is_deleted = service.metadata.deletion_timestamp.is_some();
+    if has_finalizer(service) && !is_remote {
+        // Only the plugin that made this load balancer can delete it.
+        Plan::Nothing
+    } else if is_deleted || !is_balanced(service) {
+        if is_own && (is_remote || !is_deleted) { Plan::Delete } else { Plan::Nothing }
+    } else if !is_own && (!is_offered || !ingress(service).is_empty()) {
+        Plan::Nothing
+    } else if is_remote && !has_finalizer(service) {
+        Plan::AddFinalizer
+    } else {
+        Plan::Ensure
+    }
+}
+
+impl<P: Provider> Controller<P> {
+    async fn set_finalizer(&self, service: &Service, is_wanted: bool) -> Result<(), Error> {
+        let others = service.finalizers().iter().map(String::as_str).filter(|held| *held != FINALIZER);
+        let finalizers: Vec<&str> = others.chain(is_wanted.then_some(FINALIZER)).collect();
+        let patch = json!({"metadata": {"resourceVersion": service.resource_version(), "finalizers": finalizers}});
+        self.services.merge(service, &patch).await.map(drop)
+    }
+
+    /// Without a load balancer, the status has no condition either.
+    async fn set_status(&self, service: &Service, balancer: Option<&Balancer>) -> Result<(), Error> {
+        let given = balancer.map_or(&[][..], |balancer| &balancer.ingress);
+        let texts = balancer.map(|balancer| match &balancer.missing {
+            None => ("True", "IPAllocated", format!("Assigned {}", names(given).join(", "))),
+            Some(why) => ("False", "AllocationFailed", why.clone()),
+        });
+        let shown = condition(service).map(|held| (held.status.as_str(), &held.message));
+        if ingress(service) == given && shown == texts.as_ref().map(|(status, _, message)| (*status, message)) {
+            return Ok(());
         }
-    }
-}
-
-/// Status, reason and message of the condition.
-fn texts(given: &[IpAddr], missing: Option<&str>) -> (&'static str, &'static str, String) {
-    let list: Vec<String> = given.iter().map(ToString::to_string).collect();
-    match missing {
-        None => ("True", "IPAllocated", format!("Assigned {}", list.join(", "))),
-        Some(why) => ("False", "AllocationFailed", why.to_owned()),
-    }
-}
-
-impl Reconciler for Controller {
-    type Key = ObjectKey;
-    type Observed = Observed;
-    type Plan = Plan;
-    type Applied = ();
-    type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "service_lb"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        let all = self.services.all().into_iter().filter(|service| is_balanced(service));
-        all.map(|service| ObjectKey::of(service.as_ref())).collect()
-    }
-
-    async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let Some(service) = self.services.get(key).filter(|service| service.metadata.deletion_timestamp.is_none())
-        else {
-            return Ok(None);
-        };
-        let pools = self.pools.all();
-        // Without pools, addresses come from somewhere else.
-        let wanted = is_balanced(&service) && (!pools.is_empty() || condition(&service).is_some());
-        let holders = |address: &IpAddr| match address.to_string() {
-            text if self.by_address.len(&text) == 0 => Vec::new(),
-            text => self.by_address.get(&text),
-        };
-        let choice = wanted.then(|| choose(&service, &pools, &holders));
-        Ok(Some(Observed { service, choice }))
-    }
-
-    fn plan(observed: &Observed) -> Plan {
-        plan(observed)
-    }
-
-    async fn apply(&self, _: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<(), Error> {
-        let service = observed.service.as_ref();
-        let (given, texts) = match plan {
-            Plan::Nothing => return Ok(()),
-            Plan::Forget => (&[][..], None),
-            Plan::Set(given, missing) => (&given[..], Some(texts(given, missing.as_deref()))),
-        };
-        let ingress = |ip: &IpAddr| LoadBalancerIngress {
-            ip: Some(ip.to_string()),
-            ip_mode: Some("VIP".to_owned()),
-            ..LoadBalancerIngress::default()
-        };
         let condition = texts.as_ref().map(|(status, reason, message)| Condition {
             type_: CONDITION.to_owned(),
             status: (*status).to_owned(),
@@ -196,8 +173,7 @@ impl Reconciler for Controller {
             let conditions = status.conditions.get_or_insert_default();
             conditions.retain(|condition| condition.type_ != CONDITION);
             conditions.extend(condition);
-            let all: Vec<_> = given.iter().map(ingress).collect();
-            status.load_balancer.get_or_insert_default().ingress = Some(all).filter(|all| !all.is_empty());
+            status.load_balancer.get_or_insert_default().ingress = Some(given.to_vec()).filter(|all| !all.is_empty());
         });
         update.await?;
         match texts {
@@ -209,30 +185,95 @@ impl Reconciler for Controller {
     }
 }
 
+impl<P: Provider> Reconciler for Controller<P> {
+    type Key = ObjectKey;
+    type Observed = Observed;
+    type Plan = Plan;
+    type Applied = Option<Balancer>;
+    type Error = Error;
+
+    fn kind(&self) -> &'static str {
+        "service_lb"
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        let all = self.services.all().into_iter().filter(|service| is_concerned(service));
+        all.map(|service| ObjectKey::of(service.as_ref())).collect()
+    }
+
+    async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
+        Ok(self
+            .services
+            .get(key)
+            .map(|service| Observed { service, is_offered: self.provider.offers_load_balancers() }))
+    }
+
+    fn plan(observed: &Observed) -> Plan {
+        plan(observed, P::IS_REMOTE)
+    }
+
+    async fn apply(
+        &self,
+        _: &ObjectKey,
+        Observed { service, .. }: &Observed,
+        plan: &Plan,
+    ) -> Result<Self::Applied, Error> {
+        match plan {
+            Plan::Nothing => Ok(None),
+            Plan::AddFinalizer => self.set_finalizer(service, true).await.map(|()| None),
+            Plan::Ensure => self.provider.ensure_load_balancer(service).await.map(Some),
+            Plan::Delete => self.provider.delete_load_balancer(service).await.map(|()| None),
+        }
+    }
+
+    async fn report(
+        &self,
+        _: &ObjectKey,
+        Observed { service, .. }: &Observed,
+        plan: &Plan,
+        applied: &Result<Self::Applied, Error>,
+    ) -> Result<Requeue, Error> {
+        match (plan, applied) {
+            // No condition: its change would cut the back-off short.
+            (_, Err(error @ Error::Cloud(_))) => {
+                warning(&self.recorder, reference(service.as_ref()), "SyncLoadBalancerFailed", error.answer());
+            }
+            (Plan::Delete, Ok(_)) if condition(service).is_none() => self.set_finalizer(service, false).await?,
+            (Plan::Ensure | Plan::Delete, Ok(balancer)) => self.set_status(service, balancer.as_ref()).await?,
+            _ => {}
+        }
+        Ok(Requeue::No)
+    }
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use serde_json::{Value, from_value};
 
     use super::*;
 
     #[test]
     fn only_own_addresses_change() {
-        let planned = |status: Value, choice: Option<Choice>| {
-            let service = json!({"spec": {"type": "LoadBalancer"}, "status": status});
-            plan(&Observed { service: Arc::new(from_value(service).unwrap()), choice })
+        // From pools, without pools, and from a cloud.
+        let planned = |kind: &str, metadata: &Value, status: &Value| {
+            let service: Arc<Service> =
+                from_value(json!({"metadata": metadata, "spec": {"type": kind}, "status": status})).unwrap();
+            let providers = [(true, false), (false, false), (true, true)];
+            let plans =
+                providers.map(|(is_offered, remote)| plan(&Observed { service: service.clone(), is_offered }, remote));
+            format!("{plans:?}")
         };
-        let given = || vec![IpAddr::from([192, 0, 2, 1])];
-        let choice = |missing: Option<&str>| Some(Choice { given: given(), missing: missing.map(str::to_owned) });
         let held = json!({"ingress": [{"ip": "192.0.2.1"}]});
         let own = json!([{"type": CONDITION, "status": "True", "reason": "IPAllocated",
             "message": "Assigned 192.0.2.1", "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
-        assert_eq!(planned(json!({}), choice(None)), Plan::Set(given(), None));
-        assert_eq!(planned(json!({"loadBalancer": held}), choice(None)), Plan::Nothing, "a cloud gave it");
-        let ours = json!({"loadBalancer": held, "conditions": own});
-        assert_eq!(planned(ours.clone(), choice(None)), Plan::Nothing);
-        assert_eq!(planned(ours.clone(), choice(Some("x"))), Plan::Set(given(), Some("x".to_owned())));
-        assert_eq!(planned(ours, None), Plan::Forget);
-        assert_eq!(planned(json!({}), None), Plan::Nothing);
+        let (none, ours) = (json!({}), json!({"loadBalancer": held, "conditions": own}));
+        assert_eq!(planned("LoadBalancer", &none, &none), "[Ensure, Nothing, AddFinalizer]");
+        assert_eq!(planned("LoadBalancer", &none, &json!({"loadBalancer": held})), "[Nothing, Nothing, Nothing]");
+        assert_eq!(planned("LoadBalancer", &none, &ours), "[Ensure, Ensure, AddFinalizer]");
+        assert_eq!(planned("ClusterIP", &none, &ours), "[Delete, Delete, Delete]");
+        assert_eq!(planned("ClusterIP", &none, &none), "[Nothing, Nothing, Nothing]");
+        let deleted = json!({"finalizers": [FINALIZER], "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        assert_eq!(planned("LoadBalancer", &deleted, &none), "[Nothing, Nothing, Delete]");
     }
 }

@@ -11,6 +11,12 @@ pub(crate) fn is_ready(node: &Node) -> bool {
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
+/// Whether load balancers may send connections to the node.
+pub(crate) fn takes_load_balancers(node: &Node) -> bool {
+    let excluded = "node.kubernetes.io/exclude-from-external-load-balancers";
+    !node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(excluded))
+}
+
 pub(crate) fn is_out_of_service(node: &Node) -> bool {
     node.spec.iter().flat_map(|spec| spec.taints.iter().flatten()).any(|taint| taint.key == OUT_OF_SERVICE)
 }

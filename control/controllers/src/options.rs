@@ -150,4 +150,8 @@ pub struct Options {
     pub signer: Option<Signer>,
     /// Signs tokens for Secrets. Without it, they get none.
     pub token_signer: Option<TokenSigner>,
+    /// Whether Gateways and Ingresses are served. It needs the definitions of the Gateway API.
+    pub ingress: bool,
+    /// The plugin of the cloud. Without it, the cluster is on bare metal.
+    pub cloud: Option<skep_cloud::Plugin>,
 }

@@ -10,6 +10,7 @@
 //! clients outside.
 
 mod discovery;
+mod gateway;
 mod kubeconfig;
 mod leader_election;
 mod load_balancer;
@@ -53,7 +54,7 @@ pub use membership::{ServerEntry, has_joined, join, list_servers, remove_server}
 pub use pki::{Authority, Identity};
 pub use skep_apiserver::{AccessOptions, AuditLogFile, AuditOptions, dns_address};
 pub use skep_backup::{Place, Schedule};
-pub use skep_controllers::{PodRange, PodRangeError};
+pub use skep_controllers::{CloudPlugin, PodRange, PodRangeError};
 pub use skep_etcd::{ClientOptions, Credentials};
 pub use store::{Embedded, StoreOptions, StoreServerOptions, restore_store, serve_store, store_socket};
 pub use token::{Entry as TokenEntry, Token, TokenError, TokenUse, create_token, delete_token, list_tokens};
@@ -96,6 +97,10 @@ pub struct Options {
     pub names: Vec<String>,
     /// The scheduler's profiles and extenders, a `KubeSchedulerConfiguration`.
     pub scheduler_config: Option<PathBuf>,
+    /// Whether Gateways and Ingresses of the class `skep` are served.
+    pub ingress: bool,
+    /// The plugin of the cloud that the cluster runs in.
+    pub cloud: Option<CloudPlugin>,
     /// Parts that do not run in this process.
     pub without: Without,
     /// Where the cluster's state is.
@@ -152,6 +157,8 @@ impl ControlPlane {
         }
         let signer = RequestSigner { authority: Arc::clone(&authority), lifetime_max: options.signing_lifetime };
         let controllers = skep_controllers::Options {
+            ingress: options.ingress && !options.without.controllers.contains(&Controller::Gateway),
+            cloud: options.cloud,
             disabled: options.without.controllers,
             ca_pem: Some(authority.certificate_pem().to_owned()),
             pod_ranges: options.pod_ranges.clone(),
@@ -168,6 +175,9 @@ impl ControlPlane {
             storage::publish(&publisher).await?;
         }
         load_balancer::publish(&publisher).await?;
+        if workers.controllers.ingress {
+            gateway::publish(publisher).await;
+        }
         // Controllers wait for the objects above.
         tasks.spawn(workers.run(stop));
         Ok(ControlPlane { api, authority, store, tasks })

@@ -108,6 +108,8 @@ pub struct Options {
     pub labels: BTreeMap<String, String>,
     /// Taints of a newly created Node.
     pub register_taints: Vec<Taint>,
+    /// Set if a cloud initializes the Node and keeps its addresses.
+    pub cloud: Option<ExternalCloud>,
     /// The `pods` capacity.
     pub pods_max: u32,
     /// TLS settings of the HTTPS server, which must require client certificates. Without them there
@@ -139,6 +141,13 @@ pub struct Options {
     pub version: String,
 }
 
+/// The kubelet's `--cloud-provider=external`.
+#[derive(Clone, Debug)]
+pub struct ExternalCloud {
+    /// The `providerID` of a newly created Node. Without it, the cloud sets it.
+    pub provider_id: Option<String>,
+}
+
 impl Options {
     /// Options with all defaults.
     pub fn new(node_name: impl Into<String>, node_ip: IpAddr, root_dir: PathBuf, cri_socket: PathBuf) -> Self {
@@ -155,6 +164,7 @@ impl Options {
             cri_socket,
             labels: BTreeMap::new(),
             register_taints: Vec::new(),
+            cloud: None,
             pods_max: 110,
             tls: None,
             kubelet_port: 0,

@@ -15,7 +15,8 @@
 //! service loop with a listener for each health check node port, the health checks of the proxy,
 //! the policy loop, the routing loop, the loop for BGP with a task for each session, the garbage
 //! collection of flows, the name server with its zone, the driver of local volumes, the agent, the
-//! socket's server, and containerd's supervisor. All end before [`run`] returns.
+//! proxy of Gateways, the socket's server, and containerd's supervisor. All end before [`run`]
+//! returns.
 
 mod bgp;
 mod dns;
@@ -60,7 +61,8 @@ pub use kube_proxy::remove_kube_proxy;
 pub use options::{Options, OutsideRuntime};
 pub use proxy::{ProxyOptions, run_service_proxy};
 pub use skep_agent::{
-    CredentialProviders, EvictionOptions, Reserved, ResourceOptions, SecurityOptions, Signal, Threshold, ThresholdError,
+    CredentialProviders, EvictionOptions, ExternalCloud, Reserved, ResourceOptions, SecurityOptions, Signal, Threshold,
+    ThresholdError,
 };
 pub use skep_bpf::Xdp;
 pub use skep_netmodel::RoutingMode;
@@ -185,6 +187,10 @@ async fn serve(
         None
     };
     let volumes = tokio::spawn(serve_local_volumes(options.clone(), stop.clone()));
+    let proxy = skep_ingress::Options { name: options.name.clone(), addresses: options.node_ips.clone() };
+    let name = Some(options.name.clone());
+    let own = watches.nodes.subscribe_to(move |node| node.metadata.name == name);
+    let ingress = tokio::spawn(skep_ingress::run(proxy, client.clone(), own, stop.clone()));
     let mut agent = agent_options(options, node.cri_socket(), Some(serving_tls));
     agent.eviction.kept_images.clone_from(&node.kept_images);
     agent.shutdown = skep_agent::Shutdown { begin: shutdown, stages: options.shutdown_stages.clone() };
@@ -193,7 +199,7 @@ async fn serve(
     let mut watching = watches.start(&client);
     let ended = skep_agent::run_with(agent, client, own, stop.clone()).await.context("node agent");
     stop.cancel();
-    futures::future::try_join_all([bgp, services, healthz, stale, links, routing, policy, sweep]).await?;
+    futures::future::try_join_all([bgp, ingress, services, healthz, stale, links, routing, policy, sweep]).await?;
     watching.shutdown().await;
     if let Some(dns) = dns {
         tokio::task::spawn_blocking(|| dns.join()).await?.map_err(|_| anyhow!("the name server panicked"))?;
@@ -237,6 +243,7 @@ fn agent_options(
         cluster_domain: options.cluster_domain.clone(),
         resolv_conf: options.resolv_conf.clone(),
         register_taints: options.register_taints.clone(),
+        cloud: options.cloud.clone(),
         resources: options.resources,
         security: options.security.clone(),
         eviction: options.eviction.clone(),

@@ -103,6 +103,8 @@ pub struct Options {
     pub runtime_handlers: BTreeMap<String, PathBuf>,
     /// Taints of a newly created Node.
     pub register_taints: Vec<Taint>,
+    /// Set if a cloud initializes the Node and keeps its addresses.
+    pub cloud: Option<skep_agent::ExternalCloud>,
     /// How the machine is divided.
     pub resources: ResourceOptions,
     /// What pods may do.
@@ -142,6 +144,7 @@ impl Default for Options {
             registry_mirrors: Vec::new(),
             runtime_handlers: BTreeMap::new(),
             register_taints: Vec::new(),
+            cloud: None,
             resources: ResourceOptions::default(),
             security: SecurityOptions::default(),
         }

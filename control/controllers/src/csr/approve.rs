@@ -86,10 +86,12 @@ fn has_names(node: Option<&Node>, request: &CertificateRequest) -> bool {
     let address = |wanted: &IpAddr| {
         held().any(|one| one.type_.ends_with("IP") && one.address.parse::<IpAddr>().is_ok_and(|held| held == *wanted))
     };
+    // A cloud may replace the node's name among its addresses.
     let name = |wanted: &String| {
-        held().any(|one| {
-            matches!(one.type_.as_str(), "Hostname" | "InternalDNS" | "ExternalDNS") && one.address == *wanted
-        })
+        node.metadata.name.as_ref() == Some(wanted)
+            || held().any(|one| {
+                matches!(one.type_.as_str(), "Hostname" | "InternalDNS" | "ExternalDNS") && one.address == *wanted
+            })
     };
     request.addresses.iter().all(address) && request.dns_names.iter().all(name)
 }

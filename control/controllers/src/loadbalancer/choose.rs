@@ -11,7 +11,7 @@ use crate::objects::{namespace, uid};
 use crate::selector::matches;
 
 /// Addresses that a Service asks for, separated by commas.
-const REQUESTED: &str = "service.skep.io/load-balancer-ips";
+pub(crate) const REQUESTED: &str = "service.skep.io/load-balancer-ips";
 /// Services with the same value may have the same address, if their ports differ.
 const SHARED: &str = "service.skep.io/load-balancer-sharing-key";
 
@@ -25,9 +25,7 @@ pub(super) struct Choice {
 
 /// The addresses that a Service has.
 pub(super) fn addresses(service: &Service) -> Vec<IpAddr> {
-    let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
-    let ingress = balancer.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default();
-    ingress.iter().filter_map(|ingress| ingress.ip.as_deref()?.parse().ok()).collect()
+    super::ingress(service).iter().filter_map(|ingress| ingress.ip.as_deref()?.parse().ok()).collect()
 }
 
 fn annotation<'a>(service: &'a Service, name: &str) -> Option<&'a str> {

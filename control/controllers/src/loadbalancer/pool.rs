@@ -18,7 +18,7 @@ const PLURAL: &str = "loadbalancerippools";
 
 /// A pool of addresses.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct LoadBalancerIPPool {
+pub(crate) struct LoadBalancerIPPool {
     pub(super) metadata: ObjectMeta,
     pub(super) spec: Spec,
 }

@@ -113,6 +113,8 @@ fn processes() -> Vec<ClusterRole> {
                 rule(READ, &[NETWORKING], &["networkpolicies"]),
             ],
         ),
+        // Bound in one namespace, to the nodes that serve Gateways and Ingresses (ADR 280).
+        role("skep:ingress-proxy", [rule(&["list", "watch"], &[CORE], &["secrets"])]),
         role(CONTROLLER_MANAGER, manager),
         role(SCHEDULER, scheduler),
         role(

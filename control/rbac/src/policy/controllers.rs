@@ -32,6 +32,16 @@ pub(super) fn roles() -> Vec<ClusterRole> {
     all.push(named(&["approve"], CERTIFICATES, "signers", &["kubernetes.io/kubelet-serving"]));
     // Nodes create and delete local volumes for the controller (ADR 194).
     all.push(rule(&["delete", "update"], &[CORE], &["nodes/volumes"]));
+    // Gateways and Ingresses (ADR 280), and the finalizers of Services in a cloud (ADR 281).
+    let gateway_statuses = ["gatewayclasses/status", "gateways/status", "httproutes/status"];
+    all.extend([
+        rule(&["patch"], &["gateway.networking.k8s.io"], &gateway_statuses),
+        rule(&["patch"], &[NETWORKING], &["ingresses/status"]),
+        rule(&["create", "delete", "patch", "update"], &[CORE], &["services"]),
+        rule(&["create"], &[CORE], &["namespaces"]),
+        rule(&["create", "delete", "update"], &[RBAC], &["rolebindings"]),
+        named(&["bind"], RBAC, "clusterroles", &["skep:ingress-proxy"]),
+    ]);
     roles.push(role(ALL, all));
     roles
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus};
+use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use serde_json::json;
@@ -69,17 +69,32 @@ fn labels(options: &Options, machine: &MachineInfo) -> BTreeMap<String, String> 
     labels
 }
 
+/// The addresses that a cloud must keep as the node's internal ones.
+fn annotations(options: &Options) -> Option<BTreeMap<String, String>> {
+    let own: Vec<String> = options.node_ips().iter().map(ToString::to_string).collect();
+    options.cloud.as_ref().map(|_| [("alpha.kubernetes.io/provided-node-ip".to_owned(), own.join(","))].into())
+}
+
 fn node(options: &Options, machine: &MachineInfo) -> Node {
+    let mut taints = options.register_taints.clone();
+    taints.extend(options.cloud.as_ref().map(|_| Taint {
+        key: "node.cloudprovider.kubernetes.io/uninitialized".to_owned(),
+        value: Some("true".to_owned()),
+        effect: "NoSchedule".to_owned(),
+        time_added: None,
+    }));
     Node {
         metadata: ObjectMeta {
             name: Some(options.node_name.clone()),
             labels: Some(labels(options, machine)),
+            annotations: annotations(options),
             ..ObjectMeta::default()
         },
         spec: Some(NodeSpec {
             pod_cidr: options.pod_cidrs.first().cloned(),
             pod_cidrs: Some(options.pod_cidrs.clone()).filter(|cidrs| !cidrs.is_empty()),
-            taints: Some(options.register_taints.clone()).filter(|taints| !taints.is_empty()),
+            taints: Some(taints).filter(|taints| !taints.is_empty()),
+            provider_id: options.cloud.as_ref().and_then(|cloud| cloud.provider_id.clone()),
             ..NodeSpec::default()
         }),
         // Set from the start: other components connect to these addresses, and the node's
@@ -95,6 +110,11 @@ async fn adopt(api: &Api<Node>, held: Node, options: &Options, machine: &Machine
     let mut patch = json!({});
     if wanted.iter().any(|(key, value)| own.get(key) != Some(value)) {
         patch["metadata"] = json!({"labels": wanted});
+    }
+    for (key, value) in annotations(options).into_iter().flatten() {
+        if held.metadata.annotations.as_ref().and_then(|held| held.get(&key)) != Some(&value) {
+            patch["metadata"]["annotations"][key] = value.into();
+        }
     }
     let has_cidr = held.spec.as_ref().is_some_and(|spec| spec.pod_cidr.is_some());
     if !has_cidr && !options.pod_cidrs.is_empty() {

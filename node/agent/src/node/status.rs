@@ -263,7 +263,7 @@ impl StatusReporter {
             declared_features: Some(FEATURES.map(str::to_owned).to_vec()),
             runtime_handlers: Some(health.handlers.clone()).filter(|handlers| !handlers.is_empty()),
             features: health.features.clone(),
-            addresses: Some(addresses(options)),
+            addresses: options.cloud.is_none().then(|| addresses(options)),
             capacity: Some(capacity.into_iter().chain(all).collect()),
             allocatable: Some(allocatable(options, machine).into_iter().chain(advertised).chain(healthy).collect()),
             conditions: Some(vec![

@@ -42,7 +42,7 @@ fn operators_are_installed_as_published() -> Result<()> {
         Some(folder) => project::read_all(Path::new(&folder))?,
         None => vec![Project::parse("apiary", &[APIARY.to_owned()])?],
     };
-    let test = TestCluster::start(NAME)?;
+    let test = TestCluster::start_with(NAME, &["--ingress=false"])?;
     let services: BTreeSet<Service> = projects.iter().flat_map(Project::services).collect();
     let names = services.iter().map(|service| format!("{}.{}.svc", service.name, service.namespace)).collect();
     let certificate = Certificate::new(names)?;

@@ -1,0 +1,35 @@
+//! DefaultIngressClass: the class of Ingresses that name none.
+
+use std::cmp::Reverse;
+
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use skep_registry::{Object, typed_mut};
+
+use super::{Admission, Attributes, Operation};
+use crate::status::ApiError;
+
+const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
+/// The annotation that came before `spec.ingressClassName`.
+const CLASS: &str = "kubernetes.io/ingress.class";
+
+/// Sets the newest default class.
+pub(super) fn fill_class(
+    admission: &Admission,
+    attributes: &Attributes<'_>,
+    object: &mut dyn Object,
+) -> Result<(), ApiError> {
+    if attributes.operation != Operation::Create || !attributes.is_for("networking.k8s.io", "ingresses") {
+        return Ok(());
+    }
+    let Some(Ingress { metadata, spec: Some(spec), .. }) = typed_mut::<Ingress>(object) else { return Ok(()) };
+    if spec.ingress_class_name.is_some() || metadata.annotations.as_ref().is_some_and(|all| all.contains_key(CLASS)) {
+        return Ok(());
+    }
+    let classes = admission.storage.objects::<IngressClass>(admission.ingress_classes.as_ref(), "");
+    let defaults = classes.iter().map(|class| &class.metadata).filter(|class| {
+        class.annotations.as_ref().and_then(|all| all.get(IS_DEFAULT)).is_some_and(|value| value == "true")
+    });
+    let newest = defaults.min_by_key(|class| (Reverse(&class.creation_timestamp), &class.name));
+    spec.ingress_class_name = newest.and_then(|class| class.name.clone());
+    Ok(())
+}

@@ -1,0 +1,114 @@
+//! The protocol of cloud plugins (`proto/cloud.proto`), and their client (ADR 281).
+//!
+//! [`Plugin`] is the entry. It calls a program or a gRPC server, with the same messages.
+//!
+//! Invariant: every call has a time limit. A program that exceeds it is killed.
+
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::str::FromStr;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::Command;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::transport::{Channel, Endpoint};
+
+/// The messages and the service.
+#[allow(missing_docs, clippy::all)]
+pub mod v1 {
+    tonic::include_proto!("skep.cloud.v1");
+}
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A plugin: the path of a program, `unix:///PATH`, or `http://HOST:PORT`.
+#[derive(Clone, Debug)]
+pub struct Plugin(Transport);
+
+#[derive(Clone, Debug)]
+enum Transport {
+    Program(PathBuf),
+    /// The channel needs a runtime, so the first call makes it.
+    Grpc(Box<Endpoint>, Arc<OnceLock<Channel>>),
+}
+
+/// A call failed.
+#[derive(Debug, thiserror::Error)]
+#[error("cloud plugin: {method}: {message}")]
+pub struct Error {
+    /// The method.
+    pub method: &'static str,
+    /// What the plugin said, or what is wrong with its answer.
+    pub message: String,
+}
+
+impl FromStr for Plugin {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let expected = "expected the absolute path of a program, unix:///PATH or http://HOST:PORT";
+        if text.starts_with('/') {
+            return Ok(Self(Transport::Program(text.into())));
+        }
+        if !text.starts_with("unix:///") && !text.starts_with("http://") {
+            return Err(expected.to_owned());
+        }
+        let endpoint = Endpoint::from_shared(text.to_owned()).map_err(|_| expected)?;
+        Ok(Self(Transport::Grpc(Box::new(endpoint), Arc::default())))
+    }
+}
+
+impl Plugin {
+    /// Calls a method of the service `Cloud`.
+    ///
+    /// # Errors
+    /// The plugin cannot be reached, fails, takes too long, or gives an answer that is not valid.
+    pub async fn call<Q, A>(&self, method: &'static str, request: Q) -> Result<A, Error>
+    where
+        Q: prost::Message + Serialize + 'static,
+        A: prost::Message + DeserializeOwned + Default + 'static,
+    {
+        let call = async {
+            match &self.0 {
+                Transport::Program(path) => run(Command::new(path).arg(method), request).await,
+                Transport::Grpc(endpoint, channel) => {
+                    let mut client = tonic::client::Grpc::new(channel.get_or_init(|| endpoint.connect_lazy()).clone());
+                    client.ready().await.map_err(|error| error.to_string())?;
+                    let path = PathAndQuery::try_from(format!("/skep.cloud.v1.Cloud/{method}"));
+                    let (request, codec) = (tonic::Request::new(request), tonic_prost::ProstCodec::default());
+                    let answer = client.unary(request, path.map_err(|error| error.to_string())?, codec).await;
+                    answer.map(tonic::Response::into_inner).map_err(|it| format!("{:?}: {}", it.code(), it.message()))
+                }
+            }
+        };
+        let answer = tokio::time::timeout(TIMEOUT, call).await;
+        answer.unwrap_or_else(|_| Err(format!("no answer in {TIMEOUT:?}"))).map_err(|message| Error { method, message })
+    }
+}
+
+async fn run<A: DeserializeOwned + Default>(command: &mut Command, request: impl Serialize) -> Result<A, String> {
+    let input = serde_json::to_string(&request).map_err(|error| error.to_string())? + "\n";
+    let program = command.as_std().get_program().display().to_string();
+    let failed = |error: std::io::Error| format!("run {program}: {error}");
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut child = command.spawn().map_err(failed)?;
+    let stdin = child.stdin.take();
+    // A program need not read its input.
+    let write = async move { stdin?.write_all(input.as_bytes()).await.ok() };
+    let output = tokio::join!(write, child.wait_with_output()).1.map_err(failed)?;
+    if !output.status.success() {
+        let said = String::from_utf8_lossy(&output.stderr);
+        return Err(format!("{}: {}", output.status, said.trim().chars().take(1_000).collect::<String>()));
+    }
+    match output.stdout.trim_ascii() {
+        [] => Ok(A::default()),
+        json => serde_json::from_slice(json).map_err(|error| format!("the answer is not valid: {error}")),
+    }
+}
+
+#[cfg(test)]
+mod tests;

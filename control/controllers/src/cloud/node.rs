@@ -1,0 +1,171 @@
+//! Gives nodes what the cloud knows of their machines, and deletes those whose machines are gone.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Node, NodeAddress, Taint};
+use kube::ResourceExt as _;
+use kube::api::DeleteParams;
+use skep_cloud::v1::Instance;
+use skep_informer::{Recorder, reference};
+use skep_reconcile::{Options, Reconciler, Requeue};
+
+use super::{Provider, capabilities};
+use crate::context::{Context, normal, warning};
+use crate::error::Error;
+use crate::node::is_ready;
+use crate::objects::{ObjectKey, Objects};
+
+const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
+const SHUT_DOWN: &str = "node.cloudprovider.kubernetes.io/shutdown";
+/// The annotation with the addresses that the node itself uses.
+const PROVIDED_IPS: &str = "alpha.kubernetes.io/provided-node-ip";
+/// How often the cloud is asked about a node that is ready, and about one that is not.
+const READY_PERIOD: Duration = Duration::from_mins(5);
+const UNREADY_PERIOD: Duration = Duration::from_secs(10);
+
+/// Runs the controller until it is stopped.
+pub(crate) async fn run<P: Provider>(context: Context, provider: P) {
+    if !capabilities(&context, &provider).await.instances {
+        return;
+    }
+    let (nodes, queue) = (Objects::<Node>::cluster(&context.informers), context.queue::<Controller<P>>());
+    let keys = queue.clone();
+    nodes.informer().on_change(move |change| {
+        let facts = |node: &Node| (is_ready(node), has_taint(node, UNINITIALIZED), provided_ips(node).join(","));
+        if let Some(node) = change.new.as_deref().filter(|new| change.old.as_deref().map(facts) != Some(facts(new))) {
+            keys.add(ObjectKey::of(node), "Node");
+        }
+    });
+    let controller = Controller { provider, nodes, recorder: context.recorder("cloud-node-controller") };
+    context.run_with(controller, queue, Options { backoff_max: READY_PERIOD, ..context.reconcile.clone() }).await;
+}
+
+struct Controller<P> {
+    provider: P,
+    nodes: Objects<Node>,
+    recorder: Recorder,
+}
+
+#[derive(Debug, PartialEq)]
+enum Plan {
+    Nothing,
+    Delete,
+    Become(Box<Node>),
+}
+
+fn has_taint(node: &Node, key: &str) -> bool {
+    node.spec.iter().flat_map(|spec| spec.taints.iter().flatten()).any(|taint| taint.key == key)
+}
+
+fn provided_ips(node: &Node) -> Vec<&str> {
+    node.annotations().get(PROVIDED_IPS).into_iter().flat_map(|list| list.split(',')).collect()
+}
+
+/// The cloud's addresses. But the internal ones are those that the node uses, because other nodes
+/// send packets for its pods there.
+fn addresses(node: &Node, instance: &Instance) -> Vec<NodeAddress> {
+    let address = |type_: &str, address: &str| NodeAddress { type_: type_.to_owned(), address: address.to_owned() };
+    let provided = provided_ips(node);
+    let known = instance.addresses.iter().filter(|one| provided.is_empty() || one.r#type != "InternalIP");
+    let mut all: Vec<NodeAddress> = provided.iter().map(|ip| address("InternalIP", ip)).collect();
+    all.extend(known.map(|one| address(&one.r#type, &one.address)));
+    let lacking = ["InternalIP", "Hostname"].map(|kind| all.iter().all(|one| one.type_ != kind).then_some(kind));
+    let held = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    all.extend(held.filter(|one| lacking.contains(&Some(one.type_.as_str()))).cloned());
+    all
+}
+
+fn plan(node: &Node, instance: &Instance) -> Plan {
+    let is_new = has_taint(node, UNINITIALIZED);
+    if instance.gone {
+        // A cloud may need a moment to know a new machine.
+        return if is_ready(node) || is_new { Plan::Nothing } else { Plan::Delete };
+    }
+    let mut wanted = node.clone();
+    wanted.status.get_or_insert_default().addresses = Some(addresses(node, instance)).filter(|all| !all.is_empty());
+    let labels = [
+        ("topology.kubernetes.io/zone", &instance.zone),
+        ("topology.kubernetes.io/region", &instance.region),
+        ("node.kubernetes.io/instance-type", &instance.instance_type),
+    ];
+    for (key, value) in labels.into_iter().filter(|(_, value)| is_new && !value.is_empty()) {
+        wanted.labels_mut().insert(key.to_owned(), value.clone());
+    }
+    let spec = wanted.spec.get_or_insert_default();
+    spec.provider_id.get_or_insert_with(|| instance.provider_id.clone());
+    let is_down = instance.shut_down && !is_ready(node);
+    let mut taints = spec.taints.take().unwrap_or_default();
+    taints.retain(|taint| taint.key != UNINITIALIZED && (is_down || taint.key != SHUT_DOWN));
+    if is_down && !has_taint(node, SHUT_DOWN) {
+        taints.push(Taint { key: SHUT_DOWN.to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() });
+    }
+    spec.taints = Some(taints).filter(|taints| !taints.is_empty());
+    if wanted == *node { Plan::Nothing } else { Plan::Become(Box::new(wanted)) }
+}
+
+impl<P: Provider> Reconciler for Controller<P> {
+    type Key = ObjectKey;
+    type Observed = (Arc<Node>, Instance);
+    type Plan = Plan;
+    type Applied = ();
+    type Error = Error;
+
+    fn kind(&self) -> &'static str {
+        "cloud_node"
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        self.nodes.keys()
+    }
+
+    async fn observe(&self, key: &ObjectKey) -> Result<Option<Self::Observed>, Error> {
+        // Other nodes of the cluster are not in the cloud.
+        let is_in_cloud = |node: &Arc<Node>| {
+            has_taint(node, UNINITIALIZED) || node.spec.as_ref().is_some_and(|spec| spec.provider_id.is_some())
+        };
+        let Some(node) = self.nodes.get(key).filter(is_in_cloud) else { return Ok(None) };
+        let instance = self.provider.instance(&node).await.inspect_err(|error| {
+            warning(&self.recorder, reference(node.as_ref()), "GetInstanceFailed", error.answer());
+        })?;
+        // The call may have taken long.
+        let node = self.nodes.get(key).filter(|now| now.metadata.uid == node.metadata.uid);
+        Ok(node.map(|node| (node, instance)))
+    }
+
+    fn plan((node, instance): &Self::Observed) -> Plan {
+        plan(node, instance)
+    }
+
+    async fn apply(&self, key: &ObjectKey, (node, _): &Self::Observed, plan: &Plan) -> Result<(), Error> {
+        match plan {
+            Plan::Nothing => {}
+            Plan::Delete => {
+                self.nodes.delete_unchanged(node, DeleteParams::default()).await?;
+                let message = format!("Deleting node {key} because its machine does not exist in the cloud");
+                normal(&self.recorder, reference(node.as_ref()), "DeletingNode", message);
+            }
+            // The addresses first, since pods come when the taint is gone.
+            Plan::Become(wanted) if wanted.status != node.status => {
+                self.nodes.update_status(node, |node| node.status.clone_from(&wanted.status)).await?;
+            }
+            Plan::Become(wanted) => drop(self.nodes.replace(wanted).await?),
+        }
+        Ok(())
+    }
+
+    async fn report(
+        &self,
+        _: &ObjectKey,
+        (node, _): &Self::Observed,
+        plan: &Plan,
+        _: &Result<(), Error>,
+    ) -> Result<Requeue, Error> {
+        Ok(match plan {
+            Plan::Delete => Requeue::No,
+            Plan::Become(wanted) if wanted.status != node.status => Requeue::RateLimited("the spec is next"),
+            _ if is_ready(node) && !has_taint(node, UNINITIALIZED) => Requeue::After(READY_PERIOD),
+            _ => Requeue::After(UNREADY_PERIOD),
+        })
+    }
+}

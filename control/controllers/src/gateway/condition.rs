@@ -1,0 +1,63 @@
+//! The conditions in statuses of the Gateway API.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+/// Why something is not served.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Fault {
+    pub(super) reason: &'static str,
+    pub(super) message: String,
+}
+
+impl Fault {
+    pub(super) fn new(reason: &'static str, message: impl Into<String>) -> Self {
+        Self { reason, message: message.into() }
+    }
+
+    /// Names the field that the fault is about.
+    pub(super) fn at(self, field: impl std::fmt::Display) -> Self {
+        Self::new(self.reason, format!("{field}: {}", self.message))
+    }
+}
+
+/// Makes the conditions of one list.
+#[derive(Clone, Copy)]
+pub(super) struct Conditions<'a> {
+    /// What has the list now.
+    pub(super) held: &'a Value,
+    pub(super) generation: Option<i64>,
+    pub(super) now: Timestamp,
+}
+
+impl Conditions<'_> {
+    /// A condition that is true, with its type as the reason, unless there is a fault.
+    pub(super) fn unless(&self, kind: &str, fault: Option<&Fault>) -> Value {
+        match fault {
+            Some(fault) => self.with(kind, false, fault.reason, &fault.message),
+            None => self.with(kind, true, kind, ""),
+        }
+    }
+
+    pub(super) fn with(&self, kind: &str, holds: bool, reason: &str, message: &str) -> Value {
+        let status = if holds { "True" } else { "False" };
+        let same = items(&self.held["conditions"]).find(|held| held["type"] == kind && held["status"] == status);
+        let since = same.map_or_else(|| json!(self.now.to_string()), |held| held["lastTransitionTime"].clone());
+        let message: String = message.chars().take(1_024).collect();
+        json!({"type": kind, "status": status, "reason": reason, "message": message,
+            "observedGeneration": self.generation, "lastTransitionTime": since})
+    }
+
+    /// These conditions, and those of other types that others have set.
+    pub(super) fn list(&self, mut own: Vec<Value>) -> Vec<Value> {
+        let is_other = |held: &&Value| own.iter().all(|one| one["type"] != held["type"]);
+        let others: Vec<Value> = items(&self.held["conditions"]).filter(is_other).cloned().collect();
+        own.extend(others);
+        own
+    }
+}
+
+/// The items of a list that may be missing.
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}

@@ -1,0 +1,187 @@
+//! The Service of type LoadBalancer that leads clients to the proxies, and its EndpointSlices.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use kube::ResourceExt as _;
+use skep_httproute::{NAMESPACE, Socket};
+
+use super::caches::{Caches, MADE};
+use super::key::Key;
+use super::proxies;
+use super::write::{Change, Write};
+use crate::hash::name_hash;
+use crate::loadbalancer;
+use crate::node::is_ready;
+use crate::objects::{ObjectKey, name, namespace};
+use crate::owner::controller_reference;
+
+/// The annotation with the keys of the labels and annotations that were set from here.
+const KEYS: &str = "ingress.skep.io/keys";
+/// Only these ports are opened at the addresses of nodes. Others may be the machine's own.
+const WEB_PORTS: [u16; 2] = [80, 443];
+
+/// What is wanted of the Service.
+#[derive(Default)]
+pub(super) struct Exposure {
+    pub(super) sockets: BTreeSet<Socket>,
+    pub(super) owner: Option<OwnerReference>,
+    pub(super) labels: BTreeMap<String, String>,
+    pub(super) annotations: BTreeMap<String, String>,
+}
+
+/// The Service of a Gateway is in its namespace.
+pub(super) fn service_key(key: &Key) -> ObjectKey {
+    let Key::Gateway(gateway) = key else { return ObjectKey::new(NAMESPACE, "ingress") };
+    let short: String = gateway.name.replace('.', "-").chars().take(44).collect();
+    ObjectKey::new(&gateway.namespace, &format!("gateway-{short}-{}", name_hash(gateway.name.as_bytes(), 0)))
+}
+
+fn held_service(caches: &Caches, key: &Key) -> Option<Arc<Service>> {
+    caches.services.get(&service_key(key)).filter(|service| Key::of(&service.metadata).as_ref() == Some(key))
+}
+
+fn balancer_addresses(service: &Service) -> Vec<String> {
+    loadbalancer::names(loadbalancer::ingress(service))
+}
+
+pub(super) fn external_ips(service: &Service) -> &[String] {
+    service.spec.as_ref().and_then(|spec| spec.external_ips.as_deref()).unwrap_or_default()
+}
+
+/// The IP addresses or hostnames at which clients reach the listeners of a key.
+pub(super) fn addresses(caches: &Caches, key: &Key) -> Vec<String> {
+    let all = |service: Arc<Service>| [&balancer_addresses(&service), external_ips(&service)].concat();
+    held_service(caches, key).map(all).unwrap_or_default()
+}
+
+/// Whether a proxy listens for a socket.
+pub(super) fn is_served(caches: &Caches, socket: &Socket) -> bool {
+    proxies::current(caches)
+        .iter()
+        .any(|node| is_ready(node) && proxies::report(node).contains_key(&socket.to_string()))
+}
+
+/// Without sockets, there is no Service.
+pub(super) fn plan(caches: &Caches, key: &Key, exposure: &Exposure) -> Vec<Write> {
+    let (held, nodes) = (held_service(caches, key), proxies::current(caches));
+    let mut slices = match &held {
+        Some(service) => nodes.iter().flat_map(|node| slices(key, service, node, &exposure.sockets)).collect(),
+        None => BTreeMap::new(),
+    };
+    let is_balanced = held.as_ref().is_some_and(|service| !balancer_addresses(service).is_empty());
+    let endpoints = slices.values().flat_map(|slice| slice.endpoints.iter().flatten());
+    let ready = endpoints.filter(|endpoint| endpoint.conditions.as_ref().is_some_and(|it| it.ready == Some(true)));
+    let mut external: BTreeSet<String> = ready.flat_map(|endpoint| endpoint.addresses.clone()).collect();
+    if is_balanced || !may_use_node_addresses(caches, key, &nodes, &exposure.sockets) {
+        external.clear();
+    }
+    let wanted = (!exposure.sockets.is_empty()).then(|| service(key, exposure, external));
+    let mut writes = Vec::new();
+    for held in caches.slices_made.get(&key.to_string()) {
+        if namespace(held.as_ref()) == service_key(key).namespace {
+            let wanted = slices.remove(name(held.as_ref()));
+            let change = Change::plan(Some(held), wanted, |wanted, held| {
+                (held.endpoints, held.ports) = (wanted.endpoints, wanted.ports);
+                held.metadata.owner_references = wanted.metadata.owner_references;
+            });
+            writes.extend(change.map(Write::Slice));
+        }
+    }
+    writes.extend(slices.into_values().map(|slice| Write::Slice(Box::new(Change::Create(slice)))));
+    writes.extend(Change::plan(held, wanted, copy_service).map(Write::Service));
+    writes
+}
+
+/// If nothing gives out addresses, the first one that asks for a web port gets it on the nodes.
+fn may_use_node_addresses(caches: &Caches, key: &Key, nodes: &[Arc<Node>], sockets: &BTreeSet<Socket>) -> bool {
+    let is_in_cloud = |node: &Arc<Node>| node.spec.as_ref().is_some_and(|spec| spec.provider_id.is_some());
+    let has_same_port = |other: &Arc<Service>| {
+        let mut ports = other.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+        Key::of(&other.metadata).as_ref() != Some(key)
+            && !external_ips(other).is_empty()
+            && ports.any(|port| sockets.iter().any(|socket| i32::from(socket.port) == port.port))
+    };
+    caches.pools.keys().is_empty()
+        && !nodes.iter().any(is_in_cloud)
+        && sockets.iter().all(|socket| WEB_PORTS.contains(&socket.port))
+        && !caches.services_made.get(MADE).iter().any(has_same_port)
+}
+
+fn port_name(socket: &Socket) -> Option<String> {
+    Some(format!("port-{}", socket.port))
+}
+
+fn service(key: &Key, exposure: &Exposure, external: BTreeSet<String>) -> Service {
+    let mut metadata = key.mark(&service_key(key));
+    let keys: Vec<&str> = exposure.labels.keys().chain(exposure.annotations.keys()).map(String::as_str).collect();
+    let mut annotations = exposure.annotations.clone();
+    annotations.extend(metadata.annotations.take().into_iter().flatten().chain([(KEYS.to_owned(), keys.join(","))]));
+    (metadata.annotations, metadata.labels) = (Some(annotations), Some(exposure.labels.clone()));
+    metadata.owner_references = exposure.owner.clone().map(|owner| vec![owner]);
+    let port =
+        |socket: &Socket| ServicePort { name: port_name(socket), port: socket.port.into(), ..Default::default() };
+    let spec = ServiceSpec {
+        type_: Some("LoadBalancer".to_owned()),
+        // So the proxies see the addresses of clients.
+        external_traffic_policy: Some("Local".to_owned()),
+        ip_family_policy: Some("PreferDualStack".to_owned()),
+        ports: Some(exposure.sockets.iter().map(port).collect()),
+        external_ips: (!external.is_empty()).then(|| external.into_iter().collect()),
+        ..ServiceSpec::default()
+    };
+    Service { metadata, spec: Some(spec), status: None }
+}
+
+/// Keeps the node ports, and what an administrator has changed.
+fn copy_service(wanted: Service, held: &mut Service) {
+    let former = held.annotations().get(KEYS).cloned().unwrap_or_default();
+    let Service { metadata, spec, .. } = wanted;
+    let maps = [(&mut held.metadata.labels, metadata.labels), (&mut held.metadata.annotations, metadata.annotations)];
+    for (map, new) in maps {
+        let kept = map.take().into_iter().flatten().filter(|(key, _)| former.split(',').all(|own| own != key));
+        *map = Some(kept.chain(new.into_iter().flatten()).collect::<BTreeMap<_, _>>()).filter(|map| !map.is_empty());
+    }
+    held.metadata.owner_references = metadata.owner_references;
+    let (wanted, held) = (spec.unwrap_or_default(), held.spec.get_or_insert_default());
+    let former = held.ports.take().unwrap_or_default();
+    let same = |port: ServicePort| former.iter().find(|held| held.name == port.name).cloned().unwrap_or(port);
+    held.ports = wanted.ports.map(|ports| ports.into_iter().map(same).collect());
+    held.external_ips = wanted.external_ips;
+}
+
+/// One slice for each address of a node, since each has other ports.
+fn slices(key: &Key, service: &Service, node: &Node, sockets: &BTreeSet<Socket>) -> BTreeMap<String, EndpointSlice> {
+    let (report, mut ports) = (proxies::report(node), BTreeMap::<IpAddr, Vec<EndpointPort>>::new());
+    for socket in sockets {
+        for address in report.get(&socket.to_string()).into_iter().flatten() {
+            let (name, port, protocol) = (port_name(socket), Some(address.port().into()), Some("TCP".to_owned()));
+            ports.entry(address.ip()).or_default().push(EndpointPort { name, port, protocol, app_protocol: None });
+        }
+    }
+    let slice = |(ip, ports): (IpAddr, Vec<EndpointPort>)| {
+        let own = format!("{}-{}", name(service), name_hash(format!("{} {ip}", name(node)).as_bytes(), 0));
+        let mut metadata = key.mark(&ObjectKey::new(namespace(service), &own));
+        metadata.owner_references =
+            Some(vec![OwnerReference { block_owner_deletion: None, ..controller_reference(service) }]);
+        let labels = [
+            ("kubernetes.io/service-name", name(service)),
+            ("endpointslice.kubernetes.io/managed-by", "ingress.skep.io"),
+        ];
+        metadata.labels = Some(labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
+        let ready = Some(is_ready(node));
+        let endpoint = Endpoint {
+            addresses: vec![ip.to_string()],
+            conditions: Some(EndpointConditions { ready, serving: ready, terminating: Some(false) }),
+            node_name: node.metadata.name.clone(),
+            ..Endpoint::default()
+        };
+        let address_type = if ip.is_ipv4() { "IPv4" } else { "IPv6" }.to_owned();
+        (own, EndpointSlice { metadata, address_type, endpoints: Some(vec![endpoint]), ports: Some(ports) })
+    };
+    ports.into_iter().map(slice).collect()
+}

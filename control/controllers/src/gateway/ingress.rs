@@ -1,0 +1,157 @@
+//! Ingresses. They share two listeners and one address.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressClass, IngressSpec};
+use kube::ResourceExt as _;
+use serde_json::{Value, json};
+use skep_httproute::{Backend, Listener, Match, Part, Route, Rule, Socket, ValueMatch};
+
+use super::GATEWAY_CONTROLLER;
+use super::caches::{Caches, rank};
+use super::condition::Fault;
+use super::exposure::{self, Exposure};
+use super::key::Key;
+use super::write::{Write, changed, held_part, plan_part};
+use crate::objects::{ObjectKey, namespace};
+
+const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
+/// The annotation that came before `spec.ingressClassName`.
+const CLASS: &str = "kubernetes.io/ingress.class";
+
+fn listener(tls: bool) -> Listener {
+    let socket = Socket { gateway: "ingresses".to_owned(), port: if tls { 443 } else { 80 } };
+    Listener { socket, hostname: String::new(), tls }
+}
+
+/// Empty if it has none.
+fn class(ingress: &Ingress) -> &str {
+    let named = ingress.spec.as_ref().and_then(|spec| spec.ingress_class_name.as_ref());
+    ingress.annotations().get(CLASS).or(named).map_or("", String::as_str)
+}
+
+/// The names of our classes. They include the empty one if the newest default class is ours.
+fn own_classes(caches: &Caches) -> Vec<String> {
+    let is_own = |class: &&Arc<IngressClass>| {
+        class.spec.as_ref().is_some_and(|spec| spec.controller.as_deref() == Some(GATEWAY_CONTROLLER))
+    };
+    let all = caches.ingress_classes.all();
+    let defaults = all.iter().filter(|class| class.annotations().get(DEFAULT_CLASS).is_some_and(|it| it == "true"));
+    let newest = defaults.min_by_key(|class| (std::cmp::Reverse(class.creation_timestamp()), class.name_any()));
+    all.iter()
+        .filter(is_own)
+        .map(|class| class.name_any())
+        .chain(newest.filter(is_own).map(|_| String::new()))
+        .collect()
+}
+
+/// The index keys: the class, once more if it has TLS, and the Secrets and Services.
+pub(super) fn uses(ingress: &Ingress) -> Vec<String> {
+    let (class, namespace) = (class(ingress), namespace(ingress));
+    let mut keys = vec![format!("IngressClass/{class}")];
+    let Some(spec) = &ingress.spec else { return keys };
+    for secret in spec.tls.iter().flatten().filter_map(|tls| tls.secret_name.as_ref()) {
+        keys.extend([format!("TLS/{class}"), format!("Secret/{namespace}/{secret}")]);
+    }
+    let paths = spec.rules.iter().flatten().flat_map(|rule| &rule.http).flat_map(|http| &http.paths);
+    let services = paths.map(|path| &path.backend).chain(&spec.default_backend).flat_map(|backend| &backend.service);
+    keys.extend(services.map(|service| format!("Service/{namespace}/{}", service.name)));
+    keys
+}
+
+/// Opens port 80 while there is an Ingress, and port 443 while one has TLS.
+pub(super) fn plan_listeners(caches: &Caches) -> Vec<Write> {
+    let classes = own_classes(caches);
+    let is_used = |kind| classes.iter().any(|class| caches.ingresses_using.len(&format!("{kind}/{class}")) > 0);
+    let wanted = [("IngressClass", false), ("TLS", true)].into_iter().filter(|(kind, _)| is_used(*kind));
+    let part = Part { listeners: wanted.map(|(_, tls)| listener(tls)).collect(), ..Part::default() };
+    let exposure =
+        Exposure { sockets: part.listeners.iter().map(|it| it.socket.clone()).collect(), ..Default::default() };
+    let mut writes = plan_part(caches, &Key::Ingresses, Some(&part).filter(|part| !part.listeners.is_empty()));
+    writes.extend(exposure::plan(caches, &Key::Ingresses, &exposure));
+    writes
+}
+
+pub(super) fn plan(caches: &Caches, object: &ObjectKey) -> Vec<Write> {
+    let key = Key::Ingress(object.clone());
+    let Some(ingress) = caches.ingresses.get(object) else { return plan_part(caches, &key, None) };
+    let status = |addresses: Vec<String>| {
+        let entry =
+            |it: &String| if it.parse::<IpAddr>().is_ok() { json!({"ip": it}) } else { json!({"hostname": it}) };
+        let wanted = json!({"ingress": addresses.iter().map(entry).collect::<Value>()});
+        let status = changed(&json!(ingress.status)["loadBalancer"], wanted)?;
+        Some(Write::IngressStatus(Arc::clone(&ingress), json!({"loadBalancer": status})))
+    };
+    if !own_classes(caches).iter().any(|own| own == class(&ingress)) {
+        // Only the part says that the address came from here, so it is removed last.
+        let cleared = held_part(caches, &key).and_then(|_| status(Vec::new()));
+        return cleared.into_iter().chain(plan_part(caches, &key, None)).collect();
+    }
+    let mut translator = Translator { caches, namespace: &object.namespace, faults: Vec::new() };
+    let part = translator.part(&ingress.spec.clone().unwrap_or_default());
+    let mut writes = plan_part(caches, &key, Some(&Part { rank: rank(&ingress.metadata), ..part }));
+    writes.extend(translator.faults.into_iter().map(|fault| Write::Warning(Arc::clone(&ingress), fault)));
+    writes.extend(status(exposure::addresses(caches, &Key::Ingresses)));
+    writes
+}
+
+struct Translator<'a> {
+    caches: &'a Caches,
+    namespace: &'a str,
+    faults: Vec<Fault>,
+}
+
+impl Translator<'_> {
+    fn part(&mut self, spec: &IngressSpec) -> Part {
+        let route = |hostnames, rules| Route {
+            listeners: [false, true].map(listener).into(),
+            hostnames,
+            single_label: true,
+            rules,
+        };
+        let (mut part, mut hosts) = (Part::default(), Vec::new());
+        for rule in spec.rules.iter().flatten() {
+            let host = rule.host.clone().unwrap_or_default();
+            let rules = rule.http.iter().flat_map(|http| &http.paths).filter_map(|path| self.rule(path)).collect();
+            part.routes.push(route(vec![host.clone()], rules));
+            hosts.extend((!hosts.contains(&host)).then_some(host));
+        }
+        // The default backend and certificates without hosts are for the hosts of this Ingress.
+        hosts.extend(hosts.is_empty().then(String::new));
+        if let Some(backend) = &spec.default_backend {
+            part.routes.push(route(hosts.clone(), vec![Rule { backends: self.backend(backend), ..Rule::default() }]));
+        }
+        for tls in spec.tls.iter().flatten() {
+            let Some(secret) = tls.secret_name.as_ref().map(|name| ObjectKey::new(self.namespace, name)) else {
+                continue;
+            };
+            for host in tls.hosts.as_ref().filter(|named| !named.is_empty()).unwrap_or(&hosts) {
+                match self.caches.certificate(&secret, &listener(true).socket, host) {
+                    Ok(certificate) => part.certificates.push(certificate),
+                    Err(fault) => self.faults.push(fault),
+                }
+            }
+        }
+        part
+    }
+
+    fn rule(&mut self, path: &HTTPIngressPath) -> Option<Rule> {
+        let kind = if path.path_type == "Exact" { "Exact" } else { "PathPrefix" };
+        let value = path.path.clone().filter(|value| !value.is_empty()).unwrap_or_else(|| "/".to_owned());
+        let matched = Some(ValueMatch { r#type: kind.to_owned(), value, name: String::new() });
+        let matches = vec![Match { path: matched, ..Match::default() }];
+        let rule = Rule { matches, backends: self.backend(&path.backend), ..Rule::default() };
+        rule.check().map_err(|why| self.faults.push(Fault::new("UnsupportedValue", why))).ok().map(|()| rule)
+    }
+
+    fn backend(&mut self, backend: &IngressBackend) -> Vec<Backend> {
+        let service = backend.service.as_ref().ok_or_else(|| Fault::new("InvalidKind", "a backend must be a Service"));
+        let target = service.and_then(|service| {
+            let port = service.port.clone().unwrap_or_default();
+            let number = port.number.filter(|number| *number != 0);
+            self.caches.target(&ObjectKey::new(self.namespace, &service.name), number, port.name.as_deref())
+        });
+        vec![Backend { weight: 1, target: target.map_err(|fault| self.faults.push(fault)).ok(), filters: Vec::new() }]
+    }
+}

@@ -1,0 +1,67 @@
+//! What is reconciled, and the marks on the objects that are made for it.
+
+use std::fmt;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use sha2::{Digest as _, Sha256};
+
+use crate::objects::ObjectKey;
+
+/// The annotation with the key for which a Secret, a Service or an EndpointSlice was made.
+const SOURCE: &str = "ingress.skep.io/source";
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Key {
+    Class(String),
+    Gateway(ObjectKey),
+    Route(ObjectKey),
+    Ingress(ObjectKey),
+    /// The listeners and the Service that all Ingresses share.
+    Ingresses,
+    /// Which nodes are proxies.
+    Proxies,
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Class(name) => write!(f, "gatewayclass/{name}"),
+            Self::Gateway(key) => write!(f, "gateway/{key}"),
+            Self::Route(key) => write!(f, "httproute/{key}"),
+            Self::Ingress(key) => write!(f, "ingress/{key}"),
+            Self::Ingresses => f.write_str("ingresses"),
+            Self::Proxies => f.write_str("proxies"),
+        }
+    }
+}
+
+impl Key {
+    /// The key for which an object was made.
+    pub(super) fn of(made: &ObjectMeta) -> Option<Self> {
+        let words: Vec<&str> = made.annotations.as_ref()?.get(SOURCE)?.split('/').collect();
+        match words[..] {
+            ["gateway", namespace, name] => Some(Self::Gateway(ObjectKey::new(namespace, name))),
+            ["httproute", namespace, name] => Some(Self::Route(ObjectKey::new(namespace, name))),
+            ["ingress", namespace, name] => Some(Self::Ingress(ObjectKey::new(namespace, name))),
+            ["ingresses"] => Some(Self::Ingresses),
+            _ => None,
+        }
+    }
+
+    /// The metadata of an object that is made for this key.
+    pub(super) fn mark(&self, object: &ObjectKey) -> ObjectMeta {
+        ObjectMeta {
+            namespace: Some(object.namespace.clone()),
+            name: Some(object.name.clone()),
+            annotations: Some([(SOURCE.to_owned(), self.to_string())].into()),
+            ..ObjectMeta::default()
+        }
+    }
+
+    /// The name of the Secret with this key's part. Nobody can find another key with the same one.
+    pub(super) fn secret_name(&self) -> String {
+        let text = self.to_string();
+        let hash: String = Sha256::digest(&text).iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+        format!("{}-{hash}", text.split('/').next().unwrap_or_default())
+    }
+}

@@ -1,0 +1,138 @@
+//! Which listeners of a Gateway are valid, and which routes they take.
+
+use skep_httproute::{Certificate, Socket, intersects};
+
+use super::api::{GROUP, Gateway, HTTPRoute, Listener, Reference};
+use super::caches::Caches;
+use super::condition::Fault;
+use crate::objects::{ObjectKey, namespace};
+use crate::selector;
+
+/// What is wrong with a listener, by the types of its conditions.
+pub(super) struct Checked {
+    pub(super) unaccepted: Option<Fault>,
+    pub(super) conflict: Option<Fault>,
+    pub(super) unresolved: Option<Fault>,
+    pub(super) certificates: Vec<Certificate>,
+    /// `None` if it is not opened.
+    pub(super) open: Option<skep_httproute::Listener>,
+}
+
+/// Why a whole Gateway is not served.
+pub(super) fn refusal(caches: &Caches, gateway: &Gateway) -> Option<Fault> {
+    let spec = &gateway.spec;
+    let class_has_parameters = caches.own_class(&spec.gateway_class_name)?.spec.parameters_ref.is_some();
+    if class_has_parameters || spec.infrastructure.parameters_ref.is_some() {
+        return Some(Fault::new("InvalidParameters", "neither a Gateway nor its class can have a parametersRef"));
+    }
+    if !spec.tls.is_empty() {
+        return Some(Fault::new("Invalid", "spec.tls: certificates of clients and TLS to backends are not supported"));
+    }
+    let other = spec.addresses.iter().position(|address| address.r#type != "IPAddress")?;
+    Some(Fault::new("UnsupportedAddress", format!("spec.addresses[{other}].type must be IPAddress")))
+}
+
+fn is_http(listener: &Listener) -> bool {
+    listener.protocol == "HTTP" || (listener.protocol == "HTTPS" && listener.tls.mode != "Passthrough")
+}
+
+pub(super) fn takes_http_routes(listener: &Listener) -> bool {
+    let kinds = &listener.allowed_routes.kinds;
+    is_http(listener) && (kinds.is_empty() || kinds.iter().any(|kind| kind.is(GROUP, "HTTPRoute")))
+}
+
+pub(super) fn for_proxy(gateway: &Gateway, listener: &Listener) -> skep_httproute::Listener {
+    let socket = Socket { gateway: ObjectKey::of(gateway).to_string(), port: listener.port };
+    skep_httproute::Listener { socket, hostname: listener.hostname.clone(), tls: listener.protocol == "HTTPS" }
+}
+
+pub(super) fn check(caches: &Caches, gateway: &Gateway, listener: &Listener) -> Checked {
+    let unaccepted = (!is_http(listener))
+        .then(|| Fault::new("UnsupportedProtocol", "the protocol must be HTTP, or HTTPS with the mode Terminate"));
+    let others = gateway.spec.listeners.iter().filter(|other| other.name != listener.name);
+    let mut rivals = others.filter(|other| other.port == listener.port && is_http(other) && is_http(listener));
+    let conflict = rivals.find_map(|other| {
+        let message = |what| format!("the listener {} has the same port and {what}", other.name);
+        match (other.protocol == listener.protocol, other.hostname == listener.hostname) {
+            (false, _) => Some(Fault::new("ProtocolConflict", message("another protocol"))),
+            (true, true) => Some(Fault::new("HostnameConflict", message("hostname"))),
+            (true, false) => None,
+        }
+    });
+    let own = for_proxy(gateway, listener);
+    let found =
+        if own.tls && is_http(listener) { certificates(caches, gateway, listener, &own) } else { Ok(Vec::new()) };
+    let other_kind = listener.allowed_routes.kinds.iter().find(|kind| !kind.is(GROUP, "HTTPRoute")).map(|kind| {
+        Fault::new(
+            "InvalidRouteKinds",
+            format!("allowedRoutes.kinds has {}, but only HTTPRoute is supported", kind.kind),
+        )
+    });
+    Checked {
+        open: (unaccepted.is_none() && conflict.is_none() && found.is_ok()).then_some(own),
+        unresolved: found.as_ref().err().cloned().or(other_kind),
+        certificates: found.unwrap_or_default(),
+        unaccepted,
+        conflict,
+    }
+}
+
+fn certificates(
+    caches: &Caches,
+    gateway: &Gateway,
+    listener: &Listener,
+    own: &skep_httproute::Listener,
+) -> Result<Vec<Certificate>, Fault> {
+    let invalid = || Fault::new("InvalidCertificateRef", "tls.certificateRefs must name one or more Secrets");
+    let references = &listener.tls.certificate_refs;
+    if references.is_empty() || references.iter().any(|reference| !reference.is("", "Secret")) {
+        return Err(invalid());
+    }
+    let certificate = |reference| {
+        caches.certificate(&caches.permitted("Gateway", namespace(gateway), reference)?, &own.socket, &own.hostname)
+    };
+    references.iter().map(certificate).collect()
+}
+
+/// The listeners to which a reference of a route attaches it.
+pub(super) fn attach<'a>(
+    caches: &Caches,
+    gateway: &'a Gateway,
+    route: &HTTPRoute,
+    parent: &Reference,
+) -> Result<Vec<&'a Listener>, Fault> {
+    let is_named = |listener: &Listener| {
+        parent.section_name.as_ref().is_none_or(|name| *name == listener.name)
+            && parent.port.is_none_or(|port| port == listener.port)
+    };
+    let allows = |listener: &Listener| {
+        let allowed = &listener.allowed_routes.namespaces;
+        let is_selected = || {
+            let own = caches.namespaces.get(&ObjectKey::new("", namespace(route)));
+            own.zip(allowed.selector.as_ref())
+                .is_some_and(|(own, by)| selector::matches(by, own.metadata.labels.as_ref()))
+        };
+        takes_http_routes(listener)
+            && match allowed.from.as_str() {
+                "All" => true,
+                "Selector" => is_selected(),
+                _ => namespace(route) == namespace(gateway),
+            }
+    };
+    let hostnames = &route.spec.hostnames;
+    let shares_host =
+        |listener: &Listener| hostnames.is_empty() || hostnames.iter().any(|name| intersects(name, &listener.hostname));
+    let steps: [(&dyn Fn(&Listener) -> bool, _, _); 3] = [
+        (&is_named, "NoMatchingParent", "no listener has this sectionName and port"),
+        (&allows, "NotAllowedByListeners", "the allowedRoutes of no listener include HTTPRoutes of this namespace"),
+        (&shares_host, "NoMatchingListenerHostname", "the hostname of no listener matches one of spec.hostnames"),
+    ];
+    let mut listeners: Vec<&Listener> = gateway.spec.listeners.iter().collect();
+    for (keeps, reason, message) in steps {
+        listeners.retain(|listener| keeps(listener));
+        if listeners.is_empty() {
+            return Err(Fault::new(reason, message));
+        }
+    }
+    Ok(listeners)
+}

@@ -1,0 +1,107 @@
+//! Which nodes are proxies. Only they may read routes and certificates.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::rbac::v1::{RoleBinding, RoleRef, Subject};
+use kube::ResourceExt as _;
+use skep_httproute::{NAMESPACE, PROXY_ANNOTATION, REPORT_ANNOTATION, Report};
+
+use super::caches::{Caches, MADE};
+use super::key::Key;
+use super::write::{Change, Write};
+use crate::node::{is_ready, takes_load_balancers};
+use crate::objects::{ObjectKey, name};
+
+/// If nodes have this label, they are the proxies. No node can set it on itself.
+const LABEL: &str = "node-role.kubernetes.io/ingress";
+/// The number of proxies otherwise.
+const COUNT: usize = 3;
+/// The ClusterRole, and its binding in the namespace.
+const ROLE: &str = "skep:ingress-proxy";
+const RBAC: &str = "rbac.authorization.k8s.io";
+const USER_PREFIX: &str = "system:node:";
+
+fn is_cordoned(node: &Node) -> bool {
+    node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true))
+}
+
+/// All that decisions read of a node.
+pub(super) fn facts(node: &Node) -> impl PartialEq + '_ {
+    let annotations = [PROXY_ANNOTATION, REPORT_ANNOTATION].map(|name| node.annotations().get(name));
+    let provider = node.spec.as_ref().map(|spec| &spec.provider_id);
+    (is_ready(node), is_cordoned(node), takes_load_balancers(node), node.labels().get(LABEL), annotations, provider)
+}
+
+pub(super) fn report(node: &Node) -> Report {
+    node.annotations().get(REPORT_ANNOTATION).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+}
+
+/// The nodes that are proxies now.
+pub(super) fn current(caches: &Caches) -> Vec<Arc<Node>> {
+    let binding = caches.bindings.get(&ObjectKey::new(NAMESPACE, ROLE));
+    let subjects = binding.iter().flat_map(|binding| binding.subjects.iter().flatten());
+    let names = subjects.filter_map(|subject| subject.name.strip_prefix(USER_PREFIX));
+    names.filter_map(|name| caches.nodes.get(&ObjectKey::new("", name))).collect()
+}
+
+/// Proxies stay what they are while they are as fit as any other node.
+fn choose(nodes: &[Arc<Node>], current: &[Arc<Node>]) -> BTreeSet<String> {
+    let mut chosen: Vec<&Node> =
+        nodes.iter().map(Arc::as_ref).filter(|node| node.labels().contains_key(LABEL)).collect();
+    if chosen.is_empty() {
+        chosen = nodes.iter().map(Arc::as_ref).filter(|node| takes_load_balancers(node)).collect();
+        let is_new = |node: &Node| current.iter().all(|held| held.metadata.name != node.metadata.name);
+        chosen.sort_by_key(|node| (!is_ready(node), is_cordoned(node), is_new(node), name(*node)));
+        chosen.truncate(COUNT);
+    }
+    chosen.into_iter().map(|node| node.name_any()).collect()
+}
+
+pub(super) fn plan(caches: &Caches) -> Vec<Write> {
+    let nodes = caches.nodes.all();
+    let is_needed = caches.services_made.len(MADE) > 0;
+    let chosen = if is_needed { choose(&nodes, &current(caches)) } else { BTreeSet::new() };
+    let subject = |name: &String| Subject {
+        api_group: Some(RBAC.to_owned()),
+        kind: "User".to_owned(),
+        name: format!("{USER_PREFIX}{name}"),
+        namespace: None,
+    };
+    let key = ObjectKey::new(NAMESPACE, ROLE);
+    let wanted = (!chosen.is_empty()).then(|| RoleBinding {
+        metadata: Key::Proxies.mark(&key),
+        role_ref: RoleRef { api_group: Some(RBAC.to_owned()), kind: "ClusterRole".to_owned(), name: ROLE.to_owned() },
+        subjects: Some(chosen.iter().map(subject).collect()),
+    });
+    let binding = Change::plan(caches.bindings.get(&key), wanted, |wanted, held| held.subjects = wanted.subjects);
+    let told = nodes.into_iter().filter_map(|node| {
+        let is_chosen = chosen.contains(name(node.as_ref()));
+        (node.annotations().contains_key(PROXY_ANNOTATION) != is_chosen).then_some(Write::Node(node, is_chosen))
+    });
+    // The permission comes first.
+    binding.map(Write::Binding).into_iter().chain(told).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn three_fit_nodes_are_chosen_unless_some_have_the_label() {
+        let node = |name: &str, ready: &str, label: &str| -> Arc<Node> {
+            let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
+            from_value(json!({"metadata": {"name": name, "labels": {label: ""}}, "status": status})).unwrap()
+        };
+        let mut nodes = ["a", "b", "c", "d", "e"].map(|name| node(name, "True", "x"));
+        let chosen = |nodes: &[Arc<Node>]| choose(nodes, &nodes[2..]).into_iter().collect::<String>();
+        assert_eq!(chosen(&nodes), "cde", "a new node gets no certificates");
+        nodes[3] = node("d", "Unknown", "x");
+        assert_eq!(chosen(&nodes), "ace");
+        nodes[1] = node("b", "True", LABEL);
+        assert_eq!(chosen(&nodes), "b");
+    }
+}

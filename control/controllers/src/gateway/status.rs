@@ -1,0 +1,184 @@
+//! GatewayClasses and Gateways: what is made for them, and their statuses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use serde_json::{Value, json};
+use skep_httproute::Part;
+
+use super::api::{GROUP, Gateway};
+use super::caches::{Caches, rank};
+use super::condition::{Conditions, Fault, items};
+use super::exposure::{self, Exposure};
+use super::key::Key;
+use super::listeners::{self, Checked};
+use super::route;
+use super::write::{Write, changed, plan_part};
+use crate::loadbalancer::REQUESTED;
+use crate::objects::{ObjectKey, name, namespace};
+use crate::owner::controller_reference;
+
+/// By the names of the Gateway API's conformance tests, sorted.
+const FEATURES: [&str; 24] = [
+    "Gateway",
+    "GatewayAddressEmpty",
+    "GatewayHTTPListenerIsolation",
+    "GatewayHTTPSListenerDetectMisdirectedRequests",
+    "GatewayPort8080",
+    "HTTPRoute",
+    "HTTPRoute303RedirectStatusCode",
+    "HTTPRoute307RedirectStatusCode",
+    "HTTPRoute308RedirectStatusCode",
+    "HTTPRouteBackendProtocolH2C",
+    "HTTPRouteBackendProtocolWebSocket",
+    "HTTPRouteBackendRequestHeaderModification",
+    "HTTPRouteBackendTimeout",
+    "HTTPRouteHostRewrite",
+    "HTTPRouteMethodMatching",
+    "HTTPRouteParentRefPort",
+    "HTTPRoutePathRedirect",
+    "HTTPRoutePathRewrite",
+    "HTTPRoutePortRedirect",
+    "HTTPRouteQueryParamMatching",
+    "HTTPRouteRequestTimeout",
+    "HTTPRouteResponseHeaderModification",
+    "HTTPRouteSchemeRedirect",
+    "ReferenceGrant",
+];
+
+pub(super) fn plan_class(caches: &Caches, name: &str, now: Timestamp) -> Option<Write> {
+    let class = caches.own_class(name)?;
+    let conditions = Conditions { held: &class.status, generation: class.metadata.generation, now };
+    let fault = Fault::new("InvalidParameters", "spec.parametersRef: this controller has no parameters");
+    let accepted = conditions.unless("Accepted", class.spec.parameters_ref.is_some().then_some(&fault));
+    let mut status = changed(&class.status, json!({"conditions": conditions.list(vec![accepted])}))?;
+    // Not compared, since older definitions drop the field.
+    status["supportedFeatures"] = FEATURES.iter().map(|name| json!({"name": name})).collect();
+    Some(Write::ClassStatus(class, status))
+}
+
+pub(super) fn plan_gateway(caches: &Caches, object: &ObjectKey, now: Timestamp) -> Vec<Write> {
+    let key = Key::Gateway(object.clone());
+    let Some(gateway) = caches.own_gateway(object) else {
+        return exposure::plan(caches, &key, &Exposure::default())
+            .into_iter()
+            .chain(plan_part(caches, &key, None))
+            .collect();
+    };
+    let refusal = listeners::refusal(caches, &gateway);
+    let mut checked: Vec<Checked> =
+        gateway.spec.listeners.iter().map(|listener| listeners::check(caches, &gateway, listener)).collect();
+    let mut part = Part { rank: rank(&gateway.metadata), ..Part::default() };
+    for one in &mut checked {
+        one.open.take_if(|_| refusal.is_some());
+        if let Some(open) = &one.open {
+            part.listeners.push(open.clone());
+            part.certificates.append(&mut one.certificates);
+        }
+    }
+    let status = changed(&gateway.status, status(caches, &key, &gateway, refusal, &checked, now));
+    let mut writes = Vec::from_iter(status.map(|status| Write::GatewayStatus(gateway.clone(), status)));
+    writes.extend(plan_part(caches, &key, Some(&part).filter(|part| !part.listeners.is_empty())));
+    writes.extend(exposure::plan(caches, &key, &wanted_exposure(&gateway, &part)));
+    writes
+}
+
+fn requested_addresses(gateway: &Gateway) -> Vec<&str> {
+    gateway.spec.addresses.iter().map(|address| address.value.as_str()).filter(|value| !value.is_empty()).collect()
+}
+
+fn wanted_exposure(gateway: &Gateway, part: &Part) -> Exposure {
+    let infrastructure = gateway.spec.infrastructure.clone();
+    let (mut labels, mut annotations) = (infrastructure.labels, infrastructure.annotations);
+    // Longer names are no values of labels.
+    labels.extend((name(gateway).len() <= 63).then(|| (format!("{GROUP}/gateway-name"), name(gateway).to_owned())));
+    let requested = requested_addresses(gateway).join(",");
+    annotations.extend((!requested.is_empty()).then(|| (REQUESTED.to_owned(), requested)));
+    let owner = Some(OwnerReference { block_owner_deletion: None, ..controller_reference(gateway) });
+    Exposure { sockets: part.listeners.iter().map(|one| one.socket.clone()).collect(), owner, labels, annotations }
+}
+
+/// The accepted routes of each listener.
+fn attached_routes<'a>(caches: &Caches, gateway: &'a Gateway) -> BTreeMap<&'a str, usize> {
+    let (key, mut counts) = (ObjectKey::of(gateway), BTreeMap::new());
+    for route in caches.routes_using.get(&format!("Gateway/{key}")).iter().filter(|route| route::is_accepted(route)) {
+        let parents = route::parents(route).filter(|parent| parent.key(namespace(route.as_ref())) == key);
+        let attached = parents.flat_map(|parent| listeners::attach(caches, gateway, route, parent).unwrap_or_default());
+        for name in attached.map(|listener| listener.name.as_str()).collect::<BTreeSet<_>>() {
+            *counts.entry(name).or_default() += 1;
+        }
+    }
+    counts
+}
+
+fn address_fault(key: &Key, gateway: &Gateway, addresses: &[String]) -> Option<Fault> {
+    let service = exposure::service_key(key);
+    let has = |wanted: &&str| wanted.parse::<IpAddr>().is_ok_and(|ip| addresses.contains(&ip.to_string()));
+    if let Some(missing) = requested_addresses(gateway).into_iter().find(|wanted| !has(wanted)) {
+        return Some(Fault::new(
+            "AddressNotUsable",
+            format!("the Service {service} did not get the address {missing}"),
+        ));
+    }
+    let message = format!("the Service {service} has no address: it needs a LoadBalancerIPPool or a cloud");
+    addresses.is_empty().then(|| Fault::new("AddressNotAssigned", message))
+}
+
+fn status(
+    caches: &Caches,
+    key: &Key,
+    gateway: &Gateway,
+    refusal: Option<Fault>,
+    checked: &[Checked],
+    now: Timestamp,
+) -> Value {
+    let (generation, attached) = (gateway.metadata.generation, attached_routes(caches, gateway));
+    let (mut listeners, mut invalid, mut pending) = (Vec::new(), Vec::new(), None);
+    for (listener, one) in gateway.spec.listeners.iter().zip(checked) {
+        let held = items(&gateway.status["listeners"]).find(|held| held["name"] == listener.name.as_str());
+        let conditions = Conditions { held: held.unwrap_or(&Value::Null), generation, now };
+        let unprogrammed = match &one.open {
+            Some(open) if exposure::is_served(caches, &open.socket) => None,
+            Some(_) => Some(pending.insert(Fault::new("Pending", "no node listens yet")).clone()),
+            None => {
+                invalid.push(listener.name.as_str());
+                Some(Fault::new("Invalid", "the listener or its Gateway is not valid"))
+            }
+        };
+        let conflicted = match &one.conflict {
+            Some(fault) => conditions.with("Conflicted", true, fault.reason, &fault.message),
+            None => conditions.with("Conflicted", false, "NoConflicts", ""),
+        };
+        let kind = listeners::takes_http_routes(listener).then(|| json!({"group": GROUP, "kind": "HTTPRoute"}));
+        listeners.push(json!({
+            "name": listener.name,
+            "supportedKinds": Vec::from_iter(kind),
+            "attachedRoutes": attached.get(listener.name.as_str()).unwrap_or(&0),
+            "conditions": conditions.list(vec![
+                conditions.unless("Accepted", one.unaccepted.as_ref().or(one.conflict.as_ref())),
+                conflicted,
+                conditions.unless("ResolvedRefs", one.unresolved.as_ref()),
+                conditions.unless("Programmed", unprogrammed.as_ref()),
+            ]),
+        }));
+    }
+    let conditions = Conditions { held: &gateway.status, generation, now };
+    let is_open = invalid.len() < checked.len();
+    let accepted = match refusal {
+        None if !invalid.is_empty() => {
+            conditions.with("Accepted", is_open, "ListenersNotValid", &format!("not valid: {}", invalid.join(", ")))
+        }
+        refusal => conditions.unless("Accepted", refusal.as_ref()),
+    };
+    let addresses = exposure::addresses(caches, key);
+    let closed = (!is_open).then(|| Fault::new("Invalid", "no listener is open"));
+    let unprogrammed = closed.or(pending).or_else(|| address_fault(key, gateway, &addresses));
+    let kind = |address: &str| if address.parse::<IpAddr>().is_ok() { "IPAddress" } else { "Hostname" };
+    json!({
+        "addresses": addresses.iter().take(16).map(|it| json!({"type": kind(it), "value": it})).collect::<Value>(),
+        "conditions": conditions.list(vec![accepted, conditions.unless("Programmed", unprogrammed.as_ref())]),
+        "listeners": listeners,
+    })
+}

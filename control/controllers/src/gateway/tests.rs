@@ -1,0 +1,149 @@
+use std::convert::Infallible;
+
+use jiff::Timestamp;
+use k8s_openapi::ByteString;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, from_value, json};
+use skep_informer::Informers;
+use skep_reconcile::CancellationToken;
+
+use super::GATEWAY_CONTROLLER;
+use super::api::GROUP;
+use super::caches::Caches;
+use super::condition::items;
+use super::key::Key;
+use super::run::plan;
+use super::write::{Change, Write};
+use crate::objects::{ObjectKey, Objects, Writable};
+
+/// Caches without watches, which have our class.
+fn caches() -> Caches {
+    let silent = |_| std::future::pending::<Result<http::Response<kube::client::Body>, Infallible>>();
+    let informers = Informers::new(kube::Client::new(tower::service_fn(silent), "a"), CancellationToken::new());
+    let caches = Caches::new(&informers, &informers);
+    put(&caches.classes, "/skep", json!({"spec": {"controllerName": GATEWAY_CONTROLLER}}));
+    caches
+}
+
+fn put<K: Writable + DeserializeOwned>(objects: &Objects<K>, key: &str, mut object: Value) {
+    let (namespace, name) = key.split_once('/').unwrap();
+    let held = objects.get(&ObjectKey::new(namespace, name));
+    let version = held.map_or(0, |held| held.meta().resource_version.as_ref().unwrap().parse().unwrap()) + 1_u32;
+    object["metadata"] = json!({"namespace": namespace, "name": name, "resourceVersion": version.to_string()});
+    objects.informer().record(from_value(object).unwrap());
+}
+
+fn status(caches: &Caches, key: &Key) -> Value {
+    let found = plan(caches, key, Timestamp::UNIX_EPOCH).into_iter().find_map(|write| match write {
+        Write::GatewayStatus(_, status) | Write::RouteStatus(_, status) => Some(status),
+        _ => None,
+    });
+    found.unwrap()
+}
+
+fn reasons(status: &Value) -> String {
+    items(&status["conditions"]).map(|one| one["reason"].as_str().unwrap()).collect::<Vec<_>>().join(" ")
+}
+
+fn grant(from: &str, to: &str, name: &str) -> Value {
+    json!({"spec": {"from": [{"group": GROUP, "kind": from, "namespace": "a"}], "to": [{"kind": to, "name": name}]}})
+}
+
+#[tokio::test]
+async fn listeners_say_what_is_wrong_with_them() {
+    let caches = caches();
+    let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap());
+    for (key, signer) in [("a/good", &own), ("a/odd", &other), ("b/far", &own), ("b/granted", &own)] {
+        let [chain, private] = [own.cert.pem(), signer.signing_key.serialize_pem()].map(|it| ByteString(it.into()));
+        put(&caches.certificates, key, json!({"data": {"tls.crt": chain, "tls.key": private}}));
+    }
+    put(&caches.grants, "b/grant", grant("Gateway", "Secret", "granted"));
+    put(&caches.grants, "b/routes", grant("HTTPRoute", "Secret", ""));
+    let https = |port: u16, namespace: &str, name: &str| {
+        let secret = json!({"kind": "Secret", "namespace": namespace, "name": name});
+        json!({"port": port, "protocol": "HTTPS", "tls": {"certificateRefs": [secret]}})
+    };
+    let kinds = json!({"kinds": [{"group": GROUP, "kind": "TCPRoute"}]});
+    let cases = [
+        (https(1, "a", "good"), "Accepted NoConflicts ResolvedRefs Pending"),
+        (https(2, "b", "granted"), "Accepted NoConflicts ResolvedRefs Pending"),
+        (https(3, "b", "far"), "Accepted NoConflicts RefNotPermitted Invalid"),
+        (https(4, "a", "odd"), "Accepted NoConflicts InvalidCertificateRef Invalid"),
+        (https(5, "a", "none"), "Accepted NoConflicts InvalidCertificateRef Invalid"),
+        (https(6, "a", "good"), "ProtocolConflict ProtocolConflict ResolvedRefs Invalid"),
+        (json!({"port": 6, "protocol": "HTTP"}), "ProtocolConflict ProtocolConflict ResolvedRefs Invalid"),
+        (json!({"port": 7, "protocol": "TCP"}), "UnsupportedProtocol NoConflicts ResolvedRefs Invalid"),
+        (
+            json!({"port": 8, "protocol": "HTTP", "allowedRoutes": kinds}),
+            "Accepted NoConflicts InvalidRouteKinds Pending",
+        ),
+    ];
+    let mut listeners = cases.clone().map(|(listener, _)| listener);
+    listeners.iter_mut().enumerate().for_each(|(index, listener)| listener["name"] = json!(index.to_string()));
+    let mut gateway = json!({"spec": {"gatewayClassName": "skep", "listeners": listeners}});
+    put(&caches.gateways, "a/front", gateway.clone());
+    let key = Key::Gateway(ObjectKey::new("a", "front"));
+    let written = status(&caches, &key);
+    assert_eq!(items(&written["listeners"]).map(reasons).collect::<Vec<_>>(), cases.map(|(_, expected)| expected));
+    assert_eq!(reasons(&written), "ListenersNotValid Pending");
+
+    gateway["status"] = written;
+    put(&caches.gateways, "a/front", gateway.clone());
+    let later = plan(&caches, &key, Timestamp::MAX);
+    let [Write::Namespace, Write::Secret(_), Write::Service(service)] = &later[..] else { panic!("other writes") };
+    let Change::Create(service) = service.as_ref() else { panic!("there is no Service yet") };
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    assert_eq!(ports.map(|port| port.port).collect::<Vec<_>>(), [1, 2, 8]);
+
+    // Without the check of clients that it asks for, it is not served at all.
+    gateway["spec"]["tls"] = json!({"frontend": {}});
+    put(&caches.gateways, "a/front", gateway);
+    assert_eq!(reasons(&status(&caches, &key)), "Invalid Invalid");
+    assert_eq!(plan(&caches, &key, Timestamp::MAX).len(), 1);
+}
+
+#[tokio::test]
+async fn routes_say_why_they_are_not_served() {
+    let caches = caches();
+    let all = json!({"namespaces": {"from": "All"}});
+    let selected = json!({"namespaces": {"from": "Selector", "selector": {"matchLabels": {"a": "b"}}}});
+    let listeners = json!([
+        {"name": "all", "port": 80, "protocol": "HTTP", "hostname": "*.test", "allowedRoutes": all},
+        {"name": "other", "port": 80, "protocol": "HTTP", "hostname": "b.example", "allowedRoutes": all},
+        {"name": "same", "port": 81, "protocol": "HTTP"},
+        {"name": "selected", "port": 82, "protocol": "HTTP", "allowedRoutes": selected},
+    ]);
+    put(&caches.gateways, "b/front", json!({"spec": {"gatewayClassName": "skep", "listeners": listeners}}));
+    put(&caches.namespaces, "/a", json!({}));
+    put(&caches.grants, "b/grant", grant("HTTPRoute", "Service", ""));
+    for key in ["a/web", "b/web", "c/web"] {
+        put(&caches.services, key, json!({"spec": {"ports": [{"port": 80}]}}));
+    }
+    let to = |kind: &str, namespace: &str, port: u16| json!({"backendRefs": [{"kind": kind, "namespace": namespace, "name": "web", "port": port}]});
+    let (good, foreign) = (to("Service", "a", 80), json!({"controllerName": "other.example/c"}));
+    for (section, rule, expected) in [
+        ("all", good.clone(), "Accepted ResolvedRefs"),
+        ("none", good.clone(), "NoMatchingParent ResolvedRefs"),
+        ("same", good.clone(), "NotAllowedByListeners ResolvedRefs"),
+        ("selected", good.clone(), "NotAllowedByListeners ResolvedRefs"),
+        ("other", good, "NoMatchingListenerHostname ResolvedRefs"),
+        ("all", to("Service", "b", 80), "Accepted ResolvedRefs"),
+        ("all", to("Service", "c", 80), "Accepted RefNotPermitted"),
+        ("all", to("Service", "a", 81), "Accepted BackendNotFound"),
+        ("all", to("Bucket", "a", 80), "Accepted InvalidKind"),
+        ("all", json!({"filters": [{"type": "ExtensionRef"}]}), "Accepted InvalidKind"),
+        ("all", json!({"filters": [{"type": "RequestMirror"}]}), "UnsupportedValue ResolvedRefs"),
+        ("all", json!({"timeouts": {"request": "1m30s", "backendRequest": "500ms"}}), "Accepted ResolvedRefs"),
+    ] {
+        let parent =
+            json!({"group": GROUP, "kind": "Gateway", "namespace": "b", "name": "front", "sectionName": section});
+        let spec = json!({"parentRefs": [parent], "hostnames": ["a.test"], "rules": [rule]});
+        put(&caches.routes, "a/route", json!({"spec": spec, "status": {"parents": [foreign]}}));
+        let key = Key::Route(ObjectKey::new("a", "route"));
+        let parents = &status(&caches, &key)["parents"];
+        assert_eq!((&parents[0], &parents[1]["parentRef"]), (&foreign, &parent));
+        assert_eq!(reasons(&parents[1]), expected, "{spec}");
+        let is_served = plan(&caches, &key, Timestamp::MAX).iter().any(|write| matches!(write, Write::Secret(_)));
+        assert_eq!(is_served, expected.starts_with("Accepted"), "{spec}");
+    }
+}

@@ -1,0 +1,81 @@
+//! The changes that a plan consists of.
+
+use std::sync::Arc;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{Node, Secret, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::api::rbac::v1::RoleBinding;
+use kube::Resource;
+use serde_json::{Value, json};
+use skep_httproute::{NAMESPACE, PART_KEY, Part};
+
+use super::api::{Gateway, GatewayClass, HTTPRoute};
+use super::caches::Caches;
+use super::condition::Fault;
+use super::key::Key;
+use crate::objects::ObjectKey;
+
+pub(super) enum Write {
+    /// Creates the namespace of the proxies.
+    Namespace,
+    Secret(Box<Change<Secret>>),
+    Service(Box<Change<Service>>),
+    Slice(Box<Change<EndpointSlice>>),
+    Binding(Box<Change<RoleBinding>>),
+    /// Tells a node whether it is a proxy.
+    Node(Arc<Node>, bool),
+    ClassStatus(Arc<GatewayClass>, Value),
+    GatewayStatus(Arc<Gateway>, Value),
+    RouteStatus(Arc<HTTPRoute>, Value),
+    IngressStatus(Arc<Ingress>, Value),
+    /// An event, since an Ingress has no conditions.
+    Warning(Arc<Ingress>, Fault),
+}
+
+pub(super) enum Change<K> {
+    Create(K),
+    Replace(K),
+    Delete(Arc<K>),
+}
+
+impl<K: Resource + Clone + PartialEq> Change<K> {
+    /// What makes `held` as `wanted`. `copy` copies the fields that belong to this controller.
+    pub(super) fn plan(held: Option<Arc<K>>, wanted: Option<K>, copy: impl FnOnce(K, &mut K)) -> Option<Box<Self>> {
+        let change = match (held, wanted) {
+            (None, wanted) => Self::Create(wanted?),
+            (Some(held), None) if held.meta().deletion_timestamp.is_some() => return None,
+            (Some(held), None) => Self::Delete(held),
+            (Some(held), Some(wanted)) => {
+                let mut changed = K::clone(&held);
+                copy(wanted, &mut changed);
+                Self::Replace(Some(changed).filter(|changed| *changed != *held)?)
+            }
+        };
+        Some(Box::new(change))
+    }
+}
+
+pub(super) fn held_part(caches: &Caches, key: &Key) -> Option<Arc<Secret>> {
+    caches.parts.get(&ObjectKey::new(NAMESPACE, &key.secret_name()))
+}
+
+/// Stores or removes the part of a key.
+pub(super) fn plan_part(caches: &Caches, key: &Key, part: Option<&Part>) -> Vec<Write> {
+    let wanted = part.map(|part| Secret {
+        metadata: key.mark(&ObjectKey::new(NAMESPACE, &key.secret_name())),
+        type_: Some("skep.io/routes".to_owned()),
+        data: Some([(PART_KEY.to_owned(), ByteString(json!(part).to_string().into_bytes()))].into()),
+        ..Secret::default()
+    });
+    let lacks_namespace = part.is_some() && caches.namespaces.get(&ObjectKey::new("", NAMESPACE)).is_none();
+    let change = Change::plan(held_part(caches, key), wanted, |wanted, held| held.data = wanted.data);
+    lacks_namespace.then_some(Write::Namespace).into_iter().chain(change.map(Write::Secret)).collect()
+}
+
+/// The fields of a status, unless it has them all. A missing list is as good as an empty one.
+pub(super) fn changed(held: &Value, fields: Value) -> Option<Value> {
+    let has = |(name, value): (&String, &Value)| held[name] == *value || (held[name].is_null() && *value == json!([]));
+    (!fields.as_object()?.iter().all(has)).then_some(fields)
+}

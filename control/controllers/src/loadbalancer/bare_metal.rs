@@ -1,0 +1,88 @@
+//! The provider of a cluster without a cloud: addresses come from LoadBalancerIPPools. The nodes serve
+//! them as soon as they are in a Service's status.
+
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
+use skep_cloud::v1::Capabilities;
+use skep_informer::{Index, Informers};
+use skep_reconcile::WorkQueue;
+
+use super::choose::{Choice, addresses, choose};
+use super::pool::LoadBalancerIPPool;
+use super::{enqueue_all, is_balanced};
+use crate::cloud::{Balancer, Provider};
+use crate::context::Context;
+use crate::error::Error;
+use crate::objects::{ObjectKey, Objects};
+
+/// The index key of Services that have no address yet.
+const WAITING: &str = "";
+
+pub(super) struct BareMetal {
+    services: Objects<Service>,
+    by_address: Index<Service>,
+    pools: Objects<LoadBalancerIPPool>,
+}
+
+impl BareMetal {
+    /// `None` if the controllers stop before the pools are listed.
+    pub(super) async fn start(context: &Context) -> Option<Self> {
+        // Only this controller waits if somebody has deleted the definition of the pools.
+        let own = Informers::new(context.client.clone(), context.stop.clone());
+        let (services, pools) = (Objects::<Service>::namespaced(&context.informers), Objects::cluster(&own));
+        let by_address = services.informer().index("load-balancer-address", index);
+        own.synced().await.then_some(Self { services, by_address, pools })
+    }
+}
+
+fn index(service: &Service) -> Vec<String> {
+    let held = addresses(service);
+    match held.is_empty() {
+        true if is_balanced(service) => vec![WAITING.to_owned()],
+        _ => held.iter().map(ToString::to_string).collect(),
+    }
+}
+
+impl Provider for BareMetal {
+    const IS_REMOTE: bool = false;
+
+    /// Nodes know their addresses and route to each other. A cloud-controller-manager outside may
+    /// look after them.
+    async fn capabilities(&self) -> Result<Capabilities, Error> {
+        Ok(Capabilities { load_balancers: true, instances: false, routes: false })
+    }
+
+    fn watch_load_balancers(&self, queue: &WorkQueue<ObjectKey>) {
+        let (keys, waiting) = (queue.clone(), self.by_address.clone());
+        self.services.informer().on_change(move |change| {
+            // Somebody may wait for the address that is free now.
+            let (old, new) = (change.old.as_deref().map(addresses), change.new.as_deref().map(addresses));
+            if old != new && old.is_some_and(|old| !old.is_empty()) {
+                waiting.get(WAITING).iter().for_each(|service| keys.add(ObjectKey::of(service.as_ref()), "Service"));
+            }
+        });
+        let (keys, services) = (queue.clone(), self.services.clone());
+        self.pools.informer().on_change(move |_| enqueue_all(&services, &keys, "LoadBalancerIPPool"));
+    }
+
+    fn offers_load_balancers(&self) -> bool {
+        !self.pools.keys().is_empty()
+    }
+
+    async fn ensure_load_balancer(&self, service: &Service) -> Result<Balancer, Error> {
+        let holders = |address: &IpAddr| self.by_address.get(&address.to_string());
+        let Choice { given, missing } = choose(service, &self.pools.all(), &holders);
+        let ingress = |ip: &IpAddr| LoadBalancerIngress {
+            ip: Some(ip.to_string()),
+            ip_mode: Some("VIP".to_owned()),
+            ..LoadBalancerIngress::default()
+        };
+        Ok(Balancer { ingress: given.iter().map(ingress).collect(), missing })
+    }
+
+    /// An address is free when no Service's status has it.
+    async fn delete_load_balancer(&self, _: &Service) -> Result<(), Error> {
+        Ok(())
+    }
+}

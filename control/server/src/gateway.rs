@@ -1,0 +1,81 @@
+//! What a cluster needs before anybody creates a Gateway or an Ingress: the definitions of the
+//! Gateway API, and the classes (ADR 280).
+
+mod definitions;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use k8s_openapi::api::networking::v1::IngressClass;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams, PostParams};
+use kube::{Api, Client, ResourceExt as _};
+use serde_json::{from_value, json};
+use skep_controllers::GATEWAY_CONTROLLER;
+
+use self::definitions::GROUP;
+use crate::storage::unless_present;
+
+/// The name of both classes.
+const CLASS: &str = "skep";
+/// How long a new definition may take until it is served.
+const SERVED_WITHIN: Duration = Duration::from_secs(10);
+const RETRY: Duration = Duration::from_millis(5);
+
+/// Creates what is missing, and leaves the rest as it is. A failure does not stop the server: it may
+/// come from a webhook, whose pods need a cluster that runs.
+pub(crate) async fn publish(client: Client) {
+    if let Err(error) = create_missing(client).await {
+        tracing::error!(error = format!("{error:#}"), "Gateways and Ingresses may not be served until the next start");
+    }
+}
+
+async fn create_missing(client: Client) -> Result<()> {
+    let mut class: IngressClass = from_value(json!({
+        "metadata": {"name": CLASS, "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"}},
+        "spec": {"controller": GATEWAY_CONTROLLER},
+    }))?;
+    let classes = Api::<IngressClass>::all(client.clone());
+    let held = classes.list(&Default::default()).await.context("list the IngressClasses")?;
+    if held.iter().all(|held| held.name_any() != CLASS) {
+        // The newest default wins, and a cluster that has a class keeps using it.
+        class.metadata.annotations.take_if(|_| !held.items.is_empty());
+        unless_present(classes.create(&PostParams::default(), &class).await).context("create the IngressClass")?;
+    }
+    let definitions = Api::all(client.clone());
+    let all = definitions::all()?;
+    futures::future::try_join_all(all.iter().map(|definition| define(&definitions, definition))).await?;
+
+    let kind = GroupVersionKind::gvk(GROUP, "v1", "GatewayClass");
+    let resource = ApiResource::from_gvk_with_plural(&kind, "gatewayclasses");
+    let class = DynamicObject::new(CLASS, &resource).data(json!({"spec": {"controllerName": GATEWAY_CONTROLLER}}));
+    let (classes, began) = (Api::<DynamicObject>::all_with(client, &resource), tokio::time::Instant::now());
+    if let Ok(Some(_)) = classes.get_opt(CLASS).await {
+        return Ok(());
+    }
+    loop {
+        match unless_present(classes.create(&PostParams::default(), &class).await) {
+            Err(kube::Error::Api(status)) if status.code == 404 && began.elapsed() < SERVED_WITHIN => {}
+            created => return created.context("create the GatewayClass"),
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+async fn define(api: &Api<CustomResourceDefinition>, definition: &CustomResourceDefinition) -> Result<()> {
+    let name = definition.name_any();
+    let create = async {
+        // Upstream's policy for upgrades would refuse ours before the API says that it exists.
+        if api.get_metadata_opt(&name).await?.is_some() {
+            return Ok(());
+        }
+        api.create(&PostParams::default(), definition).await?;
+        // Nobody owns the spec, so upstream's definition can be applied over it without a conflict.
+        // Without any entry, the first to apply would find that a former manager owns everything.
+        let entry = json!({"manager": "skep", "operation": "Update", "apiVersion": "apiextensions.k8s.io/v1",
+            "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {"f:group": {}}}});
+        let patch = Patch::Merge(json!({"metadata": {"managedFields": [entry]}}));
+        api.patch(&name, &PatchParams::default(), &patch).await.map(drop)
+    };
+    unless_present(create.await).with_context(|| format!("create the definition {name}"))
+}

@@ -1,0 +1,193 @@
+//! Filters: changes of headers, redirects and rewrites.
+
+use http::header::{HOST, LOCATION};
+use http::request::Parts;
+use http::uri::{Authority, PathAndQuery};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use serde::{Deserialize, Serialize};
+
+/// They say where a message ends. Connections are shared, so no route may change them.
+const FRAMING: [&str; 4] = ["connection", "content-length", "transfer-encoding", "upgrade"];
+
+/// `HTTPRouteFilter`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Filter {
+    /// Says which of the other fields is set.
+    pub r#type: String,
+    request_header_modifier: Option<HeaderModifier>,
+    response_header_modifier: Option<HeaderModifier>,
+    request_redirect: Option<UrlModifier>,
+    url_rewrite: Option<UrlModifier>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct HeaderModifier {
+    set: Vec<Header>,
+    add: Vec<Header>,
+    remove: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Header {
+    name: String,
+    value: String,
+}
+
+/// A redirect. A rewrite has only the hostname and the path.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct UrlModifier {
+    scheme: Option<String>,
+    hostname: Option<String>,
+    port: Option<u16>,
+    path: Option<PathModifier>,
+    status_code: Option<u16>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PathModifier {
+    replace_full_path: Option<String>,
+    replace_prefix_match: Option<String>,
+}
+
+/// Where the client has sent a request.
+#[derive(Clone, Copy, Debug)]
+pub struct Origin<'a> {
+    /// `http` or `https`.
+    pub scheme: &'static str,
+    /// In lower case, without a port.
+    pub host: &'a str,
+    /// The listener's.
+    pub port: u16,
+}
+
+impl Filter {
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let headers = |modifier: &Option<HeaderModifier>| modifier.as_ref().map(HeaderModifier::check);
+        let url = |modifier: &Option<UrlModifier>| modifier.as_ref().map(UrlModifier::check);
+        let (field, checked) = match self.r#type.as_str() {
+            "RequestHeaderModifier" => ("requestHeaderModifier", headers(&self.request_header_modifier)),
+            "ResponseHeaderModifier" => ("responseHeaderModifier", headers(&self.response_header_modifier)),
+            "RequestRedirect" => ("requestRedirect", url(&self.request_redirect)),
+            "URLRewrite" => ("urlRewrite", url(&self.url_rewrite)),
+            other => {
+                return Err(format!(
+                    "type is {other}, but only RequestHeaderModifier, ResponseHeaderModifier, RequestRedirect and \
+                     URLRewrite are supported"
+                ));
+            }
+        };
+        checked.unwrap_or_else(|| Err("must be set".to_owned())).map_err(|why| format!("{field}: {why}"))
+    }
+
+    /// Changes a request, of whose path the rule's prefix took `prefix_len` bytes. Returns the
+    /// answer if the request goes no further.
+    pub(crate) fn on_request(
+        &self,
+        request: &mut Parts,
+        origin: Origin<'_>,
+        prefix_len: usize,
+    ) -> Option<Response<()>> {
+        if let Some(modifier) = &self.request_header_modifier {
+            modifier.apply(&mut request.headers);
+        }
+        let done = match (&self.request_redirect, &self.url_rewrite) {
+            (Some(redirect), _) => redirect.redirect(request, origin, prefix_len).map(Some),
+            (None, Some(rewrite)) => rewrite.rewrite(request, prefix_len).map(|()| None),
+            (None, None) => Ok(None),
+        };
+        // The filter was checked, so the new path is too long.
+        done.unwrap_or_else(|_| Response::builder().status(StatusCode::URI_TOO_LONG).body(()).ok())
+    }
+
+    pub(crate) fn on_response(&self, headers: &mut HeaderMap) {
+        if let Some(modifier) = &self.response_header_modifier {
+            modifier.apply(headers);
+        }
+    }
+}
+
+impl Header {
+    fn parse(&self) -> Option<(HeaderName, HeaderValue)> {
+        self.name.parse().ok().zip(self.value.parse().ok())
+    }
+}
+
+impl HeaderModifier {
+    fn check(&self) -> Result<(), String> {
+        let written = || self.set.iter().chain(&self.add);
+        if let Some(header) = written().find(|header| header.parse().is_none()) {
+            return Err(format!("{:?} is no valid header, or its value is not", header.name));
+        }
+        let mut names = written().map(|header| &header.name).chain(&self.remove);
+        let framing = names.find(|name| FRAMING.contains(&name.to_ascii_lowercase().as_str()));
+        framing.map_or(Ok(()), |name| Err(format!("the header {name} belongs to the connection and cannot be changed")))
+    }
+
+    fn apply(&self, headers: &mut HeaderMap) {
+        for name in &self.remove {
+            headers.remove(name);
+        }
+        for (name, value) in self.set.iter().filter_map(Header::parse) {
+            headers.insert(name, value);
+        }
+        for (name, value) in self.add.iter().filter_map(Header::parse) {
+            headers.append(name, value);
+        }
+    }
+}
+
+impl UrlModifier {
+    fn check(&self) -> Result<(), String> {
+        let is_path = |path: &String| {
+            path.is_empty() || (path.starts_with('/') && path.parse::<PathAndQuery>().is_ok_and(|p| p.path() == path))
+        };
+        let paths = self.path.iter().flat_map(|path| [&path.replace_full_path, &path.replace_prefix_match]);
+        let is_host = |name: &String| name.parse::<Authority>().is_ok_and(|parsed| parsed.host() == name);
+        let checks = [
+            (paths.flatten().all(is_path), "path must begin with /, and have no query"),
+            (self.hostname.iter().all(is_host), "hostname must be a name without a port"),
+            (matches!(self.scheme.as_deref(), None | Some("http" | "https")), "scheme must be http or https"),
+            (matches!(self.status_code, None | Some(301..=303 | 307 | 308)), "statusCode must be that of a redirect"),
+        ];
+        checks.into_iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, why)| Err(why.to_owned()))
+    }
+
+    /// The new path, with the request's query.
+    fn target(&self, request: &Parts, prefix_len: usize) -> String {
+        let held = request.uri.path();
+        let path = match &self.path {
+            Some(PathModifier { replace_full_path: Some(full), .. }) => full.clone(),
+            Some(PathModifier { replace_prefix_match: Some(prefix), .. }) => {
+                [prefix.trim_end_matches('/'), held.get(prefix_len..).unwrap_or_default()].concat()
+            }
+            _ => held.to_owned(),
+        };
+        let path = if path.is_empty() { "/".to_owned() } else { path };
+        match request.uri.query() {
+            Some(query) => format!("{path}?{query}"),
+            None => path,
+        }
+    }
+
+    fn redirect(&self, request: &Parts, origin: Origin<'_>, prefix_len: usize) -> http::Result<Response<()>> {
+        let scheme = self.scheme.as_deref().unwrap_or(origin.scheme);
+        let usual = if scheme == "https" { 443 } else { 80 };
+        let port = self.port.unwrap_or(if self.scheme.is_some() { usual } else { origin.port });
+        let port = if port == usual { String::new() } else { format!(":{port}") };
+        let host = self.hostname.as_deref().unwrap_or(origin.host);
+        let location = format!("{scheme}://{host}{port}{}", self.target(request, prefix_len));
+        Response::builder().status(self.status_code.unwrap_or(302)).header(LOCATION, location).body(())
+    }
+
+    fn rewrite(&self, request: &mut Parts, prefix_len: usize) -> http::Result<()> {
+        request.uri = self.target(request, prefix_len).parse::<PathAndQuery>()?.into();
+        if let Some(hostname) = &self.hostname {
+            request.headers.insert(HOST, hostname.parse()?);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,31 @@
+//! The routes of Gateways and Ingresses, and what they do with a request.
+//!
+//! The control plane translates each Gateway, HTTPRoute and Ingress into a [`Part`]. A proxy holds
+//! all parts in a [`Table`], which finds the rule of a request and the certificate of a connection.
+//! Matches and filters have the fields and the meaning that they have in the Gateway API.
+//!
+//! Invariants:
+//! * a change of one part touches only the hostnames that it names;
+//! * the order of rules does not depend on the order in which parts arrive;
+//! * a backend gets the path that was matched ([`normalize`]), unless a filter rewrites it.
+
+mod certificate;
+mod filter;
+mod hostname;
+mod matcher;
+mod part;
+mod path;
+mod table;
+#[cfg(test)]
+mod tests;
+
+pub use certificate::certified_key;
+pub use filter::{Filter, Origin};
+pub use hostname::intersects;
+pub use matcher::{Match, ValueMatch};
+pub use part::{
+    Backend, Certificate, Listener, NAMESPACE, PART_KEY, PROXY_ANNOTATION, Part, REPORT_ANNOTATION, Report, Route,
+    Rule, Socket, Target,
+};
+pub use path::normalize;
+pub use table::{Matched, Table};

@@ -1,0 +1,153 @@
+//! What the control plane tells the proxies, and what they report.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::filter::Filter;
+use crate::matcher::{Match, Matcher};
+
+/// The namespace with one Secret for each [`Part`].
+pub const NAMESPACE: &str = "skep-ingress";
+/// The key of the part in such a Secret.
+pub const PART_KEY: &str = "part.json";
+/// A node with this annotation runs the proxy. The annotation gives it no permission.
+pub const PROXY_ANNOTATION: &str = "ingress.skep.io/proxy";
+/// The annotation in which a node has its [`Report`].
+pub const REPORT_ANNOTATION: &str = "ingress.skep.io/sockets";
+
+/// Where a node listens for each [`Socket`], by the socket's text.
+pub type Report = BTreeMap<String, Vec<SocketAddr>>;
+
+/// A port of a Gateway.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Socket {
+    /// `namespace/name`, or a word for what all Ingresses share.
+    pub gateway: String,
+    /// The port that clients connect to.
+    pub port: u16,
+}
+
+impl fmt::Display for Socket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.gateway, self.port)
+    }
+}
+
+/// What one object adds to the proxies. Its references are resolved and permitted.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Part {
+    /// When the object was created, and its `namespace/name`. Of equal rules, the lowest wins.
+    pub rank: (i64, String),
+    /// The listeners that it opens.
+    pub listeners: Vec<Listener>,
+    /// Its certificates.
+    pub certificates: Vec<Certificate>,
+    /// Its routes.
+    pub routes: Vec<Route>,
+}
+
+/// Takes the requests of a socket for which no other listener has a more specific hostname.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Listener {
+    /// Where it listens.
+    pub socket: Socket,
+    /// A name, a wildcard such as `*.example.com`, or empty for all.
+    pub hostname: String,
+    /// The same for all listeners of a socket.
+    pub tls: bool,
+}
+
+/// A certificate for the clients that ask for a hostname.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct Certificate {
+    /// Where it is used.
+    pub socket: Socket,
+    /// As that of a [`Listener`].
+    pub hostname: String,
+    /// In PEM.
+    pub chain: String,
+    /// In PEM.
+    pub key: String,
+}
+
+impl fmt::Debug for Certificate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Certificate({}, {:?})", self.socket, self.hostname)
+    }
+}
+
+/// Rules for some hostnames.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Route {
+    /// The listeners that it is attached to.
+    pub listeners: Vec<Listener>,
+    /// At least one, as that of a [`Listener`].
+    pub hostnames: Vec<String>,
+    /// Whether `*` stands for one label, as in an Ingress, instead of one or more.
+    pub single_label: bool,
+    /// Of equal ones, the first wins.
+    pub rules: Vec<Rule>,
+}
+
+/// What happens to the requests that match.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Rule {
+    /// One must match. A rule without any takes what no other rule of its hostname takes.
+    pub matches: Vec<Match>,
+    /// They come before those of the backend.
+    pub filters: Vec<Filter>,
+    /// Without any, the answer is 500, unless a filter redirects.
+    pub backends: Vec<Backend>,
+    /// The limit for the whole exchange with the backend.
+    pub timeout: Option<Duration>,
+}
+
+/// Where a share of a rule's requests goes.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Backend {
+    /// The share, relative to the rule's other backends.
+    pub weight: u32,
+    /// `None` if the reference is not valid. Then the answer is 500.
+    pub target: Option<Target>,
+    /// Filters for this backend alone.
+    pub filters: Vec<Filter>,
+}
+
+/// A port of a Service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Target {
+    /// `namespace/name`.
+    pub service: String,
+    /// The port's name, which may be empty.
+    pub port: String,
+    /// Whether it speaks HTTP/2 without TLS, instead of HTTP/1.1.
+    pub h2c: bool,
+}
+
+impl Rule {
+    /// Checks that a proxy can do what the rule says.
+    ///
+    /// # Errors
+    /// The first field that it cannot use, and why.
+    pub fn check(&self) -> Result<(), String> {
+        for (index, one) in self.matches.iter().enumerate() {
+            Matcher::new(one).map_err(|why| format!("matches[{index}].{why}"))?;
+        }
+        let check = |filters: &[Filter]| {
+            let mut all = filters.iter().enumerate();
+            all.try_for_each(|(index, filter)| filter.check().map_err(|why| format!("filters[{index}].{why}")))
+        };
+        for (index, backend) in self.backends.iter().enumerate() {
+            check(&backend.filters).map_err(|why| format!("backendRefs[{index}].{why}"))?;
+        }
+        check(&self.filters)
+    }
+}

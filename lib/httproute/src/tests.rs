@@ -1,0 +1,188 @@
+use http::request::Parts;
+use http::{Request, StatusCode};
+use serde_json::{Value, from_value, json};
+
+use super::*;
+
+fn socket() -> Socket {
+    Socket { gateway: "shop/front".to_owned(), port: 8080 }
+}
+
+fn listener(hostname: &str, tls: bool) -> Listener {
+    Listener { socket: socket(), hostname: hostname.to_owned(), tls }
+}
+
+fn gateway(hostnames: &[&str], tls: bool) -> Table {
+    let mut table = Table::default();
+    let listeners = hostnames.iter().map(|hostname| listener(hostname, tls)).collect();
+    table.insert("gateway", Part { listeners, ..Part::default() });
+    table
+}
+
+fn backend(name: &str, weight: u32) -> Value {
+    json!({"weight": weight, "target": {"service": name, "port": "", "h2c": false}})
+}
+
+/// A route with one rule, whose backend has the route's name unless the rule says otherwise.
+fn add(table: &mut Table, (created, name): (i64, &str), [on, hostname]: [&str; 2], mut rule: Value) {
+    rule.as_object_mut().unwrap().entry("backends").or_insert(json!([backend(name, 1)]));
+    let route = json!({"listeners": [listener(on, false)], "hostnames": [hostname], "rules": [rule],
+        "single_label": name == "ingress"});
+    let part = from_value(json!({"rank": [created, name], "routes": [route]})).unwrap();
+    assert_eq!(table.insert(name, part), [""; 0]);
+}
+
+/// `METHOD TARGET NAME:VALUE…`
+fn request(line: &str) -> Parts {
+    let mut words = line.split(' ');
+    let request = Request::builder().method(words.next().unwrap()).uri(words.next().unwrap());
+    let headers = words.map(|word| word.split_once(':').unwrap());
+    headers.fold(request, |request, (name, value)| request.header(name, value)).body(()).unwrap().into_parts().0
+}
+
+fn winner(table: &Table, host: &str, line: &str) -> String {
+    match table.route(&socket(), None, host, &request(line)) {
+        Ok(matched) => matched.target().map_or("500", |target| &target.service).to_owned(),
+        Err(status) => status.as_str().to_owned(),
+    }
+}
+
+fn path(kind: &str, value: &str) -> Value {
+    json!({"type": kind, "value": value})
+}
+
+#[test]
+fn matches_have_the_specified_precedence_in_any_order_of_arrival() {
+    let (a, exact) = (path("PathPrefix", "/a/"), |name| json!({"type": "Exact", "name": name, "value": "1"}));
+    let mut best_first = vec![
+        ((9, "exact"), json!([{"path": path("Exact", "/a/b")}])),
+        ((8, "regex"), json!([{"path": path("RegularExpression", "/a/[a-z]")}])),
+        ((7, "longer"), json!([{"path": path("PathPrefix", "/a/b")}])),
+        ((6, "method"), json!([{"path": a, "method": "POST"}])),
+        ((5, "headers"), json!([{"path": a, "headers": [exact("X"), exact("y")]}])),
+        ((4, "header"), json!([{"path": a, "headers": [exact("x"), exact("X")]}])),
+        ((3, "query"), json!([{"path": a, "queryParams": [exact("q")]}])),
+        ((1, "older"), json!([{"path": a}])),
+        ((2, "name-a"), json!([{"path": a}])),
+        ((2, "name-b"), json!([{"path": a}])),
+        ((1, "root"), json!([{}])),
+        ((0, "default"), json!([])),
+    ];
+    let names: Vec<&str> = best_first.iter().map(|((_, name), _)| *name).collect();
+    for _ in 0..2 {
+        let mut table = gateway(&[""], false);
+        for (rank, matches) in &best_first {
+            add(&mut table, *rank, ["", ""], json!({"matches": matches}));
+        }
+        assert_eq!(winner(&table, "h", "GET /ab x:1"), "root", "a prefix has whole segments");
+        assert_eq!(winner(&table, "h", "GET /a?q=2&q=1 x:2"), "older");
+        assert_eq!(winner(&table, "h", "GET /a/cd"), "older", "an expression matches all or nothing");
+        for name in &names {
+            assert_eq!(winner(&table, "h", "POST /a/b?q=%31 x:1 y:1"), *name);
+            table.remove(name);
+        }
+        assert_eq!(winner(&table, "h", "GET /"), "404");
+        best_first.reverse();
+    }
+}
+
+#[test]
+fn the_most_specific_listener_and_hostname_win() {
+    let mut table = gateway(&["", "*.b.test"], false);
+    for (name, hosts) in [
+        ("all", ["", ""]),
+        ("ingress", ["", "*.a.test"]),
+        ("wide", ["", "*.test"]),
+        ("exact", ["", "x.a.test"]),
+        ("b", ["*.b.test", "x.b.test"]),
+    ] {
+        add(&mut table, (0, name), hosts, json!({}));
+    }
+    let hosts = ["x.a.test", "y.a.test", "z.y.a.test", "a.test", "test", "x.b.test", "y.b.test"];
+    let winners = hosts.map(|host| winner(&table, host, "GET /"));
+    assert_eq!(winners, ["exact", "ingress", "wide", "wide", "all", "b", "404"]);
+    assert!(intersects("*.a.test", "*.test") && intersects("", "a") && intersects("*.test", "x.a.test"));
+    assert!(!intersects("*.a.test", "a.test") && !intersects("*.a.test", "*.b.test"));
+
+    let table = gateway(&["a.test", "b.test"], true);
+    let status = |name, host| table.route(&socket(), name, host, &request("GET /")).err().unwrap();
+    assert_eq!(status(Some("a.test"), "b.test"), StatusCode::MISDIRECTED_REQUEST);
+    assert_eq!(status(None, "b.test"), StatusCode::MISDIRECTED_REQUEST, "the connection is older than TLS");
+    assert_eq!(status(Some("a.test"), "c.test"), StatusCode::NOT_FOUND);
+}
+
+#[test]
+fn backends_get_their_shares() {
+    let mut table = gateway(&[""], false);
+    let backends = json!([backend("none", 0), backend("a", 700_000), backend("b", 200_000), {"weight": 100_000}]);
+    add(&mut table, (0, "split"), ["", ""], json!({"backends": backends}));
+    let winners: Vec<String> = (0..100).map(|_| winner(&table, "h", "GET /")).collect();
+    for (name, share) in [("none", 0), ("a", 70), ("b", 20), ("500", 10)] {
+        let count = winners.iter().filter(|winner| *winner == name).count();
+        assert!(count.abs_diff(share) <= share.min(2), "{name}: {count}");
+    }
+}
+
+fn filtered(prefix: &str, filter: &Value, line: &str) -> (Parts, Option<String>) {
+    let mut table = gateway(&[""], false);
+    let rule = json!({"matches": [{"path": path("PathPrefix", prefix)}], "filters": [filter]});
+    add(&mut table, (0, "a"), ["", ""], rule);
+    let mut request = request(line);
+    let matched = table.route(&socket(), None, "h", &request).unwrap();
+    matched.rule().check().unwrap();
+    let answer = matched.filter_request(&mut request, Origin { scheme: "http", host: "h", port: 8080 });
+    (request, answer.map(|it| format!("{} {}", it.status().as_str(), it.headers()["location"].to_str().unwrap())))
+}
+
+#[test]
+fn filters_rewrite_redirect_and_change_headers() {
+    for (asked, prefix, replacement, expected) in [
+        ("/foo/bar?q", "/foo", "/xyz/", "/xyz/bar?q"),
+        ("/foo/bar", "/foo/", "/xyz", "/xyz/bar"),
+        ("/foo", "/foo", "/xyz", "/xyz"),
+        ("/foo/", "/foo", "/xyz", "/xyz/"),
+        ("/foo/bar", "/foo", "", "/bar"),
+        ("/foo", "/foo", "/", "/"),
+        ("/bar", "/", "/xyz", "/xyz/bar"),
+    ] {
+        let filter = json!({"type": "URLRewrite", "urlRewrite": {"path": {"replacePrefixMatch": replacement}}});
+        assert_eq!(filtered(prefix, &filter, &format!("GET {asked}")).0.uri, expected);
+    }
+    for (redirect, expected) in [
+        (json!({"hostname": "other"}), "302 http://other:8080/a?q"),
+        (json!({"scheme": "https", "statusCode": 308}), "308 https://h/a?q"),
+        (json!({"scheme": "https", "port": 8443}), "302 https://h:8443/a?q"),
+        (json!({"port": 80, "path": {"replaceFullPath": "/b"}}), "302 http://h/b?q"),
+    ] {
+        let filter = json!({"type": "RequestRedirect", "requestRedirect": redirect});
+        assert_eq!(filtered("/", &filter, "GET /a?q").1.unwrap(), expected);
+    }
+    let [set, add] = ["A", "B"].map(|name| json!([{"name": name, "value": "new"}]));
+    let filter =
+        json!({"type": "RequestHeaderModifier", "requestHeaderModifier": {"set": set, "add": add, "remove": ["C"]}});
+    assert_eq!(filtered("/", &filter, "GET / a:1 a:2 b:1 c:1").0.headers, request("GET / a:new b:1 b:new").headers);
+}
+
+#[test]
+fn unusable_rules_name_their_field() {
+    let length = json!({"type": "ResponseHeaderModifier", "responseHeaderModifier": {"remove": ["Content-Length"]}});
+    for (rule, field) in [
+        (json!({"matches": [{}, {"path": path("RegularExpression", "a)|(b")}]}), "matches[1].path.value"),
+        (json!({"filters": [{"type": "CORS"}]}), "filters[0].type is CORS"),
+        (json!({"filters": [{"type": "URLRewrite"}]}), "filters[0].urlRewrite: must be set"),
+        (json!({"backends": [{"filters": [length]}]}), "backendRefs[0].filters[0].responseHeaderModifier"),
+    ] {
+        let why = from_value::<Rule>(rule).unwrap().check().unwrap_err();
+        assert!(why.starts_with(field), "{why}");
+    }
+}
+
+#[test]
+fn paths_have_one_form() {
+    for (path, normal) in
+        [("/", "/"), ("/a/./b/../c", "/a/c"), ("/a/b/..", "/a/"), ("/../%61", "/a"), ("/a//b%2f%25", "/a//b%2F%25")]
+    {
+        assert_eq!(normalize(path).as_deref(), Some(normal));
+    }
+    assert_eq!(["*", "/%", "/%4", "/%+1", "/%zz"].map(normalize), [None, None, None, None, None]);
+}

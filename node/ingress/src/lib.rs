@@ -1,0 +1,150 @@
+//! The HTTP proxy that serves Gateways and Ingresses (ADR 280).
+//!
+//! [`run`] is the entry. It waits until the control plane chooses this node. Then it reads the parts
+//! of the routing table, listens on a free port for each port of a Gateway, and reports these in its
+//! Node. Services lead clients there.
+//!
+//! Invariants:
+//! * a node that is not chosen has no watch, no socket and no table for this;
+//! * a request keeps the rule that it matched, and no change closes a connection whose port remains;
+//! * a socket is reported only after all parts were read.
+//!
+//! Tasks: the watch of EndpointSlices, one for each listening socket, and one for each connection.
+
+mod body;
+mod endpoints;
+mod forward;
+mod listener;
+mod sockets;
+mod upstream;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::{Node, Secret};
+use kube::api::{Patch, PatchParams};
+use kube::runtime::WatchStreamExt as _;
+use kube::runtime::watcher::{Config, Event, watcher};
+use kube::{Api, Client, ResourceExt as _};
+use serde_json::json;
+use skep_httproute::{NAMESPACE, PART_KEY, PROXY_ANNOTATION, Part, REPORT_ANNOTATION, Report};
+use skep_informer::{Events, Informers};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use self::endpoints::Endpoints;
+use self::forward::Proxy;
+use self::sockets::Sockets;
+
+/// The pause after a socket could not be opened or reported.
+const RETRY: Duration = Duration::from_secs(2);
+
+/// The node.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Its name.
+    pub name: String,
+    /// Its addresses, at which the proxy listens.
+    pub addresses: Vec<IpAddr>,
+}
+
+/// What the Node object says about the proxy.
+#[derive(Default, PartialEq)]
+struct Role {
+    is_chosen: bool,
+    report: Report,
+}
+
+/// Runs until `stop`. `node` has the events of this node's Node.
+pub async fn run(options: Options, client: Client, mut node: Events<Node>, stop: CancellationToken) {
+    let (sender, mut role) = watch::channel(Role::default());
+    let follow = async {
+        while let Some(event) = node.next().await {
+            let (Event::Apply(node) | Event::InitApply(node)) = event else { continue };
+            let report = node.annotations().get(REPORT_ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
+            let is_chosen = node.annotations().contains_key(PROXY_ANNOTATION);
+            let new = Role { is_chosen, report: report.unwrap_or_default() };
+            sender.send_if_modified(|held| std::mem::replace(held, new) != *held);
+        }
+    };
+    let work = async {
+        while role.wait_for(|role| role.is_chosen).await.is_ok() {
+            tracing::info!("this node serves Gateways and Ingresses");
+            let mut own = role.clone();
+            tokio::select! {
+                () = Box::pin(serve(&options, &client, &mut own, &stop)) => return,
+                _ = async { role.wait_for(|role| !role.is_chosen).await.is_ok() } => {}
+            }
+            tracing::info!("this node no longer serves Gateways and Ingresses");
+        }
+    };
+    stop.run_until_cancelled(async { tokio::join!(follow, work) }).await;
+}
+
+/// Serves until it is dropped. Requests in progress go on after that, but not after `stop`.
+async fn serve(options: &Options, client: &Client, role: &mut watch::Receiver<Role>, stop: &CancellationToken) {
+    let watches = stop.child_token();
+    let _end_watches = watches.clone().drop_guard();
+    let informers = Informers::new(client.clone(), watches);
+    let proxy = Arc::new(Proxy::new(Endpoints::follow(&informers), stop.clone()));
+    if !informers.synced().await {
+        return;
+    }
+    let secrets = Api::<Secret>::namespaced(client.clone(), NAMESPACE);
+    let mut events = pin!(watcher(secrets, Config::default().page_size(100)).default_backoff());
+    let (mut sockets, mut sent) = (Sockets::new(Arc::clone(&proxy), options.addresses.clone()), None);
+    let (mut unlisted, mut is_listed, mut has_failed) = (BTreeSet::new(), false, false);
+    loop {
+        tokio::select! {
+            Some(event) = events.next() => match event {
+                Ok(Event::Init) => unlisted = proxy.table().names(),
+                Ok(Event::Apply(secret) | Event::InitApply(secret)) => {
+                    unlisted.remove(&secret.name_any());
+                    insert(&proxy, &secret);
+                }
+                Ok(Event::Delete(secret)) => proxy.table_mut().remove(&secret.name_any()),
+                Ok(Event::InitDone) => {
+                    std::mem::take(&mut unlisted).iter().for_each(|name| proxy.table_mut().remove(name));
+                    is_listed = true;
+                }
+                Err(error) => tracing::warn!(%error, "the watch of routes failed; retrying"),
+            },
+            Ok(()) = role.changed() => sent = None,
+            () = tokio::time::sleep(RETRY), if has_failed => {}
+        }
+        if !is_listed {
+            continue;
+        }
+        let held = sent.clone().unwrap_or_else(|| role.borrow().report.clone());
+        has_failed = !sockets.ensure(&held);
+        let report = sockets.report();
+        if report != held {
+            let patch = json!({"metadata": {"annotations": {REPORT_ANNOTATION: json!(report).to_string()}}});
+            let nodes = Api::<Node>::all(client.clone());
+            match nodes.patch(&options.name, &PatchParams::default(), &Patch::Merge(patch)).await {
+                Ok(_) => sent = Some(report),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot report the sockets of Gateways; retrying");
+                    has_failed = true;
+                }
+            }
+        }
+    }
+}
+
+fn insert(proxy: &Proxy, secret: &Secret) {
+    let Some(bytes) = secret.data.as_ref().and_then(|data| data.get(PART_KEY)) else { return };
+    let name = secret.name_any();
+    let problems = match serde_json::from_slice::<Part>(&bytes.0) {
+        Ok(part) => proxy.table_mut().insert(&name, part),
+        // Its text may quote a key.
+        Err(error) => vec![format!("not valid at column {}", error.column())],
+    };
+    for problem in problems {
+        tracing::warn!(secret = name, problem, "ignoring a part of the routes");
+    }
+}

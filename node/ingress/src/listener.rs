@@ -1,0 +1,139 @@
+//! Connections of clients: TLS, HTTP/1.1 and HTTP/2, and their time limits.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Request;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use rustls::ServerConfig;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use skep_httproute::Socket;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+
+use crate::body::Busy;
+use crate::forward::{Connection, Proxy};
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A connection is closed after this time without a request in progress.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// The time for the last bytes of a connection that is closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause after a failed accept, such as for a lack of file descriptors.
+const ACCEPT_WAIT: Duration = Duration::from_millis(100);
+const STREAMS_MAX: u32 = 128;
+const HEAD_BYTES_MAX: u32 = 64 << 10;
+
+/// Chooses certificates from the current table.
+struct Certificates(Arc<Proxy>, Socket);
+
+impl std::fmt::Debug for Certificates {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Certificates({})", self.1)
+    }
+}
+
+impl ResolvesServerCert for Certificates {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        self.0.table().certificate(&self.1, &hello)
+    }
+}
+
+fn acceptor(certificates: Certificates) -> TlsAcceptor {
+    let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = builder.with_safe_default_protocol_versions().expect("ring supports the default versions");
+    let mut config = builder.with_no_client_auth().with_cert_resolver(Arc::new(certificates));
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+    TlsAcceptor::from(Arc::new(config))
+}
+
+/// Accepts connections until `close`.
+pub(crate) async fn accept(tcp: TcpListener, socket: Socket, proxy: Arc<Proxy>, close: CancellationToken) {
+    let tls = acceptor(Certificates(Arc::clone(&proxy), socket.clone()));
+    while let Some(accepted) = close.run_until_cancelled(tcp.accept()).await {
+        let (stream, peer) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(%socket, %error, "cannot accept a connection");
+                tokio::time::sleep(ACCEPT_WAIT).await;
+                continue;
+            }
+        };
+        let Some(has_tls) = proxy.table().has_tls(&socket) else { continue };
+        let Ok(slot) = Arc::clone(&proxy.slots).try_acquire_owned() else {
+            tracing::debug!(%socket, %peer, "too many connections");
+            continue;
+        };
+        skep_upgrade::prepare(&stream);
+        let mut connection = Connection { socket: socket.clone(), client: peer.ip(), server_name: None, _slot: slot };
+        let (tls, proxy, close, stop) = (tls.clone(), Arc::clone(&proxy), close.clone(), proxy.stop.clone());
+        tokio::spawn(stop.run_until_cancelled_owned(async move {
+            if !has_tls {
+                return serve(stream, peer, connection, proxy, close).await;
+            }
+            match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
+                Ok(Ok(stream)) => {
+                    connection.server_name = Some(stream.get_ref().1.server_name().unwrap_or_default().to_owned());
+                    serve(stream, peer, connection, proxy, close).await;
+                }
+                failed => tracing::debug!(%peer, error = ?failed.map(Result::err), "no TLS handshake"),
+            }
+        }));
+    }
+}
+
+async fn serve<S>(stream: S, peer: SocketAddr, connection: Connection, proxy: Arc<Proxy>, close: CancellationToken)
+where
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    let (requests, connection) = (watch::Sender::new(0), Arc::new(connection));
+    let mut in_progress = requests.subscribe();
+    let service = service_fn(move |request: Request<Incoming>| {
+        let (proxy, connection, busy) = (Arc::clone(&proxy), Arc::clone(&connection), Busy::new(&requests));
+        async move { Ok::<_, Infallible>(proxy.answer(request, connection).await.map(|body| body.holding(busy))) }
+    });
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().header_read_timeout(None).max_buf_size(HEAD_BYTES_MAX as usize);
+    builder.http2().timer(TokioTimer::new()).max_concurrent_streams(STREAMS_MAX).max_header_list_size(HEAD_BYTES_MAX);
+    let mut serving = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+    let ended = tokio::select! {
+        ended = serving.as_mut() => Some(ended),
+        () = idle(&mut in_progress, IDLE_TIMEOUT) => None,
+        () = close.cancelled() => None,
+    };
+    let ended = match ended {
+        Some(ended) => ended,
+        None => {
+            serving.as_mut().graceful_shutdown();
+            tokio::select! {
+                ended = serving => ended,
+                () = idle(&mut in_progress, CLOSE_TIMEOUT) => Ok(()),
+            }
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%peer, error, "connection failed");
+    }
+}
+
+/// Returns when no request has been in progress for a time. One whose head is incomplete is not.
+async fn idle(in_progress: &mut watch::Receiver<usize>, time: Duration) {
+    loop {
+        let is_idle = *in_progress.borrow_and_update() == 0;
+        tokio::select! {
+            () = tokio::time::sleep(time), if is_idle => return,
+            Ok(()) = in_progress.changed() => {}
+            else => return,
+        }
+    }
+}

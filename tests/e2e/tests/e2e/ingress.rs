@@ -1,0 +1,190 @@
+//! Ingresses and Gateways, with real pods, and clients on a host outside the cluster.
+
+mod peers;
+
+use anyhow::Result;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use skep_e2e::{TestFleet, WITHIN};
+use skep_testkit::fleet::Options;
+use skep_testkit::wait_until;
+
+use self::peers::{Client, Mirrors};
+use crate::fleet::{echo, wait_ready};
+
+const GATEWAY_IP: &str = "203.0.113.7";
+
+const INGRESS: &str = "
+apiVersion: v1
+kind: Service
+metadata: {name: echo}
+spec: {selector: {app: echo}, ports: [{name: web, port: 80, targetPort: 8080}]}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: shop}
+spec:
+  tls: [{hosts: [shop.test], secretName: shop}]
+  defaultBackend: {service: {name: mirror, port: {number: 80}}}
+  rules:
+  - host: shop.test
+    http: {paths: [{path: /name, pathType: Prefix, backend: {service: {name: echo, port: {name: web}}}}]}
+";
+
+const GATEWAY: &str = "
+apiVersion: skep.io/v1alpha1
+kind: LoadBalancerIPPool
+metadata: {name: public}
+spec: {addresses: [203.0.113.0/24]}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: front}
+spec:
+  gatewayClassName: skep
+  addresses: [{value: 203.0.113.7}]
+  listeners:
+  - {name: http, port: 8080, protocol: HTTP, allowedRoutes: {namespaces: {from: All}}}
+  - {name: https, port: 443, protocol: HTTPS, hostname: shop.test, tls: {certificateRefs: [{name: shop}]}}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: guest, namespace: kube-public}
+spec:
+  parentRefs: [{name: front, namespace: default}]
+  hostnames: [guest.test]
+  rules: [{backendRefs: [{name: echo, namespace: default, port: 80}]}]
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: shop}
+spec:
+  parentRefs: [{name: front}]
+  rules:
+  - backendRefs: [{name: mirror, port: 80}]
+    filters:
+    - {type: URLRewrite, urlRewrite: {hostname: inside, path: {type: ReplacePrefixMatch, replacePrefixMatch: /v2}}}
+    - {type: ResponseHeaderModifier, responseHeaderModifier: {set: [{name: served-by, value: front}]}}
+  - matches: [{path: {value: /old}}]
+    filters: [{type: RequestRedirect, requestRedirect: {scheme: https, statusCode: 301}}]
+  - {matches: [{path: {value: /grpc}}], backendRefs: [{name: mirror, port: 81}]}
+  - {matches: [{path: {value: /never}}], backendRefs: [{name: mirror, port: 80}], timeouts: {request: 50ms}}
+  - {matches: [{path: {value: /name}}], backendRefs: [{name: echo, port: 80}]}
+";
+
+const GRANT: &str = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: ReferenceGrant
+metadata: {name: guests}
+spec: {from: [{group: gateway.networking.k8s.io, kind: HTTPRoute, namespace: kube-public}], to: [{group: '', kind: Service}]}
+";
+
+/// Puts a new certificate into the Secret, and returns it.
+fn renew(test: &TestFleet) -> Result<rcgen::Certificate> {
+    let made = rcgen::generate_simple_self_signed(["shop.test".to_owned()])?;
+    let [chain, key] = [made.cert.pem(), made.signing_key.serialize_pem()].map(|pem| BASE64_STANDARD.encode(pem));
+    let head = "apiVersion: v1\nkind: Secret\nmetadata: {name: shop}\ntype: kubernetes.io/tls";
+    test.apply(&format!("{head}\ndata: {{tls.crt: {chain}, tls.key: {key}}}"))?;
+    Ok(made.cert)
+}
+
+/// Waits for an answer that has all of these texts.
+fn answers(parts: &[&str], mut ask: impl FnMut() -> Result<String>) -> Result<()> {
+    let mut last = String::new();
+    let waited = wait_until(&format!("an answer with {parts:?}"), WITHIN, || {
+        last = ask().unwrap_or_else(|error| format!("{error:#}"));
+        Ok(parts.iter().all(|part| last.contains(part)))
+    });
+    waited.map_err(|error| error.context(last))
+}
+
+#[test]
+fn ingresses_and_gateways_lead_clients_outside_to_pods() -> Result<()> {
+    let mut test = TestFleet::start("e2e-ingress", Options::default())?;
+    let ([one, two], router) = ([1, 2].map(|number| format!("e2e-ingress-{number}")), test.fleet.router());
+    let [first, second] = [test.fleet.address(&one)?.to_string(), test.fleet.address(&two)?.to_string()];
+    let (client, mirrors) = (Client::new(&router)?, Mirrors::start(&router)?);
+    let may_read = |test: &TestFleet, namespace: &str| {
+        let node = ["--as", &format!("system:node:{one}"), "--as-group", "system:nodes"];
+        test.fleet.kubectl(&[&["get", "secrets", "-n", namespace], &node[..]].concat()).is_ok()
+    };
+    assert!(client.connect(&first, 80).is_err() && !may_read(&test, "skep-ingress"), "nothing is served yet");
+
+    // Without a pool, an Ingress is served at the addresses of the nodes.
+    let certificate = renew(&test)?;
+    test.apply(&[&echo("echo-two", &two, ""), &mirrors.manifest(), INGRESS].concat())?;
+    wait_ready(&test, &["echo-two"])?;
+    let shown = ["ingress", "shop", "-o", "jsonpath={.spec.ingressClassName} {.status.loadBalancer.ingress[*].ip}"];
+    test.wait_for(&shown, |text| text == format!("skep {first} {second}"))?;
+    for node in [&first, &second] {
+        answers(&["200 OK", "echo-two"], || client.connect(node, 80)?.get("shop.test", "/name"))?;
+    }
+    let forwarded = ["GET /names ", "host: shop.test", "x-forwarded-for: 198.18.0.254", "x-forwarded-proto: http\r"];
+    answers(&forwarded, || client.connect(&first, 80)?.get("shop.test", "/names"))?;
+    answers(&["404"], || client.connect(&first, 80)?.get("other.test", "/name"))?;
+    answers(&["200 OK", "echo-two"], || client.get_h2(&first, &certificate, "/name"))?;
+    assert!(may_read(&test, "skep-ingress") && !may_read(&test, "default"));
+
+    test.apply(GATEWAY)?;
+    router.ip(&["route", "add", "203.0.113.0/24", "via", &first])?;
+    let status =
+        "jsonpath={.status.addresses[*].value} {.status.conditions[*].reason} {.status.listeners[*].attachedRoutes}";
+    test.wait_for(&["gateway", "front", "-o", status], |text| text == "203.0.113.7 Accepted Programmed 2 1")?;
+    test.wait_for(&shown, |text| text.starts_with("skep 203.0.113."))?;
+    let get = |host: &str, path: &str| client.connect(GATEWAY_IP, 8080)?.get(host, path);
+    answers(&["served-by: front", "GET /v2/b?c ", "host: inside", "x-forwarded-port: 8080"], || get("h", "/a/../b?c"))?;
+    answers(&["301", "location: https://h/old/x"], || get("h:8080", "/old/x"))?;
+    answers(&["504"], || get("h", "/never"))?;
+    answers(&["HTTP/2.0 http://shop.test/grpc"], || client.get_h2(GATEWAY_IP, &certificate, "/grpc"))?;
+
+    // A Service of another namespace needs a grant.
+    let guest = ["httproute", "guest", "-n", "kube-public", "-o", "jsonpath={.status.parents[0].conditions[*].reason}"];
+    test.wait_for(&guest, |text| text == "Accepted RefNotPermitted")?;
+    answers(&["500"], || get("guest.test", "/name"))?;
+
+    // Routes, certificates and endpoints change under open connections.
+    let (mut kept, mut socket) = (client.connect(GATEWAY_IP, 8080)?, client.connect(GATEWAY_IP, 8080)?);
+    assert!(socket.upgrade("h", "/chat")?.contains("101"));
+    test.apply(GRANT)?;
+    answers(&["echo-two"], || kept.get("guest.test", "/name"))?;
+    let certificate = renew(&test)?;
+    answers(&["echo-two"], || client.get_h2(GATEWAY_IP, &certificate, "/name"))?;
+    test.apply(&echo("echo-one", &one, ""))?;
+    answers(&["echo-one"], || kept.get("h", "/name"))?;
+    test.fleet.kubectl(&["delete", "pod", "echo-two", "--wait=false"])?;
+    wait_until("the pod to be gone", WITHIN, || {
+        let answer = kept.get("h", "/name")?;
+        assert!(answer.contains("200 OK"), "{answer}");
+        Ok(test.fleet.kubectl(&["get", "pod", "echo-two"]).is_err())
+    })?;
+    assert_eq!(socket.echo("still here\n")?, "still here\n");
+
+    // Another definition, such as upstream's, can be applied over Skep's.
+    let definition = "apiVersion: apiextensions.k8s.io/v1\nkind: CustomResourceDefinition\nmetadata:\n  \
+        name: referencegrants.gateway.networking.k8s.io\n  annotations: {api-approved.kubernetes.io: unapproved}\n\
+        spec:\n  group: gateway.networking.k8s.io\n  scope: Namespaced\n  \
+        names: {kind: ReferenceGrant, plural: referencegrants}\n  versions:\n  - {name: v1beta1, served: true, \
+        storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}";
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, definition)?;
+    test.fleet.kubectl(&["apply", "--server-side", "-f", &file.path().to_string_lossy()])?;
+    test.fleet.kubectl(&["delete", "referencegrants.v1beta1.gateway.networking.k8s.io", "guests"])?;
+    answers(&["500"], || kept.get("guest.test", "/name"))?;
+
+    test.fleet.kill_node(&one)?;
+    test.fleet.start_node(&one, &[])?;
+    answers(&["echo-one"], || get("h", "/name"))?;
+
+    // A node that is no proxy any more loses its permission. In the end, nothing is left.
+    test.fleet.kubectl(&["label", "node", &two, "node-role.kubernetes.io/ingress="])?;
+    wait_until("the permission to end", WITHIN, || Ok(!may_read(&test, "skep-ingress")))?;
+    test.fleet.kubectl(&["delete", "ingressclass,gatewayclass", "skep"])?;
+    test.wait_for(
+        &["secrets,services,endpointslices,rolebindings", "-n", "skep-ingress", "-o", "name"],
+        str::is_empty,
+    )?;
+    test.wait_for(&["nodes", "-o", "jsonpath={.items[*].metadata.annotations}"], |text| {
+        !text.contains("ingress.skep")
+    })?;
+    test.wait_for(&shown, |text| text.trim() == "skep").map(drop)
+}
