@@ -1,6 +1,6 @@
-//! Gateways, HTTPRoutes and Ingresses (ADR 280). The proxies are in the daemons of a few nodes. This
-//! controller chooses these nodes, translates each object into a Secret that they may read, leads a
-//! Service to the ports that they report, and writes the statuses.
+//! Gateways, HTTPRoutes and Ingresses (ADR 280). The proxies are in the daemons of a few nodes.
+//! This controller chooses these nodes, translates each object into a Secret that they may read,
+//! leads a Service to the ports that they report, and writes the statuses.
 
 mod api;
 mod caches;

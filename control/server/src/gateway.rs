@@ -22,8 +22,8 @@ const CLASS: &str = "skep";
 const SERVED_WITHIN: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(5);
 
-/// Creates what is missing, and leaves the rest as it is. A failure does not stop the server: it may
-/// come from a webhook, whose pods need a cluster that runs.
+/// Creates what is missing, and leaves the rest as it is. A failure does not stop the server: it
+/// may come from a webhook, whose pods need a cluster that runs.
 pub(crate) async fn publish(client: Client) {
     if let Err(error) = create_missing(client).await {
         tracing::error!(error = format!("{error:#}"), "Gateways and Ingresses may not be served until the next start");

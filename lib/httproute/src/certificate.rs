@@ -20,7 +20,8 @@ pub fn certified_key(chain: &str, key: &str) -> Result<CertifiedKey, String> {
         .map_err(|error| format!("tls.crt and tls.key are not a usable pair: {error}"))
 }
 
-/// Whether a client can use a certificate: it has the name, and a kind of key that the client knows.
+/// Whether a client can use a certificate: it has the name, and a kind of key that the client
+/// knows.
 pub(crate) fn suits(key: &Arc<CertifiedKey>, hello: &ClientHello<'_>) -> bool {
     let has_name = |name: &str| {
         let parsed = ParsedCertificate::try_from(key.cert.first()?).ok()?;

@@ -1,8 +1,8 @@
 //! The HTTP proxy that serves Gateways and Ingresses (ADR 280).
 //!
-//! [`run`] is the entry. It waits until the control plane chooses this node. Then it reads the parts
-//! of the routing table, listens on a free port for each port of a Gateway, and reports these in its
-//! Node. Services lead clients there.
+//! [`run`] is the entry. It waits until the control plane chooses this node. Then it reads the
+//! parts of the routing table, listens on a free port for each port of a Gateway, and reports these
+//! in its Node. Services lead clients there.
 //!
 //! Invariants:
 //! * a node that is not chosen has no watch, no socket and no table for this;

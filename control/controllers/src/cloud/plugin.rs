@@ -30,7 +30,8 @@ pub(crate) fn describe(node: &Node) -> v1::Node {
     }
 }
 
-/// The node, if load balancers send connections to it. Their health checks find out whether it works.
+/// The node, if load balancers send connections to it. Their health checks find out whether it
+/// works.
 fn as_backend(node: &Node) -> Option<v1::Node> {
     Some(describe(node)).filter(|described| !described.provider_id.is_empty() && takes_load_balancers(node))
 }

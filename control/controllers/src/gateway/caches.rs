@@ -88,7 +88,8 @@ impl Caches {
         self.own_class(&gateway.spec.gateway_class_name).map(|_| gateway)
     }
 
-    /// The object that a Gateway or a route refers to. One in another namespace needs a grant there.
+    /// The object that a Gateway or a route refers to. One in another namespace needs a grant
+    /// there.
     pub(super) fn permitted(&self, kind: &str, namespace: &str, reference: &Reference) -> Result<ObjectKey, Fault> {
         let key = reference.key(namespace);
         let is_source = |from: &Reference| from.is(GROUP, kind) && from.namespace.as_deref() == Some(namespace);

@@ -1,5 +1,5 @@
-//! The provider of a cluster without a cloud: addresses come from LoadBalancerIPPools. The nodes serve
-//! them as soon as they are in a Service's status.
+//! The provider of a cluster without a cloud: addresses come from LoadBalancerIPPools. The nodes
+//! serve them as soon as they are in a Service's status.
 
 use std::net::IpAddr;
 

@@ -129,7 +129,8 @@ fn grant() -> Value {
 }
 
 fn definition([kind, plural]: [&str; 2], short: &[&str], spec: &Value, columns: &[[&str; 2]]) -> Value {
-    // Upstream's definition can replace this one only if it has the version that objects are stored in.
+    // Upstream's definition can replace this one only if it has the version that objects are stored
+    // in.
     let stored = if kind == "ReferenceGrant" { "v1beta1" } else { "v1" };
     let columns = columns.iter().map(|[name, path]| json!({"name": name, "type": "string", "jsonPath": path}));
     let age = json!({"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"});
