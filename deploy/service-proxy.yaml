@@ -68,7 +68,7 @@ spec:
       terminationGracePeriodSeconds: 10
       containers:
         - name: service-proxy
-          image: skep:latest
+          image: localhost/skep:0.1.0  # of ./x package: import it on each node, or push it to your registry
           imagePullPolicy: IfNotPresent
           command: [skep, node, --only, service-proxy]
           args:

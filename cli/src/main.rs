@@ -3,9 +3,13 @@
 
 mod bench;
 mod clean;
+mod config;
+mod host;
 mod logs;
+mod manual;
 mod net;
 mod node;
+mod pause;
 mod scheduler;
 mod server;
 mod settings;
@@ -47,6 +51,18 @@ enum Verb {
     Server(server::Args),
     /// Run only a node, and join it to a cluster.
     Node(node::Args),
+    /// Make this machine a server or a node, whose daemons run in the background.
+    Install(host::install::Args),
+    /// Say how this machine and its cluster are, and what will need a person.
+    Status(host::status::Args),
+    /// Check the settings, and restart this machine's daemons with them. Pods keep running.
+    Restart(host::restart::Args),
+    /// Let this machine's daemons run another version. Pods keep running.
+    Upgrade(host::upgrade::Args),
+    /// Remove daemons, pods, data and settings from this machine.
+    Uninstall(host::uninstall::Args),
+    /// Check a file with settings.
+    Config(config::Args),
     /// Create, list and delete bootstrap tokens, with which nodes join.
     Token(token::Args),
     /// Look after the store of a cluster: figures, snapshots, backups. Or run a store alone.
@@ -66,6 +82,9 @@ enum Verb {
         /// The shell.
         shell: clap_complete::Shell,
     },
+    /// Print all commands and flags as Markdown, or write man pages.
+    #[command(hide = true)]
+    Manual(manual::Args),
 }
 
 fn main() -> ExitCode {
@@ -73,10 +92,25 @@ fn main() -> ExitCode {
     if skep_network::is_plugin(&called_as) {
         return skep_network::plugin_main();
     }
-    let outcome = match Args::parse().verb {
+    let outcome = config::expand(std::env::args_os().collect()).and_then(|words| run(Args::parse_from(words).verb));
+    outcome.unwrap_or_else(|error| {
+        eprintln!("skep: {}", describe(&error));
+        ExitCode::FAILURE
+    })
+}
+
+fn run(verb: Verb) -> anyhow::Result<ExitCode> {
+    match verb {
         Verb::Up(args) => up::run(&args),
         Verb::Server(args) => server::run(&args),
         Verb::Node(args) => node::run(&args),
+        Verb::Install(args) => host::install::run(&args),
+        Verb::Status(args) => host::status::run(&args),
+        Verb::Restart(args) => host::restart::run(&args),
+        Verb::Upgrade(args) => host::upgrade::run(&args),
+        Verb::Uninstall(args) => host::uninstall::run(&args),
+        Verb::Config(args) => config::run(&args),
+        Verb::Manual(args) => manual::run(&args),
         Verb::Token(args) => token::run(&args),
         Verb::Store(args) => store::run(args),
         Verb::Net(args) => net::run(args),
@@ -88,11 +122,7 @@ fn main() -> ExitCode {
             clap_complete::generate(shell, &mut Args::command(), "skep", &mut std::io::stdout());
             Ok(ExitCode::SUCCESS)
         }
-    };
-    outcome.unwrap_or_else(|error| {
-        eprintln!("skep: {}", describe(&error));
-        ExitCode::FAILURE
-    })
+    }
 }
 
 /// An error and its causes on one line. Of a refusal by the API server only the message, because

@@ -25,6 +25,8 @@ Examples:
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
+    #[command(flatten)]
+    config: crate::config::Flag,
     /// The node's name [default: this machine's host name].
     #[arg(long)]
     name: Option<String>,
@@ -97,21 +99,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 }
 
 async fn join_and_run(args: &Args, name: String) -> Result<()> {
-    let state_dir = args.state_dir.clone().unwrap_or_else(|| default_state_dir(&name));
-    let node = args.node.options(&name, state_dir.clone(), &args.service_cidr)?;
-    let trust = match (&args.ca_file, args.ca_cert_hashes.as_slice()) {
-        (Some(file), _) => Some(Trust::File(file.clone())),
-        (None, []) => None,
-        (None, hashes) => Some(Trust::Pinned(hashes.to_vec())),
-    };
-    let options = skep_identity::Options {
-        servers: args.servers.iter().map(|server| server.trim_end_matches('/').to_owned()).collect(),
-        node: name.clone(),
-        addresses: node.node_ips.clone(),
-        dir: state_dir.join("identity"),
-        token: args.token.clone(),
-        trust,
-    };
+    let mut node = args.options()?;
+    crate::pause::provide(&mut node)?;
+    let options = args.identity(&node);
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let identity = tokio::select! {
         _ = interrupt.recv() => return Ok(()),
@@ -137,13 +127,37 @@ async fn join_and_run(args: &Args, name: String) -> Result<()> {
 }
 
 impl Args {
+    /// The settings of the node. The process must be in the node's network namespace.
+    pub(crate) fn options(&self) -> Result<skep_noded::Options> {
+        let name = self.name()?;
+        let state_dir = self.state_dir.clone().unwrap_or_else(|| default_state_dir(&name));
+        self.node.options(&name, state_dir, &self.service_cidr)
+    }
+
+    /// How that node joins its cluster.
+    pub(crate) fn identity(&self, node: &skep_noded::Options) -> skep_identity::Options {
+        let trust = match (&self.ca_file, self.ca_cert_hashes.as_slice()) {
+            (Some(file), _) => Some(Trust::File(file.clone())),
+            (None, []) => None,
+            (None, hashes) => Some(Trust::Pinned(hashes.to_vec())),
+        };
+        skep_identity::Options {
+            servers: self.servers.iter().map(|server| server.trim_end_matches('/').to_owned()).collect(),
+            node: node.name.clone(),
+            addresses: node.node_ips.clone(),
+            dir: node.state_dir.join("identity"),
+            token: self.token.clone(),
+            trust,
+        }
+    }
+
     fn name(&self) -> Result<String> {
         self.name.clone().map_or_else(host_name, Ok)
     }
 }
 
 /// Lower case, as the kubelet does it.
-fn host_name() -> Result<String> {
+pub(crate) fn host_name() -> Result<String> {
     let text = std::fs::read_to_string("/proc/sys/kernel/hostname").context("read the host name (or give --name)")?;
     Ok(text.trim().to_ascii_lowercase())
 }

@@ -17,7 +17,7 @@ use crate::settings::{self, default_state_dir};
 use crate::uplink;
 
 /// How often the kubeconfigs get new certificates, which are valid for a year.
-const KUBECONFIG_RENEWAL: Duration = Duration::from_hours(24 * 100);
+pub(crate) const KUBECONFIG_RENEWAL: Duration = Duration::from_hours(24 * 100);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -35,6 +35,8 @@ The admin's kubeconfig is for this machine and says 127.0.0.1; elsewhere put the
 pub(crate) struct Args {
     #[command(subcommand)]
     verb: Option<members::Verb>,
+    #[command(flatten)]
+    config: crate::config::Flag,
     /// The cluster's name.
     #[arg(long, default_value = "skep")]
     name: String,
@@ -47,7 +49,7 @@ pub(crate) struct Args {
     advertise: Option<SocketAddr>,
     /// The address of the API server for kubectl on this machine. Port 0 selects a free one.
     #[arg(long, default_value = "127.0.0.1:6443")]
-    listen: SocketAddr,
+    pub(crate) listen: SocketAddr,
     /// The path of the admin kubeconfig [default: STATE_DIR/admin.kubeconfig].
     #[arg(long)]
     kubeconfig: Option<PathBuf>,
@@ -101,8 +103,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     settings::block_on(serve(args, outside)).map(|()| ExitCode::SUCCESS)
 }
 
-/// Gets the cluster's keys from one of its servers.
-async fn join(args: &Args, options: &skep_server::Options) -> Result<()> {
+/// Gets the cluster's keys from one of its servers, if this one shall join and has not done so.
+pub(crate) async fn join(args: &Args, options: &skep_server::Options) -> Result<()> {
+    if args.join.is_empty() || skep_server::has_joined(&options.state_dir)? {
+        return Ok(());
+    }
     // Where the authority's certificate is kept until the server has its own files.
     let dir = options.state_dir.join("join");
     let trusted = skep_identity::Options {
@@ -120,31 +125,45 @@ async fn join(args: &Args, options: &skep_server::Options) -> Result<()> {
     Ok(())
 }
 
+impl Args {
+    /// The settings of the control plane. `store_listen` is bound at once.
+    pub(crate) fn options(&self, store_listen: Option<SocketAddr>) -> Result<skep_server::Options> {
+        let advertise = match self.advertise {
+            Some(advertise) => {
+                settings::is_reached_from_pods("--advertise", advertise.ip())
+                    .context("give this machine's address for the nodes with --advertise")?;
+                advertise
+            }
+            None => {
+                let link =
+                    uplink::default_link().context("give the server's address for the nodes with --advertise")?;
+                SocketAddr::from((uplink::address_of(&link)?, 6443))
+            }
+        };
+        let store = self.store.options(&self.state_dir(), store_listen, &self.names)?;
+        let mut options = self.cluster.control_plane(self.state_dir(), advertise, self.names.clone())?;
+        options.store = store;
+        options.peer = Some(SocketAddr::new(advertise.ip(), self.peer_port)).filter(|peer| peer.port() != 0);
+        options.without = self.without.clone().unwrap_or_default();
+        Ok(options)
+    }
+
+    pub(crate) fn kubeconfig(&self) -> PathBuf {
+        self.kubeconfig.clone().unwrap_or_else(|| self.state_dir().join("admin.kubeconfig"))
+    }
+
+    fn state_dir(&self) -> PathBuf {
+        self.state_dir.clone().unwrap_or_else(|| default_state_dir(&self.name))
+    }
+}
+
 async fn serve(args: &Args, outside: TcpListener) -> Result<()> {
-    let advertise = match args.advertise {
-        Some(advertise) => {
-            settings::is_reached_from_pods("--advertise", advertise.ip())
-                .context("give this machine's address for the nodes with --advertise")?;
-            advertise
-        }
-        None => {
-            let link = uplink::default_link().context("give the server's address for the nodes with --advertise")?;
-            SocketAddr::from((uplink::address_of(&link)?, 6443))
-        }
-    };
-    let state_dir = args.state_dir.clone().unwrap_or_else(|| default_state_dir(&args.name));
-    let kubeconfig = args.kubeconfig.clone().unwrap_or_else(|| state_dir.join("admin.kubeconfig"));
+    let options = args.options(args.store_listen)?;
+    let (advertise, kubeconfig) = (options.advertise, args.kubeconfig());
     let server = format!("https://{}", outside.local_addr()?);
     let listeners = vec![settings::listen(advertise)?, outside];
-    let store = args.store.options(&state_dir, args.store_listen, &args.names)?;
-    let mut options = args.cluster.control_plane(state_dir, advertise, args.names.clone())?;
-    options.store = store;
-    options.peer = Some(SocketAddr::new(advertise.ip(), args.peer_port)).filter(|peer| peer.port() != 0);
-    options.without = args.without.clone().unwrap_or_default();
     let components = options.without.components();
-    if !args.join.is_empty() && !skep_server::has_joined(&options.state_dir)? {
-        join(args, &options).await.context("join the cluster")?;
-    }
+    join(args, &options).await.context("join the cluster")?;
     let stop = CancellationToken::new();
     let mut plane = ControlPlane::start(options, listeners, stop.clone()).await?;
     let write_kubeconfigs = |plane: &ControlPlane| -> Result<()> {

@@ -298,11 +298,16 @@ pub(crate) struct Node {
     #[arg(long, default_value_t = 256, value_name = "MIB")]
     kept_logs_mib: u64,
     /// An OCI archive to import at start. May be repeated.
-    #[arg(long = "image", value_name = "FILE")]
+    #[arg(long = "image", visible_alias = "images", value_name = "FILE")]
     images: Vec<PathBuf>,
-    /// The image of the pause container, which holds a pod's namespaces.
-    #[arg(long, default_value = "docker.io/library/skep-pause:1")]
+    /// The image of the pause container, which holds a pod's namespaces. The default is a part of
+    /// this program, and needs no registry.
+    #[arg(long, default_value = crate::pause::IMAGE)]
     sandbox_image: String,
+    /// Let all processes of the machine reach cluster IPs, and not only pods. Only for a machine
+    /// with one node; `skep install` turns it on.
+    #[arg(long, default_value_t = false, action = clap::ArgAction::Set, value_name = "BOOL")]
+    serve_host: bool,
     /// The folder with manifests of static pods, which run without the API [default:
     /// STATE_DIR/manifests].
     #[arg(long, value_name = "DIR")]
@@ -447,6 +452,7 @@ impl Node {
             kept_logs_bytes: self.kept_logs_mib.saturating_mul(1 << 20),
             images: self.images.clone(),
             sandbox_image: self.sandbox_image.clone(),
+            serve_host: self.serve_host,
             routing: self.routing,
             xdp: self.xdp,
             masquerade_except: self.masquerade_except.clone(),

@@ -49,7 +49,7 @@ impl Admin {
     }
 }
 
-async fn client(kubeconfig: Kubeconfig) -> Result<Client> {
+pub(crate) async fn client(kubeconfig: Kubeconfig) -> Result<Client> {
     let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
     Ok(Client::try_from(config)?)
 }
@@ -74,6 +74,9 @@ enum Verb {
         /// Print the complete command that joins a node or a server.
         #[arg(long)]
         print_join_command: bool,
+        /// Print the complete command that installs a node or a server of this cluster.
+        #[arg(long, conflicts_with = "print_join_command")]
+        print_install_command: bool,
     },
     /// List all tokens.
     List,
@@ -95,16 +98,21 @@ async fn answer(args: &Args) -> Result<()> {
     let authority = authority(&kubeconfig);
     let client = client(kubeconfig).await?;
     match &args.verb {
-        Verb::Create { token, server, ttl, description, print_join_command } => {
+        Verb::Create { token, server, ttl, description, print_join_command, print_install_command } => {
             let token = token.clone().unwrap_or_else(Token::generate);
             let (purpose, usual) = if *server { (TokenUse::Server, SERVER_TTL) } else { (TokenUse::Node, NODE_TTL) };
             let lifetime = Some(ttl.unwrap_or(usual)).filter(|ttl| !ttl.is_zero());
             skep_server::create_token(&client, &token, purpose, lifetime, description).await?;
-            if *print_join_command {
+            if *print_join_command || *print_install_command {
                 let hash = skep_server::authority_hash(&authority?)?;
                 let servers = servers(&client).await?;
                 let command = if *server { "server --join" } else { "node --server" };
-                println!("skep {command} {servers} --token {token} --ca-cert-hash {hash}");
+                let join = format!("{command} {servers} --token {token} --ca-cert-hash {hash}");
+                if *print_install_command {
+                    println!("skep install {join}{}", crate::host::install::shared_settings(*server)?);
+                } else {
+                    println!("skep {join}");
+                }
             } else {
                 println!("{token}");
             }

@@ -22,6 +22,8 @@ More nodes join with `skep node`; `skep token create --print-join-command` says 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
+    #[command(flatten)]
+    config: crate::config::Flag,
     /// The name of the cluster and of the node.
     #[arg(long, default_value = "skep")]
     name: String,
@@ -63,7 +65,8 @@ async fn up(args: &Args, outside: TcpListener) -> Result<()> {
     let stop = CancellationToken::new();
     let state_dir = args.state_dir.clone().unwrap_or_else(|| default_state_dir(&args.name));
     let kubeconfig = args.kubeconfig.clone().unwrap_or_else(|| state_dir.join("admin.kubeconfig"));
-    let node = args.node.options(&args.name, state_dir.clone(), &args.cluster.service_cidr)?;
+    let mut node = args.node.options(&args.name, state_dir.clone(), &args.cluster.service_cidr)?;
+    crate::pause::provide(&mut node)?;
     let own = *node.node_ips.first().context("the node has no address")?;
     let advertise = SocketAddr::from((own, args.api_port));
     let server = format!("https://{}", outside.local_addr()?);
@@ -74,7 +77,10 @@ async fn up(args: &Args, outside: TcpListener) -> Result<()> {
     let mut control = args.cluster.control_plane(state_dir, advertise, names)?;
     control.without.dns = !node.serve_dns;
     let mut plane = ControlPlane::start(control, listeners, stop.clone()).await?;
-    skep_server::write_kubeconfig(&kubeconfig, &args.name, &server, plane.authority_pem(), &plane.admin()?)?;
+    let write_kubeconfig = |plane: &ControlPlane| {
+        skep_server::write_kubeconfig(&kubeconfig, &args.name, &server, plane.authority_pem(), &plane.admin()?)
+    };
+    write_kubeconfig(&plane)?;
     tracing::info!(kubeconfig = %kubeconfig.display(), %server, "control plane is up");
 
     let client = plane.client(&format!("system:node:{}", args.name), &["system:nodes"]);
@@ -84,11 +90,16 @@ async fn up(args: &Args, outside: TcpListener) -> Result<()> {
     let node_stop = CancellationToken::new();
     let mut node = tokio::spawn(skep_noded::run(node, client, tls, node_stop.clone()));
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let outcome = tokio::select! {
-        _ = interrupt.recv() => Ok(()),
-        _ = terminate.recv() => Ok(()),
-        ended = &mut node => return ended.context("the node panicked")?.and_then(|()| bail!("the node stopped unexpectedly")),
-        failed = plane.failed() => failed.and_then(|()| bail!("a part of the control plane stopped unexpectedly")),
+    let outcome = loop {
+        tokio::select! {
+            _ = interrupt.recv() => break Ok(()),
+            _ = terminate.recv() => break Ok(()),
+            ended = &mut node => return ended.context("the node panicked")?.and_then(|()| bail!("the node stopped unexpectedly")),
+            failed = plane.failed() => {
+                break failed.and_then(|()| bail!("a part of the control plane stopped unexpectedly"));
+            }
+            () = tokio::time::sleep(crate::server::KUBECONFIG_RENEWAL) => write_kubeconfig(&plane)?,
+        }
     };
     tracing::info!("stopping");
     node_stop.cancel();

@@ -7,12 +7,14 @@ mod cluster;
 mod conformance;
 mod debian;
 mod demo;
+mod docs;
 mod ebpf;
 mod fleet;
 mod fuzz;
 mod image;
 mod kubectl;
 mod lint;
+mod package;
 mod paths;
 mod rocksdb;
 mod shell;
@@ -70,6 +72,12 @@ enum Verb {
     Ebpf,
     /// Build the skep binary and the eBPF programs.
     Build(build::Args),
+    /// Make a Debian package, a tar archive and an OCI image.
+    ///
+    /// Example: ./x package --out dist
+    Package(package::Args),
+    /// Write the generated parts of docs/: commands and flags, drop reasons, the list of decisions.
+    Docs,
     /// Run cargo as the other verbs do: with their target folder and RocksDB.
     #[command(disable_help_flag = true)]
     Cargo(build::Cargo),
@@ -105,6 +113,8 @@ fn run(verb: Verb) -> Result<ExitCode> {
         Verb::Bench(args) => bench::run(&args).map(done),
         Verb::Ebpf => ebpf::build().map(done),
         Verb::Build(args) => build::run(args.profile()).map(done),
+        Verb::Package(args) => package::run(&args).map(done),
+        Verb::Docs => docs::run().map(done),
         Verb::Cargo(args) => build::cargo(&args),
     }
 }

@@ -31,4 +31,5 @@ mod serving;
 pub use authority::{AuthorityHash, AuthorityHashError};
 pub use error::Error;
 pub use join::{Identity, connect};
+pub use lifetime::Lifetime;
 pub use options::{Options, Trust};

@@ -12,14 +12,19 @@ const RENEW_SHARE_MAX: f64 = 0.9;
 
 /// A certificate's validity period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Lifetime {
-    pub(crate) begins: Timestamp,
-    pub(crate) ends: Timestamp,
+pub struct Lifetime {
+    /// Not before.
+    pub begins: Timestamp,
+    /// Not after.
+    pub ends: Timestamp,
 }
 
 impl Lifetime {
     /// The validity period of the first certificate in a PEM text.
-    pub(crate) fn of(pem: &str) -> Result<Self, Error> {
+    ///
+    /// # Errors
+    /// The text does not start with a certificate.
+    pub fn of(pem: &str) -> Result<Self, Error> {
         let bad = |why: String| Error::malformed("a certificate of this node", why);
         let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).map_err(|error| bad(error.to_string()))?;
         let (_, certificate) = X509Certificate::from_der(&block.contents).map_err(|error| bad(error.to_string()))?;
@@ -33,7 +38,8 @@ impl Lifetime {
     }
 
     /// The time of renewal. `draw` is a random number from 0 to 1.
-    pub(crate) fn renew_at(&self, draw: f64) -> Timestamp {
+    #[must_use]
+    pub fn renew_at(&self, draw: f64) -> Timestamp {
         let share = RENEW_SHARE_MIN + (RENEW_SHARE_MAX - RENEW_SHARE_MIN) * draw.clamp(0.0, 1.0);
         let whole = self.ends.duration_since(self.begins);
         let part = SignedDuration::try_from_secs_f64(whole.as_secs_f64() * share).unwrap_or(whole);

@@ -53,7 +53,7 @@ pub use mac::Mac;
 pub use network::{Endpoints, Network, OpenError, Options};
 pub use overlay::{OVERHEAD_V4, OVERHEAD_V6, OVERLAY, ensure_overlay, remove_overlay};
 pub use plugin::{LOOPBACK, PLUGIN, is_plugin, plugin_main};
-pub use route::{RouteRefused, RoutesApplied};
+pub use route::{RouteRefused, RoutesApplied, remove_routes};
 pub use service::CniService;
 pub use sysctl::accept_router_advertisements;
 pub use uplink::{Uplink, Uplinks};

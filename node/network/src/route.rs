@@ -11,7 +11,8 @@ use rtnetlink::packet_route::route::{
 };
 use skep_netmodel::{Hop, RouteSpec};
 
-use crate::link::route_to;
+use crate::link::{Links, route_to};
+use crate::netns::Netns;
 use crate::network::Network;
 use crate::overlay::OVERLAY;
 
@@ -39,6 +40,19 @@ pub struct RouteRefused {
     pub route: RouteSpec,
     #[source]
     source: io::Error,
+}
+
+/// Removes all of our routes to pods from the caller's network namespace, for a node that no longer
+/// runs.
+///
+/// # Errors
+/// Routes cannot be listed or removed.
+pub async fn remove_routes() -> io::Result<()> {
+    let links = Links::connect(&Netns::current()?).await?;
+    for route in links.routes().await?.into_iter().filter(|route| route.header.protocol == PROTOCOL) {
+        links.remove_route(route).await?;
+    }
+    Ok(())
 }
 
 impl Network {

@@ -231,6 +231,7 @@ fn agent_options(
         labels: options.labels.clone(),
         kept_logs_bytes: options.kept_logs_bytes,
         pods_max: options.pods_max,
+        version: concat!("v1.37.0+skep.", env!("CARGO_PKG_VERSION")).to_owned(),
         tls,
         kubelet_port: options.kubelet_port,
         cluster_dns: options.cluster_dns.clone(),

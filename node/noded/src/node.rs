@@ -144,7 +144,8 @@ impl Node {
     }
 
     fn open_datapath(&self) -> Result<Datapath> {
-        let cgroup = self.cgroups.unified().dir(&self.options.cgroup());
+        let cgroup = if self.options.serve_host { String::new() } else { self.options.cgroup() };
+        let cgroup = self.cgroups.unified().dir(&cgroup);
         let mut options = skep_bpf::Options::new(self.options.pin_dir(), cgroup);
         options.overlay = routing::overlay(&self.options);
         options.masquerade = self.options.masquerade;

@@ -56,6 +56,8 @@ pub struct Options {
     pub images: Vec<PathBuf>,
     /// The image of the pause container, which holds a pod's namespaces.
     pub sandbox_image: String,
+    /// Whether all processes of the machine reach Services, and not only pods and the daemon.
+    pub serve_host: bool,
     /// The port of the kubelet's API on the first of `node_ips`. 0 selects a free port.
     pub kubelet_port: u16,
     /// Labels for the Node object, in addition to the well-known ones.
@@ -129,6 +131,7 @@ impl Default for Options {
             cluster_domain: "cluster.local".to_owned(),
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
             stub_domains: Vec::new(),
+            serve_host: false,
             routing: RoutingMode::Native,
             xdp: Xdp::default(),
             masquerade: true,
@@ -149,9 +152,11 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Checks that the options fit together.
+    ///
     /// # Errors
     /// The first invalid option, by name.
-    pub(crate) fn validate(&self) -> Result<()> {
+    pub fn validate(&self) -> Result<()> {
         validate_name(&self.name)?;
         ensure!(self.state_dir.is_absolute(), "state_dir: {:?} is not an absolute path", self.state_dir);
         ensure!(!self.node_ips.is_empty(), "node_ips: at least one address is required");

@@ -1,0 +1,272 @@
+//! Settings in a file: a section for each daemon, whose keys are the daemon's flags (ADR 286).
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use clap::{Arg, ArgAction, Command, CommandFactory as _};
+use serde_json::{Map, Value};
+
+use crate::host::{self, Machine};
+
+/// The file of an installed machine.
+pub(crate) const PATH: &str = "/etc/skep/config.yaml";
+
+const SECTIONS: [&str; 3] = ["server", "node", "up"];
+
+const EXAMPLE: &str = "\
+Example: skep config check new.yaml
+
+The file has a section for each daemon. Its keys are the daemon's flags:
+
+  server:
+    tls-san: [cluster.example]
+  node:
+    max-pods: 200
+    node-labels: {rack: a}";
+
+/// The flag of the daemons. [`expand`] reads it before the other flags are parsed.
+#[derive(clap::Args)]
+pub(crate) struct Flag {
+    /// A YAML file with a section that is named like this command, and has flags as its keys. Flags
+    /// that are given here take precedence.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(clap::Subcommand)]
+enum Verb {
+    /// Check whether the daemons would accept these settings on this machine.
+    #[command(after_help = EXAMPLE)]
+    Check {
+        /// The file.
+        #[arg(default_value = PATH)]
+        file: PathBuf,
+    },
+}
+
+/// The content of a file.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Config(BTreeMap<String, Map<String, Value>>);
+
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    let Verb::Check { file } = &args.verb;
+    host::load_environment()?;
+    let config = Config::read(file)?;
+    let check = || {
+        if config.has("up") {
+            config.parse::<crate::up::Args>("up", &[])?;
+        }
+        Machine::new(&config, config.has("server"), config.has("node"))?.validate()
+    };
+    check().with_context(|| file.display().to_string())?;
+    println!("{} is valid", file.display());
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Adds the settings from the file of `--config` to a daemon's command line.
+pub(crate) fn expand(mut words: Vec<OsString>) -> Result<Vec<OsString>> {
+    let text: Vec<String> = words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
+    let Some(section) = text.get(1).filter(|verb| SECTIONS.contains(&verb.as_str())) else { return Ok(words) };
+    let after_flag = text.iter().position(|word| word == "--config").and_then(|at| text.get(at + 1));
+    let file = after_flag.map(String::as_str).or_else(|| text.iter().find_map(|word| word.strip_prefix("--config=")));
+    let Some(file) = file else { return Ok(words) };
+    let mut config = Config::read(Path::new(file))?;
+    let command = daemon(section);
+    let given = text.iter().filter_map(|word| flag(&command, word.strip_prefix("--")?.split('=').next()?));
+    let in_environment = |arg: &&Arg| arg.get_env().is_some_and(|name| std::env::var_os(name).is_some());
+    for arg in given.chain(command.get_arguments().filter(in_environment)) {
+        config.remove(section, arg);
+    }
+    words.splice(2..2, config.words(section).with_context(|| file.to_owned())?.into_iter().map(OsString::from));
+    Ok(words)
+}
+
+impl Config {
+    /// Checks the keys of all sections, but not yet their values.
+    pub(crate) fn read(path: &Path) -> Result<Self> {
+        let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+        Config::decode(&text).with_context(|| path.display().to_string())
+    }
+
+    fn decode(text: &str) -> Result<Self> {
+        // `off` is a value of flags, and no boolean.
+        let options = serde_saphyr::options! { strict_booleans: true };
+        let sections: Option<BTreeMap<String, Option<Map<String, Value>>>> =
+            serde_saphyr::from_str_with_options(text, options)?;
+        let sections = sections.into_iter().flatten().map(|(name, keys)| (name, keys.unwrap_or_default()));
+        let config = Config(sections.collect());
+        for section in config.0.keys() {
+            config.words(section)?;
+        }
+        Ok(config)
+    }
+
+    pub(crate) fn encode(&self) -> Result<String> {
+        let yaml = serde_saphyr::to_string(&self.0).context("encode the settings")?;
+        Ok(format!("# The keys are the flags of `skep server` and `skep node`. After a change: skep restart\n{yaml}"))
+    }
+
+    pub(crate) fn has(&self, section: &str) -> bool {
+        self.0.contains_key(section)
+    }
+
+    /// The values of a flag, under whichever of its names.
+    pub(crate) fn get(&self, section: &str, key: &str) -> Vec<String> {
+        let start = format!("--{key}=");
+        let words = self.words(section).unwrap_or_default();
+        words.iter().filter_map(|word| word.strip_prefix(&start)).map(str::to_owned).collect()
+    }
+
+    /// Replaces the values of a flag.
+    pub(crate) fn set(&mut self, section: &str, key: &str, values: &[String]) -> Result<()> {
+        let command = section_command(section)?;
+        let arg = setting(&command, key)?;
+        self.remove(section, arg);
+        let value = match values {
+            [one] => one.parse().map_or_else(|_| Value::from(one.as_str()), Value::Bool),
+            several => Value::from(several),
+        };
+        self.0.entry(section.to_owned()).or_default().insert(key.to_owned(), value);
+        Ok(())
+    }
+
+    /// A section, and `more` flags, as its daemon parses them.
+    pub(crate) fn parse<T: clap::Args>(&self, section: &'static str, more: &[String]) -> Result<T> {
+        // The environment is that of the caller, and not the daemon's.
+        let command = T::augment_args(Command::new(section)).no_binary_name(true).mut_args(|arg| arg.env(None));
+        let matches = command.try_get_matches_from(self.words(section)?.iter().chain(more));
+        matches.and_then(|matches| T::from_arg_matches(&matches)).map_err(|error| {
+            let text = error.to_string();
+            let problem = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
+            anyhow!("{section}: {}", problem.split_whitespace().collect::<Vec<_>>().join(" "))
+        })
+    }
+
+    fn remove(&mut self, section: &str, arg: &Arg) {
+        if let Some(keys) = self.0.get_mut(section) {
+            keys.retain(|key, _| !is_named(arg, key));
+        }
+    }
+
+    /// A section as flags.
+    fn words(&self, section: &str) -> Result<Vec<String>> {
+        let command = section_command(section)?;
+        let mut words = Vec::new();
+        for (key, value) in self.0.get(section).into_iter().flatten() {
+            words.extend(flags(setting(&command, key)?, value).with_context(|| format!("{section}.{key}"))?);
+        }
+        Ok(words)
+    }
+}
+
+fn daemon(section: &str) -> Command {
+    crate::Args::command().find_subcommand(section).expect("each section is a command").clone()
+}
+
+fn section_command(section: &str) -> Result<Command> {
+    ensure!(SECTIONS.contains(&section), "there is no section {section:?}: only {}", SECTIONS.join(", "));
+    Ok(daemon(section))
+}
+
+pub(crate) fn flag<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
+    command.get_arguments().find(|arg| is_named(arg, name))
+}
+
+fn is_named(arg: &Arg, name: &str) -> bool {
+    arg.get_long() == Some(name) || arg.get_all_aliases().is_some_and(|aliases| aliases.contains(&name))
+}
+
+fn setting<'a>(command: &'a Command, key: &str) -> Result<&'a Arg> {
+    let section = command.get_name();
+    let found = flag(command, key).filter(|_| key != "config");
+    found
+        .with_context(|| format!("{section}.{key} is no setting: `skep {section} --help` lists them, with -- in front"))
+}
+
+/// The flags for one key. A list repeats the flag, and a map does so with `KEY=VALUE`.
+fn flags(arg: &Arg, value: &Value) -> Result<Vec<String>> {
+    let flag = format!("--{}", arg.get_long().unwrap_or_default());
+    if !arg.get_action().takes_values() {
+        return Ok(Vec::from_iter(value.as_bool().context("must be true or false")?.then_some(flag)));
+    }
+    let mut values: Vec<String> = match value {
+        Value::Array(items) => items.iter().map(scalar).collect::<Result<_>>()?,
+        Value::Object(pairs) => {
+            pairs.iter().map(|(key, value)| Ok(format!("{key}={}", scalar(value)?))).collect::<Result<_>>()?
+        }
+        one => vec![scalar(one)?],
+    };
+    if values.len() > 1 && !matches!(arg.get_action(), ArgAction::Append) {
+        let splits_itself = arg.get_value_names().into_iter().flatten().any(|name| name.ends_with(",…"));
+        ensure!(splits_itself, "must be one value, not {}", values.len());
+        values = vec![values.join(",")];
+    }
+    Ok(values.iter().map(|value| format!("{flag}={value}")).collect())
+}
+
+fn scalar(value: &Value) -> Result<String> {
+    match value {
+        Value::String(text) => Ok(text.clone()),
+        Value::Bool(_) | Value::Number(_) => Ok(value.to_string()),
+        Value::Null => bail!("has no value: give one, or remove the key"),
+        Value::Array(_) | Value::Object(_) => bail!("must be a value, a list of values, or a map of values"),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_become_flags() {
+        let text = "node:\n  xdp: off\n  keep: true\n  memory-qos: false\n  serve-dns: false\n  max-pods: 9\n  \
+                    images: [a, b]\n  node-labels: {rack: 1}\nserver:\n  without: [dns, dashboard]\nup:\n";
+        let config = Config::decode(text).unwrap();
+        let node = "--xdp=off --keep --serve-dns=false --max-pods=9 --image=a --image=b --node-labels=rack=1";
+        assert_eq!(config.words("node").unwrap().join(" "), node);
+        assert_eq!(config.words("server").unwrap(), ["--without=dns,dashboard"]);
+        assert_eq!(Config::decode(&config.encode().unwrap()).unwrap(), config);
+        assert_eq!(Config::decode("# nothing\n").unwrap(), Config::default());
+    }
+
+    #[test]
+    fn errors_name_the_key() {
+        for (text, expected) in [
+            ("nodes: {}", "there is no section \"nodes\""),
+            ("node: {max_pods: 1}", "node.max_pods is no setting"),
+            ("node: {config: a}", "node.config is no setting"),
+            ("node: {keep: yes}", "node.keep: must be true or false"),
+            ("node: {max-pods: [1, 2]}", "node.max-pods: must be one value"),
+            ("node: {name: }", "node.name: has no value"),
+            ("node: {link: [[a]]}", "node.link: must be a value"),
+            ("node: {server: a, max-pods: many}", "node: invalid value 'many' for '--max-pods <COUNT>'"),
+            ("node: {}", "node: the following required arguments were not provided: --server"),
+        ] {
+            let parsed = Config::decode(text).and_then(|config| config.parse::<crate::node::Args>("node", &[]));
+            let error = crate::describe(&parsed.err().unwrap());
+            assert!(error.starts_with(expected), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn flags_take_precedence_under_any_of_their_names() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "node: {server: [a, b], max-pods: 9, name: n}\nserver: {name: s}").unwrap();
+        let path = file.path().display();
+        for config in [format!("--config {path}"), format!("--config={path}")] {
+            let given = format!("{config} --join c --max-pods=5");
+            let words = expand(format!("skep node {given}").split(' ').map(OsString::from).collect()).unwrap();
+            assert_eq!(words.join(" ".as_ref()), *format!("skep node --name=n {given}"));
+        }
+    }
+}

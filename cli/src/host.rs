@@ -1,0 +1,146 @@
+//! Skep as it is installed on this machine (ADR 285).
+//!
+//! The daemons run a copy of this program, which only `skep install` and `skep upgrade` change.
+//! Each command first makes a [`plan::Plan`] without changing anything, shows it, and then carries
+//! it out.
+
+mod daemon;
+mod drain;
+pub(crate) mod install;
+mod machine;
+mod plan;
+pub(crate) mod restart;
+pub(crate) mod status;
+pub(crate) mod uninstall;
+pub(crate) mod upgrade;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use nix::fcntl::{Flock, FlockArg};
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::machine::Machine;
+use crate::config::{self, Config};
+
+const DIR: &str = "/opt/skep";
+/// What the daemons run.
+const PROGRAM: &str = "/opt/skep/skep";
+/// What they ran before the last upgrade.
+const PREVIOUS: &str = "/opt/skep/skep.previous";
+const RECORD: &str = "/opt/skep/installed.json";
+/// Variables for the daemons, a line `NAME=VALUE` for each.
+const ENVIRONMENT: &str = "/etc/skep/environment";
+/// This program, also if its file has been replaced.
+const OWN_PROGRAM: &str = "/proc/self/exe";
+
+/// What `skep install` has done.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    has_server: bool,
+    has_node: bool,
+    /// The kernel's settings that a node changes, with their earlier values.
+    sysctls: BTreeMap<PathBuf, String>,
+}
+
+impl Record {
+    fn find() -> Result<Option<Self>> {
+        ensure!(nix::unistd::geteuid().is_root(), "this needs root: run it with sudo");
+        load_environment()?;
+        let text = if_found(fs::read(RECORD)).with_context(|| format!("read {RECORD}"))?;
+        text.map(|text| serde_json::from_slice(&text).with_context(|| format!("parse {RECORD}"))).transpose()
+    }
+
+    fn read() -> Result<Self> {
+        Record::find()?.context("Skep is not installed on this machine: see `skep install --help`")
+    }
+
+    /// The daemons, with the settings that they would start with now.
+    fn machine(&self) -> Result<Machine> {
+        let config = Config::read(Path::new(config::PATH))?;
+        Machine::new(&config, self.has_server, self.has_node).context(config::PATH)
+    }
+}
+
+/// Takes on the daemons' variables, because some settings need them, such as a bucket for backups.
+/// The process must not have other threads yet.
+pub(crate) fn load_environment() -> Result<()> {
+    if !nix::unistd::geteuid().is_root() {
+        return Ok(());
+    }
+    let text = if_found(fs::read_to_string(ENVIRONMENT)).with_context(|| format!("read {ENVIRONMENT}"))?;
+    let lines = text.iter().flat_map(|text| text.lines()).map(str::trim);
+    for line in lines.filter(|line| !line.starts_with(['#', ';', '=']) && !line.contains('\0')) {
+        if let Some((name, value)) = line.split_once('=') {
+            // SAFETY: commands call this before they start a thread.
+            unsafe { std::env::set_var(name.trim(), value.trim().trim_matches(['"', '\''])) };
+        }
+    }
+    Ok(())
+}
+
+/// Keeps other commands from changing the installation, until the value is dropped.
+fn lock() -> Result<Flock<File>> {
+    fs::create_dir_all(DIR).with_context(|| format!("create {DIR}"))?;
+    let dir = File::open(DIR).with_context(|| format!("open {DIR}"))?;
+    Flock::lock(dir, FlockArg::LockExclusiveNonblock).ok().context("another command is changing this installation")
+}
+
+/// Writes a file, so that it has either its old or its whole new content.
+fn write(path: impl AsRef<Path>, mut content: impl Read, mode: u32) -> Result<()> {
+    let path = path.as_ref();
+    let mut write = || {
+        let fresh = path.with_added_extension("new");
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let mut file = OpenOptions::new().create(true).write(true).truncate(true).mode(mode).open(&fresh)?;
+        file.set_permissions(fs::Permissions::from_mode(mode))?;
+        io::copy(&mut content, &mut file)?;
+        file.sync_all()?;
+        fs::rename(fresh, path)
+    };
+    write().with_context(|| format!("write {}", path.display()))
+}
+
+fn open(path: impl AsRef<Path>) -> Result<File> {
+    File::open(&path).with_context(|| format!("open {}", path.as_ref().display()))
+}
+
+/// Removes a file, or a directory with all in it. A missing one is not an error.
+fn remove(path: impl AsRef<Path>) -> Result<()> {
+    let path = path.as_ref();
+    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    if_found(removed).map(drop).with_context(|| format!("remove {}", path.display()))
+}
+
+fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Whether the daemons' program has the same bytes as this file.
+fn is_installed_program(path: impl AsRef<Path>) -> Result<bool> {
+    let (mut installed, mut other) = (open(PROGRAM)?, open(path)?);
+    let mut left = installed.metadata()?.len();
+    let mut is_same = left == other.metadata()?.len();
+    let (mut ours, mut theirs) = (vec![0; 1 << 20], vec![0; 1 << 20]);
+    while is_same && left > 0 {
+        let len = left.min(1 << 20) as usize;
+        installed.read_exact(&mut ours[..len])?;
+        other.read_exact(&mut theirs[..len])?;
+        is_same = ours[..len] == theirs[..len];
+        left -= len as u64;
+    }
+    Ok(is_same)
+}
+
+/// Skep's version in that of Kubernetes, such as `v1.37.0+skep.0.1.0`.
+fn skep_version(kubernetes: &str) -> Option<semver::Version> {
+    kubernetes.split_once("+skep.")?.1.parse().ok()
+}

@@ -1,0 +1,227 @@
+//! Starts and stops the daemons: as units of systemd, or without it as processes in the background.
+
+use std::fmt;
+use std::fs::{self, OpenOptions};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::{PROGRAM, remove, write};
+
+/// For daemons without systemd.
+pub(super) const LOG_DIR: &str = "/var/log/skep";
+pub(super) const RUN_DIR: &str = "/run/skep";
+
+/// As long as systemd waits.
+const STOP_TIMEOUT: Duration = Duration::from_secs(90);
+const STOP_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Daemon {
+    Server,
+    Node,
+}
+
+/// A process. Its start time tells it from a later one with the same id.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Process {
+    pub(super) pid: i32,
+    start_ticks: u64,
+}
+
+pub(super) fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
+impl fmt::Display for Daemon {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if *self == Daemon::Server { "skep-server" } else { "skep-node" })
+    }
+}
+
+impl Daemon {
+    /// Makes systemd start it at each boot. Writes its unit, unless the package has brought it.
+    pub(super) fn enable(self) -> Result<()> {
+        let packaged = fs::read_to_string(format!("/lib/systemd/system/{self}.service"));
+        if packaged.is_ok_and(|text| text == self.unit()) {
+            remove(self.unit_path())?;
+        } else {
+            write(self.unit_path(), self.unit().as_bytes(), 0o644)?;
+        }
+        systemctl(&["daemon-reload"])?;
+        systemctl(&["reenable", &self.to_string()]).map(drop)
+    }
+
+    /// Stops it, and removes its unit with the operator's changes.
+    pub(super) fn disable(self) -> Result<()> {
+        self.stop()?;
+        remove(format!("/etc/systemd/system/multi-user.target.wants/{self}.service"))?;
+        remove(self.unit_path().with_added_extension("d"))?;
+        remove(self.unit_path())?;
+        if has_systemd() { systemctl(&["daemon-reload"]).map(drop) } else { Ok(()) }
+    }
+
+    /// Stops it if it runs, and starts it. Returns nothing if it has ended at once.
+    pub(super) fn restart(self) -> Result<Option<Process>> {
+        if has_systemd() {
+            systemctl(&["restart", &self.to_string()])?;
+            return self.process();
+        }
+        self.stop()?;
+        fs::create_dir_all(LOG_DIR).with_context(|| format!("create {LOG_DIR}"))?;
+        let log = OpenOptions::new().create(true).append(true).mode(0o600).open(self.log_path());
+        let log = log.with_context(|| format!("open {}", self.log_path()))?;
+        let mut command = Command::new(PROGRAM);
+        command.args(self.arguments()).current_dir("/").env_remove("SKEP_TOKEN");
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        // SAFETY: setsid is async-signal-safe, and the closure owns nothing.
+        unsafe { command.pre_exec(|| Ok(nix::unistd::setsid().map(drop)?)) };
+        let child = command.spawn().with_context(|| format!("start {PROGRAM}"))?;
+        let process = Process::of(child.id().try_into()?);
+        if let Some(Process { pid, start_ticks }) = process {
+            write(self.pid_path(), format!("{pid}\n{start_ticks}\n").as_bytes(), 0o644)?;
+        }
+        Ok(process)
+    }
+
+    pub(super) fn process(self) -> Result<Option<Process>> {
+        if has_systemd() {
+            let pid = systemctl(&["show", "--property=MainPID", "--value", &self.to_string()])?;
+            return Ok(pid.trim().parse().ok().and_then(Process::of));
+        }
+        let recorded = || {
+            let text = fs::read_to_string(self.pid_path()).ok()?;
+            let (pid, start_ticks) = text.trim().split_once('\n')?;
+            Some(Process { pid: pid.parse().ok()?, start_ticks: start_ticks.parse().ok()? })
+        };
+        Ok(recorded().filter(|process| process.is_running()))
+    }
+
+    /// The command that shows its log. The node leaves its unit's cgroup, so the journal knows its
+    /// lines only by their identifier.
+    pub(super) fn log_command(self) -> String {
+        if has_systemd() { format!("journalctl -t {self}") } else { format!("tail {}", self.log_path()) }
+    }
+
+    /// The last line of its log.
+    pub(super) fn last_words(self) -> String {
+        let text = if has_systemd() {
+            let _ = output(Command::new("journalctl").arg("--sync"));
+            output(Command::new("journalctl").args(["--lines=1", "--output=cat", "-t", &self.to_string()]))
+        } else {
+            output(Command::new("tail").args(["-n", "1", &self.log_path()]))
+        };
+        text.unwrap_or_default().trim().to_owned()
+    }
+
+    fn stop(self) -> Result<()> {
+        if has_systemd() {
+            // Also without a process, because systemd may be about to start the next one.
+            let state = systemctl(&["show", "--property=ActiveState", "--value", &self.to_string()])?;
+            return if state.trim() == "inactive" { Ok(()) } else { systemctl(&["stop", &self.to_string()]).map(drop) };
+        }
+        let Some(process) = self.process()? else { return Ok(()) };
+        for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+            if process.is_running() {
+                // An error means that it has just ended.
+                let _ = kill(Pid::from_raw(process.pid), signal);
+            }
+            let began = Instant::now();
+            while process.is_running() && began.elapsed() < STOP_TIMEOUT {
+                std::thread::sleep(STOP_INTERVAL);
+            }
+        }
+        ensure!(!process.is_running(), "{self} (pid {}) does not end", process.pid);
+        remove(self.pid_path())
+    }
+
+    fn unit(self) -> &'static str {
+        match self {
+            Daemon::Server => include_str!("../../../deploy/systemd/skep-server.service"),
+            Daemon::Node => include_str!("../../../deploy/systemd/skep-node.service"),
+        }
+    }
+
+    /// Those in its unit, so that it runs the same way without systemd.
+    fn arguments(self) -> impl Iterator<Item = &'static str> {
+        let line = self.unit().lines().find_map(|line| line.strip_prefix("ExecStart=")?.strip_prefix(PROGRAM));
+        line.expect("each unit starts the program").split_whitespace()
+    }
+
+    fn unit_path(self) -> PathBuf {
+        format!("/etc/systemd/system/{self}.service").into()
+    }
+
+    fn log_path(self) -> String {
+        format!("{LOG_DIR}/{self}.log")
+    }
+
+    fn pid_path(self) -> String {
+        format!("{RUN_DIR}/{self}.pid")
+    }
+}
+
+impl Process {
+    /// Nothing if it has ended. The fields are those of `proc_pid_stat(5)`, from the third on.
+    fn of(pid: i32) -> Option<Self> {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
+        let (state, threads, start_ticks) = (*fields.first()?, *fields.get(17)?, fields.get(19)?.parse().ok()?);
+        // Its last thread may still hold files and ports.
+        (state != "Z" || threads != "1").then_some(Process { pid, start_ticks })
+    }
+
+    pub(super) fn is_running(self) -> bool {
+        Process::of(self.pid) == Some(self)
+    }
+
+    /// Whether it was started from the file that is installed now.
+    pub(super) fn runs_installed_program(self) -> bool {
+        let file = |path: &str| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+        file(&format!("/proc/{}/exe", self.pid)) == file(PROGRAM)
+    }
+}
+
+fn systemctl(words: &[&str]) -> Result<String> {
+    output(Command::new("systemctl").args(words))
+}
+
+/// What a program prints. If it fails, the error has its own words.
+pub(super) fn output(command: &mut Command) -> Result<String> {
+    let program = command.get_program().display().to_string();
+    let output = command.stdin(Stdio::null()).output().with_context(|| format!("start {program}"))?;
+    ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[test]
+    fn units_start_the_daemons_with_the_installed_settings() {
+        for daemon in [Daemon::Server, Daemon::Node] {
+            let mut words: Vec<&str> = ["skep"].into_iter().chain(daemon.arguments()).collect();
+            assert!(words.contains(&crate::config::PATH) && daemon.unit().contains(crate::host::ENVIRONMENT));
+            assert_eq!(words.contains(&"--keep"), daemon == Daemon::Node);
+            words.push("--join=https://192.0.2.1:6443");
+            assert!(crate::Args::try_parse_from(words).is_ok(), "{daemon}");
+        }
+    }
+
+    #[test]
+    fn a_process_is_not_taken_for_another_with_its_id() {
+        let own = Process::of(std::process::id().try_into().unwrap()).unwrap();
+        assert!(own.is_running());
+        assert!(!Process { start_ticks: own.start_ticks + 1, ..own }.is_running());
+    }
+}

@@ -1,0 +1,360 @@
+//! `skep install`: makes this machine a server or a node.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use skep_identity::{AuthorityHash, Identity, Trust};
+use skep_server::{Token, TokenUse};
+
+use super::daemon::{Daemon, has_systemd};
+use super::machine::{NODE_HEALTH, Node, Patience, Server};
+use super::plan::{Consent, Plan};
+use super::{DIR, Machine, OWN_PROGRAM, PROGRAM, RECORD, Record, is_installed_program, lock, open, write};
+use crate::config::{self, Config};
+
+/// What a node changes, below `/proc/sys/net`.
+const SYSCTLS: [&str; 4] =
+    ["ipv4/ip_forward", "ipv4/conf/all/rp_filter", "ipv4/conf/default/rp_filter", "ipv6/conf/all/forwarding"];
+
+/// The settings that must be the same on all machines of a cluster.
+const SHARED: [(&str, &str); 8] = [
+    ("server", "service-cidr"),
+    ("server", "cluster-cidr"),
+    ("server", "node-cidr-mask-size-ipv4"),
+    ("server", "node-cidr-mask-size-ipv6"),
+    ("node", "service-cidr"),
+    ("node", "routing"),
+    ("node", "cluster-domain"),
+    ("node", "cluster-dns"),
+];
+
+/// The lifetime of the token with which a server's own node joins.
+const OWN_TOKEN_TTL: Duration = Duration::from_mins(5);
+
+const EXAMPLES: &str = "\
+Examples:
+  skep install server                              the first machine: control plane and node
+  skep install server --set node.routing=vxlan --images all.tar --dry-run
+  skep token create --print-install-command        there: prints the command for each node
+  skep token create --server --print-install-command    and that for each further server";
+
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    role: Role,
+    /// The settings to start from [default: /etc/skep/config.yaml, if it exists].
+    #[arg(long, global = true, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// A flag of `skep server` or `skep node`, e.g. node.max-pods=200. May be repeated.
+    #[arg(long = "set", global = true, value_name = "SECTION.KEY=VALUE", value_parser = assignment)]
+    assignments: Vec<(String, String, String)>,
+    /// An archive of images for a node without a registry, in OCI's or Docker's format. It is
+    /// copied, and its images are never removed from the node. May be repeated.
+    #[arg(long, global = true, value_name = "FILE")]
+    images: Vec<PathBuf>,
+    /// The token to join with. It is not stored.
+    #[arg(long, global = true, env = "SKEP_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    /// The hash of the cluster authority's public key, sha256:HEX.
+    #[arg(long, global = true, value_name = "HASH")]
+    ca_cert_hash: Option<AuthorityHash>,
+    #[command(flatten)]
+    patience: Patience,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+#[derive(clap::Subcommand)]
+enum Role {
+    /// Install a control plane, and a node beside it.
+    #[command(after_help = "Example: skep install server --set server.tls-san=cluster.example")]
+    Server {
+        /// Join the cluster of these servers, https://HOST:PORT [default: found a new cluster].
+        #[arg(long, value_name = "URL,…", value_delimiter = ',')]
+        join: Vec<String>,
+        /// Run no pods on this machine.
+        #[arg(long)]
+        no_node: bool,
+    },
+    /// Install a node.
+    #[command(
+        after_help = "Example: skep install node --server https://192.0.2.10:6443 --token … --ca-cert-hash sha256:…"
+    )]
+    Node {
+        /// The API servers, https://HOST:PORT. One is enough.
+        #[arg(long = "server", value_name = "URL,…", value_delimiter = ',')]
+        servers: Vec<String>,
+    },
+}
+
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    let earlier = Record::find()?;
+    let record = args.record(earlier.as_ref())?;
+    let held = Path::new(config::PATH).exists().then_some(Path::new(config::PATH));
+    let source = args.config.as_deref().or(held);
+    let given = source.map(Config::read).transpose()?.unwrap_or_default();
+    let mut config = args.complete(given.clone(), &record)?;
+    let mut machine = Machine::new(&config, record.has_server, record.has_node)?;
+    machine.validate()?;
+    check_host(&machine)?;
+    let images = args.add_images(&mut config, &mut machine)?;
+    // The operator's comments stay if nothing is added.
+    let text = match source.filter(|_| config == given) {
+        Some(source) => fs::read_to_string(source)?,
+        None => config.encode()?,
+    };
+
+    let mut plan = Plan::default();
+    plan.add(format!("write the settings to {}", config::PATH), || {
+        write(config::PATH, text.as_bytes(), 0o600)?;
+        write(RECORD, serde_json::to_vec_pretty(&record)?.as_slice(), 0o644)
+    });
+    if Path::new(PROGRAM).exists() {
+        ensure!(is_installed_program(OWN_PROGRAM)?, "another version is installed: use `skep upgrade`");
+    } else {
+        plan.add(format!("copy this program to {PROGRAM}"), || write(PROGRAM, open(OWN_PROGRAM)?, 0o755));
+    }
+    for (from, to) in &images {
+        plan.add(format!("copy {} to {}", from.display(), to.display()), move || write(to, open(from)?, 0o600));
+    }
+    if let Some(server) = &machine.server {
+        args.plan_server(&mut plan, &config, server)?;
+        args.plan_start(&mut plan, &machine, Daemon::Server, &server.options.state_dir);
+    }
+    if let Some(node) = &machine.node {
+        args.plan_node(&mut plan, node, machine.server.as_ref())?;
+        args.plan_start(&mut plan, &machine, Daemon::Node, &node.options.state_dir);
+    }
+    println!("The settings are valid, and this machine has all that they need.");
+    if plan.propose(&args.consent)? {
+        let _lock = lock()?;
+        plan.apply().context("the installation is incomplete; repeat the command, or run `skep uninstall`")?;
+        print_next_steps(&machine);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The flags with which another machine gets the settings that it shares with this one.
+pub(crate) fn shared_settings(is_for_server: bool) -> Result<String> {
+    if !Path::new(RECORD).exists() {
+        return Ok(String::new());
+    }
+    shared_flags(Config::read(Path::new(config::PATH))?, is_for_server)
+}
+
+fn shared_flags(mut config: Config, is_for_server: bool) -> Result<String> {
+    share_service_cidr(&mut config)?;
+    let wanted = SHARED.iter().filter(|(section, _)| is_for_server || *section == "node");
+    let values = wanted.map(|(section, key)| (section, key, config.get(section, key).join(",")));
+    let set = values.filter(|(_, _, value)| !value.is_empty());
+    Ok(set.map(|(section, key, value)| format!(" --set {section}.{key}={value}")).collect())
+}
+
+fn share_service_cidr(config: &mut Config) -> Result<()> {
+    set_default(config, "service-cidr", &config.get("server", "service-cidr"))
+}
+
+/// Sets a key of the node, unless it has a value.
+fn set_default(config: &mut Config, key: &str, values: &[String]) -> Result<()> {
+    if values.is_empty() || !config.get("node", key).is_empty() { Ok(()) } else { config.set("node", key, values) }
+}
+
+impl Args {
+    fn record(&self, earlier: Option<&Record>) -> Result<Record> {
+        let (has_server, has_node) = match self.role {
+            Role::Server { no_node, .. } => (true, !no_node),
+            Role::Node { .. } => (false, true),
+        };
+        if let Some(earlier) = earlier {
+            let is_same = (earlier.has_server, earlier.has_node) == (has_server, has_node);
+            ensure!(is_same, "this machine is installed in another role: run `skep uninstall` first");
+            return Ok(Record { sysctls: earlier.sysctls.clone(), ..*earlier });
+        }
+        let paths = SYSCTLS.iter().filter(|_| has_node).map(|name| Path::new("/proc/sys/net").join(name));
+        let sysctls = paths.filter_map(|path| Some((path.clone(), fs::read_to_string(path).ok()?))).collect();
+        Ok(Record { has_server, has_node, sysctls })
+    }
+
+    /// Adds the flags to the settings, and what must not change later or follows from the server's.
+    fn complete(&self, mut config: Config, record: &Record) -> Result<Config> {
+        let mut assigned = BTreeMap::<_, Vec<String>>::new();
+        for (section, key, value) in &self.assignments {
+            assigned.entry((section, key)).or_default().push(value.clone());
+        }
+        for ((section, key), values) in assigned {
+            config.set(section, key, &values)?;
+        }
+        if !record.has_node {
+            return Ok(config);
+        }
+        let host = crate::node::host_name()?;
+        set_default(&mut config, "name", &[host.split('.').next().unwrap_or_default().to_owned()])?;
+        set_default(&mut config, "serve-host", &[true.to_string()])?;
+        match &self.role {
+            Role::Node { servers } if servers.is_empty() => {}
+            Role::Node { servers } => config.set("node", "server", servers)?,
+            Role::Server { .. } => {
+                let server: crate::server::Args = config.parse("server", &[])?;
+                // This one stays right if the machine gets another address.
+                let is_local = server.listen.ip().is_loopback() && server.listen.port() != 0;
+                let address = if is_local { server.listen } else { server.options(None).context("server")?.advertise };
+                set_default(&mut config, "server", &[format!("https://{address}")])?;
+                share_service_cidr(&mut config)?;
+            }
+        }
+        Ok(config)
+    }
+
+    /// Adds the copies of the archives to the node's settings, and returns each archive and copy.
+    fn add_images(&self, config: &mut Config, machine: &mut Machine) -> Result<Vec<(PathBuf, PathBuf)>> {
+        let mut copies: Vec<(PathBuf, PathBuf)> = Vec::new();
+        for from in &self.images {
+            let node = machine.node.as_mut().context("--images: a machine without a node runs no pods")?;
+            let name = from.file_name().filter(|_| from.is_file());
+            let to =
+                Path::new(DIR).join("images").join(name.with_context(|| format!("--images: {from:?} is no file"))?);
+            ensure!(copies.iter().all(|(_, other)| *other != to), "--images: two files are named like {from:?}");
+            if !node.options.images.contains(&to) {
+                node.options.images.push(to.clone());
+                let all: Vec<String> = node.options.images.iter().map(|path| path.display().to_string()).collect();
+                config.set("node", "image", &all)?;
+            }
+            copies.push((from.clone(), to));
+        }
+        Ok(copies)
+    }
+
+    fn plan_server<'a>(&self, plan: &mut Plan<'a>, config: &Config, server: &'a Server) -> Result<()> {
+        let Role::Server { join, .. } = &self.role else { return Ok(()) };
+        if join.is_empty() {
+            ensure!(self.ca_cert_hash.is_none(), "--ca-cert-hash is for joining: add --join with a server's URL");
+        } else if !skep_server::has_joined(&server.options.state_dir)? {
+            let (token, hash) = self.token.as_ref().zip(self.ca_cert_hash).context(NO_TOKEN)?;
+            let join = join.join(",");
+            let flags = [format!("--join={join}"), format!("--token={token}"), format!("--ca-cert-hash={hash}")];
+            let args: crate::server::Args = config.parse("server", &flags)?;
+            plan.add_async(format!("join the servers at {join}"), async move {
+                crate::server::join(&args, &server.options).await
+            });
+        }
+        Ok(())
+    }
+
+    fn plan_node<'a>(&self, plan: &mut Plan<'a>, node: &'a Node, server: Option<&'a Server>) -> Result<()> {
+        let mut options = node.identity.clone();
+        let what = format!("join {} as the node {}", options.servers.join(","), options.node);
+        if let Some(server) = server {
+            plan.add_async(what, join_own_server(options, server));
+            return Ok(());
+        }
+        options.token = self.token.clone().or(options.token);
+        options.trust = self.ca_cert_hash.map(|hash| Trust::Pinned(vec![hash])).or(options.trust);
+        ensure!(
+            options.dir.join("client.pem").exists() || (options.token.is_some() && options.trust.is_some()),
+            NO_TOKEN
+        );
+        plan.add_async(what, async { Ok(Identity::join(options).await.map(drop)?) });
+        Ok(())
+    }
+
+    fn plan_start<'a>(&self, plan: &mut Plan<'a>, machine: &'a Machine, daemon: Daemon, state_dir: &Path) {
+        if has_systemd() {
+            plan.add(format!("enable the unit {daemon}.service"), move || daemon.enable());
+        }
+        let network = if daemon == Daemon::Node { "; it turns on IP forwarding and adds routes to pods" } else { "" };
+        let what = format!("start {daemon} with its data in {}{network}", state_dir.display());
+        plan.add_async(what, machine.restart(daemon, self.patience.timeout));
+    }
+}
+
+const NO_TOKEN: &str = "joining needs --token and --ca-cert-hash: see `skep token create --print-install-command`";
+
+async fn join_own_server(mut options: skep_identity::Options, server: &Server) -> Result<()> {
+    let (client, token) = (server.client().await?, Token::generate());
+    skep_server::create_token(&client, &token, TokenUse::Node, Some(OWN_TOKEN_TTL), "for a server's own node").await?;
+    options.token = Some(token.to_string());
+    options.trust = Some(Trust::File(server.options.state_dir.join("pki/ca.crt")));
+    Identity::join(options).await?;
+    skep_server::delete_token(&client, token.id()).await.map(drop)
+}
+
+/// Reports all that is missing at once.
+fn check_host(machine: &Machine) -> Result<()> {
+    let mut problems = Vec::new();
+    let mut addresses = Vec::new();
+    if let (Some(server), None) = (&machine.server, Daemon::Server.process()?) {
+        addresses.extend([server.listen, server.options.advertise].into_iter().chain(server.options.peer));
+    }
+    if let Some(Node { options, .. }) = &machine.node {
+        problems.extend(skep_noded::check_host(options.outside_runtime.is_none()).err().map(|e| crate::describe(&e)));
+        if Daemon::Node.process()?.is_none() {
+            addresses.extend([NODE_HEALTH, SocketAddr::from((Ipv4Addr::UNSPECIFIED, options.kubelet_port))]);
+        }
+    }
+    for address in addresses {
+        if let Err(error) = TcpListener::bind(address) {
+            problems.push(format!("cannot listen on {address}: {error}; `ss -ltnp` shows who does"));
+        }
+    }
+    ensure!(problems.is_empty(), "this machine is not ready:\n  {}", problems.join("\n  "));
+    Ok(())
+}
+
+fn print_next_steps(machine: &Machine) {
+    println!("\nSkep is installed. `skep status` says how it is.");
+    if let Some(server) = &machine.server {
+        println!("For kubectl:   export KUBECONFIG={}", server.kubeconfig.display());
+        println!("To add nodes:  skep token create --print-install-command");
+    }
+    if !has_systemd() {
+        println!("There is no systemd, so nothing starts the daemons after a crash or a boot: `skep restart` does.");
+    }
+}
+
+fn assignment(text: &str) -> Result<(String, String, String), String> {
+    let parts = text.split_once('=').and_then(|(name, value)| Some((name.split_once('.')?, value)));
+    let ((section, key), value) = parts.ok_or_else(|| format!("{text:?} is not like node.max-pods=200"))?;
+    Ok((section.to_owned(), key.to_owned(), value.to_owned()))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    fn settings(line: &str) -> Config {
+        let crate::Verb::Install(args) = crate::Args::parse_from(line.split(' ')).verb else { panic!("{line}") };
+        args.complete(Config::default(), &args.record(None).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn all_machines_get_the_settings_that_they_must_share() {
+        let first = settings(
+            "skep install server --set server.service-cidr=10.1.0.0/16 \
+             --set server.cluster-cidr=10.2.0.0/16 --set node.routing=vxlan --set node.max-pods=9",
+        );
+        assert_eq!(first.get("node", "server"), ["https://127.0.0.1:6443"]);
+        assert_eq!(first.get("node", "service-cidr"), ["10.1.0.0/16"]);
+        let for_nodes = " --set node.service-cidr=10.1.0.0/16 --set node.routing=vxlan";
+        assert_eq!(shared_flags(first.clone(), false).unwrap(), for_nodes);
+        let for_servers = " --set server.service-cidr=10.1.0.0/16 --set server.cluster-cidr=10.2.0.0/16";
+        assert_eq!(shared_flags(first, true).unwrap(), format!("{for_servers}{for_nodes}"));
+        for (section, key) in SHARED {
+            Config::default().set(section, key, &[]).unwrap();
+        }
+    }
+
+    #[test]
+    fn the_token_is_not_stored() {
+        let text = settings("skep install node --server https://a:1 --token abcdef.secret").encode().unwrap();
+        assert!(text.contains("https://a:1") && !text.contains("secret"), "{text}");
+    }
+}

@@ -1,0 +1,224 @@
+//! The daemons of this machine with their settings, and whether they work.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use jiff::Timestamp;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1 as core;
+use kube::config::Kubeconfig;
+use kube::{Api, Client};
+use serde_json::json;
+use skep_server::{ServerEntry, StoreOptions};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use super::daemon::Daemon;
+use super::plan::Plan;
+use crate::config::Config;
+
+/// Where a node says whether the kernel's tables match the API.
+pub(super) const NODE_HEALTH: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 10249);
+
+const READY_INTERVAL: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a daemon may take to become ready.
+#[derive(clap::Args)]
+pub(super) struct Patience {
+    /// How long to wait for each daemon, and for pods to leave.
+    #[arg(long, global = true, default_value = "5m", value_parser = crate::settings::duration, value_name = "TIME")]
+    pub(super) timeout: Duration,
+}
+
+pub(crate) struct Machine {
+    pub(super) server: Option<Server>,
+    pub(super) node: Option<Node>,
+}
+
+pub(super) struct Server {
+    pub(super) options: skep_server::Options,
+    pub(super) listen: SocketAddr,
+    pub(super) kubeconfig: PathBuf,
+}
+
+pub(super) struct Node {
+    pub(super) options: skep_noded::Options,
+    pub(super) identity: skep_identity::Options,
+}
+
+impl Machine {
+    pub(crate) fn new(config: &Config, has_server: bool, has_node: bool) -> Result<Self> {
+        let server = || -> Result<_> {
+            let args: crate::server::Args = config.parse("server", &[])?;
+            Ok(Server {
+                options: args.options(None).context("server")?,
+                listen: args.listen,
+                kubeconfig: args.kubeconfig(),
+            })
+        };
+        let node = || -> Result<_> {
+            let args: crate::node::Args = config.parse("node", &[])?;
+            let options = args.options().context("node")?;
+            Ok(Node { identity: args.identity(&options), options })
+        };
+        Ok(Machine { server: has_server.then(server).transpose()?, node: has_node.then(node).transpose()? })
+    }
+
+    /// Checks what the flags alone do not.
+    pub(crate) fn validate(&self) -> Result<()> {
+        if let Some(node) = &self.node {
+            node.options.validate().context("node")?;
+        }
+        let Some(Server { options, .. }) = &self.server else { return Ok(()) };
+        ensure!(options.state_dir.is_absolute(), "server.state-dir must be an absolute path");
+        let files = [
+            ("encryption-provider-config", options.encryption_config.as_ref()),
+            ("scheduler-config", options.scheduler_config.as_ref()),
+            ("authentication-config", options.access.authentication_config.as_ref()),
+            ("authentication-token-webhook-config-file", options.access.token_webhook.as_ref()),
+            ("authorization-config", options.access.authorization_config.as_ref()),
+            ("audit-policy-file", options.audit.as_ref().map(|audit| &audit.policy)),
+        ];
+        for (key, file) in files.into_iter().filter_map(|(key, file)| Some((key, file?))) {
+            ensure!(file.is_absolute() && file.is_file(), "server.{key}: {file:?} is not the absolute path of a file");
+        }
+        let is_same = self.node.as_ref().is_none_or(|node| node.options.service_cidrs == options.service_cidrs);
+        ensure!(is_same, "node.service-cidr must be the same as server.service-cidr: {:?}", options.service_cidrs);
+        Ok(())
+    }
+
+    /// In the order in which they start.
+    pub(super) fn daemons(&self) -> impl Iterator<Item = Daemon> {
+        let (server, node) = (self.server.is_some(), self.node.is_some());
+        server.then_some(Daemon::Server).into_iter().chain(node.then_some(Daemon::Node))
+    }
+
+    pub(super) fn state_dirs(&self) -> Vec<&Path> {
+        let node = self.node.iter().map(|node| node.options.state_dir.as_path());
+        let mut dirs: Vec<_> =
+            node.chain(self.server.iter().map(|server| server.options.state_dir.as_path())).collect();
+        dirs.dedup();
+        dirs
+    }
+
+    /// Restarts one daemon after the other.
+    pub(super) fn plan_restart<'a>(&'a self, plan: &mut Plan<'a>, timeout: Duration) {
+        for daemon in self.daemons() {
+            plan.add_async(format!("restart {daemon}, and wait until it is ready"), self.restart(daemon, timeout));
+        }
+    }
+
+    /// Returns when the new process works, and fails as soon as it ends.
+    pub(super) async fn restart(&self, daemon: Daemon, timeout: Duration) -> Result<()> {
+        let process = daemon.restart()?;
+        let (began, started) = (Instant::now(), Timestamp::now());
+        loop {
+            let outcome = self.check(daemon, Some(started)).await;
+            if !process.is_some_and(|process| process.is_running()) {
+                bail!("{daemon} has ended: {} (see `{}`)", daemon.last_words(), daemon.log_command());
+            }
+            if outcome.is_ok() || began.elapsed() > timeout {
+                return outcome.with_context(|| format!("{daemon} is not ready (see `{}`)", daemon.log_command()));
+            }
+            tokio::time::sleep(READY_INTERVAL).await;
+        }
+    }
+
+    /// Whether a daemon works. A node must have sent a heartbeat after `since`.
+    pub(super) async fn check(&self, daemon: Daemon, since: Option<Timestamp>) -> Result<()> {
+        match (daemon, &self.server, &self.node) {
+            (Daemon::Server, Some(server), _) => in_time(server.check()).await,
+            (Daemon::Node, _, Some(node)) => in_time(node.check(since)).await,
+            _ => bail!("{daemon} is not installed"),
+        }
+    }
+}
+
+impl Server {
+    /// A client with the administrator's rights.
+    pub(super) async fn client(&self) -> Result<Client> {
+        client(&self.kubeconfig).await
+    }
+
+    pub(super) fn has_own_store(&self) -> bool {
+        matches!(self.options.store, StoreOptions::Embedded(_))
+    }
+
+    /// The members of the store: this one, and the others. There are none with an etcd, or if no
+    /// other server can join.
+    pub(super) async fn members(&self) -> Result<(Option<ServerEntry>, Vec<ServerEntry>)> {
+        let Some(peer) = self.options.peer.filter(|_| self.has_own_store()) else { return Ok((None, Vec::new())) };
+        let mut others = in_time(skep_server::list_servers(&self.client().await?)).await?;
+        let own = others.iter().position(|member| member.address == peer.to_string());
+        // A single member may still be listed with an earlier address.
+        let own = own.or((others.len() == 1).then_some(0)).map(|at| others.remove(at));
+        Ok((own, others))
+    }
+
+    async fn check(&self) -> Result<()> {
+        let request = http::Request::get("/readyz").body(Vec::new())?;
+        self.client().await?.request_text(request).await.context("ask for /readyz")?;
+        let (own, _) = self.members().await?;
+        ensure!(own.is_none_or(|own| own.role != "learner"), "its store is still catching up");
+        Ok(())
+    }
+}
+
+impl Node {
+    /// A client with the node's rights, of the first server that answers, and that one's version.
+    pub(super) async fn client(&self) -> Result<(Client, String)> {
+        let (dir, mut last) = (&self.identity.dir, anyhow!("no server is known"));
+        let learned = std::fs::read_to_string(dir.join("servers")).unwrap_or_default();
+        for server in self.identity.servers.iter().map(String::as_str).chain(learned.lines()) {
+            let pair = dir.join("client.pem");
+            let kubeconfig = serde_json::from_value(json!({
+                "clusters": [{"name": "a", "cluster": {"server": server, "certificate-authority": dir.join("ca.crt")}}],
+                "users": [{"name": "a", "user": {"client-certificate": pair, "client-key": pair}}],
+                "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+                "current-context": "a",
+            }))?;
+            let client = crate::token::client(kubeconfig).await.context("read the node's certificate")?;
+            match tokio::time::timeout(CONNECT_TIMEOUT, client.apiserver_version()).await {
+                Ok(Ok(version)) => return Ok((client, version.git_version)),
+                Ok(Err(error)) => last = anyhow!(error).context(format!("ask {server}")),
+                Err(_) => last = anyhow!("{server} does not answer"),
+            }
+        }
+        Err(last)
+    }
+
+    async fn check(&self, since: Option<Timestamp>) -> Result<()> {
+        let mut stream = TcpStream::connect(NODE_HEALTH).await.context("it has not started all its parts")?;
+        stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await?;
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).await?;
+        ensure!(status.ends_with(b" 200"), "the kernel does not have the cluster's Services");
+        let ((client, _), name) = (self.client().await?, &self.options.name);
+        if since.is_some() {
+            let lease = Api::<Lease>::namespaced(client.clone(), "kube-node-lease").get(name).await?;
+            let renewed = lease.spec.and_then(|spec| spec.renew_time).map(|time| time.0);
+            ensure!(renewed >= since, "it has sent no heartbeat");
+        }
+        readiness(&Api::<core::Node>::all(client).get(name).await?)
+    }
+}
+
+/// Fails with the reason why a Node is not ready.
+pub(super) fn readiness(node: &core::Node) -> Result<()> {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let ready = conditions.find(|condition| condition.type_ == "Ready").context("the Node has no status")?;
+    ensure!(ready.status == "True", "{}", ready.message.as_deref().unwrap_or("the Node is not ready"));
+    Ok(())
+}
+
+pub(super) async fn client(kubeconfig: &Path) -> Result<Client> {
+    crate::token::client(Kubeconfig::read_from(kubeconfig)?).await
+}
+
+pub(super) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::time::timeout(REQUEST_TIMEOUT, request).await.ok().context("there is no answer")?
+}

@@ -1,0 +1,260 @@
+//! `skep status`: how this machine and its cluster are, what will need a person, and when.
+
+use std::fs;
+use std::path::Path;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result};
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1 as core;
+use kube::api::ListParams;
+use kube::{Api, ResourceExt as _};
+use serde::Serialize;
+use skep_identity::Lifetime;
+use skep_server::{ServerEntry, StoreOptions};
+
+use super::daemon::{Daemon, has_systemd};
+use super::machine::{Server, in_time, readiness};
+use super::{Machine, OWN_PROGRAM, PROGRAM, Record, is_installed_program, skep_version};
+use crate::net::{Format, Printer, Text, table};
+use crate::{config, describe};
+
+/// From this long before its end, an authority is reported: every machine must get a new one.
+const AUTHORITY_NOTICE: SignedDuration = SignedDuration::from_hours(180 * 24);
+/// By default, a node removes images below the first, and evicts pods below the second.
+const DISK_FREE_PERCENT: (u64, u64) = (15, 10);
+/// How many nodes are named in one line.
+const NAMES_MAX: usize = 5;
+
+#[derive(clap::Args)]
+#[command(after_help = "Example: skep status -o json\n\nThe exit code is 1 if something needs a person now.")]
+pub(crate) struct Args {
+    /// The output format: table, wide, json, yaml, or jsonpath=TEMPLATE as for kubectl.
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
+    output: Format,
+}
+
+/// When something needs a person.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Need {
+    No,
+    /// It works, but somebody should look at it.
+    Soon,
+    Now,
+}
+
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Finding {
+    subject: String,
+    needs_person: Need,
+    /// When it stops working if nobody does anything.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    due: Option<Timestamp>,
+    detail: String,
+}
+
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    let findings = match Record::read()?.machine().and_then(|machine| machine.validate().map(|()| machine)) {
+        Ok(machine) => crate::settings::block_on(observe(&machine))?,
+        Err(error) => vec![finding("settings", Need::Now, describe(&error))],
+    };
+    Printer::new_plain(args.output.clone()).rows(&findings, text)?;
+    Ok(if findings.iter().any(|one| one.needs_person == Need::Now) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+fn text(findings: &[Finding]) -> Text {
+    let row = |one: &Finding| {
+        let when = match (one.needs_person, one.due) {
+            (Need::Now, _) => "NOW".to_owned(),
+            (Need::Soon, _) => "soon".to_owned(),
+            (Need::No, Some(due)) => format!("by {}", day(due)),
+            (Need::No, None) => "no".to_owned(),
+        };
+        vec![one.subject.clone(), when, one.detail.clone()]
+    };
+    table(&["SUBJECT", "NEEDS A PERSON", "DETAIL"], findings.iter().map(row))
+}
+
+async fn observe(machine: &Machine) -> Result<Vec<Finding>> {
+    let mut findings = vec![finding("settings", Need::No, format!("{} is valid", config::PATH))];
+    findings.push(match is_installed_program(OWN_PROGRAM)? {
+        true => finding("version", Need::No, env!("CARGO_PKG_VERSION")),
+        false => finding("version", Need::Soon, format!("{PROGRAM} is not this program: see `skep upgrade --dry-run`")),
+    });
+    for daemon in machine.daemons() {
+        findings.push(observe_daemon(machine, daemon).await?);
+    }
+    if !has_systemd() {
+        findings.push(finding("boot", Need::Soon, "without systemd, run `skep restart` after each boot"));
+    }
+    let now = Timestamp::now();
+    let mut certificate = |subject: &str, path: &Path, judge: fn(&str, Lifetime, Timestamp) -> Finding| {
+        let lifetime = fs::read_to_string(path).map_err(anyhow::Error::from).and_then(|pem| Ok(Lifetime::of(&pem)?));
+        let found = lifetime.with_context(|| path.display().to_string()).map(|lifetime| judge(subject, lifetime, now));
+        findings.push(or_failure(subject, found));
+    };
+    if let Some(server) = &machine.server {
+        certificate("authority", &server.options.state_dir.join("pki/ca.crt"), authority);
+    } else if let Some(node) = &machine.node {
+        certificate("authority", &node.identity.dir.join("ca.crt"), authority);
+    }
+    if let Some(node) = &machine.node {
+        certificate("node certificate", &node.identity.dir.join("client.pem"), renewable);
+    }
+    findings.extend(machine.state_dirs().into_iter().map(|dir| or_failure("disk", observe_disk(dir))));
+    if let Some(server) = &machine.server {
+        if let StoreOptions::Embedded(store) = &server.options.store {
+            findings.push(or_failure("servers", server.members().await.map(|(_, others)| servers(&others))));
+            findings.push(match &store.backup {
+                Some(schedule) => finding("backups", Need::No, format!("are set up, and {} are kept", schedule.keep)),
+                None => finding("backups", Need::Soon, "there are none: set server.backup-to"),
+            });
+        }
+        findings.push(or_failure("nodes", in_time(observe_nodes(server)).await));
+    }
+    Ok(findings)
+}
+
+async fn observe_daemon(machine: &Machine, daemon: Daemon) -> Result<Finding> {
+    let (subject, log) = (daemon.to_string(), daemon.log_command());
+    let Some(process) = daemon.process()? else {
+        return Ok(finding(&subject, Need::Now, format!("does not run: see `{log}`, then `skep restart`")));
+    };
+    Ok(match machine.check(daemon, None).await {
+        Err(error) => finding(&subject, Need::Now, format!("is not ready: {}; see `{log}`", describe(&error))),
+        Ok(()) if !process.runs_installed_program() => {
+            finding(&subject, Need::Soon, "still runs a replaced program: `skep restart`")
+        }
+        Ok(()) => finding(&subject, Need::No, format!("is ready, pid {}", process.pid)),
+    })
+}
+
+fn observe_disk(dir: &Path) -> Result<Finding> {
+    let disk = nix::sys::statvfs::statvfs(dir).with_context(|| dir.display().to_string())?;
+    let percent = disk.blocks_available() * 100 / disk.blocks().max(1);
+    let need = match DISK_FREE_PERCENT {
+        (_, least) if percent < least => Need::Now,
+        (little, _) if percent < little => Need::Soon,
+        _ => Need::No,
+    };
+    Ok(finding("disk", need, format!("{percent} % are free in {}", dir.display())))
+}
+
+async fn observe_nodes(server: &Server) -> Result<Finding> {
+    let client = server.client().await?;
+    let version = client.apiserver_version().await?.git_version;
+    Ok(nodes(&Api::<core::Node>::all(client).list(&ListParams::default()).await?.items, &version))
+}
+
+fn authority(subject: &str, lifetime: Lifetime, now: Timestamp) -> Finding {
+    let need = match lifetime.ends.duration_since(now) {
+        left if left < AUTHORITY_NOTICE / 6 => Need::Now,
+        left if left < AUTHORITY_NOTICE => Need::Soon,
+        _ => Need::No,
+    };
+    let detail = format!("ends on {}, and does not renew itself", day(lifetime.ends));
+    Finding { due: Some(lifetime.ends), ..finding(subject, need, detail) }
+}
+
+/// A certificate that its daemon renews.
+fn renewable(subject: &str, lifetime: Lifetime, now: Timestamp) -> Finding {
+    let (latest, ends) = (lifetime.renew_at(1.0), day(lifetime.ends));
+    if now <= latest {
+        return finding(subject, Need::No, format!("renews itself by {}, and would end on {ends}", day(latest)));
+    }
+    let detail = format!("was not renewed; after {ends}, the node needs `skep install node` with a new token");
+    Finding { due: Some(lifetime.ends), ..finding(subject, Need::Now, detail) }
+}
+
+fn servers(others: &[ServerEntry]) -> Finding {
+    let away: Vec<&str> = others.iter().filter(|one| !one.is_reachable).map(|one| one.address.as_str()).collect();
+    match others.len() + 1 {
+        _ if !away.is_empty() => {
+            finding("servers", Need::Now, format!("no answer from {}: see `skep server list`", away.join(", ")))
+        }
+        2 => finding("servers", Need::Soon, "2, and the store needs both: add a third"),
+        count => finding("servers", Need::No, format!("{count}, of which {} may fail", (count - 1) / 2)),
+    }
+}
+
+fn nodes(nodes: &[core::Node], server_version: &str) -> Finding {
+    let named = |wanted: &dyn Fn(&core::Node) -> bool| {
+        let names: Vec<String> = nodes.iter().filter(|node| wanted(node)).map(|node| node.name_any()).collect();
+        let more = if names.len() > NAMES_MAX { ", …" } else { "" };
+        let first = names[..names.len().min(NAMES_MAX)].join(", ");
+        (!names.is_empty()).then(|| format!("{} of {} ({first}{more})", names.len(), nodes.len()))
+    };
+    let version = |node: &core::Node| skep_version(&node.status.as_ref()?.node_info.as_ref()?.kubelet_version);
+    let own = skep_version(server_version);
+    if let Some(names) = named(&|node| readiness(node).is_err()) {
+        finding("nodes", Need::Now, format!("not ready: {names}"))
+    } else if let Some(names) = named(&|node| version(node).is_some_and(|version| Some(version) != own)) {
+        finding("nodes", Need::Soon, format!("with another version than this server: {names}"))
+    } else {
+        finding("nodes", Need::No, format!("{} of {0} are ready", nodes.len()))
+    }
+}
+
+fn finding(subject: &str, needs_person: Need, detail: impl Into<String>) -> Finding {
+    Finding { subject: subject.to_owned(), needs_person, due: None, detail: detail.into() }
+}
+
+fn or_failure(subject: &str, found: Result<Finding>) -> Finding {
+    found.unwrap_or_else(|error| finding(subject, Need::Now, describe(&error)))
+}
+
+fn day(time: Timestamp) -> String {
+    time.strftime("%Y-%m-%d").to_string()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn at(day: &str) -> Timestamp {
+        format!("{day}T00:00:00Z").parse().unwrap()
+    }
+
+    #[test]
+    fn certificates_need_a_person_only_if_nothing_renews_them() {
+        let year = Lifetime { begins: at("2030-01-01"), ends: at("2031-01-01") };
+        for (today, for_authority, for_node) in [
+            ("2030-06-01", Need::No, Need::No),
+            ("2030-11-01", Need::Soon, Need::No),
+            ("2030-12-15", Need::Now, Need::Now),
+            ("2031-06-01", Need::Now, Need::Now),
+        ] {
+            assert_eq!(authority("", year, at(today)).needs_person, for_authority, "{today}");
+            assert_eq!(renewable("", year, at(today)).needs_person, for_node, "{today}");
+        }
+        assert!(text(&[authority("", year, year.begins)]).render(false).contains("by 2031-01-01"));
+    }
+
+    #[test]
+    fn servers_are_judged_by_the_majority() {
+        let other =
+            |is_reachable| ServerEntry { id: "2".into(), address: "a:1".into(), role: "voter".into(), is_reachable };
+        assert_eq!(servers(&[]).detail, "1, of which 0 may fail");
+        assert_eq!(servers(&[other(true)]).needs_person, Need::Soon);
+        assert_eq!(servers(&[other(true), other(true)]).detail, "3, of which 1 may fail");
+        assert_eq!(servers(&[other(true), other(false)]).needs_person, Need::Now);
+    }
+
+    #[test]
+    fn nodes_that_are_not_ready_or_behind_are_named() {
+        let node = |name: &str, ready: &str, version: &str| -> core::Node {
+            let info = json!({"kubeletVersion": format!("v1.37.0+skep.{version}")});
+            let status = json!({"conditions": [{"type": "Ready", "status": ready}], "nodeInfo": info});
+            serde_json::from_value(json!({"metadata": {"name": name}, "status": status})).unwrap()
+        };
+        let judge = |second| nodes(&[node("a", "True", "0.2.0"), second], "v1.37.0+skep.0.2.0").detail;
+        assert_eq!(judge(node("b", "True", "0.2.0")), "2 of 2 are ready");
+        assert_eq!(judge(node("b", "True", "0.1.0")), "with another version than this server: 1 of 2 (b)");
+        assert_eq!(judge(node("b", "Unknown", "0.2.0")), "not ready: 1 of 2 (b)");
+    }
+}

@@ -1,0 +1,123 @@
+//! `skep uninstall`: removes all that `skep install` and the daemons have made.
+
+use std::fs;
+use std::path::Path;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result};
+use k8s_openapi::api::core::v1 as core;
+use kube::Api;
+use kube::api::DeleteParams;
+
+use super::daemon::{LOG_DIR, RUN_DIR};
+use super::machine::{Node, Server, in_time};
+use super::plan::{Consent, Plan};
+use super::{DIR, Record, if_found, lock, remove};
+use crate::settings::block_on;
+
+/// Directories that others may use too. They are removed if they are empty.
+const SHARED_DIRS: [&str; 3] = ["/var/lib/skep", "/var/lib/cni/results", "/var/lib/cni"];
+
+#[derive(clap::Args)]
+#[command(after_help = "Example: skep uninstall --dry-run
+
+Drain a node first. A server leaves its cluster; the last one takes the cluster's data with it.")]
+pub(crate) struct Args {
+    #[command(flatten)]
+    consent: Consent,
+}
+
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    let record = Record::read()?;
+    let machine = record.machine()?;
+    let members = machine.server.as_ref().map(|server| (server, block_on(server.members())));
+    let (mut plan, mut afterwards) = (Plan::default(), Vec::new());
+    let daemons: Vec<_> = machine.daemons().collect();
+    for (index, daemon) in daemons.into_iter().enumerate().rev() {
+        // The node has stopped, and the server still answers.
+        if let (0, Some((server, Ok((Some(own), others))))) = (index, &members)
+            && !others.is_empty()
+        {
+            let what = format!("leave the cluster, which goes on with {} of its servers", others.len());
+            plan.add_async(what, leave(server, machine.node.as_ref(), &own.id));
+        }
+        plan.add(format!("stop {daemon} for good"), move || daemon.disable());
+    }
+    match (&members, &machine.node) {
+        (Some((_, Err(_))), _) => {
+            afterwards.push("If the cluster has other servers, there: skep server remove ID".into());
+        }
+        (None, Some(node)) => afterwards.push(format!("On a server: kubectl delete node {}", node.options.name)),
+        _ => {}
+    }
+    if let Some(node) = &machine.node {
+        let what = "stop all pods, remove eBPF programs, routes and addresses, and set IP forwarding back";
+        plan.add_async(what, clean(node, &record));
+        if node.options.outside_runtime.is_some() {
+            afterwards.push("The container runtime is not Skep's, and keeps its pods: crictl rmp --all --force".into());
+        }
+    }
+    for dir in machine.state_dirs() {
+        let is_server = machine.server.as_ref().is_some_and(|server| server.options.state_dir == dir);
+        let what = if is_server { "the cluster's store and keys" } else { "images, logs and local volumes" };
+        plan.add(format!("DELETE {} with {what}", dir.display()), move || remove_state(dir));
+    }
+    plan.add(format!("delete /etc/skep, {DIR} and {LOG_DIR}"), || {
+        for dir in SHARED_DIRS {
+            let _ = fs::remove_dir(dir);
+        }
+        [LOG_DIR, RUN_DIR, "/etc/skep", DIR].into_iter().try_for_each(remove)
+    });
+    if plan.propose(&args.consent)? {
+        let _lock = lock()?;
+        plan.apply()?;
+        println!("\nSkep is uninstalled.");
+        afterwards.iter().for_each(|line: &String| println!("{line}"));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Without this, the others would still count this server for their majority.
+async fn leave(server: &Server, node: Option<&Node>, id: &str) -> Result<()> {
+    let client = server.client().await?;
+    if let Some(node) = node {
+        let nodes = Api::<core::Node>::all(client.clone());
+        match nodes.delete(&node.options.name, &DeleteParams::default()).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => {}
+            deleted => drop(deleted.context("delete the Node")?),
+        }
+    }
+    in_time(skep_server::remove_server(&client, id)).await
+}
+
+async fn clean(node: &Node, record: &Record) -> Result<()> {
+    let options = &node.options;
+    skep_noded::clean(&options.state_dir, &options.name)?;
+    skep_network::remove_routes().await.context("remove routes")?;
+    skep_network::remove_overlay(None).await.context("remove the tunnel device")?;
+    for address in options.cluster_dns.iter().filter(|_| options.serve_dns) {
+        skep_network::remove_loopback_address(*address)
+            .await
+            .with_context(|| format!("remove the address {address}"))?;
+    }
+    if let Some(runtime) = options.outside_runtime.clone() {
+        remove(runtime.cni_bin_dir.join(skep_network::PLUGIN))?;
+        let (bin_dir, conf_dir) = (runtime.cni_bin_dir, runtime.cni_conf_dir);
+        skep_network::Install { bin_dir, conf_dir, socket: runtime.socket }.withdraw()?;
+    }
+    for (path, value) in &record.sysctls {
+        if fs::read_to_string(path).is_ok_and(|held| held != *value) {
+            fs::write(path, value).with_context(|| format!("write {}", path.display()))?;
+        }
+    }
+    Ok(())
+}
+
+/// The directory itself stays if it is a mount point.
+fn remove_state(dir: &Path) -> Result<()> {
+    for entry in if_found(fs::read_dir(dir))?.into_iter().flatten() {
+        remove(entry?.path())?;
+    }
+    let _ = fs::remove_dir(dir);
+    Ok(())
+}

@@ -1,0 +1,27 @@
+//! The image of the pause container. It is a part of this program, so a node needs no registry to
+//! start a pod (ADR 287).
+
+use anyhow::{Context as _, Result};
+use skep_oci::{Entry, Image, Layer};
+
+/// Its name. With this host, nobody else can publish an image that a runtime would pull instead.
+pub(crate) const IMAGE: &str = "localhost/skep-pause:1";
+
+const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
+
+/// Writes the image, and adds it to those that the node imports, if its runtime will ask for it.
+pub(crate) fn provide(node: &mut skep_noded::Options) -> Result<()> {
+    if node.sandbox_image != IMAGE || node.outside_runtime.is_some() {
+        return Ok(());
+    }
+    node.validate()?;
+    let dir = node.state_dir.join("run");
+    std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+    let layer = Layer::new(vec![Entry::File { path: "pause".to_owned(), bytes: PROGRAM.to_vec(), mode: 0o755 }])?;
+    let image =
+        Image { name: IMAGE, entrypoint: &["/pause"], user: "65535:65535", layers: &[&layer], ..Image::default() };
+    let archive = dir.join("pause.tar");
+    skep_oci::write(&archive, &[image])?;
+    node.images.insert(0, archive);
+    Ok(())
+}

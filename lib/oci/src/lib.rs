@@ -1,0 +1,191 @@
+//! Container images made without a registry: OCI image layouts, as tar archives that containerd
+//! imports. [`write`] is the entry.
+//!
+//! Invariant: equal content gives equal bytes, because owners and times are fixed.
+
+use std::collections::{BTreeMap, HashSet};
+use std::fs::{self, File};
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use serde_json::json;
+use sha2::{Digest, Sha256};
+use tar::{Builder, EntryType, Header};
+
+/// The processor that this was built for, as images and Debian name it.
+pub const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+
+/// A part of an image's file system. Paths have no leading slash.
+#[allow(missing_docs)]
+pub enum Entry {
+    File { path: String, bytes: Vec<u8>, mode: u32 },
+    Folder { path: String, mode: u32 },
+    Link { path: String, target: String },
+}
+
+impl Entry {
+    /// A copy of a file of this machine.
+    pub fn copy(from: &Path, path: &str, mode: u32) -> Result<Self> {
+        let bytes = fs::read(from).with_context(|| format!("read {}", from.display()))?;
+        Ok(Self::File { path: path.to_owned(), bytes, mode })
+    }
+
+    /// A file that everyone may read.
+    pub fn text(path: &str, text: &str) -> Self {
+        Self::File { path: path.to_owned(), bytes: text.as_bytes().to_vec(), mode: 0o644 }
+    }
+
+    fn path(&self) -> &str {
+        match self {
+            Self::File { path, .. } | Self::Folder { path, .. } | Self::Link { path, .. } => path,
+        }
+    }
+}
+
+/// A tar archive of entries, which several images can share.
+pub struct Layer {
+    bytes: Vec<u8>,
+    digest: String,
+}
+
+/// One image: its full name, what it runs, and what it holds.
+#[derive(Clone, Copy, Default)]
+pub struct Image<'a> {
+    /// With registry and tag.
+    pub name: &'a str,
+    /// What always runs; a container's arguments follow.
+    pub entrypoint: &'a [&'a str],
+    /// What runs, or the entry point's arguments, where a container names none.
+    pub cmd: &'a [&'a str],
+    /// Each as `NAME=VALUE`.
+    pub env: &'a [&'a str],
+    /// Who runs it; root if empty.
+    pub user: &'a str,
+    /// The lowest first.
+    pub layers: &'a [&'a Layer],
+}
+
+/// Writes images into one archive. A layer that they share is in it once.
+pub fn write(path: &Path, images: &[Image]) -> Result<()> {
+    let (mut layers, mut documents, mut manifests) = (BTreeMap::new(), Vec::new(), Vec::new());
+    for image in images {
+        let digests: Vec<&str> = image.layers.iter().map(|layer| layer.digest.as_str()).collect();
+        let config = serde_json::to_vec(&json!({
+            "architecture": ARCHITECTURE,
+            "os": "linux",
+            "config": {
+                "Entrypoint": image.entrypoint, "Cmd": image.cmd, "Env": image.env, "User": image.user, "WorkingDir": "/",
+                // So that images with the same content are not one image with two names.
+                "Labels": {"org.opencontainers.image.title": image.name},
+            },
+            "rootfs": {"type": "layers", "diff_ids": digests},
+        }))?;
+        let tar = |layer: &&Layer| descriptor("layer.v1.tar", &layer.digest, layer.bytes.len());
+        let manifest = serde_json::to_vec(&json!({
+            "schemaVersion": 2,
+            "mediaType": "application/vnd.oci.image.manifest.v1+json",
+            "config": descriptor("config.v1+json", &digest(&config), config.len()),
+            "layers": image.layers.iter().map(tar).collect::<Vec<_>>(),
+        }))?;
+        let mut entry = descriptor("manifest.v1+json", &digest(&manifest), manifest.len());
+        entry["annotations"] = json!({"io.containerd.image.name": image.name});
+        entry["platform"] = json!({"architecture": ARCHITECTURE, "os": "linux"});
+        manifests.push(entry);
+        documents.extend([config, manifest]);
+        layers.extend(image.layers.iter().map(|layer| (&layer.digest, &layer.bytes)));
+    }
+    let index = serde_json::to_vec(&json!({"schemaVersion": 2, "manifests": manifests}))?;
+
+    let temporary = path.with_extension("new");
+    let mut archive =
+        Builder::new(File::create(&temporary).with_context(|| format!("create {}", temporary.display()))?);
+    append(&mut archive, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#, 0o644)?;
+    append(&mut archive, "index.json", &index, 0o644)?;
+    let mut append_blob =
+        |digest: &str, bytes: &[u8]| append(&mut archive, &format!("blobs/{}", digest.replace(':', "/")), bytes, 0o644);
+    layers.into_iter().try_for_each(|(digest, bytes)| append_blob(digest, bytes))?;
+    documents.iter().try_for_each(|document| append_blob(&digest(document), document))?;
+    archive.into_inner()?.sync_all()?;
+    fs::rename(&temporary, path).with_context(|| format!("write {}", path.display()))
+}
+
+impl Layer {
+    /// Packs entries, and the folders that every image has. Of entries with the same path, the
+    /// first counts.
+    pub fn new(entries: Vec<Entry>) -> Result<Self> {
+        let folder = |path: &str| Entry::Folder { path: path.into(), mode: if path == "tmp" { 0o1777 } else { 0o755 } };
+        let folders = ["bin", "etc", "proc", "sys", "dev", "tmp", "run", "root"].map(folder);
+        let (mut layer, mut paths) = (Builder::new(Vec::new()), HashSet::new());
+        for entry in folders.iter().chain(&entries) {
+            if !paths.insert(entry.path()) {
+                continue;
+            }
+            match entry {
+                Entry::File { path, bytes, mode } => append(&mut layer, path, bytes, *mode)?,
+                Entry::Folder { path, mode } => {
+                    layer.append_data(
+                        &mut header(EntryType::Directory, 0, *mode),
+                        format!("{path}/"),
+                        std::io::empty(),
+                    )?;
+                }
+                Entry::Link { path, target } => {
+                    layer.append_link(&mut header(EntryType::Symlink, 0, 0o777), path, target)?;
+                }
+            }
+        }
+        Ok(Self::from_archive(layer.into_inner()?))
+    }
+
+    /// A layer of a tar archive's bytes.
+    pub fn from_archive(bytes: Vec<u8>) -> Self {
+        Self { digest: digest(&bytes), bytes }
+    }
+}
+
+fn append<W: std::io::Write>(archive: &mut Builder<W>, path: &str, bytes: &[u8], mode: u32) -> Result<()> {
+    let mut header = header(EntryType::Regular, bytes.len() as u64, mode);
+    archive.append_data(&mut header, path, bytes).with_context(|| format!("add {path} to the archive"))
+}
+
+/// Owner and times are fixed, so that equal content has an equal digest.
+fn header(kind: EntryType, size: u64, mode: u32) -> Header {
+    let mut header = Header::new_gnu();
+    header.set_entry_type(kind);
+    header.set_size(size);
+    header.set_mode(mode);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_mtime(0);
+    header
+}
+
+fn descriptor(kind: &str, digest: &str, size: usize) -> serde_json::Value {
+    json!({"mediaType": format!("application/vnd.oci.image.{kind}"), "digest": digest, "size": size})
+}
+
+/// As `sha256:` and 64 hexadecimal digits.
+pub fn digest(bytes: &[u8]) -> String {
+    let hash = Sha256::digest(bytes);
+    let hex: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("sha256:{hex}")
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_layers_are_written_once() {
+        let layer = Layer::new(vec![Entry::text("a", "first"), Entry::text("a", "second")]).unwrap();
+        let files = tar::Archive::new(layer.bytes.as_slice()).entries().unwrap().count();
+        assert_eq!(files, 9, "eight folders and one file");
+        let image = Image { name: "example.com/a:1", layers: &[&layer], ..Image::default() };
+        let file = tempfile::NamedTempFile::new().unwrap();
+        write(file.path(), &[image, Image { name: "example.com/b:1", ..image }]).unwrap();
+        let mut archive = tar::Archive::new(File::open(file.path()).unwrap());
+        let paths = archive.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().display().to_string());
+        assert_eq!(paths.filter(|path| path.starts_with("blobs/sha256/")).count(), 5, "two images and their layer");
+    }
+}

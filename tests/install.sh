@@ -1,0 +1,182 @@
+#!/bin/sh
+# Installs the packages on three clean Debian 12 machines in namespaces, two with systemd and one without, by the commands in
+# docs/install.md and docs/operate.md. Then it upgrades them under load, boots one again, uninstalls, and looks for remains.
+# As root, after `./x demo` or `./x test` has made the images. The host does not change. It takes some minutes.
+#
+# usage: tests/install.sh PACKAGES [FORMER]
+#   PACKAGES is the folder of `./x package`. FORMER is that of the release to start with; without it, the machines are upgraded
+#   to a copy of the same program.
+set -eu
+[ $# -ge 1 ] || { sed -n '2,8s/^# \{0,1\}//p' "$0"; exit 2; }
+[ -n "${IN_NAMESPACES:-}" ] || {
+    . "$(dirname "$0")/machines.sh"
+    make_root "${SKEP_CACHE_DIR:-/var/cache/skep}/debian-root"
+    IN_NAMESPACES=yes exec unshare --mount --net "$0" "$@"
+}
+checkout=$(cd "$(dirname "$0")/.." && pwd) cache=${SKEP_CACHE_DIR:-/var/cache/skep}
+machines=$checkout/tests/machines.sh debian=$cache/debian-root
+. "$machines"
+work=$(mktemp -d /var/tmp/skep-install.XXXXXX)
+finish() {
+    status=$?
+    trap - EXIT INT TERM
+    set +e
+    for name in first second third; do
+        [ $status = 0 ] || [ ! -f "$work/$name.pid" ] ||
+            on $name 'hostname; journalctl -n 25 --no-pager; tail -n 25 /var/log/skep/*' 2>/dev/null
+        halt $name
+    done
+    rm -rf --one-file-system "$work"
+    [ $status = 0 ] && echo "all passed" || echo "FAILED"
+    exit $status
+}
+trap finish EXIT
+trap 'exit 1' INT TERM
+
+start=$(date +%s)
+step() { printf '\n== %4d s  %s\n' $(($(date +%s) - start)) "$*"; }
+fail() { echo "$*" >&2; exit 1; }
+# documented NAME MACHINE: runs the block after the line `<!-- test: NAME -->` in the documentation, and answers its question.
+documented() {
+    block=$(sed -n "/^<!-- test: $1 -->\$/,/^\`\`\`\$/p" "$checkout"/docs/*.md | sed '1,2d;$d')
+    [ -n "$block" ] || fail "the documentation has no block $1"
+    printf 'set -eu\n%s\n' "$block" >"$work/files/$2.sh"
+    echo y | on "$2" "$admin; PAGER=cat script --quiet --echo never --return --command 'sh $2.sh' /dev/null"
+}
+# refused MACHINE COMMAND WORDS: the command fails, and says so.
+refused() {
+    if said=$(on "$1" "$2" 2>&1 </dev/null); then fail "this did not fail: $2"; fi
+    case $said in *"$3"*) echo "$said" | tail -n 2 ;; *) fail "$2 does not say \"$3\", but: $said" ;; esac
+}
+admin='export KUBECONFIG=/var/lib/skep/skep/admin.kubeconfig'
+kubectl() { on first "$admin; kubectl $*"; }
+eventually() {
+    deadline=$(($(date +%s) + 180))
+    until "$@" >"$work/last" 2>&1; do
+        [ "$(date +%s)" -lt $deadline ] || fail "this does not come true: $* $(cat "$work/last")"
+        sleep 0.5
+    done
+}
+# All that Skep could leave behind.
+remains() {
+    on "$1" 'find /etc /opt /usr /var/lib /var/log /sys/fs/bpf -xdev | grep -v -e ^/var/lib/dpkg -e ^/var/lib/apt -e ^/var/log/apt | sort
+        find /sys/fs/cgroup /run -name "*skep*" ! -name "skep-*.service"; ip -brief link | cut -d" " -f1; ip -4 -oneline address
+        ip route; cat /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv4/conf/all/rp_filter
+        grep skep/ /proc/mounts | grep -v " /mnt " || true; grep -lE "^(skep|containerd-shim|pause)" /proc/[0-9]*/comm || true'
+}
+containers() { kubectl "get pods -o 'jsonpath={.items[*].status.containerStatuses[*].containerID}'"; }
+requests() { kubectl "logs load-$1 --tail=1" | sed -n 's/^{"requests":\([0-9]*\),.*/\1/p'; }
+has_sent() { [ "$(requests "$1")" -ge "$2" ]; }
+load_goes_on() {
+    for client in new kept; do
+        eventually has_sent $client 1
+        eventually has_sent $client $(($(requests $client) + 20))
+        kubectl "logs load-$client --tail=1" | grep '"failed":0,' || fail "requests failed: $(kubectl "logs load-$client --tail=1")"
+    done
+}
+
+step "make the machines"
+mkdir -p "$work/files/bin" "$work/files/new"
+cp "${2:-$1}"/skep_*.deb "${2:-$1}"/skep-*.tar.gz "$1"/*.oci.tar "$checkout/deploy/demo/echo.yaml" "$work/files/"
+cp "$1"/skep_*.deb "$work/files/new/"
+cp "$cache/images/skep-echo-v1.tar" "$work/files/images.tar"
+cp "${SKEP_KUBECTL:-$(find "$cache/tools" -type f -name kubectl | sort | tail -n 1)}" "$work/files/bin/"
+dpkg-deb --raw-extract "$1"/skep_*.deb "$work/new"
+if [ $# = 1 ]; then
+    echo another >>"$work/new/usr/bin/skep"
+    sed -i 's/^Version: .*/&+1/' "$work/new/DEBIAN/control"
+    dpkg-deb -Znone --build "$work/new" "$work"/files/new/*.deb >/dev/null
+fi
+mv "$work/new/usr/bin/skep" "$work/files/new/"
+printf '#!/bin/sh\n[ "$1" != node ] || { echo this one is broken; exit 1; }\nexec /mnt/new/skep "$@"\n' >"$work/files/broken"
+chmod +x "$work/files/broken"
+make_bridge
+boot first 192.0.2.10 /lib/systemd/systemd
+boot second 192.0.2.11 /lib/systemd/systemd
+boot third 192.0.2.12 sh -c 'while :; do sleep 3600; done'
+for name in first second; do eventually on $name 'systemctl is-active multi-user.target'; done
+for name in first second third; do remains $name >"$work/$name.before"; done
+
+step "install the packages"
+documented package first
+documented archive second
+documented package third
+on first 'test -s /usr/share/man/man1/skep-install-node.1.gz; grep -q uninstall /usr/share/bash-completion/completions/skep'
+refused first 'skep install server --set node.max-pod=9' 'node.max-pod is no setting'
+refused first 'skep install server --set server.advertise=192.0.2.99:6443' 'cannot listen on 192.0.2.99:6443'
+refused first 'skep install server' 'add --yes'
+on first 'skep install server --dry-run; test ! -e /etc/skep; test ! -e /opt/skep'
+
+step "make a cluster of two machines"
+documented first-server first
+node=$(documented node-command first | tr -d '\r' | grep '^skep install')
+refused second "$(echo "$node" | sed 's/--token [^ ]*/--token abcdef.0123456789abcdef/') --yes" abcdef
+on second "$node --images images.tar --yes"
+
+step "add a server without systemd"
+on third "$(documented server-command first | tr -d '\r' | grep '^skep install') --images images.tar --yes"
+documented status first
+on second 'skep status'
+on third 'skep status'
+on first 'journalctl -t skep-node | grep -q "node is up"'
+refused first 'apt-get -qq remove skep' 'skep uninstall'
+
+step "run pods, without a registry"
+kubectl apply -f echo.yaml
+kubectl rollout status deployment/echo --timeout=180s
+service=$(kubectl get service echo -o "'jsonpath={.spec.clusterIP}'")
+eventually on first "timeout 5 bash -c 'exec 3<>/dev/tcp/$service/80'"
+for client in new kept; do
+    kubectl "run load-$client --image=skep-echo:v1 --overrides='{\"spec\":{\"nodeName\":\"second\"}}' -- \
+        load --target $service:80 --rate 20 --timeout-ms 10000 --progress $([ $client = new ] || echo --keep)"
+done
+load_goes_on
+before=$(containers)
+
+step "change the settings"
+on second 'echo "  max-pods: many" >>/etc/skep/config.yaml'
+refused second 'skep restart' "invalid value 'many' for '--max-pods"
+refused second 'skep status' NOW
+on second 'sed -i s/many/77/ /etc/skep/config.yaml'
+documented restart second
+eventually kubectl "get node second -o 'jsonpath={.status.capacity.pods}' | grep -x 77"
+
+step "upgrade under load"
+documented upgrade first
+on third 'skep upgrade --binary new/skep --yes'
+refused second 'skep upgrade --binary broken --yes' 'the daemons run the old program'
+on second 'skep status; new/skep upgrade --yes'
+for name in first second third; do on $name 'cmp new/skep /opt/skep/skep; new/skep upgrade | grep already'; done
+documented rollback second
+on second 'cmp /usr/local/bin/skep /opt/skep/skep; skep status'
+[ "$(containers)" = "$before" ] || fail "containers were started anew"
+load_goes_on
+
+step "upgrade with a drain"
+kubectl delete pod load-new load-kept --grace-period=1
+on third 'skep upgrade --rollback --drain --yes'
+[ -z "$(kubectl get pods --field-selector spec.nodeName=third -o name)" ] || fail "pods are still on the drained node"
+[ -z "$(kubectl get node third -o "'jsonpath={.spec.unschedulable}'")" ] || fail "the node is still cordoned"
+
+step "a server leaves; a node loses its power"
+documented uninstall third
+on first 'skep status | grep "1, of which"'
+halt second
+boot second 192.0.2.11 /lib/systemd/systemd
+eventually on second 'skep status'
+
+step "run the OCI image"
+on second "skep install node --images $(cd "$work/files" && echo *.oci.tar) --yes"
+version=$("$work/files/new/skep" --version)
+kubectl "run image --image=localhost/skep:${version#skep } --restart=Never --overrides='{\"spec\":{\"nodeName\":\"second\"}}' -- --version"
+eventually kubectl "logs image | grep -x '$version'"
+
+step "uninstall, and look for remains"
+documented uninstall second
+documented uninstall first
+for name in first third; do on $name 'apt-get -qq purge skep >/dev/null'; done
+on second 'tar --list --file skep-*.tar.gz | tac | while read -r file; do rm -d "/usr/local/$file" 2>/dev/null || true; done'
+for name in first second third; do
+    remains $name | grep -vxFf "$work/$name.before" && fail "this is left on $name"
+done
+step "done"

@@ -1,0 +1,166 @@
+//! `./x package`: a Debian package, a tar archive and an OCI image, all with the same program.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::stat::{Mode, umask};
+use skep_oci::ARCHITECTURE;
+
+use crate::build::{self, Profile};
+use crate::image::{self, Entry, Image, Layer};
+use crate::paths;
+use crate::shell::{self, read, say};
+use crate::steps::step;
+
+/// Where each shell looks for completions, below `share`, in `/usr` and in `/usr/local`.
+const COMPLETIONS: [(&str, &str, &str); 3] = [
+    ("bash", "bash-completion/completions/skep", "bash-completion/completions/skep"),
+    ("fish", "fish/vendor_completions.d/skep.fish", "fish/vendor_completions.d/skep.fish"),
+    ("zsh", "zsh/vendor-completions/_skep", "zsh/site-functions/_skep"),
+];
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Package the development build, which is quicker to make and slower to run.
+    #[arg(long, conflicts_with = "binary")]
+    dev: bool,
+    /// Package this program, and build none.
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
+    /// Where the packages go [default: packages in the build cache].
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+}
+
+pub(crate) fn run(args: &Args) -> Result<()> {
+    let binary = match &args.binary {
+        Some(binary) => binary.clone(),
+        None => build_static(if args.dev { Profile::Dev } else { Profile::Release })?,
+    };
+    umask(Mode::from_bits_truncate(0o022));
+    let out = args.out.clone().unwrap_or_else(|| paths::cache().join("packages"));
+    fs::create_dir_all(&out).with_context(|| format!("create {}", out.display()))?;
+    let work = tempfile::tempdir_in(&out)?;
+    let skep = work.path().join("skep");
+    shell::run(Command::new("strip").arg("-o").arg(&skep).arg(&binary))?;
+    let version = read(Command::new(&skep).arg("--version"))?;
+    let version = version.trim().strip_prefix("skep ").with_context(|| format!("{} is not Skep", binary.display()))?;
+    if !image::is_static(&skep)? {
+        say("this program is not static: the archive needs the C and C++ libraries of this machine, or newer ones");
+    }
+    // Nobody downloads other builds than releases, so they are packed quickly.
+    let level = if args.dev || args.binary.is_some() { 1 } else { 9 };
+    let packer = Packer { skep, version, level, work: work.path(), out: &out };
+    let names = step("make the packages", || Ok([packer.debian()?, packer.archive()?, packer.image()?]))?;
+    fs::write(out.join("SHA256SUMS"), read(Command::new("sha256sum").args(&names).current_dir(&out))?)?;
+    names.iter().for_each(|name| println!("{}", out.join(name).display()));
+    Ok(())
+}
+
+/// Only the last step differs from other builds, so no crate is compiled for this alone.
+fn build_static(profile: Profile) -> Result<PathBuf> {
+    build::prepare()?;
+    // RocksDB's crate asks for the shared C++ library. The linker looks here first.
+    let libraries = paths::cache().join("static");
+    let library = read(Command::new("c++").arg("-print-file-name=libstdc++.a"))?;
+    fs::create_dir_all(&libraries)?;
+    let _ = fs::remove_file(libraries.join("libstdc++.a"));
+    symlink(library.trim(), libraries.join("libstdc++.a"))?;
+    let mut command = shell::cargo();
+    command.args(["rustc", "--locked", "--package", "skep", "--bin", "skep"]);
+    command.args((profile == Profile::Release).then_some("--release"));
+    command.args(["--", "-Ctarget-feature=+crt-static", "-Cstrip=symbols", "-L"]).arg(&libraries);
+    step("compile a static Skep", || shell::run(&mut command))?;
+    ensure!(image::is_static(&build::skep(profile))?, "the linker has made a program that is not static");
+    Ok(build::skep(profile))
+}
+
+struct Packer<'a> {
+    skep: PathBuf,
+    version: &'a str,
+    /// Of compression.
+    level: u8,
+    work: &'a Path,
+    out: &'a Path,
+}
+
+impl Packer<'_> {
+    fn debian(&self) -> Result<String> {
+        let root = self.work.join("debian");
+        self.fill(&root.join("usr"), true)?;
+        copy_units(&root.join("lib"))?;
+        let size = read(Command::new("du").args(["--summarize", "--apparent-size", "--block-size=1K"]).arg(&root))?;
+        let libraries = if image::is_static(&self.skep)? { "" } else { ", libc6, libgcc-s1, libstdc++6" };
+        // For Debian, only a tilde sorts before the release.
+        let version = self.version.replacen('-', "~", 1);
+        let control = include_str!("../../deploy/debian/control")
+            .replace("@VERSION@", &version)
+            .replace("@ARCHITECTURE@", ARCHITECTURE)
+            .replace("@SIZE@", size.split_whitespace().next().unwrap_or_default())
+            .replace("@LIBRARIES@", libraries);
+        put(&root.join("DEBIAN/control"), control, 0o644)?;
+        put(&root.join("DEBIAN/postinst"), include_str!("../../deploy/debian/postinst"), 0o755)?;
+        put(&root.join("DEBIAN/prerm"), include_str!("../../deploy/debian/prerm"), 0o755)?;
+        let name = format!("skep_{version}_{ARCHITECTURE}.deb");
+        let mut dpkg = Command::new("dpkg-deb");
+        dpkg.args(["--root-owner-group", "-Zzstd", &format!("-z{}", self.level * 2), "--build"]);
+        read(dpkg.arg(&root).arg(self.out.join(&name))).map(|_| name)
+    }
+
+    /// To be unpacked in `/usr/local`.
+    fn archive(&self) -> Result<String> {
+        let root = self.work.join("archive");
+        self.fill(&root, false)?;
+        copy_units(&root.join("share/doc/skep"))?;
+        let name = format!("skep-{}-linux-{ARCHITECTURE}.tar.gz", self.version);
+        let mut tar = Command::new("tar");
+        tar.args(["--create", "--sort=name", "--owner=0", "--group=0", "--numeric-owner"]);
+        tar.arg(format!("--use-compress-program=gzip -n{}", self.level)).arg("--file").arg(self.out.join(&name));
+        shell::run(tar.arg("--directory").arg(&root).args(["bin", "share"])).map(|()| name)
+    }
+
+    /// For servers, stores and the service proxy. A whole node needs the programs of its host.
+    fn image(&self) -> Result<String> {
+        let mut entries = image::program(&self.skep, "bin/skep", 0o755)?;
+        let authorities = "etc/ssl/certs/ca-certificates.crt";
+        entries.push(Entry::copy(&Path::new("/").join(authorities), authorities, 0o644)?);
+        let (layer, tag) = (Layer::new(entries)?, format!("localhost/skep:{}", self.version.replace('+', "_")));
+        let image = Image { name: &tag, entrypoint: &["/bin/skep"], env: &["PATH=/bin"], ..Image::default() };
+        let name = format!("skep-{}-{ARCHITECTURE}.oci.tar", self.version);
+        image::write(&self.out.join(&name), &[Image { layers: &[&layer], ..image }]).map(|()| name)
+    }
+
+    /// The program, completions, man pages and licence.
+    fn fill(&self, prefix: &Path, is_debian: bool) -> Result<()> {
+        let (share, man) = (prefix.join("share"), prefix.join("share/man/man1"));
+        [&prefix.join("bin"), &man].into_iter().try_for_each(fs::create_dir_all)?;
+        fs::hard_link(&self.skep, prefix.join("bin/skep"))?;
+        for (shell, debian, local) in COMPLETIONS {
+            let script = read(Command::new(&self.skep).args(["completion", shell]))?;
+            put(&share.join(if is_debian { debian } else { local }), script, 0o644)?;
+        }
+        shell::run(Command::new(&self.skep).args(["manual", "--man"]).arg(&man))?;
+        shell::run(Command::new("gzip").args(["-9n", "--recursive"]).arg(&man))?;
+        put(&share.join("doc/skep/copyright"), include_str!("../../LICENSE"), 0o644)
+    }
+}
+
+fn copy_units(to: &Path) -> Result<()> {
+    for unit in fs::read_dir(paths::root().join("deploy/systemd"))? {
+        let unit = unit?;
+        put(&to.join("systemd/system").join(unit.file_name()), fs::read(unit.path())?, 0o644)?;
+    }
+    Ok(())
+}
+
+fn put(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> Result<()> {
+    let write = || {
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        fs::write(path, content)?;
+        fs::set_permissions(path, fs::Permissions::from_mode(mode))
+    };
+    write().with_context(|| format!("write {}", path.display()))
+}
