@@ -5,7 +5,7 @@
 #
 # usage: tests/install.sh PACKAGES [FORMER]
 #   PACKAGES is the folder of `./x package`. FORMER is that of the release to start with; without it, the machines are upgraded
-#   to a copy of the same program.
+#   to a copy of the same program. With SKEP_TERRAFORM=/path/to/terraform, it also tries deploy/terraform.
 set -eu
 [ $# -ge 1 ] || { sed -n '2,8s/^# \{0,1\}//p' "$0"; exit 2; }
 [ -n "${IN_NAMESPACES:-}" ] || {
@@ -23,7 +23,7 @@ finish() {
     set +e
     for name in first second third; do
         [ $status = 0 ] || [ ! -f "$work/$name.pid" ] ||
-            on $name 'hostname; journalctl -n 25 --no-pager; tail -n 25 /var/log/skep/*' 2>/dev/null
+            on $name 'hostname; journalctl -n 10 --no-pager; tail -n 10 /var/log/skep/*' 2>/dev/null
         halt $name
     done
     rm -rf --one-file-system "$work"
@@ -123,7 +123,7 @@ refused first 'apt-get -qq remove skep' 'skep uninstall'
 
 step "run pods, without a registry"
 kubectl apply -f echo.yaml
-kubectl rollout status deployment/echo --timeout=180s
+kubectl rollout status deployment/echo --timeout=120s
 service=$(kubectl get service echo -o "'jsonpath={.spec.clusterIP}'")
 eventually on first "timeout 5 bash -c 'exec 3<>/dev/tcp/$service/80'"
 for client in new kept; do
@@ -179,4 +179,16 @@ on second 'tar --list --file skep-*.tar.gz | tac | while read -r file; do rm -d 
 for name in first second third; do
     remains $name | grep -vxFf "$work/$name.before" && fail "this is left on $name"
 done
+if [ -n "${SKEP_TERRAFORM:-}" ]; then
+    step "make a cluster with deploy/terraform"
+    cp -r "$checkout/deploy/terraform" "$work/"
+    printf '#!/bin/sh\nexec "$@"\n' >"$work/files/bin/sudo"
+    chmod +x "$work/files/bin/sudo"
+    printf '. %s; work=%s; on "$@"\n' "$machines" "$work" >"$work/ssh"
+    "$SKEP_TERRAFORM" -chdir="$work/terraform" init >/dev/null
+    "$SKEP_TERRAFORM" -chdir="$work/terraform" apply -auto-approve -no-color -var "ssh=sh $work/ssh" -var server=first \
+        -var 'nodes={a="third"}' -var "package=$(echo "$work"/files/new/*.deb)" | tail -n 7
+    on first 'skep status | grep "2 of 2 are ready"'
+    on third 'ip link show skep-vxlan; skep uninstall --yes; ! ip link show skep-vxlan'
+fi
 step "done"

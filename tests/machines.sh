@@ -41,7 +41,9 @@ boot() {
     shift 2
     [ -d "$work/$name" ] || cp -a "$debian/root" "$work/$name"
     echo "$name" >"$work/$name/etc/hostname"
-    rm -f "$work/$name.pid"
+    echo '127.0.0.1 localhost' >"$work/$name/etc/hosts"
+    # The machines reach only each other.
+    rm -f "$work/$name/etc/apt/sources.list" "$work/$name.pid"
     mkfifo "$work/$name.pid"
     sh -euc '. "$0"; enter_machine "$@"' "$machines" "$work" "$name" "$@" >"$work/$name.console" 2>&1 </dev/null &
     pid=$(timeout 60 cat "$work/$name.pid") || { cat "$work/$name.console"; return 1; }

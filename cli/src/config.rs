@@ -65,7 +65,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         if config.has("up") {
             config.parse::<crate::up::Args>("up", &[])?;
         }
-        Machine::new(&config, config.has("server"), config.has("node"))?.validate()
+        // The file of a server without a node may have settings that it passes on to nodes.
+        let installed = if file == Path::new(PATH) { host::roles()? } else { None };
+        let (has_server, has_node) = installed.unwrap_or((config.has("server"), config.has("node")));
+        Machine::new(&config, has_server, has_node)?.validate()
     };
     check().with_context(|| file.display().to_string())?;
     println!("{} is valid", file.display());

@@ -67,6 +67,11 @@ impl Record {
     }
 }
 
+/// Whether a server and whether a node is installed, if either is.
+pub(crate) fn roles() -> Result<Option<(bool, bool)>> {
+    Ok(Record::find()?.map(|record| (record.has_server, record.has_node)))
+}
+
 /// Takes on the daemons' variables, because some settings need them, such as a bucket for backups.
 /// The process must not have other threads yet.
 pub(crate) fn load_environment() -> Result<()> {

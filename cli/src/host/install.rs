@@ -293,6 +293,10 @@ fn check_host(machine: &Machine) -> Result<()> {
     }
     if let Some(Node { options, .. }) = &machine.node {
         problems.extend(skep_noded::check_host(options.outside_runtime.is_none()).err().map(|e| crate::describe(&e)));
+        if !Path::new("/etc/hosts").exists() {
+            problems
+                .push("containerd starts no pod without /etc/hosts: echo 127.0.0.1 localhost >/etc/hosts".to_owned());
+        }
         if Daemon::Node.process()?.is_none() {
             addresses.extend([NODE_HEALTH, SocketAddr::from((Ipv4Addr::UNSPECIFIED, options.kubelet_port))]);
         }

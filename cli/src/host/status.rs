@@ -1,6 +1,7 @@
 //! `skep status`: how this machine and its cluster are, what will need a person, and when.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -103,7 +104,9 @@ async fn observe(machine: &Machine) -> Result<Vec<Finding>> {
     if let Some(node) = &machine.node {
         certificate("node certificate", &node.identity.dir.join("client.pem"), renewable);
     }
-    findings.extend(machine.state_dirs().into_iter().map(|dir| or_failure("disk", observe_disk(dir))));
+    let mut dirs = machine.state_dirs();
+    dirs.dedup_by_key(|dir| fs::metadata(dir).ok().map(|dir| dir.dev()));
+    findings.extend(dirs.into_iter().map(|dir| or_failure("disk", observe_disk(dir))));
     if let Some(server) = &machine.server {
         if let StoreOptions::Embedded(store) = &server.options.store {
             findings.push(or_failure("servers", server.members().await.map(|(_, others)| servers(&others))));
