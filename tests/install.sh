@@ -1,13 +1,14 @@
 #!/bin/sh
 # Installs the packages on three clean Debian 12 machines in namespaces, two with systemd and one without, by the commands in
 # docs/install.md and docs/operate.md. Then it upgrades them under load, boots one again, uninstalls, and looks for remains.
-# As root, after `./x demo` or `./x test` has made the images. The host does not change. It takes some minutes.
+# As root, after `./x demo` or `./x test` has made the images. The host does not change. It takes some minutes, and
+# 6 GB in TMPDIR, of which a tenth must stay free.
 #
 # usage: tests/install.sh PACKAGES [FORMER]
 #   PACKAGES is the folder of `./x package`. FORMER is that of the release to start with; without it, the machines are upgraded
 #   to a copy of the same program. With SKEP_TERRAFORM=/path/to/terraform, it also tries deploy/terraform.
 set -eu
-[ $# -ge 1 ] || { sed -n '2,8s/^# \{0,1\}//p' "$0"; exit 2; }
+[ $# -ge 1 ] || { sed -n '2,9s/^# \{0,1\}//p' "$0"; exit 2; }
 [ -n "${IN_NAMESPACES:-}" ] || {
     . "$(dirname "$0")/machines.sh"
     make_root "${SKEP_CACHE_DIR:-/var/cache/skep}/debian-root"
@@ -16,7 +17,7 @@ set -eu
 checkout=$(cd "$(dirname "$0")/.." && pwd) cache=${SKEP_CACHE_DIR:-/var/cache/skep}
 machines=$checkout/tests/machines.sh debian=$cache/debian-root
 . "$machines"
-work=$(mktemp -d /var/tmp/skep-install.XXXXXX)
+work=$(mktemp -d "${TMPDIR:-/var/tmp}/skep-install.XXXXXX")
 finish() {
     status=$?
     trap - EXIT INT TERM
@@ -24,8 +25,8 @@ finish() {
     for name in first second third; do
         [ $status = 0 ] || [ ! -f "$work/$name.pid" ] ||
             on $name 'hostname; journalctl -n 10 --no-pager; tail -n 10 /var/log/skep/*' 2>/dev/null
-        halt $name
     done
+    for name in first second third; do halt $name; done
     rm -rf --one-file-system "$work"
     [ $status = 0 ] && echo "all passed" || echo "FAILED"
     exit $status
@@ -41,7 +42,8 @@ documented() {
     block=$(sed -n "/^<!-- test: $1 -->\$/,/^\`\`\`\$/p" "$checkout"/docs/*.md | sed '1,2d;$d')
     [ -n "$block" ] || fail "the documentation has no block $1"
     printf 'set -eu\n%s\n' "$block" >"$work/files/$2.sh"
-    echo y | on "$2" "$admin; PAGER=cat script --quiet --echo never --return --command 'sh $2.sh' /dev/null"
+    # apt reads what is typed while it runs, so the answer is repeated.
+    while echo y; do sleep 0.2; done 2>/dev/null | on "$2" "$admin; PAGER=cat script --quiet --echo never --return --command 'sh $2.sh' /dev/null"
 }
 # refused MACHINE COMMAND WORDS: the command fails, and says so.
 refused() {
@@ -59,9 +61,10 @@ eventually() {
 }
 # All that Skep could leave behind.
 remains() {
-    on "$1" 'find /etc /opt /usr /var/lib /var/log /sys/fs/bpf -xdev | grep -v -e ^/var/lib/dpkg -e ^/var/lib/apt -e ^/var/log/apt | sort
-        find /sys/fs/cgroup /run -name "*skep*" ! -name "skep-*.service"; ip -brief link | cut -d" " -f1; ip -4 -oneline address
-        ip route; cat /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv4/conf/all/rp_filter
+    on "$1" 'find /etc /opt /usr /var/lib /var/log /sys/fs/bpf -xdev | grep -vE "^/var/(lib|log)/(dpkg|apt|journal)"
+        find /sys/fs/cgroup /run -name "*skep*" ! -name "skep-*.service"; ip -brief link | cut -d" " -f1 | cut -d@ -f1
+        ip -4 -oneline address | cut -d: -f2-
+        ip route; grep . /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv4/conf/all/rp_filter
         grep skep/ /proc/mounts | grep -v " /mnt " || true; grep -lE "^(skep|containerd-shim|pause)" /proc/[0-9]*/comm || true'
 }
 containers() { kubectl "get pods -o 'jsonpath={.items[*].status.containerStatuses[*].containerID}'"; }
@@ -156,7 +159,7 @@ step "upgrade with a drain"
 kubectl delete pod load-new load-kept --grace-period=1
 on third 'skep upgrade --rollback --drain --yes'
 [ -z "$(kubectl get pods --field-selector spec.nodeName=third -o name)" ] || fail "pods are still on the drained node"
-[ -z "$(kubectl get node third -o "'jsonpath={.spec.unschedulable}'")" ] || fail "the node is still cordoned"
+[ "$(kubectl get node third -o "'jsonpath={.spec.unschedulable}'")" != true ] || fail "the node is still cordoned"
 
 step "a server leaves; a node loses its power"
 documented uninstall third
@@ -177,8 +180,10 @@ documented uninstall first
 for name in first third; do on $name 'apt-get -qq purge skep >/dev/null'; done
 on second 'tar --list --file skep-*.tar.gz | tac | while read -r file; do rm -d "/usr/local/$file" 2>/dev/null || true; done'
 for name in first second third; do
-    remains $name | grep -vxFf "$work/$name.before" && fail "this is left on $name"
-done
+    remains $name >"$work/after"
+    grep -vxFf "$work/$name.before" "$work/after" | sed "s/^/$name: /"
+done >"$work/left"
+[ ! -s "$work/left" ] || fail "this is left: $(cat "$work/left")"
 if [ -n "${SKEP_TERRAFORM:-}" ]; then
     step "make a cluster with deploy/terraform"
     cp -r "$checkout/deploy/terraform" "$work/"
