@@ -183,7 +183,7 @@ for name in first second third; do
     remains $name >"$work/after"
     grep -vxFf "$work/$name.before" "$work/after" | sed "s/^/$name: /"
 done >"$work/left"
-[ ! -s "$work/left" ] || fail "this is left: $(cat "$work/left")"
+cat "$work/left"
 if [ -n "${SKEP_TERRAFORM:-}" ]; then
     step "make a cluster with deploy/terraform"
     cp -r "$checkout/deploy/terraform" "$work/"
@@ -196,4 +196,5 @@ if [ -n "${SKEP_TERRAFORM:-}" ]; then
     on first 'skep status | grep "2 of 2 are ready"'
     on third 'ip link show skep-vxlan; skep uninstall --yes; ! ip link show skep-vxlan'
 fi
+[ ! -s "$work/left" ] || fail "uninstalling has left something: see above"
 step "done"
