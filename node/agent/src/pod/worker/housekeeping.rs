@@ -81,6 +81,8 @@ impl Worker {
         let has_run = !runtime.sandboxes.is_empty();
         if !has_run && !self.is_static && self.context.options.shutdown.begin.is_cancelled() {
             self.reject("NodeShutdown", "the node is shutting down");
+        } else if self.pod.spec.as_ref().and_then(|spec| spec.os.as_ref()).is_some_and(|os| os.name != "linux") {
+            self.reject("PodOSNotSupported", "the OS field doesn't match the node's OS");
         } else if let Err(shortage) = self.context.allocations.admit(&self.key.uid, has_run) {
             self.reject(shortage.reason(), &shortage.to_string());
         } else if !self.context.host_ports.reserve(&self.pod, has_run) {
