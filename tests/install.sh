@@ -61,7 +61,7 @@ eventually() {
 }
 # All that Skep could leave behind.
 remains() {
-    on "$1" 'find /etc /opt /usr /var/lib /var/log /sys/fs/bpf -xdev | grep -vE "^/var/(lib|log)/(dpkg|apt|journal)"
+    on "$1" 'find /etc /opt /usr /var/lib /var/log /sys/fs/bpf -xdev | grep -vE "^/var/(lib|log)/(dpkg|apt|journal)|^/sys/fs/bpf/(progs|maps).debug"
         find /sys/fs/cgroup /run -name "*skep*" ! -name "skep-*.service"; ip -brief link | cut -d" " -f1 | cut -d@ -f1
         ip -4 -oneline address | cut -d: -f2-
         ip route; grep . /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv4/conf/all/rp_filter

@@ -16,7 +16,9 @@ use super::{DIR, Record, if_found, lock, remove};
 use crate::settings::block_on;
 
 /// Directories that others may use too. They are removed if they are empty.
-const SHARED_DIRS: [&str; 3] = ["/var/lib/skep", "/var/lib/cni/results", "/var/lib/cni"];
+const SHARED_DIRS: [&str; 3] = ["/var/lib/skep", CNI_RESULTS, "/var/lib/cni"];
+/// Where the runtime keeps the answers of CNI plugins, as `NETWORK-SANDBOX-INTERFACE`.
+const CNI_RESULTS: &str = "/var/lib/cni/results";
 
 #[derive(clap::Args)]
 #[command(after_help = "Example: skep uninstall --dry-run
@@ -93,6 +95,7 @@ async fn leave(server: &Server, node: Option<&Node>, id: &str) -> Result<()> {
 async fn clean(node: &Node, record: &Record) -> Result<()> {
     let options = &node.options;
     skep_noded::clean(&options.state_dir, &options.name)?;
+    remove_cni_results(Path::new(CNI_RESULTS))?;
     skep_network::remove_routes().await.context("remove routes")?;
     skep_network::remove_overlay(None).await.context("remove the tunnel device")?;
     for address in options.cluster_dns.iter().filter(|_| options.serve_dns) {
@@ -108,6 +111,18 @@ async fn clean(node: &Node, record: &Record) -> Result<()> {
     for (path, value) in &record.sysctls {
         if fs::read_to_string(path).is_ok_and(|held| held != *value) {
             fs::write(path, value).with_context(|| format!("write {}", path.display()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Those of other networks' sandboxes stay.
+fn remove_cni_results(dir: &Path) -> Result<()> {
+    for entry in if_found(fs::read_dir(dir))?.into_iter().flatten() {
+        let name = entry?.file_name();
+        if let Some((sandbox, _)) = name.to_str().and_then(|name| name.strip_prefix("skep-")?.split_once('-')) {
+            remove(dir.join(format!("cni-loopback-{sandbox}-lo")))?;
+            remove(dir.join(&name))?;
         }
     }
     Ok(())
