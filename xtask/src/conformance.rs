@@ -66,8 +66,8 @@ pub(crate) struct Args {
     /// How many tests run at once. Those marked [Serial] run one by one in a cluster of their own.
     #[arg(long, default_value_t = 6)]
     jobs: usize,
-    /// The nodes of the cluster in which tests run at once. Each has all of this machine's processors
-    /// as its capacity, and a test of autoscaling requests 2.5.
+    /// The nodes of the cluster in which tests run at once. Each has all of this machine's
+    /// processors as its capacity, and a test of autoscaling requests 2.5.
     #[arg(long, default_value_t = 2)]
     nodes: u8,
     /// The time limit of a test. Some wait ten minutes for a pod that must not start.

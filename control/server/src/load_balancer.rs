@@ -1,4 +1,5 @@
-//! The custom resources for the addresses of Services of type LoadBalancer, and for egress addresses.
+//! The custom resources for the addresses of Services of type LoadBalancer, and for egress
+//! addresses.
 
 use anyhow::{Context as _, Result};
 use kube::api::PostParams;

@@ -15,8 +15,9 @@ pub fn egress(addr: &Ip) -> Option<&'static Egress> {
     unsafe { EGRESS.get(addr) }
 }
 
-/// The verdict for a packet of another host that the node's stack would forward. If it is a pod's on
-/// its way out of the cluster and this node is not its gateway, it would leave with the pod's address.
+/// The verdict for a packet of another host that the node's stack would forward. If it is a pod's
+/// on its way out of the cluster and this node is not its gateway, it would leave with the pod's
+/// address.
 #[inline(never)]
 pub fn guard_transit(skb: &Skb, frame: &Frame) -> i32 {
     let is_exposed = config().is_some_and(|config| config.flags & CONFIG_MASQUERADE != 0)

@@ -7,8 +7,8 @@ use skep_logic::{Frame, Malformed, Tables as _};
 use crate::checked::{MALFORMED, arguments, code, verdict};
 use crate::egress::guard_transit;
 use crate::{
-    Kernel, NEXT, NOT_SERVICE, Skb, TRANSLATED, drop_packet, egress, endpoint, is_of_stack, note_decision, remote, reverse,
-    serve,
+    Kernel, NEXT, NOT_SERVICE, Skb, TRANSLATED, drop_packet, egress, endpoint, is_of_stack, note_decision, remote,
+    reverse, serve,
 };
 
 /// Delivers a packet to its pod, forwards it to a backend, or forwards a reply to its client. All
@@ -55,7 +55,8 @@ fn forward_to_backend(skb: &Skb) -> Result<i32, Malformed> {
 #[inline(always)]
 fn forward_reply(skb: &Skb, frame: &Frame, is_own: bool) -> Result<i32, Malformed> {
     let Some(ifindex) = reverse(skb, frame)? else {
-        // The stack would send a packet to an egress address back to the router. Neighbours ask by ICMPv6.
+        // The stack would send a packet to an egress address back to the router. Neighbours ask by
+        // ICMPv6.
         return Ok(if is_own || frame.ip.proto == PROTO_ICMPV6 { NEXT } else { drop_packet(skb, Metric::DropNoRoute) });
     };
     let Some(frame) = skb.frame()? else { return Ok(NEXT) };

@@ -6,10 +6,10 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use skep_abi::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, Egress, Backend, Config, Counter, Ct, CtBucket, CtKey, Endpoint, F_MMAPABLE, F_NO_PREALLOC,
-    FlowEvent, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Metric, NatFlow, NatKey, Origin, Peer,
-    PolicyEpoch, PolicyKey, PolicyRow, Remote, RuleKey, ServiceFigures, SockOrigin, Source, Svc, SvcKey, UdpOriginKey,
-    WATCHES_MAX, size,
+    Affinity, AffinityKey, Announced, AnnouncedKey, Backend, Config, Counter, Ct, CtBucket, CtKey, Egress, Endpoint,
+    F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Metric, NatFlow,
+    NatKey, Origin, Peer, PolicyEpoch, PolicyKey, PolicyRow, Remote, RuleKey, ServiceFigures, SockOrigin, Source, Svc,
+    SvcKey, UdpOriginKey, WATCHES_MAX, size,
 };
 use skep_logic::{CachedVerdict, Frame, Reply, VERDICT_CACHE_ROWS};
 
@@ -40,7 +40,8 @@ pub static NODE_ADDRS: HashMap<Ip, u32, { size::NODE_ADDRS }> = HashMap::new();
 #[btf_map]
 pub static LINKS: HashMap<u32, Link, { size::LINKS }> = HashMap::new();
 #[btf_map]
-pub static ANNOUNCED: HashMap<AnnouncedKey, Announced, { size::ANNOUNCED }, { F_NO_PREALLOC as usize }> = HashMap::new();
+pub static ANNOUNCED: HashMap<AnnouncedKey, Announced, { size::ANNOUNCED }, { F_NO_PREALLOC as usize }> =
+    HashMap::new();
 #[btf_map]
 pub static EGRESS: HashMap<Ip, Egress, { size::EGRESS }, { F_NO_PREALLOC as usize }> = HashMap::new();
 #[btf_map]

@@ -5,8 +5,8 @@ use aya_ebpf::{
     helpers::{bpf_get_prandom_u32, bpf_ktime_get_coarse_ns},
 };
 use skep_abi::{
-    CONFIG_MASQUERADE, Egress, FRAGMENT_TRANSLATED, FragmentKey, FragmentPorts, Metric, NAT_FORWARD, NAT_REVERSE, NatFlow,
-    NatKey,
+    CONFIG_MASQUERADE, Egress, FRAGMENT_TRANSLATED, FragmentKey, FragmentPorts, Metric, NAT_FORWARD, NAT_REVERSE,
+    NatFlow, NatKey,
 };
 use skep_logic::{
     Added, Existing, Frame, IpHeader, Malformed, NatTable, Opened, Outbound, Part, SnatPorts, changes_connection,

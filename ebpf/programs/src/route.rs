@@ -13,7 +13,8 @@ use aya_ebpf::{
     },
 };
 use skep_abi::{
-    CONFIG_FOLLOWED, CONFIG_FOREIGN, Config, Ip, Ip4, Metric, PROTO_TCP, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, TUNNEL_MAC,
+    CONFIG_FOLLOWED, CONFIG_FOREIGN, Config, Ip, Ip4, Metric, PROTO_TCP, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL,
+    TUNNEL_MAC,
 };
 use skep_logic::{ETH_LEN, Frame, Malformed, Packet as _};
 
@@ -105,8 +106,8 @@ impl Skb {
         verdict(forward(self.raw(), frame))
     }
 
-    /// Sends the packet to the node that has `via`, whatever its destination is: through the tunnel,
-    /// or to a neighbour. [`NEXT`] if that cannot be done.
+    /// Sends the packet to the node that has `via`, whatever its destination is: through the
+    /// tunnel, or to a neighbour. [`NEXT`] if that cannot be done.
     #[inline(always)]
     pub(crate) fn send_via(&self, frame: &Frame, via: &Ip) -> Result<i32, Malformed> {
         verdict(send_via(self.raw(), frame, via))
@@ -161,7 +162,9 @@ impl Skb {
         let ip = &frame.ip;
         if ip.v4 {
             let word = |hops| u64::from(u16::from_ne_bytes([hops, ip.proto]));
-            self.0.l3_csum_replace(ETH_LEN + 10, word(ip.hops.wrapping_sub(1)), word(hops), 2).map_err(|_| Malformed)?;
+            self.0
+                .l3_csum_replace(ETH_LEN + 10, word(ip.hops.wrapping_sub(1)), word(hops), 2)
+                .map_err(|_| Malformed)?;
         }
         self.0.store(ETH_LEN + if ip.v4 { 8 } else { 7 }, &hops, 0).map_err(|_| Malformed)
     }

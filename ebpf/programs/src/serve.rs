@@ -19,7 +19,8 @@ use crate::maps::{NAT, SOURCES};
 use crate::nat::{Flows, create, is_known, is_reply, read_translation, track, translate};
 use crate::scratch::Translation;
 use crate::{
-    Kernel, NEXT, note_decision, Skb, config, count, drop_for, drop_packet, endpoint, is_of_stack, is_watched, note_refusal, remote,
+    Kernel, NEXT, Skb, config, count, drop_for, drop_packet, endpoint, is_of_stack, is_watched, note_decision,
+    note_refusal, remote,
 };
 
 /// Instead of an MTU: nothing listens at the packet's port.
@@ -280,7 +281,11 @@ fn set_backend(skb: &Skb, frame: &Frame, translation: &mut Translation, inside: 
     flow.ifindex = if inside { 0 } else { skb.ifindex() };
     (snat.port_min, snat.port_max) = (config.nat_port_min, config.nat_port_max);
     let sees_client = if inside { backend.addr != key.src } else { is_here(&backend.addr) };
-    let is_direct = !sees_client && !inside && head.flags & SVC_DSR != 0 && frame.ip.hops != DSR_HOPS && skb.reaches_via(&backend.addr);
+    let is_direct = !sees_client
+        && !inside
+        && head.flags & SVC_DSR != 0
+        && frame.ip.hops != DSR_HOPS
+        && skb.reaches_via(&backend.addr);
     flow.is_direct = is_direct.into();
     if sees_client || is_direct {
         snat.addr = key.src;

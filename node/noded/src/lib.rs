@@ -13,10 +13,10 @@
 //!
 //! Tasks: one for each watch, the loop for external links, the removal of stale sockets, the
 //! service loop with a listener for each health check node port, the health checks of the proxy,
-//! the policy loop, the routing loop, the loop for announcements with its election, the loop for BGP with a task for each session, the garbage
-//! collection of flows, the name server with its zone, the driver of local volumes, the agent, the
-//! proxy of Gateways, the socket's server, and containerd's supervisor. All end before [`run`]
-//! returns.
+//! the policy loop, the routing loop, the loop for announcements with its election, the loop for
+//! BGP with a task for each session, the garbage collection of flows, the name server with its
+//! zone, the driver of local volumes, the agent, the proxy of Gateways, the socket's server, and
+//! containerd's supervisor. All end before [`run`] returns.
 
 mod announce;
 mod bgp;

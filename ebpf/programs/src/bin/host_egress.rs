@@ -8,7 +8,9 @@
 use aya_ebpf::{macros::classifier, programs::TcContext};
 use skep_abi::{Be16, Metric, PROTO_UDP, REASON_UNKNOWN_PORT, TUNNEL_PORT};
 use skep_logic::{Frame, Malformed, Packet as _, is_service_address};
-use skep_programs::{Kernel, NEXT, Skb, drop_packet, egress, endpoint, is_of_stack, masquerade, note_refusal, remote, reverse};
+use skep_programs::{
+    Kernel, NEXT, Skb, drop_packet, egress, endpoint, is_of_stack, masquerade, note_refusal, remote, reverse,
+};
 
 #[classifier]
 pub fn host_egress(ctx: TcContext) -> i32 {

@@ -108,7 +108,8 @@ impl Runtime {
         !self.containers.iter().any(Container::alive) && !self.sandboxes.iter().any(|sandbox| sandbox.ready)
     }
 
-    /// Sorts both lists, the newest first. Attempts count, because the clock may have been set back.
+    /// Sorts both lists, the newest first. Attempts count, because the clock may have been set
+    /// back.
     pub(crate) fn sort(&mut self) {
         self.sandboxes.sort_by_key(|sandbox| Reverse((sandbox.attempt, sandbox.created)));
         self.containers.sort_by_key(|container| Reverse((container.attempt, container.created)));

@@ -130,7 +130,8 @@ impl Explainer<'_> {
         Ok(After::Program("host_egress", out))
     }
 
-    /// An address of the node to which a packet went although its destination is not there, and why.
+    /// An address of the node to which a packet went although its destination is not there, and
+    /// why.
     fn via(&self, seen: &Ends, ran: &Ran) -> Result<Option<(&'static str, IpAddr)>, Error> {
         let source = Ip::from(seen.source.ip());
         if ran.counted.contains(&Metric::DsrForward) {

@@ -1,4 +1,5 @@
-//! Nodes announce the addresses of load balancers to real routers, BIRD and FRR, whose host is the client.
+//! Nodes announce the addresses of load balancers to real routers, BIRD and FRR, whose host is the
+//! client.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};

@@ -1,5 +1,5 @@
-//! One node at a time answers for an address on its link: for a load balancer, and as the gateway of
-//! a namespace.
+//! One node at a time answers for an address on its link: for a load balancer, and as the gateway
+//! of a namespace.
 
 use std::time::Instant;
 
