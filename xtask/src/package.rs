@@ -72,7 +72,7 @@ fn build_static(profile: Profile) -> Result<PathBuf> {
     let mut command = shell::cargo();
     command.args(["rustc", "--locked", "--package", "skep", "--bin", "skep"]);
     command.args((profile == Profile::Release).then_some("--release"));
-    command.args(["--", "-Ctarget-feature=+crt-static", "-Cstrip=symbols", "-L"]).arg(&libraries);
+    command.args(["--", "-Ctarget-feature=+crt-static", "-Cstrip=debuginfo", "-L"]).arg(&libraries);
     step("compile a static Skep", || shell::run(&mut command))?;
     ensure!(image::is_static(&build::skep(profile))?, "the linker has made a program that is not static");
     Ok(build::skep(profile))

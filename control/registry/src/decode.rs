@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use serde::de::{DeserializeOwned, DeserializeSeed};
 use serde_json::Value;
+use skep_wire::Place;
 
 use crate::strategy::DecodeError;
 
@@ -39,14 +40,30 @@ pub fn decode<T: DeserializeOwned>(value: Value) -> Result<(T, Vec<String>), Dec
 /// A value has the wrong type: the error has its path. The text is no JSON: the error has line and
 /// column.
 pub fn decode_json<T: DeserializeOwned>(json: &[u8]) -> Result<(T, StrictErrors), DecodeError> {
-    let report = Report::default();
+    decode_at(None, json)
+}
+
+/// Decodes JSON text. With the place of a built-in kind, zeros that Kubernetes does not keep are
+/// left out. Go's clients cannot send them back, which would look like a change.
+pub(crate) fn decode_at<T: DeserializeOwned>(
+    place: Option<Place>,
+    json: &[u8],
+) -> Result<(T, StrictErrors), DecodeError> {
+    let report = Report::new(place);
     let mut text = serde_json::Deserializer::from_slice(json);
     let decoded = root::<T>(&report).deserialize(&mut text);
     let decoded = decoded.and_then(|object| text.end().map(|()| object));
+    let pruned = place.filter(|_| report.has_zeros.get());
     let (strict_errors, path) = report.into_parts();
-    let error = match decoded {
-        Ok(object) => return Ok((object, strict_errors)),
-        Err(error) => error,
+    let error = match (decoded, pruned) {
+        (Ok(object), None) => return Ok((object, strict_errors)),
+        // Few objects have such zeros, and only they are read again.
+        (Ok(_), Some(place)) => {
+            let (mut value, _) = decode_json(json)?;
+            place.prune(&mut value);
+            return Ok((decode(value)?.0, strict_errors));
+        }
+        (Err(error), _) => error,
     };
     let message = error.to_string();
     // The path says more than the position in the text.
@@ -136,6 +153,31 @@ mod tests {
         // A value of any type stays null.
         let schema = json!({"enum": [null, "a"]});
         assert_eq!(serde_json::to_value(decode::<JSONSchemaProps>(schema.clone()).unwrap().0).unwrap(), schema);
+    }
+
+    /// As kube-apiserver 1.36 answers.
+    #[test]
+    fn zeros_stay_only_where_go_has_a_pointer_or_no_omitempty() {
+        let decoded = |spec: Value| {
+            let text = json!({"spec": spec}).to_string();
+            let (pod, strict_errors) = decode_at::<Pod>(Place::root("v1", "Pod"), text.as_bytes())?;
+            Ok::<_, DecodeError>((serde_json::to_value(pod.spec).unwrap(), strict_errors.unknown))
+        };
+        let kept = json!({"automountServiceAccountToken": false, "priority": 0, "runtimeClassName": "",
+            "securityContext": {}, "containers": [{"name": "", "args": [""]}], "nodeSelector": {"a": ""}});
+        assert_eq!(decoded(kept.clone()).unwrap().0, kept);
+        for (name, zero) in
+            [("hostPID", json!(false)), ("nodeName", json!("")), ("volumes", json!([])), ("overhead", json!({}))]
+        {
+            let mut spec = kept.clone();
+            spec[name] = zero;
+            spec["typo"] = 0.into();
+            assert_eq!(decoded(spec).unwrap(), (kept.clone(), vec!["spec.typo".to_owned()]), "{name}");
+        }
+        let port = |port| json!({"containers": [{"name": "c", "ports": [port]}]});
+        let (spec, _) = decoded(port(json!({"containerPort": 0, "hostPort": 0}))).unwrap();
+        assert_eq!(spec, port(json!({"containerPort": 0})));
+        assert_eq!(decoded(json!({"hostPID": ""})).unwrap_err().path, "spec.hostPID");
     }
 
     proptest! {

@@ -136,6 +136,11 @@ fn holds<K: Kind>(seed: u64) {
     assert_eq!(decoded.strict_errors, StrictErrors::default(), "{name}");
     let mut back = decoded.object.to_value();
     without_fractions(&mut back);
+    let text = |field: &str| back[field].as_str().unwrap();
+    let place = skep_wire::Place::root(text("apiVersion"), text("kind")).unwrap();
+    // The types themselves write the zeros of fields that they demand.
+    place.prune(&mut made);
+    place.prune(&mut back);
     let mut differences = Vec::new();
     compare(&back, &made, String::new(), &mut differences);
     assert_eq!(differences, Vec::<String>::new(), "{name}");

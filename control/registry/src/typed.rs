@@ -7,11 +7,13 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use k8s_openapi::Resource as _;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Map, Value};
 use skep_schema::{Definitions, ObjectShape};
+use skep_wire::Place;
 
-use crate::decode::decode_json;
+use crate::decode::decode_at;
 use crate::encode::encode;
 use crate::kind::{ApiObject, Kind};
 use crate::metadata::MetadataField;
@@ -123,7 +125,8 @@ impl<K: Kind> Strategy for Typed<K> {
     }
 
     fn decode_json(&self, json: &[u8]) -> Result<Decoded, DecodeError> {
-        let (object, strict_errors) = decode_json::<K::Object>(json)?;
+        let place = Place::root(K::Object::API_VERSION, K::Object::KIND);
+        let (object, strict_errors) = decode_at::<K::Object>(place, json)?;
         Ok(Decoded { object: Box::new(TypedObject(object)), strict_errors })
     }
 

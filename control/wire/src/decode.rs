@@ -147,7 +147,7 @@ fn value(table: &Table, of: Type, payload: Payload<'_>, depth: usize) -> Result<
     Ok(value?)
 }
 
-fn is_zero(value: &Value) -> bool {
+pub(crate) fn is_zero(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(value) => !value,

@@ -23,8 +23,10 @@ mod encode;
 mod envelope;
 mod error;
 mod fields;
+mod place;
 mod scalar;
 mod table;
 
 pub use envelope::{Kind, MEDIA_TYPE, decode, encode, event, head};
 pub use error::{DecodeError, Fault};
+pub use place::Place;

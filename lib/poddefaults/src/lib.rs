@@ -31,6 +31,7 @@ pub fn default_spec(spec: &mut PodSpec) {
         default_text(&mut container.image_pull_policy, pull_policy(container.image.as_deref().unwrap_or_default()));
         default_text(&mut container.termination_message_path, "/dev/termination-log");
         default_text(&mut container.termination_message_policy, "File");
+        container.resources.get_or_insert_default();
         container.env.iter_mut().flatten().for_each(default_env);
     }
     for volume in spec.volumes.iter_mut().flatten() {
@@ -172,6 +173,8 @@ fn default_volume(volume: &mut Volume) {
         default_text(&mut source.pull_policy, pull_policy(source.reference.as_deref().unwrap_or_default()));
     }
     if let Some(claim) = volume.ephemeral.as_mut().and_then(|source| source.volume_claim_template.as_mut()) {
+        claim.metadata.get_or_insert_default();
+        claim.spec.resources.get_or_insert_default();
         default_text(&mut claim.spec.volume_mode, "Filesystem");
     }
 }

@@ -92,7 +92,7 @@ impl<K: Kind> Objects<K> {
             Some(Update::Apply(object)) => drop(self.by_name.insert(object.name_any(), object)),
             Some(Update::Delete(object)) => drop(self.by_name.remove(&object.name_any())),
             Some(Update::Replace(all)) => {
-                self.by_name = all.into_iter().map(|object| (object.name_any(), object)).collect()
+                self.by_name = all.into_iter().map(|object| (object.name_any(), object)).collect();
             }
             None => {}
         }

@@ -11,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde::Deserialize;
 use serde::de::value::StrDeserializer;
 use serde::de::{DeserializeSeed, Deserializer, Error, IntoDeserializer, MapAccess, SeqAccess, Visitor};
+use skep_wire::Place;
 
 use super::{StrictErrors, ZERO_TIME};
 use crate::quantity::canonical;
@@ -33,9 +34,32 @@ pub(super) struct Report {
     failed: RefCell<Option<String>>,
     /// The time that the object to be decoded next cannot lack.
     time: Cell<Option<&'static str>>,
+    /// The kind, if its zeros are looked at.
+    root: Option<Place>,
+    /// Whether there is a zero that the kind does not keep.
+    pub(super) has_zeros: Cell<bool>,
 }
 
 impl Report {
+    pub(super) fn new(root: Option<Place>) -> Self {
+        Self { root, ..Self::default() }
+    }
+
+    fn note_zero(&self, path: Option<&FieldPath<'_>>) {
+        if !self.has_zeros.get() {
+            self.has_zeros.set(self.place(path).is_some_and(Place::omits_zero));
+        }
+    }
+
+    fn place(&self, path: Option<&FieldPath<'_>>) -> Option<Place> {
+        let Some(path) = path else { return self.root };
+        let parent = self.place(path.parent)?;
+        match path.segment {
+            Segment::Field(name) => parent.field(name),
+            Segment::Item(_) => parent.item(),
+        }
+    }
+
     pub(super) fn into_parts(self) -> (StrictErrors, Option<String>) {
         (self.strict_errors.into_inner(), self.failed.into_inner())
     }
@@ -224,8 +248,11 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Tracked<'_, D> {
 }
 
 macro_rules! visit {
-    ($($method:ident($argument:ty);)+) => {
+    ($($method:ident($argument:ty) $($zero:expr)?;)+) => {
         $(fn $method<E: Error>(self, value: $argument) -> Result<V::Value, E> {
+            $(if PartialEq::eq(&value, &$zero) {
+                self.report.note_zero(self.path);
+            })?
             self.inner.$method(value)
         })+
     };
@@ -239,13 +266,13 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Tracked<'_, V> {
     }
 
     visit! {
-        visit_bool(bool);
+        visit_bool(bool) false;
         visit_i64(i64);
-        visit_u64(u64);
+        visit_u64(u64) 0;
         visit_f64(f64);
         visit_bytes(&[u8]);
         visit_str(&str);
-        visit_borrowed_str(&'de str);
+        visit_borrowed_str(&'de str) "";
         visit_string(String);
     }
 
@@ -288,8 +315,12 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Items<'_, A> {
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
         let Tracked { inner, path, report } = &mut self.at;
         let path = FieldPath { parent: *path, segment: Segment::Item(self.index) };
+        let item = inner.next_element_seed(Tracked { inner: seed, path: Some(&path), report });
+        if self.index == 0 && matches!(item, Ok(None)) {
+            report.note_zero(path.parent);
+        }
         self.index += 1;
-        inner.next_element_seed(Tracked { inner: seed, path: Some(&path), report })
+        item
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -334,6 +365,9 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<'_, 'de, A> {
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
         let Tracked { inner, path, report } = &mut self.at;
         let Some(Text(key)) = inner.next_key()? else {
+            if self.keys.few.is_empty() {
+                report.note_zero(*path);
+            }
             let lacked = self.time.take().filter(|time| self.keys.insert(Cow::Borrowed(time)));
             self.is_lacked = lacked.is_some();
             return lacked.map(|time| seed.deserialize(StrDeserializer::new(time))).transpose();

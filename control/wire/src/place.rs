@@ -1,0 +1,71 @@
+//! Which zeros an object loses when Kubernetes stores it, or a client with Go's types reads it.
+
+use serde_json::Value;
+
+use crate::decode::is_zero;
+use crate::table::{Shape, Table, Type};
+
+/// Where a value is in the JSON of a built-in kind.
+#[derive(Clone, Copy, Debug)]
+pub struct Place {
+    shape: Shape,
+    of: Type,
+    omit_zero: bool,
+}
+
+impl Place {
+    /// That of a whole object. `None` if the kind is not built in.
+    #[must_use]
+    pub fn root(api_version: &str, kind: &str) -> Option<Self> {
+        Table::builtin().kind(api_version, kind).map(|message| Self::one(Type::Message(message)))
+    }
+
+    fn one(of: Type) -> Self {
+        Self { shape: Shape::One, of, omit_zero: false }
+    }
+
+    /// That of a field of this message, or of an entry of this map.
+    #[must_use]
+    pub fn field(self, name: &str) -> Option<Self> {
+        let table = Table::builtin();
+        match (self.shape, self.of) {
+            (Shape::Map, of) => Some(Self::one(of)),
+            (Shape::One, Type::Message(message)) if table.union(self.of).is_none() => {
+                let named = table.named(message);
+                let field = &named[named.binary_search_by(|named| named.field.name.as_str().cmp(name)).ok()?].field;
+                Some(Self { shape: field.shape, of: field.of, omit_zero: field.omit_zero })
+            }
+            _ => None,
+        }
+    }
+
+    /// That of the items of this list.
+    #[must_use]
+    pub fn item(self) -> Option<Self> {
+        (self.shape == Shape::List).then(|| Self::one(self.of))
+    }
+
+    /// Whether `false`, `0`, `""`, `[]` or `{}` is the same here as no value.
+    #[must_use]
+    pub fn omits_zero(self) -> bool {
+        self.omit_zero || matches!(self.shape, Shape::List | Shape::Map | Shape::Lists)
+    }
+
+    /// Removes all such zeros from the value at this place.
+    pub fn prune(self, value: &mut Value) {
+        match (value, self.item()) {
+            (Value::Array(items), Some(place)) => items.iter_mut().for_each(|item| place.prune(item)),
+            (Value::Object(fields), _) => fields.retain(|name, value| {
+                let Some(place) = self.field(name) else { return true };
+                place.prune(value);
+                let is_empty = match value {
+                    Value::Array(items) => items.is_empty(),
+                    Value::Object(fields) => fields.is_empty(),
+                    scalar => is_zero(scalar),
+                };
+                !(is_empty && place.omits_zero())
+            }),
+            _ => {}
+        }
+    }
+}
