@@ -60,7 +60,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Only the last step differs from other builds, so no crate is compiled for this alone.
+/// Links the C and C++ libraries into the program.
 fn build_static(profile: Profile) -> Result<PathBuf> {
     build::prepare()?;
     // RocksDB's crate asks for the shared C++ library. The linker looks here first.

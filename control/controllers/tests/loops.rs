@@ -123,8 +123,9 @@ async fn a_deployment_lives_and_goes() {
     rolled_out(&client, "default").await;
     let all = sets.list(&ListParams::default()).await.unwrap();
     assert_eq!(all.items.len(), 2);
-    let annotations = deployments.get("web").await.unwrap().metadata.annotations.unwrap_or_default();
-    assert_eq!(annotations["deployment.kubernetes.io/revision"], "2");
+    let meta = deployments.get("web").await.unwrap().metadata;
+    assert_eq!(meta.annotations.unwrap_or_default()["deployment.kubernetes.io/revision"], "2");
+    assert_eq!(meta.generation, Some(2), "only its owner has changed it");
 
     deployments.delete("web", &DeleteParams::background()).await.unwrap();
     eventually("ReplicaSets and pods are collected", async || {

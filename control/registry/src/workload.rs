@@ -35,6 +35,7 @@ pub(crate) const REPLICAS: KindNames = KindNames { selector: "deployment", templ
 
 /// Sets the defaults of a pod template.
 pub(crate) fn default_template(template: &mut PodTemplateSpec) {
+    template.metadata.get_or_insert_default();
     pod_spec::default_spec(template.spec.get_or_insert_default());
 }
 

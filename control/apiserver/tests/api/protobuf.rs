@@ -181,3 +181,41 @@ async fn invalid_bodies_are_explained() {
         assert!(status["message"].as_str().unwrap().contains(why), "{status}");
     }
 }
+
+/// Each pair is a spec as a manifest has it, and as client-go 1.36 sends it back.
+#[tokio::test]
+async fn what_gos_types_leave_out_or_add_is_no_change() {
+    let server = Server::start().await;
+    let plain = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i", "env": [{"name": "A"}]}]});
+    let zeros = json!({"restartPolicy": "Never", "hostNetwork": false, "nodeSelector": {},
+        "containers": [{"name": "c", "image": "i", "args": [], "env": [{"name": "A", "value": ""}]}]});
+    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": plain["containers"]}});
+    let selector = json!({"matchLabels": {"a": "b"}});
+    for (group, resource, written, returned) in [
+        (
+            "batch",
+            "cronjobs",
+            json!({"schedule": "@yearly", "jobTemplate": {"spec": {"template": {"spec": zeros}}}}),
+            json!({"schedule": "@yearly",
+                "jobTemplate": {"metadata": {}, "spec": {"template": {"metadata": {}, "spec": plain}}}}),
+        ),
+        (
+            "apps",
+            "statefulsets",
+            json!({"selector": selector, "template": template, "ordinals": {}, "volumeClaimTemplates": []}),
+            json!({"selector": selector, "template": template, "ordinals": {"start": 0}, "serviceName": ""}),
+        ),
+        (
+            "resource.k8s.io",
+            "resourceclaimtemplates",
+            json!({"spec": {}}),
+            json!({"metadata": {}, "spec": {"devices": {"requests": null}}}),
+        ),
+    ] {
+        let path = format!("/apis/{group}/v1/namespaces/default/{resource}");
+        let (code, created) = server.json("POST", &path, &json!({"metadata": {"name": "a"}, "spec": written})).await;
+        assert_eq!(code, 201, "{created}");
+        let again = json!({"metadata": created["metadata"], "spec": returned});
+        assert_eq!(server.json("PUT", &format!("{path}/a"), &again).await, (200, created));
+    }
+}

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::DeleteParams;
-use serde_json::json;
 use skep_informer::{Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue, WorkQueue};
 
@@ -101,10 +100,6 @@ impl Reconciler for Controller {
         for step in &plan.steps {
             self.apply_step(deployment, step).await?;
         }
-        if let Some(revision) = plan.revision {
-            let patch = json!({"metadata": {"uid": uid(deployment), "annotations": {REVISION: revision.to_string()}}});
-            self.deployments.merge(deployment, &patch).await?;
-        }
         Ok(())
     }
 
@@ -127,10 +122,17 @@ impl Reconciler for Controller {
                 }
             }
         }
-        // `apply` may have changed the Deployment.
         let current = self.deployments.get(key).filter(|now| uid(now.as_ref()) == uid(observed.deployment.as_ref()));
         if let Some(current) = current {
-            self.deployments.update_status(&current, |deployment| deployment.status = Some(status)).await?;
+            let report = |deployment: &mut Deployment| {
+                deployment.status = Some(status);
+                // Written in any other way, an annotation would raise the generation.
+                if let Some(revision) = plan.revision.filter(|_| applied.is_ok()) {
+                    let annotations = deployment.metadata.annotations.get_or_insert_default();
+                    annotations.insert(REVISION.to_owned(), revision.to_string());
+                }
+            };
+            self.deployments.update_status(&current, report).await?;
         }
         Ok(plan.deadline_in.map_or(Requeue::No, |left| Requeue::After(wait(left))))
     }

@@ -31,6 +31,9 @@ impl Kind for EndpointSlices {
     ];
 
     fn default(object: &mut EndpointSlice) {
+        for endpoint in object.endpoints.iter_mut().flatten() {
+            endpoint.conditions.get_or_insert_default();
+        }
         for port in object.ports.iter_mut().flatten() {
             port.name.get_or_insert_default();
             port.protocol.get_or_insert_with(|| "TCP".to_owned());

@@ -51,6 +51,10 @@ impl Kind for StatefulSets {
         field::default_text(&mut retention.when_deleted, "Retain");
         field::default_text(&mut retention.when_scaled, "Retain");
         spec.replicas.get_or_insert(1);
+        spec.service_name.get_or_insert_default();
+        if let Some(ordinals) = &mut spec.ordinals {
+            ordinals.start.get_or_insert(0);
+        }
         spec.revision_history_limit.get_or_insert(10);
         spec.volume_claim_templates.iter_mut().flatten().for_each(volume_claim::default_claim);
         workload::default_template(&mut spec.template);

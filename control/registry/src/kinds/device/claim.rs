@@ -84,7 +84,9 @@ impl Kind for ResourceClaimTemplates {
     const SINGULAR: &'static str = "resourceclaimtemplate";
 
     fn default(object: &mut ResourceClaimTemplate) {
-        spec::default(object.spec.get_or_insert_default().spec.get_or_insert_default());
+        let template = object.spec.get_or_insert_default();
+        template.metadata.get_or_insert_default();
+        spec::default(template.spec.get_or_insert_default());
     }
 
     fn prepare_for_create(object: &mut ResourceClaimTemplate) {

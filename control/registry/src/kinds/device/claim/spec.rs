@@ -22,6 +22,7 @@ const UNKNOWN_REQUEST: &str =
 
 /// Sets upstream's defaults: one device for each request.
 pub(super) fn default(spec: &mut ResourceClaimSpec) {
+    spec.devices.get_or_insert_default();
     for DeviceRequest { exactly, first_available, .. } in requests_mut(spec) {
         let exactly = exactly.iter_mut().map(|one| (&mut one.allocation_mode, &mut one.count, &mut one.tolerations));
         let others = first_available.iter_mut().flatten();
