@@ -80,8 +80,9 @@ pub(crate) fn busybox() -> Result<Vec<Entry>> {
 
 /// `lookup-glibc` and `lookup-musl`, which resolve a name as programs with these C libraries do.
 fn resolvers() -> Result<Vec<Entry>> {
+    let folder = tempfile::tempdir()?;
     let compile = |compiler: &str, flag: &str, name: &str| -> Result<PathBuf> {
-        let binary = paths::cache().join(name);
+        let binary = folder.path().join(name);
         run(Command::new(compiler).args(["-O1", flag, "tests/e2e/lookup.c", "-o"]).arg(&binary))
             .context("apt-get install gcc musl-tools")?;
         Ok(binary)

@@ -52,6 +52,7 @@ impl FromStr for Plugin {
     fn from_str(text: &str) -> Result<Self, String> {
         let expected = "expected the absolute path of a program, unix:///PATH or http://HOST:PORT";
         if text.starts_with('/') {
+            std::fs::metadata(text).map_err(|error| format!("cannot find this program: {error}"))?;
             return Ok(Self(Transport::Program(text.into())));
         }
         if !text.starts_with("unix:///") && !text.starts_with("http://") {

@@ -58,13 +58,12 @@ async fn a_server_is_called_once_it_listens() {
 
 #[tokio::test]
 async fn what_is_wrong_with_a_program_is_told() {
-    for (program, expected) in [
-        ("/bin/false", "exit status: 1"),
-        ("/bin/echo", "the answer is not valid"),
-        ("/none", "run /none: No such file"),
-    ] {
+    for (program, expected) in
+        [("/bin/false", "exit status: 1"), ("/bin/echo", "the answer is not valid"), ("/", "run /: Permission denied")]
+    {
         let error = program.parse::<Plugin>().unwrap().call::<_, Routes>("ListRoutes", Empty {}).await.unwrap_err();
         assert!(error.message.starts_with(expected), "{error}");
     }
     assert!("plugin".parse::<Plugin>().unwrap_err().contains("absolute path"));
+    assert!("/none".parse::<Plugin>().unwrap_err().contains("No such file"));
 }

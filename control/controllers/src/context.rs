@@ -1,13 +1,15 @@
 //! What all controllers need.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
-use kube::Client;
-use skep_informer::{EventType, Informers, Recorder};
-use skep_reconcile::{CancellationToken, Options, Reconciler, WorkQueue};
-use std::sync::Arc;
+use kube::{Client, Resource};
+use skep_informer::{EventType, Informers, Recorder, reference};
+use skep_reconcile::{CancellationToken, Options, ReconcileError as _, Reconciler, WorkQueue};
+
+use crate::error::Error;
 
 /// What all controllers need.
 #[derive(Clone)]
@@ -61,4 +63,16 @@ pub(crate) fn normal(recorder: &Recorder, regarding: ObjectReference, reason: &'
 /// Records an event of type Warning.
 pub(crate) fn warning(recorder: &Recorder, regarding: ObjectReference, reason: &'static str, message: String) {
     recorder.event(EventType::Warning, regarding, reason, message);
+}
+
+/// Records a failure as a warning, unless it was only a race with another writer.
+pub(crate) fn report(
+    recorder: &Recorder,
+    object: &impl Resource<DynamicType = ()>,
+    reason: &'static str,
+    error: &Error,
+) {
+    if !error.is_transient() && !error.is_namespace_terminating() {
+        warning(recorder, reference(object), reason, error.answer());
+    }
 }

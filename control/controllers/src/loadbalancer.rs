@@ -21,7 +21,7 @@ use skep_reconcile::{Options, Reconciler, Requeue, WorkQueue};
 
 use self::bare_metal::BareMetal;
 use crate::cloud::{Balancer, Cloud, Provider, capabilities};
-use crate::context::{Context, normal, now, warning};
+use crate::context::{Context, normal, now, report, warning};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects};
 
@@ -90,6 +90,11 @@ fn is_concerned(service: &Service) -> bool {
 fn condition(service: &Service) -> Option<&Condition> {
     let conditions = service.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().find(|condition| condition.type_ == CONDITION)
+}
+
+/// Why a Service did not get all addresses that it wants.
+pub(crate) fn refusal(service: &Service) -> Option<&str> {
+    condition(service).filter(|condition| condition.status == "False").map(|condition| condition.message.as_str())
 }
 
 /// The addresses in a Service's status.
@@ -175,7 +180,7 @@ impl<P: Provider> Controller<P> {
             conditions.extend(condition);
             status.load_balancer.get_or_insert_default().ingress = Some(given.to_vec()).filter(|all| !all.is_empty());
         });
-        update.await?;
+        update.await.inspect_err(|error| report(&self.recorder, service, "SyncLoadBalancerFailed", error))?;
         match texts {
             Some(("True", reason, message)) => normal(&self.recorder, reference(service), reason, message),
             Some((_, reason, message)) => warning(&self.recorder, reference(service), reason, message),

@@ -83,6 +83,11 @@ impl Filter {
         checked.unwrap_or_else(|| Err("must be set".to_owned())).map_err(|why| format!("{field}: {why}"))
     }
 
+    pub(crate) fn replaces_prefix(&self) -> bool {
+        let mut paths = self.request_redirect.iter().chain(&self.url_rewrite).flat_map(|modifier| &modifier.path);
+        paths.any(|path| path.replace_prefix_match.is_some())
+    }
+
     /// Changes a request, of whose path the rule's prefix took `prefix_len` bytes. Returns the
     /// answer if the request goes no further.
     pub(crate) fn on_request(

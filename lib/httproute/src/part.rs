@@ -148,6 +148,15 @@ impl Rule {
         for (index, backend) in self.backends.iter().enumerate() {
             check(&backend.filters).map_err(|why| format!("backendRefs[{index}].{why}"))?;
         }
-        check(&self.filters)
+        check(&self.filters)?;
+        if !self.backends.is_empty() && self.filters.iter().any(|filter| filter.r#type == "RequestRedirect") {
+            return Err("backendRefs must be empty beside a RequestRedirect".to_owned());
+        }
+        let mut filters = self.filters.iter().chain(self.backends.iter().flat_map(|backend| &backend.filters));
+        let mut paths = self.matches.iter().filter_map(|one| one.path.as_ref());
+        if filters.any(Filter::replaces_prefix) && paths.any(|path| path.r#type != "PathPrefix") {
+            return Err("matches must have the type PathPrefix for a filter with replacePrefixMatch".to_owned());
+        }
+        Ok(())
     }
 }

@@ -11,7 +11,7 @@ use skep_informer::{Recorder, reference};
 use skep_reconcile::{Options, Reconciler, Requeue};
 
 use super::{Provider, capabilities};
-use crate::context::{Context, normal, warning};
+use crate::context::{Context, normal, report, warning};
 use crate::error::Error;
 use crate::node::is_ready;
 use crate::objects::{ObjectKey, Objects};
@@ -159,8 +159,11 @@ impl<P: Provider> Reconciler for Controller<P> {
         _: &ObjectKey,
         (node, _): &Self::Observed,
         plan: &Plan,
-        _: &Result<(), Error>,
+        applied: &Result<(), Error>,
     ) -> Result<Requeue, Error> {
+        if let Err(error) = applied {
+            report(&self.recorder, node.as_ref(), "UpdateNodeFailed", error);
+        }
         Ok(match plan {
             Plan::Delete => Requeue::No,
             Plan::Become(wanted) if wanted.status != node.status => Requeue::RateLimited("the spec is next"),

@@ -107,7 +107,7 @@ impl Caches {
     /// The certificate in a Secret.
     pub(super) fn certificate(&self, key: &ObjectKey, socket: &Socket, hostname: &str) -> Result<Certificate, Fault> {
         let fault = |why: String| Fault::new("InvalidCertificateRef", format!("Secret {key}: {why}"));
-        let missing = || fault("there is none of the type kubernetes.io/tls".to_owned());
+        let missing = || fault("it does not exist, or its type is not kubernetes.io/tls".to_owned());
         let secret = self.certificates.get(key).ok_or_else(missing)?;
         let [chain, key] = ["tls.crt", "tls.key"].map(|name| {
             let bytes = secret.data.as_ref().and_then(|data| data.get(name));

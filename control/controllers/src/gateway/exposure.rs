@@ -59,6 +59,16 @@ pub(super) fn addresses(caches: &Caches, key: &Key) -> Vec<String> {
     held_service(caches, key).map(all).unwrap_or_default()
 }
 
+fn is_pooled(caches: &Caches, service: &Service) -> bool {
+    caches.pools.all().iter().any(|pool| pool.is_for(service))
+}
+
+/// Why the pools for the Service of a key do not give it its addresses.
+pub(super) fn refusal(caches: &Caches, key: &Key) -> Option<String> {
+    let service = held_service(caches, key).filter(|service| is_pooled(caches, service))?;
+    loadbalancer::refusal(&service).map(str::to_owned)
+}
+
 /// Whether a proxy listens for a socket.
 pub(super) fn is_served(caches: &Caches, socket: &Socket) -> bool {
     proxies::current(caches)
@@ -77,7 +87,8 @@ pub(super) fn plan(caches: &Caches, key: &Key, exposure: &Exposure) -> Vec<Write
     let endpoints = slices.values().flat_map(|slice| slice.endpoints.iter().flatten());
     let ready = endpoints.filter(|endpoint| endpoint.conditions.as_ref().is_some_and(|it| it.ready == Some(true)));
     let mut external: BTreeSet<String> = ready.flat_map(|endpoint| endpoint.addresses.clone()).collect();
-    if is_balanced || !may_use_node_addresses(caches, key, &nodes, &exposure.sockets) {
+    let is_pooled = is_pooled(caches, held.as_deref().unwrap_or(&service(key, exposure, BTreeSet::new())));
+    if is_balanced || is_pooled || !may_use_node_addresses(caches, key, &nodes, &exposure.sockets) {
         external.clear();
     }
     let wanted = (!exposure.sockets.is_empty()).then(|| service(key, exposure, external));
@@ -106,8 +117,7 @@ fn may_use_node_addresses(caches: &Caches, key: &Key, nodes: &[Arc<Node>], socke
             && !external_ips(other).is_empty()
             && ports.any(|port| sockets.iter().any(|socket| i32::from(socket.port) == port.port))
     };
-    caches.pools.keys().is_empty()
-        && !nodes.iter().any(is_in_cloud)
+    !nodes.iter().any(is_in_cloud)
         && sockets.iter().all(|socket| WEB_PORTS.contains(&socket.port))
         && !caches.services_made.get(MADE).iter().any(has_same_port)
 }

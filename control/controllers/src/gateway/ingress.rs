@@ -91,6 +91,9 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey) -> Vec<Write> {
     let mut translator = Translator { caches, namespace: &object.namespace, faults: Vec::new() };
     let part = translator.part(&ingress.spec.clone().unwrap_or_default());
     let mut writes = plan_part(caches, &key, Some(&Part { rank: rank(&ingress.metadata), ..part }));
+    translator
+        .faults
+        .extend(exposure::refusal(caches, &Key::Ingresses).map(|why| Fault::new("AddressNotAssigned", why)));
     writes.extend(translator.faults.into_iter().map(|fault| Write::Warning(Arc::clone(&ingress), fault)));
     writes.extend(status(exposure::addresses(caches, &Key::Ingresses)));
     writes
@@ -124,6 +127,8 @@ impl Translator<'_> {
         }
         for tls in spec.tls.iter().flatten() {
             let Some(secret) = tls.secret_name.as_ref().map(|name| ObjectKey::new(self.namespace, name)) else {
+                let message = "spec.tls: secretName is required, as there is no default certificate";
+                self.faults.push(Fault::new("InvalidCertificateRef", message));
                 continue;
             };
             for host in tls.hosts.as_ref().filter(|named| !named.is_empty()).unwrap_or(&hosts) {

@@ -14,6 +14,9 @@ use super::write::{Write, changed, plan_part};
 use super::{GATEWAY_CONTROLLER, listeners};
 use crate::objects::{ObjectKey, namespace};
 
+/// This condition is only there while it is true.
+const PARTIALLY_INVALID: &str = "PartiallyInvalid";
+
 /// The references to Gateways.
 pub(super) fn parents(route: &HTTPRoute) -> impl Iterator<Item = &Reference> {
     route.spec.parent_refs.iter().filter(|parent| parent.is(GROUP, "Gateway"))
@@ -38,7 +41,9 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey, now: Timestamp) -> Vec<W
         let rule = translate(caches, &object.namespace, rule, &mut |fault| unresolved.push(at(fault)));
         rule.map_err(|why| at(Fault::new("UnsupportedValue", why)))
     });
-    let rules: Result<Vec<Rule>, Fault> = rules.collect();
+    let mut dropped = Vec::new();
+    let rules: Vec<Rule> = rules.filter_map(|rule| rule.map_err(|fault| dropped.push(fault)).ok()).collect();
+    let unserved = dropped.first().filter(|_| rules.is_empty());
     let (mut attached, mut own) = (Vec::new(), Vec::new());
     for parent in parents(&route) {
         let Some(gateway) = caches.own_gateway(&parent.key(namespace(route.as_ref()))) else { continue };
@@ -51,13 +56,17 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey, now: Timestamp) -> Vec<W
         let reference = parent_ref(parent);
         let held = items(&route.status["parents"]).find(|held| is_own(held) && held["parentRef"] == reference);
         let conditions = Conditions { held: held.unwrap_or(&Value::Null), generation: route.metadata.generation, now };
-        let conditions = conditions.list(vec![
-            conditions.unless("Accepted", taken.as_ref().err().or(rules.as_ref().err())),
-            conditions.unless("ResolvedRefs", unresolved.first()),
-        ]);
+        let refusal = taken.as_ref().err().or(unserved);
+        let partly = dropped.first().filter(|_| refusal.is_none()).map(|fault| {
+            conditions.with(PARTIALLY_INVALID, true, fault.reason, &format!("Dropped Rule: {}", fault.message))
+        });
+        let mut conditions = conditions
+            .list(vec![conditions.unless("Accepted", refusal), conditions.unless("ResolvedRefs", unresolved.first())]);
+        conditions.retain(|one| one["type"] != PARTIALLY_INVALID);
+        conditions.extend(partly);
         own.push(json!({"parentRef": reference, "controllerName": GATEWAY_CONTROLLER, "conditions": conditions}));
     }
-    let part = rules.ok().filter(|_| !attached.is_empty()).map(|rules| {
+    let part = (unserved.is_none() && !attached.is_empty()).then(|| {
         let hostnames =
             if route.spec.hostnames.is_empty() { vec![String::new()] } else { route.spec.hostnames.clone() };
         let routes = vec![Route { listeners: attached, hostnames, single_label: false, rules }];
@@ -120,5 +129,7 @@ fn target(caches: &Caches, namespace: &str, backend: &Reference) -> Result<Targe
     if !backend.is("", "Service") {
         return Err(Fault::new("InvalidKind", format!("the kind is {}, but must be Service", backend.kind)));
     }
-    caches.target(&caches.permitted("HTTPRoute", namespace, backend)?, backend.port.map(i32::from), None)
+    let service = caches.permitted("HTTPRoute", namespace, backend)?;
+    let port = backend.port.ok_or_else(|| Fault::new("BackendNotFound", "port is required"))?;
+    caches.target(&service, Some(port.into()), None)
 }

@@ -15,7 +15,7 @@ use super::caches::{Caches, MADE};
 use super::key::Key;
 use super::write::{Change, Write};
 use super::{ingress, proxies, route, status, triggers};
-use crate::context::{Context, now, warning};
+use crate::context::{Context, now, report, warning};
 use crate::error::Error;
 use crate::objects::{Objects, Writable};
 
@@ -81,9 +81,16 @@ impl Reconciler for Controller {
         plan(caches, key, *now)
     }
 
-    async fn apply(&self, _: &Key, _: &Self::Observed, plan: &Vec<Write>) -> Result<(), Error> {
+    async fn apply(&self, key: &Key, _: &Self::Observed, plan: &Vec<Write>) -> Result<(), Error> {
         for write in plan {
-            self.write(write).await?;
+            self.write(write).await.inspect_err(|error| {
+                // A quota or a policy may refuse its Service.
+                if let Key::Gateway(key) = key
+                    && let Some(gateway) = self.caches.gateways.get(key)
+                {
+                    report(&self.recorder, gateway.as_ref(), "SyncFailed", error);
+                }
+            })?;
         }
         Ok(())
     }

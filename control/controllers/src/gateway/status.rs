@@ -113,17 +113,15 @@ fn attached_routes<'a>(caches: &Caches, gateway: &'a Gateway) -> BTreeMap<&'a st
     counts
 }
 
-fn address_fault(key: &Key, gateway: &Gateway, addresses: &[String]) -> Option<Fault> {
-    let service = exposure::service_key(key);
+fn address_fault(caches: &Caches, key: &Key, gateway: &Gateway, addresses: &[String]) -> Option<Fault> {
     let has = |wanted: &&str| wanted.parse::<IpAddr>().is_ok_and(|ip| addresses.contains(&ip.to_string()));
-    if let Some(missing) = requested_addresses(gateway).into_iter().find(|wanted| !has(wanted)) {
-        return Some(Fault::new(
-            "AddressNotUsable",
-            format!("the Service {service} did not get the address {missing}"),
-        ));
-    }
-    let message = format!("the Service {service} has no address: it needs a LoadBalancerIPPool or a cloud");
-    addresses.is_empty().then(|| Fault::new("AddressNotAssigned", message))
+    let (reason, what) = match requested_addresses(gateway).into_iter().find(|wanted| !has(wanted)) {
+        Some(missing) => ("AddressNotUsable", format!("did not get the address {missing}")),
+        None if addresses.is_empty() => ("AddressNotAssigned", "has no address".to_owned()),
+        None => return None,
+    };
+    let why = exposure::refusal(caches, key).unwrap_or_else(|| "it needs a LoadBalancerIPPool or a cloud".to_owned());
+    Some(Fault::new(reason, format!("the Service {} {what}: {why}", exposure::service_key(key))))
 }
 
 fn status(
@@ -174,7 +172,7 @@ fn status(
     };
     let addresses = exposure::addresses(caches, key);
     let closed = (!is_open).then(|| Fault::new("Invalid", "no listener is open"));
-    let unprogrammed = closed.or(pending).or_else(|| address_fault(key, gateway, &addresses));
+    let unprogrammed = closed.or(pending).or_else(|| address_fault(caches, key, gateway, &addresses));
     let kind = |address: &str| if address.parse::<IpAddr>().is_ok() { "IPAddress" } else { "Hostname" };
     json!({
         "addresses": addresses.iter().take(16).map(|it| json!({"type": kind(it), "value": it})).collect::<Value>(),

@@ -104,6 +104,7 @@ async fn listeners_say_what_is_wrong_with_them() {
 
 #[tokio::test]
 async fn routes_say_why_they_are_not_served() {
+    const UNSUPPORTED: &str = "UnsupportedValue ResolvedRefs";
     let caches = caches();
     let all = json!({"namespaces": {"from": "All"}});
     let selected = json!({"namespaces": {"from": "Selector", "selector": {"matchLabels": {"a": "b"}}}});
@@ -121,6 +122,8 @@ async fn routes_say_why_they_are_not_served() {
     }
     let to = |kind: &str, namespace: &str, port: u16| json!({"backendRefs": [{"kind": kind, "namespace": namespace, "name": "web", "port": port}]});
     let (good, foreign) = (to("Service", "a", 80), json!({"controllerName": "other.example/c"}));
+    let rewrite = json!({"type": "URLRewrite", "urlRewrite": {"path": {"replacePrefixMatch": "/b"}}});
+    let redirect = json!({"type": "RequestRedirect", "requestRedirect": {}});
     for (section, rule, expected) in [
         ("all", good.clone(), "Accepted ResolvedRefs"),
         ("none", good.clone(), "NoMatchingParent ResolvedRefs"),
@@ -132,12 +135,17 @@ async fn routes_say_why_they_are_not_served() {
         ("all", to("Service", "a", 81), "Accepted BackendNotFound"),
         ("all", to("Bucket", "a", 80), "Accepted InvalidKind"),
         ("all", json!({"filters": [{"type": "ExtensionRef"}]}), "Accepted InvalidKind"),
-        ("all", json!({"filters": [{"type": "RequestMirror"}]}), "UnsupportedValue ResolvedRefs"),
+        ("all", json!({"filters": [{"type": "RequestMirror"}]}), UNSUPPORTED),
+        ("all", json!([{"filters": [{"type": "RequestMirror"}]}, {}]), "Accepted ResolvedRefs UnsupportedValue"),
+        ("all", json!({"matches": [{"path": {"type": "Exact", "value": "/a"}}], "filters": [rewrite]}), UNSUPPORTED),
+        ("all", json!({"filters": [rewrite]}), "Accepted ResolvedRefs"),
+        ("all", json!({"filters": [redirect], "backendRefs": to("Service", "a", 80)["backendRefs"]}), UNSUPPORTED),
         ("all", json!({"timeouts": {"request": "1m30s", "backendRequest": "500ms"}}), "Accepted ResolvedRefs"),
     ] {
         let parent =
             json!({"group": GROUP, "kind": "Gateway", "namespace": "b", "name": "front", "sectionName": section});
-        let spec = json!({"parentRefs": [parent], "hostnames": ["a.test"], "rules": [rule]});
+        let rules = if rule.is_array() { rule } else { json!([rule]) };
+        let spec = json!({"parentRefs": [parent], "hostnames": ["a.test"], "rules": rules});
         put(&caches.routes, "a/route", json!({"spec": spec, "status": {"parents": [foreign]}}));
         let key = Key::Route(ObjectKey::new("a", "route"));
         let parents = &status(&caches, &key)["parents"];

@@ -3,12 +3,12 @@
 
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service};
 use skep_cloud::v1::Capabilities;
 use skep_informer::{Index, Informers};
 use skep_reconcile::WorkQueue;
 
-use super::choose::{Choice, addresses, choose};
+use super::choose::{Choice, Holder, addresses, choose};
 use super::pool::LoadBalancerIPPool;
 use super::{enqueue_all, is_balanced};
 use crate::cloud::{Balancer, Provider};
@@ -22,6 +22,8 @@ const WAITING: &str = "";
 pub(super) struct BareMetal {
     services: Objects<Service>,
     by_address: Index<Service>,
+    nodes: Objects<Node>,
+    nodes_by_address: Index<Node>,
     pools: Objects<LoadBalancerIPPool>,
 }
 
@@ -32,7 +34,9 @@ impl BareMetal {
         let own = Informers::new(context.client.clone(), context.stop.clone());
         let (services, pools) = (Objects::<Service>::namespaced(&context.informers), Objects::cluster(&own));
         let by_address = services.informer().index("load-balancer-address", index);
-        own.synced().await.then_some(Self { services, by_address, pools })
+        let nodes = Objects::<Node>::cluster(&context.informers);
+        let nodes_by_address = nodes.informer().index("internal-address", internal_addresses);
+        own.synced().await.then_some(Self { services, by_address, nodes, nodes_by_address, pools })
     }
 }
 
@@ -42,6 +46,12 @@ fn index(service: &Service) -> Vec<String> {
         true if is_balanced(service) => vec![WAITING.to_owned()],
         _ => held.iter().map(ToString::to_string).collect(),
     }
+}
+
+fn internal_addresses(node: &Node) -> Vec<String> {
+    let all = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let internal = all.filter(|one| one.type_ == "InternalIP").filter_map(|one| one.address.parse::<IpAddr>().ok());
+    internal.map(|ip| ip.to_string()).collect()
 }
 
 impl Provider for BareMetal {
@@ -62,6 +72,14 @@ impl Provider for BareMetal {
                 waiting.get(WAITING).iter().for_each(|service| keys.add(ObjectKey::of(service.as_ref()), "Service"));
             }
         });
+        let (keys, by_address) = (queue.clone(), self.by_address.clone());
+        self.nodes.informer().on_change(move |change| {
+            if change.old.as_deref().map(internal_addresses) != change.new.as_deref().map(internal_addresses) {
+                let concerned = change.each().flat_map(|node| internal_addresses(node)).chain([WAITING.to_owned()]);
+                let services = concerned.flat_map(|address| by_address.get(&address));
+                services.for_each(|service| keys.add(ObjectKey::of(service.as_ref()), "Node"));
+            }
+        });
         let (keys, services) = (queue.clone(), self.services.clone());
         self.pools.informer().on_change(move |_| enqueue_all(&services, &keys, "LoadBalancerIPPool"));
     }
@@ -71,7 +89,11 @@ impl Provider for BareMetal {
     }
 
     async fn ensure_load_balancer(&self, service: &Service) -> Result<Balancer, Error> {
-        let holders = |address: &IpAddr| self.by_address.get(&address.to_string());
+        let holders = |address: &IpAddr| {
+            let address = address.to_string();
+            let node = (self.nodes_by_address.len(&address) > 0).then_some(Holder::Node);
+            node.into_iter().chain(self.by_address.get(&address).into_iter().map(Holder::Service)).collect()
+        };
         let Choice { given, missing } = choose(service, &self.pools.all(), &holders);
         let ingress = |ip: &IpAddr| LoadBalancerIngress {
             ip: Some(ip.to_string()),

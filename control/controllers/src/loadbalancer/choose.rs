@@ -7,8 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Service;
 
 use super::pool::LoadBalancerIPPool;
-use crate::objects::{namespace, uid};
-use crate::selector::matches;
+use crate::objects::uid;
 
 /// Addresses that a Service asks for, separated by commas.
 pub(crate) const REQUESTED: &str = "service.skep.io/load-balancer-ips";
@@ -33,40 +32,49 @@ fn annotation<'a>(service: &'a Service, name: &str) -> Option<&'a str> {
     annotations.get(name).map(String::as_str).filter(|value| !value.is_empty())
 }
 
+/// Who has an address.
+pub(super) enum Holder {
+    Service(Arc<Service>),
+    /// A Service would take over its ports.
+    Node,
+}
+
 /// Chooses an address of each of the Service's families: the one that it has, if it may keep it, or
-/// else the first free one. `holders` are the Services that have an address.
+/// else the first free one.
 pub(super) fn choose(
     service: &Service,
     pools: &[Arc<LoadBalancerIPPool>],
-    holders: &impl Fn(&IpAddr) -> Vec<Arc<Service>>,
+    holders: &impl Fn(&IpAddr) -> Vec<Holder>,
 ) -> Choice {
-    let mut fitting: Vec<_> = pools.iter().filter(|pool| is_for(pool, service)).collect();
+    let mut fitting: Vec<_> = pools.iter().filter(|pool| pool.is_for(service)).collect();
     fitting.sort_by_key(|pool| pool.metadata.name.clone());
-    let is_free = |address: &IpAddr| holders(address).iter().all(|other| share(service, other));
+    let obstacle = |address: &IpAddr| holders(address).iter().find_map(|holder| conflict(service, holder));
+    let is_free = |address: &IpAddr| obstacle(address).is_none();
     let is_offered = |address: &IpAddr| fitting.iter().any(|pool| pool.contains(address));
     let spec = service.spec.clone().unwrap_or_default();
+    let held: Vec<_> = addresses(service).into_iter().filter(|ip| is_offered(ip) && is_free(ip)).collect();
 
     let requested = annotation(service, REQUESTED).or(spec.load_balancer_ip.as_deref().filter(|ip| !ip.is_empty()));
     let mut choice = Choice { given: Vec::new(), missing: None };
     if let Some(requested) = requested {
         for text in requested.split(',').map(str::trim) {
-            match text.parse::<IpAddr>() {
-                Err(_) => choice.missing = Some(format!("the requested {text:?} is not an IP address")),
-                Ok(ip) if !is_offered(&ip) => {
+            // A slip of the hand does not give its address to another Service.
+            let Ok(ip) = text.parse::<IpAddr>() else {
+                return Choice { given: held, missing: Some(format!("the requested {text:?} is not an IP address")) };
+            };
+            match obstacle(&ip) {
+                _ if !is_offered(&ip) => {
                     choice.missing = Some(format!("no pool for this Service has the requested address {ip}"));
                 }
-                Ok(ip) if !is_free(&ip) => {
-                    choice.missing = Some(format!("another Service has the requested address {ip}"));
-                }
-                Ok(ip) => choice.given.push(ip),
+                Some(holder) => choice.missing = Some(format!("the requested address {ip} belongs to {holder}")),
+                None => choice.given.push(ip),
             }
         }
         return choice;
     }
-    let held = addresses(service);
     for family in spec.ip_families.unwrap_or_else(|| vec!["IPv4".to_owned()]) {
         let is_v4 = family == "IPv4";
-        let kept = held.iter().find(|ip| ip.is_ipv4() == is_v4 && is_offered(ip) && is_free(ip)).copied();
+        let kept = held.iter().find(|ip| ip.is_ipv4() == is_v4).copied();
         let mut all = fitting.iter().flat_map(|pool| pool.addresses()).filter(|ip| ip.is_ipv4() == is_v4);
         match kept.or_else(|| all.find(|ip| is_free(ip))) {
             Some(ip) => choice.given.push(ip),
@@ -76,18 +84,13 @@ pub(super) fn choose(
     choice
 }
 
-fn is_for(pool: &LoadBalancerIPPool, service: &Service) -> bool {
-    let spec = &pool.spec;
-    let selected =
-        spec.service_selector.as_ref().is_none_or(|selector| matches(selector, service.metadata.labels.as_ref()));
-    selected && (spec.namespaces.is_empty() || spec.namespaces.iter().any(|name| name == namespace(service)))
-}
-
-/// Whether two Services may have the same address.
-fn share(service: &Service, other: &Service) -> bool {
-    if uid(service) == uid(other) {
-        return true;
-    }
+/// Who it is, and why it cannot share its address with the Service. `None` if it can.
+fn conflict(service: &Service, holder: &Holder) -> Option<&'static str> {
+    let other = match holder {
+        Holder::Node => return Some("a node"),
+        Holder::Service(other) if uid(service) == uid(other.as_ref()) => return None,
+        Holder::Service(other) => other,
+    };
     let is_local = |service: &Service| {
         service.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local")
     };
@@ -96,12 +99,14 @@ fn share(service: &Service, other: &Service) -> bool {
         ports.map(|port| (port.port, port.protocol.clone().unwrap_or_else(|| "TCP".to_owned()))).collect()
     };
     let key = annotation(service, SHARED);
-    key.is_some()
-        && key == annotation(other, SHARED)
+    if key.is_none() || key != annotation(other, SHARED) {
+        Some("another Service, and they do not have the same sharing key")
+    } else if is_local(service) || is_local(other) {
         // Their backends may be on different nodes, and only one node can answer at an address.
-        && !is_local(service)
-        && !is_local(other)
-        && ports(service).is_disjoint(&ports(other))
+        Some("another Service, and one of them has the externalTrafficPolicy Local")
+    } else {
+        (!ports(service).is_disjoint(&ports(other))).then_some("another Service with the same port")
+    }
 }
 
 #[cfg(test)]
@@ -110,6 +115,8 @@ mod tests {
     use serde_json::{Value, from_value, json};
 
     use super::*;
+
+    const NODE: &str = "203.0.113.1";
 
     fn pool(name: &str, spec: Value) -> Arc<LoadBalancerIPPool> {
         Arc::new(from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap())
@@ -127,9 +134,10 @@ mod tests {
 
     /// What a Service gets beside others.
     fn given(pools: &[Arc<LoadBalancerIPPool>], others: &[Service], wanted: &Service) -> Result<Vec<String>, String> {
-        let holders = |address: &IpAddr| -> Vec<Arc<Service>> {
+        let holders = |address: &IpAddr| -> Vec<Holder> {
             let all = others.iter().chain([wanted]).filter(|other| addresses(other).contains(address));
-            all.cloned().map(Arc::new).collect()
+            let node = (address.to_string() == NODE).then_some(Holder::Node);
+            all.cloned().map(Arc::new).map(Holder::Service).chain(node).collect()
         };
         let choice = choose(wanted, pools, &holders);
         choice.missing.map_or(Ok(()), Err)?;
@@ -161,13 +169,28 @@ mod tests {
     }
 
     #[test]
+    fn no_service_gets_the_address_of_a_node() {
+        let pools = [pool("a", json!({"addresses": ["203.0.113.9-203.0.113.1"]}))];
+        assert_eq!(given(&pools, &[], &service("s", NODE, json!({}))).unwrap(), ["203.0.113.2"]);
+        let asks = service("s", "", json!({"/spec/loadBalancerIP": NODE}));
+        assert_eq!(given(&pools, &[], &asks).unwrap_err(), "the requested address 203.0.113.1 belongs to a node");
+    }
+
+    #[test]
+    fn a_request_that_is_no_address_changes_nothing() {
+        let pools = [pool("a", json!({"addresses": ["192.0.2.0/29"]}))];
+        let typo = service("s", "192.0.2.4", json!({"/metadata/annotations": {REQUESTED: "192.0.2.4x"}}));
+        assert_eq!(choose(&typo, &pools, &|_| Vec::new()).given, addresses(&typo));
+    }
+
+    #[test]
     fn addresses_can_be_requested_and_shared() {
         let pools = [pool("a", json!({"addresses": ["192.0.2.0/29"]}))];
         let asks = |ip: &str| service("a", "", json!({"/metadata/annotations": {REQUESTED: ip}}));
         assert_eq!(given(&pools, &[], &asks("192.0.2.4")).unwrap(), ["192.0.2.4"]);
         let held = service("h", "192.0.2.4", json!({"/metadata/annotations": {SHARED: "k"}}));
         let others = std::slice::from_ref(&held);
-        for (ip, why) in [("192.0.2.4", "another Service has"), ("192.0.2.9", "no pool"), ("x", "not an IP address")] {
+        for (ip, why) in [("192.0.2.4", "the same sharing key"), ("192.0.2.9", "no pool"), ("x", "not an IP address")] {
             let refusal = given(&pools, others, &asks(ip)).unwrap_err();
             assert!(refusal.contains(why), "{refusal}");
         }

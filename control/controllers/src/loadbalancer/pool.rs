@@ -4,12 +4,16 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use ipnet::{IpAddrRange, IpNet, Ipv4AddrRange, Ipv6AddrRange};
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use kube::Resource;
 use kube::core::ClusterResourceScope;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+
+use crate::objects::namespace;
+use crate::selector::matches;
 
 const GROUP: &str = "skep.io";
 const VERSION: &str = "v1alpha1";
@@ -73,23 +77,32 @@ impl LoadBalancerIPPool {
     }
 
     pub(super) fn contains(&self, address: &IpAddr) -> bool {
-        self.spec.addresses.iter().any(|text| match (text.parse::<IpNet>(), text.split_once('-')) {
-            (Ok(net), _) => net.contains(address),
-            (Err(_), Some((first, last))) => {
-                let bounds = (first.trim().parse::<IpAddr>(), last.trim().parse::<IpAddr>());
-                matches!(bounds, (Ok(first), Ok(last)) if first.is_ipv4() == address.is_ipv4() && (first..=last).contains(address))
-            }
-            (Err(_), None) => false,
+        self.spec.addresses.iter().any(|text| match bounds(text) {
+            Some((first, last)) => (first..=last).contains(address),
+            None => text.parse::<IpNet>().is_ok_and(|net| net.contains(address)),
         })
+    }
+
+    /// Whether a Service may use the pool.
+    pub(crate) fn is_for(&self, service: &Service) -> bool {
+        let Spec { service_selector, namespaces, .. } = &self.spec;
+        service_selector.as_ref().is_none_or(|selector| matches(selector, service.metadata.labels.as_ref()))
+            && (namespaces.is_empty() || namespaces.iter().any(|name| name == namespace(service)))
     }
 }
 
+/// The ends of a range, the lower one first.
+fn bounds(text: &str) -> Option<(IpAddr, IpAddr)> {
+    let (a, b) = text.split_once('-')?;
+    let (a, b): (IpAddr, IpAddr) = (a.trim().parse().ok()?, b.trim().parse().ok()?);
+    (a.is_ipv4() == b.is_ipv4()).then(|| (a.min(b), a.max(b)))
+}
+
 fn range(text: &str) -> Option<IpAddrRange> {
-    let Some((first, last)) = text.split_once('-') else { return text.parse::<IpNet>().ok().map(|net| net.hosts()) };
-    match (first.trim().parse().ok()?, last.trim().parse().ok()?) {
-        (IpAddr::V4(first), IpAddr::V4(last)) => Some(IpAddrRange::V4(Ipv4AddrRange::new(first, last))),
-        (IpAddr::V6(first), IpAddr::V6(last)) => Some(IpAddrRange::V6(Ipv6AddrRange::new(first, last))),
-        _ => None,
+    match bounds(text) {
+        Some((IpAddr::V4(first), IpAddr::V4(last))) => Some(IpAddrRange::V4(Ipv4AddrRange::new(first, last))),
+        Some((IpAddr::V6(first), IpAddr::V6(last))) => Some(IpAddrRange::V6(Ipv6AddrRange::new(first, last))),
+        _ => text.parse::<IpNet>().ok().map(|net| net.hosts()),
     }
 }
 
@@ -101,11 +114,16 @@ pub fn definition() -> serde_json::Result<CustomResourceDefinition> {
     let valid = "isCIDR(self) || (self.contains('-') && size(self.split('-')) == 2 && \
                  self.split('-').all(part, isIP(part.trim())) && \
                  ip(self.split('-')[0].trim()).family() == ip(self.split('-')[1].trim()).family())";
+    let unicast = "self.split('/')[0].split('-').all(part, !isIP(part.trim()) || ip(part.trim()).isGlobalUnicast())";
     let message = "must be a prefix such as 192.0.2.0/24, or a range such as 192.0.2.10-192.0.2.20";
     let address = json!({"type": "string", "maxLength": 80,
-        "x-kubernetes-validations": [{"rule": valid, "message": message}]});
+    "x-kubernetes-validations": [
+        {"rule": valid, "message": message},
+        {"rule": unicast, "message": "must be unicast addresses, and neither loopback nor link-local ones"},
+    ]});
     let requirement = json!({"type": "object", "required": ["key", "operator"], "properties": {
-        "key": {"type": "string"}, "operator": {"type": "string"}, "values": {"type": "array", "items": {"type": "string"}}}});
+        "key": {"type": "string"}, "operator": {"type": "string", "enum": ["In", "NotIn", "Exists", "DoesNotExist"]},
+        "values": {"type": "array", "items": {"type": "string"}}}});
     let selector = json!({"type": "object", "properties": {
         "matchLabels": {"type": "object", "additionalProperties": {"type": "string"}},
         "matchExpressions": {"type": "array", "items": requirement}},

@@ -8,6 +8,8 @@ pub(super) const GROUP: &str = "gateway.networking.k8s.io";
 /// Definitions in Kubernetes' own groups must say where their API was approved.
 const APPROVAL: &str = "https://github.com/kubernetes-sigs/gateway-api/pull/4530";
 const DOMAIN: &str = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*";
+/// The value of a label, or its key without the prefix.
+const NAME: &str = "([A-Za-z0-9][-A-Za-z0-9_.]{0,61})?[A-Za-z0-9]";
 
 fn with(mut schema: Value, key: &str, value: impl Into<Value>) -> Value {
     schema[key] = value.into();
@@ -60,6 +62,14 @@ fn strings() -> Value {
     json!({"type": "object", "additionalProperties": {"type": "string"}})
 }
 
+/// Labels or annotations.
+fn metadata(values: Value) -> Value {
+    let rule = json!({"rule": format!("self.all(key, key.matches(r'^({DOMAIN}/)?{NAME}$'))"),
+        "message": "keys must be names such as team or example.com/team"});
+    let map = json!({"type": "object", "maxProperties": 16, "x-kubernetes-validations": [rule]});
+    with(map, "additionalProperties", values)
+}
+
 /// What Skep does not support is kept, so that the status can say so.
 fn any() -> Value {
     json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true})
@@ -71,8 +81,11 @@ fn reference(group: &str, kind: &str, more: &[(&str, Value)]) -> Value {
 }
 
 fn gateway() -> Value {
-    let requirement =
-        object(&["key", "operator"], json!({"key": text(), "operator": text(), "values": list(64, text())}));
+    let requirement = object(
+        &["key", "operator"],
+        json!({"key": text(), "operator": one_of(&["In", "NotIn", "Exists", "DoesNotExist"]),
+            "values": list(64, text())}),
+    );
     let selector = object(&[], json!({"matchLabels": strings(), "matchExpressions": list(64, requirement)}));
     let namespaces = object(&[], json!({"from": mode(&["Same", "All", "Selector"]), "selector": selector}));
     let kinds = list(8, object(&["kind"], json!({"group": text_or(GROUP), "kind": text()})));
@@ -83,7 +96,8 @@ fn gateway() -> Value {
     let listener = json!({"name": text(), "hostname": hostname(), "port": port(), "protocol": text(),
         "tls": object(&[], tls), "allowedRoutes": with(allowed, "default", json!({"namespaces": {"from": "Same"}}))});
     let listeners = list_by("name", 64, object(&["name", "port", "protocol"], listener));
-    let infrastructure = json!({"labels": strings(), "annotations": strings(), "parametersRef": any()});
+    let label = json!({"type": "string", "maxLength": 63, "pattern": format!("^({NAME})?$")});
+    let infrastructure = json!({"labels": metadata(label), "annotations": metadata(text()), "parametersRef": any()});
     let addresses = list(16, object(&[], json!({"type": text_or("IPAddress"), "value": text()})));
     let fields = json!({"gatewayClassName": text(), "listeners": with(listeners, "minItems", 1), "addresses": addresses,
         "infrastructure": object(&[], infrastructure), "allowedListeners": any(), "tls": any()});
@@ -137,7 +151,10 @@ fn definition([kind, plural]: [&str; 2], short: &[&str], spec: &Value, columns: 
     let mut version = json!({"served": true, "additionalPrinterColumns": columns.chain([age]).collect::<Value>(),
         "schema": {"openAPIV3Schema": object(&["spec"], json!({"spec": spec}))}});
     if kind != "ReferenceGrant" {
-        version["schema"]["openAPIV3Schema"]["properties"]["status"] = any();
+        let waiting = json!({"conditions": [{"type": "Accepted", "status": "Unknown", "reason": "Pending",
+            "message": "Waiting for controller", "lastTransitionTime": "1970-01-01T00:00:00Z"}]});
+        let status = if kind == "HTTPRoute" { any() } else { with(any(), "default", waiting) };
+        version["schema"]["openAPIV3Schema"]["properties"]["status"] = status;
         version["subresources"] = json!({"status": {}});
     }
     let versions = ["v1", "v1beta1"].map(|name| with(with(version.clone(), "name", name), "storage", name == stored));
