@@ -53,7 +53,7 @@ pub use kinds::{
 pub use metadata::{MetadataField, validate_annotations, validate_labels, validate_metadata, validate_metadata_update};
 pub use names::{dns1035_label, dns1123_label, dns1123_subdomain, qualified_name};
 pub use patch::{PatchError, strategic_merge};
-pub use pod_spec::{effective_spec, qos_class};
+pub use pod_spec::{effective_spec, qos_class, validate_node_affinity};
 pub use quantity::{Quantity, QuantityError};
 pub use registry::{Registry, resource, version_order};
 pub use schedule::{Schedule, time_zone};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm};
 
-use crate::selector::{PodSelector, Selector, add_label_keys};
+use crate::selector::{PodSelector, Selector};
 
 /// What a term asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -48,18 +48,12 @@ pub(crate) fn affinity_terms(pod: &Pod) -> Vec<Arc<AffinityTerm>> {
 
 impl AffinityTerm {
     fn new(pod: &Pod, kind: TermKind, term: &PodAffinityTerm) -> Arc<Self> {
-        let mut selector = term.label_selector.clone();
-        if let Some(selector) = &mut selector {
-            let labels = pod.metadata.labels.as_ref();
-            add_label_keys(selector, labels, term.match_label_keys.as_ref(), "In");
-            add_label_keys(selector, labels, term.mismatch_label_keys.as_ref(), "NotIn");
-        }
         let mut namespaces: BTreeSet<String> = term.namespaces.iter().flatten().cloned().collect();
         if namespaces.is_empty() && term.namespace_selector.is_none() {
             namespaces.extend(pod.metadata.namespace.clone());
         }
         let pods = PodSelector {
-            labels: selector.as_ref().and_then(Selector::new),
+            labels: term.label_selector.as_ref().and_then(Selector::new),
             namespaces,
             namespace_selector: term.namespace_selector.as_ref().and_then(Selector::new),
         };

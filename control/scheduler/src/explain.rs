@@ -85,7 +85,8 @@ pub async fn explain_pod(
     let profile = profile_of(&profiles, &pod).with_context(|| {
         let named = pod.spec.as_ref().and_then(|spec| spec.scheduler_name.as_deref()).unwrap_or_default();
         format!(
-            "the configuration has no profile for the pod's schedulerName {named:?}: pass the servers' file as --config"
+            "the configuration has no profile for the pod's schedulerName {named:?}: \
+             another scheduler has it, or else pass the servers' file as --config"
         )
     })?;
     let (mut snapshot, mut budgets) = (Snapshot::default(), Budgets::default());

@@ -45,7 +45,7 @@ const POINTS: [(Point, &str); 10] = [
 ];
 const MULTI_POINT: &str = "multiPoint";
 /// Their plugins must exist, but the lists change nothing.
-const OTHER_POINTS: [&str; 2] = ["preFilter", "preScore"];
+const OTHER_POINTS: [&str; 4] = ["preFilter", "preScore", "placementGenerate", "placementScore"];
 
 /// A plugin, or the field of its arguments that is wrong.
 pub type Made = Result<Arc<dyn Plugin>, String>;
@@ -240,6 +240,10 @@ fn args_of(config: &Config, own: &ProfileConfig, name: &str) -> Args {
     let given = own.plugin_config.iter().find(|plugin| plugin.name == name);
     let mut args = given.map(|plugin| plugin.args.clone()).unwrap_or_default();
     args.retain(|field, _| field != "apiVersion" && field != "kind");
+    if name == "DynamicResources" {
+        // Upstream writes them into every configuration. They have no effect here.
+        args.retain(|field, _| field != "filterTimeout" && field != "bindingTimeout");
+    }
     if name == RESOURCES_FIT
         && let Value::Array(ignored) = args.entry("ignoredResources").or_insert(Value::Array(Vec::new()))
     {

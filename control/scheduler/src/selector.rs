@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher};
 
 use k8s_openapi::api::core::v1::{NodeSelector, PodSpec, Toleration};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector as ApiSelector, LabelSelectorRequirement};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as ApiSelector;
 use skep_nodeaffinity::selector_matches;
 use skep_registry::LabelSelector;
 
@@ -51,24 +51,6 @@ impl Selector {
 
     pub(crate) fn matches(&self, labels: Option<&BTreeMap<String, String>>) -> bool {
         self.parsed.matches(labels)
-    }
-}
-
-/// Requires these labels to have the pod's own values, or other ones. A label that the pod does not
-/// have is ignored.
-pub(crate) fn add_label_keys(
-    selector: &mut ApiSelector,
-    labels: Option<&BTreeMap<String, String>>,
-    keys: Option<&Vec<String>>,
-    operator: &str,
-) {
-    for key in keys.into_iter().flatten() {
-        let Some(value) = labels.and_then(|labels| labels.get(key)) else { continue };
-        selector.match_expressions.get_or_insert_default().push(LabelSelectorRequirement {
-            key: key.clone(),
-            operator: operator.to_owned(),
-            values: Some(vec![value.clone()]),
-        });
     }
 }
 

@@ -1,5 +1,5 @@
 //! NamespaceLifecycle: nothing is created in a namespace that is missing or terminating, and some
-//! namespaces cannot be deleted.
+//! namespaces and priority classes cannot be deleted.
 
 use std::sync::Arc;
 
@@ -59,6 +59,12 @@ pub(super) fn check_delete(_: &Admission, attributes: &Attributes<'_>, _: Option
     let deletes = attributes.operation == Operation::Delete && attributes.is_for("", "namespaces");
     if deletes && IMMORTAL.contains(&attributes.target.name.as_str()) {
         return Err(attributes.forbidden("this namespace may not be deleted"));
+    }
+    // No other class can have such a name.
+    let is_class =
+        attributes.operation == Operation::Delete && attributes.is_for("scheduling.k8s.io", "priorityclasses");
+    if is_class && attributes.target.name.starts_with("system-") {
+        return Err(attributes.forbidden("this is a system priority class and cannot be deleted"));
     }
     Ok(())
 }

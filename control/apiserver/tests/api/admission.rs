@@ -336,6 +336,8 @@ async fn system_namespaces_cannot_be_deleted() {
     let (code, status) = server.json("DELETE", "/api/v1/namespaces/kube-system", &Value::Null).await;
     assert_eq!(code, 403);
     assert_eq!(status["message"], "namespaces \"kube-system\" is forbidden: this namespace may not be deleted");
+    let class = "/apis/scheduling.k8s.io/v1/priorityclasses/system-node-critical";
+    assert_eq!(server.json("DELETE", class, &Value::Null).await.0, 403);
     let (code, status) = server.json("POST", "/api/v1/namespaces/none/pods", &pod("a", json!({}))).await;
     assert_eq!((code, status["message"].as_str()), (404, Some("namespaces \"none\" not found")));
 }

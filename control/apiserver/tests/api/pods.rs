@@ -142,3 +142,25 @@ async fn pods_accept_csi_volumes() {
     let volumes = list["items"][0]["spec"]["volumes"].as_array().unwrap();
     assert!(volumes.iter().any(|volume| volume["csi"] == source), "{volumes:?}");
 }
+
+#[tokio::test]
+async fn label_keys_become_a_part_of_their_selectors() {
+    let server = Server::start().await;
+    let with = |term: Value| {
+        let mut pod = pod("a", json!({}));
+        pod["spec"]["affinity"] =
+            json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
+        pod["spec"]["topologySpreadConstraints"] = json!([{"topologyKey": "zone", "maxSkew": 1,
+            "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {}, "matchLabelKeys": ["test", "absent"]}]);
+        pod
+    };
+    let (_, status) = server.json("POST", PODS, &with(json!({"topologyKey": "zone", "matchLabelKeys": ["a"]}))).await;
+    let refusal = "matchLabelKeys: Forbidden: must not be specified when labelSelector is not set";
+    assert!(status["message"].as_str().unwrap().ends_with(refusal), "{status}");
+    let term = json!({"topologyKey": "zone", "labelSelector": {}, "mismatchLabelKeys": ["test"]});
+    let spec = create(&server, PODS, with(term)).await["spec"].take();
+    let merged = |operator| json!({"matchExpressions": [{"key": "test", "operator": operator, "values": ["yes"]}]});
+    assert_eq!(spec["topologySpreadConstraints"][0]["labelSelector"], merged("In"));
+    let terms = &spec["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+    assert_eq!(terms[0]["labelSelector"], merged("NotIn"));
+}

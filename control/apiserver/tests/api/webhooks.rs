@@ -366,7 +366,8 @@ async fn equivalent_versions_match_and_are_converted() {
     let exact = json!({"rules": rules, "matchPolicy": "Exact"});
     cluster.mutating(vec![cluster.hook(&path, "x", json!({"rules": rules})), cluster.hook("/exact", "x", exact)]).await;
     let scaler = json!({"metadata": {"name": "h"}, "spec": {
-        "maxReplicas": 3, "targetCPUUtilizationPercentage": 50, "scaleTargetRef": {"kind": "Deployment", "name": "d"}}});
+        "maxReplicas": 3, "targetCPUUtilizationPercentage": 50,
+        "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"}}});
     let path = "/apis/autoscaling/v1/namespaces/default/horizontalpodautoscalers";
     let (code, created) = cluster.server.json("POST", path, &scaler).await;
     assert_eq!(code, 201, "{created}");

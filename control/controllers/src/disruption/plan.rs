@@ -10,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::deployment::scaled_value;
+use crate::owner::controller_of;
 use crate::pod;
 
 const ALLOWED: &str = "DisruptionAllowed";
@@ -31,6 +32,8 @@ pub(crate) struct Plan {
     pub(crate) status: PodDisruptionBudgetStatus,
     /// The time until the next entry of `disruptedPods` expires.
     pub(crate) forget_in: Option<SignedDuration>,
+    /// Whether it has pods without a controller, and cannot count them.
+    pub(crate) has_unmanaged: bool,
 }
 
 /// Plans one budget.
@@ -43,7 +46,7 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
             let condition = condition(&known, ("False", "SyncFailed", why), generation, observed.now);
             let status =
                 PodDisruptionBudgetStatus { conditions: Some(vec![condition]), disruptions_allowed: Some(0), ..known };
-            return Plan { status, forget_in: None };
+            return Plan { status, forget_in: None, has_unmanaged: false };
         }
     };
     let (evicted, forget_in) = evicted(observed, &known);
@@ -64,7 +67,11 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
         expected_pods: Some(expected),
         observed_generation: generation,
     };
-    Plan { status, forget_in }
+    let needs_controllers = observed.budget.spec.as_ref().is_some_and(|spec| {
+        spec.max_unavailable.is_some() || matches!(spec.min_available, Some(IntOrString::String(_)))
+    });
+    let has_unmanaged = needs_controllers && observed.pods.iter().any(|pod| controller_of(&pod.metadata).is_none());
+    Plan { status, forget_in, has_unmanaged }
 }
 
 /// `expectedPods` and `desiredHealthy`.
@@ -166,6 +173,12 @@ mod tests {
         assert_eq!(plan.status.disrupted_pods.unwrap().keys().collect::<Vec<_>>(), ["b"]);
         assert_eq!(plan.forget_in, Some(SignedDuration::from_mins(1)));
         assert_eq!(plan.status.observed_generation, Some(4));
+    }
+
+    #[test]
+    fn only_a_number_of_available_pods_needs_no_controller() {
+        let specs = [json!({"minAvailable": 2}), json!({"minAvailable": "50%"}), json!({"maxUnavailable": 1})];
+        assert_eq!(specs.map(|spec| plan(&observed(spec, Ok(0))).has_unmanaged), [false, true, true]);
     }
 
     #[test]

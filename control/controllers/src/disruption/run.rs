@@ -7,11 +7,12 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use skep_informer::{Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
 use skep_registry::covers_pod;
 
 use super::plan::{self, Observed, Plan};
-use crate::context::{Context, now, wait};
+use crate::context::{Context, normal, now, wait, warning};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, name, namespace};
 use crate::owner::controller_of;
@@ -28,6 +29,7 @@ pub(crate) async fn run(context: Context) {
         replication_controllers: Objects::namespaced(&context.informers),
         stateful_sets: Objects::namespaced(&context.informers),
         resources: Resources::new(context.client.clone()),
+        recorder: context.recorder("disruption-controller"),
     };
     let queue = context.queue::<Controller>();
     controller.budgets.enqueue_on_change(&queue, "PodDisruptionBudget");
@@ -50,6 +52,7 @@ struct Controller {
     replication_controllers: Objects<ReplicationController>,
     stateful_sets: Objects<StatefulSet>,
     resources: Resources,
+    recorder: Recorder,
 }
 
 impl Reconciler for Controller {
@@ -91,6 +94,13 @@ impl Reconciler for Controller {
         plan: &Plan,
         _: &Result<(), Error>,
     ) -> Result<Requeue, Error> {
+        let budget = || reference(observed.budget.as_ref());
+        if plan.has_unmanaged {
+            let message = "Pods without a controller do not count. For them, spec.minAvailable must be a number";
+            warning(&self.recorder, budget(), "UnmanagedPods", message.to_owned());
+        } else if observed.pods.is_empty() {
+            normal(&self.recorder, budget(), "NoPods", "No matching pods found".to_owned());
+        }
         self.budgets.update_status(&observed.budget, |budget| budget.status = Some(plan.status.clone())).await?;
         Ok(plan.forget_in.map_or(Requeue::No, |left| Requeue::After(wait(left))))
     }

@@ -94,6 +94,7 @@ pub(super) fn plan(observed: &Observed) -> Plan {
             let proposed = measured.as_ref().map_err(Clone::clone).and_then(|measured| {
                 let proposal = propose(&limits, scale, measured);
                 plan.status.current_metrics = Some(proposal.statuses);
+                plan.events.extend(proposal.faults.into_iter().map(|(reason, why)| (EventType::Warning, reason, why)));
                 proposal.outcome
             });
             match proposed {
@@ -112,7 +113,8 @@ pub(super) fn plan(observed: &Observed) -> Plan {
                     )
                 }
                 Err((reason, message)) => {
-                    plan.events.push((EventType::Warning, reason, message.clone()));
+                    let told = if measured.is_ok() { "FailedComputeMetricsReplicas" } else { reason };
+                    plan.events.push((EventType::Warning, told, message.clone()));
                     set(&mut plan.status, ACTIVE, false, (reason, message), now);
                     (current, String::new())
                 }
@@ -164,6 +166,8 @@ impl Plan {
 
 struct Proposals {
     statuses: Vec<MetricStatus>,
+    /// One for each metric that is not known.
+    faults: Vec<Fault>,
     /// The greatest number of replicas that a metric asks for, and its name.
     outcome: Result<(i32, String), Fault>,
 }
@@ -190,7 +194,7 @@ fn propose(limits: &Limits<'_>, scale: &Scale, measured: &Measured) -> Proposals
         }
     }
     let count = faults.len();
-    let first = faults.into_iter().next();
+    let first = faults.first().cloned();
     let outcome = match (best, first) {
         (Some(best), None) => Ok(best),
         (Some(best), Some(_)) if best.0 >= limits.current => Ok(best),
@@ -200,7 +204,7 @@ fn propose(limits: &Limits<'_>, scale: &Scale, measured: &Measured) -> Proposals
         }
         (None, None) => Err(("InvalidMetricSourceType", "there is no metric".to_owned())),
     };
-    Proposals { statuses, outcome }
+    Proposals { statuses, faults, outcome }
 }
 
 struct Metric<'a> {

@@ -69,6 +69,9 @@ impl Kind for Pods {
     fn prepare_for_create(object: &mut Pod) {
         let spec = object.spec.get_or_insert_default();
         admit(spec);
+        if let Some(labels) = &object.metadata.labels {
+            pod_spec::merge_label_keys(spec, labels);
+        }
         let gated = spec.scheduling_gates.iter().flatten().next().map(|_| PodCondition {
             type_: "PodScheduled".to_owned(),
             status: "False".to_owned(),

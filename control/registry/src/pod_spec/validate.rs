@@ -16,6 +16,7 @@ pub(crate) use resources::validate_quantity;
 pub(crate) use scheduling::{validate_node_selector, validate_tolerations};
 pub(crate) use volume::{validate_host_path, validate_nfs};
 
+pub use self::scheduling::validate_node_affinity;
 use crate::field::{Errors, Path};
 use crate::metadata::validate_labels;
 use crate::names;

@@ -50,8 +50,6 @@ fn pods_run_near_or_apart_from_others() {
     elsewhere["namespaces"] = json!(["other"]);
     let mut by_labels = term("zone", "db");
     by_labels["namespaceSelector"] = json!({"matchLabels": {"team": "x"}});
-    let mut own_release = term("host", "db");
-    own_release["matchLabelKeys"] = json!(["release"]);
     let none_near = "0/4 nodes are available: 4 node(s) didn't match pod affinity rules.";
     for (expected, spec) in [
         ("a b", required("podAffinity", &term("zone", "db"))),
@@ -61,7 +59,6 @@ fn pods_run_near_or_apart_from_others() {
         ("b c d", preferred("podAntiAffinity", &term("host", "db"))),
         (none_near, required("podAffinity", &elsewhere)),
         (none_near, required("podAffinity", &by_labels)),
-        (none_near, required("podAffinity", &own_release)),
         (none_near, required("podAffinity", &term("host", "unknown"))),
         // Nothing runs yet that it could be near, but itself.
         ("a b c", required("podAffinity", &term("zone", "web"))),

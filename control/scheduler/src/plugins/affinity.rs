@@ -6,6 +6,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{self as core, Node, NodeSelector, NodeSelectorTerm, PodSpec};
 use serde::Deserialize;
 use skep_nodeaffinity::selector_matches;
+use skep_registry::{Errors, Path, validate_node_affinity};
 
 use crate::framework::{ClusterEvent, Cycle, NodeScore, Plugin, PreFilterResult, Refusal, scale_to_highest};
 use crate::handle::Handle;
@@ -24,7 +25,12 @@ struct NodeAffinity {
 }
 
 pub(super) fn make(args: &Args, _: &Handle) -> Made {
-    Ok(Arc::new(args.parse::<NodeAffinity>()?))
+    let (plugin, mut errors) = (args.parse::<NodeAffinity>()?, Errors::new());
+    validate_node_affinity(&mut errors, &Path::root("addedAffinity"), &plugin.added_affinity);
+    match errors.into_vec().first() {
+        Some(error) => Err(format!("{}: {}", error.field, error.message)),
+        None => Ok(Arc::new(plugin)),
+    }
 }
 
 impl Plugin for NodeAffinity {

@@ -17,7 +17,7 @@ use crate::handle::Handle;
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
 use crate::profile::{Args, Made, within};
-use crate::selector::{NodeQuery, PodSelector, Selector, add_label_keys};
+use crate::selector::{NodeQuery, PodSelector, Selector};
 use crate::snapshot::{Counts, PodQuery, Snapshot};
 
 const HARD: &str = "DoNotSchedule";
@@ -221,11 +221,7 @@ impl PodTopologySpread {
         let keys: Vec<String> = keys.map(|constraint| constraint.topology_key.clone()).collect();
         let own_labels = Some(&pod.resources.class.labels);
         let count = |constraint: &'a TopologySpreadConstraint| {
-            let mut selector = constraint.label_selector.clone();
-            if let Some(selector) = &mut selector {
-                add_label_keys(selector, own_labels, constraint.match_label_keys.as_ref(), "In");
-            }
-            let selector = default.or(selector.as_ref()).and_then(Selector::new);
+            let selector = default.or(constraint.label_selector.as_ref()).and_then(Selector::new);
             let selects_pod = selector.as_ref().is_some_and(|selector| selector.matches(own_labels));
             let pods = PodQuery::Staying(PodSelector {
                 // As upstream, where an empty selector counts no other pod.

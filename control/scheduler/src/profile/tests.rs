@@ -12,6 +12,14 @@ fn the_example_of_the_documentation_is_valid() {
     assert_eq!(Vec::from_iter(profiles.iter().map(|one| &one.scheduler_name)), ["default-scheduler", "packer"]);
 }
 
+/// `kube-scheduler --write-config-to` of 1.36 has them.
+#[test]
+fn settings_without_effect_are_accepted() {
+    let args = json!([{"name": "DynamicResources", "args": {"filterTimeout": "10s", "bindingTimeout": "10m0s"}}]);
+    let profile = json!({"plugins": {"placementGenerate": {}, "placementScore": {}}, "pluginConfig": args});
+    profile_with(&profile, &Handle::default()).unwrap();
+}
+
 #[test]
 fn a_point_changes_what_multi_point_says() {
     let plugins = json!({
@@ -34,7 +42,9 @@ fn a_fault_names_its_field() {
     let falling = json!({"shape": [{"utilization": 50, "score": 1}, {"utilization": 50, "score": 2}]});
     let ratio = json!({"scoringStrategy": {"type": "RequestedToCapacityRatio", "requestedToCapacityRatio": falling}});
     let constraint = json!({"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway"});
+    let added = json!({"addedAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {}}});
     for (expected, fields) in [
+        ("Execution.nodeSelectorTerms: Required value", args("NodeAffinity", added)),
         ("apiVersion and kind: must be", json!({"apiVersion": "kubescheduler.config.k8s.io/v1beta3"})),
         ("unknown field `profile`", json!({"profile": []})),
         ("percentageOfNodesToScore: is 101, but must be from 0 to 100", json!({"percentageOfNodesToScore": 101})),

@@ -27,6 +27,10 @@ pub(super) fn spec(errors: &mut Errors, path: &Path<'_>, spec: &HorizontalPodAut
         errors.invalid(&at, spec.max_replicas, "must be greater than or equal to `minReplicas`");
     }
     validate_reference(errors, &path.child("scaleTargetRef"), &spec.scale_target_ref);
+    let version = spec.scale_target_ref.api_version.as_deref().unwrap_or_default();
+    if !version.contains('/') && spec.scale_target_ref.kind != "ReplicationController" {
+        errors.invalid(&path.child("scaleTargetRef.apiVersion"), version, "apiVersion must specify API group");
+    }
     let at = path.child("metrics");
     for (i, metric) in spec.metrics.iter().flatten().enumerate() {
         validate_metric(errors, &at.index(i), metric);
@@ -190,6 +194,10 @@ fn validate_rules(errors: &mut Errors, path: &Path<'_>, rules: &HPAScalingRules)
             errors.invalid(&at, seconds, &format!("must be less than or equal to {STABILIZATION_SECONDS_MAX}"));
         }
         _ => {}
+    }
+    let is_negative = |value: &&ApiQuantity| Quantity::try_from(*value).is_ok_and(|amount| amount < Quantity::ZERO);
+    if let Some(ApiQuantity(tolerance)) = rules.tolerance.as_ref().filter(is_negative) {
+        errors.invalid(&path.child("tolerance"), tolerance.as_str(), "must be greater than or equal to 0");
     }
     let selections = ["Disabled", "Max", "Min"];
     if let Some(policy) = rules.select_policy.as_deref().filter(|policy| !selections.contains(policy)) {

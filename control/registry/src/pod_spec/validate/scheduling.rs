@@ -3,13 +3,16 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{
-    Affinity, NodeSelector, NodeSelectorTerm, PodAffinityTerm, PodSpec, Toleration, TopologySpreadConstraint,
-    WeightedPodAffinityTerm,
+    Affinity, NodeAffinity, NodeSelector, NodeSelectorTerm, PodAffinityTerm, PodSpec, Toleration,
+    TopologySpreadConstraint, WeightedPodAffinityTerm,
 };
 
 use crate::field::{Errors, Path};
 use crate::metadata::validate_label_selector;
 use crate::names;
+
+const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
 pub(super) fn validate_scheduling(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
     validate_tolerations(errors, &path.child("tolerations"), spec.tolerations.as_deref().unwrap_or_default());
@@ -74,21 +77,22 @@ pub(crate) fn validate_tolerations(errors: &mut Errors, path: &Path<'_>, tolerat
     }
 }
 
+/// Validates the affinity to nodes of a pod, or that which a scheduler adds.
+pub fn validate_node_affinity(errors: &mut Errors, path: &Path<'_>, affinity: &NodeAffinity) {
+    if let Some(required) = &affinity.required_during_scheduling_ignored_during_execution {
+        validate_node_selector(errors, &path.child(REQUIRED), required);
+    }
+    for (i, term) in affinity.preferred_during_scheduling_ignored_during_execution.iter().flatten().enumerate() {
+        let path = path.child(PREFERRED);
+        let path = path.index(i);
+        validate_weight(errors, &path, term.weight);
+        validate_node_term(errors, &path.child("preference"), &term.preference);
+    }
+}
+
 fn validate_affinity(errors: &mut Errors, path: &Path<'_>, affinity: &Affinity) {
-    const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
-    const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
     if let Some(node) = &affinity.node_affinity {
-        let path = path.child("nodeAffinity");
-        if let Some(required) = &node.required_during_scheduling_ignored_during_execution {
-            validate_node_selector(errors, &path.child(REQUIRED), required);
-        }
-        let preferred = node.preferred_during_scheduling_ignored_during_execution.iter().flatten();
-        for (i, term) in preferred.enumerate() {
-            let path = path.child(PREFERRED);
-            let path = path.index(i);
-            validate_weight(errors, &path, term.weight);
-            validate_node_term(errors, &path.child("preference"), &term.preference);
-        }
+        validate_node_affinity(errors, &path.child("nodeAffinity"), node);
     }
     let near = affinity.pod_affinity.as_ref().map(|affinity| {
         (
@@ -183,10 +187,27 @@ fn validate_pod_term(errors: &mut Errors, path: &Path<'_>, term: &PodAffinityTer
     for namespace in term.namespaces.iter().flatten() {
         errors.invalid_each(&path.child("namespace"), namespace, names::dns1123_label(namespace));
     }
+    let [same, other] = [&term.match_label_keys, &term.mismatch_label_keys].map(|it| it.as_deref().unwrap_or_default());
+    for (field, keys) in [("matchLabelKeys", same), ("mismatchLabelKeys", other)] {
+        validate_label_keys(errors, &path.child(field), keys, term.label_selector.is_some());
+    }
+    for (i, key) in same.iter().enumerate().filter(|(_, key)| other.contains(key)) {
+        let detail = "exists in both matchLabelKeys and mismatchLabelKeys";
+        errors.invalid(&path.child("matchLabelKeys").index(i), key.as_str(), detail);
+    }
     let at = path.child("topologyKey");
     match term.topology_key.as_str() {
         "" => errors.required(&at, "can not be empty"),
         key => errors.invalid_each(&at, key, names::qualified_name(key)),
+    }
+}
+
+fn validate_label_keys(errors: &mut Errors, path: &Path<'_>, keys: &[String], has_selector: bool) {
+    if !keys.is_empty() && !has_selector {
+        errors.forbidden(path, "must not be specified when labelSelector is not set");
+    }
+    for (i, key) in keys.iter().enumerate() {
+        errors.invalid_each(&path.index(i), key, names::qualified_name(key));
     }
 }
 
@@ -227,6 +248,8 @@ fn validate_spread(errors: &mut Errors, path: &Path<'_>, constraints: &[Topology
                 errors.not_supported(&path.child(field), policy, &["Honor", "Ignore"]);
             }
         }
+        let keys = constraint.match_label_keys.as_deref().unwrap_or_default();
+        validate_label_keys(errors, &path.child("matchLabelKeys"), keys, constraint.label_selector.is_some());
         if let Some(selector) = &constraint.label_selector {
             validate_label_selector(errors, &path.child("labelSelector"), selector);
         }

@@ -1,0 +1,46 @@
+//! `matchLabelKeys` and `mismatchLabelKeys` become a part of their selector when a pod is created
+//! (KEP-3633, KEP-3243). So schedulers need not know them, and later labels change nothing.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{PodAffinityTerm, PodSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
+
+/// A key that is not among the pod's `labels` is ignored.
+pub(crate) fn merge_label_keys(spec: &mut PodSpec, labels: &BTreeMap<String, String>) {
+    let merge = |selector: &mut Option<LabelSelector>, keys: &Option<Vec<String>>, operator: &str| {
+        let Some(selector) = selector else { return };
+        for (key, value) in keys.iter().flatten().filter_map(|key| labels.get_key_value(key)) {
+            let (key, operator, values) = (key.clone(), operator.to_owned(), Some(vec![value.clone()]));
+            let requirement = LabelSelectorRequirement { key, operator, values };
+            // The copy of a pod has it already.
+            let all = selector.match_expressions.get_or_insert_default();
+            if !all.contains(&requirement) {
+                all.push(requirement);
+            }
+        }
+    };
+    for term in terms(spec) {
+        merge(&mut term.label_selector, &term.match_label_keys, "In");
+        merge(&mut term.label_selector, &term.mismatch_label_keys, "NotIn");
+    }
+    for constraint in spec.topology_spread_constraints.iter_mut().flatten() {
+        merge(&mut constraint.label_selector, &constraint.match_label_keys, "In");
+    }
+}
+
+fn terms(spec: &mut PodSpec) -> impl Iterator<Item = &mut PodAffinityTerm> {
+    let lists = spec.affinity.iter_mut().flat_map(|affinity| {
+        let near = affinity.pod_affinity.iter_mut().map(|near| {
+            let required = &mut near.required_during_scheduling_ignored_during_execution;
+            (required, &mut near.preferred_during_scheduling_ignored_during_execution)
+        });
+        near.chain(affinity.pod_anti_affinity.iter_mut().map(|apart| {
+            let required = &mut apart.required_during_scheduling_ignored_during_execution;
+            (required, &mut apart.preferred_during_scheduling_ignored_during_execution)
+        }))
+    });
+    lists.flat_map(|(required, preferred)| {
+        required.iter_mut().flatten().chain(preferred.iter_mut().flatten().map(|term| &mut term.pod_affinity_term))
+    })
+}
