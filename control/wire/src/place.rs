@@ -11,17 +11,23 @@ pub struct Place {
     shape: Shape,
     of: Type,
     omit_zero: bool,
+    /// Whether it is an object whose status stays as it is written.
+    spares_status: bool,
 }
 
 impl Place {
     /// That of a whole object. `None` if the kind is not built in.
+    ///
+    /// The status has no places. Controllers compare it with what they would write, such as a count
+    /// of 0, and only that of a ResourceClaim has a part that clients must send back unchanged.
     #[must_use]
     pub fn root(api_version: &str, kind: &str) -> Option<Self> {
-        Table::builtin().kind(api_version, kind).map(|message| Self::one(Type::Message(message)))
+        let message = Table::builtin().kind(api_version, kind)?;
+        Some(Self { spares_status: kind != "ResourceClaim", ..Self::one(Type::Message(message)) })
     }
 
     fn one(of: Type) -> Self {
-        Self { shape: Shape::One, of, omit_zero: false }
+        Self { shape: Shape::One, of, omit_zero: false, spares_status: false }
     }
 
     /// That of a field of this message, or of an entry of this map.
@@ -29,11 +35,12 @@ impl Place {
     pub fn field(self, name: &str) -> Option<Self> {
         let table = Table::builtin();
         match (self.shape, self.of) {
+            _ if self.spares_status && name == "status" => None,
             (Shape::Map, of) => Some(Self::one(of)),
             (Shape::One, Type::Message(message)) if table.union(self.of).is_none() => {
                 let named = table.named(message);
                 let field = &named[named.binary_search_by(|named| named.field.name.as_str().cmp(name)).ok()?].field;
-                Some(Self { shape: field.shape, of: field.of, omit_zero: field.omit_zero })
+                Some(Self { shape: field.shape, of: field.of, omit_zero: field.omit_zero, spares_status: false })
             }
             _ => None,
         }
