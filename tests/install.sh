@@ -122,6 +122,8 @@ documented status first
 on second 'skep status'
 on third 'skep status'
 on first 'journalctl -t skep-node | grep -q "node is up"'
+kubectl "get --raw '/api/v1/nodes/first/proxy/logs/?query=skep-node&pattern=node.is.up&tailLines=1'" | grep 'node is up'
+kubectl "get --raw '/api/v1/nodes/third/proxy/logs/?query=dpkg'" | grep -q skep
 refused first 'apt-get -qq remove skep' 'skep uninstall'
 
 step "run pods, without a registry"

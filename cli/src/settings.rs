@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use ipnet::IpNet;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use nix::sched::{CloneFlags, setns, unshare};
 use skep_noded::{Signal, Threshold, ThresholdError};
 use skep_server::PodRange;
@@ -347,12 +348,15 @@ struct Eviction {
     /// memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,pid.available<5%].
     #[arg(long, value_delimiter = ',', value_name = "SIGNAL<AMOUNT,…")]
     eviction_hard: Vec<Threshold>,
-    /// Evict pods when this has been met for a while, and let them end in their own time.
+    /// Evict pods when this has been met for a while, and give them time to end.
     #[arg(long, value_delimiter = ',', value_name = "SIGNAL<AMOUNT,…", requires = "eviction_soft_grace_period")]
     eviction_soft: Vec<Threshold>,
     /// For how long, e.g. memory.available=90s.
     #[arg(long, value_delimiter = ',', value_name = "SIGNAL=TIME,…", value_parser = signal_time)]
     eviction_soft_grace_period: Vec<(Signal, Duration)>,
+    /// The most of their own grace period that these pods get.
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    eviction_max_pod_grace_period: u32,
     /// How long the node reports pressure after it has ended.
     #[arg(long, default_value = "5m", value_parser = duration, value_name = "TIME")]
     eviction_pressure_transition_period: Duration,
@@ -363,6 +367,16 @@ struct Eviction {
     /// Remove them until less of it is in use.
     #[arg(long, default_value_t = 80, value_parser = clap::value_parser!(u8).range(..=100), value_name = "PERCENT")]
     image_gc_low_threshold: u8,
+    /// Remove images that have not been used for this long, counted from the daemon's start at the
+    /// earliest [default: no limit].
+    #[arg(long, value_parser = duration, value_name = "TIME")]
+    image_maximum_gc_age: Option<Duration>,
+    /// The size at which the log of a container is rotated.
+    #[arg(long, default_value = "10Mi", value_parser = bytes, value_name = "AMOUNT")]
+    container_log_max_size: u64,
+    /// How many files such a log has at most.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(2..), value_name = "COUNT")]
+    container_log_max_files: u32,
 }
 
 impl Eviction {
@@ -371,6 +385,10 @@ impl Eviction {
             pressure_transition: self.eviction_pressure_transition_period,
             image_gc_high_percent: self.image_gc_high_threshold,
             image_gc_low_percent: self.image_gc_low_threshold,
+            image_age_max: self.image_maximum_gc_age.filter(|age| !age.is_zero()),
+            pod_grace_max_s: self.eviction_max_pod_grace_period,
+            log_bytes_max: self.container_log_max_size,
+            log_files_max: self.container_log_max_files,
             ..Default::default()
         };
         if options.image_gc_low_percent > options.image_gc_high_percent {
@@ -390,6 +408,10 @@ impl Eviction {
         }
         Ok(options)
     }
+}
+
+fn bytes(text: &str) -> Result<u64, String> {
+    skep_noded::Reserved::new("memory", &Quantity(text.to_owned())).map(|amount| amount.memory_bytes)
 }
 
 /// `SIGNAL=TIME`
@@ -480,6 +502,7 @@ impl Node {
             security: self.kubelet.security(),
             eviction: self.eviction.options()?,
             manifests_dir: self.pod_manifest_path.clone(),
+            check_pod: skep_server::check_pod,
             credential_providers: providers.map(|(config, dir)| skep_noded::CredentialProviders { config, dir }),
             ..Default::default()
         })
@@ -525,18 +548,10 @@ fn one_of_each<'a>(flag: &str, ranges: &'a [IpNet]) -> Result<&'a [IpNet]> {
     Ok(ranges)
 }
 
-/// A number with a unit: 90s, 30m, 24h.
+/// Numbers with units: 90s, 24h, 1m30s.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let bad = || format!("{text:?} is not a time such as 90s, 30m or 24h");
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let number: u64 = digits.parse().map_err(|_| bad())?;
-    let unit_s = match &text[digits.len()..] {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        _ => return Err(bad()),
-    };
-    number.checked_mul(unit_s).map(Duration::from_secs).ok_or_else(bad)
+    let time = text.parse::<jiff::SignedDuration>().ok().and_then(|time| time.try_into().ok());
+    time.ok_or_else(|| format!("{text:?} is not a time such as 90s, 30m or 24h"))
 }
 
 /// The default directory for the state of nodes and clusters.
@@ -586,7 +601,7 @@ mod tests {
     #[test]
     fn durations_have_a_unit() {
         assert_eq!(duration("90s"), Ok(Duration::from_secs(90)));
-        assert_eq!(duration("24h"), Ok(Duration::from_secs(86_400)));
+        assert_eq!(duration("24h1m"), Ok(Duration::from_secs(86_460)));
         for bad in ["", "5", "m", "5d", "-1s", "99999999999999999999s", "9999999999999999999h"] {
             assert!(duration(bad).is_err(), "{bad}");
         }

@@ -31,6 +31,7 @@ mod resource_name;
 mod round_trip;
 mod schedule;
 mod selector;
+mod static_pod;
 mod strategy;
 mod table;
 mod typed;
@@ -58,6 +59,7 @@ pub use quantity::{Quantity, QuantityError};
 pub use registry::{Registry, resource, version_order};
 pub use schedule::{Schedule, time_zone};
 pub use selector::{FieldSelector, FieldTerm, LabelSelector, Operator, Requirement, SelectorError};
+pub use static_pod::check_pod;
 pub use strategy::{
     ALL_VERBS, Allocated, CLUSTER_IPS, Cell, Claim, Column, ColumnType, DecodeError, Decoded, FieldError,
     FieldErrorKind, Object, Pools, Requester, Resource, Scale, Scope, Strategy, Subresource,

@@ -56,6 +56,7 @@ pub use skep_apiserver::{AccessOptions, AuditLogFile, AuditOptions, dns_address}
 pub use skep_backup::{Place, Schedule};
 pub use skep_controllers::{CloudPlugin, PodRange, PodRangeError};
 pub use skep_etcd::{ClientOptions, Credentials};
+pub use skep_registry::check_pod;
 pub use store::{Embedded, StoreOptions, StoreServerOptions, restore_store, serve_store, store_socket};
 pub use token::{Entry as TokenEntry, Token, TokenError, TokenUse, create_token, delete_token, list_tokens};
 pub use without::Without;

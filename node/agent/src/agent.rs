@@ -168,7 +168,7 @@ fn context(
         devices: Devices::open(&options).context("read which devices pods have")?,
         id_ranges: IdRanges::open(&options.root_dir).context("read which user ids pods have")?,
         questions: Questions::default(),
-        allocations: Allocations::new(&allocatable(&options, machine)),
+        allocations: Allocations::new(&allocatable(&options, machine), options.resources.has_static_cpus),
         host_ports: HostPorts::default(),
         pressures: Pressures::default(),
         node_uid,

@@ -1,6 +1,6 @@
 //! The requests and limits that the node has given to its pods. A new pod that the node has no room
 //! for is rejected. A pod that is resized gets the new ones as soon as the node has enough. Until
-//! then it keeps the old ones.
+//! then it keeps the old ones. For a critical pod, others are preempted.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,13 +12,16 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use tokio::sync::Notify;
 
-use crate::config::{ContainerResources, POD_LEVEL, Requests, pod_requests, qos_class, set_resources};
+use crate::config::{ContainerResources, POD_LEVEL, Requests, exclusive_cpus, pod_requests, qos_class, set_resources};
+use crate::eviction::CRITICAL;
 use crate::quantity;
 
 /// What every pod of the node has been given.
 pub(crate) struct Allocations {
     allocatable: Requests,
     pods_max: i64,
+    /// Whether containers can have processors for themselves, whose number cannot change.
+    has_static_cpus: bool,
     /// By the pods' uids.
     pods: Mutex<BTreeMap<String, Entry>>,
 }
@@ -37,6 +40,8 @@ pub(crate) struct Allocation {
 pub(crate) struct Deferred {
     /// The pod's generation.
     pub(crate) generation: i64,
+    /// `Deferred`, or `Infeasible` if waiting does not help.
+    pub(crate) reason: &'static str,
     /// What the node lacks.
     pub(crate) message: String,
 }
@@ -52,6 +57,15 @@ pub(crate) struct Shortage {
 }
 
 impl Shortage {
+    /// How much of it a pod has.
+    fn part_of(&self, requests: Requests) -> i64 {
+        match self.resource {
+            "cpu" => requests.cpu,
+            "memory" => requests.memory,
+            _ => 1,
+        }
+    }
+
     /// The reason in the status of a pod that is rejected.
     pub(crate) fn reason(&self) -> &'static str {
         match self.resource {
@@ -75,6 +89,10 @@ impl fmt::Display for Shortage {
 struct Entry {
     /// The node has room for the pod. What the others request does not count.
     is_admitted: bool,
+    /// It has to end, and a critical pod has its room already.
+    is_preempted: bool,
+    priority: i32,
+    guaranteed: bool,
     allocation: Allocation,
     requests: Requests,
     wanted: Option<Wanted>,
@@ -86,8 +104,6 @@ struct Wanted {
     resources: ContainerResources,
     requests: Requests,
     generation: i64,
-    priority: i32,
-    guaranteed: bool,
     since: Instant,
 }
 
@@ -109,8 +125,27 @@ impl Entry {
         }
         let requests = requests(pod, &resources);
         let allocation = Allocation { resources, ..Allocation::default() };
-        Self { is_admitted: false, allocation, requests, wanted: None, wake: Arc::clone(wake) }
+        Self {
+            is_admitted: false,
+            is_preempted: false,
+            priority: pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0),
+            guaranteed: pod.spec.as_ref().is_some_and(|spec| qos_class(spec) == "Guaranteed"),
+            allocation,
+            requests,
+            wanted: None,
+            wake: Arc::clone(wake),
+        }
     }
+
+    fn has_room(&self) -> bool {
+        self.is_admitted && !self.is_preempted
+    }
+}
+
+fn own_cpus(pod: &Pod, resources: &ContainerResources) -> Vec<(String, usize)> {
+    let mut spec = pod.spec.clone().unwrap_or_default();
+    set_resources(&mut spec, resources);
+    exclusive_cpus(&spec).into_iter().map(|(container, cpus)| (container.to_owned(), cpus)).collect()
 }
 
 fn requests(pod: &Pod, resources: &ContainerResources) -> Requests {
@@ -120,9 +155,9 @@ fn requests(pod: &Pod, resources: &ContainerResources) -> Requests {
 }
 
 impl Allocations {
-    pub(crate) fn new(allocatable: &BTreeMap<String, Quantity>) -> Self {
+    pub(crate) fn new(allocatable: &BTreeMap<String, Quantity>, has_static_cpus: bool) -> Self {
         let pods_max = allocatable.get("pods").and_then(quantity::whole).unwrap_or(i64::MAX);
-        Self { allocatable: Requests::of(allocatable), pods_max, pods: Mutex::default() }
+        Self { allocatable: Requests::of(allocatable), pods_max, has_static_cpus, pods: Mutex::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
@@ -139,12 +174,17 @@ impl Allocations {
             entry.allocation.deferred = None;
             return entry.allocation.clone();
         }
+        let generation = pod.metadata.generation.unwrap_or(0);
+        if self.has_static_cpus && own_cpus(pod, &entry.allocation.resources) != own_cpus(pod, wanted) {
+            let message = "With the CPU manager's policy static, a container keeps its number of own CPUs".to_owned();
+            entry.wanted = None;
+            entry.allocation.deferred = Some(Deferred { generation, reason: "Infeasible", message });
+            return entry.allocation.clone();
+        }
         entry.wanted = Some(Wanted {
             resources: wanted.clone(),
             requests: requests(pod, wanted),
-            generation: pod.metadata.generation.unwrap_or(0),
-            priority: pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0),
-            guaranteed: pod.spec.as_ref().is_some_and(|spec| qos_class(spec) == "Guaranteed"),
+            generation,
             since: entry.wanted.as_ref().map_or_else(Instant::now, |wanted| wanted.since),
         });
         self.resize(&mut pods);
@@ -159,19 +199,36 @@ impl Allocations {
     pub(crate) fn admit(&self, uid: &str, is_running: bool) -> Result<(), Shortage> {
         let mut pods = self.lock();
         let Some(entry) = pods.get(uid).filter(|entry| !entry.is_admitted) else { return Ok(()) };
-        let shortage = if is_running { None } else { self.shortage(&pods, uid, Requests::default(), entry.requests) };
-        let others = pods.values().filter(|other| other.is_admitted).count();
-        let others = i64::try_from(others).unwrap_or(i64::MAX);
-        if !is_running && others >= self.pods_max {
-            return Err(Shortage { resource: "pods", requested: 1, used: others, capacity: self.pods_max });
+        let (requests, is_critical) = (entry.requests, entry.priority >= CRITICAL);
+        let mut victims = Vec::new();
+        while !is_running && let Some(shortage) = self.shortage_for_new(&pods, uid, requests) {
+            // The least important pod that has some of it, and among equals the one with most.
+            let others =
+                pods.iter_mut().filter(|(_, other)| is_critical && other.has_room() && other.priority < CRITICAL);
+            let victim = others
+                .filter(|(_, other)| shortage.part_of(other.requests) > 0)
+                .min_by_key(|(_, other)| (other.guaranteed, other.priority, Reverse(shortage.part_of(other.requests))));
+            let Some((victim, entry)) = victim else {
+                pods.iter_mut().filter(|(uid, _)| victims.contains(*uid)).for_each(|(_, it)| it.is_preempted = false);
+                return Err(shortage);
+            };
+            entry.is_preempted = true;
+            entry.wake.notify_one();
+            victims.push(victim.clone());
         }
-        match (shortage, pods.get_mut(uid)) {
-            (Some(shortage), _) => Err(shortage),
-            (None, entry) => {
-                entry.into_iter().for_each(|entry| entry.is_admitted = true);
-                Ok(())
-            }
-        }
+        pods.get_mut(uid).into_iter().for_each(|entry| entry.is_admitted = true);
+        Ok(())
+    }
+
+    /// Whether a critical pod has taken its room.
+    pub(crate) fn is_preempted(&self, uid: &str) -> bool {
+        self.lock().get(uid).is_some_and(|entry| entry.is_preempted)
+    }
+
+    fn shortage_for_new(&self, pods: &BTreeMap<String, Entry>, uid: &str, requests: Requests) -> Option<Shortage> {
+        let used = i64::try_from(pods.values().filter(|other| other.has_room()).count()).unwrap_or(i64::MAX);
+        let full = Shortage { resource: "pods", requested: 1, used, capacity: self.pods_max };
+        (used >= self.pods_max).then_some(full).or_else(|| self.shortage(pods, uid, Requests::default(), requests))
     }
 
     /// Frees what an ended pod had.
@@ -188,10 +245,9 @@ impl Allocations {
         let mut waiting: Vec<String> =
             pods.iter().filter(|(_, held)| held.wanted.is_some()).map(|(uid, _)| uid.clone()).collect();
         waiting.sort_by_key(|uid| {
-            let entry = pods.get(uid);
-            entry.and_then(|entry| Some((entry.requests, entry.wanted.as_ref()?))).map(|(held, wanted)| {
-                let grows = wanted.requests.cpu > held.cpu || wanted.requests.memory > held.memory;
-                (grows, Reverse(wanted.priority), Reverse(wanted.guaranteed), wanted.since)
+            pods.get(uid).and_then(|entry| Some((entry, entry.wanted.as_ref()?))).map(|(held, wanted)| {
+                let grows = wanted.requests.cpu > held.requests.cpu || wanted.requests.memory > held.requests.memory;
+                (grows, Reverse(held.priority), Reverse(held.guaranteed), wanted.since)
             })
         });
         // A pod that shrinks can make room for one before it.
@@ -206,7 +262,7 @@ impl Allocations {
             let message = self.shortage_for_resize(pods, &uid).map(|shortage| shortage.to_string());
             let Some(entry) = pods.get_mut(&uid) else { continue };
             let generation = entry.wanted.as_ref().map_or(0, |wanted| wanted.generation);
-            entry.allocation.deferred = message.map(|message| Deferred { generation, message });
+            entry.allocation.deferred = message.map(|message| Deferred { generation, reason: "Deferred", message });
         }
     }
 
@@ -223,7 +279,7 @@ impl Allocations {
         held: Requests,
         wanted: Requests,
     ) -> Option<Shortage> {
-        let others = || pods.iter().filter(|(other, entry)| *other != uid && entry.is_admitted);
+        let others = || pods.iter().filter(|(other, entry)| *other != uid && entry.has_room());
         let lacks = |resource: &'static str, of: fn(&Requests) -> i64| {
             let used = others().map(|(_, other)| of(&other.requests)).sum::<i64>();
             let (requested, capacity) = (of(&wanted), of(&self.allocatable));
@@ -249,7 +305,7 @@ mod tests {
     struct Node(Allocations);
 
     fn node(cpu: &str) -> Node {
-        Node(Allocations::new(&BTreeMap::from([("cpu".to_owned(), Quantity(cpu.to_owned()))])))
+        Node(Allocations::new(&BTreeMap::from([("cpu".to_owned(), Quantity(cpu.to_owned()))]), true))
     }
 
     fn pod(name: &str, cpu: &str, more: &Value) -> Pod {
@@ -276,7 +332,7 @@ mod tests {
     fn a_pod_without_room_is_rejected() {
         let allocatable = [("cpu", "1"), ("memory", "1Ki"), ("pods", "2")];
         let allocatable = allocatable.map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned())));
-        let node = Allocations::new(&allocatable.into());
+        let node = Allocations::new(&allocatable.into(), false);
         let admit = |name: &str, cpu: &str, is_running: bool| {
             let pod = pod(name, cpu, &Value::Null);
             node.update(&pod, &resources_of(pod.spec.as_ref().unwrap()), &Arc::default());
@@ -295,6 +351,39 @@ mod tests {
     }
 
     #[test]
+    fn a_critical_pod_preempts_others_if_that_is_enough() {
+        let node = node("1");
+        for (name, cpu, priority) in [("idle", "0", -1), ("small", "100m", 0), ("big", "400m", 0), ("high", "500m", 9)]
+        {
+            node.update(name, cpu, &json!({"priority": priority}));
+        }
+        let admit = |name: &str, cpu: &str| {
+            let pod = pod(name, cpu, &json!({"priority": CRITICAL}));
+            node.0.update(&pod, &resources_of(pod.spec.as_ref().unwrap()), &Arc::default());
+            (node.0.admit(name, false).is_ok(), ["idle", "small", "big", "high"].map(|uid| node.0.is_preempted(uid)))
+        };
+        assert_eq!(admit("huge", "2"), (false, [false; 4]));
+        assert_eq!(admit("fits", "300m"), (true, [false, false, true, false]));
+    }
+
+    #[test]
+    fn own_processors_cannot_be_resized() {
+        let node = node("4").0;
+        let refusal = |cpu: &str, memory: &str| {
+            let mut pod = pod("a", cpu, &Value::Null);
+            let amounts = json!({"cpu": cpu, "memory": memory});
+            let spec = pod.spec.as_mut().unwrap();
+            spec.containers[0].resources = from_value(json!({"requests": amounts, "limits": amounts})).unwrap();
+            let wanted = resources_of(spec);
+            node.update(&pod, &wanted, &Arc::default()).deferred.map(|deferred| deferred.reason)
+        };
+        assert_eq!(
+            [refusal("1", "2Ki"), refusal("100m", "2Ki"), refusal("1", "1Ki")],
+            [None, Some("Infeasible"), None]
+        );
+    }
+
+    #[test]
     fn a_resize_waits_until_the_node_has_enough() {
         let node = node("1");
         let none = Value::Null;
@@ -304,7 +393,7 @@ mod tests {
         let pod = pod("b", "500m", &none);
         let held = node.0.update(&pod, &resources_of(pod.spec.as_ref().unwrap()), &Arc::default());
         let text = "Node didn't have enough resource: cpu, requested: 500, used: 600, capacity: 1000";
-        assert_eq!(held.deferred, Some(Deferred { generation: 2, message: text.to_owned() }));
+        assert_eq!(held.deferred, Some(Deferred { generation: 2, reason: "Deferred", message: text.to_owned() }));
         assert_eq!(node.update("a", "500m", &none), "500m");
         assert_eq!(node.update("b", "500m", &none), "500m", "the other pod has shrunk");
         assert_eq!(node.update("b", "600m", &none), "500m waits");

@@ -13,6 +13,7 @@ mod threshold;
 
 pub use threshold::{Amount, Signal, Threshold, ThresholdError};
 
+pub(crate) use rank::CRITICAL;
 pub(crate) use run::run;
 pub(crate) use threshold::{Pressures, Resource};
 
@@ -28,7 +29,7 @@ const MEMORY_TAINT: &str = "node.kubernetes.io/memory-pressure";
 /// in any case, and while only memory runs out, also those that request some.
 pub(crate) fn refusal(pressures: &Pressures, pod: &Pod) -> Option<&'static str> {
     let spec = pod.spec.as_ref()?;
-    if spec.priority.is_some_and(|priority| priority >= rank::CRITICAL) {
+    if spec.priority.is_some_and(|priority| priority >= CRITICAL) {
         return None;
     }
     if pressures.has(Resource::Disk) {
@@ -52,10 +53,18 @@ pub struct EvictionOptions {
     /// How long the node still reports pressure after a threshold was last met, so that pods do not
     /// come back too early.
     pub pressure_transition: Duration,
+    /// The most time that a soft threshold leaves a pod to end, in seconds.
+    pub pod_grace_max_s: u32,
     /// The share of the disk in use, in percent, above which unused images are removed.
     pub image_gc_high_percent: u8,
     /// The share down to which they are removed.
     pub image_gc_low_percent: u8,
+    /// An image that has not been used for so long is removed, even from an empty disk.
+    pub image_age_max: Option<Duration>,
+    /// The size at which the log of a container is rotated.
+    pub log_bytes_max: u64,
+    /// The files of such a log, including the one that is being written. At least 2.
+    pub log_files_max: u32,
     /// Images that stay in any case, because no registry may have them.
     pub kept_images: Vec<String>,
 }
@@ -71,8 +80,12 @@ impl Default for EvictionOptions {
                 hard(Signal::PidAvailable, Amount::Percent(5.0)),
             ],
             pressure_transition: Duration::from_secs(300),
+            pod_grace_max_s: 30,
             image_gc_high_percent: 85,
             image_gc_low_percent: 80,
+            image_age_max: None,
+            log_bytes_max: 10 << 20,
+            log_files_max: 5,
             kept_images: Vec::new(),
         }
     }

@@ -53,7 +53,7 @@ mod watches;
 pub use agent::{register, run, run_with};
 pub use eviction::{Amount, EvictionOptions, Signal, Threshold, ThresholdError};
 pub use node::PodCidrTaken;
-pub use options::{CredentialProviders, ExternalCloud, Options, Reserved, ResourceOptions, SecurityOptions};
+pub use options::{CheckPod, CredentialProviders, ExternalCloud, Options, Reserved, ResourceOptions, SecurityOptions};
 pub use shutdown::Shutdown;
 pub use watches::Watches;
 

@@ -82,6 +82,9 @@ pub struct SecurityOptions {
     pub unsafe_sysctls: Vec<String>,
 }
 
+/// Checks a pod as the API server would. Returns the paths of unknown fields, or what is invalid.
+pub type CheckPod = fn(serde_json::Value) -> Result<Vec<String>, String>;
+
 /// The agent's configuration. It does not change while the agent runs.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -97,6 +100,8 @@ pub struct Options {
     pub root_dir: PathBuf,
     /// The folder with the manifests of static pods. It may be missing.
     pub manifests_dir: PathBuf,
+    /// For these manifests.
+    pub check_pod: CheckPod,
     /// The node's directory in every cgroup hierarchy, for example `/skep-demo`. Pods are in
     /// `pods/pod<uid>` below it.
     pub cgroup_parent: String,
@@ -159,6 +164,7 @@ impl Options {
             second_node_ip: None,
             pod_cidrs: Vec::new(),
             manifests_dir: root_dir.join("manifests"),
+            check_pod: |_| Ok(Vec::new()),
             root_dir,
             kept_logs_bytes: 0,
             cri_socket,

@@ -4,6 +4,7 @@
 
 mod access;
 mod configz;
+mod journal;
 mod logs;
 mod merged_logs;
 mod node_logs;

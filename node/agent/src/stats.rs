@@ -137,6 +137,7 @@ pub(crate) async fn summary(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Res
                 "workingSetBytes": machine.working_set_bytes,
             },
             "fs": disk.map(|usage| file_system(&usage, &now)),
+            "runtime": {"imageFs": disk.map(|usage| file_system(&usage, &now))},
         },
         "pods": pods.collect::<Vec<_>>(),
     });

@@ -265,6 +265,7 @@ fn agent_options(
         eviction: options.eviction.clone(),
         credential_providers: options.credential_providers.clone(),
         manifests_dir: options.manifests_dir.clone().unwrap_or_else(|| options.state_dir.join("manifests")),
+        check_pod: options.check_pod,
         ..skep_agent::Options::new(
             options.name.clone(),
             options.node_ips.first().copied().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),

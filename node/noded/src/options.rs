@@ -90,6 +90,8 @@ pub struct Options {
     /// The folder with the manifests of static pods. `None` means `manifests` in the state
     /// directory.
     pub manifests_dir: Option<PathBuf>,
+    /// For these manifests.
+    pub check_pod: skep_agent::CheckPod,
     /// Plugins that know credentials of registries.
     pub credential_providers: Option<CredentialProviders>,
     /// Whether pods, network and containerd stop with the daemon. Otherwise the next daemon adopts
@@ -143,6 +145,7 @@ impl Default for Options {
             masquerade_except: Vec::new(),
             eviction: EvictionOptions::default(),
             manifests_dir: None,
+            check_pod: |_| Ok(Vec::new()),
             credential_providers: None,
             teardown: false,
             shutdown_stages: BTreeMap::new(),

@@ -1,6 +1,7 @@
 //! Images that no container uses.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use skep_cri::v1;
@@ -22,15 +23,15 @@ struct Times {
 
 impl Images {
     /// Removes images, first those that have not been used for longest, until as many bytes are
-    /// free. Returns how many bytes that gave.
+    /// free, and all that are too old. Returns how many bytes that gave.
     ///
     /// # Errors
     /// The runtime does not answer.
     pub(super) async fn free(&mut self, context: &Context, bytes: u64) -> Result<u64, skep_cri::Error> {
         let mut freed = 0;
         for image in self.unused(context).await? {
-            if freed >= bytes {
-                break;
+            if freed >= bytes && !self.is_expired(&image.id, context.options.eviction.image_age_max, Timestamp::now()) {
+                continue;
             }
             let spec = v1::ImageSpec { image: image.id.clone(), ..v1::ImageSpec::default() };
             match context.cri.remove_image(v1::RemoveImageRequest { image: Some(spec) }).await {
@@ -45,8 +46,13 @@ impl Images {
         Ok(freed)
     }
 
+    fn is_expired(&self, id: &str, age_max: Option<Duration>, now: Timestamp) -> bool {
+        let age = self.0.get(id).and_then(|times| now.duration_since(times.used.unwrap_or(times.seen)).try_into().ok());
+        age.zip(age_max).is_some_and(|(age, most): (Duration, _)| age > most)
+    }
+
     /// Notes which images are used, and returns the others, the oldest first.
-    pub(super) async fn unused(&mut self, context: &Context) -> Result<Vec<v1::Image>, skep_cri::Error> {
+    async fn unused(&mut self, context: &Context) -> Result<Vec<v1::Image>, skep_cri::Error> {
         let images = context.cri.list_images(v1::ListImagesRequest::default()).await?.images;
         let containers = context.cri.list_containers(v1::ListContainersRequest::default()).await?.containers;
         let used = containers.into_iter().flat_map(|held| [held.image_ref, held.image_id]).collect();
@@ -104,5 +110,8 @@ mod tests {
         assert!(unused(&["a"], 0).is_empty(), "all are new");
         assert_eq!(unused(&["b"], 2), ["c", "a"]);
         assert_eq!(unused(&[], 3), ["c", "a", "b"]);
+        let now = Timestamp::from_second(240).unwrap();
+        let expired = |age_max| ["a", "b", "c"].map(|id| images.is_expired(id, age_max, now));
+        assert_eq!([expired(None), expired(Some(Duration::from_mins(3)))], [[false; 3], [true, false, true]]);
     }
 }

@@ -9,7 +9,7 @@ use super::threshold::{Signal, Threshold};
 use crate::quantity;
 
 /// Pods of this priority or a higher one keep the cluster running.
-pub(super) const CRITICAL: i32 = 2_000_000_000;
+pub(crate) const CRITICAL: i32 = 2_000_000_000;
 
 /// What a pod or a container uses, and what it has requested.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,8 +39,8 @@ pub(super) fn first(candidates: Vec<Candidate>) -> Option<Candidate> {
 /// The message of an eviction, in the kubelet's words.
 pub(super) fn message(threshold: &Threshold, available: u64, evicted: &Candidate) -> String {
     let amount = |units: u64| match threshold.signal {
-        Signal::MemoryAvailable | Signal::DiskAvailable => quantity::binary(units),
         Signal::InodesFree | Signal::PidAvailable => units.to_string(),
+        _ => quantity::binary(units),
     };
     let resource = threshold.signal.resource_name();
     let mut text = format!(

@@ -9,23 +9,33 @@ use tokio_util::sync::CancellationToken;
 
 use super::images::Images;
 use super::rank::{Candidate, Share, first, message};
-use super::threshold::{Readings, Resource, Signal, Threshold, readings};
+use super::threshold::{Readings, Resource, Signal, Threshold, cgroup_memory, readings};
 use super::{EvictionOptions, limits};
 use crate::config::pod_requests;
-use crate::context::SharedContext;
-use crate::pod::{Eviction, PodWorkers, grace_s};
+use crate::context::{Context, SharedContext};
+use crate::pod::{Eviction, PodWorkers};
 use crate::quantity;
 use crate::stats::{self, PodUsage};
 
 const PERIOD: Duration = Duration::from_secs(10);
 /// How often the disk is compared with the limits for images.
 const IMAGE_PERIOD: Duration = Duration::from_secs(300);
-/// How long an evicted pod may take to end before the next one has to go.
+/// How long an evicted pod may take to end, after its grace period, before the next one has to go.
 const END_MAX: Duration = Duration::from_secs(30);
+/// The reasons of events when a pressure begins and ends.
+const EVENTS: [(Resource, &str, &str); 3] = [
+    (Resource::Memory, "NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
+    (Resource::Disk, "NodeHasDiskPressure", "NodeHasNoDiskPressure"),
+    (Resource::Pids, "NodeHasInsufficientPID", "NodeHasSufficientPID"),
+];
 
 /// Runs until `stop`.
 pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: CancellationToken) {
+    let mut thresholds = context.options.eviction.thresholds.clone();
+    let of_memory = context.options.eviction.thresholds.iter().filter(|it| it.signal == Signal::MemoryAvailable);
+    thresholds.extend(of_memory.map(|it| Threshold { signal: Signal::AllocatableMemoryAvailable, ..*it }));
     let mut manager = Manager {
+        thresholds,
         context,
         pods,
         images: Images::default(),
@@ -49,11 +59,12 @@ pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: Cancella
 struct Manager {
     context: SharedContext,
     pods: PodWorkers,
+    thresholds: Vec<Threshold>,
     images: Images,
     images_at: Option<Instant>,
-    /// Since when each threshold is met, by its place in the options.
+    /// Since when each threshold is met, by its place in the list.
     met_since: BTreeMap<usize, Instant>,
-    /// The uid of the last evicted pod, and when.
+    /// The uid of the last evicted pod, and until when it is waited for.
     evicted: Option<(String, Instant)>,
 }
 
@@ -64,7 +75,9 @@ impl Manager {
 
     async fn check(&mut self) -> Result<(), skep_cri::Error> {
         let now = Instant::now();
-        let held = readings(&self.context.options.root_dir);
+        let mut held = readings(&self.context.options.root_dir);
+        let of_pods = cgroup_memory(&self.context.cgroups, &self.context.options.pods_cgroup());
+        held.extend(of_pods.map(|reading| (Signal::AllocatableMemoryAvailable, reading)));
         self.watch(&held, now);
         self.collect_images(&held, now).await?;
         self.check_limits().await?;
@@ -81,23 +94,30 @@ impl Manager {
 
     /// Notes which thresholds are met.
     fn watch(&mut self, readings: &Readings, now: Instant) {
-        let thresholds = self.options().thresholds.clone();
-        for (index, threshold) in thresholds.iter().enumerate() {
+        for (index, threshold) in self.thresholds.iter().enumerate() {
             if threshold.is_met(readings).is_some() {
                 self.met_since.entry(index).or_insert(now);
             } else {
                 self.met_since.remove(&index);
             }
         }
-        let met = self.met_since.keys().filter_map(|index| thresholds.get(*index));
+        let met = self.met_since.keys().filter_map(|index| self.thresholds.get(*index));
         let met = met.map(|threshold| threshold.signal.resource());
-        self.context.pressures.update(met, now, self.options().pressure_transition);
+        let Context { pressures, recorder, options, .. } = &*self.context;
+        let before = EVENTS.map(|(resource, ..)| pressures.has(resource));
+        pressures.update(met, now, self.options().pressure_transition);
+        for ((resource, began, ended), had) in EVENTS.into_iter().zip(before) {
+            if pressures.has(resource) != had {
+                let (name, reason) = (&options.node_name, if had { ended } else { began });
+                recorder.node(name, reason, format!("Node {name} status is now: {reason}"));
+            }
+        }
     }
 
     /// A threshold that has been met for its grace period, hard ones first, and what is left.
     fn due(&self, readings: &Readings, now: Instant) -> Option<(Threshold, u64)> {
         let met = self.met_since.iter().filter_map(|(index, since)| {
-            let threshold = *self.options().thresholds.get(*index)?;
+            let threshold = *self.thresholds.get(*index)?;
             let is_over = now.duration_since(*since) >= threshold.grace;
             Some((threshold, threshold.is_met(readings)?)).filter(|_| is_over)
         });
@@ -105,12 +125,12 @@ impl Manager {
     }
 
     fn is_evicting(&self, now: Instant) -> bool {
-        let Some((uid, since)) = &self.evicted else { return false };
+        let Some((uid, until)) = &self.evicted else { return false };
         let runs = |pod: &Arc<Pod>| {
             let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
             pod.metadata.uid.as_ref() == Some(uid) && !matches!(phase, Some("Failed" | "Succeeded"))
         };
-        now.duration_since(*since) < END_MAX && self.pods.pods().iter().any(runs)
+        now < *until && self.pods.pods().iter().any(runs)
     }
 
     /// Removes unused images when they fill the disk, long before it is full.
@@ -125,8 +145,8 @@ impl Manager {
             u64::try_from(free).unwrap_or(u64::MAX).saturating_sub(disk.available)
         };
         if above(self.options().image_gc_high_percent) == 0 {
-            // Notes which images are in use.
-            return self.images.unused(&self.context).await.map(drop);
+            // Notes which images are in use, and removes those that are too old.
+            return self.images.free(&self.context, 0).await.map(drop);
         }
         let wanted = above(self.options().image_gc_low_percent);
         let freed = self.images.free(&self.context, wanted).await?;
@@ -163,7 +183,9 @@ impl Manager {
 
     async fn evict_for(&mut self, threshold: &Threshold, available: u64) -> Result<(), skep_cri::Error> {
         let resource = threshold.signal.resource();
-        let usages = stats::usages(&self.context, self.pods.pods(), resource == Resource::Disk).await?;
+        let text = format!("Attempting to reclaim {}", threshold.signal.resource_name());
+        self.context.recorder.node_warning(&self.context.options.node_name, "EvictionThresholdMet", text);
+        let usages = stats::usages(&self.context, self.pods.unevicted_pods(), resource == Resource::Disk).await?;
         let candidates = usages.into_iter().map(|usage| candidate(usage, threshold.signal)).collect();
         let Some(evicted) = first(candidates) else {
             tracing::warn!(signal = %threshold.signal, "the node runs out of it, and has no pod to evict");
@@ -172,9 +194,9 @@ impl Manager {
         let message = message(threshold, available, &evicted);
         let uid = evicted.pod.metadata.uid.clone().unwrap_or_default();
         // A hard threshold leaves no time.
-        let grace_s = if threshold.grace.is_zero() { 0 } else { grace_s(&evicted.pod) };
-        self.pods.evict(&evicted.pod, Eviction { reason: "Evicted", message, grace_s });
-        self.evicted = Some((uid, Instant::now()));
+        let grace_s = if threshold.grace.is_zero() { 0 } else { self.options().pod_grace_max_s };
+        self.pods.evict(&evicted.pod, Eviction { reason: "Evicted", message, grace_s: grace_s.into() });
+        self.evicted = Some((uid, Instant::now() + Duration::from_secs(grace_s.into()) + END_MAX));
         Ok(())
     }
 }
@@ -188,7 +210,9 @@ fn candidate(usage: PodUsage, signal: Signal) -> Candidate {
     };
     let containers = usage.containers.iter().map(|held| {
         let share = match signal {
-            Signal::MemoryAvailable => Share { used: held.memory, requested: requested(&held.name, "memory") },
+            Signal::MemoryAvailable | Signal::AllocatableMemoryAvailable => {
+                Share { used: held.memory, requested: requested(&held.name, "memory") }
+            }
             Signal::DiskAvailable => Share { used: held.disk, requested: requested(&held.name, "ephemeral-storage") },
             Signal::InodesFree | Signal::PidAvailable => Share::default(),
         };
@@ -196,7 +220,7 @@ fn candidate(usage: PodUsage, signal: Signal) -> Candidate {
     });
     let containers: Vec<_> = containers.collect();
     let share = match signal {
-        Signal::MemoryAvailable => {
+        Signal::MemoryAvailable | Signal::AllocatableMemoryAvailable => {
             let requested = u64::try_from(pod_requests(&spec).memory).unwrap_or(0);
             Share { used: usage.memory, requested }
         }

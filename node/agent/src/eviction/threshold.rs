@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use nix::sys::statvfs::statvfs;
+use skep_cri::Cgroups;
 
 use crate::node::meminfo;
 use crate::quantity;
@@ -19,6 +20,8 @@ use crate::quantity;
 pub enum Signal {
     /// `memory.available`, in bytes.
     MemoryAvailable,
+    /// What is left to the cgroup of all pods, in bytes. It has the thresholds of the machine's.
+    AllocatableMemoryAvailable,
     /// `nodefs.available`, in bytes.
     DiskAvailable,
     /// `nodefs.inodesFree`
@@ -38,7 +41,7 @@ pub(crate) enum Resource {
 impl Signal {
     pub(crate) fn resource(self) -> Resource {
         match self {
-            Self::MemoryAvailable => Resource::Memory,
+            Self::MemoryAvailable | Self::AllocatableMemoryAvailable => Resource::Memory,
             Self::DiskAvailable | Self::InodesFree => Resource::Disk,
             Self::PidAvailable => Resource::Pids,
         }
@@ -47,7 +50,7 @@ impl Signal {
     /// As the messages of evictions name it.
     pub(super) fn resource_name(self) -> &'static str {
         match self {
-            Self::MemoryAvailable => "memory",
+            Self::MemoryAvailable | Self::AllocatableMemoryAvailable => "memory",
             Self::DiskAvailable => "ephemeral-storage",
             Self::InodesFree => "inodes",
             Self::PidAvailable => "pids",
@@ -59,6 +62,7 @@ impl fmt::Display for Signal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::MemoryAvailable => "memory.available",
+            Self::AllocatableMemoryAvailable => "allocatableMemory.available",
             Self::DiskAvailable => "nodefs.available",
             Self::InodesFree => "nodefs.inodesFree",
             Self::PidAvailable => "pid.available",
@@ -72,8 +76,8 @@ impl FromStr for Signal {
     fn from_str(name: &str) -> Result<Self, ThresholdError> {
         match name {
             "memory.available" => Ok(Self::MemoryAvailable),
-            "nodefs.available" | "imagefs.available" => Ok(Self::DiskAvailable),
-            "nodefs.inodesFree" | "imagefs.inodesFree" => Ok(Self::InodesFree),
+            "nodefs.available" | "imagefs.available" | "containerfs.available" => Ok(Self::DiskAvailable),
+            "nodefs.inodesFree" | "imagefs.inodesFree" | "containerfs.inodesFree" => Ok(Self::InodesFree),
             "pid.available" => Ok(Self::PidAvailable),
             _ => Err(ThresholdError::Signal(name.to_owned())),
         }
@@ -116,7 +120,9 @@ pub enum ThresholdError {
     #[error("unknown signal {0:?}: there are memory.available, nodefs.available, nodefs.inodesFree and pid.available")]
     Signal(String),
     /// The text has another form.
-    #[error("{0:?} is no threshold: write SIGNAL<AMOUNT, e.g. memory.available<100Mi or nodefs.available<10%")]
+    #[error(
+        "{0:?} is no threshold: write SIGNAL<AMOUNT, e.g. memory.available<100Mi or nodefs.available<10% (below 100%)"
+    )]
     Form(String),
 }
 
@@ -159,7 +165,25 @@ impl Threshold {
     }
 }
 
-/// Reads all signals. The disk is that of `root_dir`.
+/// The memory of a cgroup with a limit. Files that have not been read lately count as available.
+pub(super) fn cgroup_memory(cgroups: &Cgroups, cgroup: &str) -> Option<Reading> {
+    cgroups.hierarchies().iter().find_map(|hierarchy| {
+        let [limit, usage, inactive] = if hierarchy.unified {
+            ["memory.max", "memory.current", "inactive_file "]
+        } else {
+            ["memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file "]
+        };
+        let number = |file: &str, key: &str| -> Option<u64> {
+            let text = fs::read_to_string(hierarchy.dir(cgroup).join(file)).ok()?;
+            text.lines().find_map(|line| line.strip_prefix(key))?.parse().ok()
+        };
+        let total = number(limit, "")?;
+        let working_set = number(usage, "")?.saturating_sub(number("memory.stat", inactive)?);
+        Some(Reading { available: total.saturating_sub(working_set), total })
+    })
+}
+
+/// Reads the signals of the machine. The disk is that of `root_dir`.
 pub(super) fn readings(root_dir: &Path) -> Readings {
     let mut readings = Readings::new();
     let unsigned = |key| meminfo(key).and_then(|bytes| u64::try_from(bytes).ok());

@@ -12,9 +12,6 @@ use crate::context::SharedContext;
 use crate::pod::PodWorkers;
 
 const INTERVAL: Duration = Duration::from_secs(10);
-const FILE_BYTES_MAX: u64 = 10 << 20;
-/// Including the file that is being written.
-const FILES_MAX: usize = 5;
 
 /// Rotates logs of running containers until `stop`.
 pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: CancellationToken) {
@@ -32,8 +29,9 @@ pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: Cancella
             )
         };
         let dirs: Vec<PathBuf> = pods.pods().iter().map(|pod| dir(pod)).collect();
+        let bytes_max = context.options.eviction.log_bytes_max;
         // Looking at the files costs less than a list from the runtime.
-        let is_due = tokio::task::spawn_blocking(move || dirs.iter().any(|dir| has_large_log(dir))).await;
+        let is_due = tokio::task::spawn_blocking(move || dirs.iter().any(|dir| has_large_log(dir, bytes_max))).await;
         if is_due.unwrap_or(true)
             && let Err(error) = rotate_all(&context).await
         {
@@ -42,11 +40,11 @@ pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: Cancella
     }
 }
 
-fn has_large_log(pod_dir: &Path) -> bool {
+fn has_large_log(pod_dir: &Path, bytes_max: u64) -> bool {
     let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
     let logs = entries(pod_dir).flat_map(|container| entries(&container.path()));
     logs.filter(|log| log.path().extension().is_some_and(|extension| extension == "log"))
-        .any(|log| log.metadata().is_ok_and(|meta| meta.len() > FILE_BYTES_MAX))
+        .any(|log| log.metadata().is_ok_and(|meta| meta.len() > bytes_max))
 }
 
 async fn rotate_all(context: &SharedContext) -> Result<(), skep_cri::Error> {
@@ -55,7 +53,7 @@ async fn rotate_all(context: &SharedContext) -> Result<(), skep_cri::Error> {
     let running = context.cri.list_containers(v1::ListContainersRequest { filter }).await?.containers;
     for container in running {
         let Some(path) = log_path(context, &container) else { continue };
-        if tokio::fs::metadata(&path).await.is_ok_and(|meta| meta.len() > FILE_BYTES_MAX) {
+        if tokio::fs::metadata(&path).await.is_ok_and(|meta| meta.len() > context.options.eviction.log_bytes_max) {
             rotate(context, &container.id, &path).await?;
         }
     }
@@ -84,11 +82,11 @@ async fn rotate(context: &SharedContext, id: &str, path: &Path) -> Result<(), sk
         let _ = tokio::fs::rename(&rotated, path).await;
         return Err(error);
     }
-    remove_oldest(path).await;
+    remove_oldest(path, context.options.eviction.log_files_max).await;
     Ok(())
 }
 
-async fn remove_oldest(path: &Path) {
+async fn remove_oldest(path: &Path, files_max: u32) {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else { return };
     let mut rotated = Vec::new();
     let Ok(mut entries) = tokio::fs::read_dir(dir).await else { return };
@@ -99,7 +97,7 @@ async fn remove_oldest(path: &Path) {
         }
     }
     rotated.sort_unstable();
-    let surplus = rotated.len().saturating_sub(FILES_MAX - 1);
+    let surplus = (rotated.len() + 1).saturating_sub(files_max.max(1) as usize);
     for old in &rotated[..surplus] {
         let _ = tokio::fs::remove_file(old).await;
     }

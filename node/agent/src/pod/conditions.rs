@@ -99,7 +99,7 @@ fn condition(input: &StatusInput<'_>, held: &[PodCondition], type_: &str, verdic
 fn resize_conditions(input: &StatusInput<'_>, held: &[PodCondition]) -> Vec<PodCondition> {
     let failure = input.failures.get(RESIZE).map(|failure| failure.message.as_str());
     let deferred =
-        input.deferred.map(|held| ("PodResizePending", Some("Deferred"), Some(&*held.message), held.generation));
+        input.deferred.map(|held| ("PodResizePending", Some(held.reason), Some(&*held.message), held.generation));
     let resizing =
         input.resizing.map(|generation| ("PodResizeInProgress", failure.map(|_| "Error"), failure, generation));
     let condition = |(type_, reason, message, generation): (&str, Option<&str>, Option<&str>, i64)| {

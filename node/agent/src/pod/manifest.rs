@@ -1,7 +1,7 @@
 //! Static pods: manifests in a folder of the node, one pod in each file, as YAML or JSON. They run
 //! without the API server, which shows them as mirror pods.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Metadata;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,10 +9,12 @@ use std::time::SystemTime;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Toleration};
+use serde::Deserialize as _;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::mirror::{HASH, SEEN, SOURCE};
+use super::mirror::{HASH, Name, SEEN, SOURCE, name_of};
+use crate::CheckPod;
 
 /// Fields by which a pod refers to objects of the API.
 const REFERENCES: [&str; 13] = [
@@ -38,14 +40,15 @@ const SYSTEM_NODE_CRITICAL: i32 = 2_000_001_000;
 pub(super) struct Manifests {
     dir: PathBuf,
     node: String,
+    check: CheckPod,
     /// The files, when their contents were last read.
     read: BTreeMap<PathBuf, (Option<SystemTime>, u64)>,
     pods: Vec<Arc<Pod>>,
 }
 
 impl Manifests {
-    pub(super) fn new(dir: PathBuf, node: &str) -> Self {
-        Self { dir, node: node.to_owned(), read: BTreeMap::new(), pods: Vec::new() }
+    pub(super) fn new(dir: PathBuf, node: &str, check: CheckPod) -> Self {
+        Self { dir, node: node.to_owned(), check, read: BTreeMap::new(), pods: Vec::new() }
     }
 
     /// The pods of all valid manifests. Reads the files only if one has changed.
@@ -58,15 +61,19 @@ impl Manifests {
             visible.filter_map(|entry| Some((entry.path(), std::fs::metadata(entry.path()).ok().and_then(stamp)?)));
         let files = files.collect();
         if self.read != files {
-            self.pods = files.keys().filter_map(|path| self.read(path)).collect();
+            let mut names = BTreeSet::new();
+            self.pods = files.keys().filter_map(|path| self.read(path, &mut names)).collect();
             self.read = files;
         }
         &self.pods
     }
 
-    fn read(&self, path: &Path) -> Option<Arc<Pod>> {
-        let parsed =
-            std::fs::read_to_string(path).map_err(crate::chain).and_then(|text| parse(&text, path, &self.node));
+    /// `names` are those of the pods in earlier files.
+    fn read(&self, path: &Path, names: &mut BTreeSet<Name>) -> Option<Arc<Pod>> {
+        let parsed = std::fs::read_to_string(path).map_err(crate::chain).and_then(|text| {
+            let pod = parse(&text, path, &self.node, self.check)?;
+            names.insert(name_of(&pod)).then_some(pod).ok_or_else(|| "another file has a pod of this name".to_owned())
+        });
         match parsed {
             Ok(pod) => Some(Arc::new(pod)),
             Err(error) => {
@@ -78,7 +85,7 @@ impl Manifests {
 }
 
 /// The error names the field.
-fn parse(text: &str, path: &Path, node: &str) -> Result<Pod, String> {
+fn parse(text: &str, path: &Path, node: &str, check: CheckPod) -> Result<Pod, String> {
     let mut value: Value = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
     if value["apiVersion"] != "v1" || value["kind"] != "Pod" {
         return Err("apiVersion, kind: must be v1 and Pod".to_owned());
@@ -89,15 +96,9 @@ fn parse(text: &str, path: &Path, node: &str) -> Result<Pod, String> {
     texts(&mut value["spec"], false);
     let digest = Sha256::digest(format!("{node}\n{}\n{value}", path.display()));
     let hash: String = digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
-    let mut pod: Pod = serde_json::from_value(value).map_err(|error| error.to_string())?;
+    let mut pod: Pod = Pod::deserialize(&value).map_err(|error| error.to_string())?;
 
     let spec = pod.spec.as_mut().ok_or("spec: required")?;
-    if spec.containers.is_empty() {
-        return Err("spec.containers: at least one container is required".to_owned());
-    }
-    if let Some(container) = spec.containers.iter().find(|held| held.image.as_deref().unwrap_or_default().is_empty()) {
-        return Err(format!("spec.containers: {:?} has no image", container.name));
-    }
     skep_poddefaults::default_spec(spec);
     skep_poddefaults::default_pod(spec);
     spec.node_name = Some(node.to_owned());
@@ -112,6 +113,11 @@ fn parse(text: &str, path: &Path, node: &str) -> Result<Pod, String> {
     let name = pod.metadata.name.filter(|name| !name.is_empty()).ok_or("metadata.name: required")?;
     pod.metadata.name = Some(format!("{name}-{node}"));
     skep_poddefaults::default_text(&mut pod.metadata.namespace, "default");
+    value["metadata"]["name"] = pod.metadata.name.clone().into();
+    value["metadata"]["namespace"] = pod.metadata.namespace.clone().into();
+    for field in check(value)? {
+        tracing::warn!(file = %path.display(), field, "the manifest of a static pod has an unknown field");
+    }
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.insert(SOURCE.to_owned(), "file".to_owned());
     annotations.insert(HASH.to_owned(), hash.clone());
@@ -160,9 +166,14 @@ spec:
   - {name: web, image: web:1, resources: {limits: {cpu: 1, memory: 64Mi}}}
 ";
 
+    const CHECK: CheckPod = |pod| match &pod["spec"]["containers"][0]["image"] {
+        Value::Null => Err("image: required".to_owned()),
+        _ => Ok(Vec::new()),
+    };
+
     #[test]
     fn a_manifest_becomes_a_pod_of_this_node() {
-        let pod = parse(MANIFEST, Path::new("/m/web.yaml"), "node-1").unwrap();
+        let pod = parse(MANIFEST, Path::new("/m/web.yaml"), "node-1", CHECK).unwrap();
         assert_eq!(
             (pod.metadata.name.as_deref(), pod.metadata.namespace.as_deref()),
             (Some("web-node-1"), Some("default"))
@@ -171,7 +182,7 @@ spec:
         assert_eq!((spec.node_name.as_deref(), spec.restart_policy.as_deref()), (Some("node-1"), Some("Always")));
         let resources = spec.containers[0].resources.clone().unwrap();
         assert_eq!(resources.requests.unwrap()["cpu"].0, "1");
-        let other = |text: &str, path: &str| parse(text, Path::new(path), "node-1").unwrap().metadata.uid;
+        let other = |text: &str, path: &str| parse(text, Path::new(path), "node-1", CHECK).unwrap().metadata.uid;
         assert_eq!(other(MANIFEST, "/m/web.yaml"), pod.metadata.uid, "a restarted agent finds its containers");
         assert_ne!(other(MANIFEST, "/m/b.yaml"), pod.metadata.uid);
         assert_ne!(other(&MANIFEST.replace("web:1", "web:2"), "/m/web.yaml"), pod.metadata.uid);
@@ -186,7 +197,7 @@ spec:
             ("image: web:1, ", "image: web:1, envFrom: [{secretRef: {name: a}}], ", "secretRef"),
             ("spec:", "spec:\n  serviceAccountName: a", "serviceAccountName"),
         ] {
-            let error = parse(&MANIFEST.replace(from, to), Path::new("/m/web.yaml"), "n").unwrap_err();
+            let error = parse(&MANIFEST.replace(from, to), Path::new("/m/web.yaml"), "n", CHECK).unwrap_err();
             assert!(error.contains(field), "{error}");
         }
     }
@@ -194,12 +205,13 @@ spec:
     #[test]
     fn files_are_read_again_when_they_change() {
         let dir = tempfile::tempdir().unwrap();
-        let mut manifests = Manifests::new(dir.path().join("manifests"), "n");
+        let mut manifests = Manifests::new(dir.path().join("manifests"), "n", CHECK);
         assert!(manifests.pods().is_empty(), "the folder may be missing");
         std::fs::create_dir(dir.path().join("manifests")).unwrap();
         let file = |name: &str| dir.path().join("manifests").join(name);
         std::fs::write(file("web.yaml"), MANIFEST).unwrap();
         std::fs::write(file(".web.yaml.swp"), MANIFEST).unwrap();
+        std::fs::write(file("web.yaml.old"), MANIFEST).unwrap();
         std::fs::write(file("broken.yaml"), "kind: [").unwrap();
         let first = manifests.pods().to_vec();
         assert_eq!(first.len(), 1);
@@ -207,6 +219,7 @@ spec:
         std::fs::write(file("web.yaml"), MANIFEST.replace("web:1", "web:1.1")).unwrap();
         assert_ne!(manifests.pods()[0].metadata.uid, first[0].metadata.uid);
         std::fs::remove_file(file("web.yaml")).unwrap();
+        std::fs::remove_file(file("web.yaml.old")).unwrap();
         assert!(manifests.pods().is_empty());
     }
 }

@@ -69,6 +69,11 @@ impl PodWorkers {
         self.pods_if(|handle| !handle.is_static)
     }
 
+    /// Those that the node has not begun to end.
+    pub(crate) fn unevicted_pods(&self) -> Vec<Arc<Pod>> {
+        self.pods_if(|handle| handle.eviction.get().is_none())
+    }
+
     fn pods_if(&self, is_wanted: fn(&&Handle) -> bool) -> Vec<Arc<Pod>> {
         let present = |handle: &Handle| match &*handle.desired.borrow() {
             Desired::Present(pod) => Some(pod.clone()),
@@ -101,7 +106,8 @@ impl PodWorkers {
     /// Runs all workers until `stop`. Containers keep running. Pods of the API wait until `ready`;
     /// static ones need nothing but the node.
     pub(crate) async fn run(self, mut events: Events<Pod>, ready: impl Future<Output = ()>, stop: CancellationToken) {
-        let mut manifests = Manifests::new(self.context.options.manifests_dir.clone(), &self.context.options.node_name);
+        let options = &self.context.options;
+        let mut manifests = Manifests::new(options.manifests_dir.clone(), &options.node_name, options.check_pod);
         let mut ready = std::pin::pin!(ready);
         let mut is_ready = false;
         let mut workers: JoinSet<String> = JoinSet::new();

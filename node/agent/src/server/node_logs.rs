@@ -1,4 +1,4 @@
-//! `GET /logs/…`: the files of the node's `/var/log`.
+//! `GET /logs/…`: the files of the node's `/var/log`, and queries for the logs of its services.
 
 use std::fs::{self, File};
 use std::io;
@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd as _;
 use std::path::Path as FilePath;
 
 use axum::body::Body;
-use axum::extract::Path;
+use axum::extract::{Path, Query};
 use axum::response::{Html, IntoResponse, Response};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
@@ -14,9 +14,11 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio_util::io::ReaderStream;
 
-use super::Rejection;
+use super::journal::LogQuery;
+use super::{Rejection, bad};
 
 const DIR: &str = "/var/log";
+const TEXT: [(http::HeaderName, &str); 1] = [(CONTENT_TYPE, "text/plain; charset=utf-8")];
 
 /// What a path leads to.
 enum Found {
@@ -25,8 +27,24 @@ enum Found {
     Folder(String),
 }
 
-pub(super) async fn list() -> Result<Response, Rejection> {
-    get(Path(".".to_owned())).await
+/// The folder, or what a query asks for. A service that the journal does not know may have a file.
+pub(super) async fn list(Query(parameters): Query<Vec<(String, String)>>) -> Result<Response, Rejection> {
+    let query = LogQuery::parse(parameters).map_err(bad)?;
+    if !query.names.is_empty()
+        && let Some(lines) = query.read().await
+    {
+        return Ok((TEXT, lines).into_response());
+    }
+    let name = match (&query.names[..], query.filters.is_empty()) {
+        ([], true) => ".",
+        ([name], true) => name.trim_start_matches('/'),
+        _ => {
+            return Err(bad("query must name services that the journal knows, or one file without filters".to_owned()));
+        }
+    };
+    let mut files = [format!("{name}/{name}.log"), format!("{name}.log")].into_iter();
+    let file = files.find(|file| find(FilePath::new(DIR), file).is_ok());
+    get(Path(file.unwrap_or_else(|| name.to_owned()))).await
 }
 
 pub(super) async fn get(Path(path): Path<String>) -> Result<Response, Rejection> {
@@ -35,7 +53,7 @@ pub(super) async fn get(Path(path): Path<String>) -> Result<Response, Rejection>
     match found.map_err(io::Error::other).flatten() {
         Ok(Found::File(file)) => {
             let stream = ReaderStream::new(tokio::fs::File::from_std(file));
-            Ok(([(CONTENT_TYPE, "text/plain; charset=utf-8")], Body::from_stream(stream)).into_response())
+            Ok((TEXT, Body::from_stream(stream)).into_response())
         }
         Ok(Found::Folder(page)) => Ok(Html(page).into_response()),
         Err(error) => Err((StatusCode::NOT_FOUND, format!("{DIR}/{name}: {error}"))),

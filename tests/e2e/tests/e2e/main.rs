@@ -29,6 +29,7 @@ mod node;
 mod operators;
 mod pods;
 mod proxy;
+mod room;
 mod runtime;
 mod scheduling;
 mod schema;

@@ -269,7 +269,7 @@ fn a_resize_is_told_until_it_is_complete() {
     world = world.has("a", 0, State::Running { started: at(1) });
     world.applied.containers.insert("a".to_owned(), serde_json::from_value(of("1")).unwrap());
     world.resizing = Some(2);
-    world.deferred = Some(Deferred { generation: 3, message: "too much".to_owned() });
+    world.deferred = Some(Deferred { generation: 3, reason: "Deferred", message: "too much".to_owned() });
     let status = serde_json::to_value(world.build()).unwrap();
     let container = &status["containerStatuses"][0];
     assert_eq!((&container["allocatedResources"], &container["resources"]), (&json!({"cpu": "2"}), &of("1")));

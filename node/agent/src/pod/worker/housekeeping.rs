@@ -7,7 +7,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::super::runtime::Runtime;
 use super::super::{containers, plan, sandbox};
-use super::{RESYNC, VOLUMES, Worker, log_failure, terminal, until};
+use super::{Eviction, RESYNC, VOLUMES, Worker, log_failure, terminal, until};
 use crate::clock::is_within;
 use crate::config::forbidden_sysctl;
 use crate::eviction::refusal;
@@ -60,6 +60,10 @@ impl Worker {
 
     /// Fails a pod that the node has evicted.
     pub(super) fn check_eviction(&mut self) {
+        if self.context.allocations.is_preempted(&self.key.uid) {
+            let message = "Preempted in order to admit critical pod".to_owned();
+            self.eviction.get_or_init(|| Eviction { reason: "Preempting", message, grace_s: i64::MAX });
+        }
         let Some(eviction) = self.eviction.get() else { return };
         if self.failed.is_none() && !terminal(&self.pod) {
             self.context.recorder.warning(&self.pod, None, eviction.reason, eviction.message.clone());

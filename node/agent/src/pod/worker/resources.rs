@@ -52,8 +52,10 @@ impl Worker {
         {
             let mut spec = self.pod.spec.clone().unwrap_or_default();
             set_resources(&mut spec, &self.wanted);
-            let text = resize::message("Pod resize Deferred", &spec, deferred.generation, Some(&deferred.message));
-            self.context.recorder.warning(&self.pod, None, "ResizeDeferred", text);
+            let text = format!("Pod resize {}", deferred.reason);
+            let text = resize::message(&text, &spec, deferred.generation, Some(&deferred.message));
+            let reason = if deferred.reason == "Deferred" { "ResizeDeferred" } else { "ResizeInfeasible" };
+            self.context.recorder.warning(&self.pod, None, reason, text);
         }
         let applied = self.applied().clone();
         let spec = self.pod.spec.as_ref();

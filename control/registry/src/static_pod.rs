@@ -1,0 +1,22 @@
+//! The API's checks of a pod, for nodes that read it from a manifest.
+
+use serde_json::Value;
+
+use crate::kinds::Pods;
+use crate::metadata::validate_metadata;
+use crate::strategy::{Scope, Strategy};
+use crate::typed::Typed;
+
+/// Checks a pod as if it were created. Returns the paths of fields that pods do not have.
+///
+/// # Errors
+/// All invalid fields, and what is wrong with them.
+pub fn check_pod(pod: Value) -> Result<Vec<String>, String> {
+    let strategy: &dyn Strategy = &Typed::<Pods>::new();
+    let mut decoded = strategy.decode(pod).map_err(|error| error.to_string())?;
+    strategy.default(&mut *decoded.object);
+    let mut errors = validate_metadata(decoded.object.meta(), Scope::Namespaced, strategy);
+    errors.extend(strategy.validate(&*decoded.object));
+    let errors: Vec<String> = errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect();
+    if errors.is_empty() { Ok(decoded.strict_errors.unknown) } else { Err(errors.join("; ")) }
+}
