@@ -207,6 +207,23 @@ impl Model {
         self.replace_host_ports(&pods)
     }
 
+    /// Sets the node's zone, which a cloud or an administrator may give it at any time.
+    pub fn replace_zone(&mut self, zone: Option<String>) -> Outcome {
+        let mut all = Outcome::default();
+        if self.node.zone == zone {
+            return all;
+        }
+        self.node.zone = zone;
+        let mut hinted = BTreeSet::new();
+        for (service, slices) in &mut self.slices {
+            for (_, slice) in slices {
+                hinted.extend(slice.set_zone(self.node.zone.as_ref()).then(|| service.clone()));
+            }
+        }
+        hinted.iter().for_each(|service| all.extend(self.refresh(service)));
+        all
+    }
+
     fn unlink_slice(&mut self, name: &ObjectName, local: &mut Vec<(IpAddr, bool)>) -> Option<ObjectName> {
         let service = self.slice_service.remove(name)?;
         if let Some(slices) = self.slices.get_mut(&service) {

@@ -20,6 +20,8 @@ pub(crate) struct Slice {
     ports: Vec<SlicePort>,
     /// Addresses of its endpoints that are on this node.
     local: BTreeSet<IpAddr>,
+    /// The zones in hints, with the place of their endpoint in the backends of each port.
+    zones: Vec<(usize, Vec<String>)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +35,15 @@ impl Slice {
     /// Addresses of its endpoints that are on this node.
     pub(crate) fn local(&self) -> impl Iterator<Item = IpAddr> + '_ {
         self.local.iter().copied()
+    }
+
+    /// Compares the hints with the node's zone. Returns whether there are any.
+    pub(crate) fn set_zone(&mut self, zone: Option<&String>) -> bool {
+        for (at, zones) in &self.zones {
+            let is_hinted = zone.is_some_and(|zone| zones.contains(zone));
+            self.ports.iter_mut().for_each(|port| port.backends[*at].1.zone = Some(is_hinted));
+        }
+        !self.zones.is_empty()
     }
 
     /// Its backends for a port, which is matched by name.
@@ -65,13 +76,18 @@ pub(crate) fn decode_slice(
     if !matches!(slice.address_type.as_str(), "IPv4" | "IPv6") {
         return Slice::default();
     }
-    let mut endpoints = Vec::new();
+    let (mut endpoints, mut zones) = (Vec::new(), Vec::new());
     for (index, endpoint) in slice.endpoints.iter().flatten().enumerate() {
         let Some(state) = state_of(endpoint) else { continue };
         // The addresses of an endpoint are equivalent, and only the first is used.
         let Some(text) = endpoint.addresses.first() else { continue };
         match text.parse() {
-            Ok(address) => endpoints.push((state, address, Locality::of(endpoint, node))),
+            Ok(address) => {
+                let hinted = endpoint.hints.iter().flat_map(|hints| hints.for_zones.iter().flatten());
+                let hinted: Vec<String> = hinted.map(|zone| zone.name.clone()).collect();
+                zones.extend((!hinted.is_empty()).then_some((endpoints.len(), hinted)));
+                endpoints.push((state, address, Locality::of(endpoint, node)));
+            }
             Err(_) => {
                 problems.push(Problem::new("EndpointSlice", name, format!("endpoints[{index}].addresses[0]"), text));
             }
@@ -94,7 +110,9 @@ pub(crate) fn decode_slice(
         ports.push(SlicePort { name: port.name.clone().unwrap_or_default(), protocol, backends });
     }
     let here = endpoints.iter().filter(|(_, _, place)| place.is_local());
-    Slice { local: here.map(|(_, address, _)| *address).collect(), ports }
+    let mut slice = Slice { local: here.map(|(_, address, _)| *address).collect(), ports, zones };
+    slice.set_zone(node.zone.as_ref());
+    slice
 }
 
 /// Missing conditions count as true for ready and serving, and as false for terminating.

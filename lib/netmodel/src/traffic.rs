@@ -6,7 +6,7 @@ use k8s_openapi::api::discovery::v1::Endpoint;
 
 use crate::spec::{Backend, BackendState};
 
-/// The node that the tables are for. Its name and zone never change.
+/// The node that the tables are for. Its name never changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeIdentity {
     /// Name of the Node object.
@@ -41,7 +41,7 @@ pub(crate) struct Locality {
     /// Whether it is on this node.
     local: bool,
     /// Whether its hints name this zone; `None` without hints for zones.
-    zone: Option<bool>,
+    pub(crate) zone: Option<bool>,
     /// Whether its hints name this node; `None` without hints for nodes.
     node: Option<bool>,
 }
@@ -51,13 +51,13 @@ impl Locality {
         self.local
     }
 
+    /// Without the zone, which can change.
     pub(crate) fn of(endpoint: &Endpoint, node: &NodeIdentity) -> Self {
         let hints = endpoint.hints.as_ref();
-        let zones = hints.and_then(|hints| hints.for_zones.as_deref()).filter(|zones| !zones.is_empty());
         let nodes = hints.and_then(|hints| hints.for_nodes.as_deref()).filter(|nodes| !nodes.is_empty());
         Self {
             local: endpoint.node_name.as_deref() == Some(&node.name),
-            zone: zones.map(|zones| zones.iter().any(|zone| node.zone.as_ref() == Some(&zone.name))),
+            zone: None,
             node: nodes.map(|nodes| nodes.iter().any(|one| one.name == node.name)),
         }
     }

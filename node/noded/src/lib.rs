@@ -174,14 +174,17 @@ async fn serve(
         dns_addresses: dns::own_addresses(options),
     };
     let host_ports = host_ports::follow(network.subscribe(), addresses);
-    let inputs = services::follow(watches.services.subscribe(), watches.slices.subscribe(), host_ports);
+    let mut own_node = || {
+        let name = Some(options.name.clone());
+        watches.nodes.subscribe_to(move |node| node.metadata.name == name)
+    };
+    let (zones, announced, proxied) = (services::zones(own_node()), own_node(), own_node());
+    let inputs = services::follow(watches.services.subscribe(), watches.slices.subscribe(), host_ports, zones);
     let health = Arc::default();
     let nodes = watches.nodes.subscribe();
     let healthz = tokio::spawn(proxy_health::run(options.name.clone(), nodes, Arc::clone(&health), stop.clone()));
     let balancers = load_balancers::LoadBalancers::default();
-    let name = Some(options.name.clone());
-    let own = watches.nodes.subscribe_to(move |node| node.metadata.name == name);
-    let announcer = announce::Announcer::new(options, &client, datapath, own, balancers.subscribe());
+    let announcer = announce::Announcer::new(options, &client, datapath, announced, balancers.subscribe());
     let bgp = tokio::spawn(bgp::run(
         options.clone(),
         client.clone(),
@@ -202,9 +205,7 @@ async fn serve(
     };
     let volumes = tokio::spawn(serve_local_volumes(options.clone(), stop.clone()));
     let proxy = skep_ingress::Options { name: options.name.clone(), addresses: options.node_ips.clone() };
-    let name = Some(options.name.clone());
-    let own = watches.nodes.subscribe_to(move |node| node.metadata.name == name);
-    let ingress = tokio::spawn(skep_ingress::run(proxy, client.clone(), own, stop.clone()));
+    let ingress = tokio::spawn(skep_ingress::run(proxy, client.clone(), proxied, stop.clone()));
     let mut agent = agent_options(options, node.cri_socket(), Some(serving_tls));
     agent.eviction.kept_images.clone_from(&node.kept_images);
     agent.shutdown = skep_agent::Shutdown { begin: shutdown, stages: options.shutdown_stages.clone() };

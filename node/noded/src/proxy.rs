@@ -8,11 +8,13 @@
 
 mod node;
 
+use std::future::ready;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::runtime::watcher::Config;
@@ -20,6 +22,7 @@ use skep_bpf::{Datapath, Xdp};
 use skep_informer::watch;
 use skep_netmodel::NodeIdentity;
 use skep_observe::{InspectService, Timing, Verify};
+use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
 use self::node::NodeState;
@@ -179,50 +182,21 @@ async fn follow(
 ) -> Result<()> {
     let (watching, mut seen) = node::watch(client, &options.name, stop.clone());
     let watching = tokio::spawn(watching);
-    while let Ok(Some(own)) = seen.wait_for(Option::is_some).await.map(|own| own.clone()) {
+    if let Ok(Some(own)) = seen.wait_for(Option::is_some).await.map(|own| own.clone()) {
         health.set_eligible(own.eligible);
-        let part = stop.child_token();
-        let identity = NodeIdentity { name: options.name.clone(), zone: own.zone.clone(), ..NodeIdentity::default() };
+        let identity = NodeIdentity { name: options.name.clone(), zone: own.zone, ..NodeIdentity::default() };
+        let reported = Arc::clone(health);
+        let zones = WatchStream::new(seen).filter_map(ready).map(move |own: NodeState| {
+            reported.set_eligible(own.eligible);
+            own.zone
+        });
         let ours = || Config::default().labels(OURS);
-        let inputs = services::follow(watch(client, ours()), watch(client, ours()), host_ports::none());
-        let running = tokio::spawn(services::run(
-            inputs,
-            identity,
-            Arc::clone(tables),
-            Arc::clone(timing),
-            Arc::clone(health),
-            LoadBalancers::default(),
-            part.clone(),
-        ));
-        // The zone affects the choice of every backend. A new zone restarts the loop, which then
-        // writes the differences.
-        let moved = wait_for_other_zone(&mut seen, &own, health).await;
-        part.cancel();
-        running.await.context("the service loop panicked")?;
-        if !moved {
-            break;
-        }
+        let inputs = services::follow(watch(client, ours()), watch(client, ours()), host_ports::none(), zones.boxed());
+        let (tables, timing, health) = (Arc::clone(tables), Arc::clone(timing), Arc::clone(health));
+        let running = services::run(inputs, identity, tables, timing, health, LoadBalancers::default(), stop.clone());
+        tokio::spawn(running).await.context("the service loop panicked")?;
     }
     watching.await.context("the watch of the node panicked")
-}
-
-/// `false` if the watch has ended.
-async fn wait_for_other_zone(
-    seen: &mut tokio::sync::watch::Receiver<Option<NodeState>>,
-    known: &NodeState,
-    health: &ProxyHealth,
-) -> bool {
-    loop {
-        if seen.changed().await.is_err() {
-            return false;
-        }
-        let Some(own) = seen.borrow_and_update().clone() else { continue };
-        health.set_eligible(own.eligible);
-        if own.zone != known.zone {
-            tracing::info!(from = known.zone, to = own.zone, "the node's zone changed");
-            return true;
-        }
-    }
 }
 
 /// Reads the state of the Node.

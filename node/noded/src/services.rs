@@ -7,9 +7,12 @@ use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use anyhow::Result;
+use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::ResourceExt as _;
+use kube::runtime::watcher::Event;
 use skep_informer::Events;
 use skep_netmodel::NodeIdentity;
 use skep_observe::Timing;
@@ -33,14 +36,29 @@ static SYNC: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
     Registry::global().durations("kubeproxy_sync_proxy_rules_duration", help)
 });
 
+/// The zones of the node in a watch that has no other one.
+pub(crate) fn zones(own: Events<Node>) -> BoxStream<'static, Option<String>> {
+    let zone = async |event: Event<Arc<Node>>| match event {
+        Event::Apply(node) | Event::InitApply(node) => Some(node.labels().get(crate::ZONE).cloned()),
+        _ => None,
+    };
+    own.filter_map(zone).boxed()
+}
+
 /// What the service tables depend on. `host_ports` yields the current host ports first, then every
 /// change.
 pub(crate) fn follow(
     services: Events<Service>,
     slices: Events<EndpointSlice>,
     host_ports: BoxStream<'static, Input>,
+    zones: BoxStream<'static, Option<String>>,
 ) -> Inputs<Input> {
-    Inputs::new([inputs(services, Input::Service), inputs(slices, Input::Slice), host_ports])
+    Inputs::new([
+        inputs(services, Input::Service),
+        inputs(slices, Input::Slice),
+        host_ports,
+        zones.map(Input::Zone).boxed(),
+    ])
 }
 
 /// Writes until `stop`. Nothing is written before all lists are complete, so that the tables of an

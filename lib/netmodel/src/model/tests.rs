@@ -277,6 +277,13 @@ fn hints_count_where_all_have_them_and_one_is_for_here() {
     assert_eq!(listed(json!([endpoint(1, "b"), endpoint(2, "b")])), "[10.42.0.1:8080] [10.42.0.2:8080]");
     let bare = json!({"addresses": ["10.42.0.3"]});
     assert_eq!(listed(json!([endpoint(1, "a"), bare])), "[10.42.0.1:8080] [10.42.0.3:8080]");
+
+    let (mut model, unready) =
+        (Model::new(node()), json!({"addresses": ["10.42.0.3"], "conditions": {"ready": false}}));
+    model.upsert_service(&web());
+    model.upsert_slice(&slice("web-1", "web", json!([unready, endpoint(1, "a"), endpoint(2, "b")])));
+    assert!(text(&model.replace_zone(Some("b".to_owned()))).concat().ends_with(" to [10.42.0.2:8080]"));
+    assert!(text(&model.replace_zone(None)).concat().ends_with(" to [10.42.0.1:8080] [10.42.0.2:8080]"));
 }
 
 fn balanced(more: &Value) -> Service {

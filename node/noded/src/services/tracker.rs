@@ -17,12 +17,13 @@ use crate::inputs::Listing;
 /// The annotation that says when the change behind this version of an EndpointSlice happened.
 const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
-/// An event of one of the watches, or all pods with host ports, or all node addresses.
+/// An event of one of the watches, all pods with host ports, all node addresses, or the zone.
 pub(crate) enum Input {
     Service(Event<Arc<Service>>),
     Slice(Event<Arc<EndpointSlice>>),
     HostPorts(BTreeMap<ObjectName, HostPorts>),
     NodeAddresses(Vec<IpAddr>),
+    Zone(Option<String>),
 }
 
 /// The next write.
@@ -95,6 +96,7 @@ impl ServiceTracker {
                 self.model.replace_host_ports(&pods)
             }
             Input::NodeAddresses(addresses) => self.model.replace_node_addresses(addresses),
+            Input::Zone(zone) => self.model.replace_zone(zone),
         };
         // Before the first full write, single changes are not needed.
         if self.synced {

@@ -28,6 +28,22 @@ esac
 
 const SERVICE: &str = "apiVersion: v1\nkind: Service\nmetadata: {name: web}\n\
                        spec: {type: LoadBalancer, ports: [{port: 80, nodePort: 30080}]}";
+const HINTED: &str = "
+apiVersion: v1
+kind: Service
+metadata: {name: near}
+spec: {ports: [{port: 80}]}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: near, labels: {kubernetes.io/service-name: near}}
+addressType: IPv4
+ports: [{port: 80}]
+endpoints:
+- {addresses: [192.0.2.21], hints: {forZones: [{name: north}]}}
+- {addresses: [192.0.2.22], hints: {forZones: [{name: south}]}}
+";
+
 const NODE: &str = r"jsonpath={.spec.providerID} {.metadata.labels.topology\.kubernetes\.io/zone} {.status.addresses[*].type} [{.spec.taints[*].key}]";
 
 #[test]
@@ -92,7 +108,14 @@ fn a_cloud_controller_manager_outside_initializes_the_node() -> Result<()> {
     let provided = r"jsonpath={.metadata.annotations.alpha\.kubernetes\.io/provided-node-ip}";
     let ip = test.cluster.kubectl(&["get", "node", "e2e-ccm", "-o", provided])?;
     let initialized = r#"{"metadata": {"labels": {"topology.kubernetes.io/zone": "north"}}, "spec": {"taints": null}}"#;
+    test.apply(HINTED)?;
+    let backends = |test: &TestCluster| {
+        let shown = test.cluster.skep_net(&["service", "get", "default/near"]).unwrap_or_default();
+        ["192.0.2.21", "192.0.2.22"].map(|address| shown.contains(address))
+    };
+    test.wait_until("the backends of all zones", || backends(&test) == [true, true])?;
     patch(&test, &node[..2], initialized)?;
+    test.wait_until("only the backend of the node's zone", || backends(&test) == [true, false])?;
     let addresses = serde_json::json!({"status": {"addresses": [{"type": "InternalIP", "address": ip},
         {"type": "ExternalIP", "address": "192.0.2.1"}, {"type": "InternalDNS", "address": "vm.cloud.test"}]}});
     patch(&test, &["node", "e2e-ccm", "--subresource=status"], &addresses.to_string())?;
