@@ -125,7 +125,7 @@ fn backends_get_their_shares() {
 
 fn filtered(prefix: &str, filter: &Value, line: &str) -> (Parts, Option<String>) {
     let mut table = gateway(&[""], false);
-    let rule = json!({"matches": [{"path": path("PathPrefix", prefix)}], "filters": [filter]});
+    let rule = json!({"matches": [{"path": path("PathPrefix", prefix)}], "filters": [filter], "backends": []});
     add(&mut table, (0, "a"), ["", ""], rule);
     let mut request = request(line);
     let matched = table.route(&socket(), None, "h", &request).unwrap();

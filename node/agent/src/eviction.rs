@@ -69,6 +69,14 @@ pub struct EvictionOptions {
     pub kept_images: Vec<String>,
 }
 
+impl EvictionOptions {
+    /// What a hard threshold keeps free of a total. The node does not offer that to pods.
+    pub(crate) fn margin(&self, signal: Signal, total: u64) -> u64 {
+        let hard = self.thresholds.iter().find(|threshold| threshold.signal == signal && threshold.grace.is_zero());
+        hard.map_or(0, |threshold| threshold.below.of(total))
+    }
+}
+
 impl Default for EvictionOptions {
     fn default() -> Self {
         let hard = |signal, below| Threshold { signal, below, grace: Duration::ZERO };

@@ -93,6 +93,15 @@ pub enum Amount {
     Percent(f64),
 }
 
+impl Amount {
+    pub(super) fn of(self, total: u64) -> u64 {
+        match self {
+            Self::Units(units) => units,
+            Self::Percent(percent) => (total as f64 * percent / 100.0) as u64,
+        }
+    }
+}
+
 impl fmt::Display for Amount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -157,11 +166,7 @@ impl Threshold {
     /// What is left, if it is too little. What cannot be read never is.
     pub(super) fn is_met(&self, readings: &Readings) -> Option<u64> {
         let reading = readings.get(&self.signal)?;
-        let least = match self.below {
-            Amount::Units(units) => units,
-            Amount::Percent(percent) => (reading.total as f64 * percent / 100.0) as u64,
-        };
-        (reading.available < least).then_some(reading.available)
+        (reading.available < self.below.of(reading.total)).then_some(reading.available)
     }
 }
 

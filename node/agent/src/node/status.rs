@@ -23,6 +23,7 @@ use crate::Options;
 use crate::config::{HUGE_PAGES, Requests};
 use crate::context::SharedContext;
 use crate::eviction::Resource;
+use crate::eviction::Signal;
 use crate::quantity::binary;
 use crate::volume::volumes_in_use;
 
@@ -32,7 +33,6 @@ const CHECK_UNREADY: Duration = Duration::from_millis(250);
 /// An unchanged status is still written this often.
 const REPORT: SignedDuration = SignedDuration::from_secs(300);
 const IMAGES_MAX: usize = 50;
-const MEMORY_RESERVED_BYTES: i64 = 100 << 20;
 /// The scheduler and upstream's API server use these only with nodes that declare them (KEP-5328).
 const FEATURES: [&str; 4] = [
     "ExtendWebSocketsToKubelet",
@@ -71,9 +71,12 @@ fn capacity(machine: &MachineInfo) -> Requests {
 
 /// The Node's `allocatable` resources. Pods are evicted before they use all that is not reserved.
 pub(crate) fn allocatable(options: &Options, machine: &MachineInfo) -> BTreeMap<String, Quantity> {
-    let Requests { cpu, memory } = unreserved(options, machine);
-    let storage = (machine.storage_bytes / 10 * 9).saturating_sub(options.resources.reserved.storage_bytes);
-    resources(options, machine, Requests { cpu, memory: (memory - MEMORY_RESERVED_BYTES).max(0) }, storage)
+    let (Requests { cpu, memory }, eviction) = (unreserved(options, machine), &options.eviction);
+    let memory =
+        memory.saturating_sub_unsigned(eviction.margin(Signal::MemoryAvailable, machine.memory_bytes.cast_unsigned()));
+    let storage = machine.storage_bytes.saturating_sub(eviction.margin(Signal::DiskAvailable, machine.storage_bytes));
+    let storage = storage.saturating_sub(options.resources.reserved.storage_bytes);
+    resources(options, machine, Requests { cpu, memory: memory.max(0) }, storage)
 }
 
 fn resources(options: &Options, machine: &MachineInfo, has: Requests, storage: u64) -> BTreeMap<String, Quantity> {
