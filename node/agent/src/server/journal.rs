@@ -54,11 +54,21 @@ impl LogQuery {
         };
         let units = journal().arg("--field=_SYSTEMD_UNIT").output().await.ok()?.stdout;
         let units = String::from_utf8_lossy(&units);
-        let is_known = |name: &String| units.lines().any(|unit| unit == name || unit == format!("{name}.service"));
+        let is_known = |name: &String| {
+            units.lines().any(|unit| unit.strip_suffix(".service") == Some(name.trim_end_matches(".service")))
+        };
         self.names.iter().all(is_known).then_some(())?;
         let mut command = journal();
         command.args(["--utc", "--output=short-precise"]).args(&self.filters);
-        command.args(self.names.iter().map(|name| format!("--unit={name}")));
+        // `--unit` misses the lines of a daemon that has left its unit's cgroup, as this one has.
+        let matches = self.names.iter().map(|name| name.trim_end_matches(".service")).flat_map(|name| {
+            [
+                format!("_SYSTEMD_UNIT={name}.service"),
+                format!("UNIT={name}.service"),
+                format!("SYSLOG_IDENTIFIER={name}"),
+            ]
+        });
+        command.args(matches.flat_map(|one| ["+".to_owned(), one]).skip(1));
         let mut child = command.stdout(Stdio::piped()).spawn().ok()?;
         let lines = ReaderStream::new(child.stdout.take()?);
         // The program ends with the answer.
