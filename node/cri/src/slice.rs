@@ -86,7 +86,8 @@ pub(crate) fn stop(cgroup: &str) -> Result<(), CgroupError> {
     if CgroupDriver::of(cgroup) == CgroupDriver::Cgroupfs || !has_systemd() {
         return Ok(());
     }
-    call(unit(cgroup), &["StopUnit", "ss", unit(cgroup), "replace"]).or_else(|error| match &error {
+    // Unlike busctl, this also works on a machine without D-Bus.
+    run(unit(cgroup), "systemctl", &["stop", "--no-block", unit(cgroup)]).or_else(|error| match &error {
         CgroupError::Systemd { reason, .. } if reason.contains("not loaded") => Ok(()),
         _ => Err(error),
     })
@@ -104,9 +105,13 @@ fn unit(cgroup: &str) -> &str {
 
 /// Uses systemd's own client, which gives up after 25 seconds.
 fn call(unit: &str, arguments: &[&str]) -> Result<(), CgroupError> {
+    run(unit, "busctl", &[&MANAGER, arguments].concat())
+}
+
+fn run(unit: &str, program: &str, arguments: &[&str]) -> Result<(), CgroupError> {
     let failed = |reason: String| CgroupError::Systemd { unit: unit.to_owned(), reason };
-    let output = Command::new("busctl").args(MANAGER).args(arguments).output();
-    let output = output.map_err(|error| failed(format!("busctl: {error}")))?;
+    let output = Command::new(program).args(arguments).output();
+    let output = output.map_err(|error| failed(format!("{program}: {error}")))?;
     if output.status.success() {
         Ok(())
     } else {
