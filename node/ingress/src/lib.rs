@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! * a node that is not chosen has no watch, no socket and no table for this;
-//! * a request keeps the rule that it matched, and no change closes a connection whose port remains;
+//! * a request keeps the rule that it matched, and no change closes a connection whose port stays;
 //! * a socket is reported only after all parts were read.
 //!
 //! Tasks: the watch of EndpointSlices, one for each listening socket, and one for each connection.
