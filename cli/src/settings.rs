@@ -37,6 +37,7 @@ impl Log {
     pub(crate) fn init(&self, service: &'static str) -> Result<()> {
         let (json, filter, traces) = (self.log_json, self.log.clone(), self.tracing_config_file.clone());
         skep_telemetry::init(&skep_telemetry::Settings { json, filter, traces, service })?;
+        skep_supervisor::install_panic_hook();
         Ok(())
     }
 }

@@ -1,5 +1,7 @@
 //! Everything that `./x` offers.
 
+#![forbid(unsafe_code)]
+
 mod bench;
 mod build;
 mod clean;

@@ -6,6 +6,8 @@
 //!
 //! Invariants: nothing here reads a clock or a cache. No function panics on input.
 
+#![forbid(unsafe_code)]
+
 mod amounts;
 pub mod limits;
 pub mod podsecurity;

@@ -7,6 +7,8 @@
 //! Invariants: an answer for one node looks only at the pools of that node and those of several
 //! nodes. The same input gives the same devices. A search has a limit of steps (ADR 270).
 
+#![forbid(unsafe_code)]
+
 mod allocator;
 mod capacity;
 mod inventory;

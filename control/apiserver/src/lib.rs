@@ -29,6 +29,8 @@
 //! task, and so has each upgraded stream to a node, a pod or a WebSocket; the number of streams is
 //! limited. Each watch has a queue, and so have the audit log and its webhook.
 
+#![forbid(unsafe_code)]
+
 mod address;
 mod admission;
 mod aggregation;

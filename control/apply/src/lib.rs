@@ -10,6 +10,8 @@
 //! The merged object has all values of the configuration. Fields without an owner stay. Callers
 //! pass the time.
 
+#![forbid(unsafe_code)]
+
 mod element;
 mod fields;
 mod last_applied;

@@ -7,6 +7,8 @@
 //! * A backup has its name only when it is complete and its hash was checked.
 //! * Old backups are removed only after a new one was stored.
 
+#![forbid(unsafe_code)]
+
 mod place;
 mod s3;
 

@@ -4,6 +4,8 @@
 //!
 //! Invariant: every call has a time limit. A program that exceeds it is killed.
 
+#![forbid(unsafe_code)]
+
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::str::FromStr;

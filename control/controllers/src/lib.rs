@@ -11,6 +11,8 @@
 //! Tasks: one per controller and one for each of its reconciles, one per watched resource, one per
 //! event recorder.
 
+#![forbid(unsafe_code)]
+
 mod admissionpolicy;
 mod attachdetach;
 mod backoff;

@@ -8,6 +8,8 @@
 //! Invariants: no schema and no object causes a panic or an endless loop. Rules are evaluated
 //! within a budget, and the parser limits how deep values are nested.
 
+#![forbid(unsafe_code)]
+
 mod cel;
 mod column;
 mod conversion;

@@ -17,6 +17,8 @@
 //!
 //! [`Site`]: skep_apiserver::Site
 
+#![forbid(unsafe_code)]
+
 mod answer;
 mod api;
 mod assets;

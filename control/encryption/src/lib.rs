@@ -12,6 +12,8 @@
 //!
 //! Tasks: one for each KMS plugin asks for its current key every minute.
 
+#![forbid(unsafe_code)]
+
 mod cipher;
 mod configuration;
 mod encryption;

@@ -17,6 +17,8 @@
 //! [`Server`] while it has watches, which wakes those whose keys change; and those of
 //! [`skep_https::serve`].
 
+#![forbid(unsafe_code)]
+
 mod client;
 mod convert;
 mod server;

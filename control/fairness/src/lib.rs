@@ -9,6 +9,8 @@
 //!   only itself.
 //! * Nothing here reads a clock or a random source.
 
+#![forbid(unsafe_code)]
+
 mod levels;
 mod schemas;
 

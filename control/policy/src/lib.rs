@@ -11,6 +11,8 @@
 //!
 //! Invariant: each evaluation ends within upstream's cost limits.
 
+#![forbid(unsafe_code)]
+
 mod check;
 mod cluster;
 mod conditions;

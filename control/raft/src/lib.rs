@@ -19,6 +19,8 @@
 //! (also 1024). With other members, one answers them, and one keeps the list of members in order.
 //! Work that may wait for the disk runs on tokio's blocking threads.
 
+#![forbid(unsafe_code)]
+
 mod config;
 mod db;
 mod election;

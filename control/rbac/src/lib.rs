@@ -7,6 +7,8 @@
 //!
 //! Invariants: nothing here reads a clock, a random source or a file. No function panics on input.
 
+#![forbid(unsafe_code)]
+
 mod action;
 mod escalation;
 mod index;

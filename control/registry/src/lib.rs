@@ -7,6 +7,8 @@
 //! Invariants: nothing here reads a clock, a random source or a file. No function panics on input.
 //! A decoded object has the registered type, and its encoding decodes to the same object.
 
+#![forbid(unsafe_code)]
+
 mod certificate;
 mod condition;
 mod conversion;

@@ -12,6 +12,8 @@
 //! Tasks: the loop, and one for each binding cycle and each report of a failure; the number of
 //! those that write is bounded. Queues: the scheduling queue holds each pending pod once.
 
+#![forbid(unsafe_code)]
+
 mod affinity_term;
 mod config;
 mod csi;

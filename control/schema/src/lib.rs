@@ -7,6 +7,8 @@
 //! Invariants: no schema causes a panic. Shapes can contain themselves, as JSON schemas do, so code
 //! that walks a shape must walk a value along with it.
 
+#![forbid(unsafe_code)]
+
 mod definitions;
 mod facts;
 mod gnostic;

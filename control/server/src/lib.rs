@@ -9,6 +9,8 @@
 //! Invariant: controllers and scheduler reach the API only through [`ControlPlane::client`], like
 //! clients outside.
 
+#![forbid(unsafe_code)]
+
 mod discovery;
 mod gateway;
 mod kubeconfig;

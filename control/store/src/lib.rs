@@ -17,6 +17,8 @@
 //! * Only the requests determine the results. Members that apply the same requests have the same
 //!   records.
 
+#![forbid(unsafe_code)]
+
 mod backend;
 mod error;
 mod index;

@@ -18,6 +18,8 @@
 //! Invariants: no input causes a panic. The depth of messages is limited. Unknown fields are
 //! skipped, as the format requires.
 
+#![forbid(unsafe_code)]
+
 mod decode;
 mod encode;
 mod envelope;

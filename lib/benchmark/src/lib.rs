@@ -7,6 +7,8 @@
 //!
 //! Nothing here starts threads or measures anything itself.
 
+#![forbid(unsafe_code)]
+
 mod aim;
 mod axis;
 mod compare;

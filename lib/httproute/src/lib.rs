@@ -9,6 +9,8 @@
 //! * the order of rules does not depend on the order in which parts arrive;
 //! * a backend gets the path that was matched ([`normalize`]), unless a filter rewrites it.
 
+#![forbid(unsafe_code)]
+
 mod certificate;
 mod filter;
 mod hostname;

@@ -13,6 +13,8 @@
 //! Tasks: one for each connection. They end with [`serve`]. Upgraded connections belong to their
 //! service.
 
+#![forbid(unsafe_code)]
+
 mod insecure;
 mod subject;
 #[cfg(test)]

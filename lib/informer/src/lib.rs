@@ -21,6 +21,8 @@
 //! full, events are dropped. Each reader of a shared watch has a bounded queue; when one is full,
 //! the watch waits.
 
+#![forbid(unsafe_code)]
+
 mod cache;
 mod correlator;
 mod entry;

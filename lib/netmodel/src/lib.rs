@@ -12,6 +12,8 @@
 //! A field that is not valid is reported as a [`Problem`], and the rest of the object is used. API
 //! servers other than ours may validate less.
 
+#![forbid(unsafe_code)]
+
 mod host_port;
 mod identity;
 mod maglev;

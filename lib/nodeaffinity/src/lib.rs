@@ -2,6 +2,8 @@
 //!
 //! The scheduler and the nodes use [`selector_matches`]. It is pure.
 
+#![forbid(unsafe_code)]
+
 use k8s_openapi::api::core::v1::{Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 
 /// Whether a node selector matches a node. One matching term is enough.

@@ -3,6 +3,8 @@
 //!
 //! Invariant: equal content gives equal bytes, because owners and times are fixed.
 
+#![forbid(unsafe_code)]
+
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
 use std::path::Path;

@@ -1,6 +1,8 @@
 //! Upstream's defaults of pod specs, for the API server, and for static pods, which no API server
 //! has seen.
 
+#![forbid(unsafe_code)]
+
 use k8s_openapi::api::core::v1::{
     Container, EnvVar, HTTPGetAction, Lifecycle, ObjectFieldSelector, PodSpec, Probe, ResourceFieldSelector, Volume,
     VolumeProjection,

@@ -16,6 +16,8 @@
 //! [`Options::workers`] at once. When its token is cancelled, it waits for them or aborts them, and
 //! ends.
 
+#![forbid(unsafe_code)]
+
 mod metrics;
 mod options;
 mod reconciler;

@@ -1,6 +1,8 @@
 //! Which ResourceClaims a pod uses, and whether it may (KEP-4381). The controllers, the scheduler
 //! and the node must agree on this.
 
+#![forbid(unsafe_code)]
+
 use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceRequestAllocationResult, ResourceClaim, ResourceClaimConsumerReference,

@@ -5,6 +5,8 @@
 //! are only made when somebody asks come from its sources, or are written with [`write_metric`].
 //! This crate has no tasks and no channels, unless traces are set up: then one thread sends them.
 
+#![forbid(unsafe_code)]
+
 mod logging;
 mod metrics;
 mod process;

@@ -10,6 +10,8 @@
 //! connection. [`relay`] starts one, which ends when a side closes or its token is cancelled. The
 //! caller's guard limits their number.
 
+#![forbid(unsafe_code)]
+
 mod keepalive;
 mod relay;
 mod request;

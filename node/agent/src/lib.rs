@@ -20,6 +20,8 @@
 //! of events, which drops what does not fit; a watch channel with the desired state of each pod; a
 //! [`tokio::sync::Notify`] that wakes each worker.
 
+#![forbid(unsafe_code)]
+
 mod agent;
 mod allocation;
 mod clock;

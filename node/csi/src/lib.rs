@@ -3,6 +3,8 @@
 //! [`Driver`] is a client for a driver, and [`Registrar`] for the socket by which a
 //! driver registers itself at the kubelet.
 
+#![forbid(unsafe_code)]
+
 mod client;
 
 /// The messages of CSI, generated from `proto/csi.proto`.

@@ -13,6 +13,8 @@
 //! * [`Tables::restore`] from the kernel's tables gives the planned state, so that a restart
 //!   changes nothing.
 
+#![forbid(unsafe_code)]
+
 mod addresses;
 mod decode;
 mod plan;

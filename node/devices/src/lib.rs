@@ -5,6 +5,8 @@
 //!
 //! Tasks: one for each connection of [`incoming`].
 
+#![forbid(unsafe_code)]
+
 mod cdi;
 mod socket;
 

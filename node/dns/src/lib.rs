@@ -17,6 +17,8 @@
 //! Tasks: one thread for the server, with a task for each link, for each TCP connection, and for
 //! each question that waits for other servers. All are limited in number by link.
 
+#![forbid(unsafe_code)]
+
 mod answer_cache;
 mod follow;
 mod link;

@@ -16,6 +16,8 @@
 //!
 //! Tasks: [`Identity::rotate`] is one, run by the caller.
 
+#![forbid(unsafe_code)]
+
 mod authority;
 mod client;
 mod error;

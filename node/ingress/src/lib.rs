@@ -11,6 +11,8 @@
 //!
 //! Tasks: the watch of EndpointSlices, one for each listening socket, and one for each connection.
 
+#![forbid(unsafe_code)]
+
 mod body;
 mod endpoints;
 mod forward;

@@ -23,6 +23,8 @@
 //! Tasks: one for each netlink socket, and one that watches the external links. They end with the
 //! values that own them. No other crate uses rtnetlink.
 
+#![forbid(unsafe_code)]
+
 mod cni;
 mod install;
 mod ipam;

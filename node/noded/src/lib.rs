@@ -18,6 +18,8 @@
 //! zone, the driver of local volumes, the agent, the proxy of Gateways, the socket's server, and
 //! containerd's supervisor. All end before [`run`] returns.
 
+#![forbid(unsafe_code)]
+
 mod announce;
 mod bgp;
 mod dns;

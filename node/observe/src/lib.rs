@@ -10,6 +10,8 @@
 //! Each client that follows debug lines has a task and a channel of 256 lines. While somebody
 //! watches flows, a thread reads them from the kernel; each watcher has a channel of 8 batches.
 
+#![forbid(unsafe_code)]
+
 mod client;
 mod explain;
 mod flows;

@@ -5,6 +5,8 @@
 //! shares the machine with the clients: rates depend on both, but processor time per request is the
 //! server's alone.
 
+#![forbid(unsafe_code)]
+
 mod admission;
 mod api;
 mod baseline;

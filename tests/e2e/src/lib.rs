@@ -1,5 +1,7 @@
 //! The environment of the end-to-end tests: a cluster from the binaries that `./x test` built.
 
+#![forbid(unsafe_code)]
+
 mod disk;
 mod lines;
 

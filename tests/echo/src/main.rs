@@ -3,6 +3,8 @@
 //!
 //! Built as a static binary, so that an image needs nothing but this file.
 
+#![forbid(unsafe_code)]
+
 mod connect;
 mod dns;
 mod health;

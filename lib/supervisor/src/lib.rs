@@ -1,0 +1,16 @@
+//! Keeps a failure where it happened.
+//!
+//! A panic is a bug, but it must cost one request, connection, key or pod, not the daemon. Wrap
+//! each such unit of work in [`catch`] or [`catch_future`], and each long-running task in
+//! [`supervise`]. A daemon calls [`install_panic_hook`] once. Code whose state must not be used
+//! after a panic runs in [`fail_stop`].
+//!
+//! This crate spawns no tasks.
+
+#![forbid(unsafe_code)]
+
+mod panic;
+mod restart;
+
+pub use panic::{Panic, catch, catch_future, fail_stop, install_panic_hook};
+pub use restart::supervise;
