@@ -3,6 +3,7 @@
 //! leads a Service to the ports that they report, and writes the statuses.
 
 mod api;
+mod budget;
 mod caches;
 mod condition;
 mod exposure;

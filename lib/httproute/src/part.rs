@@ -62,13 +62,11 @@ pub struct Listener {
     pub tls: bool,
 }
 
-/// A certificate for the clients that ask for a hostname.
+/// A certificate, and the clients that get it.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct Certificate {
-    /// Where it is used.
-    pub socket: Socket,
-    /// As that of a [`Listener`].
-    pub hostname: String,
+    /// The sockets where it is used, each with a hostname as that of a [`Listener`].
+    pub hosts: Vec<(Socket, String)>,
     /// In PEM.
     pub chain: String,
     /// In PEM.
@@ -77,7 +75,7 @@ pub struct Certificate {
 
 impl fmt::Debug for Certificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Certificate({}, {:?})", self.socket, self.hostname)
+        write!(f, "Certificate({:?})", self.hosts)
     }
 }
 

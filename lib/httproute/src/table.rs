@@ -71,12 +71,14 @@ impl Table {
             server.listeners.push((Arc::clone(&part), listener.clone()));
         }
         for certificate in &part.certificates {
-            match certified_key(&certificate.chain, &certificate.key) {
+            match certified_key(&certificate.chain, &certificate.key).map(Arc::new) {
                 Ok(key) => {
-                    let server = self.servers.entry(certificate.socket.clone()).or_default();
-                    let keys = server.certificates.entry(certificate.hostname.clone()).or_default();
-                    let at = keys.partition_point(|(held, _)| held.rank <= part.rank);
-                    keys.insert(at, (Arc::clone(&part), Arc::new(key)));
+                    for (socket, hostname) in &certificate.hosts {
+                        let server = self.servers.entry(socket.clone()).or_default();
+                        let keys = server.certificates.entry(hostname.clone()).or_default();
+                        let at = keys.partition_point(|(held, _)| held.rank <= part.rank);
+                        keys.insert(at, (Arc::clone(&part), Arc::clone(&key)));
+                    }
                 }
                 Err(problem) => problems.push(problem),
             }
@@ -118,11 +120,12 @@ impl Table {
     pub fn remove(&mut self, name: &str) {
         let Some(part) = self.parts.remove(name) else { return };
         let listeners = part.listeners.iter().chain(part.routes.iter().flat_map(|route| &route.listeners));
-        let sockets = listeners.map(|one| &one.socket).chain(part.certificates.iter().map(|one| &one.socket));
+        let hosts = || part.certificates.iter().flat_map(|one| &one.hosts);
+        let sockets = listeners.map(|one| &one.socket).chain(hosts().map(|(socket, _)| socket));
         for socket in sockets.collect::<BTreeSet<_>>() {
             let Some(server) = self.servers.get_mut(socket) else { continue };
             server.listeners.retain(|(held, _)| !Arc::ptr_eq(held, &part));
-            take_out(&mut server.certificates, &part, part.certificates.iter().map(|one| &one.hostname));
+            take_out(&mut server.certificates, &part, hosts().map(|(_, hostname)| hostname));
             take_out(&mut server.routes, &part, part.routes.iter().flat_map(|route| &route.hostnames));
             if server.listeners.is_empty() && server.certificates.is_empty() && server.routes.is_empty() {
                 self.servers.remove(socket);

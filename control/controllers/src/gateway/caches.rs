@@ -7,7 +7,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use k8s_openapi::api::rbac::v1::RoleBinding;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use skep_httproute::{Certificate, Socket, Target, certified_key};
+use skep_httproute::{Certificate, Target, certified_key};
 use skep_informer::{Index, Informers};
 
 use super::api::{GROUP, Gateway, GatewayClass, HTTPRoute, Reference, ReferenceGrant};
@@ -104,8 +104,8 @@ impl Caches {
         Err(Fault::new("RefNotPermitted", message))
     }
 
-    /// The certificate in a Secret.
-    pub(super) fn certificate(&self, key: &ObjectKey, socket: &Socket, hostname: &str) -> Result<Certificate, Fault> {
+    /// The certificate in a Secret, without hosts.
+    pub(super) fn certificate(&self, key: &ObjectKey) -> Result<Certificate, Fault> {
         let fault = |why: String| Fault::new("InvalidCertificateRef", format!("Secret {key}: {why}"));
         let missing = || fault("it does not exist, or its type is not kubernetes.io/tls".to_owned());
         let secret = self.certificates.get(key).ok_or_else(missing)?;
@@ -114,7 +114,7 @@ impl Caches {
             bytes.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned()).unwrap_or_default()
         });
         certified_key(&chain, &key).map_err(fault)?;
-        Ok(Certificate { socket: socket.clone(), hostname: hostname.to_owned(), chain, key })
+        Ok(Certificate { hosts: Vec::new(), chain, key })
     }
 
     /// The port of a Service with this number, or else with this name.

@@ -1,14 +1,18 @@
 //! Ingresses. They share two listeners and one address.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressClass, IngressSpec};
+use k8s_openapi::api::networking::v1::{
+    HTTPIngressPath, Ingress, IngressBackend, IngressClass, IngressSpec, IngressTLS,
+};
 use kube::ResourceExt as _;
 use serde_json::{Value, json};
 use skep_httproute::{Backend, Listener, Match, Part, Route, Rule, Socket, ValueMatch};
 
 use super::GATEWAY_CONTROLLER;
+use super::budget::{Budget, Certificates};
 use super::caches::{Caches, rank};
 use super::condition::Fault;
 use super::exposure::{self, Exposure};
@@ -19,6 +23,9 @@ use crate::objects::{ObjectKey, namespace};
 const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
 /// The annotation that came before `spec.ingressClassName`.
 const CLASS: &str = "kubernetes.io/ingress.class";
+
+/// How many faults of an Ingress become Events in one reconcile.
+const WARNINGS_MAX: usize = 16;
 
 fn listener(tls: bool) -> Listener {
     let socket = Socket { gateway: "ingresses".to_owned(), port: if tls { 443 } else { 80 } };
@@ -88,13 +95,15 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey) -> Vec<Write> {
         let cleared = held_part(caches, &key).and_then(|_| status(Vec::new()));
         return cleared.into_iter().chain(plan_part(caches, &key, None)).collect();
     }
-    let mut translator = Translator { caches, namespace: &object.namespace, faults: Vec::new() };
-    let part = translator.part(&ingress.spec.clone().unwrap_or_default());
-    let mut writes = plan_part(caches, &key, Some(&Part { rank: rank(&ingress.metadata), ..part }));
-    translator
-        .faults
-        .extend(exposure::refusal(caches, &Key::Ingresses).map(|why| Fault::new("AddressNotAssigned", why)));
-    writes.extend(translator.faults.into_iter().map(|fault| Write::Warning(Arc::clone(&ingress), fault)));
+    let (budget, certificates) = Default::default();
+    let mut translator = Translator { caches, namespace: &object.namespace, faults: Vec::new(), budget, certificates };
+    let mut part = Part { rank: rank(&ingress.metadata), ..Part::default() };
+    let exceeded = ingress.spec.as_ref().and_then(|spec| translator.translate(spec, &mut part).err());
+    part.certificates = translator.certificates.into_used();
+    let mut writes = plan_part(caches, &key, Some(&part));
+    let unassigned = exposure::refusal(caches, &Key::Ingresses).map(|why| Fault::new("AddressNotAssigned", why));
+    let faults = exceeded.into_iter().chain(translator.faults.into_iter().take(WARNINGS_MAX)).chain(unassigned);
+    writes.extend(faults.map(|fault| Write::Warning(Arc::clone(&ingress), fault)));
     writes.extend(status(exposure::addresses(caches, &Key::Ingresses)));
     writes
 }
@@ -103,42 +112,57 @@ struct Translator<'a> {
     caches: &'a Caches,
     namespace: &'a str,
     faults: Vec<Fault>,
+    budget: Budget,
+    certificates: Certificates,
 }
 
 impl Translator<'_> {
-    fn part(&mut self, spec: &IngressSpec) -> Part {
+    /// Adds the routes to `part`, up to the first that exceeds the budget.
+    fn translate(&mut self, spec: &IngressSpec, part: &mut Part) -> Result<(), Fault> {
+        let rules = spec.rules.as_deref().unwrap_or_default();
+        // The default backend and certificates without hosts are for the hosts of this Ingress.
+        let mut hosts: BTreeSet<String> = rules.iter().map(|rule| rule.host.clone().unwrap_or_default()).collect();
+        hosts.extend(hosts.is_empty().then(String::new));
+        let hosts = Vec::from_iter(hosts);
+        // First, so that no route is served without its certificate.
+        for (index, tls) in spec.tls.iter().flatten().enumerate() {
+            self.tls(tls, &hosts).map_err(|fault| fault.at(format!("spec.tls[{index}]")))?;
+        }
         let route = |hostnames, rules| Route {
             listeners: [false, true].map(listener).into(),
             hostnames,
             single_label: true,
             rules,
         };
-        let (mut part, mut hosts) = (Part::default(), Vec::new());
-        for rule in spec.rules.iter().flatten() {
-            let host = rule.host.clone().unwrap_or_default();
-            let rules = rule.http.iter().flat_map(|http| &http.paths).filter_map(|path| self.rule(path)).collect();
-            part.routes.push(route(vec![host.clone()], rules));
-            hosts.extend((!hosts.contains(&host)).then_some(host));
+        for (index, rule) in rules.iter().enumerate() {
+            let paths = rule.http.iter().flat_map(|http| &http.paths).filter_map(|path| self.rule(path)).collect();
+            let route = route(vec![rule.host.clone().unwrap_or_default()], paths);
+            self.budget.spend(&route).map_err(|fault| fault.at(format!("spec.rules[{index}]")))?;
+            part.routes.push(route);
         }
-        // The default backend and certificates without hosts are for the hosts of this Ingress.
-        hosts.extend(hosts.is_empty().then(String::new));
         if let Some(backend) = &spec.default_backend {
-            part.routes.push(route(hosts.clone(), vec![Rule { backends: self.backend(backend), ..Rule::default() }]));
+            let route = route(hosts, vec![Rule { backends: self.backend(backend), ..Rule::default() }]);
+            self.budget.spend(&route).map_err(|fault| fault.at("spec.defaultBackend"))?;
+            part.routes.push(route);
         }
-        for tls in spec.tls.iter().flatten() {
-            let Some(secret) = tls.secret_name.as_ref().map(|name| ObjectKey::new(self.namespace, name)) else {
-                let message = "spec.tls: secretName is required, as there is no default certificate";
-                self.faults.push(Fault::new("InvalidCertificateRef", message));
-                continue;
-            };
-            for host in tls.hosts.as_ref().filter(|named| !named.is_empty()).unwrap_or(&hosts) {
-                match self.caches.certificate(&secret, &listener(true).socket, host) {
-                    Ok(certificate) => part.certificates.push(certificate),
-                    Err(fault) => self.faults.push(fault),
+        Ok(())
+    }
+
+    /// Fails only if the budget is spent.
+    fn tls(&mut self, tls: &IngressTLS, all_hosts: &[String]) -> Result<(), Fault> {
+        let message = "spec.tls: secretName is required, as there is no default certificate";
+        let secret = tls.secret_name.as_ref().ok_or_else(|| Fault::new("InvalidCertificateRef", message));
+        let secret = secret.map(|name| ObjectKey::new(self.namespace, name));
+        match secret.and_then(|secret| self.certificates.load(self.caches, &mut self.budget, &secret)) {
+            Ok(number) => {
+                for host in tls.hosts.as_deref().filter(|named| !named.is_empty()).unwrap_or(all_hosts) {
+                    self.certificates.serve(&mut self.budget, number, (listener(true).socket, host.clone()))?;
                 }
             }
+            Err(fault) if self.budget.is_spent() => return Err(fault),
+            Err(fault) => self.faults.push(fault),
         }
-        part
+        Ok(())
     }
 
     fn rule(&mut self, path: &HTTPIngressPath) -> Option<Rule> {

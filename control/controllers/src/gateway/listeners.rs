@@ -1,8 +1,9 @@
 //! Which listeners of a Gateway are valid, and which routes they take.
 
-use skep_httproute::{Certificate, Socket, intersects};
+use skep_httproute::{Socket, intersects};
 
 use super::api::{GROUP, Gateway, HTTPRoute, Listener, Reference};
+use super::budget::{Budget, Certificates};
 use super::caches::Caches;
 use super::condition::Fault;
 use crate::objects::{ObjectKey, namespace};
@@ -13,7 +14,6 @@ pub(super) struct Checked {
     pub(super) unaccepted: Option<Fault>,
     pub(super) conflict: Option<Fault>,
     pub(super) unresolved: Option<Fault>,
-    pub(super) certificates: Vec<Certificate>,
     /// `None` if it is not opened.
     pub(super) open: Option<skep_httproute::Listener>,
 }
@@ -46,7 +46,13 @@ pub(super) fn for_proxy(gateway: &Gateway, listener: &Listener) -> skep_httprout
     skep_httproute::Listener { socket, hostname: listener.hostname.clone(), tls: listener.protocol == "HTTPS" }
 }
 
-pub(super) fn check(caches: &Caches, gateway: &Gateway, listener: &Listener) -> Checked {
+/// Checks a listener, and adds its certificates to `tls`.
+pub(super) fn check(
+    caches: &Caches,
+    gateway: &Gateway,
+    listener: &Listener,
+    tls: &mut (Budget, Certificates),
+) -> Checked {
     let unaccepted = (!is_http(listener))
         .then(|| Fault::new("UnsupportedProtocol", "the protocol must be HTTP, or HTTPS with the mode Terminate"));
     let others = gateway.spec.listeners.iter().filter(|other| other.name != listener.name);
@@ -60,8 +66,10 @@ pub(super) fn check(caches: &Caches, gateway: &Gateway, listener: &Listener) -> 
         }
     });
     let own = for_proxy(gateway, listener);
-    let found =
-        if own.tls && is_http(listener) { certificates(caches, gateway, listener, &own) } else { Ok(Vec::new()) };
+    let loaded = if own.tls && is_http(listener) { load(caches, gateway, listener, tls) } else { Ok(Vec::new()) };
+    let (budget, certificates) = tls;
+    let serve = |number| certificates.serve(budget, number, (own.socket.clone(), own.hostname.clone()));
+    let found = loaded.and_then(|numbers| numbers.into_iter().filter(|_| conflict.is_none()).try_for_each(serve));
     let other_kind = listener.allowed_routes.kinds.iter().find(|kind| !kind.is(GROUP, "HTTPRoute")).map(|kind| {
         Fault::new(
             "InvalidRouteKinds",
@@ -70,27 +78,25 @@ pub(super) fn check(caches: &Caches, gateway: &Gateway, listener: &Listener) -> 
     });
     Checked {
         open: (unaccepted.is_none() && conflict.is_none() && found.is_ok()).then_some(own),
-        unresolved: found.as_ref().err().cloned().or(other_kind),
-        certificates: found.unwrap_or_default(),
+        unresolved: found.err().or(other_kind),
         unaccepted,
         conflict,
     }
 }
 
-fn certificates(
+fn load(
     caches: &Caches,
     gateway: &Gateway,
     listener: &Listener,
-    own: &skep_httproute::Listener,
-) -> Result<Vec<Certificate>, Fault> {
+    (budget, certificates): &mut (Budget, Certificates),
+) -> Result<Vec<usize>, Fault> {
     let invalid = || Fault::new("InvalidCertificateRef", "tls.certificateRefs must name one or more Secrets");
     let references = &listener.tls.certificate_refs;
     if references.is_empty() || references.iter().any(|reference| !reference.is("", "Secret")) {
         return Err(invalid());
     }
-    let certificate = |reference| {
-        caches.certificate(&caches.permitted("Gateway", namespace(gateway), reference)?, &own.socket, &own.hostname)
-    };
+    let certificate =
+        |reference| certificates.load(caches, budget, &caches.permitted("Gateway", namespace(gateway), reference)?);
     references.iter().map(certificate).collect()
 }
 

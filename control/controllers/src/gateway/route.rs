@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use skep_httproute::{Backend, Filter, Match, Part, Route, Rule, Target};
 
 use super::api::{GROUP, HTTPRoute, Reference, RouteRule};
+use super::budget::Budget;
 use super::caches::{Caches, rank};
 use super::condition::{Conditions, Fault, items};
 use super::key::Key;
@@ -35,11 +36,12 @@ pub(super) fn is_accepted(route: &HTTPRoute) -> bool {
 pub(super) fn plan(caches: &Caches, object: &ObjectKey, now: Timestamp) -> Vec<Write> {
     let key = Key::Route(object.clone());
     let Some(route) = caches.routes.get(object) else { return plan_part(caches, &key, None) };
-    let mut unresolved = Vec::new();
+    let (mut unresolved, mut budget) = (Vec::new(), Budget::default());
     let rules = route.spec.rules.iter().enumerate().map(|(index, rule)| {
         let at = |fault: Fault| Fault::new(fault.reason, format!("spec.rules[{index}].{}", fault.message));
         let rule = translate(caches, &object.namespace, rule, &mut |fault| unresolved.push(at(fault)));
-        rule.map_err(|why| at(Fault::new("UnsupportedValue", why)))
+        let rule = rule.map_err(|why| at(Fault::new("UnsupportedValue", why)))?;
+        budget.spend(&rule).map(|()| rule).map_err(|fault| fault.at(format!("spec.rules[{index}]")))
     });
     let mut dropped = Vec::new();
     let rules: Vec<Rule> = rules.filter_map(|rule| rule.map_err(|fault| dropped.push(fault)).ok()).collect();

@@ -68,15 +68,13 @@ pub(super) fn plan_gateway(caches: &Caches, object: &ObjectKey, now: Timestamp) 
             .collect();
     };
     let refusal = listeners::refusal(caches, &gateway);
+    let mut tls = Default::default();
     let mut checked: Vec<Checked> =
-        gateway.spec.listeners.iter().map(|listener| listeners::check(caches, &gateway, listener)).collect();
-    let mut part = Part { rank: rank(&gateway.metadata), ..Part::default() };
+        gateway.spec.listeners.iter().map(|listener| listeners::check(caches, &gateway, listener, &mut tls)).collect();
+    let mut part = Part { rank: rank(&gateway.metadata), certificates: tls.1.into_used(), ..Part::default() };
     for one in &mut checked {
         one.open.take_if(|_| refusal.is_some());
-        if let Some(open) = &one.open {
-            part.listeners.push(open.clone());
-            part.certificates.append(&mut one.certificates);
-        }
+        part.listeners.extend(one.open.clone());
     }
     let status = changed(&gateway.status, status(caches, &key, &gateway, refusal, &checked, now));
     let mut writes = Vec::from_iter(status.map(|status| Write::GatewayStatus(gateway.clone(), status)));

@@ -4,11 +4,13 @@ use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, from_value, json};
+use skep_httproute::{PART_KEY, Part};
 use skep_informer::Informers;
 use skep_reconcile::CancellationToken;
 
 use super::GATEWAY_CONTROLLER;
 use super::api::GROUP;
+use super::budget::ROUTES_BYTES_MAX;
 use super::caches::Caches;
 use super::condition::items;
 use super::key::Key;
@@ -154,4 +156,46 @@ async fn routes_say_why_they_are_not_served() {
         let is_served = plan(&caches, &key, Timestamp::MAX).iter().any(|write| matches!(write, Write::Secret(_)));
         assert_eq!(is_served, expected.starts_with("Accepted"), "{spec}");
     }
+}
+
+/// The part that an Ingress is translated to, and its warnings.
+fn translated(caches: &Caches, spec: &Value) -> (Part, Vec<String>) {
+    put(&caches.ingress_classes, "/skep", json!({"spec": {"controller": GATEWAY_CONTROLLER}}));
+    put(&caches.ingresses, "a/web", json!({"spec": spec}));
+    let (mut part, mut warnings) = (None, Vec::new());
+    for write in plan(caches, &Key::Ingress(ObjectKey::new("a", "web")), Timestamp::UNIX_EPOCH) {
+        match write {
+            Write::Secret(change) => {
+                let Change::Create(secret) = *change else { panic!("there is no part yet") };
+                let json = &secret.data.unwrap()[PART_KEY].0;
+                assert!(json.len() < 1 << 20, "it must fit into a Secret");
+                part = Some(serde_json::from_slice(json).unwrap());
+            }
+            Write::Warning(_, fault) if fault.reason != "AddressNotAssigned" => warnings.push(fault.message),
+            _ => {}
+        }
+    }
+    (part.unwrap(), warnings)
+}
+
+#[tokio::test]
+async fn a_certificate_is_stored_once_and_an_ingress_is_served_up_to_its_budget() {
+    let caches = caches();
+    let own = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+    let [chain, private] = [own.cert.pem(), own.signing_key.serialize_pem()].map(|it| ByteString(it.into()));
+    put(&caches.certificates, "a/good", json!({"data": {"tls.crt": chain, "tls.key": private}}));
+    let spec = |hosts: usize, entries: usize| {
+        let rules: Vec<_> = (0..hosts).map(|host| json!({"host": format!("h{host:05}.test")})).collect();
+        json!({"ingressClassName": "skep", "rules": rules, "tls": vec![json!({"secretName": "good"}); entries]})
+    };
+    let (part, warnings) = translated(&caches, &spec(2000, 1));
+    assert_eq!((part.certificates.len(), part.certificates[0].hosts.len(), part.routes.len()), (1, 2000, 2000));
+    assert_eq!(warnings, [""; 0]);
+
+    let limit = format!("rules, hosts and certificates exceed {ROUTES_BYTES_MAX} bytes; split this object");
+    let (part, warnings) = translated(&caches, &spec(4000, 1));
+    assert_eq!(warnings, [format!("spec.rules[{}]: {limit}", part.routes.len())]);
+    assert!(part.routes.len() > 2000);
+    let (part, warnings) = translated(&caches, &spec(2000, 10));
+    assert_eq!((part.routes.len(), warnings), (0, vec![format!("spec.tls[8]: {limit}")]));
 }

@@ -1,0 +1,78 @@
+//! Bounds what one Ingress, Gateway or HTTPRoute expands to.
+
+use std::collections::HashMap;
+
+use serde::Serialize;
+use skep_httproute::{Certificate, Socket};
+
+use super::caches::Caches;
+use super::condition::Fault;
+use crate::objects::ObjectKey;
+
+/// The rules, hosts and certificates of one Ingress, Gateway or HTTPRoute, as the proxies get them.
+/// Those beyond it are not served, and an Event or a condition names the first one.
+#[doc(alias = "limit")]
+pub(super) const ROUTES_BYTES_MAX: usize = 896 << 10;
+
+/// The bytes that an object's part has used. Once something does not fit, nothing more does.
+#[derive(Default)]
+pub(super) struct Budget {
+    used: usize,
+}
+
+impl Budget {
+    /// Accounts for `item` as an element of a JSON list.
+    pub(super) fn spend(&mut self, item: &impl Serialize) -> Result<(), Fault> {
+        if !self.is_spent() {
+            self.used = self.used.saturating_add(serde_json::to_vec(item).map_or(usize::MAX, |json| json.len() + 1));
+        }
+        self.check()
+    }
+
+    pub(super) fn is_spent(&self) -> bool {
+        self.used > ROUTES_BYTES_MAX
+    }
+
+    fn check(&self) -> Result<(), Fault> {
+        if self.is_spent() {
+            let message = format!("rules, hosts and certificates exceed {ROUTES_BYTES_MAX} bytes; split this object");
+            return Err(Fault::new("LimitExceeded", message));
+        }
+        Ok(())
+    }
+}
+
+/// The certificates of one object. Each Secret is parsed and stored once, however many hosts use it.
+#[derive(Default)]
+pub(super) struct Certificates {
+    /// The index in `list`, or why the Secret cannot be used.
+    by_secret: HashMap<ObjectKey, Result<usize, Fault>>,
+    list: Vec<Certificate>,
+}
+
+impl Certificates {
+    /// Reads a Secret, unless that has been done. Returns its number for [`Certificates::serve`].
+    pub(super) fn load(&mut self, caches: &Caches, budget: &mut Budget, secret: &ObjectKey) -> Result<usize, Fault> {
+        let load = || {
+            budget.check()?;
+            let certificate = caches.certificate(secret)?;
+            budget.spend(&certificate)?;
+            self.list.push(certificate);
+            Ok(self.list.len() - 1)
+        };
+        self.by_secret.entry(secret.clone()).or_insert_with(load).clone()
+    }
+
+    /// Uses a loaded certificate for a hostname.
+    pub(super) fn serve(&mut self, budget: &mut Budget, number: usize, host: (Socket, String)) -> Result<(), Fault> {
+        budget.spend(&host)?;
+        self.list[number].hosts.push(host);
+        Ok(())
+    }
+
+    /// The certificates that some host uses.
+    pub(super) fn into_used(mut self) -> Vec<Certificate> {
+        self.list.retain(|certificate| !certificate.hosts.is_empty());
+        self.list
+    }
+}
