@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm};
 
+use crate::limits::AFFINITY_TERMS_MAX;
 use crate::selector::{PodSelector, Selector};
 
 /// What a term asks for.
@@ -24,26 +25,28 @@ pub(crate) struct AffinityTerm {
     pub(crate) pods: PodSelector,
 }
 
-/// All terms of a pod.
+/// The terms of a pod, up to their limit.
 pub(crate) fn affinity_terms(pod: &Pod) -> Vec<Arc<AffinityTerm>> {
-    let Some(affinity) = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref()) else { return Vec::new() };
-    let near = affinity.pod_affinity.iter().map(|near| {
+    all(pod).take(AFFINITY_TERMS_MAX).map(|(kind, term)| AffinityTerm::new(pod, kind, term)).collect()
+}
+
+/// All terms of a pod.
+pub(crate) fn all(pod: &Pod) -> impl Iterator<Item = (TermKind, &PodAffinityTerm)> {
+    let affinity = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref());
+    let near = affinity.and_then(|affinity| affinity.pod_affinity.as_ref()).map(|near| {
         let required = &near.required_during_scheduling_ignored_during_execution;
         (TermKind::Required, required, 1, &near.preferred_during_scheduling_ignored_during_execution)
     });
-    let apart = affinity.pod_anti_affinity.iter().map(|apart| {
+    let apart = affinity.and_then(|affinity| affinity.pod_anti_affinity.as_ref()).map(|apart| {
         let required = &apart.required_during_scheduling_ignored_during_execution;
         (TermKind::RequiredAnti, required, -1, &apart.preferred_during_scheduling_ignored_during_execution)
     });
-    let mut terms = Vec::new();
-    for (kind, required, sign, preferred) in near.chain(apart) {
-        terms.extend(required.iter().flatten().map(|term| AffinityTerm::new(pod, kind, term)));
-        for term in preferred.iter().flatten() {
-            let kind = TermKind::Preferred(sign * i64::from(term.weight));
-            terms.push(AffinityTerm::new(pod, kind, &term.pod_affinity_term));
-        }
-    }
-    terms
+    near.into_iter().chain(apart).flat_map(|(kind, required, sign, preferred)| {
+        let preferred = preferred.iter().flatten();
+        let preferred =
+            preferred.map(move |term| (TermKind::Preferred(sign * i64::from(term.weight)), &term.pod_affinity_term));
+        required.iter().flatten().map(move |term| (kind, term)).chain(preferred)
+    })
 }
 
 impl AffinityTerm {

@@ -13,6 +13,7 @@
 //! those that write is bounded. Queues: the scheduling queue holds each pending pod once.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
 mod affinity_term;
 mod config;
@@ -21,6 +22,7 @@ mod explain;
 mod extender;
 mod framework;
 mod handle;
+mod limits;
 mod node_info;
 mod plan;
 mod plugins;

@@ -58,6 +58,11 @@ impl NodeInfo {
     pub(crate) fn remove_pod(&mut self, pod: &Arc<PodResources>) {
         let Some(at) = self.pods.iter().rposition(|held| Arc::ptr_eq(held, pod)) else { return };
         self.pods.swap_remove(at);
+        // A sum that has saturated cannot be undone by subtraction.
+        if self.requested.iter().map(|(_, sum)| sum).chain(self.non_zero_requested).any(|sum| sum == i64::MAX) {
+            (self.requested, self.non_zero_requested) = Default::default();
+            return std::mem::take(&mut self.pods).into_iter().for_each(|pod| self.add_pod(pod));
+        }
         self.requested.subtract(&pod.requests);
         for (sum, amount) in self.non_zero_requested.iter_mut().zip(pod.non_zero_requests) {
             *sum = sum.saturating_sub(amount);
@@ -115,5 +120,26 @@ impl NodeInfo {
     pub(crate) fn taints(&self) -> &[Taint] {
         let spec = self.node.as_ref().filter(|_| self.has_taints).and_then(|node| node.spec.as_ref());
         spec.and_then(|spec| spec.taints.as_deref()).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn a_huge_request_leaves_no_trace() {
+        let pod = |memory: i64| {
+            let container = json!({"resources": {"requests": {"memory": memory.to_string()}}});
+            Arc::new(PodResources::new(&from_value(json!({"spec": {"containers": [container]}})).unwrap()))
+        };
+        let (mut node, huge) = (NodeInfo::default(), pod(i64::MAX));
+        node.add_pod(pod(1000));
+        node.add_pod(Arc::clone(&huge));
+        node.remove_pod(&huge);
+        assert_eq!((node.requested.get("memory"), node.non_zero_requested[1]), (1000, 1000));
     }
 }

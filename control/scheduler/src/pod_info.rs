@@ -1,6 +1,6 @@
 //! A pod with its precomputed resource requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -35,13 +35,17 @@ impl HostPort {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Disk {
     name: String,
+    /// The monitors of a Ceph image, of which two disks must share one. Empty for other disks.
+    monitors: BTreeSet<String>,
     is_read_only: bool,
 }
 
 impl Disk {
     /// Whether pods with these disks cannot run on the same node.
     pub(crate) fn conflicts(&self, other: &Self) -> bool {
-        self.name == other.name && !(self.is_read_only && other.is_read_only)
+        self.name == other.name
+            && !(self.is_read_only && other.is_read_only)
+            && (self.monitors.is_empty() || !self.monitors.is_disjoint(&other.monitors))
     }
 }
 
@@ -159,15 +163,19 @@ pub(crate) fn is_marked_as_victim(pod: &Pod) -> bool {
 }
 
 fn disks(volume: &Volume) -> Vec<Disk> {
-    let disk = |name: String, read_only: Option<bool>| Disk { name, is_read_only: read_only == Some(true) };
+    let disk = |name: String, read_only: Option<bool>| Disk {
+        name,
+        monitors: BTreeSet::new(),
+        is_read_only: read_only == Some(true),
+    };
     let mut disks = Vec::new();
     disks.extend(volume.gce_persistent_disk.iter().map(|gce| disk(format!("gce/{}", gce.pd_name), gce.read_only)));
     disks.extend(volume.aws_elastic_block_store.iter().map(|ebs| disk(format!("ebs/{}", ebs.volume_id), None)));
     disks.extend(volume.iscsi.iter().map(|iscsi| disk(format!("iscsi/{}", iscsi.iqn), iscsi.read_only)));
     if let Some(rbd) = &volume.rbd {
         let pool = rbd.pool.as_deref().unwrap_or_default();
-        let at = |monitor| disk(format!("rbd/{monitor}/{pool}/{}", rbd.image), rbd.read_only);
-        disks.extend(rbd.monitors.iter().map(at));
+        let monitors = rbd.monitors.iter().cloned().collect();
+        disks.push(Disk { monitors, ..disk(format!("rbd/{pool}/{}", rbd.image), rbd.read_only) });
     }
     disks
 }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_clock::InstantExt as _;
 use tokio::time::Instant;
 
 use crate::framework::{ClusterEvent, EventKind, Plugin};
@@ -197,7 +198,7 @@ impl SchedulingQueue {
         if plugins.len() < refused_by.len() || plugins.is_empty() {
             plugins.push(Arc::new(AnyChange));
         }
-        let unschedulable = SubQueue::Unschedulable { until: now + UNSCHEDULABLE_MAX, plugins };
+        let unschedulable = SubQueue::Unschedulable { until: now.plus(UNSCHEDULABLE_MAX), plugins };
         let SubQueue::InFlight { since, has_changed } = std::mem::replace(&mut queued.sub_queue, unschedulable) else {
             return self.put(queued);
         };
@@ -259,7 +260,7 @@ impl SchedulingQueue {
         let (first, most) = self.backoff;
         let backoff = first.saturating_mul(2u32.saturating_pow(queued.attempts.saturating_sub(1))).min(most);
         self.counter += 1;
-        (queued.arrival, queued.backoff_end) = (self.counter, Some(now + backoff));
+        (queued.arrival, queued.backoff_end) = (self.counter, Some(now.plus(backoff)));
         (queued.has_error, queued.is_held) = (false, true);
         Some(queued)
     }

@@ -150,10 +150,13 @@ fn sum(spec: &PodSpec, of_container: impl Fn(&Container) -> Resources) -> Resour
         let mut step = of_container(container);
         if container.restart_policy.as_deref() == Some("Always") {
             sidecars.add(&step);
-            step = sidecars.clone();
-        } else {
-            step.add(&sidecars);
+            continue;
         }
+        // Of other resources it needs what the sidecars do, which the running pod needs too.
+        for (own, amount) in step.standard.iter_mut().zip(sidecars.standard) {
+            *own = own.saturating_add(amount);
+        }
+        step.others.iter_mut().for_each(|(name, own)| *own = own.saturating_add(sidecars.get(name)));
         init_most.raise_to(&step);
     }
     running.add(&sidecars);

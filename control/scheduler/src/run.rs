@@ -17,6 +17,7 @@ use anyhow::Context;
 use k8s_openapi::api::core::v1::{EventSource, Pod};
 use kube::Client;
 use skep_informer::{Informer, Informers, Recorder};
+use skep_supervisor::{Panic, catch_future};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -26,6 +27,7 @@ use crate::config::Config;
 use crate::extender::Extenders;
 use crate::framework::{Attempt, Cycle, CycleState};
 use crate::handle::Handle;
+use crate::limits;
 use crate::plan::{FitError, Hints, ScheduleResult, plan, plan_extended, plan_feasible};
 use crate::plugins::default_plugins;
 use crate::pod_info::PodInfo;
@@ -122,7 +124,8 @@ enum Failure {
         node: String,
         reason: String,
     },
-    Extender(String),
+    /// The pod exceeds a limit, an extender failed, or a plugin panicked.
+    Error(String),
 }
 
 /// Schedules pods until `stop` is cancelled. It waits until the API is reachable. Other components
@@ -183,8 +186,8 @@ async fn schedule_all(shared: &Arc<Shared>) {
             continue;
         };
         let span = info_span!("schedule", pod = %format_args!("{}/{}", pod.namespace(), pod.name()));
-        let turn =
-            Turn { shared: Arc::clone(shared), state: profile.observe(&pod), profile, pod, began, slot: Some(slot) };
+        let state = CycleState::default();
+        let turn = Turn { shared: Arc::clone(shared), state, profile, pod, began, slot: Some(slot) };
         hints = hints.next(turn.schedule(hints).instrument(span).await);
     }
 }
@@ -193,7 +196,8 @@ impl Turn {
     /// The scheduling cycle. Returns how many nodes it has evaluated.
     async fn schedule(mut self, hints: Hints) -> usize {
         let shared = Arc::clone(&self.shared);
-        match self.place(hints).await {
+        let placed = catch_future(self.place(hints)).await;
+        match placed.unwrap_or_else(|panic| Err(Failure::Error(self.recover(&panic)))) {
             Ok(Some(placement)) => {
                 let evaluated = placement.evaluated;
                 shared.spawn(self.bind(placement));
@@ -205,19 +209,30 @@ impl Turn {
                 self.unreserve(&node).await;
                 shared.spawn(self.fail(reason));
             }
-            Err(Failure::Extender(reason)) => shared.spawn(self.fail(reason)),
+            Err(Failure::Error(reason)) => shared.spawn(self.fail(reason)),
         }
         0
+    }
+
+    /// Drops what a cycle that panicked may have left half done. Returns the message for the pod.
+    fn recover(&self, panic: &Panic) -> String {
+        self.shared.with(|state| {
+            state.snapshot.clear_views();
+            state.forget(self.pod.uid());
+        });
+        format!("the scheduler {panic}")
     }
 
     /// Chooses a node, reserves it, and assumes the pod there. `None` if the pod was bound or
     /// deleted meanwhile.
     async fn place(&mut self, hints: Hints) -> Result<Option<ScheduleResult>, Failure> {
         let shared = Arc::clone(&self.shared);
+        limits::check(&self.pod).map_err(Failure::Error)?;
+        self.state = self.profile.observe(&self.pod);
         let mut extended = None;
         if shared.extenders.judge_nodes_of(&self.pod) {
             let nodes = shared.with(|state| plan_feasible(&self.profile, self.cycle(&state.snapshot), hints));
-            extended = Some(shared.extenders.judge(&self.pod, nodes).await.map_err(Failure::Extender)?);
+            extended = Some(shared.extenders.judge(&self.pod, nodes).await.map_err(Failure::Error)?);
         }
         shared.with(|state| {
             if !state.queue.contains(self.pod.uid()) {

@@ -67,6 +67,11 @@ impl Snapshot {
         after.iter().chain(before).map(|id| &self.slots[*id])
     }
 
+    /// Drops the memoized views, which are then computed anew.
+    pub(crate) fn clear_views(&mut self) {
+        self.views = Views::default();
+    }
+
     /// The node with this name.
     pub fn node(&self, name: &str) -> Option<&NodeInfo> {
         self.node_at(*self.ids.get(name)?)

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::PostParams;
 use kube::{Api, Client};
+use skep_clock::InstantExt as _;
 use skep_informer::Informer;
 use skep_registry::{
     PodClaim, available_volumes, check_owner, claim_class, is_fully_bound, pod_claims, request, reserved_volume,
@@ -249,7 +250,7 @@ impl VolumeBinder {
             self.write(client, binding).await?;
         }
         let mut changes = self.claim_changes.subscribe();
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now().plus(within);
         loop {
             let bound = bindings.iter().map(|binding| self.is_bound(binding.claim(), node));
             if bound.collect::<Result<Vec<bool>, String>>()?.into_iter().all(|bound| bound) {

@@ -219,6 +219,37 @@ async fn a_pod_keeps_its_room_while_it_waits_for_a_permit_and_loses_it_after_a_f
     cluster.stop().await;
 }
 
+/// Panics over the pod that is named after an extension point.
+struct Buggy;
+
+impl Plugin for Buggy {
+    fn reserve(&self, pod: &PodInfo, _: &mut CycleState, _: &NodeInfo) -> Result<(), String> {
+        assert!(pod.pod.name_any() != "reserve", "planted");
+        Ok(())
+    }
+
+    fn pre_bind<'a>(&'a self, attempt: Attempt<'a>, _: &'a str) -> BoxFuture<'a, Result<(), String>> {
+        assert!(attempt.pod.pod.name_any() != "pre-bind", "planted");
+        Box::pin(async { Ok(()) })
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_panic_costs_one_pod_and_none_of_the_node() {
+    let mut options = Options::default();
+    let points = &[Point::Reserve, Point::PreBind];
+    options.plugins.push(Registration { name: "Buggy", points, weight: 1, make: |args, _| args.none(Buggy) });
+    let cluster = Cluster::start_with(options).await;
+    let client = cluster.client();
+    for name in ["reserve", "pre-bind"] {
+        create(&client, name, json!({"containers": asking("5")})).await;
+        waits(&client, name, "the scheduler panicked: planted").await;
+    }
+    create(&client, "other", json!({"containers": asking("5")})).await;
+    eventually("the other pod is bound", async || place(&client, "other").await.is_some()).await;
+    cluster.stop().await;
+}
+
 /// Checks that no node is overfull and that no pod has moved. Returns how many pods of each
 /// priority are bound.
 async fn count_bound(client: &Client, nodes: &mut BTreeMap<String, String>) -> (usize, usize) {

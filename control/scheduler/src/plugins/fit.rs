@@ -139,8 +139,9 @@ impl Plugin for Fit {
             ClusterEvent::PodRemoved(removed, node) => {
                 let has_room =
                     needs.iter().filter(|need| need.is_counted_by(node)).all(|Need { resource, amount, .. }| {
-                        let kept: i64 = node.nominated_before(own).map(|other| other.requests.amount(*resource)).sum();
-                        amount + kept <= node.allocatable.amount(*resource) - node.requested.amount(*resource)
+                        let kept = node.nominated_before(own).map(|other| other.requests.amount(*resource));
+                        kept.fold(*amount, i64::saturating_add)
+                            <= node.allocatable.amount(*resource) - node.requested.amount(*resource)
                     });
                 // A pod with a lower priority could have been a victim before.
                 let has_victims = || node.pods().iter().any(|other| other.priority < own.priority);

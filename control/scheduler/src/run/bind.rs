@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use skep_informer::{EventType, reference};
+use skep_supervisor::catch_future;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -22,10 +23,11 @@ impl Turn {
     /// Runs the Permit, PreBind, Bind and PostBind plugins. If one fails, everything is unreserved.
     pub(super) async fn bind(mut self, placement: ScheduleResult) {
         let (node, mut slot) = (placement.node.as_str(), self.slot.take());
-        let bound = match self.prepare(node, &mut slot).await {
-            Ok(()) => self.run_binders(node).await,
-            failed => failed,
-        };
+        let bound = catch_future(async {
+            self.prepare(node, &mut slot).await?;
+            self.run_binders(node).await
+        });
+        let bound = bound.await.unwrap_or_else(|panic| Err(self.recover(&panic)));
         if let Err(reason) = bound {
             self.unreserve(node).await;
             self.shared.change(|state| state.forget(self.pod.uid()));

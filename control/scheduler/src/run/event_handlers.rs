@@ -55,9 +55,12 @@ fn add_handler<K: Watchable>(
     Box::new(move || {
         for (namespace, name) in informer.names() {
             // It is read under the lock, so that it cannot follow the news of a later version.
-            shared.with(|state| {
+            let replay = |state: &mut State| {
                 informer.get(&namespace, &name).map(|object| handler(&shared, state, None, Some(&object)))
-            });
+            };
+            if let Err(error) = skep_supervisor::catch(|| shared.with(replay)) {
+                tracing::error!(namespace, name, %error, "event handler failed; the scheduler ignores this object");
+            }
         }
     })
 }

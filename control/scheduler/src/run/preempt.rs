@@ -26,23 +26,10 @@ impl Turn {
     /// Tries to make room for a pod that fits nowhere, and puts it back into the queue. The writes
     /// happen while the next pods have their turns.
     pub(super) async fn post_filter(self, mut error: FitError, hints: Hints) {
-        let (mut remarks, mut is_helped) = (Vec::new(), error.nodes == 0);
-        for enabled in self.profile.at(Point::PostFilter) {
-            if is_helped {
-                break;
-            }
-            match enabled.plugin.post_filter(self.attempt()).await {
-                PostFilterResult::Unchanged(remark) => remarks.extend(remark),
-                PostFilterResult::Changed(remark) => (remarks, is_helped) = (vec![remark], true),
-            }
-        }
-        let mut chosen = None;
-        if !is_helped && self.profile.preemption.is_some() {
-            match self.choose_victims(&mut error, hints).await {
-                Ok(candidate) => (remarks, chosen) = (Vec::new(), Some(candidate)),
-                Err(remark) => remarks.push(remark),
-            }
-        }
+        let (remarks, chosen) = match skep_supervisor::catch_future(self.find_remedy(&mut error, hints)).await {
+            Ok(remedy) => remedy,
+            Err(panic) => (vec![self.recover(&panic)], None),
+        };
         self.shared.with(|state| {
             chosen.iter().for_each(|candidate| self.nominate(state, &candidate.node));
             state.queue.add_unschedulable(self.pod.uid(), &error.plugins, Instant::now());
@@ -58,6 +45,28 @@ impl Turn {
             }
             self.shared.change(|state| state.queue.release(self.pod.uid()));
         });
+    }
+
+    /// Runs the PostFilter plugins. Returns their remarks, and the victims if preemption helps.
+    async fn find_remedy(&self, error: &mut FitError, hints: Hints) -> (Vec<String>, Option<Candidate>) {
+        let (mut remarks, mut is_helped) = (Vec::new(), error.nodes == 0);
+        for enabled in self.profile.at(Point::PostFilter) {
+            if is_helped {
+                break;
+            }
+            match enabled.plugin.post_filter(self.attempt()).await {
+                PostFilterResult::Unchanged(remark) => remarks.extend(remark),
+                PostFilterResult::Changed(remark) => (remarks, is_helped) = (vec![remark], true),
+            }
+        }
+        let mut chosen = None;
+        if !is_helped && self.profile.preemption.is_some() {
+            match self.choose_victims(error, hints).await {
+                Ok(candidate) => (remarks, chosen) = (Vec::new(), Some(candidate)),
+                Err(remark) => remarks.push(remark),
+            }
+        }
+        (remarks, chosen)
     }
 
     /// The error is a remark for the pod's condition.
