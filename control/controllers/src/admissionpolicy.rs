@@ -7,6 +7,7 @@ use k8s_openapi::api::admissionregistration::v1::{
     ExpressionWarning, NamedRuleWithOperations, TypeChecking, ValidatingAdmissionPolicy,
     ValidatingAdmissionPolicyStatus,
 };
+use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::ListParams;
 use kube::{Api, Client};
@@ -146,6 +147,10 @@ impl Reconciler for Controller {
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.policies.keys()
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.policies.regarding(key)
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {

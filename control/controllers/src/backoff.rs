@@ -29,15 +29,15 @@ impl<K: Eq + Hash> Backoff<K> {
     /// The time until the next attempt; zero if it is due.
     pub(crate) fn left(&self, key: &K, now: Timestamp) -> SignedDuration {
         let attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
-        let left = attempts.get(key).map(|last| last.delay - now.duration_since(last.at));
+        let left = attempts.get(key).map(|last| last.delay.saturating_sub(now.duration_since(last.at)));
         left.unwrap_or_default().max(SignedDuration::ZERO)
     }
 
     /// Remembers an attempt.
     pub(crate) fn record(&self, key: K, now: Timestamp) {
         let mut attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
-        attempts.retain(|_, last| now.duration_since(last.at) <= self.max + self.max);
-        let delay = attempts.get(&key).map_or(self.min, |last| (last.delay + last.delay).min(self.max));
+        attempts.retain(|_, last| now.duration_since(last.at) <= self.max.saturating_mul(2));
+        let delay = attempts.get(&key).map_or(self.min, |last| last.delay.saturating_mul(2).min(self.max));
         attempts.insert(key, Attempt { at: now, delay });
     }
 }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use skep_reconcile::Reconciler;
 
@@ -69,6 +70,10 @@ impl Reconciler for Controller {
     fn keys(&self) -> Vec<ObjectKey> {
         let roles = self.roles.all();
         roles.iter().filter(|role| role.aggregation_rule.is_some()).map(|role| ObjectKey::of(&**role)).collect()
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.roles.regarding(key)
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {

@@ -38,7 +38,9 @@ impl Context {
     /// Like [`Context::run`], with other settings.
     pub(crate) async fn run_with<R: Reconciler>(&self, reconciler: R, queue: WorkQueue<R::Key>, options: Options) {
         if self.informers.synced().await {
-            skep_reconcile::run(Arc::new(reconciler), queue, options, self.stop.clone()).await;
+            let recorder = self.recorder("kube-controller-manager");
+            let on_failing = move |object, message| warning(&recorder, object, "ReconcileFailed", message);
+            skep_reconcile::run(Arc::new(reconciler), queue, options, on_failing, self.stop.clone()).await;
         }
     }
 }

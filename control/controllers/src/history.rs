@@ -77,7 +77,7 @@ pub(crate) fn plan<W: Versioned>(
     old.sort_by(|a, b| age_order(a).cmp(&age_order(b)));
     let is_same = |revision: &Arc<ControllerRevision>| template(revision).as_ref() == Some(workload.template());
     let known = old.iter().rposition(is_same).map(|index| old.remove(index));
-    let next = old.last().map_or(0, |newest| number(newest)) + 1;
+    let next = old.last().map_or(0, |newest| number(newest)).saturating_add(1);
     let (update, change) = match known {
         Some(known) if number(&known) >= next => (ControllerRevision::clone(&known), Change::None),
         Some(known) => {

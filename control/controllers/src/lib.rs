@@ -12,6 +12,7 @@
 //! event recorder.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
 mod admissionpolicy;
 mod attachdetach;
@@ -67,7 +68,6 @@ mod statefulset;
 mod ttlafterfinished;
 mod watches;
 
-use anyhow::Context as _;
 pub use skep_cloud::Plugin as CloudPlugin;
 use skep_informer::Informers;
 pub use skep_reconcile::CancellationToken;
@@ -81,26 +81,30 @@ pub use crate::localvolume::LOCAL_VOLUME_DRIVER;
 pub use crate::options::{NodeHealth, Options, PodRange, PodRangeError, Sign, SignToken, Signer, TokenSigner};
 
 /// Runs the controllers until `stop` is cancelled. They use the client of the informers. They wait
-/// until the API is reachable.
-///
-/// # Errors
-/// A controller panicked.
-pub async fn run(informers: Informers, options: Options, stop: CancellationToken) -> anyhow::Result<()> {
-    // If one controller fails, all stop.
+/// until the API is reachable. A controller that ends early is restarted.
+pub async fn run(informers: Informers, options: Options, stop: CancellationToken) {
     let stop = stop.child_token();
     let _stop_all = stop.clone().drop_guard();
-    let stopped = stop.clone();
-    let context =
-        Context { client: informers.client().clone(), informers, reconcile: skep_reconcile::Options::default(), stop };
+    let (client, reconcile) = (informers.client().clone(), skep_reconcile::Options::default());
+    let context = Context { client, informers, reconcile, stop: stop.clone() };
     let mut running = JoinSet::new();
-    let enabled = Controller::ALL.into_iter().filter(|controller| !options.disabled.contains(controller));
-    for task in enabled.filter_map(|controller| controller.task(context.clone(), &options)) {
-        running.spawn(task);
+    for controller in Controller::ALL.into_iter().filter(|controller| !options.disabled.contains(controller)) {
+        running.spawn(supervise(controller, context.clone(), options.clone()));
     }
-    while let Some(ended) = running.join_next().await {
-        ended.context("a controller ended")?;
-    }
+    running.join_all().await;
     // All may be disabled.
-    stopped.cancelled().await;
-    Ok(())
+    stop.cancelled().await;
+}
+
+async fn supervise(controller: Controller, context: Context, options: Options) {
+    let start = || async {
+        // What a failed run has started ends with it.
+        let stop = context.stop.child_token();
+        let _stop = stop.clone().drop_guard();
+        match controller.task(Context { stop, ..context.clone() }, &options) {
+            Some(task) => task.await,
+            None => context.stop.cancelled().await,
+        }
+    };
+    skep_supervisor::supervise(controller.name(), &context.stop, start).await;
 }

@@ -11,7 +11,7 @@ mod pool;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, ObjectReference, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt as _;
 use serde_json::json;
@@ -204,6 +204,10 @@ impl<P: Provider> Reconciler for Controller<P> {
     fn keys(&self) -> Vec<ObjectKey> {
         let all = self.services.all().into_iter().filter(|service| is_concerned(service));
         all.map(|service| ObjectKey::of(service.as_ref())).collect()
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.services.regarding(key)
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {

@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::core::{ClusterResourceScope, NamespaceResourceScope};
 use kube::{Api, Client, Resource};
 use serde::Serialize;
 use serde_json::Value;
-use skep_informer::{Informer, Informers, Watchable};
+use skep_informer::{Informer, Informers, Watchable, reference};
 use skep_reconcile::WorkQueue;
 
 use crate::error::Error;
@@ -30,6 +31,12 @@ impl ObjectKey {
 
     pub(crate) fn of<K: Resource>(object: &K) -> Self {
         Self::new(namespace(object), name(object))
+    }
+}
+
+impl skep_reconcile::Key for ObjectKey {
+    fn namespace(&self) -> &str {
+        &self.namespace
     }
 }
 
@@ -108,6 +115,11 @@ impl<K: Writable> Objects<K> {
 
     pub(crate) fn get(&self, key: &ObjectKey) -> Option<Arc<K>> {
         self.informer.get(&key.namespace, &key.name)
+    }
+
+    /// The reference to an object, for Events.
+    pub(crate) fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.get(key).map(|object| reference(object.as_ref()))
     }
 
     pub(crate) fn list(&self, namespace: &str) -> Vec<Arc<K>> {

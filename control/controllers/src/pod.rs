@@ -68,7 +68,7 @@ pub(crate) fn available_in(pod: &Pod, min_ready_seconds: i32, now: Timestamp) ->
         return Some(SignedDuration::ZERO);
     }
     let since = ready_since(pod)?;
-    let left = SignedDuration::from_secs(i64::from(min_ready_seconds)) - now.duration_since(since);
+    let left = SignedDuration::from_secs(i64::from(min_ready_seconds)).saturating_sub(now.duration_since(since));
     Some(left.max(SignedDuration::ZERO))
 }
 

@@ -5,25 +5,72 @@ use std::sync::Arc;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::DeleteParams;
-use skep_informer::{Informers, Recorder, reference};
+use serde::Serialize;
+use skep_informer::{Index, Informers, Recorder, reference};
 
 use crate::context::{normal, warning};
 use crate::error::Error;
-use crate::objects::{Objects, Writable, name};
+use crate::objects::{Objects, Writable, name, uid};
+use crate::owner::controller_of;
+use crate::pod::phase;
+
+/// Pending pods of one workload. At the limit its controller records `FailedCreate`, and creates
+/// more as these start.
+#[doc(alias = "limit")]
+const PENDING_PODS_MAX: usize = 5_000;
+
+/// The same limit by size: the number of pending pods times the size of the pod template.
+#[doc(alias = "limit")]
+const PENDING_BYTES_MAX: usize = 32 << 20;
+
+/// The size of the pods and claims that one reconcile plans. A larger template gives one pod.
+const BURST_BYTES_MAX: usize = 4 << 20;
+
+/// How many pods one reconcile may create from `template`: `count_max`, or fewer if it is large.
+pub(crate) fn burst(template: &impl Serialize, count_max: usize) -> usize {
+    (BURST_BYTES_MAX / json_len(template)).clamp(1, count_max)
+}
+
+/// How many pods like this one a workload may have pending.
+fn pending_max(pod: &Pod) -> usize {
+    (PENDING_BYTES_MAX / json_len(pod)).min(PENDING_PODS_MAX)
+}
+
+fn json_len(object: &impl Serialize) -> usize {
+    serde_json::to_vec(object).map_or(usize::MAX, |json| json.len())
+}
 
 /// Creates and deletes pods, and records events about their owner. As upstream's `PodControl`.
 pub(crate) struct PodControl {
     pods: Objects<Pod>,
+    /// Pending pods by the UID of their controller.
+    pending: Index<Pod>,
     pub(crate) recorder: Recorder,
 }
 
 impl PodControl {
     pub(crate) fn new(informers: &Informers, recorder: Recorder) -> Self {
-        Self { pods: Objects::namespaced(informers), recorder }
+        let pods: Objects<Pod> = Objects::namespaced(informers);
+        let pending = pods.informer().index("pending", |pod| {
+            let owner = controller_of(&pod.metadata).filter(|_| phase(pod) == "Pending");
+            owner.map(|owner| owner.uid.clone()).into_iter().collect()
+        });
+        Self { pods, pending, recorder }
     }
 
-    /// Creates pods, as [`Objects::create_all`]. [`crate::pod::from_template`] makes them.
+    /// Creates pods, as [`Objects::create_all`], as far as [`PENDING_PODS_MAX`] allows.
+    /// [`crate::pod::from_template`] makes them.
     pub(crate) async fn create<O: Writable>(&self, owner: &O, pods: &[&Pod]) -> Result<(), Error> {
+        let Some(limit) = pods.first().map(|pod| pending_max(pod)) else { return Ok(()) };
+        let room = limit.saturating_sub(self.pending.len(uid(owner)));
+        if room == 0 {
+            let message = format!(
+                "Not creating more pods until some have started: a workload may have {limit} pending pods of this size"
+            );
+            warning(&self.recorder, reference(owner), "FailedCreate", message);
+            return Ok(());
+        }
+        let pods = &pods[..pods.len().min(room)];
         let created = |pod: &Pod| {
             normal(&self.recorder, reference(owner), "SuccessfulCreate", format!("Created pod: {}", name(pod)));
         };
@@ -54,5 +101,19 @@ impl PodControl {
             }
         }
         outcome
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_templates_give_fewer_pods() {
+        let template = |bytes: usize| "x".repeat(bytes - 2);
+        assert_eq!(burst(&template(1000), 500), 500);
+        assert_eq!(burst(&template(BURST_BYTES_MAX / 2), 500), 2);
+        assert_eq!(burst(&template(BURST_BYTES_MAX + 1), 500), 1);
+        assert_eq!(pending_max(&Pod::default()), PENDING_PODS_MAX);
     }
 }

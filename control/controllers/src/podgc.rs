@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
 use kube::api::DeleteParams;
 use kube::{Api, Client};
 use serde_json::json;
@@ -23,8 +23,13 @@ use crate::{node, pod};
 const PERIOD: Duration = Duration::from_secs(20);
 /// A node must be missing for this long before its pods are deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
-/// How many ended pods are kept.
-const ENDED_MAX: usize = 12_500;
+/// Terminated pods in the cluster, as upstream's `--terminated-pod-gc-threshold`. The oldest are
+/// deleted.
+#[doc(alias = "limit")]
+const TERMINATED_PODS_MAX: usize = 12_500;
+/// The total size of the terminated pods in the cluster. The largest are deleted.
+#[doc(alias = "limit")]
+const TERMINATED_BYTES_MAX: usize = 256 << 20;
 /// The only key: all pods are handled in one reconcile.
 const KEY: &str = "pods";
 
@@ -106,7 +111,7 @@ type Surplus = Vec<Arc<Pod>>;
 fn plan(observed: &Observed) -> Surplus {
     let mut ended = observed.ended.clone();
     ended.sort_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0));
-    ended.truncate(ended.len().saturating_sub(ENDED_MAX));
+    ended.truncate(ended.len().saturating_sub(TERMINATED_PODS_MAX));
     ended.extend_from_slice(&observed.stranded);
     ended
 }
@@ -126,6 +131,10 @@ impl Reconciler for Controller {
         vec![KEY]
     }
 
+    fn regarding(&self, _: &&'static str) -> Option<ObjectReference> {
+        None
+    }
+
     async fn observe(&self, _: &&'static str) -> Result<Option<Observed>, Error> {
         let mut missing: HashSet<String> = self.of_node.keys().into_iter().collect();
         missing.retain(|node| self.nodes.get(&ObjectKey::new("", node)).is_none());
@@ -142,7 +151,8 @@ impl Reconciler for Controller {
                 orphaned.extend(self.of_node.get(&node));
             }
         }
-        let ended = if self.leftovers.len(ENDED) > ENDED_MAX { self.leftovers.get(ENDED) } else { Vec::new() };
+        let ended =
+            if self.leftovers.len(ENDED) > TERMINATED_PODS_MAX { self.leftovers.get(ENDED) } else { Vec::new() };
         let mut stranded = self.leftovers.get(UNBOUND);
         let of_shut_down = self.shut_down.keys().into_iter().flat_map(|node| self.of_node.get(&node));
         stranded.extend(of_shut_down.filter(|pod| pod.metadata.deletion_timestamp.is_some()));
@@ -157,6 +167,10 @@ impl Reconciler for Controller {
 
     async fn apply(&self, _: &&'static str, observed: &Observed, surplus: &Surplus) -> Result<(), Error> {
         let at_once = || DeleteParams::default().grace_period(0);
+        // Not a part of the plan, since they may not fit into memory together.
+        for pod in self.leftovers.largest_beyond(ENDED, TERMINATED_BYTES_MAX) {
+            self.pods.delete(&pod, at_once()).await?;
+        }
         for pod in &observed.orphaned {
             info!(pod = %ObjectKey::of(pod.as_ref()), "deleting a pod whose node is gone");
             if !pod::is_terminal(pod) {
@@ -234,7 +248,7 @@ mod tests {
 
     #[test]
     fn the_oldest_that_ended_go() {
-        let mut ended = vec![pod("new", Some("here"), false, "Failed"); ENDED_MAX];
+        let mut ended = vec![pod("new", Some("here"), false, "Failed"); TERMINATED_PODS_MAX];
         let mut old = Pod::clone(&pod("old", Some("here"), false, "Failed"));
         old.metadata.creation_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
         ended.push(Arc::new(old));

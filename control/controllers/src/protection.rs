@@ -4,7 +4,7 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
 use serde_json::{Value, json};
 use skep_reconcile::Reconciler;
 use skep_registry::pod_claims;
@@ -117,6 +117,10 @@ impl<K: Protected> Reconciler for Controller<K> {
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.objects.keys()
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.objects.regarding(key)
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed<K>>, Error> {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
+use k8s_openapi::api::core::v1::{Namespace, ObjectReference, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use skep_reconcile::Reconciler;
 
@@ -60,6 +60,10 @@ impl Reconciler for Controller {
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.namespaces.keys()
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.namespaces.regarding(key)
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {

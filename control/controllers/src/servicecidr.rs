@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use serde_json::{Value, json};
@@ -106,7 +107,7 @@ fn plan(observed: &Observed) -> Plan {
             Some(_) if !held => continue,
             Some(_) if is_needed(range, observed) => Change::Ready(false),
             Some(Time(since)) => {
-                let left = GRACE - observed.now.duration_since(*since);
+                let left = GRACE.saturating_sub(observed.now.duration_since(*since));
                 if left.is_positive() {
                     plan.wait = Some(plan.wait.map_or(left, |other| other.min(left)));
                     continue;
@@ -164,6 +165,10 @@ impl Reconciler for Controller {
 
     fn keys(&self) -> Vec<&'static str> {
         vec![KEY]
+    }
+
+    fn regarding(&self, _: &&'static str) -> Option<ObjectReference> {
+        None
     }
 
     async fn observe(&self, _: &&'static str) -> Result<Option<Observed>, Error> {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::DeleteParams;
 use skep_reconcile::{Reconciler, Requeue};
 
@@ -28,7 +29,7 @@ struct Controller {
 fn time_left(job: &Job, now: Timestamp) -> Option<SignedDuration> {
     let seconds = job.spec.as_ref()?.ttl_seconds_after_finished?;
     let ended = finished(job).filter(|_| job.metadata.deletion_timestamp.is_none())?.last_transition_time.as_ref()?;
-    let left = SignedDuration::from_secs(i64::from(seconds)) - now.duration_since(ended.0);
+    let left = SignedDuration::from_secs(i64::from(seconds)).saturating_sub(now.duration_since(ended.0));
     Some(left.max(SignedDuration::ZERO))
 }
 
@@ -46,6 +47,10 @@ impl Reconciler for Controller {
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.jobs.keys()
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.jobs.regarding(key)
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Self::Observed>, Error> {

@@ -9,6 +9,7 @@ use kube::core::ApiResource;
 use kube::{Client, Resource};
 use skep_informer::{ListWatch, Representation, WatchEvent, list_and_watch};
 use skep_reconcile::CancellationToken;
+use skep_supervisor::supervise;
 
 /// Watches the metadata of all objects of a resource.
 pub(crate) fn watch_metadata(client: Client, resource: &ApiResource) -> impl Stream<Item = WatchEvent> + Send + use<> {
@@ -28,9 +29,11 @@ impl<K: Clone + Eq + Hash> Watches<K> {
         Self { running: HashMap::new(), stop }
     }
 
-    /// Starts a watch for each key that has none, and stops the watches of all other keys.
-    pub(crate) fn sync<F>(&mut self, keys: impl IntoIterator<Item = K>, start: impl Fn(&K) -> F)
+    /// Starts a watch for each key that has none, and stops the watches of all other keys. `start`
+    /// returns the function that runs a key's watch, and runs it again if it fails.
+    pub(crate) fn sync<S, F>(&mut self, keys: impl IntoIterator<Item = K>, start: impl Fn(&K) -> S)
     where
+        S: FnMut() -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
         let keys: HashSet<K> = keys.into_iter().collect();
@@ -44,7 +47,9 @@ impl<K: Clone + Eq + Hash> Watches<K> {
         for key in keys {
             if !self.running.contains_key(&key) {
                 let stop = self.stop.child_token();
-                tokio::spawn(stop.clone().run_until_cancelled_owned(start(&key)));
+                let (watch, stopped) = (start(&key), stop.clone());
+                let supervised = async move { supervise("resource-monitor", &stopped, watch).await };
+                tokio::spawn(stop.clone().run_until_cancelled_owned(supervised));
                 self.running.insert(key, stop);
             }
         }

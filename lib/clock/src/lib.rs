@@ -28,6 +28,11 @@ pub fn seconds_f64(seconds: f64) -> Duration {
     Duration::try_from_secs_f64(seconds.max(0.0)).map_or(DURATION_MAX, |duration| duration.min(DURATION_MAX))
 }
 
+/// `duration` times `numerator / denominator`; zero if the denominator is.
+pub fn fraction(duration: Duration, numerator: u32, denominator: u32) -> Duration {
+    duration.saturating_mul(numerator).checked_div(denominator).unwrap_or_default()
+}
+
 /// Saturating arithmetic for the `Instant` of the standard library and of tokio.
 pub trait InstantExt: From<Instant> + Into<Instant> {
     /// The instant `duration` later, at most [`DURATION_MAX`].

@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ObjectReference;
+use skep_clock::InstantExt as _;
 use tokio::time::Instant;
 
 use crate::recorder::{EventType, KNOWN_LEN_MAX, REPEATED_WITHIN};
@@ -62,10 +63,10 @@ impl Correlator {
             messages.insert(message.to_owned());
         }
         let whole_at = self.whole_at.entry(object).or_insert(now);
-        if whole_at.saturating_duration_since(now) > REFILL * (BURST - 1) {
+        if whole_at.saturating_duration_since(now) > REFILL.saturating_mul(BURST - 1) {
             return Fate::Dropped;
         }
-        *whole_at = now.max(*whole_at) + REFILL;
+        *whole_at = now.max(*whole_at).plus(REFILL);
         if is_alone { Fate::Alone } else { Fate::Combined }
     }
 }

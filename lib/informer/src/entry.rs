@@ -11,6 +11,8 @@ use crate::list_watch::Json;
 
 /// How many objects stay decoded. Controllers read the same few objects again and again.
 const RECENT_LEN_MAX: usize = 1_024;
+/// The size as JSON of the objects that stay decoded. Decoded ones are several times larger.
+const RECENT_BYTES_MAX: usize = 8 << 20;
 
 /// An object. It is decoded only while it is among the recently used ones. There is no `Weak`
 /// pointer to the decoded object, because that would keep its memory allocated.
@@ -48,8 +50,16 @@ impl<K: DeserializeOwned> Entry<K> {
     pub(crate) fn confirm(&self, json: Json, recent: &RecentlyDecoded<K>) {
         let mut content = self.content.lock().unwrap_or_else(PoisonError::into_inner);
         if let Content::Object(object) = &*content {
-            recent.insert(self.id, object);
+            recent.insert(self.id, object, json.len());
             *content = Content::Json(json);
+        }
+    }
+
+    /// The size as JSON; 0 until the watch has delivered the object.
+    pub(crate) fn bytes(&self) -> usize {
+        match &*self.content.lock().unwrap_or_else(PoisonError::into_inner) {
+            Content::Object(_) => 0,
+            Content::Json(json) => json.len(),
         }
     }
 
@@ -66,7 +76,7 @@ impl<K: DeserializeOwned> Entry<K> {
         let object =
             json.decode().inspect_err(|error| error!(%error, "cannot decode an object from the watch")).ok()?;
         let object = Arc::new(object);
-        recent.insert(self.id, &object);
+        recent.insert(self.id, &object, json.len());
         Some(object)
     }
 }
@@ -76,13 +86,14 @@ pub(crate) struct RecentlyDecoded<K>(Mutex<Fifo<K>>);
 
 struct Fifo<K> {
     objects: HashMap<u64, Arc<K>>,
-    /// Oldest first.
-    ids: VecDeque<u64>,
+    /// With the size as JSON, oldest first.
+    ids: VecDeque<(u64, usize)>,
+    bytes: usize,
 }
 
 impl<K> Default for RecentlyDecoded<K> {
     fn default() -> Self {
-        Self(Mutex::new(Fifo { objects: HashMap::new(), ids: VecDeque::new() }))
+        Self(Mutex::new(Fifo { objects: HashMap::new(), ids: VecDeque::new(), bytes: 0 }))
     }
 }
 
@@ -91,14 +102,32 @@ impl<K> RecentlyDecoded<K> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).objects.get(&id).cloned()
     }
 
-    fn insert(&self, id: u64, object: &Arc<K>) {
+    fn insert(&self, id: u64, object: &Arc<K>, bytes: usize) {
         let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if recent.ids.len() == RECENT_LEN_MAX
-            && let Some(oldest) = recent.ids.pop_front()
+        recent.bytes += bytes;
+        while (recent.ids.len() == RECENT_LEN_MAX || recent.bytes > RECENT_BYTES_MAX)
+            && let Some((oldest, bytes)) = recent.ids.pop_front()
         {
             recent.objects.remove(&oldest);
+            recent.bytes -= bytes;
         }
-        recent.ids.push_back(id);
+        recent.ids.push_back((id, bytes));
         recent.objects.insert(id, Arc::clone(object));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn decoded_objects_are_bounded_by_their_size() {
+        let recent = RecentlyDecoded::default();
+        let kept = || (0..3).filter(|id| recent.find(*id).is_some()).collect::<Vec<_>>();
+        recent.insert(0, &Arc::new(()), RECENT_BYTES_MAX - 1);
+        recent.insert(1, &Arc::new(()), 1);
+        assert_eq!(kept(), [0, 1]);
+        recent.insert(2, &Arc::new(()), 1);
+        assert_eq!(kept(), [1, 2]);
     }
 }

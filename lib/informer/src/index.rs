@@ -30,6 +30,21 @@ impl<K: Watchable> Index<K> {
         self.informer.read(|cache| cache.entries(self.number).objects.keys().cloned().collect())
     }
 
+    /// The largest objects under a key, as few as it takes to leave at most `bytes_max` of JSON.
+    /// Writes of this process count once the watch has delivered them.
+    pub fn largest_beyond(&self, key: &str, bytes_max: usize) -> impl Iterator<Item = Arc<K>> + Send + use<K> {
+        let sized = |entry: &Arc<Entry<K>>| (entry.bytes(), Arc::clone(entry));
+        let mut entries: Vec<_> = self.informer.read(|cache| cache.entries(self.number).get(key).map(sized).collect());
+        entries.sort_unstable_by_key(|(bytes, _)| *bytes);
+        let mut total = 0;
+        entries.retain(|(bytes, _)| {
+            total += bytes;
+            total > bytes_max
+        });
+        // Decoded one at a time, since all of them at once may not fit into memory.
+        entries.into_iter().rev().filter_map(|(_, entry)| entry.object(&RecentlyDecoded::default()))
+    }
+
     /// The number of objects under a key.
     pub fn len(&self, key: &str) -> usize {
         self.informer.read(|cache| cache.entries(self.number).len(key))
@@ -70,7 +85,10 @@ impl<K: Watchable> Entries<K> {
     }
 
     fn keys(&self, entry: &Entry<K>, recent: &RecentlyDecoded<K>) -> Vec<String> {
-        entry.object(recent).map(|object| (self.index_func)(&object)).unwrap_or_default()
+        entry
+            .object(recent)
+            .and_then(|object| skep_supervisor::catch(|| (self.index_func)(&object)).ok())
+            .unwrap_or_default()
     }
 
     pub(crate) fn get(&self, key: &str) -> impl Iterator<Item = &Arc<Entry<K>>> {

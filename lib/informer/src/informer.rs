@@ -5,9 +5,12 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use futures::{Stream, StreamExt};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
 use serde::de::DeserializeOwned;
+use skep_supervisor::catch;
 use tokio::sync::watch;
+use tracing::error;
 
 use crate::cache::{Cache, Change, EntryChange};
 use crate::index::Index;
@@ -18,7 +21,7 @@ pub trait Watchable: Resource + Clone + DeserializeOwned + Debug + Send + Sync +
 
 impl<K: Resource + Clone + DeserializeOwned + Debug + Send + Sync + 'static> Watchable for K {}
 
-type Handler<K> = Box<dyn Fn(&Change<K>) + Send + Sync>;
+type Handler<K> = Arc<dyn Fn(&Change<K>) + Send + Sync>;
 
 /// The cache of one resource. Clones share it.
 pub struct Informer<K> {
@@ -85,17 +88,7 @@ impl<K: Watchable> Informer<K> {
         Handler<K>: 'static,
     {
         let mut handlers = self.shared.handlers.lock().unwrap_or_else(PoisonError::into_inner);
-        match Arc::get_mut(&mut handlers) {
-            Some(list) => list.push(Box::new(handler)),
-            None => {
-                let earlier = Arc::clone(&handlers);
-                let both: Handler<K> = Box::new(move |change| {
-                    earlier.iter().for_each(|handler| handler(change));
-                    handler(change);
-                });
-                *handlers = Arc::new(vec![both]);
-            }
-        }
+        Arc::make_mut(&mut handlers).push(Arc::new(handler));
     }
 
     /// Waits until the first list is complete.
@@ -139,7 +132,12 @@ impl<K: Watchable> Informer<K> {
         let handlers = Arc::clone(&self.shared.handlers.lock().unwrap_or_else(PoisonError::into_inner));
         for change in changes {
             let change = self.read(|cache| cache.decode_change(&change));
-            handlers.iter().for_each(|handler| handler(&change));
+            for handler in handlers.iter() {
+                if let (Err(error), Some(object)) = (catch(|| handler(&change)), change.latest()) {
+                    let ObjectMeta { namespace, name, .. } = object.meta();
+                    error!(namespace, name, %error, "event handler failed; it misses this change");
+                }
+            }
         }
     }
 
@@ -149,5 +147,35 @@ impl<K: Watchable> Informer<K> {
 
     fn write<T>(&self, f: impl FnOnce(&mut Cache<K>) -> T) -> T {
         f(&mut self.shared.cache.write().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use k8s_openapi::api::core::v1::ConfigMap;
+    use kube::ResourceExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_panic_over_one_object_spares_other_handlers_and_objects() {
+        fn checked_name(object: &ConfigMap) -> String {
+            assert_ne!(object.name_any(), "planted");
+            object.name_any()
+        }
+        let (informer, seen) = (Informer::<ConfigMap>::new(), Arc::new(Mutex::new(Vec::new())));
+        let index = informer.index("name", |object| vec![checked_name(object)]);
+        informer.on_change(|change| drop(checked_name(change.latest().unwrap())));
+        let names = Arc::clone(&seen);
+        informer.on_change(move |change| names.lock().unwrap().push(change.latest().unwrap().name_any()));
+        for name in ["planted", "other"] {
+            let metadata =
+                ObjectMeta { name: Some(name.into()), resource_version: Some("1".into()), ..Default::default() };
+            informer.record(ConfigMap { metadata, ..ConfigMap::default() });
+        }
+        assert_eq!(*seen.lock().unwrap(), ["planted", "other"]);
+        assert_eq!(index.keys(), ["other"]);
+        assert_eq!(informer.names().len(), 2);
     }
 }

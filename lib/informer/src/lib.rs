@@ -15,13 +15,15 @@
 //!   controller that counts objects never creates one twice. This requires resource versions that
 //!   can be compared as numbers;
 //! * an index always matches its cache;
-//! * handlers run after the cache has changed, see every change once, and must not block.
+//! * handlers run after the cache has changed, see every change once, and must not block;
+//! * a handler or an index function that panics misses one object, and affects nothing else.
 //!
 //! Tasks: one per informer, one per recorder. Channels: the recorder's queue is bounded; when it is
 //! full, events are dropped. Each reader of a shared watch has a bounded queue; when one is full,
 //! the watch waits.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
 mod cache;
 mod correlator;

@@ -65,6 +65,11 @@ pub(crate) struct Json {
 }
 
 impl Json {
+    /// The size without the managed fields, which are never decoded.
+    pub(crate) fn len(&self) -> usize {
+        self.object.len() - self.managed.len()
+    }
+
     pub(crate) fn decode<K: DeserializeOwned>(&self) -> serde_json::Result<K> {
         if self.managed.is_empty() {
             return serde_json::from_slice(&self.object);

@@ -24,6 +24,12 @@ pub(crate) const KNOWN_LEN_MAX: usize = 4096;
 /// After this time, a repeated event is written as a new one.
 pub(crate) const REPEATED_WITHIN: Duration = Duration::from_secs(600);
 
+/// The message of an Event that Skep records. A longer one is truncated.
+#[doc(alias = "limit")]
+const MESSAGE_BYTES_MAX: usize = 4 << 10;
+/// Leaves room for a dot and a timestamp in the 253 characters of a name.
+const NAME_PREFIX_BYTES_MAX: usize = 236;
+
 /// `type` of an Event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EventType {
@@ -74,7 +80,11 @@ impl Recorder {
     /// Records an event about an object. It never blocks: when the queue is full, the event is
     /// dropped.
     pub fn event(&self, kind: EventType, regarding: ObjectReference, reason: &'static str, message: impl Into<String>) {
-        let emitted = Emitted { kind, regarding, reason, message: message.into(), at: Timestamp::now() };
+        let mut message = message.into();
+        if message.len() > MESSAGE_BYTES_MAX {
+            message = format!("{} ...", prefix(&message, MESSAGE_BYTES_MAX - " ...".len()));
+        }
+        let emitted = Emitted { kind, regarding, reason, message, at: Timestamp::now() };
         if self.queue.try_send(emitted).is_err() {
             debug!(reason, "event dropped: the queue is full");
         }
@@ -157,8 +167,13 @@ async fn write(
     Ok(())
 }
 
+fn prefix(text: &str, bytes_max: usize) -> &str {
+    text.split_at(text.floor_char_boundary(bytes_max)).0
+}
+
 fn build(source: &EventSource, emitted: &Emitted) -> Event {
     let object = emitted.regarding.name.as_deref().unwrap_or_default();
+    let object = prefix(object, NAME_PREFIX_BYTES_MAX).trim_end_matches(['.', '-']);
     // Events of cluster-scoped objects live in `default`.
     let namespace = emitted.regarding.namespace.clone().unwrap_or_else(|| "default".to_owned());
     let kind = match emitted.kind {
@@ -183,5 +198,24 @@ fn build(source: &EventSource, emitted: &Emitted) -> Event {
         // The API wants the field; upstream's recorder leaves it empty too where there is no host.
         reporting_instance: Some(source.host.clone().unwrap_or_default()),
         ..Event::default()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_names_and_messages_give_valid_events() {
+        let (queue, mut emitted) = mpsc::channel(1);
+        let regarding = ObjectReference { name: Some("a".repeat(253)), ..ObjectReference::default() };
+        for (bytes, is_truncated) in [(MESSAGE_BYTES_MAX, false), (MESSAGE_BYTES_MAX + 1, true)] {
+            Recorder { queue: queue.clone() }.event(EventType::Warning, regarding.clone(), "Test", "m".repeat(bytes));
+            let event = build(&EventSource::default(), &emitted.try_recv().unwrap());
+            let message = event.message.unwrap();
+            assert_eq!((message.len(), message.ends_with("...")), (MESSAGE_BYTES_MAX, is_truncated));
+            assert_eq!(event.metadata.name.unwrap().len(), 253);
+        }
     }
 }

@@ -7,16 +7,18 @@
 //! * a key is never processed twice at the same time; a key that is added meanwhile is processed
 //!   again afterwards;
 //! * the controller gets only the key; the cause is only logged;
-//! * the queue holds each key at most once, and at most [`Options::queue_len_max`] keys; an
-//!   overflow causes a resync of all [`Reconciler::keys`];
+//! * the queue holds each key at most once, and at most [`Options::queue_len_max`] keys of a
+//!   namespace; an overflow causes a resync of all [`Reconciler::keys`];
+//! * namespaces take turns, so the keys of one do not delay those of another;
 //! * a failed key is retried after a delay that doubles from [`Options::backoff_min`] to
-//!   [`Options::backoff_max`].
+//!   [`Options::backoff_max`]. After a panic or a timeout it is set aside: no change ends the delay.
 //!
 //! Tasks: [`run`] dispatches keys and spawns a task for each reconcile, at most
 //! [`Options::workers`] at once. When its token is cancelled, it waits for them or aborts them, and
 //! ends.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
 mod metrics;
 mod options;

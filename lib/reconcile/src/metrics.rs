@@ -7,6 +7,7 @@ use skep_telemetry::{Counter, Family, Gauge, Histogram, Labels, Registry};
 pub(crate) struct Metrics {
     pub(crate) depth: Family<Labels, Gauge>,
     pub(crate) duration: Family<Labels, Histogram>,
+    pub(crate) failing: Family<Labels, Gauge>,
     adds: Family<Labels, Counter>,
     retries: Family<Labels, Counter>,
     results: Family<Labels, Counter>,
@@ -17,6 +18,7 @@ pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
     Metrics {
         depth: registry.gauges("workqueue_depth", "Keys that wait for a worker"),
         duration: registry.durations("workqueue_work_duration", "Time that one reconcile took"),
+        failing: registry.gauges("skep_reconcile_failing_keys", "Keys that keep failing, or are set aside"),
         adds: registry.counters("workqueue_adds", "Keys that were added and reconciled"),
         retries: registry.counters("workqueue_retries", "Reconciles that are tried again"),
         results: registry.counters("skep_reconcile_results", "Reconciles by how they ended"),

@@ -7,7 +7,7 @@ use std::time::Duration;
 pub struct Options {
     /// How many reconciles may run at once.
     pub workers: usize,
-    /// How many keys may be queued. An overflow causes a resync.
+    /// How many keys of one namespace may be queued. An overflow causes a resync.
     pub queue_len_max: usize,
     /// Delay after the first failure of a key. It doubles with each further failure.
     pub backoff_min: Duration,

@@ -4,17 +4,26 @@ use std::fmt::{Debug, Display};
 use std::hash::Hash;
 use std::time::Duration;
 
-/// The identity of what is reconciled. A controller gets no other input.
-pub trait Key: Clone + Debug + Display + Eq + Hash + Send + Sync + 'static {}
+use k8s_openapi::api::core::v1::ObjectReference;
 
-impl<T: Clone + Debug + Display + Eq + Hash + Send + Sync + 'static> Key for T {}
+/// The identity of what is reconciled. A controller gets no other input.
+pub trait Key: Clone + Debug + Display + Eq + Hash + Send + Sync + 'static {
+    /// The namespace whose turn the key uses. Keys without one share a turn.
+    fn namespace(&self) -> &str {
+        ""
+    }
+}
+
+impl Key for String {}
+
+impl Key for &'static str {}
 
 /// When a key is reconciled again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requeue {
     /// When something adds it to the queue.
     No,
-    /// After this time, or when something adds it earlier.
+    /// After this time, or when something adds it earlier. Delays are cut to an hour.
     After(Duration),
     /// After the back-off. The reason is not an error, e.g. a name that is already taken.
     RateLimited(&'static str),
@@ -46,6 +55,10 @@ pub trait Reconciler: Send + Sync + 'static {
     /// All keys, for a resync. Includes keys of deleted objects if this controller has to clean up
     /// after them.
     fn keys(&self) -> Vec<Self::Key>;
+
+    /// The object that gets an Event if the key keeps failing. `None` if it does not exist, or if
+    /// the key stands for many objects.
+    fn regarding(&self, key: &Self::Key) -> Option<ObjectReference>;
 
     /// Reads the current state. `None` ends the reconcile: there is nothing to do.
     fn observe(&self, key: &Self::Key) -> impl Future<Output = Result<Option<Self::Observed>, Self::Error>> + Send;

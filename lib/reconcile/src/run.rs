@@ -2,27 +2,47 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use k8s_openapi::api::core::v1::ObjectReference;
+use skep_clock::InstantExt as _;
+use skep_supervisor::Panic;
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, debug, error, info_span, warn};
+use tracing::{Instrument, debug, info_span, warn};
 
 use crate::metrics::{METRICS, Outcome, count, queue_labels};
 use crate::options::Options;
 use crate::reconciler::{ReconcileError as _, Reconciler, Requeue};
 use crate::work_queue::WorkQueue;
 
+/// Consecutive failed reconciles of an object. From this number on, the object gets
+/// `ReconcileFailed` Events and counts in `skep_reconcile_failing_keys`.
+#[doc(alias = "limit")]
+const FAILURES_MAX: u32 = 10;
+
+/// How long an object is set aside after its reconcile panicked or timed out. The delay starts at a
+/// few milliseconds and doubles with each failure.
+#[doc(alias = "limit")]
+const SET_ASIDE_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// A key that asks for a longer delay is reconciled early, and asks again. Otherwise the timer of a
+/// deleted object could stay in memory for years.
+const DELAY_MAX: Duration = Duration::from_secs(3600);
+
 /// Runs a controller until `stop` is cancelled. It begins with a resync, so the caches must be
-/// synced before.
+/// synced before. `on_failing` gets the object of a key that keeps failing, and the error.
 pub async fn run<R: Reconciler>(
     reconciler: Arc<R>,
     queue: WorkQueue<R::Key>,
     options: Options,
+    on_failing: impl Fn(ObjectReference, String) + Send + 'static,
     stop: CancellationToken,
 ) {
     queue.resync();
-    let mut dispatcher = Dispatcher { reconciler, queue, options, tasks: JoinSet::new(), running: HashMap::new() };
+    let (tasks, running, on_failing) = (JoinSet::new(), HashMap::new(), Box::new(on_failing));
+    let mut dispatcher = Dispatcher { reconciler, queue, options, on_failing, tasks, running };
     dispatcher.run(&stop).await;
     dispatcher.drain().await;
 }
@@ -31,15 +51,25 @@ struct Dispatcher<R: Reconciler> {
     reconciler: Arc<R>,
     queue: WorkQueue<R::Key>,
     options: Options,
-    tasks: JoinSet<Result<Requeue, ()>>,
+    on_failing: Box<dyn Fn(ObjectReference, String) + Send>,
+    tasks: JoinSet<Result<Requeue, Failure>>,
     running: HashMap<Id, R::Key>,
+}
+
+/// Why a reconcile failed, with the message for its object's Event.
+enum Failure {
+    /// A change of the object or of the cluster may fix it, so the next change is handled at once.
+    Error(String),
+    /// It panicked or timed out. Its key is set aside, so that changes cannot make it do so in a
+    /// tight loop.
+    Aborted(String),
 }
 
 impl<R: Reconciler> Dispatcher<R> {
     async fn run(&mut self, stop: &CancellationToken) {
         let resyncs = !self.options.resync.is_zero();
-        let period = if resyncs { self.options.resync } else { std::time::Duration::from_secs(3600) };
-        let mut resync = tokio::time::interval_at(Instant::now() + period, period);
+        let period = if resyncs { self.options.resync } else { DELAY_MAX };
+        let mut resync = tokio::time::interval_at(Instant::now().plus(period), period);
         resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             self.dispatch();
@@ -64,9 +94,10 @@ impl<R: Reconciler> Dispatcher<R> {
             let Some((key, cause)) = self.queue.with(|state| state.next(Instant::now())) else { break };
             self.spawn(key, cause);
         }
-        let depth = self.queue.with(|state| state.depth());
+        let (depth, failing) = self.queue.with(|state| (state.depth(), state.failing()));
         let labels = queue_labels(self.reconciler.kind());
         METRICS.depth.get_or_create(&labels).set(i64::try_from(depth).unwrap_or(i64::MAX));
+        METRICS.failing.get_or_create(&labels).set(i64::try_from(failing).unwrap_or(i64::MAX));
     }
 
     fn spawn(&mut self, key: R::Key, cause: &'static str) {
@@ -86,12 +117,13 @@ impl<R: Reconciler> Dispatcher<R> {
                     Ok(Requeue::RateLimited("transient error"))
                 }
                 Ok(Err(error)) => {
-                    warn!(error = %chain(&error), "reconcile failed");
-                    Err(())
+                    let error = chain(&error);
+                    warn!(%error, "reconcile failed");
+                    Err(Failure::Error(error))
                 }
                 Err(_) => {
                     warn!(deadline_s = deadline.as_secs(), "reconcile timed out");
-                    Err(())
+                    Err(Failure::Aborted(format!("timed out after {}s", deadline.as_secs())))
                 }
             }
         };
@@ -99,40 +131,67 @@ impl<R: Reconciler> Dispatcher<R> {
         self.running.insert(handle.id(), key);
     }
 
-    fn end(&mut self, ended: Result<(Id, Result<Requeue, ()>), JoinError>) {
-        let (id, result) = match ended {
-            Ok((id, result)) => (id, result),
-            Err(join) => {
-                error!(kind = self.reconciler.kind(), error = %join, "reconcile panicked");
-                (join.id(), Err(()))
-            }
-        };
+    fn end(&mut self, ended: Result<(Id, Result<Requeue, Failure>), JoinError>) {
+        let (id, result) = ended.unwrap_or_else(|join| {
+            let id = join.id();
+            let message = join.try_into_panic().map_or_else(|join| join.to_string(), |it| Panic::from(it).to_string());
+            (id, Err(Failure::Aborted(message)))
+        });
         let Some(key) = self.running.remove(&id) else { return };
+        let (kind, now) = (self.reconciler.kind(), Instant::now());
         let outcome = match result {
-            Ok(Requeue::No) => Outcome::Done,
-            Ok(Requeue::After(_)) => Outcome::Requeued,
+            Ok(Requeue::No) => {
+                self.queue.with(|state| state.forget(&key));
+                Outcome::Done
+            }
+            Ok(Requeue::After(delay)) => {
+                self.queue.with(|state| {
+                    state.forget(&key);
+                    state.add_at(key.clone(), now.plus(delay.min(DELAY_MAX)), "requeue");
+                });
+                Outcome::Requeued
+            }
             Ok(Requeue::RateLimited(reason)) => {
-                debug!(kind = self.reconciler.kind(), key = %key, reason, "reconcile will be retried");
+                debug!(kind, key = %key, reason, "reconcile will be retried");
+                self.retry(&key, now);
                 Outcome::Retried
             }
-            Err(()) => Outcome::Failed,
-        };
-        count(self.reconciler.kind(), outcome);
-        let options = &self.options;
-        self.queue.with(|state| {
-            state.done(&key);
-            match result {
-                Ok(Requeue::No) => state.forget(&key),
-                Ok(Requeue::After(delay)) => {
-                    state.forget(&key);
-                    state.add_at(key, Instant::now() + delay, "requeue");
-                }
-                Ok(Requeue::RateLimited(_)) | Err(()) => {
-                    let delay = options.backoff(state.count_failure(&key));
-                    state.add_at(key, Instant::now() + delay, "retry");
-                }
+            Err(failure) => {
+                self.fail(&key, failure, now);
+                Outcome::Failed
             }
-        });
+        };
+        count(kind, outcome);
+        self.queue.with(|state| state.done(&key));
+    }
+
+    /// Queues the key after its back-off. Returns the number of consecutive failures.
+    fn retry(&self, key: &R::Key, now: Instant) -> u32 {
+        self.queue.with(|state| {
+            let failures = state.count_failure(key);
+            state.add_at(key.clone(), now.plus(self.options.backoff(failures)), "retry");
+            failures
+        })
+    }
+
+    fn fail(&self, key: &R::Key, failure: Failure, now: Instant) {
+        let failures = self.retry(key, now);
+        let message = match failure {
+            Failure::Error(_) if failures < FAILURES_MAX => return,
+            Failure::Error(message) => message,
+            Failure::Aborted(message) => {
+                let delay = self.options.backoff(failures).min(SET_ASIDE_MAX);
+                self.queue.with(|state| state.set_aside(key.clone(), now.plus(delay)));
+                message
+            }
+        };
+        self.queue.with(|state| state.mark_failing(key));
+        if let Some(object) = self.reconciler.regarding(key) {
+            (self.on_failing)(
+                object,
+                format!("The {} controller failed and will retry: {message}", self.reconciler.kind()),
+            );
+        }
     }
 
     /// Waits for running reconciles, and aborts them after the grace period.

@@ -2,7 +2,7 @@
 //! and no clock; the time is an argument.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap, VecDeque};
+use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
 
 use tokio::time::Instant;
 
@@ -10,6 +10,9 @@ use crate::reconciler::Key;
 
 /// Why a key was added, e.g. `Pod`.
 pub(crate) type Cause = &'static str;
+
+/// While keys are queued, a resync gets one of this many turns.
+const RESYNC_TURNS: u8 = 16;
 
 enum KeyState {
     Queued(Cause),
@@ -20,13 +23,22 @@ enum KeyState {
 pub(crate) struct State<K> {
     len_max: usize,
     keys: HashMap<K, KeyState>,
-    waiting: VecDeque<K>,
+    /// The queued keys of each namespace that has some.
+    waiting: HashMap<String, VecDeque<K>>,
+    waiting_len: usize,
+    /// The keys of `waiting`, in the order of their turns.
+    turns: VecDeque<String>,
+    turns_since_resync: u8,
     /// When a delayed key is due. `timers` may also hold outdated entries.
     due: HashMap<K, (Instant, u64, Cause)>,
     timers: BinaryHeap<Reverse<(Instant, u64)>>,
     timer_keys: HashMap<u64, K>,
     timer_id: u64,
     failures: HashMap<K, u32>,
+    /// Keys that were reported as failing, until they succeed.
+    failing: HashSet<K>,
+    /// Keys that only their timer queues again.
+    set_aside: HashSet<K>,
     /// Keys of a resync that still have to be processed.
     backlog: Vec<K>,
     resync: bool,
@@ -37,12 +49,17 @@ impl<K: Key> State<K> {
         Self {
             len_max,
             keys: HashMap::new(),
-            waiting: VecDeque::new(),
+            waiting: HashMap::new(),
+            waiting_len: 0,
+            turns: VecDeque::new(),
+            turns_since_resync: 0,
             due: HashMap::new(),
             timers: BinaryHeap::new(),
             timer_keys: HashMap::new(),
             timer_id: 0,
             failures: HashMap::new(),
+            failing: HashSet::new(),
+            set_aside: HashSet::new(),
             backlog: Vec::new(),
             resync: false,
         }
@@ -52,12 +69,31 @@ impl<K: Key> State<K> {
         match self.keys.get_mut(&key) {
             Some(KeyState::Queued(_) | KeyState::ProcessingAndDirty(_)) => {}
             Some(state @ KeyState::Processing) => *state = KeyState::ProcessingAndDirty(cause),
-            None if self.waiting.len() >= self.len_max => self.resync = true,
+            None if self.set_aside.contains(&key) => {}
+            None => self.enqueue(key, cause),
+        }
+    }
+
+    fn enqueue(&mut self, key: K, cause: Cause) {
+        match self.waiting.get_mut(key.namespace()) {
+            Some(keys) if keys.len() >= self.len_max => return self.request_resync(),
+            Some(keys) => keys.push_back(key.clone()),
             None => {
-                self.waiting.push_back(key.clone());
-                self.keys.insert(key, KeyState::Queued(cause));
+                self.turns.push_back(key.namespace().to_owned());
+                self.waiting.insert(key.namespace().to_owned(), [key.clone()].into());
             }
         }
+        self.waiting_len += 1;
+        self.keys.insert(key, KeyState::Queued(cause));
+    }
+
+    /// Ignores the key until `until`. Call it while the key is being processed.
+    pub(crate) fn set_aside(&mut self, key: K, until: Instant) {
+        if let Some((_, id, _)) = self.due.remove(&key) {
+            self.timer_keys.remove(&id);
+        }
+        self.set_aside.insert(key.clone());
+        self.add_at(key, until, "retry");
     }
 
     /// Adds a key later. If it is already delayed, the earlier time counts.
@@ -80,26 +116,43 @@ impl<K: Key> State<K> {
 
     /// Whether a resync is due now. The previous one must be finished first.
     pub(crate) fn take_resync(&mut self) -> bool {
-        self.resync && self.backlog.is_empty() && self.waiting.len() < self.len_max && std::mem::take(&mut self.resync)
+        self.resync && self.backlog.is_empty() && self.waiting_len < self.len_max && std::mem::take(&mut self.resync)
     }
 
     pub(crate) fn set_backlog(&mut self, keys: Vec<K>) {
         self.backlog = keys;
     }
 
-    /// The next key to process. Keys of a resync come after all queued ones.
+    /// The next key to process. Queued keys have priority over those of a resync.
     pub(crate) fn next(&mut self, now: Instant) -> Option<(K, Cause)> {
         self.promote(now);
-        if let Some(key) = self.waiting.pop_front() {
-            let cause = match self.keys.insert(key.clone(), KeyState::Processing) {
-                Some(KeyState::Queued(cause)) => cause,
-                _ => "unknown",
-            };
-            return Some((key, cause));
+        self.turns_since_resync = (self.turns_since_resync + 1) % RESYNC_TURNS;
+        match self.turns_since_resync {
+            0 => self.next_of_resync().or_else(|| self.next_queued()),
+            _ => self.next_queued().or_else(|| self.next_of_resync()),
         }
+    }
+
+    fn next_queued(&mut self) -> Option<(K, Cause)> {
+        let namespace = self.turns.pop_front()?;
+        let keys = self.waiting.get_mut(&namespace)?;
+        let key = keys.pop_front()?;
+        if keys.is_empty() {
+            self.waiting.remove(&namespace);
+        } else {
+            self.turns.push_back(namespace);
+        }
+        self.waiting_len -= 1;
+        match self.keys.insert(key.clone(), KeyState::Processing) {
+            Some(KeyState::Queued(cause)) => Some((key, cause)),
+            _ => Some((key, "unknown")),
+        }
+    }
+
+    fn next_of_resync(&mut self) -> Option<(K, Cause)> {
         while let Some(key) = self.backlog.pop() {
-            if let Some(state) = self.keys.get_mut(&key) {
-                *state = KeyState::ProcessingAndDirty("resync");
+            if self.keys.contains_key(&key) || self.set_aside.contains(&key) {
+                self.add(key, "resync");
             } else {
                 self.keys.insert(key.clone(), KeyState::Processing);
                 return Some((key, "resync"));
@@ -117,6 +170,7 @@ impl<K: Key> State<K> {
             if let Some(key) = self.timer_keys.remove(&id)
                 && let Some((_, _, cause)) = self.due.remove(&key)
             {
+                self.set_aside.remove(&key);
                 self.add(key, cause);
             }
         }
@@ -143,11 +197,22 @@ impl<K: Key> State<K> {
 
     pub(crate) fn forget(&mut self, key: &K) {
         self.failures.remove(key);
+        self.failing.remove(key);
+    }
+
+    /// Counts the key in [`State::failing`] until it is forgotten.
+    pub(crate) fn mark_failing(&mut self, key: &K) {
+        self.failing.insert(key.clone());
+    }
+
+    /// How many keys are failing.
+    pub(crate) fn failing(&self) -> usize {
+        self.failing.len()
     }
 
     /// How many keys wait for a worker.
     pub(crate) fn depth(&self) -> usize {
-        self.waiting.len() + self.backlog.len()
+        self.waiting_len + self.backlog.len()
     }
 }
 
@@ -215,5 +280,45 @@ mod tests {
         assert_eq!(state.next(now), Some(("c", "resync")), "a and b run already");
         state.done(&"a");
         assert_eq!(state.next(now), Some(("a", "resync")));
+    }
+
+    /// The namespace is the first letter.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    struct Namespaced(&'static str);
+
+    impl std::fmt::Display for Namespaced {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str(self.0)
+        }
+    }
+
+    impl Key for Namespaced {
+        fn namespace(&self) -> &str {
+            &self.0[..1]
+        }
+    }
+
+    #[test]
+    fn namespaces_take_turns_and_overflow_separately() {
+        let (mut state, now) = (State::new(3), Instant::now());
+        for key in ["a1", "a2", "a3", "a4", "b1", "b2", "c1"] {
+            state.add(Namespaced(key), "event");
+        }
+        let order: Vec<_> = std::iter::from_fn(|| state.next(now)).map(|(key, _)| key.0).collect();
+        assert_eq!(order, ["a1", "b1", "c1", "a2", "b2", "a3"]);
+        assert!(state.take_resync());
+    }
+
+    #[test]
+    fn a_busy_key_does_not_starve_a_resync() {
+        let (mut state, now) = state(8);
+        state.set_backlog(vec!["old"]);
+        let mut turns = (0..RESYNC_TURNS).map(|_| {
+            state.add("busy", "event");
+            let (key, _) = state.next(now).unwrap();
+            state.done(&key);
+            key
+        });
+        assert!(turns.any(|key| key == "old"));
     }
 }

@@ -1,10 +1,8 @@
 //! The handle for adding keys to a work queue.
 
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
 use crate::options::Options;
 use crate::reconciler::Key;
@@ -36,11 +34,6 @@ impl<K: Key> WorkQueue<K> {
     /// Adds a key. `cause` says why, e.g. `Pod`; it is only logged.
     pub fn add(&self, key: K, cause: &'static str) {
         self.change(|state| state.add(key, cause));
-    }
-
-    /// Adds a key after a delay. If it is already delayed, the earlier time counts.
-    pub fn add_after(&self, key: K, delay: Duration, cause: &'static str) {
-        self.change(|state| state.add_at(key, Instant::now() + delay, cause));
     }
 
     /// Adds every existing key.

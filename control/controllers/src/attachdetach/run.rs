@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod, Taint};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use kube::api::DeleteParams;
 use skep_informer::{Index, Recorder, reference};
@@ -143,6 +143,10 @@ impl Reconciler for Controller {
         nodes.sort();
         nodes.dedup();
         nodes
+    }
+
+    fn regarding(&self, key: &String) -> Option<ObjectReference> {
+        self.nodes.regarding(&ObjectKey::new("", key))
     }
 
     async fn observe(&self, key: &String) -> Result<Option<Observed>, Error> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference, Secret};
 use ring::hmac;
 use serde_json::json;
 use skep_reconcile::{Reconciler, Requeue};
@@ -104,6 +104,10 @@ impl Reconciler for Controller {
 
     fn keys(&self) -> Vec<ObjectKey> {
         vec![key()]
+    }
+
+    fn regarding(&self, _: &ObjectKey) -> Option<ObjectReference> {
+        None
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, NodeAddress, Taint};
+use k8s_openapi::api::core::v1::{Node, NodeAddress, ObjectReference, Taint};
 use kube::ResourceExt as _;
 use kube::api::DeleteParams;
 use skep_cloud::v1::Instance;
@@ -117,6 +117,10 @@ impl<P: Provider> Reconciler for Controller<P> {
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.nodes.keys()
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.nodes.regarding(key)
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Self::Observed>, Error> {

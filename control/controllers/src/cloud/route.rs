@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use k8s_openapi::api::core::v1::{Node, NodeCondition};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use skep_cloud::v1::Route;
 use skep_informer::{Recorder, reference};
@@ -121,6 +121,10 @@ impl<P: Provider> Reconciler for Controller<P> {
 
     fn keys(&self) -> Vec<&'static str> {
         vec![ALL]
+    }
+
+    fn regarding(&self, _: &&'static str) -> Option<ObjectReference> {
+        None
     }
 
     async fn observe(&self, _: &&'static str) -> Result<Option<Self::Observed>, Error> {

@@ -17,7 +17,7 @@ pub(super) fn time_left(csr: &CertificateSigningRequest, now: Timestamp) -> Sign
     let created = csr.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
     let done = is_issued(csr) || has_condition(csr, "Denied") || has_condition(csr, "Failed");
     let (since, keep) = if done { (decided.unwrap_or(created), DECIDED) } else { (created, PENDING) };
-    keep - now.duration_since(since)
+    keep.saturating_sub(now.duration_since(since))
 }
 
 #[cfg(test)]

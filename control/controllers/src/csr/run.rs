@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::DeleteParams;
 use kube::{Api, Client};
@@ -90,6 +90,10 @@ impl Reconciler for Controller {
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.requests.keys()
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.requests.regarding(key)
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {

@@ -14,6 +14,7 @@ use crate::history::{self, History, Versioned, revision_of};
 use crate::objects::name;
 use crate::owner::claim;
 use crate::pod;
+use crate::pod_control::burst;
 
 /// How many pods one reconcile may create or delete.
 const BURST: usize = 250;
@@ -143,7 +144,12 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
         rollout::plan(&daemon, &strategy, &nodes, &mut changes);
     }
 
-    let create = changes.create.iter().take(BURST).map(|node| new_pod(set, &daemon.spec, node, revision)).collect();
+    let create = changes
+        .create
+        .iter()
+        .take(burst(&set.spec.template, BURST))
+        .map(|node| new_pod(set, &daemon.spec, node, revision))
+        .collect();
     let delete = changes.delete.into_iter().take(BURST).cloned().collect();
     let (status, available_in) = status::plan(&daemon, &nodes);
     let again_in = observed.backoff.values().copied().chain(available_in).min();

@@ -68,14 +68,13 @@ pub(crate) fn set_revision_annotations(replica_set: &mut ReplicaSet, deployment:
 }
 
 fn append_history(annotations: &mut BTreeMap<String, String>, revision: &str) {
-    let mut entries: Vec<String> =
-        annotations.get(REVISION_HISTORY).map(|list| list.split(',').map(str::to_owned).collect()).unwrap_or_default();
-    entries.push(revision.to_owned());
-    // Drop the oldest revisions when the annotation becomes too long.
-    while entries.len() > 1 && entries.iter().map(|entry| entry.len() + 1).sum::<usize>() > HISTORY_CHARS_MAX {
-        entries.remove(0);
+    let history =
+        annotations.get(REVISION_HISTORY).map_or_else(|| revision.to_owned(), |old| format!("{old},{revision}"));
+    let mut kept = history.as_str();
+    while let Some((_, rest)) = kept.split_once(',').filter(|_| kept.len() >= HISTORY_CHARS_MAX) {
+        kept = rest;
     }
-    annotations.insert(REVISION_HISTORY.to_owned(), entries.join(","));
+    annotations.insert(REVISION_HISTORY.to_owned(), kept.to_owned());
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use k8s_openapi::api::apps::v1::ReplicaSet;
 
 use super::annotations::{desired_replicas, max_replicas};
 use super::replica_sets::{ReplicaSets, SetIndex, age_order};
-use super::settings::{Settings, actual, available, wanted};
+use super::settings::{Settings, actual, available, sum, wanted};
 
 /// Scales the ReplicaSets to the Deployment's replicas without continuing the rollout.
 pub(crate) fn plan_scale(sets: &mut ReplicaSets<'_>) {
@@ -50,7 +50,7 @@ fn is_saturated(new: &ReplicaSet, replicas: i32) -> bool {
 
 fn scale_in_proportion(sets: &mut ReplicaSets<'_>, mut active: Vec<SetIndex>) {
     let settings = &sets.settings;
-    let total: i32 = active.iter().filter_map(|index| set_at(sets, *index)).map(wanted).sum();
+    let total = sum(active.iter().filter_map(|index| set_at(sets, *index)).map(wanted));
     let allowed = if settings.replicas > 0 { settings.replicas + settings.max_surge() } else { 0 };
     let to_add = allowed - total;
     // Larger ReplicaSets first. Of equal ones, the newer first when scaling up, and the older first
@@ -75,11 +75,11 @@ fn scale_in_proportion(sets: &mut ReplicaSets<'_>, mut active: Vec<SetIndex>) {
         let Some(set) = set_at(sets, *index) else { continue };
         let share = if to_add == 0 { 0 } else { share(set, settings, before, to_add - added) };
         added += share;
-        targets.push((*index, wanted(set) + share));
+        targets.push((*index, wanted(set).saturating_add(share)));
     }
     // The largest ReplicaSet gets the rounding difference.
     if let Some((_, first)) = targets.first_mut() {
-        *first = (*first + to_add - added).max(0);
+        *first = first.saturating_add(to_add - added).max(0);
     }
     for (index, replicas) in targets {
         sets.scale(index, replicas);

@@ -56,7 +56,7 @@ impl<'a> ReplicaSets<'a> {
         // If several ReplicaSets have the template, the oldest is the new one, so that the choice
         // is stable.
         let new = sets.iter().position(is_new).map(|index| sets.remove(index));
-        let next_revision = sets.iter().map(|set| revision(&set.metadata)).max().unwrap_or(0) + 1;
+        let next_revision = sets.iter().map(|set| revision(&set.metadata)).max().unwrap_or(0).saturating_add(1);
         let conditions = Conditions::new(deployment.status.as_ref().and_then(|status| status.conditions.clone()));
         Self { deployment, settings, new, old: sets, next_revision, steps: Vec::new(), conditions, now }
     }

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::annotations::revision;
 use super::replica_sets::{ReplicaSets, SetIndex, Step};
-use super::settings::{Strategy, actual, available, wanted};
+use super::settings::{Strategy, actual, available, sum, wanted};
 use super::status::is_complete;
 use crate::owner::controller_of;
 use crate::pod;
@@ -41,7 +41,7 @@ fn new_set_replicas(sets: &ReplicaSets<'_>) -> i32 {
     if current >= settings.replicas {
         return settings.replicas;
     }
-    let total: i32 = sets.all().map(wanted).sum();
+    let total = sum(sets.all().map(wanted));
     let room = settings.replicas + settings.max_surge() - total;
     current + room.clamp(0, settings.replicas - current)
 }
@@ -50,20 +50,20 @@ fn new_set_replicas(sets: &ReplicaSets<'_>) -> i32 {
 /// available, then by others.
 fn scale_down_old(sets: &mut ReplicaSets<'_>) -> bool {
     let settings = &sets.settings;
-    let old_total: i32 = sets.old.iter().map(wanted).sum();
+    let old_total = sum(sets.old.iter().map(wanted));
     if old_total == 0 {
         return false;
     }
     let new = sets.new.as_ref();
-    let total = old_total + new.map_or(0, wanted);
+    let total = old_total.saturating_add(new.map_or(0, wanted));
     let available_min = settings.replicas - settings.max_unavailable();
     let new_unavailable = new.map_or(0, |new| wanted(new) - available(new));
-    let room = total - available_min - new_unavailable;
+    let room = (total - available_min).saturating_sub(new_unavailable);
     if room <= 0 {
         return false;
     }
     // The status may still count pods that the ReplicaSet is about to delete.
-    let available_total: i32 = sets.all().map(|set| available(set).min(wanted(set))).sum();
+    let available_total = sum(sets.all().map(|set| available(set).min(wanted(set))));
 
     let unhealthy = scale_down_each(sets, room, |set| wanted(set) - available(set));
     // Pods that are not available can go at any time. Available pods can go down to the minimum.

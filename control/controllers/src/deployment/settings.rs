@@ -45,7 +45,7 @@ impl Settings {
     /// How many pods there may be above `spec.replicas`.
     pub(crate) fn max_surge(&self) -> i32 {
         match self.strategy {
-            Strategy::Rolling { surge, .. } => surge,
+            Strategy::Rolling { surge, .. } => surge.min(i32::MAX - self.replicas),
             Strategy::Recreate => 0,
         }
     }
@@ -88,6 +88,11 @@ pub(crate) fn scaled_value(value: &IntOrString, total: i32, round_up: bool) -> i
             i32::try_from(scaled).unwrap_or(i32::MAX)
         }
     }
+}
+
+/// A saturating sum of replica counts.
+pub(crate) fn sum(counts: impl IntoIterator<Item = i32>) -> i32 {
+    counts.into_iter().fold(0, i32::saturating_add)
 }
 
 /// `spec.replicas` of a ReplicaSet.

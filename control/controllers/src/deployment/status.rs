@@ -5,7 +5,7 @@ use k8s_openapi::api::apps::v1::{DeploymentStatus, ReplicaSet};
 
 use super::conditions::{AVAILABLE, Conditions, PROGRESSING, REPLICA_FAILURE};
 use super::replica_sets::ReplicaSets;
-use super::settings::{Settings, actual, available, deployment_name, wanted};
+use super::settings::{Settings, actual, available, deployment_name, sum, wanted};
 
 /// Sets the Progressing condition after a ReplicaSet could not be created.
 pub(crate) fn set_create_error(status: &mut DeploymentStatus, message: String, now: Timestamp) {
@@ -25,12 +25,12 @@ fn complete(status: &DeploymentStatus, settings: &Settings) -> bool {
 }
 
 fn numbers(sets: &ReplicaSets<'_>) -> DeploymentStatus {
-    let available_total: i32 = sets.all().map(available).sum();
-    let wanted_total: i32 = sets.all().map(wanted).sum();
-    let of = |number: fn(&ReplicaSet) -> Option<i32>| sets.all().filter_map(number).sum();
+    let available_total = sum(sets.all().map(available));
+    let wanted_total = sum(sets.all().map(wanted));
+    let of = |number: fn(&ReplicaSet) -> Option<i32>| sum(sets.all().filter_map(number));
     DeploymentStatus {
         observed_generation: sets.deployment.metadata.generation,
-        replicas: Some(sets.all().map(actual).sum()),
+        replicas: Some(sum(sets.all().map(actual))),
         updated_replicas: Some(sets.new.as_ref().map_or(0, actual)),
         ready_replicas: Some(of(|set| set.status.as_ref()?.ready_replicas)),
         available_replicas: Some(available_total),
@@ -106,7 +106,7 @@ fn progressed(before: &DeploymentStatus, after: &DeploymentStatus) -> bool {
 
 fn left(conditions: &Conditions, deadline_seconds: i32, now: Timestamp) -> Option<SignedDuration> {
     let since = conditions.get(PROGRESSING)?.last_update_time.as_ref()?.0;
-    Some(SignedDuration::from_secs(i64::from(deadline_seconds)) - now.duration_since(since))
+    Some(SignedDuration::from_secs(i64::from(deadline_seconds)).saturating_sub(now.duration_since(since)))
 }
 
 /// The time until the progress deadline, plus one second so that it has passed then. `None` if the
@@ -122,7 +122,8 @@ fn time_left(
     if done || complete(status, settings) {
         return None;
     }
-    left(conditions, deadline, now).map(|left| left.max(SignedDuration::ZERO) + SignedDuration::from_secs(1))
+    left(conditions, deadline, now)
+        .map(|left| left.max(SignedDuration::ZERO).saturating_add(SignedDuration::from_secs(1)))
 }
 
 /// Copies the ReplicaFailure condition of a ReplicaSet, preferably of the new one.

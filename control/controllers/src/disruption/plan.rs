@@ -98,7 +98,7 @@ fn evicted(observed: &Observed, known: &PodDisruptionBudgetStatus) -> (BTreeMap<
     for pod in observed.pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none()) {
         let Some(name) = &pod.metadata.name else { continue };
         let Some(since) = known.disrupted_pods.as_ref().and_then(|pods| pods.get(name)) else { continue };
-        let left = EVICTION - observed.now.duration_since(since.0);
+        let left = EVICTION.saturating_sub(observed.now.duration_since(since.0));
         if left.is_positive() {
             evicted.insert(name.clone(), since.clone());
             forget_in = forget_in.into_iter().chain([left]).min();

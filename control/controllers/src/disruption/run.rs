@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::core::v1::{Pod, ReplicationController};
+use k8s_openapi::api::core::v1::{ObjectReference, Pod, ReplicationController};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use skep_informer::{Recorder, reference};
@@ -70,6 +70,10 @@ impl Reconciler for Controller {
         self.budgets.keys()
     }
 
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.budgets.regarding(key)
+    }
+
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(budget) = self.budgets.get(key) else { return Ok(None) };
         let labels = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()?.match_labels.clone());
@@ -123,7 +127,7 @@ impl Controller {
         }
         // Several ReplicaSets of one Deployment count once, with the replicas of the Deployment.
         let by_top: HashMap<String, i32> = sizes.into_values().collect();
-        Ok(by_top.into_values().sum())
+        Ok(by_top.into_values().fold(0, i32::saturating_add))
     }
 
     /// The UID and the replicas of a custom resource with a scale.

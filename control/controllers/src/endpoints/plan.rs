@@ -18,6 +18,9 @@ pub(crate) const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 /// The name of this controller, the same as in Kubernetes.
 pub(crate) const CONTROLLER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
+/// Addresses in the Endpoints of a Service. It is truncated and annotated as upstream does;
+/// EndpointSlices have all.
+#[doc(alias = "limit")]
 const ADDRESSES_MAX: usize = 1000;
 
 /// A Service, its pods and its Endpoints. Each may be missing.

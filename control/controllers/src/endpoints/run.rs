@@ -1,6 +1,6 @@
 //! The controller. Its keys are Services.
 
-use k8s_openapi::api::core::v1::Endpoints;
+use k8s_openapi::api::core::v1::{Endpoints, ObjectReference};
 use kube::api::DeleteParams;
 use skep_reconcile::Reconciler;
 
@@ -46,6 +46,10 @@ impl Reconciler for Controller {
             own.iter().filter(|endpoints| is_own(endpoints)).map(|endpoints| ObjectKey::of(endpoints.as_ref())),
         );
         keys
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.selection.services.regarding(key)
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
+use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, ObjectReference, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use skep_informer::Index;
 use skep_reconcile::Reconciler;
@@ -87,10 +87,13 @@ fn add(subset: &EndpointSubset, endpoints_by_key: &mut BTreeMap<SliceKey, Vec<En
         protocol: port.protocol.clone(),
     };
     let ports: Vec<_> = subset.ports.iter().flatten().map(port).collect();
-    for (addresses, ready) in [(&subset.addresses, true), (&subset.not_ready_addresses, false)] {
-        for address in addresses.iter().flatten() {
-            let family = if address.ip.contains(':') { "IPv6" } else { "IPv4" };
-            endpoints_by_key.entry(SliceKey::of(family, &ports)).or_default().push(endpoint(address, ready));
+    for (family, is_ipv6) in [("IPv4", false), ("IPv6", true)] {
+        let ready = subset.addresses.iter().flatten().map(|address| (address, true));
+        let all = ready.chain(subset.not_ready_addresses.iter().flatten().map(|address| (address, false)));
+        let mut own = all.filter(|(address, _)| address.ip.contains(':') == is_ipv6).peekable();
+        if own.peek().is_some() {
+            let endpoints = endpoints_by_key.entry(SliceKey::of(family, &ports)).or_default();
+            endpoints.extend(own.map(|(address, ready)| endpoint(address, ready)));
         }
     }
 }
@@ -119,6 +122,10 @@ impl Reconciler for Controller {
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.endpoints.keys()
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.endpoints.regarding(key)
     }
 
     /// The garbage collector deletes the slices of deleted Endpoints.

@@ -174,7 +174,9 @@ impl Graph {
     pub(crate) fn set(&mut self, mut node: Node) -> Vec<String> {
         for owner in node.details.iter_mut().flat_map(|details| &mut details.owners) {
             let sibling = self.dependents.get(&owner.uid).and_then(|siblings| siblings.iter().next());
-            if let Some(shared) = sibling.and_then(|ByUid(node)| node.owners().iter().find(|known| **known == *owner)) {
+            if let Some(shared) =
+                sibling.and_then(|ByUid(node)| node.owners().first().filter(|known| ***known == **owner))
+            {
                 *owner = Arc::clone(shared);
             }
         }

@@ -107,7 +107,9 @@ pub(crate) async fn run_monitors(
                     first
                 });
                 watches.sync(served.keys().cloned(), |key| {
-                    watch(client.clone(), served[key].clone(), Arc::clone(&graph), queue.clone(), unlisted.clone())
+                    let (client, served, graph) = (client.clone(), served[key].clone(), Arc::clone(&graph));
+                    let (queue, unlisted) = (queue.clone(), unlisted.clone());
+                    move || watch(client.clone(), served.clone(), Arc::clone(&graph), queue.clone(), unlisted.clone())
                 });
                 DISCOVERY_PERIOD
             }

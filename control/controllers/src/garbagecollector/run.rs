@@ -69,6 +69,10 @@ impl Reconciler for Controller {
         self.with_graph(|graph| graph.keys())
     }
 
+    fn regarding(&self, key: &String) -> Option<ObjectReference> {
+        self.with_graph(|graph| graph.get(key)).map(|node| reference(&node))
+    }
+
     async fn observe(&self, uid: &String) -> Result<Option<Observed>, Error> {
         let Some((node, dependents)) = self.with_graph(|graph| Some((graph.get(uid)?, graph.dependents(uid)))) else {
             return Ok(None);

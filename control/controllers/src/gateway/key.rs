@@ -22,6 +22,15 @@ pub(super) enum Key {
     Proxies,
 }
 
+impl skep_reconcile::Key for Key {
+    fn namespace(&self) -> &str {
+        match self {
+            Self::Gateway(key) | Self::Route(key) | Self::Ingress(key) => &key.namespace,
+            Self::Class(_) | Self::Ingresses | Self::Proxies => "",
+        }
+    }
+}
+
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

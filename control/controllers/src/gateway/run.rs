@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::core::v1::{Namespace, ObjectReference};
 use kube::api::{DeleteParams, ObjectMeta};
 use serde_json::{Value, json};
 use skep_httproute::{NAMESPACE, PROXY_ANNOTATION, REPORT_ANNOTATION};
@@ -17,7 +17,7 @@ use super::write::{Change, Write};
 use super::{ingress, proxies, route, status, triggers};
 use crate::context::{Context, now, report, warning};
 use crate::error::Error;
-use crate::objects::{Objects, Writable};
+use crate::objects::{ObjectKey, Objects, Writable};
 
 /// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
@@ -71,6 +71,16 @@ impl Reconciler for Controller {
         keys.extend(caches.parts.all().iter().filter_map(|secret| Key::of(&secret.metadata)));
         keys.extend(caches.services_made.get(MADE).iter().filter_map(|service| Key::of(&service.metadata)));
         keys
+    }
+
+    fn regarding(&self, key: &Key) -> Option<ObjectReference> {
+        match key {
+            Key::Class(name) => self.caches.classes.regarding(&ObjectKey::new("", name)),
+            Key::Gateway(key) => self.caches.gateways.regarding(key),
+            Key::Route(key) => self.caches.routes.regarding(key),
+            Key::Ingress(key) => self.caches.ingresses.regarding(key),
+            Key::Ingresses | Key::Proxies => None,
+        }
     }
 
     async fn observe(&self, key: &Key) -> Result<Option<Self::Observed>, Error> {

@@ -36,7 +36,7 @@ impl Failures {
 pub(super) fn wait(failures: u32, last: Timestamp, now: Timestamp) -> SignedDuration {
     let doubled = 1_i64.checked_shl(failures.saturating_sub(1)).and_then(|factor| factor.checked_mul(FIRST_S));
     let delay = doubled.filter(|delay| *delay > 0).map_or(LONGEST_S, |delay| delay.min(LONGEST_S));
-    (SignedDuration::from_secs(delay) - now.duration_since(last)).max(SignedDuration::ZERO)
+    SignedDuration::from_secs(delay).saturating_sub(now.duration_since(last)).max(SignedDuration::ZERO)
 }
 
 /// When a pod ended, as precisely as it is known.

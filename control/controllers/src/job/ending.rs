@@ -86,7 +86,7 @@ fn restarts_too_often(tally: &Tally<'_>, limit: i32) -> bool {
 pub(super) fn deadline_in(tally: &Tally<'_>, now: Timestamp) -> Option<SignedDuration> {
     let seconds = tally.spec.active_deadline_seconds.filter(|_| !is_suspended(tally.spec))?;
     let start = tally.stored.start_time.as_ref().map_or(now, |start| start.0);
-    Some((SignedDuration::from_secs(seconds) - now.duration_since(start)).max(SignedDuration::ZERO))
+    Some(SignedDuration::from_secs(seconds).saturating_sub(now.duration_since(start)).max(SignedDuration::ZERO))
 }
 
 fn success(tally: &Tally<'_>) -> Option<Ending> {

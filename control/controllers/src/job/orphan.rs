@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use skep_informer::Index;
 use skep_reconcile::Reconciler;
 
@@ -74,6 +74,10 @@ impl Reconciler for Controller {
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.tracked.get(TRACKED).iter().map(|pod| ObjectKey::of(pod.as_ref())).collect()
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.pods.regarding(key)
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Self::Observed>, Error> {

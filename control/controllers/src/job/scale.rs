@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::backoff::{self, Failures, ended_at};
 use super::tally::{Member, Tally, is_indexed, is_suspended, replaces_only_failed};
 use super::template::{completion_index, failures, indexed_pod, plain_pod};
+use crate::pod_control::burst;
 use crate::replicaset::plan::BURST_REPLICAS;
 use crate::replicaset::rank::rank_for_deletion;
 
@@ -38,10 +39,11 @@ pub(super) fn plan_scaling(
         return Scaling { delete, ..Scaling::default() };
     }
     let terminating = if replaces_only_failed(tally.spec) { tally.terminating().count() } else { 0 };
-    let missing = wanted.saturating_sub(active + terminating).min(BURST_REPLICAS);
+    let missing = wanted.saturating_sub(active + terminating);
     if missing == 0 {
         return Scaling::default();
     }
+    let missing = missing.min(burst(&tally.spec.template, BURST_REPLICAS));
     if tally.spec.backoff_limit_per_index.is_none() {
         let wait = job_failures.wait(now);
         if !wait.is_zero() {

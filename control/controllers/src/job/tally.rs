@@ -72,14 +72,14 @@ impl<'a> Tally<'a> {
                 move |member: &&Member<'_>| member.tracked && !member.recorded && member.outcome == Some(outcome);
             tally.pods.iter().filter(is_new)
         };
-        tally.failed = stored.failed.unwrap_or(0) + count(failed.len()) + count(new(Outcome::Failed).count());
+        tally.failed = stored.failed.unwrap_or(0).saturating_add(count(failed.len() + new(Outcome::Failed).count()));
         if is_indexed(spec) {
             let completed: Vec<i32> = new(Outcome::Succeeded).filter_map(|member| member.index).collect();
             completed.into_iter().for_each(|index| tally.completed.insert(index));
             tally.succeeded = tally.completed.len();
         } else {
             let new = new(Outcome::Succeeded).count();
-            tally.succeeded = stored.succeeded.unwrap_or(0) + count(succeeded.len() + new);
+            tally.succeeded = stored.succeeded.unwrap_or(0).saturating_add(count(succeeded.len() + new));
         }
         let exhausted: Vec<i32> =
             tally.pods.iter().filter(|member| tally.is_exhausted(member)).filter_map(|member| member.index).collect();

@@ -93,8 +93,8 @@ pub(super) fn indexed_pod(job: &Job, index: i32, last: Option<&Member<'_>>) -> P
     if job.spec.as_ref().is_some_and(|spec| spec.backoff_limit_per_index.is_some()) {
         let mut failures = last.map(|last| failures(&last.pod)).unwrap_or_default();
         match last.map(|last| last.outcome) {
-            Some(Some(Outcome::Ignored)) => failures.ignored += 1,
-            Some(_) => failures.counted += 1,
+            Some(Some(Outcome::Ignored)) => failures.ignored = failures.ignored.saturating_add(1),
+            Some(_) => failures.counted = failures.counted.saturating_add(1),
             None => {}
         }
         annotations.insert(FAILURES.to_owned(), failures.counted.to_string());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use http::{Method, Request};
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::Client;
@@ -163,6 +163,13 @@ impl Reconciler for Controller {
     fn keys(&self) -> Vec<Key> {
         let claims = self.claims.keys().into_iter().map(Key::Claim);
         claims.chain(self.volumes.keys().into_iter().map(|volume| Key::Volume(volume.name))).collect()
+    }
+
+    fn regarding(&self, key: &Key) -> Option<ObjectReference> {
+        match key {
+            Key::Claim(claim) => self.claims.regarding(claim),
+            Key::Volume(name) => self.volumes.regarding(&ObjectKey::new("", name)),
+        }
     }
 
     async fn observe(&self, key: &Key) -> Result<Option<Observed>, Error> {

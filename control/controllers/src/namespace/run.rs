@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Namespace, Pod};
+use k8s_openapi::api::core::v1::{Namespace, ObjectReference, Pod};
 use kube::api::{DeleteParams, DynamicObject, ListParams, PostParams};
 use kube::client::APIGroupDiscoveryList;
 use kube::core::ApiResource;
 use kube::discovery::{Discovery, Scope, verbs};
 use kube::{Api, Client};
+use skep_clock::fraction;
 use skep_reconcile::{Reconciler, Requeue};
 
 use super::plan::{self, Content, FINALIZER, Observed, Plan, Remains};
@@ -72,6 +73,10 @@ impl Reconciler for Controller {
         self.namespaces.keys()
     }
 
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.namespaces.regarding(key)
+    }
+
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(namespace) = self.namespaces.get(key).filter(|namespace| is_due(namespace)) else { return Ok(None) };
         Ok(Some(Observed { namespace, remains: self.remains(&key.name).await, now: now() }))
@@ -116,7 +121,7 @@ impl Reconciler for Controller {
             return Ok(Requeue::After(Duration::ZERO));
         }
         let since = namespace.metadata.deletion_timestamp.as_ref().map_or(*now, |time| time.0);
-        Ok(Requeue::After((wait(now.duration_since(since)) / 8).clamp(PERIOD_MIN, PERIOD_MAX)))
+        Ok(Requeue::After(fraction(wait(now.duration_since(since)), 1, 8).clamp(PERIOD_MIN, PERIOD_MAX)))
     }
 }
 

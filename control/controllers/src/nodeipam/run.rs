@@ -3,7 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use serde_json::json;
 use skep_informer::{Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
@@ -50,6 +50,10 @@ impl Reconciler for Controller {
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.nodes.keys()
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.nodes.regarding(key)
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {

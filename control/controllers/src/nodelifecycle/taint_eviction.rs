@@ -44,7 +44,7 @@ fn min_toleration_time(pod: &Pod, taints: &[&Taint], now: Timestamp) -> Tolerati
         }
         let Some(seconds) = covering.filter_map(|toleration| toleration.toleration_seconds).min() else { continue };
         let since = taint.time_added.as_ref().map_or(now, |added| added.0);
-        let left = SignedDuration::from_secs(seconds.max(0)) - now.duration_since(since);
+        let left = SignedDuration::from_secs(seconds.max(0)).saturating_sub(now.duration_since(since));
         shortest = Some(shortest.map_or(left, |shortest| shortest.min(left)));
     }
     shortest.map_or(TolerationTime::Infinite, TolerationTime::For)

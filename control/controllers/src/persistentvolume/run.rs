@@ -51,6 +51,15 @@ pub(crate) enum Key {
     Volume(String),
 }
 
+impl skep_reconcile::Key for Key {
+    fn namespace(&self) -> &str {
+        match self {
+            Self::Claim(claim) => &claim.namespace,
+            Self::Volume(_) => "",
+        }
+    }
+}
+
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -198,6 +207,13 @@ impl Reconciler for Controller {
     fn keys(&self) -> Vec<Key> {
         let claims = self.claims.keys().into_iter().map(Key::Claim);
         claims.chain(self.volumes.keys().into_iter().map(|volume| Key::Volume(volume.name))).collect()
+    }
+
+    fn regarding(&self, key: &Key) -> Option<ObjectReference> {
+        match key {
+            Key::Claim(claim) => self.claims.regarding(claim),
+            Key::Volume(name) => self.volumes.regarding(&ObjectKey::new("", name)),
+        }
     }
 
     async fn observe(&self, key: &Key) -> Result<Option<Observed>, Error> {

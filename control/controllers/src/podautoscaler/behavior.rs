@@ -101,7 +101,7 @@ impl History {
         let Some(rules) = rules(limits.spec)[0] else { return limits.current.saturating_mul(2).max(4) };
         let allowed = self.by_policies(rules, limits, |start, policy| match policy.type_.as_str() {
             "Pods" => start + i64::from(policy.value),
-            _ => (start * (100 + i64::from(policy.value)) + 99) / 100,
+            _ => start.saturating_mul(100 + i64::from(policy.value)).saturating_add(99) / 100,
         });
         match rules.select_policy.as_deref() {
             Some("Disabled") => None,
@@ -115,7 +115,7 @@ impl History {
         let Some(rules) = rules(limits.spec)[1] else { return 0 };
         let allowed = self.by_policies(rules, limits, |start, policy| match policy.type_.as_str() {
             "Pods" => start - i64::from(policy.value),
-            _ => start * (100 - i64::from(policy.value)) / 100,
+            _ => start.saturating_mul(100 - i64::from(policy.value)) / 100,
         });
         match rules.select_policy.as_deref() {
             Some("Disabled") => None,
@@ -136,7 +136,7 @@ impl History {
             let period = SignedDuration::from_secs(i64::from(policy.period_seconds));
             let within = self.changes.iter().filter(|(at, _)| limits.now.duration_since(*at) < period);
             let start = i64::from(limits.current) - within.map(|(_, change)| i64::from(*change)).sum::<i64>();
-            i32::try_from(allowed(start, policy)).unwrap_or(i32::MAX)
+            i32::try_from(allowed(start, policy).max(0)).unwrap_or(i32::MAX)
         })
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use skep_informer::{Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
 use skep_registry::LabelSelector;
@@ -21,6 +21,11 @@ use crate::scale::Resources;
 
 /// How often each autoscaler asks its metrics.
 const PERIOD: Duration = Duration::from_secs(15);
+
+/// `spec.metrics` of a HorizontalPodAutoscaler. Each costs a request per interval. One with more
+/// does not scale by metrics, and has the condition and Event `TooManyMetrics`.
+#[doc(alias = "limit")]
+const METRICS_MAX: usize = 64;
 
 /// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
@@ -76,6 +81,10 @@ impl Reconciler for Controller {
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.autoscalers.keys()
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.autoscalers.regarding(key)
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
@@ -166,11 +175,12 @@ impl Controller {
             let message = format!("pods by selector {text} are controlled by multiple HPAs: [{all}]");
             return Err(("AmbiguousSelector", message));
         }
-        let specs = autoscaler.spec.metrics.iter().flatten();
-        let metrics = futures::future::join_all(
-            specs.map(|spec| self.metrics.read(&key.namespace, &selector, spec, &self.resources)),
-        )
-        .await;
+        let specs = autoscaler.spec.metrics.as_deref().unwrap_or_default();
+        if specs.len() > METRICS_MAX {
+            return Err(("TooManyMetrics", format!("spec.metrics must have at most {METRICS_MAX} items")));
+        }
+        let reads = specs.iter().map(|spec| self.metrics.read(&key.namespace, &selector, spec, &self.resources));
+        let metrics = futures::future::join_all(reads).await;
         Ok(Measured { pods, metrics })
     }
 

@@ -10,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::rank::rank_for_deletion;
 use crate::owner::claim;
+use crate::pod_control::burst;
 use crate::{pod, selector};
 
 /// How many pods one reconcile may create or delete.
@@ -49,7 +50,8 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
 
     let wanted = usize::try_from(wanted_replicas(replica_set)).unwrap_or(0);
     let deleting = replica_set.metadata.deletion_timestamp.is_some();
-    let create = if deleting { 0 } else { wanted.saturating_sub(active.len()).min(BURST_REPLICAS) };
+    let missing = if deleting { 0 } else { wanted.saturating_sub(active.len()) };
+    let create = if missing > 1 { missing.min(burst(&replica_set.spec.template, BURST_REPLICAS)) } else { missing };
     let surplus = if deleting { 0 } else { active.len().saturating_sub(wanted).min(BURST_REPLICAS) };
     let mut delete = Vec::new();
     if surplus > 0 {

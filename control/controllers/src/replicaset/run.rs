@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use skep_reconcile::{Reconciler, Requeue};
 
 use super::kind::Replicated;
@@ -57,6 +57,10 @@ impl<K: Replicated> Reconciler for Controller<K> {
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.sets.keys()
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.sets.regarding(key)
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed<K>>, Error> {

@@ -80,7 +80,8 @@ impl QuotaMonitor {
                     let counted = self.quotas.all();
                     let counted = counted.iter().flat_map(|quota| plan::monitored_names(quota));
                     watches.sync(counted.filter(|name| named.contains_key(name)), |name| {
-                        self.clone().watch(name.clone(), Arc::clone(&named[name]))
+                        let (monitor, name, resource) = (self.clone(), name.clone(), Arc::clone(&named[name]));
+                        move || monitor.clone().watch(name.clone(), Arc::clone(&resource))
                     });
                 }
                 Err(error) => debug!(%error, "discovery failed"),

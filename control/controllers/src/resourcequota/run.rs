@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, Service};
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim, Pod, ResourceQuota, Service};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use kube::api::ListParams;
 use kube::core::NamespaceResourceScope;
@@ -118,6 +118,10 @@ impl Reconciler for Controller {
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.quotas.keys()
+    }
+
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.quotas.regarding(key)
     }
 
     // Read the quota first: if something is charged after that, the status update fails with a

@@ -18,7 +18,13 @@ use crate::owner::{claim, is_controlled_by};
 use crate::pod;
 
 /// How many pods one reconcile may create.
-pub(super) const BURST: usize = 500;
+const BURST: usize = 500;
+
+/// The most pods of this StatefulSet that one reconcile creates. Its spec has the templates of both
+/// pods and claims.
+pub(super) fn burst(set: &StatefulSet) -> usize {
+    crate::pod_control::burst(&set.spec, BURST)
+}
 
 /// A StatefulSet, its pods and claims.
 pub(crate) struct Observed {
@@ -127,8 +133,9 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
 
 /// Plans pods with the policy `Parallel`.
 fn plan_parallel(replicas: &Replicas<'_>, changes: &mut Changes) {
+    let burst = burst(replicas.set);
     for ordinal in replicas.wanted.clone() {
-        if changes.create.len() == BURST {
+        if changes.create.len() == burst {
             return;
         }
         replicas.plan_wanted(ordinal, changes);

@@ -1,6 +1,6 @@
 //! The pods of a StatefulSet. Their names contain their ordinals.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -48,8 +48,8 @@ pub(super) fn new_pod(set: &StatefulSet, ordinal: i32, template: &PodTemplateSpe
     // A claim takes the place of a volume with its name.
     let mut volumes = claims::volumes(set, ordinal);
     let others = spec.volumes.take().unwrap_or_default();
-    let is_other = |name: &str| volumes.iter().all(|volume| volume.name != name);
-    let others: Vec<_> = others.into_iter().filter(|volume| is_other(&volume.name)).collect();
+    let claimed: HashSet<&str> = volumes.iter().map(|volume| volume.name.as_str()).collect();
+    let others: Vec<_> = others.into_iter().filter(|volume| !claimed.contains(volume.name.as_str())).collect();
     volumes.extend(others);
     spec.volumes = (!volumes.is_empty()).then_some(volumes);
     pod.metadata.name = Some(name);

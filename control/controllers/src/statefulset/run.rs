@@ -1,7 +1,7 @@
 //! The controller. Its keys are StatefulSets.
 
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet};
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim, Pod};
 use serde_json::json;
 use skep_informer::reference;
 use skep_reconcile::{Reconciler, Requeue};
@@ -66,10 +66,14 @@ impl Reconciler for Controller {
         self.sets.keys()
     }
 
+    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
+        self.sets.regarding(key)
+    }
+
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(set) = self.sets.get(key) else { return Ok(None) };
         let pods = self.pods.candidates(set.as_ref(), &set.spec.selector);
-        let names = claims::all_names(&set, &pods, plan::BURST).into_iter();
+        let names = claims::all_names(&set, &pods, plan::burst(&set)).into_iter();
         let claim = |name: String| Some((name.clone(), self.claims.get(&ObjectKey::new(&key.namespace, &name))?));
         let claims = names.filter_map(claim).collect();
         let revisions = self.revisions.candidates(set.as_ref(), &set.spec.selector);

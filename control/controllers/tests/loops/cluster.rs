@@ -134,7 +134,7 @@ impl Control {
         let informers =
             Informers::new(writes.count(server.client("system:kube-controller-manager", &[])), stop.clone());
         let (shared, token) = (informers.clone(), stop.clone());
-        tasks.spawn(async move { skep_controllers::run(shared, options, token).await.unwrap() });
+        tasks.spawn(skep_controllers::run(shared, options, token));
         let (own, token) = (writes.count(server.client("system:kube-scheduler", &[])), stop.clone());
         tasks.spawn(async move { skep_scheduler::run(own, informers, scheduler, token).await.unwrap() });
         Self { stop, tasks }

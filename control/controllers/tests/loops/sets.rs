@@ -1,7 +1,7 @@
 //! ReplicaSets and ReplicationControllers. Each test runs for both.
 
 use k8s_openapi::api::apps::v1::ReplicaSet;
-use k8s_openapi::api::core::v1::{Pod, ReplicationController, ResourceQuota};
+use k8s_openapi::api::core::v1::{Event, Pod, ReplicationController, ResourceQuota};
 use kube::api::{ApiResource, DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
 use serde_json::{Value, from_value, json};
@@ -232,5 +232,25 @@ async fn a_set_is_replaced_patched_scaled_and_deleted_with_others() {
         eventually("both are gone", async || sets.api.list(&of_both).await.unwrap().items.is_empty()).await;
         eventually("their pods are gone", async || of_app(&client, "lives").await.is_empty()).await;
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_largest_replica_count_leaves_a_bounded_number_of_pods_pending() {
+    let cluster = Cluster::start().await;
+    let client = cluster.client();
+    let [sets, _] = Sets::both(&client);
+    // 32 MiB hold 32 of these pods.
+    let container = json!({"name": "c", "image": "one", "args": ["x".repeat((1 << 20) - 1000)]});
+    let pod = json!({"schedulerName": "none", "containers": [container]});
+    sets.create("many", 0, &[]).await;
+    sets.patch("many", json!({"spec": {"replicas": i32::MAX, "template": {"spec": pod}}})).await;
+    let events = Api::<Event>::default_namespaced(client.clone());
+    eventually("the controller stops at the limit", async || {
+        let failed = events.list(&ListParams::default().fields("reason=FailedCreate")).await.unwrap();
+        failed.iter().any(|event| event.message.as_ref().unwrap().ends_with("may have 32 pending pods of this size"))
+    })
+    .await;
+    assert_eq!(pods(&client).list_metadata(&ListParams::default()).await.unwrap().items.len(), 32);
     cluster.stop().await;
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::time::Duration;
 
 use super::*;
 
@@ -13,6 +12,7 @@ struct Script {
     answers: Mutex<BTreeMap<u32, Vec<Answer>>>,
     in_flight: Mutex<(usize, usize)>,
     began: Mutex<Option<Instant>>,
+    events: Mutex<Vec<String>>,
 }
 
 #[derive(Clone, Copy)]
@@ -49,6 +49,8 @@ impl Script {
     }
 }
 
+impl crate::Key for u32 {}
+
 impl Reconciler for Script {
     type Key = u32;
     type Observed = Answer;
@@ -62,6 +64,10 @@ impl Reconciler for Script {
 
     fn keys(&self) -> Vec<u32> {
         self.answers.lock().unwrap().keys().copied().collect()
+    }
+
+    fn regarding(&self, key: &u32) -> Option<ObjectReference> {
+        Some(ObjectReference { name: Some(key.to_string()), ..ObjectReference::default() })
     }
 
     async fn observe(&self, key: &u32) -> Result<Option<Answer>, Scripted> {
@@ -109,7 +115,11 @@ impl Reconciler for Script {
 async fn play(script: &Arc<Script>, options: Options, time: Duration, then: impl AsyncFnOnce(&WorkQueue<u32>)) {
     let queue = WorkQueue::new(&options);
     let stop = CancellationToken::new();
-    let task = tokio::spawn(run(Arc::clone(script), queue.clone(), options, stop.clone()));
+    let events = Arc::clone(script);
+    let on_failing = move |object: ObjectReference, message| {
+        events.events.lock().unwrap().push(format!("{}: {message}", object.name.unwrap()));
+    };
+    let task = tokio::spawn(run(Arc::clone(script), queue.clone(), options, on_failing, stop.clone()));
     then(&queue).await;
     tokio::time::sleep(time).await;
     stop.cancel();
@@ -179,4 +189,37 @@ async fn an_overflow_loses_no_key() {
     })
     .await;
     assert!((0..50).all(|key| script.times(key).len() >= 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_longest_delay_is_cut() {
+    let script = Script::with(&[(1, vec![Answer::Requeue(Requeue::After(Duration::MAX))])]);
+    play(&script, Options::default(), DELAY_MAX * 2, async |_| {}).await;
+    assert_eq!(script.times(1), [0, 3_600_000]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_that_panics_is_set_aside_and_others_are_served() {
+    let script = Script::with(&[(1, vec![Answer::Panic]), (2, vec![Answer::Fail])]);
+    let options = Options { backoff_min: Duration::from_secs(10), ..Options::default() };
+    play(&script, options, Duration::from_secs(20), async |queue| {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(queue.with(|state| state.failing()), 1);
+        [1, 2].into_iter().for_each(|key| queue.add(key, "test"));
+        queue.resync();
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert_eq!(queue.with(|state| state.failing()), 0);
+    })
+    .await;
+    assert_eq!(script.times(1), [0, 10_000]);
+    assert_eq!(script.times(2)[..2], [0, 1000]);
+    assert_eq!(*script.events.lock().unwrap(), ["1: The script controller failed and will retry: panicked: scripted"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn errors_are_reported_from_the_limit_on() {
+    let failing = |times: u32| vec![Answer::Fail; times as usize];
+    let script = Script::with(&[(1, failing(FAILURES_MAX - 1)), (2, failing(FAILURES_MAX))]);
+    play(&script, Options::default(), Duration::from_secs(60), async |_| {}).await;
+    assert_eq!(*script.events.lock().unwrap(), ["2: The script controller failed and will retry: scripted"]);
 }
