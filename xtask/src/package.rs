@@ -45,7 +45,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     fs::create_dir_all(&out).with_context(|| format!("create {}", out.display()))?;
     let work = tempfile::tempdir_in(&out)?;
     let skep = work.path().join("skep");
-    shell::run(Command::new("strip").arg("-o").arg(&skep).arg(&binary))?;
+    // Backtraces need the symbol table.
+    shell::run(Command::new("strip").args(["--strip-debug", "-o"]).arg(&skep).arg(&binary))?;
     let version = read(Command::new(&skep).arg("--version"))?;
     let version = version.trim().strip_prefix("skep ").with_context(|| format!("{} is not Skep", binary.display()))?;
     if !image::is_static(&skep)? {

@@ -147,7 +147,7 @@ impl Tally {
                 if let Some(listed) = &mut self.listed {
                     listed.insert(key.clone());
                 }
-                self.set(key, judge(&object));
+                self.set(key, skep_supervisor::catch(|| judge(&object)).ok().flatten());
             }
             WatchEvent::Delete(object) => self.set((object.namespace, object.name), None),
             WatchEvent::InitDone(_) => {

@@ -122,7 +122,7 @@ impl Default for Timing {
 impl Timing {
     /// For how long after a sign of the leader a member votes for nobody else.
     pub(crate) fn lease(&self) -> Duration {
-        self.election.start * 3 / 4
+        skep_clock::fraction(self.election.start, 3, 4)
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::storage::RaftLogStorage;
+use skep_clock::fraction;
 use skep_telemetry::{Counter, Labels, Registry};
 use tokio::time::Instant;
 
@@ -82,7 +83,7 @@ fn patience(running: &Running, attempt: u64) -> Duration {
     (running.node_id, attempt).hash(&mut hasher);
     let election = &running.timing.election;
     let span = election.end.saturating_sub(election.start);
-    election.start + span.mul_f64((hasher.finish() % 1024) as f64 / 1024.0)
+    election.start.saturating_add(fraction(span, (hasher.finish() % 1024) as u32, 1024))
 }
 
 /// Asks the other voters. Nobody asks for a member that is no voter.
@@ -91,7 +92,7 @@ async fn wins_pre_vote(running: &Running, voters: &[BTreeSet<NodeId>]) -> bool {
         return false;
     }
     let Ok(last_log_id) = last_log_id(running).await else { return false };
-    let (request, time_limit) = (Request::PreVote(last_log_id), running.timing.election.start / 2);
+    let (request, time_limit) = (Request::PreVote(last_log_id), fraction(running.timing.election.start, 1, 2));
     let others: BTreeSet<NodeId> = voters.iter().flatten().copied().filter(|id| *id != running.node_id).collect();
     let ask = |id| {
         let request = &request;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
+use skep_clock::InstantExt as _;
 use skep_store::{StoreError, Txn, TxnResult};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -54,7 +55,7 @@ pub(crate) async fn run(running: Arc<Running>, mut queue: mpsc::Receiver<Forward
                 if received == 0 {
                     return;
                 }
-                due = Instant::now() + WAIT_MAX;
+                due = Instant::now().plus(WAIT_MAX);
                 sent.extend(group(waiting.drain(..)).into_iter().map(|batch| send(&running, batch)));
             }
         }

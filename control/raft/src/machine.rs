@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, ErrorSubject, ErrorVerb, OptionalSend};
 use skep_store::{BackendMut, Error, StateMachine, WatchLogLimits};
+use skep_supervisor::fail_stop;
 
 use crate::config::{Command, Config, Entry, LogId, Membership, Response, SnapshotMeta, StorageError, storage_error};
 use crate::db::{self, Db, blocking};
@@ -73,7 +74,8 @@ impl RaftStateMachine<Config> for Machine {
         let entries: Vec<Entry> = entries.into_iter().collect();
         self.count(&entries);
         let (state, mut applied) = (self.state.clone(), self.applied.clone());
-        let work = move || apply(&state, &mut applied, entries).map(|responses| (applied, responses));
+        let work =
+            move || fail_stop("store", || apply(&state, &mut applied, entries)).map(|responses| (applied, responses));
         let (applied, responses) = blocking(work)
             .await
             .flatten()
@@ -97,7 +99,7 @@ impl RaftStateMachine<Config> for Machine {
         let (state, snapshots, limits, meta) = (self.state.clone(), self.snapshots.clone(), self.limits, meta.clone());
         let work = move || {
             snapshots.store_received(*file)?;
-            install(&state, &snapshots, limits, &meta)
+            fail_stop("store", || install(&state, &snapshots, limits, &meta))
         };
         // The log waits for this, and Raft with it.
         let installed = blocking(work).await.flatten().inspect_err(|error| self.state.fail(&error.to_string()));

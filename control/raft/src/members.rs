@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers};
+use skep_clock::InstantExt as _;
 use skep_store::StoreError;
 use tokio::time::{Instant, timeout};
 
@@ -108,7 +109,7 @@ pub(crate) async fn run(running: Arc<Running>) {
             if let Err(error) = running.hand_over(None).await {
                 tracing::warn!(?error, "no other member takes over");
             }
-            may_resign = Instant::now() + RESIGN_INTERVAL;
+            may_resign = Instant::now().plus(RESIGN_INTERVAL);
         }
         if let Err(error) = tend(&running).await {
             tracing::debug!(?error, "the members could not be brought up to date");
@@ -262,7 +263,7 @@ impl Running {
             // The second one comes before anybody else misses it.
             for _ in 0..3 {
                 let Ok(Ok(())) = timeout(time_limit, self.call::<()>(next, &Request::Campaign)).await else { break };
-                let pause = self.timing.lease() + self.timing.heartbeat / 2;
+                let pause = self.timing.lease().saturating_add(skep_clock::fraction(self.timing.heartbeat, 1, 2));
                 let leader = match timeout(pause, updates.wait_for(elected)).await {
                     Ok(Ok(metrics)) => metrics.current_leader,
                     _ => continue,

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use rocksdb::WriteBatch;
 use serde::{Deserialize, Serialize};
+use skep_supervisor::fail_stop_future;
 use tokio::sync::{RwLock, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -84,7 +85,7 @@ pub(crate) async fn open(options: &Options) -> Result<(Arc<Running>, Closing), O
     });
     let queues = Queues { proposals: proposed, readers: reading, forwards: forwarded };
     let stop = CancellationToken::new();
-    let task = tokio::spawn(run(running.clone(), snapshots, queues, stop.clone()));
+    let task = tokio::spawn(fail_stop_future("store", run(running.clone(), snapshots, queues, stop.clone())));
     let closing = Closing { task, closed, stop };
     if let Err(reason) = wait_for_leadership(&running).await {
         closing.stop.cancel();
@@ -184,12 +185,12 @@ async fn run(running: Arc<Running>, snapshots: Arc<Snapshots>, queues: Queues, s
     if let Some(peers) = &running.peers {
         let service = Service::new(running.clone(), snapshots);
         tasks.spawn(peers.transport.serve(Arc::new(service)));
-        tasks.spawn(members::run(running.clone()));
+        tasks.spawn(fail_stop_future("store", members::run(running.clone())));
     }
-    tasks.spawn(election::run(running.clone()));
-    tasks.spawn(read_index::run(running.clone(), queues.readers));
-    tasks.spawn(forward::run(running.clone(), queues.forwards));
-    tasks.spawn(upkeep::run(running.clone()));
+    tasks.spawn(fail_stop_future("store", election::run(running.clone())));
+    tasks.spawn(fail_stop_future("store", read_index::run(running.clone(), queues.readers)));
+    tasks.spawn(fail_stop_future("store", forward::run(running.clone(), queues.forwards)));
+    tasks.spawn(fail_stop_future("store", upkeep::run(running.clone())));
     propose::run(&running, queues.proposals, &stop).await;
     tasks.shutdown().await;
     if let Err(error) = running.raft.shutdown().await {

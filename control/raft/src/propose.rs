@@ -38,6 +38,9 @@ pub(crate) async fn run(running: &Arc<Running>, mut queue: mpsc::Receiver<Propos
             reason = ended(&mut metrics) => {
                 tracing::error!(%reason, "the store failed");
                 running.state.fail(&reason);
+                // Raft's task has caught its own panic. Pass it on, so that the daemon restarts.
+                let ended = running.raft.with_raft_state(|_| ()).await;
+                assert!(!matches!(ended, Err(openraft::error::Fatal::Panicked)), "the Raft task panicked");
                 return;
             }
             () = stop.cancelled(), if !queue.is_closed() => queue.close(),

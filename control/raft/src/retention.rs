@@ -37,7 +37,7 @@ impl Compactor {
     /// How often [`Compactor::compact`] should be called.
     #[must_use]
     pub fn interval(&self) -> Duration {
-        self.retention.age_max / 10
+        skep_clock::fraction(self.retention.age_max, 1, 10)
     }
 
     /// Compacts what the retention no longer covers. Returns the compacted revision, if any.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, RaftError};
 use openraft::storage::RaftLogStorage;
 use serde::de::DeserializeOwned;
+use skep_clock::InstantExt as _;
 use skep_store::{LeaseOp, StoreError};
 use tokio::sync::{RwLock, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -123,7 +124,7 @@ impl Running {
 
     /// Like [`Running::lead`], but the result may not be visible here yet.
     pub(crate) async fn ask_leader(&self, order: Order) -> Result<Done, StoreError> {
-        let deadline = Instant::now() + if self.is_alone() { DISK_PATIENCE } else { PATIENCE };
+        let deadline = Instant::now().plus(if self.is_alone() { DISK_PATIENCE } else { PATIENCE });
         loop {
             let reason = match timeout_at(deadline, self.attempt(&order)).await {
                 Ok(Ok(done)) => return Ok(done),
@@ -133,7 +134,7 @@ impl Running {
                 Err(_) => return Err(StoreError::Unavailable { reason: LATE.to_owned() }),
             };
             self.state.check()?;
-            if Instant::now() + RETRY_INTERVAL >= deadline {
+            if Instant::now().plus(RETRY_INTERVAL) >= deadline {
                 return Err(StoreError::Unavailable { reason });
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

@@ -22,7 +22,8 @@ use crate::transport::Peers;
 use crate::watch::Watcher;
 use crate::{NodeId, OpenError, open};
 
-/// The largest size of a transaction's keys and values.
+/// One transaction of the store. A larger one is refused.
+#[doc(alias = "limit")]
 pub(crate) const TXN_BYTES_MAX: usize = 3 << 20;
 /// How long [`Store::shutdown`] waits for reads in progress before it gives up closing the
 /// database.

@@ -36,8 +36,8 @@ mod protocol {
 /// The name in the server certificates of all members.
 pub const SERVER_NAME: &str = "store.skep";
 
-/// Includes a snapshot's chunk, and the entries of one message, of which a single one can have 7
-/// MiB.
+/// One message between members of the store. A larger one is refused.
+#[doc(alias = "limit")]
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval of pings, and the time limit for their answers. After a cut in the network, a new

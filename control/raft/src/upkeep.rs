@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use skep_clock::InstantExt as _;
 use skep_store::{Lease, LeaseOp, Revision, StoreError};
 use tokio::time::Instant;
 
@@ -32,7 +33,7 @@ impl Deadlines {
         for lease in leases {
             let deadline = match before.remove(&lease.id) {
                 Some((renewal, deadline)) if renewal == lease.renewal => deadline,
-                _ => now + Duration::from_secs(lease.ttl_s),
+                _ => now.plus(Duration::from_secs(lease.ttl_s)),
             };
             if deadline <= now {
                 over.push(lease);

@@ -22,6 +22,7 @@ use kube::api::{Api, ObjectMeta, PostParams};
 use kube::client::Body;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Client, ResourceExt as _};
+use skep_clock::InstantExt as _;
 use skep_informer::{EventType, Recorder, reference};
 use skep_telemetry::{Family, Gauge, Labels, Registry};
 use tokio::sync::watch;
@@ -137,7 +138,7 @@ impl Candidate {
             let began = Instant::now();
             match tokio::time::timeout(REQUEST_TIMEOUT, self.try_acquire(&mut observed)).await {
                 Ok(Ok(Some(lease))) => {
-                    self.tenure.send_replace(began + RENEW_DEADLINE);
+                    self.tenure.send_replace(began.plus(RENEW_DEADLINE));
                     return lease;
                 }
                 Ok(Ok(None)) => {}
@@ -195,10 +196,10 @@ impl Candidate {
         loop {
             tokio::time::sleep(RETRY_PERIOD).await;
             let (began, end) = (Instant::now(), *self.tenure.borrow());
-            match tokio::time::timeout_at(end.min(began + REQUEST_TIMEOUT), self.try_renew(held)).await {
+            match tokio::time::timeout_at(end.min(began.plus(REQUEST_TIMEOUT)), self.try_renew(held)).await {
                 Ok(Ok(Some(lease))) => {
                     *held = lease;
-                    self.tenure.send_replace(began + RENEW_DEADLINE);
+                    self.tenure.send_replace(began.plus(RENEW_DEADLINE));
                     continue;
                 }
                 Ok(Ok(None)) => {

@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use futures::FutureExt as _;
 use ipnet::IpNet;
 use kube::Client;
 use rustls::ServerConfig;
@@ -48,7 +49,7 @@ use tokio_util::sync::CancellationToken;
 use self::membership::Membership;
 use self::signer::{RequestSigner, SecretTokens};
 use self::store::ClusterStore;
-use self::workers::Workers;
+use self::workers::{Threads, Workers};
 
 pub use discovery::authority_hash;
 pub use kubeconfig::write_kubeconfig;
@@ -116,6 +117,7 @@ pub struct ControlPlane {
     authority: Arc<Authority>,
     store: ClusterStore,
     tasks: JoinSet<Result<()>>,
+    _threads: Threads,
 }
 
 impl ControlPlane {
@@ -170,7 +172,8 @@ impl ControlPlane {
             ..Default::default()
         };
         let has_local_volumes = !controllers.disabled.contains(&Controller::LocalVolume);
-        let workers = Workers { api: api.clone(), identity, controllers, scheduler };
+        let threads = Threads::start()?;
+        let workers = Workers { threads: threads.handle.clone(), api: api.clone(), identity, controllers, scheduler };
         let address = format!("https://{}", options.advertise);
         let front_proxy = front_proxy.certificate_pem();
         discovery::publish(&publisher, &address, authority.certificate_pem(), front_proxy).await?;
@@ -182,8 +185,8 @@ impl ControlPlane {
             gateway::publish(publisher).await;
         }
         // Controllers wait for the objects above.
-        tasks.spawn(workers.run(stop));
-        Ok(ControlPlane { api, authority, store, tasks })
+        tasks.spawn(workers.run(stop).map(Ok));
+        Ok(ControlPlane { api, authority, store, tasks, _threads: threads })
     }
 
     /// A client in this process that acts as `user` in `groups`.

@@ -260,8 +260,8 @@ fn params(common_name: &str, organizations: &[&str], valid: Duration) -> Certifi
     }
     params.distinguished_name.push(DnType::CommonName, common_name);
     let now = OffsetDateTime::now_utc();
-    params.not_before = now - BACKDATE;
-    params.not_after = now + valid;
+    params.not_before = now.saturating_sub(BACKDATE);
+    params.not_after = now.saturating_add(valid);
     params
 }
 

@@ -54,7 +54,10 @@ fn renewed(issue: impl Fn() -> Result<Identity>, lifetime: Duration) -> Result<C
     let (chain, key) = issue()?.parse()?;
     let key = rustls::crypto::ring::sign::any_supported_type(&key).context("a certificate's key")?;
     let certificate = Arc::new(CertifiedKey::new(chain, key));
-    Ok(Current { certificate, renew_at: OffsetDateTime::now_utc() + lifetime * 2 / 3 })
+    Ok(Current {
+        certificate,
+        renew_at: OffsetDateTime::now_utc().saturating_add(Duration::seconds(lifetime.whole_seconds() / 3 * 2)),
+    })
 }
 
 impl fmt::Debug for RenewableCertificate {

@@ -37,9 +37,10 @@ impl Sign for RequestSigner {
         let mut request = CertificateSigningRequestParams::from_pem(text).map_err(|error| error.to_string())?;
         let lifetime = lifetime.map_or(self.lifetime_max, |wanted| wanted.min(self.lifetime_max));
         let now = OffsetDateTime::now_utc();
+        let signed = |duration: Duration| duration.try_into().unwrap_or(time::Duration::MAX);
         let params = &mut request.params;
-        params.not_before = now - BACKDATE_MAX.min(lifetime / 10);
-        params.not_after = now + lifetime;
+        params.not_before = now.saturating_sub(signed(BACKDATE_MAX.min(skep_clock::fraction(lifetime, 1, 10))));
+        params.not_after = now.saturating_add(signed(lifetime));
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         params.serial_number = Some(SerialNumber::from(rand::random::<[u8; SERIAL_LEN]>().to_vec()));

@@ -281,7 +281,8 @@ async fn serve(
         let member = skep_etcd::connect(&format!("unix://{}", socket.display()), &Default::default())?;
         let stop = stop.clone();
         tasks.spawn(async move {
-            skep_backup::run(member, schedule, stop).await;
+            let run = || skep_backup::run(member.clone(), schedule.clone(), stop.clone());
+            skep_supervisor::supervise("backup", &stop, run).await;
             Ok(())
         });
     }

@@ -12,5 +12,5 @@
 mod panic;
 mod restart;
 
-pub use panic::{Panic, catch, catch_future, fail_stop, install_panic_hook};
+pub use panic::{Panic, catch, catch_future, fail_stop, fail_stop_future, install_panic_hook};
 pub use restart::supervise;

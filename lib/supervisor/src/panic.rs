@@ -4,6 +4,7 @@ use std::any::Any;
 use std::backtrace::Backtrace;
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use futures::FutureExt as _;
@@ -11,6 +12,8 @@ use skep_telemetry::Registry;
 
 /// Panic messages can quote input, so they are truncated to this many characters.
 const MESSAGE_CHARS_MAX: usize = 512;
+
+static IS_DAEMON: AtomicBool = AtomicBool::new(false);
 
 /// A caught panic. The panic hook has already logged and counted it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,17 +42,28 @@ pub fn catch_future<F: Future>(work: F) -> impl Future<Output = Result<F::Output
     AssertUnwindSafe(work).catch_unwind().map(|result| result.map_err(Panic::from))
 }
 
-/// Runs `work`, and aborts the process if it panics.
+/// Runs `work`, whose state must not be used after a panic. A daemon then aborts. In a process
+/// without the panic hook, such as a test, the panic propagates.
 pub fn fail_stop<T>(component: &'static str, work: impl FnOnce() -> T) -> T {
-    catch(work).unwrap_or_else(|panic| {
-        tracing::error!(component, error = %panic, "state may be inconsistent after a panic; aborting");
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
+        if !IS_DAEMON.load(Ordering::Relaxed) {
+            std::panic::resume_unwind(panic);
+        }
+        tracing::error!(component, error = message(&*panic), "state may be inconsistent after a panic; aborting");
         std::process::abort()
     })
+}
+
+/// Like [`fail_stop`], for a future.
+pub async fn fail_stop_future<F: Future>(component: &'static str, work: F) -> F::Output {
+    let mut work = std::pin::pin!(work);
+    std::future::poll_fn(|context| fail_stop(component, || work.as_mut().poll(context))).await
 }
 
 /// Logs each panic, and counts it in `skep_panics_total`. The first panic at each source location
 /// has a backtrace; resolving one is too slow to repeat for every request.
 pub fn install_panic_hook() {
+    IS_DAEMON.store(true, Ordering::Relaxed);
     let panics = Registry::global().counters("skep_panics", "Panics; each one is a bug in Skep");
     let panics = panics.get_or_create(&Vec::new()).clone();
     let seen = Mutex::new(HashSet::new());
