@@ -1,5 +1,7 @@
 //! `./x docs`: the parts of the book that are made from other files. Tests hold them up to date.
 
+mod limits;
+
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -13,27 +15,33 @@ use crate::shell::read;
 /// In a chapter, all after this line is generated.
 const MARK: &str = "<!-- `./x docs` writes the rest of this file. -->\n";
 
-/// A chapter, the file that it is made from, and how.
-const CHAPTERS: [(&str, &str, fn(&str) -> String); 2] = [
-    ("docs/drop-reasons.md", "ebpf/abi/src/metric.rs", drop_reasons),
-    ("docs/SUMMARY.md", "docs/adr/README.md", decisions),
+/// Makes the generated part of a chapter from the checkout.
+type Make = fn(&Path) -> Result<String>;
+
+const CHAPTERS: [(&str, Make); 3] = [
+    ("docs/drop-reasons.md", |root| Ok(drop_reasons(&text(root, "ebpf/abi/src/metric.rs")?))),
+    ("docs/limits.md", limits::tables),
+    ("docs/SUMMARY.md", |root| Ok(decisions(&text(root, "docs/adr/README.md")?))),
 ];
 
 pub(crate) fn run() -> Result<()> {
     let root = paths::root();
-    for (chapter, source, make) in CHAPTERS {
-        fs::write(root.join(chapter), generated(&root, chapter, source, make)?)?;
+    for (chapter, make) in CHAPTERS {
+        fs::write(root.join(chapter), generated(&root, chapter, make)?)?;
     }
     build::binaries(Profile::Dev, &["skep"])?;
     let commands = read(Command::new(build::skep(Profile::Dev)).arg("manual"))?;
     fs::write(root.join("docs/commands.md"), commands).context("write docs/commands.md")
 }
 
-fn generated(root: &Path, chapter: &str, source: &str, make: fn(&str) -> String) -> Result<String> {
-    let text = |name: &str| fs::read_to_string(root.join(name)).with_context(|| format!("read {name}"));
-    let held = text(chapter)?;
+fn text(root: &Path, name: &str) -> Result<String> {
+    fs::read_to_string(root.join(name)).with_context(|| format!("read {name}"))
+}
+
+fn generated(root: &Path, chapter: &str, make: Make) -> Result<String> {
+    let held = text(root, chapter)?;
     let (by_hand, _) = held.split_once(MARK).with_context(|| format!("{chapter} lacks the line {MARK}"))?;
-    Ok(format!("{by_hand}{MARK}\n{}", make(&text(source)?)))
+    Ok(format!("{by_hand}{MARK}\n{}", make(root)?))
 }
 
 /// A table of the variants of `Metric` that count drops, with their comments.
@@ -77,8 +85,8 @@ mod tests {
     fn generated_parts_are_up_to_date_and_every_page_is_in_the_book() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let text = |name: &str| fs::read_to_string(root.join(name)).unwrap();
-        for (chapter, source, make) in CHAPTERS {
-            assert!(generated(&root, chapter, source, make).unwrap() == text(chapter), "{chapter}: run ./x docs");
+        for (chapter, make) in CHAPTERS {
+            assert!(generated(&root, chapter, make).unwrap() == text(chapter), "{chapter}: run ./x docs");
         }
         assert!(text("docs/drop-reasons.md").contains("| 1 | `no_backend` | A connection"));
         for folder in ["", "adr/"] {

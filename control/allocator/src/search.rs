@@ -14,7 +14,9 @@ use crate::pool::{CounterId, PoolState, Reach, consumed_counters};
 use crate::request::Alternative;
 use crate::taint;
 
-/// The most devices that are tried on one node.
+/// Steps of the search for the devices of a pod's ResourceClaims on one node. Beyond it, the node
+/// does not fit.
+#[doc(alias = "limit")]
 const STEPS_MAX: u32 = 100_000;
 
 /// A device that the node can use.

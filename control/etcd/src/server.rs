@@ -33,6 +33,8 @@ use crate::etcdserverpb::watch_server::WatchServer;
 /// The version of etcd whose behaviour this follows. Clients decide by it what they use.
 pub const ETCD_VERSION: &str = "3.5.30";
 
+/// One request of an etcd client. A larger one is refused.
+#[doc(alias = "limit")]
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 
 /// What the services share.
