@@ -1,6 +1,7 @@
 //! Everything that `./x` offers.
 
 #![forbid(unsafe_code)]
+#![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
 
 mod bench;
 mod build;
@@ -78,7 +79,7 @@ enum Verb {
     ///
     /// Example: ./x package --out dist
     Package(package::Args),
-    /// Write the generated parts of docs/: commands and flags, drop reasons, the list of decisions.
+    /// Write the generated parts of docs/: commands and flags, drop reasons, limits, the list of decisions.
     Docs,
     /// Run cargo as the other verbs do: with their target folder and RocksDB.
     #[command(disable_help_flag = true)]

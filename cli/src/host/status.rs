@@ -153,7 +153,7 @@ async fn observe_nodes(server: &Server) -> Result<Finding> {
 
 fn authority(subject: &str, lifetime: Lifetime, now: Timestamp) -> Finding {
     let need = match lifetime.ends.duration_since(now) {
-        left if left < AUTHORITY_NOTICE / 6 => Need::Now,
+        left if left < AUTHORITY_NOTICE.checked_div(6).unwrap_or_default() => Need::Now,
         left if left < AUTHORITY_NOTICE => Need::Soon,
         _ => Need::No,
     };

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use jiff::{SignedDuration, Timestamp};
+use skep_clock::InstantExt as _;
 use skep_observe::{full_name, port_name, v1};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -73,7 +74,7 @@ pub(super) async fn follow(
                 Some("forwarded") if event.latency_us.is_some() => return Ok(ExitCode::SUCCESS),
                 // Only sockets of TCP report an end.
                 _ if event.protocol.as_deref() != Some("TCP") => {
-                    until.get_or_insert_with(|| Instant::now() + ENDLESS);
+                    until.get_or_insert_with(|| Instant::now().plus(ENDLESS));
                 }
                 _ => {}
             }

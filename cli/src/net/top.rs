@@ -12,6 +12,7 @@ use ratatui::layout::{Constraint, Layout};
 use ratatui::style::Stylize as _;
 use ratatui::text::Line;
 use ratatui::widgets::{Row, Table};
+use skep_clock::InstantExt as _;
 use skep_observe::v1;
 
 use super::source::Source;
@@ -63,7 +64,7 @@ pub(super) async fn run(source: &mut Source) -> Result<ExitCode> {
         let (mut order, mut loads) = (Order::New, Vec::new());
         loop {
             terminal.draw(|frame| draw(frame, &mut loads, order)).context("draw")?;
-            match next_key(last.0 + INTERVAL)? {
+            match next_key(last.0.plus(INTERVAL))? {
                 Some(KeyCode::Char('q') | KeyCode::Esc) => return Ok(ExitCode::SUCCESS),
                 Some(KeyCode::Char(key)) => {
                     order = ORDERS.iter().find(|(held, ..)| *held == key).map_or(order, |(_, order, _)| *order);

@@ -139,7 +139,7 @@ impl Kubelet {
             critical <= all,
             "--shutdown-grace-period-critical-pods is a part of --shutdown-grace-period and must not be longer"
         );
-        Ok([(0, all - critical), (CRITICAL, critical)].into())
+        Ok([(0, all.saturating_sub(critical)), (CRITICAL, critical)].into())
     }
 }
 

@@ -15,6 +15,30 @@ fn items<'a>(range: &'a LimitRange, kind: &'a str) -> impl Iterator<Item = &'a L
     range.spec.iter().flat_map(|spec| &spec.limits).filter(move |item| item.type_ == kind)
 }
 
+/// The containers of a pod times the entries of its namespace's LimitRanges. A pod beyond it is
+/// refused.
+#[doc(alias = "limit")]
+const CONTAINER_ENTRIES_MAX: usize = 1 << 16;
+
+/// Checks that applying `ranges` to a pod takes bounded time and memory.
+///
+/// # Errors
+/// The pod has too many containers for these ranges.
+pub fn check_size(ranges: &[LimitRange], pod: &Pod) -> Result<(), String> {
+    let items = ranges.iter().flat_map(|range| &range.spec).flat_map(|spec| &spec.limits);
+    let lists = items
+        .flat_map(|item| [&item.default, &item.default_request, &item.min, &item.max, &item.max_limit_request_ratio]);
+    // An empty list counts too, since each item is looked at for each container.
+    let entries: usize = lists.map(|list| list.as_ref().map_or(0, |list| list.len()).max(1)).sum();
+    let containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers));
+    match CONTAINER_ENTRIES_MAX.checked_div(entries) {
+        Some(limit) if containers.count() > limit => Err(format!(
+            "spec.containers: the LimitRanges of this namespace are so large that a pod may have only {limit}"
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// Sets the default requests and limits of containers that have none, and records this in an
 /// annotation.
 pub fn set_defaults(range: &LimitRange, pod: &mut Pod) {
@@ -267,5 +291,16 @@ mod tests {
             check_claim(&range, &claim("3Gi")),
             ["maximum storage usage per PersistentVolumeClaim is 2Gi, but request is 3Gi"]
         );
+    }
+
+    #[test]
+    fn containers_times_entries_are_bounded() {
+        let max: serde_json::Map<_, _> = (0..1020).map(|index| (format!("a.test/r{index}"), json!("1"))).collect();
+        let range = serde_json::from_value(json!({"spec": {"limits": [{"type": "Container", "max": max}]}})).unwrap();
+        let pod = |count| serde_json::from_value(json!({"spec": {"containers": vec![json!({}); count]}})).unwrap();
+        let ranges = [range];
+        assert_eq!(check_size(&ranges, &pod(64)), Ok(()));
+        assert!(check_size(&ranges, &pod(65)).unwrap_err().ends_with("may have only 64"));
+        assert_eq!(check_size(&[], &pod(65)), Ok(()));
     }
 }

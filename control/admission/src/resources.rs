@@ -30,15 +30,19 @@ pub(crate) fn of_pod(spec: &PodSpec, side: RequestsOrLimits) -> Amounts {
     // Sidecars run beside all containers that start after them.
     let (mut sidecars, mut peak) = (Amounts::default(), Amounts::default());
     for container in spec.init_containers.iter().flatten() {
-        let mut step = of(container);
+        let step = of(container);
         if container.restart_policy.as_deref() == Some("Always") {
             total.add(&step);
             sidecars.add(&step);
-            step = sidecars.clone();
         } else {
-            step.add(&sidecars);
+            // Of other resources it needs what the sidecars do, which is part of the total.
+            let mut needed = Amounts::default();
+            for name in step.names() {
+                sidecars.get(name).into_iter().for_each(|amount| needed.set(name, amount));
+            }
+            needed.add(&step);
+            peak.raise(&needed);
         }
-        peak.raise(&step);
     }
     total.raise(&peak);
     for (name, amount) in side.of(spec.resources.as_ref()).iter() {

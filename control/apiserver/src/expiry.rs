@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Preconditions;
+use skep_clock::InstantExt as _;
 use skep_store::Revision;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -38,7 +39,7 @@ pub(crate) fn start(writer: &Arc<Writer>, resources: impl Iterator<Item = Served
     for served in resources {
         let Some(ttl) = served.strategy.time_to_live() else { continue };
         // Usually, one of several servers deletes all objects before the others try.
-        let ttl = ttl + STAGGER_MAX.mul_f64(rand::random());
+        let ttl = ttl.saturating_add(rand::random_range(Duration::ZERO..=STAGGER_MAX));
         let (writer, stop) = (Arc::clone(writer), stop.clone());
         tokio::spawn(stop.run_until_cancelled_owned(async move {
             loop {
@@ -55,7 +56,7 @@ pub(crate) fn start(writer: &Arc<Writer>, resources: impl Iterator<Item = Served
 /// Deletes expired objects until the subscription ends.
 async fn expire(writer: &Writer, served: &Served, ttl: Duration, mut subscription: Subscription) {
     let due =
-        |object: &Cached| Due { at: Instant::now() + ttl, key: object.key.to_string(), revision: object.revision };
+        |object: &Cached| Due { at: Instant::now().plus(ttl), key: object.key.to_string(), revision: object.revision };
     let mut queue: VecDeque<Due> = std::mem::take(&mut subscription.items).iter().map(|object| due(object)).collect();
     loop {
         let first = queue.front().map(|due| due.at);

@@ -7,15 +7,17 @@
 use std::collections::HashMap;
 use std::io::{Read as _, Write as _};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512};
+use skep_clock::TimestampExt as _;
 use skep_registry::{Registry, Resource};
 
 use crate::aggregation::OpenApi;
@@ -34,7 +36,7 @@ const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+pro
 const V2_PROTOBUF_OLD: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 
 /// How long clients may cache a document that they requested by its hash.
-const KEPT: SignedDuration = SignedDuration::from_hours(365 * 24);
+const KEPT: Duration = Duration::from_hours(365 * 24);
 
 /// The description of a status code.
 fn meaning(code: u16) -> &'static str {
@@ -120,7 +122,7 @@ impl Documents {
         }
         let mut answer = send(&document, content_type, headers)?;
         if requested.is_some() && matches!(name, Name::V3(..)) {
-            let until = (Timestamp::now() + KEPT).strftime("%a, %d %b %Y %H:%M:%S GMT").to_string();
+            let until = Timestamp::now().plus(KEPT).strftime("%a, %d %b %Y %H:%M:%S GMT").to_string();
             answer.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("public, immutable"));
             answer.headers_mut().extend(value(&until).map(|until| (header::EXPIRES, until)));
         }

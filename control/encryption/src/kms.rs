@@ -7,6 +7,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use prost::Message;
 use ring::hkdf::{HKDF_SHA256, Prk};
+use skep_clock::InstantExt as _;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
@@ -93,7 +94,7 @@ impl Kms {
 
     /// Asks the plugin for its current key. If it is a new one, it encrypts a new seed.
     pub(crate) async fn refresh(&self) -> Result<(), String> {
-        let (mut client, until) = (self.client.clone(), Instant::now() + SEED_TTL);
+        let (mut client, until) = (self.client.clone(), Instant::now().plus(SEED_TTL));
         let status = client.status(StatusRequest {}).await.map_err(|status| describe(&status))?.into_inner();
         if status.healthz != "ok" {
             return Err(format!("its status is {:?}", status.healthz));

@@ -14,6 +14,8 @@
 //!
 //! Invariant: a guard only kills and removes what it created itself, by pid or name.
 
+#![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
+
 mod cgroup;
 pub mod cluster;
 mod etcd;

@@ -6,6 +6,7 @@
 //! server's alone.
 
 #![forbid(unsafe_code)]
+#![allow(clippy::arithmetic_side_effects, clippy::disallowed_methods, reason = "no duration comes from an object")]
 
 mod admission;
 mod api;

@@ -8,6 +8,8 @@
 //!
 //! Threads: each pod with a server has one for it. Clients run in threads of their own.
 
+#![allow(clippy::arithmetic_side_effects, clippy::disallowed_methods, reason = "no duration comes from an object")]
+
 mod catalog;
 mod daemon;
 mod dispatch;

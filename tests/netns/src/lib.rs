@@ -20,6 +20,8 @@
 //!
 //! [`Plain`] has the same hosts without any of Skep.
 
+#![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
+
 mod budget;
 mod churn;
 mod cluster;

@@ -11,6 +11,8 @@
 //! Each seed has its own process, because tokio and the standard library have state of the whole
 //! process. `many.rs` starts these processes.
 
+#![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
+
 mod bug;
 mod client;
 mod cluster;

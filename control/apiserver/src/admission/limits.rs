@@ -1,11 +1,16 @@
 //! LimitRanger: default requests and limits for pods, and bounds for pods and claims.
 
+use std::collections::HashSet;
+
 use k8s_openapi::api::core::v1::{LimitRange, PersistentVolumeClaim, Pod};
 use skep_admission::limits;
 use skep_registry::{Object, typed_mut, typed_ref};
 
 use super::{Admission, Attributes, Operation};
 use crate::status::ApiError;
+
+/// How many violations a refusal lists.
+const TOLD_MAX: usize = 100;
 
 pub(super) fn fill(
     admission: &Admission,
@@ -16,7 +21,9 @@ pub(super) fn fill(
         && attributes.is_for("", "pods")
         && let Some(pod) = typed_mut::<Pod>(object)
     {
-        ranges(admission, attributes).iter().for_each(|range| limits::set_defaults(range, pod));
+        let ranges = ranges(admission, attributes);
+        limits::check_size(&ranges, pod).map_err(|why| attributes.forbidden(&why))?;
+        ranges.iter().for_each(|range| limits::set_defaults(range, pod));
     }
     Ok(())
 }
@@ -34,16 +41,13 @@ pub(super) fn check(
     if pod.is_none() && claim.is_none() {
         return Ok(());
     }
-    for range in ranges(admission, attributes) {
+    let ranges = ranges(admission, attributes);
+    pod.map_or(Ok(()), |pod| limits::check_size(&ranges, pod)).map_err(|why| attributes.forbidden(&why))?;
+    for range in ranges {
         let mut faults = pod.map(|pod| limits::check_pod(&range, pod)).unwrap_or_default();
         faults.extend(claim.map(|claim| limits::check_claim(&range, claim)).unwrap_or_default());
-        let mut told = Vec::new();
-        faults.retain(|fault| {
-            !told.contains(fault) && {
-                told.push(fault.clone());
-                true
-            }
-        });
+        let mut told = HashSet::new();
+        faults.retain(|fault| told.len() < TOLD_MAX && told.insert(fault.clone()));
         match faults.as_slice() {
             [] => {}
             [one] => return Err(attributes.forbidden(one)),

@@ -115,7 +115,7 @@ impl Prober {
         loop {
             let changed = self.changed(remote);
             let found = self.check(remote).await;
-            retry = if found.is_ok() { RETRY_WAIT } else { (retry * 2).min(PERIOD) };
+            retry = if found.is_ok() { RETRY_WAIT } else { retry.saturating_mul(2).min(PERIOD) };
             let mut wait = if found.is_ok() { PERIOD } else { retry };
             let reported = match found {
                 Ok(document) => {
@@ -128,7 +128,7 @@ impl Prober {
                 && error.code() != StatusCode::NOT_FOUND
             {
                 tracing::debug!(api_service = remote.name, %error, "cannot update the condition of an APIService");
-                wait = wait.min(RETRY_WAIT * 10);
+                wait = wait.min(RETRY_WAIT.saturating_mul(10));
             }
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}

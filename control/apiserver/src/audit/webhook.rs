@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
+use skep_clock::InstantExt as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -58,7 +59,7 @@ impl Webhook {
 
 async fn run(server: WebhookServer, wait: Duration, mut queue: mpsc::Receiver<Bytes>) {
     while let Some(first) = queue.recv().await {
-        let (end, mut bytes, mut batch) = (Instant::now() + wait, first.len(), vec![first]);
+        let (end, mut bytes, mut batch) = (Instant::now().plus(wait), first.len(), vec![first]);
         while batch.len() < BATCH_LEN_MAX && bytes < BATCH_BYTES_MAX {
             let Ok(Some(event)) = tokio::time::timeout_at(end, queue.recv()).await else { break };
             bytes += event.len();
@@ -82,7 +83,7 @@ async fn post(server: &WebhookServer, batch: &[Bytes]) -> Result<(), CallError> 
             Err(error) if attempt + 1 == ATTEMPTS_MAX => return Err(error),
             Err(error) => tracing::warn!(%error, "the audit webhook failed, trying again"),
         }
-        tokio::time::sleep(RETRY * 2_u32.pow(attempt)).await;
+        tokio::time::sleep(RETRY.saturating_mul(2_u32.pow(attempt))).await;
         attempt += 1;
     }
 }

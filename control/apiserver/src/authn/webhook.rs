@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
 use ring::digest::{SHA256, digest};
+use skep_clock::InstantExt as _;
 use tokio::time::Instant;
 
 use crate::user_info::UserInfo;
@@ -67,7 +68,7 @@ impl TokenWebhook {
                 known.clear();
             }
         }
-        known.insert(key, (Instant::now() + self.cache_ttl, answer.clone()));
+        known.insert(key, (Instant::now().plus(self.cache_ttl), answer.clone()));
         answer
     }
 

@@ -8,6 +8,7 @@ use k8s_openapi::api::authorization::v1::{
     NonResourceAttributes, ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec,
 };
 use serde_json::Value;
+use skep_clock::InstantExt as _;
 use skep_policy::{Access, Conditions, Input};
 use skep_rbac::Action;
 use tokio::time::Instant;
@@ -116,7 +117,7 @@ impl WebhookAuthorizer {
             (_, true) => (Verdict::Denied(reason), self.unauthorized_ttl),
         };
         if key.len() <= KEY_LEN_MAX && !ttl.is_zero() {
-            self.remember(key, Instant::now() + ttl, verdict.clone());
+            self.remember(key, Instant::now().plus(ttl), verdict.clone());
         }
         verdict
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use http::{Response, StatusCode};
+use skep_clock::InstantExt as _;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -86,7 +87,7 @@ pub(crate) async fn watch(
         selection,
     };
     // A webhook that does not convert the objects does not keep the watch open.
-    let end = tokio::time::sleep(watcher.timeout + GRACE);
+    let end = tokio::time::sleep(watcher.timeout.saturating_add(GRACE));
     let body = response::streamed(watcher.stream(subscription, stop).take_until(end));
     Ok(response::with_type(StatusCode::OK, content_type, body))
 }
@@ -123,7 +124,7 @@ impl Watcher {
         stop: CancellationToken,
     ) -> impl futures::Stream<Item = Result<Bytes, BoxError>> + Send {
         async_stream::stream! {
-            let end = Instant::now() + self.timeout;
+            let end = Instant::now().plus(self.timeout);
             let items = self.storage.converter.convert(&self.encoder.served, std::mem::take(&mut subscription.items));
             let items = match items.await {
                 Ok(items) => items,
@@ -151,7 +152,7 @@ impl Watcher {
                     yield Ok(line);
                 }
             }
-            let mut next_bookmark = Instant::now() + BOOKMARK_EVERY;
+            let mut next_bookmark = Instant::now().plus(BOOKMARK_EVERY);
             loop {
                 let woken = tokio::select! {
                     event = subscription.events.recv() => Some(event),
@@ -191,7 +192,7 @@ impl Watcher {
                 if Instant::now() >= end {
                     break;
                 }
-                next_bookmark = Instant::now() + BOOKMARK_EVERY;
+                next_bookmark = Instant::now().plus(BOOKMARK_EVERY);
             }
         }
     }
