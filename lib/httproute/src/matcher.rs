@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::path::normalize;
 
-/// The most memory of a compiled regular expression.
+/// The memory of a compiled regular expression of a route, and of its cache. A rule with a larger
+/// one is not accepted, and the status of the route says so.
+#[doc(alias = "limit")]
 const REGEX_BYTES_MAX: usize = 1 << 18;
 
 /// `HTTPRouteMatch`. All its conditions must hold.
@@ -57,7 +59,7 @@ pub(crate) type Precedence = (u8, usize, bool, usize, usize);
 impl Pattern {
     fn new(kind: &str, value: &str) -> Result<Self, String> {
         let compile = |text: &str| {
-            let compiled = RegexBuilder::new(text).size_limit(REGEX_BYTES_MAX).build();
+            let compiled = RegexBuilder::new(text).size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build();
             compiled.map_err(|error| format!("value is no usable regular expression: {error}"))
         };
         match kind {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::model::Problem;
+use crate::problem::Problem;
 use crate::spec::{Backend, BackendState, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
 use crate::{ObjectName, PortName};
 

@@ -11,6 +11,9 @@
 //!
 //! A field that is not valid is reported as a [`Problem`], and the rest of the object is used. API
 //! servers other than ours may validate less.
+//!
+//! No product of two lists is built before a [`Quota`] has admitted its size. An object without
+//! room is reported as a [`Problem`] too, and is served as soon as there is room.
 
 #![forbid(unsafe_code)]
 
@@ -21,6 +24,8 @@ mod model;
 mod name;
 mod node;
 mod policy;
+mod problem;
+mod quota;
 pub mod reference;
 mod routing;
 mod selector;
@@ -32,10 +37,12 @@ mod traffic;
 pub use host_port::{HostPort, HostPorts};
 pub use identity::{ANY_POD, ANYONE};
 pub use maglev::{maglev_size, maglev_table};
-pub use model::{Change, Model, Outcome, Problem};
+pub use model::{Change, Model, Outcome};
 pub use name::{ObjectName, PortName};
 pub use node::{NodeSpec, Nodes};
 pub use policy::{Direction, PeerIds, Policed, PolicyDelta, PolicyModel, PolicyState, Ports, RowKey, Rule};
+pub use problem::{Cause, Problem};
+pub use quota::{Quota, Refusal};
 pub use routing::{Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSpec, plan_routing};
 pub use spec::{Backend, BackendState, Frontend, FrontendAddress, HealthCheck, Protocol, Scope, ServiceSpec};
 pub use traffic::NodeIdentity;

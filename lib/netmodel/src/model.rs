@@ -14,7 +14,21 @@ use crate::service::{Decoded, Port, decode_service, is_own};
 use crate::slice::{Slice, decode_slice, service_of};
 use crate::spec::{Backend, BackendState, Frontend, HealthCheck, Scope, ServiceSpec};
 use crate::traffic::{Locality, NodeIdentity, Policy, select};
-use crate::{ObjectName, PortName};
+use crate::{Cause, ObjectName, PortName, Problem, Quota, maglev_size};
+
+/// The entries that the Services of one namespace have in the tables of a node. A frontend or a
+/// source range of a port counts as 16, and a backend or four slots of a Maglev table as one.
+/// Beyond the limit, the largest Services of the namespace are not served and get an Event.
+#[doc(alias = "limit")]
+const NAMESPACE_SERVICE_ENTRIES_MAX: u64 = 1 << 21;
+/// The entries that the Services of all namespaces have in the tables of a node. Beyond the limit,
+/// the largest Services of the cluster are not served and get an Event.
+#[doc(alias = "limit")]
+const NODE_SERVICE_ENTRIES_MAX: u64 = 1 << 24;
+/// How many backends take about as much memory as one frontend.
+const FRONTEND_ENTRIES: usize = 16;
+/// Slots of a Maglev table in one entry.
+const MAGLEV_SLOTS: usize = 4;
 
 /// Services and EndpointSlices, and the specs that follow from them.
 #[derive(Debug)]
@@ -31,6 +45,10 @@ pub struct Model {
     local: BTreeMap<IpAddr, usize>,
     /// By pod.
     host_ports: BTreeMap<ObjectName, HostPorts>,
+    quota: Quota,
+    /// Services whose specs are out of date.
+    deferred: BTreeSet<ObjectName>,
+    is_deferring: bool,
 }
 
 /// A service port whose desired state changed.
@@ -52,28 +70,8 @@ pub struct Outcome {
     pub health: Vec<(ObjectName, Option<HealthCheck>)>,
     /// Addresses of endpoints that were added to this node (`true`) or removed.
     pub local: Vec<(IpAddr, bool)>,
-    /// Fields that are not valid.
+    /// Fields that are not valid, or exceed a limit.
     pub problems: Vec<Problem>,
-}
-
-/// A field that is not valid and was ignored.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{kind} {object}: {field}: unusable value {value:?}")]
-pub struct Problem {
-    /// Kind of the object.
-    pub kind: &'static str,
-    /// Namespace and name of the object.
-    pub object: ObjectName,
-    /// Path of the field.
-    pub field: String,
-    /// Its value.
-    pub value: String,
-}
-
-impl Problem {
-    pub(crate) fn new(kind: &'static str, object: &ObjectName, field: String, value: &str) -> Self {
-        Self { kind, object: object.clone(), field, value: value.to_owned() }
-    }
 }
 
 impl Model {
@@ -88,6 +86,9 @@ impl Model {
             health: BTreeMap::new(),
             local: BTreeMap::new(),
             host_ports: BTreeMap::new(),
+            quota: Quota::new(NAMESPACE_SERVICE_ENTRIES_MAX, NODE_SERVICE_ENTRIES_MAX),
+            deferred: BTreeSet::new(),
+            is_deferring: false,
         }
     }
 
@@ -112,7 +113,9 @@ impl Model {
             false => decode_service(service, &name, &mut problems),
         };
         self.services.insert(name.clone(), decoded);
-        Outcome { problems, ..self.refresh(&name) }
+        let mut outcome = self.refresh(&name);
+        outcome.problems.extend(problems);
+        outcome
     }
 
     /// Removes a Service.
@@ -224,6 +227,21 @@ impl Model {
         all
     }
 
+    /// While this is on, changes of Services and slices are only recorded. A Service's specs follow
+    /// with its next change that is not deferred, or with [`Model::flush`]. So many changes of a
+    /// large Service cost as much as one.
+    pub fn defer(&mut self, is_deferring: bool) {
+        self.is_deferring = is_deferring;
+    }
+
+    /// Ends deferring, and computes the specs that are out of date.
+    pub fn flush(&mut self) -> Outcome {
+        self.is_deferring = false;
+        let mut all = Outcome::default();
+        std::mem::take(&mut self.deferred).iter().for_each(|service| all.extend(self.refresh(service)));
+        all
+    }
+
     fn unlink_slice(&mut self, name: &ObjectName, local: &mut Vec<(IpAddr, bool)>) -> Option<ObjectName> {
         let service = self.slice_service.remove(name)?;
         if let Some(slices) = self.slices.get_mut(&service) {
@@ -258,24 +276,44 @@ impl Model {
         }
     }
 
-    /// Computes the specs of a Service, and returns the changes.
+    /// Computes the specs of a Service and of those that gain or lose room by its change.
     fn refresh(&mut self, service: &ObjectName) -> Outcome {
-        let decoded = self.services.get(service);
-        let ports = decoded.map(|decoded| decoded.ports.as_slice()).unwrap_or_default();
+        if self.is_deferring {
+            self.deferred.insert(service.clone());
+            return Outcome::default();
+        }
+        self.deferred.remove(service);
         let slices = self.slices.get(service).map(Vec::as_slice).unwrap_or_default();
-        let check = decoded.and_then(|decoded| decoded.health_port).map(|port| {
-            let local: BTreeSet<IpAddr> = ports.iter().flat_map(|port| local_backends(port, slices)).collect();
+        let size = self.services.get(service).map_or(0, |decoded| entries(decoded, slices));
+        let others = self.quota.set(service, size);
+        let mut outcome = self.refresh_specs(service);
+        // The size of a deferred Service is not counted yet.
+        let others: Vec<_> = others.into_iter().filter(|other| !self.deferred.contains(&**other)).collect();
+        others.iter().for_each(|other| outcome.extend(self.refresh_specs(other)));
+        outcome
+    }
+
+    fn refresh_specs(&mut self, service: &ObjectName) -> Outcome {
+        let problem = self.quota.refusal(service).map(|refusal| {
+            let cause = Cause::Limit(format!("for its frontends and backends, {refusal}; the Service is not served"));
+            Problem::limit("Service", service, "spec.ports", cause)
+        });
+        let none = Decoded::default();
+        let decoded = self.services.get(service).filter(|_| problem.is_none()).unwrap_or(&none);
+        let slices = self.slices.get(service).map(Vec::as_slice).unwrap_or_default();
+        let check = decoded.health_port.map(|port| {
+            let local: BTreeSet<IpAddr> = decoded.ports.iter().flat_map(|port| local_backends(port, slices)).collect();
             HealthCheck { port, local: local.len() }
         });
-        let next: BTreeMap<PortName, ServiceSpec> =
-            ports.iter().flat_map(|port| specs_of(port, slices)).map(|spec| (spec.name.clone(), spec)).collect();
+        let specs = decoded.ports.iter().flat_map(|port| specs_of(decoded, port, slices));
+        let next: BTreeMap<PortName, ServiceSpec> = specs.map(|spec| (spec.name.clone(), spec)).collect();
         let changes = self.replace_specs(service, next);
         let held = match check {
             Some(check) => self.health.insert(service.clone(), check),
             None => self.health.remove(service),
         };
         let health = if held == check { Vec::new() } else { vec![(service.clone(), check)] };
-        Outcome { changes, health, ..Outcome::default() }
+        Outcome { changes, health, problems: problem.into_iter().collect(), ..Outcome::default() }
     }
 
     /// Sets all specs of an owner, and returns the changes.
@@ -334,6 +372,28 @@ impl fmt::Display for Change {
     }
 }
 
+/// An upper bound of the entries of a Service. Counting stops soon after the namespace's limit.
+fn entries(service: &Decoded, slices: &[(String, Slice)]) -> u64 {
+    let mut total = 0;
+    for port in &service.ports {
+        // A slice without backends costs time for each port too.
+        let backends = slices.iter().map(|(_, slice)| slice.backends_len(port)).sum::<usize>().max(slices.len());
+        let slots = if port.maglev { maglev_size(backends.min(u16::MAX.into())) as usize } else { 0 };
+        let frontends = service.frontends(port).count() + service.sources(port).count();
+        let specs = if is_split(service, port) { 2 } else { 1 };
+        total += (specs * (frontends * FRONTEND_ENTRIES + backends + slots.div_ceil(MAGLEV_SLOTS))) as u64;
+        if total > NAMESPACE_SERVICE_ENTRIES_MAX {
+            break;
+        }
+    }
+    total
+}
+
+/// Whether clients inside and outside the cluster have different backends.
+fn is_split(service: &Decoded, port: &Port) -> bool {
+    port.internal != port.external && service.frontends(port).any(|frontend| !frontend.address.is_internal())
+}
+
 /// Addresses of active backends on this node.
 fn local_backends(port: &Port, slices: &[(String, Slice)]) -> impl Iterator<Item = IpAddr> {
     let best = backends_of(port, slices).into_iter();
@@ -343,8 +403,7 @@ fn local_backends(port: &Port, slices: &[(String, Slice)]) -> impl Iterator<Item
 
 /// Backends of a port, in its family. If several slices have a backend, its best state counts.
 fn backends_of(port: &Port, slices: &[(String, Slice)]) -> Vec<(Backend, Locality)> {
-    let all = slices.iter().flat_map(|(_, slice)| slice.backends(&port.name.port, port.protocol));
-    let mut best: Vec<_> = all.filter(|(backend, _)| backend.address.is_ipv6() == port.name.v6).collect();
+    let mut best: Vec<_> = slices.iter().flat_map(|(_, slice)| slice.backends(port)).collect();
     best.sort_by_key(|(backend, _)| (backend.address, backend.port, backend.state));
     best.dedup_by_key(|(backend, _)| (backend.address, backend.port));
     best
@@ -352,9 +411,10 @@ fn backends_of(port: &Port, slices: &[(String, Slice)]) -> Vec<(Backend, Localit
 
 /// One spec for all clients, or two if the traffic policies for clients inside and outside the
 /// cluster differ.
-fn specs_of(port: &Port, slices: &[(String, Slice)]) -> Vec<ServiceSpec> {
+fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)]) -> Vec<ServiceSpec> {
     let best = backends_of(port, slices);
-    let spec = |external: bool, policy: Policy, frontends: Vec<Frontend>| {
+    let spec = |external: bool, policy: Policy, mut frontends: Vec<Frontend>| {
+        frontends.shrink_to_fit();
         let mut backends = select(policy, best.iter().copied());
         backends.sort_unstable();
         backends.shrink_to_fit();
@@ -365,17 +425,17 @@ fn specs_of(port: &Port, slices: &[(String, Slice)]) -> Vec<ServiceSpec> {
             remote_only: backends.is_empty() && !best.is_empty(),
             backends,
             affinity_timeout_s: port.affinity_timeout_s,
-            sources: port.sources.clone(),
+            sources: service.sources(port).collect(),
             maglev: port.maglev,
             reset: port.reset,
             dsr: port.dsr,
         }
     };
-    if port.internal == port.external || port.frontends.iter().all(|frontend| frontend.address.is_internal()) {
-        return vec![spec(false, port.internal, port.frontends.clone())];
+    if !is_split(service, port) {
+        return vec![spec(false, port.internal, service.frontends(port).collect())];
     }
-    let outside = port.frontends.iter().copied().filter(|frontend| !frontend.address.is_internal());
-    let inside = port.frontends.iter().map(|&frontend| match frontend.address.is_internal() {
+    let outside = service.frontends(port).filter(|frontend| !frontend.address.is_internal());
+    let inside = service.frontends(port).map(|frontend| match frontend.address.is_internal() {
         true => frontend,
         false => Frontend { scope: Scope::Internal, ..frontend },
     });

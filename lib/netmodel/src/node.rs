@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Node;
 use serde::Serialize;
 
 use crate::ObjectName;
-use crate::model::Problem;
+use crate::problem::Problem;
 
 /// Type of the addresses that other nodes use.
 const INTERNAL: &str = "InternalIP";

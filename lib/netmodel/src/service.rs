@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 
-use crate::model::Problem;
+use crate::problem::{Cause, Problem};
 use crate::spec::{Frontend, FrontendAddress, Protocol, Scope};
 use crate::traffic::Policy;
 use crate::{ObjectName, PortName};
@@ -27,13 +27,23 @@ const REMOVED_BACKENDS: &str = "service.skep.io/removed-backends";
 /// Default time-out of session affinity, in seconds.
 const AFFINITY_TIMEOUT_DEFAULT_S: u32 = 10_800;
 
-/// A Service without its backends.
+/// The number of a Service's ports times that of its external IPs and load balancer addresses, and
+/// separately times that of its `loadBalancerSourceRanges`. Beyond it, these addresses are not
+/// served, and the Service gets an Event. Its cluster IPs and node ports are still served.
+#[doc(alias = "limit")]
+pub(crate) const SERVICE_FRONTENDS_MAX: usize = 1 << 14;
+
+/// A Service without its backends. What its ports have in common is stored once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Decoded {
     /// Its ports, once for each family.
     pub(crate) ports: Vec<Port>,
     /// Port of the health check for load balancers.
     pub(crate) health_port: Option<u16>,
+    /// Cluster IPs, external IPs and the load balancer's addresses, sorted.
+    addresses: Vec<FrontendAddress>,
+    /// Client prefixes that may use the load balancer's addresses; empty if there is no limit.
+    sources: Vec<IpNet>,
 }
 
 /// A port of a Service, in one family.
@@ -41,10 +51,9 @@ pub(crate) struct Decoded {
 pub(crate) struct Port {
     pub(crate) name: PortName,
     pub(crate) protocol: Protocol,
-    pub(crate) frontends: Vec<Frontend>,
+    number: u16,
+    node_port: Option<u16>,
     pub(crate) affinity_timeout_s: u32,
-    /// Client prefixes that may use the load balancer's addresses; empty if there is no limit.
-    pub(crate) sources: Vec<IpNet>,
     /// Whether every node gives a flow from outside the same backend.
     pub(crate) maglev: bool,
     /// Whether TCP connections are reset when their backend is removed.
@@ -55,6 +64,21 @@ pub(crate) struct Port {
     pub(crate) internal: Policy,
     /// Traffic policy for clients outside the cluster.
     pub(crate) external: Policy,
+}
+
+impl Decoded {
+    /// The frontends of one of its ports, sorted.
+    pub(crate) fn frontends<'a>(&'a self, port: &'a Port) -> impl Iterator<Item = Frontend> + 'a {
+        let own = self.addresses.iter().filter(|address| address.ip().is_some_and(|ip| ip.is_ipv6() == port.name.v6));
+        let all = own.map(|&address| (address, port.number));
+        let all = all.chain(port.node_port.map(|number| (FrontendAddress::Node, number)));
+        all.map(|(address, port)| Frontend { address, port, scope: Scope::External })
+    }
+
+    /// The client prefixes of one of its ports, sorted.
+    pub(crate) fn sources<'a>(&'a self, port: &'a Port) -> impl Iterator<Item = IpNet> + 'a {
+        self.sources.iter().copied().filter(|range| range.addr().is_ipv6() == port.name.v6)
+    }
 }
 
 /// Whether labels of a Service or a slice exclude this proxy.
@@ -100,12 +124,18 @@ pub(crate) fn decode_service(service: &Service, name: &ObjectName, problems: &mu
             .unwrap_or(AFFINITY_TIMEOUT_DEFAULT_S),
         _ => 0,
     };
-    addresses.extend(external_addresses(spec, service, name, problems));
+    let external = external_addresses(spec, service, name, problems);
+    let field = "spec.externalIPs and status.loadBalancer.ingress";
+    if fits(spec, external.len(), field, name, problems) {
+        addresses.extend(external);
+    }
+    addresses.sort_unstable();
+    addresses.dedup();
     let (mut sources, open) = source_ranges(spec, name, problems);
-    if !open {
+    if !open || !fits(spec, sources.len(), "spec.loadBalancerSourceRanges", name, problems) {
         // Without the ranges, these addresses would be open to everyone.
         addresses.retain(|address| !matches!(address, FrontendAddress::Balancer(_)));
-        sources.clear();
+        sources = Vec::new();
     }
     let dsr = asks_for(service, name, FORWARDING_MODE, ["snat", "dsr"], problems);
     let maglev = asks_for(service, name, ALGORITHM, ["random", "maglev"], problems) || dsr;
@@ -117,19 +147,14 @@ pub(crate) fn decode_service(service: &Service, name: &ObjectName, problems: &mu
             continue;
         };
         for &v4 in &families {
-            let own = addresses.iter().filter(|address| address.ip().is_some_and(|ip| ip.is_ipv4() == v4));
-            let own = own.map(|&address| Frontend { address, port: number, scope: Scope::External });
-            let mut frontends: Vec<Frontend> = decoded.frontends.iter().copied().chain(own).collect();
-            frontends.sort_unstable();
-            frontends.dedup();
             ports.push(Port {
                 name: PortName { v6: !v4, ..decoded.name.clone() },
-                frontends,
+                number,
+                node_port: decoded.node_port,
                 affinity_timeout_s,
                 maglev,
                 reset,
                 dsr,
-                sources: sources.iter().copied().filter(|range| range.addr().is_ipv4() == v4).collect(),
                 internal: Policy::of(spec.internal_traffic_policy.as_deref()),
                 external: Policy::of(spec.external_traffic_policy.as_deref()),
                 protocol: decoded.protocol,
@@ -137,7 +162,22 @@ pub(crate) fn decode_service(service: &Service, name: &ObjectName, problems: &mu
         }
     }
     ports.shrink_to_fit();
-    Decoded { ports, health_port: health_port(spec, name, problems) }
+    addresses.shrink_to_fit();
+    Decoded { ports, health_port: health_port(spec, name, problems), addresses, sources }
+}
+
+/// Whether each port can have the `len` entries of a list.
+fn fits(spec: &ServiceSpec, len: usize, field: &str, name: &ObjectName, problems: &mut Vec<Problem>) -> bool {
+    let ports = spec.ports.as_ref().map_or(0, Vec::len);
+    let fits = ports.saturating_mul(len) <= SERVICE_FRONTENDS_MAX;
+    if !fits {
+        let text = format!(
+            "{len} entries times {ports} ports exceed the limit of {SERVICE_FRONTENDS_MAX}; the addresses that depend \
+             on them are not served"
+        );
+        problems.push(Problem::limit("Service", name, field, Cause::Limit(text)));
+    }
+    fits
 }
 
 /// Whether an annotation has the second of two values. The first one is the default.
@@ -234,8 +274,6 @@ fn decode_port(port: &ServicePort, index: usize, name: &ObjectName, problems: &m
     let node_port = port.node_port.filter(|&number| number != 0);
     let field = format_args!("spec.ports[{index}].nodePort");
     let node_port = node_port.and_then(|number| port_number(number, field, name, problems));
-    let frontends =
-        node_port.map(|port| Frontend { address: FrontendAddress::Node, port, scope: Scope::External }).into_iter();
     Some(Port {
         name: PortName {
             service: name.clone(),
@@ -244,9 +282,9 @@ fn decode_port(port: &ServicePort, index: usize, name: &ObjectName, problems: &m
             v6: false,
         },
         protocol,
-        frontends: frontends.collect(),
+        number: 0,
+        node_port,
         affinity_timeout_s: 0,
-        sources: Vec::new(),
         maglev: false,
         reset: false,
         dsr: false,

@@ -6,29 +6,33 @@ use std::net::IpAddr;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
 use crate::ObjectName;
-use crate::model::Problem;
-use crate::service::is_for_another_proxy;
+use crate::problem::Problem;
+use crate::service::{Port, is_for_another_proxy};
 use crate::spec::{Backend, BackendState, Protocol};
 use crate::traffic::{Locality, NodeIdentity};
 
 /// Label that names the Service of a slice.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
-/// Usable backends of a slice, by port.
+/// Usable backends of a slice: each endpoint at each port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Slice {
+    /// Sorted.
     ports: Vec<SlicePort>,
+    endpoints: Vec<(BackendState, IpAddr, Locality)>,
+    /// The number of endpoints with an IPv6 address.
+    v6_len: usize,
     /// Addresses of its endpoints that are on this node.
     local: BTreeSet<IpAddr>,
-    /// The zones in hints, with the place of their endpoint in the backends of each port.
+    /// The zones in hints, with the index of their endpoint.
     zones: Vec<(usize, Vec<String>)>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SlicePort {
     name: String,
     protocol: Protocol,
-    backends: Vec<(Backend, Locality)>,
+    number: u16,
 }
 
 impl Slice {
@@ -41,19 +45,36 @@ impl Slice {
     pub(crate) fn set_zone(&mut self, zone: Option<&String>) -> bool {
         for (at, zones) in &self.zones {
             let is_hinted = zone.is_some_and(|zone| zones.contains(zone));
-            self.ports.iter_mut().for_each(|port| port.backends[*at].1.zone = Some(is_hinted));
+            if let Some((.., place)) = self.endpoints.get_mut(*at) {
+                place.zone = Some(is_hinted);
+            }
         }
         !self.zones.is_empty()
     }
 
-    /// Its backends for a port, which is matched by name.
-    pub(crate) fn backends<'a>(
-        &'a self,
-        name: &'a str,
-        protocol: Protocol,
-    ) -> impl Iterator<Item = (Backend, Locality)> + 'a {
-        let ports = self.ports.iter().filter(move |port| port.name == name && port.protocol == protocol);
-        ports.flat_map(|port| port.backends.iter().copied())
+    /// Its backends for a port of the Service.
+    pub(crate) fn backends<'a>(&'a self, port: &'a Port) -> impl Iterator<Item = (Backend, Locality)> + 'a {
+        self.numbers(port).flat_map(move |number| {
+            let own = self.endpoints.iter().filter(|(_, address, _)| address.is_ipv6() == port.name.v6);
+            own.map(move |&(state, address, place)| (Backend { state, address, port: number }, place))
+        })
+    }
+
+    /// The number of [`Slice::backends`].
+    pub(crate) fn backends_len(&self, port: &Port) -> usize {
+        self.numbers(port).count() * self.endpoints_len(port)
+    }
+
+    fn endpoints_len(&self, port: &Port) -> usize {
+        if port.name.v6 { self.v6_len } else { self.endpoints.len() - self.v6_len }
+    }
+
+    /// The target ports for a port of the Service, which is matched by name.
+    fn numbers<'a>(&'a self, port: &'a Port) -> impl Iterator<Item = u16> + 'a {
+        let wanted = (&port.name.port, port.protocol);
+        let ports = if self.endpoints_len(port) == 0 { &[] } else { self.ports.as_slice() };
+        let first = ports.partition_point(|own| (&own.name, own.protocol) < wanted);
+        ports.iter().skip(first).take_while(move |own| (&own.name, own.protocol) == wanted).map(|own| own.number)
     }
 }
 
@@ -81,7 +102,7 @@ pub(crate) fn decode_slice(
         let Some(state) = state_of(endpoint) else { continue };
         // The addresses of an endpoint are equivalent, and only the first is used.
         let Some(text) = endpoint.addresses.first() else { continue };
-        match text.parse() {
+        match text.parse::<IpAddr>() {
             Ok(address) => {
                 let hinted = endpoint.hints.iter().flat_map(|hints| hints.for_zones.iter().flatten());
                 let hinted: Vec<String> = hinted.map(|zone| zone.name.clone()).collect();
@@ -105,12 +126,14 @@ pub(crate) fn decode_slice(
             problems.push(Problem::new("EndpointSlice", name, format!("ports[{index}].port"), &number.to_string()));
             continue;
         };
-        let backend = |&(state, address, place)| (Backend { state, address, port: number }, place);
-        let backends = endpoints.iter().map(backend).collect();
-        ports.push(SlicePort { name: port.name.clone().unwrap_or_default(), protocol, backends });
+        ports.push(SlicePort { name: port.name.clone().unwrap_or_default(), protocol, number });
     }
+    ports.sort_unstable();
+    ports.shrink_to_fit();
+    endpoints.shrink_to_fit();
+    let v6_len = endpoints.iter().filter(|(_, address, _)| address.is_ipv6()).count();
     let here = endpoints.iter().filter(|(_, _, place)| place.is_local());
-    let mut slice = Slice { local: here.map(|(_, address, _)| *address).collect(), ports, zones };
+    let mut slice = Slice { local: here.map(|(_, address, _)| *address).collect(), ports, endpoints, v6_len, zones };
     slice.set_zone(node.zone.as_ref());
     slice
 }

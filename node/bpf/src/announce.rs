@@ -47,7 +47,7 @@ impl Datapath {
         let all = nix::ifaddrs::getifaddrs().map_err(io::Error::from).context(|| "list the links".to_owned())?;
         let links = all.filter_map(|link| link.address?.as_link_addr().copied());
         let links: Vec<LinkAddr> = links.filter(|link| served.contains(&link.ifindex())).collect();
-        let until_ns = (Duration::from_secs(now_s().into()) + valid).as_nanos() as u64;
+        let until_ns = Duration::from_secs(now_s().into()).saturating_add(valid).as_nanos() as u64;
         let mut wanted = BTreeMap::new();
         for link in &links {
             let (ifindex, mac) = (link.ifindex() as u32, link.addr().unwrap_or_default());

@@ -281,8 +281,7 @@ impl Datapath {
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        // After a panic, the state may be inconsistent. The next write that fails reloads it from
-        // the kernel.
+        // After a panic, `with_growth` reloads the tables from the kernel before it uses them.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -341,6 +340,10 @@ impl Datapath {
         mut attempt: impl FnMut(&mut State, &Inspector) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let mut state = self.state();
+        if self.state.is_poisoned() {
+            state.reload(&self.pins, &self.inspect())?;
+            self.state.clear_poison();
+        }
         loop {
             match attempt(&mut state, &self.inspect()) {
                 Err(Error::Full(full)) => self.grow(&mut state, full)?,

@@ -143,5 +143,7 @@ pub fn event_time(time_ns: u64) -> SystemTime {
     // SAFETY: the buffer is a valid timespec, which the call fills.
     unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut now) };
     let now_ns = now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64;
-    SystemTime::now() - Duration::from_nanos(now_ns.saturating_sub(time_ns))
+    SystemTime::now()
+        .checked_sub(Duration::from_nanos(now_ns.saturating_sub(time_ns)))
+        .unwrap_or(SystemTime::UNIX_EPOCH)
 }

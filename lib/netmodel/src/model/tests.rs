@@ -432,3 +432,98 @@ fn addresses_on_this_node_are_told_once() {
     assert_eq!(local(&model.upsert_slice(&slice("web-2", "web", elsewhere))), [(five, false)]);
     assert_eq!(model.local().count(), 0);
 }
+
+/// A Service of a namespace with a number of ports, and more fields of its spec.
+fn wide(namespace: &str, name: &str, ports: usize, mut spec: Value) -> Service {
+    spec["clusterIP"] = json!("10.96.0.10");
+    spec["ports"] = (1..=ports).map(|port| json!({"name": format!("p{port}"), "port": port})).collect();
+    serde_json::from_value(json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec})).unwrap()
+}
+
+fn addresses(len: usize) -> impl Iterator<Item = String> {
+    (0..len as u32).map(|number| std::net::Ipv4Addr::from(0xc612_0000 + number).to_string())
+}
+
+fn frontends(model: &Model) -> usize {
+    model.specs().map(|spec| spec.frontends.len()).sum()
+}
+
+#[test]
+fn too_many_frontends_or_source_ranges_close_only_the_external_addresses() {
+    let (mut model, most) = (Model::new(node()), crate::service::SERVICE_FRONTENDS_MAX / 2);
+    let external = |len| wide("shop", "web", 2, json!({"externalIPs": addresses(len).collect::<Vec<_>>()}));
+    assert_eq!(model.upsert_service(&external(most)).problems, []);
+    assert_eq!(frontends(&model), 2 * most + 2);
+    let problems = model.upsert_service(&external(most + 1)).problems;
+    assert!(problems[0].to_string().contains("spec.externalIPs"), "{problems:?}");
+    assert_eq!(frontends(&model), 2);
+
+    let balanced = |len| {
+        let ranges: Vec<String> = addresses(len).map(|address| format!("{address}/32")).collect();
+        let status = json!({"loadBalancer": {"ingress": [{"ip": "203.0.113.1"}]}});
+        let service = wide("shop", "web", 2, json!({"type": "LoadBalancer", "loadBalancerSourceRanges": ranges}));
+        Service { status: serde_json::from_value(status).unwrap(), ..service }
+    };
+    assert_eq!(model.upsert_service(&balanced(most)).problems, []);
+    assert_eq!(frontends(&model), 4);
+    assert_eq!(model.upsert_service(&balanced(most + 1)).problems[0].field, "spec.loadBalancerSourceRanges");
+    assert_eq!(frontends(&model), 2, "the load balancer's address is closed, not open to everyone");
+}
+
+#[test]
+fn a_namespace_that_exceeds_its_entries_loses_its_largest_service_until_there_is_room() {
+    let mut model = Model::new(node());
+    let names = |model: &Model| model.specs().map(|spec| spec.name.service.to_string()).collect::<BTreeSet<_>>();
+    // Each has 2 ports at this many addresses, and together they are exactly at the limit.
+    let each = 8_192;
+    let fitting = NAMESPACE_SERVICE_ENTRIES_MAX as usize / (2 * each * FRONTEND_ENTRIES);
+    let spec = json!({"externalIPs": addresses(each - 1).collect::<Vec<_>>()});
+    for number in 0..fitting {
+        assert_eq!(model.upsert_service(&wide("shop", &format!("s{number}"), 2, spec.clone())).problems, []);
+    }
+    assert_eq!(model.upsert_service(&wide("other", "web", 1, json!({}))).problems, []);
+    let (all, last) = (names(&model), format!("shop/s{}", fitting - 1));
+
+    let problems = model.upsert_service(&wide("shop", "small", 1, json!({}))).problems;
+    assert_eq!(problems.iter().map(|problem| problem.object.to_string()).collect::<Vec<_>>(), [last.as_str()]);
+    assert!(names(&model).contains("shop/small") && names(&model).contains("other/web"));
+    assert!(!names(&model).contains(&last));
+    model.remove_service("shop", "small");
+    assert_eq!(names(&model), all);
+
+    // One backend is one entry too many.
+    let mut backend = slice("s0-1", "s0", json!([{"addresses": ["10.42.0.7"]}]));
+    backend.ports.as_mut().unwrap()[0].name = Some("p1".to_owned());
+    assert_eq!(model.upsert_slice(&backend).problems[0].object.name, "s0");
+    model.remove_slice("shop", "s0-1");
+    assert_eq!(names(&model), all);
+}
+
+#[test]
+fn maglev_tables_count_as_entries() {
+    let mut service = web();
+    let mut model = Model::new(node());
+    let endpoints: Value = addresses(1_000).map(|address| json!({"addresses": [address]})).collect();
+    model.upsert_slice(&slice("web-1", "web", endpoints));
+    let mut size = |service: &Service| {
+        model.upsert_service(service);
+        let name = ObjectName::new("shop", "web");
+        entries(&model.services[&name], &model.slices[&name])
+    };
+    let plain = size(&service);
+    service.metadata.annotations = Some([("service.skep.io/lb-algorithm".to_owned(), "maglev".to_owned())].into());
+    assert_eq!(size(&service) - plain, u64::from(maglev_size(1_000).div_ceil(4)));
+}
+
+#[test]
+fn deferred_changes_are_computed_once() {
+    let mut model = Model::new(node());
+    model.upsert_service(&web());
+    model.defer(true);
+    for (name, address) in [("web-1", "10.42.0.5"), ("web-2", "10.42.0.7")] {
+        assert_eq!(model.upsert_slice(&slice(name, "web", json!([{"addresses": [address]}]))).changes, []);
+    }
+    let http = "set shop/web:http TCP at 10.96.0.10:80 node:30080 to [10.42.0.5:8080] [10.42.0.7:8080]";
+    assert_eq!(text(&model.flush()), [http]);
+    assert_eq!(model.flush(), Outcome::default());
+}

@@ -1,5 +1,6 @@
 //! The desired policy tables of one node, updated by single changes.
 
+pub(super) mod admit;
 mod compile;
 mod group;
 mod pod;
@@ -18,7 +19,7 @@ use crate::policy::group::{Group, GroupKey};
 use crate::policy::parse::{Policy, parse};
 use crate::policy::state::Tables;
 use crate::policy::{Direction, Policed, PolicyDelta, PolicyState};
-use crate::{ObjectName, Problem};
+use crate::{ObjectName, Problem, Quota};
 
 /// The label that every namespace has.
 const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
@@ -42,6 +43,12 @@ pub struct PolicyModel {
     subjects: BTreeMap<u32, Subject>,
     /// Identities whose rows must be compiled again.
     dirty: BTreeMap<u32, Dirty>,
+    peer_quota: Quota,
+    /// Policies that `peer_quota` has refused. `policies` has them without their rules.
+    parked: BTreeMap<ObjectName, Policy>,
+    row_quota: Quota,
+    /// Policies whose size in `row_quota` is out of date.
+    uncounted: BTreeSet<ObjectName>,
     /// Whether all policies and pods are known.
     complete: bool,
 }
@@ -72,6 +79,8 @@ struct IdentityEntry {
 struct PolicyEntry {
     id: u32,
     policy: Policy,
+    /// Whether its rows have room.
+    has_rows: bool,
 }
 
 #[derive(Debug)]
@@ -111,6 +120,10 @@ impl PolicyModel {
             blocks: BTreeMap::new(),
             subjects: BTreeMap::new(),
             dirty: BTreeMap::new(),
+            peer_quota: Quota::new(admit::NAMESPACE_POLICY_PEERS_MAX, admit::NODE_POLICY_PEERS_MAX),
+            parked: BTreeMap::new(),
+            row_quota: Quota::new(admit::NAMESPACE_POLICY_ROWS_MAX, admit::NODE_POLICY_ROWS_MAX),
+            uncounted: BTreeSet::new(),
             complete: false,
         }
     }
@@ -181,27 +194,28 @@ impl PolicyModel {
         let mut problems = Vec::new();
         let parsed = parse(policy, &name, &mut problems);
         self.problem(problems);
-        if self.policies.get(&name).map(|held| &held.policy) == parsed.as_ref() {
-            return;
-        }
-        // New groups are added before old ones are removed, so that groups in both keep their ids.
-        for key in parsed.iter().flat_map(groups_of) {
-            self.reference_group(&key, &name);
-        }
-        self.unlink_policy(&name, parsed.is_none());
-        if let Some(policy) = parsed {
-            self.link_policy(&name, policy);
-        }
-        self.refresh_endpoints(|pod| pod.namespace == name.namespace);
-        self.compile();
+        self.admit(&name, parsed);
     }
 
     /// Removes a NetworkPolicy.
     pub fn remove_policy(&mut self, namespace: &str, name: &str) {
-        let name = ObjectName::new(namespace, name);
-        self.unlink_policy(&name, true);
+        self.admit(&ObjectName::new(namespace, name), None);
+    }
+
+    fn set_policy(&mut self, name: &ObjectName, policy: Option<Policy>) {
+        if self.policies.get(name).map(|held| &held.policy) == policy.as_ref() {
+            return;
+        }
+        // New groups are added before old ones are removed, so that groups in both keep their ids.
+        for key in policy.iter().flat_map(groups_of) {
+            self.reference_group(&key, name);
+        }
+        self.unlink_policy(name, policy.is_none());
+        if let Some(policy) = policy {
+            self.link_policy(name, policy);
+        }
+        self.uncounted.insert(name.clone());
         self.refresh_endpoints(|pod| pod.namespace == name.namespace);
-        self.compile();
     }
 
     fn problem(&mut self, problems: Vec<Problem>) {
@@ -253,7 +267,7 @@ impl PolicyModel {
                 self.dirty.insert(subject, Dirty::All);
             }
         }
-        self.policies.insert(name.clone(), PolicyEntry { id, policy });
+        self.policies.insert(name.clone(), PolicyEntry { id, policy, has_rows: true });
     }
 
     fn unlink_policy(&mut self, name: &ObjectName, for_good: bool) {

@@ -322,3 +322,65 @@ fn a_change_of_a_policy_keeps_what_both_versions_name() {
     let delta = model.take_delta();
     assert_eq!((delta.names.len(), delta.blocks.len(), delta.rows.len()), (0, 0, 2), "{delta:?}");
 }
+
+/// A policy of the namespace `x` that lets these peers connect to these ports of all pods.
+fn allowing(name: &str, peers: impl IntoIterator<Item = Value>, ports: u64) -> NetworkPolicy {
+    let ports: Vec<Value> = (1..=ports).map(|port| json!({"port": port})).collect();
+    let spec = json!({"podSelector": {}, "ingress": [{"from": Value::from_iter(peers), "ports": ports}]});
+    serde_json::from_value(json!({"metadata": {"namespace": "x", "name": name}, "spec": spec})).unwrap()
+}
+
+fn host(number: u64) -> Ipv4Addr {
+    Ipv4Addr::from(0xc612_0000 + number as u32)
+}
+
+fn hosts(len: u64) -> impl Iterator<Item = Value> {
+    (0..len).map(|number| json!({"ipBlock": {"cidr": format!("{}/32", host(number))}}))
+}
+
+/// A model with one pod of the namespace `x` on the node.
+fn with_pod() -> PolicyModel {
+    let mut model = PolicyModel::new([]);
+    model.set_complete();
+    model.upsert_pod(&pod(1, "x", "a", 80));
+    model.attach(address(1), "x", "p1");
+    model
+}
+
+fn refused(model: &mut PolicyModel) -> Vec<String> {
+    model.take_delta().problems.into_iter().map(|problem| problem.object.name).collect()
+}
+
+#[test]
+fn a_policy_with_too_many_peers_isolates_and_allows_nothing_until_there_is_room() {
+    let (mut model, most) = (with_pod(), model::admit::NAMESPACE_POLICY_PEERS_MAX);
+    let allows = |model: &PolicyModel, from| verdict(model.state(), host(from).into(), address(1), 6, 1);
+    let except: Vec<String> = (1..most).map(|number| format!("{}/32", host(number))).collect();
+    model.upsert_policy(&allowing("large", [json!({"ipBlock": {"cidr": "198.18.0.0/16", "except": except}})], 1));
+    assert!(refused(&mut model).is_empty() && allows(&model, most));
+    model.upsert_policy(&allowing("small", hosts(1), 1));
+    assert_eq!(refused(&mut model), ["large"]);
+    assert!(allows(&model, 0) && !allows(&model, most));
+    assert_eq!(model.state().blocks.len(), 1);
+    model.remove_policy("x", "small");
+    assert!(refused(&mut model).is_empty() && allows(&model, most));
+}
+
+#[test]
+fn a_policy_with_too_many_rows_isolates_and_allows_nothing_until_there_is_room() {
+    let (mut model, most) = (with_pod(), model::admit::NAMESPACE_POLICY_ROWS_MAX);
+    let allows = |model: &PolicyModel| verdict(model.state(), host(0).into(), address(1), 6, 1);
+    model.upsert_policy(&allowing("large", hosts(512), most / 512 + 1));
+    assert_eq!(refused(&mut model), ["large"]);
+    assert!(!allows(&model) && model.state().rows.is_empty());
+    // Equal peers count like different ones, and keep this test fast.
+    model.upsert_policy(&allowing("large", hosts(1).flat_map(|peer| vec![peer; 512]), most / 512));
+    assert!(refused(&mut model).is_empty() && allows(&model));
+    // Another identity on the node doubles the rows.
+    model.upsert_pod(&pod(2, "x", "b", 80));
+    model.attach(address(2), "x", "p2");
+    assert_eq!(refused(&mut model), ["large"]);
+    assert!(!allows(&model) && model.state().rows.is_empty());
+    model.detach(address(2));
+    assert!(allows(&model));
+}

@@ -9,13 +9,19 @@ use crate::policy::parse::PolicyRule;
 use crate::policy::{Direction, Policed, Ports, RowKey, Rule};
 use crate::{ANY_POD, ANYONE, ObjectName};
 
+/// Each changed peer costs a pass over all rules. With more of them, one full pass is cheaper.
+const SINGLE_PEERS: usize = 16;
+
 impl PolicyModel {
     /// Updates the rows of every changed identity.
     pub(super) fn compile(&mut self) {
+        self.admit_rows();
         for (subject, dirty) in std::mem::take(&mut self.dirty) {
             match dirty {
-                Dirty::All => self.compile_rows(subject, None),
-                Dirty::Peers(peers) => peers.into_iter().for_each(|peer| self.compile_rows(subject, Some(peer))),
+                Dirty::Peers(peers) if peers.len() <= SINGLE_PEERS => {
+                    peers.into_iter().for_each(|peer| self.compile_rows(subject, Some(peer)));
+                }
+                Dirty::All | Dirty::Peers(_) => self.compile_rows(subject, None),
             }
             self.compile_policed(subject);
         }
@@ -56,7 +62,7 @@ impl PolicyModel {
             return rows;
         };
         for name in &held.policies {
-            let Some(entry) = self.policies.get(name) else { continue };
+            let Some(entry) = self.policies.get(name).filter(|entry| entry.has_rows) else { continue };
             let directions = [(Direction::Ingress, &entry.policy.ingress), (Direction::Egress, &entry.policy.egress)];
             for (direction, rules) in directions {
                 for (index, rule) in rules.iter().enumerate() {
@@ -64,7 +70,11 @@ impl PolicyModel {
                     let mut add = |peer: u32, ports: Ports| {
                         rows.entry(RowKey { subject, direction, peer, ports }).or_insert(reason);
                     };
-                    self.each_peer(&rule.peers, only, |peer| rule.blocks.iter().for_each(|&ports| add(peer, ports)));
+                    if !rule.blocks.is_empty() {
+                        self.each_peer(&rule.peers, only, |peer| {
+                            rule.blocks.iter().for_each(|&ports| add(peer, ports));
+                        });
+                    }
                     self.each_named(rule, direction, subject, only, &mut add);
                 }
             }

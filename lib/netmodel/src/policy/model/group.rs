@@ -153,6 +153,7 @@ impl PolicyModel {
                 peers.insert(peer);
             }
         }
+        self.uncounted.extend(policies);
     }
 }
 

@@ -208,6 +208,7 @@ impl PolicyModel {
         let subject = self.subjects.entry(identity).or_insert_with(|| Subject { policies, ..Subject::default() });
         subject.attached += 1;
         if subject.attached == 1 {
+            self.uncounted.extend(subject.policies.iter().cloned());
             self.dirty.insert(identity, Dirty::All);
         }
     }
@@ -216,6 +217,7 @@ impl PolicyModel {
         let Some(subject) = self.subjects.get_mut(&identity) else { return };
         subject.attached -= 1;
         if subject.attached == 0 {
+            self.uncounted.append(&mut subject.policies);
             self.subjects.remove(&identity);
             self.dirty.insert(identity, Dirty::All);
         }

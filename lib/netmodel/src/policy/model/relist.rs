@@ -1,6 +1,7 @@
 //! Complete lists, after a new list of a watch.
 
 use std::collections::BTreeSet;
+use std::ops::Deref;
 
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -11,11 +12,11 @@ use crate::ObjectName;
 
 impl PolicyModel {
     /// Sets all Pods.
-    pub fn replace_pods<'a>(&mut self, pods: impl IntoIterator<Item = &'a Pod>) {
+    pub fn replace_pods(&mut self, pods: impl IntoIterator<Item = impl Deref<Target = Pod>>) {
         let mut stale: BTreeSet<ObjectName> = self.pods.keys().cloned().collect();
         for pod in pods {
             stale.remove(&named(&pod.metadata));
-            self.upsert_pod(pod);
+            self.upsert_pod(&pod);
         }
         for name in stale {
             self.remove_pod(&name.namespace, &name.name);
@@ -23,12 +24,12 @@ impl PolicyModel {
     }
 
     /// Sets all Namespaces.
-    pub fn replace_namespaces<'a>(&mut self, namespaces: impl IntoIterator<Item = &'a Namespace>) {
+    pub fn replace_namespaces(&mut self, namespaces: impl IntoIterator<Item = impl Deref<Target = Namespace>>) {
         let existing = self.namespaces.iter().filter(|(_, entry)| entry.exists);
         let mut stale: BTreeSet<String> = existing.map(|(name, _)| name.clone()).collect();
         for namespace in namespaces {
             stale.remove(&named(&namespace.metadata).name);
-            self.upsert_namespace(namespace);
+            self.upsert_namespace(&namespace);
         }
         for name in stale {
             self.remove_namespace(&name);
@@ -36,11 +37,11 @@ impl PolicyModel {
     }
 
     /// Sets all NetworkPolicies.
-    pub fn replace_policies<'a>(&mut self, policies: impl IntoIterator<Item = &'a NetworkPolicy>) {
+    pub fn replace_policies(&mut self, policies: impl IntoIterator<Item = impl Deref<Target = NetworkPolicy>>) {
         let mut stale: BTreeSet<ObjectName> = self.policies.keys().cloned().collect();
         for policy in policies {
             stale.remove(&named(&policy.metadata));
-            self.upsert_policy(policy);
+            self.upsert_policy(&policy);
         }
         for name in stale {
             self.remove_policy(&name.namespace, &name.name);

@@ -1,0 +1,41 @@
+//! What a node cannot serve of an object.
+
+use crate::ObjectName;
+
+/// A field that was ignored.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+#[error("{kind} {object}: {field}: {cause}")]
+pub struct Problem {
+    /// Kind of the object.
+    pub kind: &'static str,
+    /// Namespace and name of the object.
+    pub object: ObjectName,
+    /// Path of the field.
+    pub field: String,
+    /// Why it was ignored.
+    pub cause: Cause,
+}
+
+/// Why a field was ignored.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum Cause {
+    /// This value is not valid.
+    #[error("unusable value {0:?}")]
+    Invalid(String),
+    /// It exceeds a limit, on every node. The text names the limit and the effect.
+    #[error("{0}")]
+    Limit(String),
+    /// It exceeds a limit because of the pods that this node has.
+    #[error("{0}")]
+    LocalLimit(String),
+}
+
+impl Problem {
+    pub(crate) fn new(kind: &'static str, object: &ObjectName, field: String, value: &str) -> Self {
+        Self { kind, object: object.clone(), field, cause: Cause::Invalid(value.to_owned()) }
+    }
+
+    pub(crate) fn limit(kind: &'static str, object: &ObjectName, field: &str, cause: Cause) -> Self {
+        Self { kind, object: object.clone(), field: field.to_owned(), cause }
+    }
+}
