@@ -131,9 +131,9 @@ macro_rules! calls {
                 ///
                 /// # Errors
                 /// The runtime or the connection to it returned an error.
-                pub async fn $name(&self, request: v1::$request) -> Result<v1::$response, Error> {
-                    let timeout: fn(&v1::$request) -> Option<Duration> = $timeout;
-                    let timeout = timeout(&request);
+                pub async fn $name(&self, mut request: v1::$request) -> Result<v1::$response, Error> {
+                    let timeout: fn(&mut v1::$request) -> Option<Duration> = $timeout;
+                    let timeout = timeout(&mut request);
                     let mut call = tonic::Request::new(request);
                     if let Some(timeout) = timeout {
                         call.set_timeout(timeout);
@@ -154,9 +154,12 @@ macro_rules! calls {
     };
 }
 
-/// The timeout in the request, plus the usual deadline.
-fn with_wait(seconds: i64) -> Option<Duration> {
-    Some(CALL_TIMEOUT.saturating_add(Duration::from_secs(u64::try_from(seconds).unwrap_or(0))))
+/// The timeout in the request, plus the usual deadline. The timeout comes from a pod, so it is
+/// clamped to what gRPC and the runtime can represent.
+fn with_wait(seconds: &mut i64) -> Option<Duration> {
+    let wait = skep_clock::seconds(*seconds);
+    *seconds = wait.as_secs().cast_signed();
+    Some(CALL_TIMEOUT.saturating_add(wait))
 }
 
 calls! { runtime:
@@ -165,21 +168,21 @@ calls! { runtime:
     runtime_config(RuntimeConfigRequest) -> RuntimeConfigResponse: |_| Some(CALL_TIMEOUT);
     update_runtime_config(UpdateRuntimeConfigRequest) -> UpdateRuntimeConfigResponse: |_| Some(CALL_TIMEOUT);
     // Twice the usual deadline: the runtime may have to pull the sandbox image first.
-    run_pod_sandbox(RunPodSandboxRequest) -> RunPodSandboxResponse: |_| Some(CALL_TIMEOUT * 2);
+    run_pod_sandbox(RunPodSandboxRequest) -> RunPodSandboxResponse: |_| Some(CALL_TIMEOUT.saturating_mul(2));
     stop_pod_sandbox(StopPodSandboxRequest) -> StopPodSandboxResponse: |_| Some(CALL_TIMEOUT);
     remove_pod_sandbox(RemovePodSandboxRequest) -> RemovePodSandboxResponse: |_| Some(CALL_TIMEOUT);
     pod_sandbox_status(PodSandboxStatusRequest) -> PodSandboxStatusResponse: |_| Some(CALL_TIMEOUT);
     list_pod_sandbox(ListPodSandboxRequest) -> ListPodSandboxResponse: |_| Some(CALL_TIMEOUT);
     create_container(CreateContainerRequest) -> CreateContainerResponse: |_| Some(CALL_TIMEOUT);
     start_container(StartContainerRequest) -> StartContainerResponse: |_| Some(CALL_TIMEOUT);
-    stop_container(StopContainerRequest) -> StopContainerResponse: |request| with_wait(request.timeout);
+    stop_container(StopContainerRequest) -> StopContainerResponse: |request| with_wait(&mut request.timeout);
     remove_container(RemoveContainerRequest) -> RemoveContainerResponse: |_| Some(CALL_TIMEOUT);
     list_containers(ListContainersRequest) -> ListContainersResponse: |_| Some(CALL_TIMEOUT);
     container_status(ContainerStatusRequest) -> ContainerStatusResponse: |_| Some(CALL_TIMEOUT);
     update_container_resources(UpdateContainerResourcesRequest) -> UpdateContainerResourcesResponse: |_| Some(CALL_TIMEOUT);
     reopen_container_log(ReopenContainerLogRequest) -> ReopenContainerLogResponse: |_| Some(CALL_TIMEOUT);
     // A timeout of 0 means that the command may run forever.
-    exec_sync(ExecSyncRequest) -> ExecSyncResponse: |request| (request.timeout > 0).then(|| with_wait(request.timeout)).flatten();
+    exec_sync(ExecSyncRequest) -> ExecSyncResponse: |request| (request.timeout > 0).then(|| with_wait(&mut request.timeout)).flatten();
     exec(ExecRequest) -> ExecResponse: |_| Some(CALL_TIMEOUT);
     attach(AttachRequest) -> AttachResponse: |_| Some(CALL_TIMEOUT);
     port_forward(PortForwardRequest) -> PortForwardResponse: |_| Some(CALL_TIMEOUT);
@@ -195,4 +198,18 @@ calls! { image:
     pull_image(PullImageRequest) -> PullImageResponse: |_| None;
     remove_image(RemoveImageRequest) -> RemoveImageResponse: |_| Some(CALL_TIMEOUT);
     image_fs_info(ImageFsInfoRequest) -> ImageFsInfoResponse: |_| Some(CALL_TIMEOUT);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_of_pods_are_clamped() {
+        let most = skep_clock::DURATION_MAX.as_secs().cast_signed();
+        for (mut seconds, clamped) in [(-1, 0), (30, 30), (most, most), (most + 1, most)] {
+            let deadline = with_wait(&mut seconds).map(|deadline| deadline.as_secs().cast_signed());
+            assert_eq!((seconds, deadline), (clamped, Some(clamped + 120)));
+        }
+    }
 }

@@ -306,7 +306,7 @@ async fn supervise(launch: Arc<Launch>, current: Arc<Mutex<Arc<Process>>>) {
         }
         loop {
             tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            backoff = backoff.saturating_mul(2).min(BACKOFF_MAX);
             match launch.spawn() {
                 Ok(process) => {
                     *lock(&current) = Arc::new(process);

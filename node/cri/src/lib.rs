@@ -3,7 +3,7 @@
 //! [`Client`] speaks CRI v1 to any runtime that listens on a unix socket. [`Containerd`] is the
 //! node's own runtime. It runs in its own session, so it outlives the daemon, and the next daemon
 //! adopts it. While a daemon runs, it restarts containerd when it ends. [`clean`] removes what a
-//! dead node left behind.
+//! dead node left behind. [`walk_tree`] is the only way to walk a directory that a pod wrote.
 //!
 //! Invariants: this crate only kills processes that are recorded in the node's state directory or
 //! that are in its cgroup, and always by pid. A restart of the daemon never restarts containerd.
@@ -20,6 +20,7 @@ mod mount;
 mod oci_spec;
 mod process;
 mod slice;
+mod tree;
 mod view;
 
 /// The messages of CRI v1, generated from `proto/`.
@@ -55,4 +56,5 @@ pub use containerd::{Containerd, ContainerdError, Options, clean, import_image, 
 pub use mount::{make_shared, mounts_below, receives_mounts};
 pub use process::has_sys_resource;
 pub use slice::{CgroupDriver, child_cgroup, container_cgroup, ensure_slice, has_systemd};
+pub use tree::{TreeEntry, TreeUsage, remove_tree, tree_usage, walk_tree};
 pub use view::Mount;

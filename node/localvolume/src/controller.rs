@@ -109,7 +109,7 @@ fn delete(dir: &Path) -> Result<(), Status> {
     if is_mounted(dir).map_err(|error| failed(dir, error))? {
         return Err(Status::failed_precondition("the volume is still in use"));
     }
-    fs::remove_dir_all(dir).map_err(|error| failed(dir, error))
+    skep_cri::remove_tree(dir).map_err(|error| failed(dir, error))
 }
 
 /// Whether a mount of this directory exists.

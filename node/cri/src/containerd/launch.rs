@@ -231,10 +231,7 @@ pub(super) fn unmount_and_remove_sockets(state_dir: &Path) -> Result<(), Contain
 /// Removes containerd's directory. Nothing may be mounted below it.
 pub(super) fn remove_dir(state_dir: &Path) -> Result<(), ContainerdError> {
     let dir = state_dir.join("containerd");
-    match fs::remove_dir_all(&dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file(&dir, error)),
-        _ => Ok(()),
-    }
+    crate::remove_tree(&dir).map_err(|error| file(&dir, error))
 }
 
 /// A shim's socket is outside our directory. The file `address` in its bundle holds the socket's

@@ -1,0 +1,316 @@
+//! Walks directory trees that a pod wrote, and may still write.
+//!
+//! The walk is iterative and relative to one open directory, so neither the depth of a tree nor the
+//! length of its paths matters. It never follows a symbolic link and never enters another mount.
+
+use std::collections::VecDeque;
+use std::ffi::{CStr, CString};
+use std::fs::{self, File, Metadata, Permissions};
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, AsRawFd as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use nix::mount::{MntFlags, umount2};
+use rustix::fs::{AtFlags, Gid, Mode, OFlags, RawDir, ResolveFlags, SeekFrom, chownat, openat2, seek, unlinkat};
+use rustix::io::Errno;
+
+/// How many ancestors remember their position. The others are searched for it on the way back.
+const FRAMES: usize = 1_024;
+/// Small, because the rest of the buffer is read again after each subdirectory.
+const BUFFER_BYTES: usize = 4_096;
+
+/// A file, directory or link in a tree.
+pub struct TreeEntry<'a> {
+    parent: &'a File,
+    name: &'a CStr,
+    /// Opened without following a link. It stays the same file if the name is replaced.
+    file: &'a File,
+    /// As `lstat(2)` has it.
+    pub metadata: &'a Metadata,
+}
+
+/// The space that a tree takes. A file with several names counts once.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TreeUsage {
+    /// Allocated bytes.
+    pub bytes: u64,
+    /// Files, directories and links, including the root.
+    pub inodes: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mounts {
+    /// The root may be a mount point. Those below it are left out.
+    Skip,
+    /// Mount points are unmounted, and what they covered is walked.
+    Detach,
+}
+
+/// The way back from a directory to its parent.
+struct Frame {
+    parent: (u64, u64),
+    name: CString,
+    /// The `getdents(2)` offset of the parent's next entry.
+    resume_at: u64,
+}
+
+/// Visits everything in a tree, each directory after its content, and `root` last.
+///
+/// # Errors
+/// Those of `visit` and of the file system. `Interrupted` if a directory was moved meanwhile.
+pub fn walk_tree(root: &Path, mut visit: impl FnMut(&TreeEntry<'_>) -> io::Result<()>) -> io::Result<()> {
+    walk(root, Mounts::Skip, &mut visit)
+}
+
+/// Measures a tree. If a directory is moved meanwhile, the result is what was counted until then.
+///
+/// # Errors
+/// Those of the file system.
+pub fn tree_usage(root: &Path) -> io::Result<TreeUsage> {
+    let (mut blocks, mut inodes) = (0.0_f64, 0.0_f64);
+    let walked = walk_tree(root, |TreeEntry { metadata, .. }| {
+        // Each name has its share, so that no set of inodes is needed.
+        let names = if metadata.is_dir() { 1.0 } else { metadata.nlink().max(1) as f64 };
+        blocks += metadata.blocks() as f64 / names;
+        inodes += 1.0 / names;
+        Ok(())
+    });
+    match walked {
+        Err(error) if error.kind() != io::ErrorKind::Interrupted => Err(error),
+        // The unit does not depend on the file system: stat(2).
+        _ => Ok(TreeUsage { bytes: (blocks * 512.0).round() as u64, inodes: inodes.round() as u64 }),
+    }
+}
+
+/// Unmounts everything at and below `root`, and removes the tree. It need not exist.
+///
+/// # Errors
+/// Those of the file system.
+pub fn remove_tree(root: &Path) -> io::Result<()> {
+    loop {
+        let (mut has_removed, mut is_left) = (false, false);
+        let walked = walk(root, Mounts::Detach, &mut |entry| {
+            let flags = if entry.metadata.is_dir() { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+            match unlinkat(entry.parent, entry.name, flags) {
+                Ok(()) | Err(Errno::NOENT) => has_removed = true,
+                // On some file systems, a removal shifts the offsets of the other entries.
+                Err(Errno::NOTEMPTY) => is_left = true,
+                Err(error) => return Err(error.into()),
+            }
+            Ok(())
+        });
+        match walked {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !root.exists() => return Ok(()),
+            Ok(()) if is_left && has_removed => {}
+            Ok(()) if is_left => return Err(Errno::NOTEMPTY.into()),
+            ended => return ended,
+        }
+    }
+}
+
+impl TreeEntry<'_> {
+    /// Changes the group, also of a link.
+    ///
+    /// # Errors
+    /// Those of `chown(2)`.
+    pub fn set_group(&self, group: u32) -> io::Result<()> {
+        Ok(chownat(self.file, c"", None, Some(Gid::from_raw_unchecked(group)), AtFlags::EMPTY_PATH)?)
+    }
+
+    /// Changes the permissions. A link has none, and stays as it is.
+    ///
+    /// # Errors
+    /// Those of `chmod(2)`.
+    pub fn set_mode(&self, mode: u32) -> io::Result<()> {
+        if self.metadata.is_symlink() {
+            return Ok(());
+        }
+        fs::set_permissions(path_of(self.file), Permissions::from_mode(mode & 0o7777))
+    }
+}
+
+type Visit<'a> = &'a mut dyn FnMut(&TreeEntry<'_>) -> io::Result<()>;
+
+fn walk(root: &Path, mounts: Mounts, visit: Visit<'_>) -> io::Result<()> {
+    let (Some(parent), Some(name)) = (root.parent(), root.file_name()) else { return Err(Errno::INVAL.into()) };
+    let (parent, name) = (Path::new(".").join(parent), CString::new(name.as_bytes())?);
+    let parent = File::from(rustix::fs::open(&parent, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?);
+    let file = match mounts {
+        Mounts::Skip => open(&parent, &name, OFlags::PATH, ResolveFlags::empty())?,
+        Mounts::Detach => open_entry(&parent, &name, mounts)?.ok_or(io::ErrorKind::NotFound)?,
+    };
+    let metadata = file.metadata()?;
+    if metadata.is_dir() {
+        walk_below(open_dir(&file, c".")?, id(&metadata), mounts, visit)?;
+    }
+    visit(&TreeEntry { parent: &parent, name: &name, file: &file, metadata: &metadata })
+}
+
+fn walk_below(mut dir: File, root: (u64, u64), mounts: Mounts, visit: Visit<'_>) -> io::Result<()> {
+    let (mut frames, mut depth) = (VecDeque::<Frame>::new(), 0_u64);
+    loop {
+        let subdirectory = scan(&dir, mounts, |entry| match entry.metadata.is_dir() {
+            true => open_dir(entry.file, c".").map(Some),
+            false => visit(entry).map(|()| None),
+        })?;
+        if let Some((child, frame)) = subdirectory {
+            if frames.len() == FRAMES {
+                frames.pop_front();
+            }
+            frames.push_back(frame);
+            (dir, depth) = (child, depth + 1);
+            continue;
+        }
+        if depth == 0 {
+            return Ok(());
+        }
+        depth -= 1;
+        let (parent, metadata) = (open_dir(&dir, c"..")?, dir.metadata()?);
+        let frame = match frames.pop_back() {
+            Some(frame) => Some(frame),
+            None => {
+                let found = scan(&parent, mounts, |entry| Ok((id(entry.metadata) == id(&metadata)).then_some(())))?;
+                found.map(|((), frame)| frame)
+            }
+        };
+        // If a directory was moved, `..` leads elsewhere. The walk must not pass the root then.
+        let reached = id(&parent.metadata()?);
+        let Some(frame) = frame.filter(|frame| frame.parent == reached && (reached == root) == (depth == 0)) else {
+            return Err(io::Error::new(io::ErrorKind::Interrupted, "a directory was moved during the walk"));
+        };
+        visit(&TreeEntry { parent: &parent, name: &frame.name, file: &dir, metadata: &metadata })?;
+        seek(&parent, SeekFrom::Start(frame.resume_at))?;
+        dir = parent;
+    }
+}
+
+/// Reads a directory from its current offset, until `pick` returns something.
+fn scan<T>(
+    dir: &File,
+    mounts: Mounts,
+    mut pick: impl FnMut(&TreeEntry<'_>) -> io::Result<Option<T>>,
+) -> io::Result<Option<(T, Frame)>> {
+    let mut buffer = [MaybeUninit::uninit(); BUFFER_BYTES];
+    let mut entries = RawDir::new(dir, &mut buffer);
+    while let Some(entry) = entries.next() {
+        let entry = match entry {
+            // The directory was deleted meanwhile.
+            Err(Errno::NOENT) => break,
+            entry => entry?,
+        };
+        let name = entry.file_name();
+        if name == c"." || name == c".." {
+            continue;
+        }
+        let Some(file) = open_entry(dir, name, mounts)? else { continue };
+        if let Some(picked) = pick(&TreeEntry { parent: dir, name, file: &file, metadata: &file.metadata()? })? {
+            let (parent, resume_at) = (id(&dir.metadata()?), entry.next_entry_cookie());
+            return Ok(Some((picked, Frame { parent, name: name.to_owned(), resume_at })));
+        }
+    }
+    Ok(None)
+}
+
+/// `None` if the entry is gone or is left out. With `O_PATH`, a FIFO or a device does not block.
+fn open_entry(dir: &File, name: &CStr, mounts: Mounts) -> io::Result<Option<File>> {
+    loop {
+        match open(dir, name, OFlags::PATH, ResolveFlags::NO_XDEV) {
+            Ok(file) => return Ok(Some(file)),
+            Err(Errno::XDEV) if mounts == Mounts::Detach => {
+                let point = path_of(dir).join(std::ffi::OsStr::from_bytes(name.to_bytes()));
+                umount2(&point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
+            }
+            Err(Errno::XDEV | Errno::NOENT) => return Ok(None),
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+fn open_dir(dir: &File, name: &CStr) -> io::Result<File> {
+    Ok(open(dir, name, OFlags::RDONLY | OFlags::DIRECTORY, ResolveFlags::NO_XDEV)?)
+}
+
+fn open(dir: impl AsFd, name: &CStr, flags: OFlags, resolve: ResolveFlags) -> Result<File, Errno> {
+    openat2(dir, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), resolve).map(File::from)
+}
+
+fn path_of(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+fn id(metadata: &Metadata) -> (u64, u64) {
+    (metadata.dev(), metadata.ino())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use nix::mount::{MsFlags, mount};
+    use rustix::fs::{FileType, mkdirat, mknodat};
+
+    use super::*;
+
+    /// A chain of directories, each between two FIFOs.
+    fn chain(root: &Path, depth: usize) {
+        fs::create_dir(root).unwrap();
+        let mut dir = File::open(root).unwrap();
+        for _ in 0..depth {
+            mknodat(&dir, c"before", FileType::Fifo, Mode::RWXU, 0).unwrap();
+            mkdirat(&dir, c"directory", Mode::RWXU).unwrap();
+            mknodat(&dir, c"after", FileType::Fifo, Mode::RWXU, 0).unwrap();
+            dir = open_dir(&dir, c"directory").unwrap();
+        }
+    }
+
+    #[test]
+    fn trees_of_any_depth_are_measured_and_removed_with_a_small_stack() {
+        for depth in [0, FRAMES, FRAMES + 1, 3 * FRAMES] {
+            let dir = tempfile::tempdir().unwrap();
+            let root = dir.path().join("root");
+            chain(&root, depth);
+            let walk = || (tree_usage(&root).unwrap().inodes, remove_tree(&root).unwrap());
+            let small = std::thread::Builder::new().stack_size(128 << 10);
+            let (inodes, ()) = std::thread::scope(|scope| small.spawn_scoped(scope, walk).unwrap().join().unwrap());
+            assert_eq!(inodes, 3 * depth as u64 + 1);
+            assert!(!root.exists());
+            remove_tree(&root).unwrap();
+        }
+    }
+
+    #[test]
+    fn each_entry_of_a_wide_directory_is_visited_once() {
+        let dir = tempfile::tempdir().unwrap();
+        (0..1_000).for_each(|number| chain(&dir.path().join(number.to_string()), number % 2));
+        assert_eq!(tree_usage(dir.path()).unwrap().inodes, 1 + 1_000 + 500 * 3);
+    }
+
+    #[test]
+    fn links_are_not_followed_and_mounts_are_not_entered() {
+        let dir = tempfile::tempdir().unwrap();
+        let [root, outside] = ["root", "outside"].map(|name| dir.path().join(name));
+        chain(&outside, 1);
+        fs::create_dir_all(root.join("mounted")).unwrap();
+        std::os::unix::fs::symlink(&outside, root.join("link")).unwrap();
+        mount(Some(&outside), &root.join("mounted"), None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
+        let usage = tree_usage(&root);
+        remove_tree(&root).unwrap();
+        assert_eq!(usage.unwrap().inodes, 2);
+        assert_eq!((root.exists(), tree_usage(&outside).unwrap().inodes), (false, 4));
+    }
+
+    #[test]
+    fn a_moved_directory_does_not_lead_out_of_the_root() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("root");
+        fs::create_dir_all(root.join("a/b/c")).unwrap();
+        let mut visited = Vec::new();
+        let walked = walk_tree(&root, |entry| {
+            visited.push(entry.name.to_owned());
+            fs::rename(root.join("a/b"), root.join("b"))
+        });
+        assert_eq!((walked.unwrap_err().kind(), visited), (io::ErrorKind::Interrupted, vec![c"c".to_owned()]));
+    }
+}
