@@ -1,9 +1,10 @@
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use anyhow::{Context as _, ensure};
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use skep_cri::{Cgroups, v1};
 use skep_informer::Informer;
+use skep_supervisor::supervise;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -20,6 +21,7 @@ use crate::eviction::{self, Pressures};
 use crate::host_ports::HostPorts;
 use crate::image::{Providers, Pulls};
 use crate::kubelet_dir::Sockets;
+use crate::locks::Locks;
 use crate::node::{
     self, MachineInfo, PodCidrTaken, StatusReporter, allocatable, keep_lease, unreserved, watch_presence,
 };
@@ -28,7 +30,7 @@ use crate::pod::{Backoffs, Mirrors, PodWorkers, RUNTIME_NAME, ensure_cgroup};
 use crate::probe::ProbeCounts;
 use crate::userns::IdRanges;
 use crate::volume::Questions;
-use crate::watches::Watches;
+use crate::watches::{Feed, Watches};
 use crate::{log, plugins, server, shutdown, volume};
 
 /// Runs the agent until `stop`, with watches of its own. Containers keep running when it ends, and
@@ -75,63 +77,109 @@ pub async fn run_with(
         Some(listener) => i32::from(listener.local_addr().context("listening socket")?.port()),
     };
     let machine = MachineInfo::read(&options.root_dir);
-    let mut tasks = JoinSet::new();
     let stop = stop.child_token();
     let _guard = stop.clone().drop_guard();
     let recorder = Recorder::spawn(client.clone(), &options.node_name, stop.clone());
     let uid = watch::Sender::new(String::new());
     let services = Services::new(Informer::new());
     let context = context(options, client, recorder, services, &machine, uid.subscribe())?;
-    let (follower, ends) = (context.clone(), stop.clone());
-    tasks.spawn(async move {
-        ends.run_until_cancelled(follower.services.follow(watches.services)).await;
+    let _end_device_lists = context.devices.plugins.stop.clone().drop_guard();
+    let mut tasks = Tasks { set: JoinSet::new(), context: context.clone(), stop: stop.clone() };
+    let Watches { pods: pod_feed, services, node: node_feed } = watches;
+    tasks.spawn("service-links", move |context, stop| {
+        let events = services.events();
+        stop.run_until_cancelled_owned(async move { context.services.follow(events).await })
     });
     enforce_reservations(&context, &machine)?;
     configure_runtime(&context).await;
-    let (shares, ends) = (devices::cpus::reconcile(context.clone()), stop.clone());
-    tasks.spawn(async move { ends.run_until_cancelled(shares).await.unwrap_or(()) });
-    // Containers get environment variables for Services. Without the first list, these would be
-    // missing.
-    let (synced, mut registered) = (context.clone(), uid.subscribe());
-    let ready = async move {
-        synced.services.synced().await;
-        // The sender lives as long as the agent.
-        let _ended = registered.wait_for(|uid| !uid.is_empty()).await;
-    };
     let pods = PodWorkers::new(context.clone());
-    let workers = tokio::spawn(pods.clone().run(watches.pods, ready, stop.clone()));
-    tasks.spawn(devices::plugin::serve(context.clone(), stop.clone()));
-    tasks.spawn(shutdown::run(context.clone(), pods.clone(), stop.clone()));
+    tasks.spawn_for_pods(&pods, pod_feed);
 
     let node = tokio::select! {
         node = node::register(&context.client, &context.options, &machine) => node?,
         () = stop.cancelled() => return Ok(()),
     };
     uid.send_replace(node.metadata.uid.clone().unwrap_or_default());
-    let gone = Arc::new(Notify::new());
     tracing::info!(node = context.options.node_name, port, "node registered");
-    tasks.spawn(keep_lease(context.clone(), uid.subscribe(), stop.clone()));
-    let (sees, seen) = watch::channel(None);
-    tasks.spawn(watch_presence(watches.node, Arc::clone(&gone), sees, stop.clone()));
-    tasks.spawn(plugins::run(context.clone(), stop.clone()));
-    tasks.spawn(volume::release_volumes(context.clone(), stop.clone()));
-    let reporter = StatusReporter { context: context.clone(), machine, node, port, gone, seen, uid };
-    let (reports, ends) = (stop.clone(), stop.clone());
-    let mut reporter = tokio::spawn(async move {
-        let outcome = reporter.run(reports).await;
-        ends.cancel();
-        outcome
-    });
-    tasks.spawn(log::rotate(context.clone(), pods.clone(), stop.clone()));
-    tasks.spawn(eviction::run(context.clone(), pods.clone(), stop.clone()));
+    let (gone, (sees, seen)) = (Arc::new(Notify::new()), watch::channel(None));
+    let missing = Arc::clone(&gone);
+    tasks
+        .spawn("node-presence", move |_, stop| watch_presence(node_feed.events(), missing.clone(), sees.clone(), stop));
+    tasks.spawn_for_node(&pods);
     if let (Some(listener), Some(tls)) = (listener, context.options.tls.clone()) {
-        tasks.spawn(server::run(listener, tls, context.clone(), pods.clone(), stop.clone()));
+        let listener = listener.into_std().context("listening socket")?;
+        tasks.spawn("kubelet-server", move |context, stop| {
+            let (listener, tls, pods) =
+                (listener.try_clone().and_then(TcpListener::from_std), tls.clone(), pods.clone());
+            async move {
+                match listener {
+                    Ok(listener) => server::run(listener, tls, context, pods, stop).await,
+                    Err(error) => tracing::error!(%error, "cannot duplicate the listening socket"),
+                }
+            }
+        });
     }
-    workers.await.context("the pod workers panicked")?;
-    stop.cancel();
-    while tasks.join_next().await.is_some() {}
-    let reported = (&mut reporter).await.context("the status reporter panicked")?;
-    reported.map_err(anyhow::Error::from)
+    let reporter = tokio::sync::Mutex::new(StatusReporter { context, machine, node, port, gone, seen, uid });
+    let failure = OnceLock::new();
+    supervise("node-status", &stop, || async {
+        if let Err(error) = reporter.lock().await.run(stop.clone()).await {
+            failure.get_or_init(|| error);
+            stop.cancel();
+        }
+    })
+    .await;
+    tasks.set.join_all().await;
+    failure.into_inner().map_or(Ok(()), |error| Err(error.into()))
+}
+
+/// The agent's loops. Each is restarted if it panics or ends before `stop`.
+struct Tasks {
+    set: JoinSet<()>,
+    context: SharedContext,
+    stop: CancellationToken,
+}
+
+impl Tasks {
+    fn spawn<F: Future + Send>(
+        &mut self,
+        name: &'static str,
+        start: impl Fn(SharedContext, CancellationToken) -> F + Send + Sync + 'static,
+    ) {
+        let (context, stop) = (self.context.clone(), self.stop.clone());
+        self.set.spawn(async move { supervise(name, &stop, || start(context.clone(), stop.clone())).await });
+    }
+
+    /// The loops that static pods need, which run before the node is registered.
+    fn spawn_for_pods(&mut self, pods: &PodWorkers, feed: Feed<Pod>) {
+        self.spawn("shared-cpus", |context, stop| async move {
+            // It has nothing to do without the static CPU policy.
+            stop.run_until_cancelled(devices::cpus::reconcile(context)).await;
+            stop.cancelled().await;
+        });
+        let workers = pods.clone();
+        self.spawn("pods", move |context, stop| {
+            // Containers get environment variables for Services. Without the first list, these
+            // would be missing.
+            let ready = async move {
+                context.services.synced().await;
+                // The sender lives as long as the agent.
+                let _ended = context.node_uid.clone().wait_for(|uid| !uid.is_empty()).await.is_err();
+            };
+            workers.clone().run(feed.events(), ready, stop)
+        });
+        self.spawn("device-plugins", devices::plugin::serve);
+        let pods = pods.clone();
+        self.spawn("shutdown", move |context, stop| shutdown::run(context, pods.clone(), stop));
+    }
+
+    fn spawn_for_node(&mut self, pods: &PodWorkers) {
+        self.spawn("node-lease", |context, stop| keep_lease(context.clone(), context.node_uid.clone(), stop));
+        self.spawn("plugin-registration", plugins::run);
+        self.spawn("volume-release", volume::release_volumes);
+        let (rotated, evicted) = (pods.clone(), pods.clone());
+        self.spawn("log-rotation", move |context, stop| log::rotate(context, rotated.clone(), stop));
+        self.spawn("eviction", move |context, stop| eviction::run(context, evicted.clone(), stop));
+    }
 }
 
 /// Registers the Node, or adopts an existing one, and returns it. For callers that need the Node
@@ -167,6 +215,7 @@ fn context(
         sockets: Sockets::open(&options.root_dir).context("open the agent's directory")?,
         devices: Devices::open(&options).context("read which devices pods have")?,
         id_ranges: IdRanges::open(&options.root_dir).context("read which user ids pods have")?,
+        creating: Locks::default(),
         questions: Questions::default(),
         allocations: Allocations::new(&allocatable(&options, machine), options.resources.has_static_cpus),
         host_ports: HostPorts::default(),

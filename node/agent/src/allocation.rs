@@ -281,7 +281,7 @@ impl Allocations {
     ) -> Option<Shortage> {
         let others = || pods.iter().filter(|(other, entry)| *other != uid && entry.has_room());
         let lacks = |resource: &'static str, of: fn(&Requests) -> i64| {
-            let used = others().map(|(_, other)| of(&other.requests)).sum::<i64>();
+            let used = others().map(|(_, other)| of(&other.requests)).fold(0, i64::saturating_add);
             let (requested, capacity) = (of(&wanted), of(&self.allocatable));
             (requested > of(&held) && requested.saturating_add(used) > capacity).then_some(Shortage {
                 resource,

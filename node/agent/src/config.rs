@@ -17,5 +17,5 @@ pub(crate) use resources::{
     differs, effective, exclusive_cpus, inherit, memory_limit, pod_requests, pod_resources, qos_class, resources_of,
     set_resources,
 };
-pub(crate) use sandbox::sandbox_config;
-pub(crate) use security::{NonRootError, forbidden_sysctl, fs_group, run_as_user};
+pub(crate) use sandbox::{omitted_metadata, sandbox_config};
+pub(crate) use security::{forbidden_sysctl, fs_group, run_as_user};

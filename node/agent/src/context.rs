@@ -14,6 +14,7 @@ use crate::eviction::Pressures;
 use crate::host_ports::HostPorts;
 use crate::image::{Providers, Pulls};
 use crate::kubelet_dir::Sockets;
+use crate::locks::Locks;
 use crate::pod::{Backoffs, Mirrors};
 use crate::probe::ProbeCounts;
 use crate::userns::IdRanges;
@@ -40,6 +41,8 @@ pub(crate) struct Context {
     pub(crate) sockets: Sockets,
     pub(crate) devices: Devices,
     pub(crate) id_ranges: IdRanges,
+    /// By pod uid: held while the configuration of a container is built and sent.
+    pub(crate) creating: Locks,
     pub(crate) questions: Questions,
     pub(crate) probe_counts: ProbeCounts,
     pub(crate) pulls: Pulls,

@@ -8,9 +8,19 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVarSource, Pod, Secret};
 
-pub(crate) use expand::expand;
+use crate::budget::{Budget, Exceeded};
+
+pub(crate) use expand::{by_name, expand};
 pub(crate) use fields::{NodeInfo, field, resource};
 pub(crate) use services::Services;
+
+/// The names and values of a container's environment variables after expansion, including those
+/// that a later one replaces. Linux has the same default limit for `execve`. Beyond it, the
+/// container is not created, and the pod gets an Event.
+#[doc(alias = "limit")]
+const ENVIRONMENT_BYTES_MAX: usize = 2 << 20;
+/// What `execve` needs for a variable besides its name and value: `=`, a zero and a pointer.
+const VARIABLE_BYTES: usize = 10;
 
 /// The ConfigMaps and Secrets that a pod refers to. `None` if the object does not exist.
 #[derive(Debug, Default)]
@@ -36,6 +46,8 @@ pub(crate) enum Error {
     Container(String),
     #[error("unsupported source of env {0}")]
     Source(String),
+    #[error("{field}: {exceeded}")]
+    TooLarge { field: String, exceeded: Exceeded },
 }
 
 impl Sources {
@@ -70,59 +82,75 @@ pub(crate) fn build(
     links: &BTreeMap<String, String>,
     node: &NodeInfo,
 ) -> Result<Vec<(String, String)>, Error> {
-    let mut vars = Vars::default();
-    for from in container.env_from.iter().flatten() {
+    let budget = Budget::new(ENVIRONMENT_BYTES_MAX, "a container's environment");
+    let mut vars = Vars { order: Vec::new(), values: BTreeMap::new(), budget };
+    for (index, from) in container.env_from.iter().flatten().enumerate() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
+        let too_large = |exceeded| Error::TooLarge { field: format!("envFrom[{index}]"), exceeded };
         if let Some(reference) = &from.config_map_ref {
             let object = sources.config_map(&reference.name);
-            let data = object.and_then(|object| object.data.clone()).unwrap_or_default();
             require(object.is_some(), reference.optional, "configmap", &reference.name)?;
-            data.into_iter().for_each(|(key, value)| vars.set(format!("{prefix}{key}"), value));
+            for (key, value) in object.iter().flat_map(|object| object.data.iter().flatten()) {
+                vars.copy(prefix, key, value.as_bytes()).map_err(too_large)?;
+            }
         }
         if let Some(reference) = &from.secret_ref {
             let object = sources.secret(&reference.name);
-            let data = object.and_then(|object| object.data.clone()).unwrap_or_default();
             require(object.is_some(), reference.optional, "secret", &reference.name)?;
-            for (key, value) in data {
-                if let Ok(value) = String::from_utf8(value.0) {
-                    vars.set(format!("{prefix}{key}"), value);
-                }
+            for (key, value) in object.iter().flat_map(|object| object.data.iter().flatten()) {
+                vars.copy(prefix, key, &value.0).map_err(too_large)?;
             }
         }
     }
-    for var in container.env.iter().flatten() {
-        let value = match (&var.value, &var.value_from) {
-            (Some(value), _) if !value.is_empty() => Some(vars.expand(value, links)),
-            (_, Some(source)) => value_from(pod, container, sources, node, &var.name, source)?,
-            _ => Some(String::new()),
+    for (index, var) in container.env.iter().flatten().enumerate() {
+        let set = match (&var.value, &var.value_from) {
+            (Some(value), _) if !value.is_empty() => vars.expand(&var.name, value, links),
+            (_, Some(source)) => match value_from(pod, container, sources, node, &var.name, source)? {
+                Some(value) => vars.copy("", &var.name, value.as_bytes()),
+                None => Ok(()),
+            },
+            _ => vars.copy("", &var.name, b""),
         };
-        if let Some(value) = value {
-            vars.set(var.name.clone(), value);
-        }
+        set.map_err(|exceeded| Error::TooLarge { field: format!("env[{index}]"), exceeded })?;
     }
+    // These have a limit of their own.
     for (name, value) in links {
         if !vars.values.contains_key(name) {
             vars.set(name.clone(), value.clone());
         }
     }
-    Ok(vars.order.into_iter().map(|name| (name.clone(), vars.values[&name].clone())).collect())
+    Ok(vars.order.iter().filter_map(|name| vars.values.remove_entry(name)).collect())
 }
 
-#[derive(Default)]
 struct Vars {
     order: Vec<String>,
     values: BTreeMap<String, String>,
+    budget: Budget,
 }
 
 impl Vars {
+    /// Sets a variable, unless the value is not UTF-8.
+    fn copy(&mut self, prefix: &str, name: &str, value: &[u8]) -> Result<(), Exceeded> {
+        self.budget.take(prefix.len() + name.len() + value.len() + VARIABLE_BYTES)?;
+        if let Ok(value) = str::from_utf8(value) {
+            self.set([prefix, name].concat(), value.to_owned());
+        }
+        Ok(())
+    }
+
+    fn expand(&mut self, name: &str, text: &str, links: &BTreeMap<String, String>) -> Result<(), Exceeded> {
+        self.budget.take(name.len() + VARIABLE_BYTES)?;
+        let values = &self.values;
+        let value =
+            expand(text, |name| values.get(name).or_else(|| links.get(name)).map(String::as_str), &mut self.budget)?;
+        self.set(name.to_owned(), value);
+        Ok(())
+    }
+
     fn set(&mut self, name: String, value: String) {
         if self.values.insert(name.clone(), value).is_none() {
             self.order.push(name);
         }
-    }
-
-    fn expand(&self, text: &str, links: &BTreeMap<String, String>) -> String {
-        expand(text, |name| self.values.get(name).or_else(|| links.get(name)).cloned())
     }
 }
 

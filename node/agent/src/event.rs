@@ -4,6 +4,16 @@ use k8s_openapi::api::core::v1::{EventSource, ObjectReference, Pod};
 use skep_informer::{EventType, reference};
 use tokio_util::sync::CancellationToken;
 
+/// The message of a pod's Event, or of a failure in its status. The rest is cut off.
+#[doc(alias = "limit")]
+const POD_MESSAGE_BYTES_MAX: usize = 12 << 10;
+
+/// Cuts a message that may quote a pod's spec or output.
+pub(crate) fn truncate(message: &mut String) {
+    message.truncate(message.floor_char_boundary(POD_MESSAGE_BYTES_MAX));
+    message.shrink_to_fit();
+}
+
 /// Sends events without blocking.
 #[derive(Clone)]
 pub(crate) struct Recorder(skep_informer::Recorder);
@@ -17,12 +27,17 @@ impl Recorder {
 
     /// A `Normal` event of a pod, or of one container in it.
     pub(crate) fn normal(&self, pod: &Pod, container: Option<&str>, reason: &'static str, message: impl Into<String>) {
-        self.0.event(EventType::Normal, pod_reference(pod, container), reason, message);
+        self.of_pod(EventType::Normal, pod_reference(pod, container), reason, message.into());
     }
 
     /// A `Warning` event of a pod, or of one container in it.
     pub(crate) fn warning(&self, pod: &Pod, container: Option<&str>, reason: &'static str, message: impl Into<String>) {
-        self.0.event(EventType::Warning, pod_reference(pod, container), reason, message);
+        self.of_pod(EventType::Warning, pod_reference(pod, container), reason, message.into());
+    }
+
+    fn of_pod(&self, kind: EventType, pod: ObjectReference, reason: &'static str, mut message: String) {
+        truncate(&mut message);
+        self.0.event(kind, pod, reason, message);
     }
 
     /// A `Normal` event of the node.
@@ -56,4 +71,19 @@ fn pod_reference(pod: &Pod, container: Option<&str>) -> ObjectReference {
         format!("spec.{list}{{{name}}}")
     });
     ObjectReference { field_path, ..reference(pod) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_are_cut_between_characters() {
+        let start = "x".repeat(POD_MESSAGE_BYTES_MAX - 1);
+        for (end, kept) in [("x", "x"), ("xx", "x"), ("é", "")] {
+            let mut message = [&start, end].concat();
+            truncate(&mut message);
+            assert_eq!(message.strip_prefix(&start), Some(kept));
+        }
+    }
 }

@@ -6,9 +6,11 @@ mod pulls;
 
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
+use std::time::Duration;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod};
+use skep_clock::TimestampExt as _;
 use skep_cri::v1;
 
 use crate::context::Context;
@@ -34,7 +36,7 @@ pub(crate) struct ImageError {
     pub(crate) retry_at: Timestamp,
 }
 
-const RETRY: SignedDuration = SignedDuration::from_secs(10);
+const RETRY: Duration = Duration::from_secs(10);
 
 /// Finds a container's image on the node or pulls it, following the pull policy.
 pub(crate) async fn ensure(
@@ -47,7 +49,7 @@ pub(crate) async fn ensure(
     let events = &context.recorder;
     let at = Some(container.name.as_str());
     let now = Timestamp::now();
-    let missing = |reason, message: String| ImageError { reason, message, retry_at: now + RETRY };
+    let missing = |reason, message: String| ImageError { reason, message, retry_at: now.plus(RETRY) };
     let Some(reference) = with_tag(&named) else {
         let message = format!(
             "Failed to apply default image tag \"{named}\": couldn't parse image name \"{named}\": invalid reference format"
@@ -110,7 +112,7 @@ async fn pull(
         let delay = lock(context).step(&key, now, now);
         events.warning(pod, at, "Failed", format!("Failed to pull image \"{named}\": {error}"));
         events.warning(pod, at, "Failed", "Error: ErrImagePull");
-        ImageError { reason: "ErrImagePull", message: error, retry_at: now + delay }
+        ImageError { reason: "ErrImagePull", message: error, retry_at: now.plus(delay) }
     };
     let remembered = |error: std::io::Error| failed(format!("cannot remember who may use the image: {error}"));
     context.pulls.start(reference).map_err(remembered)?;
@@ -158,7 +160,9 @@ async fn pull_with_any(
 /// What the pod's `imagePullSecrets` have for an image. An event names those that cannot be used.
 async fn credentials_for(context: &Context, pod: &Pod, reference: &str) -> Vec<v1::AuthConfig> {
     let secrets = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
-    let names: Vec<String> = secrets.map(|secret| secret.name.clone()).filter(|name| !name.is_empty()).collect();
+    let mut seen = BTreeSet::new();
+    let names = secrets.map(|secret| &secret.name).filter(|name| !name.is_empty() && seen.insert(*name));
+    let names: Vec<String> = names.cloned().collect();
     if names.is_empty() {
         return Vec::new();
     }

@@ -11,6 +11,7 @@
 //!   runtime's labels and annotations, devices in the pods' directories, the rest in the API.
 //!   Containers survive a killed agent.
 //! * At most one task at a time works on a container, and one on a pod's sandbox.
+//! * A panic ends one pod's worker or one loop. Both are started again with nothing but a new list.
 //!
 //! Tasks: one for all pods (watch and relist), with a worker per pod; each worker has tasks for its
 //! containers and probes. One each for the node's status, its lease, evictions, the watch of
@@ -21,9 +22,11 @@
 //! [`tokio::sync::Notify`] that wakes each worker.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
 mod agent;
 mod allocation;
+mod budget;
 mod clock;
 mod config;
 mod context;
@@ -57,7 +60,7 @@ pub use eviction::{Amount, EvictionOptions, Signal, Threshold, ThresholdError};
 pub use node::PodCidrTaken;
 pub use options::{CheckPod, CredentialProviders, ExternalCloud, Options, Reserved, ResourceOptions, SecurityOptions};
 pub use shutdown::Shutdown;
-pub use watches::Watches;
+pub use watches::{Feed, Watches};
 
 /// An error and its sources, on one line.
 fn chain(error: impl Into<anyhow::Error>) -> String {

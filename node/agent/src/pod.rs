@@ -1,4 +1,4 @@
-//! The life cycle of pods on this node. Each pod has a [`worker`](worker::Worker) that observes,
+//! The life cycle of pods on this node. Each pod has a [`worker`] that observes,
 //! plans, applies and reports.
 
 mod backoff;
@@ -7,6 +7,7 @@ mod cleanup;
 mod conditions;
 mod features;
 mod hook;
+mod limits;
 mod manifest;
 mod mirror;
 mod observe;

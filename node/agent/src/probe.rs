@@ -15,6 +15,7 @@ use tokio::task::AbortHandle;
 
 pub(crate) use counts::ProbeCounts;
 pub(crate) use http::HttpTarget;
+pub(crate) use run::output;
 
 use crate::context::SharedContext;
 use crate::pod::{Container, Runtime, State, Unhealthy, container_id, containers, host_network};
@@ -67,7 +68,7 @@ impl Probes {
 
     /// Starts the probes of new containers and ends those of containers that no longer run. An
     /// ending pod keeps its readiness probes only.
-    pub(crate) fn sync(&mut self, pod: &Pod, runtime: &Runtime, stop: bool) {
+    pub(crate) fn sync(&mut self, pod: &Arc<Pod>, runtime: &Runtime, stop: bool) {
         self.running.clear();
         for container in containers(pod) {
             let Some(held) = runtime.latest(&container.name).filter(|held| held.running()) else { continue };
@@ -133,7 +134,7 @@ impl Probes {
 
     fn spawn(
         &mut self,
-        pod: &Pod,
+        pod: &Arc<Pod>,
         container: &k8s_openapi::api::core::v1::Container,
         held: &Container,
         runtime: &Runtime,

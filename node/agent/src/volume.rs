@@ -30,7 +30,6 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
 pub(crate) use csi::{release_volumes, volumes_in_use};
-pub(crate) use mount::remove_tree;
 pub(crate) use mounts::{MountInput, container_devices, container_mounts, message_file};
 pub(crate) use source::fetch;
 pub(crate) use usage::{Amounts, Questions, Usage, VolumeUsage, of_file_system, usage, usage_of_files, usage_of_logs};
@@ -90,7 +89,8 @@ pub(crate) async fn mount_all(
 ) -> Result<(), Error> {
     make_dir(&context.options.pod_dir(&key.uid), 0o755)?;
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let mounts = volumes.map(|volume| mount_volume(context, pod, key, volume, occasion));
+    let space = generated::Space::default();
+    let mounts = volumes.map(|volume| mount_volume(context, pod, key, volume, occasion, &space));
     // All come to their end, so that none is still at work at the next attempt.
     join_all(mounts).await.into_iter().collect()
 }
@@ -101,6 +101,7 @@ async fn mount_volume(
     key: &PodKey,
     volume: &Volume,
     occasion: Occasion,
+    space: &generated::Space,
 ) -> Result<(), Error> {
     let pod_dir = context.options.pod_dir(&key.uid);
     let mounted = plugin::find(&pod_dir, &volume.name).filter(|_| occasion == Occasion::Update);
@@ -118,7 +119,9 @@ async fn mount_volume(
         return Err(failed("this kind of volume does not support volumeMode Block"));
     }
     let record = records(&pod_dir, *plugin).join(&volume.name);
-    plugin.mount(&MountRequest { context, pod, key, source: &source, record, is_mounted: mounted.is_some() }).await
+    plugin
+        .mount(&MountRequest { context, pod, key, source: &source, record, is_mounted: mounted.is_some(), space })
+        .await
 }
 
 /// Unmounts all volumes of a pod that have a record in its directory.

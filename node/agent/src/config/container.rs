@@ -1,13 +1,21 @@
 use std::collections::HashMap;
 
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use skep_cri::v1;
 
 use super::names::{ANNOTATION, LABEL};
-use super::{Host, NonRootError, resources, security};
+use super::{Host, resources, security};
 use crate::Options;
-use crate::env::expand;
+use crate::budget::Budget;
+use crate::env::{by_name, expand};
 use crate::pod::{PodKey, grace_s, spec_hash};
+
+/// A container's `command` and `args` after expansion. Beyond the limit, the container is not
+/// created, and the pod gets an Event.
+#[doc(alias = "limit")]
+const ARGUMENTS_BYTES_MAX: usize = 2 << 20;
+/// The runtime lists the annotations of all containers in one message, so long ones are cut.
+const ANNOTATION_CHARS: usize = 256;
 
 /// The input of [`container_config`], besides the pod.
 #[derive(Debug)]
@@ -34,13 +42,12 @@ pub(crate) fn container_config(
     pod: &Pod,
     container: &Container,
     input: ContainerInput<'_>,
-) -> Result<v1::ContainerConfig, NonRootError> {
-    let spec = pod.spec.clone().unwrap_or_default();
+) -> Result<v1::ContainerConfig, String> {
+    let none = PodSpec::default();
+    let spec = pod.spec.as_ref().unwrap_or(&none);
     let key = input.key;
     let image = container.image.clone().unwrap_or_default();
-    let lookup = |name: &str| input.env.iter().find(|(held, _)| held == name).map(|(_, value)| value.clone());
-    let expanded =
-        |words: &Option<Vec<String>>| words.iter().flatten().map(|word| expand(word, lookup)).collect::<Vec<_>>();
+    let (command, args) = arguments(container, &input.env)?;
     let labels = HashMap::from([
         (LABEL.container.to_owned(), container.name.clone()),
         (LABEL.pod_name.to_owned(), key.name.clone()),
@@ -50,7 +57,7 @@ pub(crate) fn container_config(
     let annotations = HashMap::from([
         (ANNOTATION.hash.to_owned(), spec_hash(container)),
         (ANNOTATION.restart_count.to_owned(), input.attempt.to_string()),
-        (ANNOTATION.message_path.to_owned(), message_path(container).to_owned()),
+        (ANNOTATION.message_path.to_owned(), message_path(container).chars().take(ANNOTATION_CHARS).collect()),
         (
             ANNOTATION.message_policy.to_owned(),
             container.termination_message_policy.clone().unwrap_or_else(|| "File".to_owned()),
@@ -58,7 +65,8 @@ pub(crate) fn container_config(
         (ANNOTATION.grace.to_owned(), grace_s(pod).to_string()),
         (ANNOTATION.round.to_owned(), input.round.to_string()),
     ]);
-    let mut security = security::container_security(&spec, container, input.image_user, input.options)?;
+    let mut security = security::container_security(spec, container, input.image_user, input.options)
+        .map_err(|error| error.to_string())?;
     if let (Some(target), Some(namespaces)) = (input.target, &mut security.namespace_options) {
         namespaces.pid = v1::NamespaceMode::Target as i32;
         namespaces.target_id = target;
@@ -70,10 +78,10 @@ pub(crate) fn container_config(
             user_specified_image: image,
             ..v1::ImageSpec::default()
         }),
-        command: expanded(&container.command),
-        args: expanded(&container.args),
+        command,
+        args,
         working_dir: container.working_dir.clone().unwrap_or_default(),
-        envs: input.env.iter().map(|(key, value)| v1::KeyValue { key: key.clone(), value: value.clone() }).collect(),
+        envs: input.env.into_iter().map(|(key, value)| v1::KeyValue { key, value }).collect(),
         mounts: input.mounts,
         devices: input.devices,
         labels,
@@ -83,14 +91,43 @@ pub(crate) fn container_config(
         stdin_once: container.stdin_once == Some(true),
         tty: container.tty == Some(true),
         linux: Some(v1::LinuxContainerConfig {
-            resources: Some(resources::container_resources(&spec, container, input.host)),
+            resources: Some(resources::container_resources(spec, container, input.host)),
             security_context: Some(security),
         }),
         ..v1::ContainerConfig::default()
     })
 }
 
+/// `command` and `args`, with the variables of `env`.
+fn arguments(container: &Container, env: &[(String, String)]) -> Result<(Vec<String>, Vec<String>), String> {
+    let (env, mut budget) = (by_name(env), Budget::new(ARGUMENTS_BYTES_MAX, "a container's command and args"));
+    let mut expanded = |field: &str, words: &Option<Vec<String>>| {
+        let words = words.iter().flatten().enumerate().map(|(index, word)| {
+            let word = expand(word, |name| env.get(name).copied(), &mut budget);
+            word.map_err(|exceeded| format!("{field}[{index}]: {exceeded}"))
+        });
+        words.collect::<Result<Vec<_>, _>>()
+    };
+    Ok((expanded("command", &container.command)?, expanded("args", &container.args)?))
+}
+
 /// The path in the container of its termination message.
 pub(crate) fn message_path(container: &Container) -> &str {
     container.termination_message_path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/dev/termination-log")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_and_args_share_one_limit() {
+        let env = [("A".to_owned(), "x".repeat(ARGUMENTS_BYTES_MAX / 2))];
+        let with = |arg: &str| {
+            let (command, args) = (Some(vec!["$(A)".to_owned()]), Some(vec![arg.to_owned()]));
+            arguments(&Container { command, args, ..Container::default() }, &env).map(drop)
+        };
+        assert_eq!(with("$(A)"), Ok(()));
+        assert!(with("$(A)x").is_err_and(|text| text.starts_with("args[0]: exceeds the limit of 2097152 bytes")));
+    }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::{Pod, PodDNSConfig};
+use k8s_openapi::api::core::v1::{Pod, PodDNSConfig, PodSpec};
 use skep_cri::v1;
 
 use crate::Options;
@@ -48,7 +48,8 @@ pub(crate) struct PodDns {
 
 /// The resolver settings for a pod by its `dnsPolicy` and `dnsConfig`.
 pub(crate) fn pod_dns(pod: &Pod, options: &Options, host: &HostDns) -> PodDns {
-    let spec = pod.spec.clone().unwrap_or_default();
+    let none = PodSpec::default();
+    let spec = pod.spec.as_ref().unwrap_or(&none);
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut warnings = Vec::new();
     let mut config =
@@ -93,13 +94,16 @@ fn add_dns_config(config: &mut v1::DnsConfig, own: &PodDNSConfig) {
     config.searches.extend(own.searches.iter().flatten().cloned());
     for option in own.options.iter().flatten() {
         let name = option.name.as_deref().unwrap_or_default();
-        let same = |held: &String| held == name || held.split_once(':').is_some_and(|(key, _)| key == name);
-        config.options.retain(|held| !same(held));
         config.options.push(match option.value.as_deref() {
             Some(value) if !value.is_empty() => format!("{name}:{value}"),
             _ => name.to_owned(),
         });
     }
+    // The last option with a name counts.
+    let mut seen = BTreeSet::new();
+    config.options.reverse();
+    config.options.retain(|option| seen.insert(option.split(':').next().unwrap_or_default().to_owned()));
+    config.options.reverse();
 }
 
 /// Removes what resolvers would not read, and says so.

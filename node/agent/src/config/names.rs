@@ -48,7 +48,7 @@ pub(crate) fn hostname(pod: &Pod, cluster_domain: &str) -> (String, Option<Strin
     let overridden = spec.hostname_override.as_ref().filter(|name| !name.is_empty());
     let chosen = overridden.or(spec.hostname.as_ref().filter(|name| !name.is_empty()));
     let mut host = chosen.cloned().unwrap_or(name);
-    host.truncate(HOSTNAME_LEN_MAX);
+    host.truncate(host.floor_char_boundary(HOSTNAME_LEN_MAX));
     let host = host.trim_end_matches(['-', '.']).to_owned();
     let subdomain = spec.subdomain.as_deref().filter(|subdomain| !subdomain.is_empty() && overridden.is_none());
     let full = subdomain.map(|subdomain| format!("{host}.{subdomain}.{namespace}.svc.{cluster_domain}"));

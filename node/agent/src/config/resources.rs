@@ -144,11 +144,11 @@ pub(crate) fn exclusive_cpus(spec: &PodSpec) -> Vec<(&str, usize)> {
 }
 
 fn shares(milli: i64) -> i64 {
-    (milli * 1024 / 1000).clamp(CPU_SHARES_MIN, CPU_SHARES_MAX)
+    (milli.saturating_mul(1024) / 1000).clamp(CPU_SHARES_MIN, CPU_SHARES_MAX)
 }
 
 fn quota(milli: i64) -> i64 {
-    (milli * CPU_PERIOD_US / 1000).max(CPU_QUOTA_MIN_US)
+    (milli.saturating_mul(CPU_PERIOD_US) / 1000).max(CPU_QUOTA_MIN_US)
 }
 
 /// The resource settings of one container.
@@ -184,9 +184,9 @@ fn oom_score_adj(spec: &PodSpec, container: &Container, host: Host) -> i64 {
         "BestEffort" => 1000,
         _ => {
             // What only the pod requests counts for all its containers alike.
-            let shared = total_request(spec, "memory") - containers_request(spec, "memory");
+            let shared = total_request(spec, "memory").saturating_sub(containers_request(spec, "memory"));
             let own = container.resources.as_ref().and_then(|own| request(own, "memory")).unwrap_or(0);
-            let asked = own + shared / i64::try_from(spec.containers.len().max(1)).unwrap_or(1);
+            let asked = own.saturating_add(shared / i64::try_from(spec.containers.len().max(1)).unwrap_or(1));
             let share = asked.saturating_mul(1000).checked_div(host.memory_bytes).unwrap_or(0);
             (1000 - share).clamp(3, 999)
         }
@@ -199,7 +199,7 @@ fn oom_score_adj(spec: &PodSpec, container: &Container, host: Host) -> i64 {
 pub(crate) fn pod_resources(spec: &PodSpec) -> v1::LinuxContainerResources {
     let most = |name: &str| {
         let own = spec.resources.as_ref().and_then(|own| limit(own, name));
-        Some(own.or_else(|| total(spec, name, limit))? + amount(&spec.overhead, name).unwrap_or(0))
+        Some(own.or_else(|| total(spec, name, limit))?.saturating_add(amount(&spec.overhead, name).unwrap_or(0)))
     };
     v1::LinuxContainerResources {
         cpu_period: CPU_PERIOD_US,
@@ -239,7 +239,10 @@ impl Requests {
 /// What the pod requests of its node.
 pub(crate) fn pod_requests(spec: &PodSpec) -> Requests {
     let overhead = spec.overhead.as_ref().map(Requests::of).unwrap_or_default();
-    Requests { cpu: total_request(spec, "cpu") + overhead.cpu, memory: total_request(spec, "memory") + overhead.memory }
+    Requests {
+        cpu: total_request(spec, "cpu").saturating_add(overhead.cpu),
+        memory: total_request(spec, "memory").saturating_add(overhead.memory),
+    }
 }
 
 fn total_request(spec: &PodSpec, name: &str) -> i64 {
@@ -255,16 +258,16 @@ fn containers_request(spec: &PodSpec, name: &str) -> i64 {
 fn total(spec: &PodSpec, name: &str, of: fn(&ResourceRequirements, &str) -> Option<i64>) -> Option<i64> {
     let none = ResourceRequirements::default();
     let of = |container: &Container| of(container.resources.as_ref().unwrap_or(&none), name);
-    let (mut sidecars, mut peak) = (0, 0);
+    let (mut sidecars, mut peak) = (0_i64, 0);
     for container in spec.init_containers.iter().flatten() {
         let own = of(container)?;
-        peak = peak.max(sidecars + own);
+        peak = peak.max(sidecars.saturating_add(own));
         if container.restart_policy.as_deref() == Some("Always") {
-            sidecars += own;
+            sidecars = sidecars.saturating_add(own);
         }
     }
-    let mains: Option<i64> = spec.containers.iter().map(of).sum();
-    Some(peak.max(mains? + sidecars))
+    let all = spec.containers.iter().try_fold(sidecars, |sum, container| Some(sum.saturating_add(of(container)?)))?;
+    Some(peak.max(all))
 }
 
 #[cfg(test)]
@@ -351,5 +354,16 @@ mod tests {
         assert_eq!(container_resources(&spec, &spec.containers[0], HOST).oom_score_adj, -997);
         let held = Host { oom_score_adj_min: 0, ..HOST };
         assert_eq!(container_resources(&spec, &spec.containers[0], held).oom_score_adj, 0);
+    }
+
+    #[test]
+    fn sums_and_products_of_huge_amounts_saturate() {
+        let amounts = serde_json::json!({"cpu": "9P", "memory": "7Ei"});
+        let container = serde_json::json!({"name": "c", "restartPolicy": "Always", "resources": {"limits": amounts}});
+        let spec = serde_json::json!({"initContainers": [container, container], "containers": [container]});
+        let spec: PodSpec = serde_json::from_value(spec).unwrap();
+        assert_eq!(pod_requests(&spec), Requests { cpu: i64::MAX, memory: i64::MAX });
+        let settings = pod_resources(&spec);
+        assert_eq!((settings.cpu_shares, settings.cpu_quota), (CPU_SHARES_MAX, i64::MAX / 1000));
     }
 }

@@ -1,12 +1,21 @@
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use skep_cri::v1;
 
 use super::names::{LABEL, hostname};
 use super::{HostDns, pod_dns, pod_resources, security};
 use crate::Options;
+use crate::budget::Budget;
 use crate::pod::PodKey;
+
+/// The labels, and separately the annotations, of a pod that the container runtime gets. The
+/// runtime lists those of all pods in one message of at most 16 MiB. Beyond the limit, the largest
+/// ones are left out, and the pod gets an Event. The downward API still has all of them.
+#[doc(alias = "limit")]
+const RUNTIME_METADATA_BYTES_MAX: usize = 24 << 10;
+/// What an entry takes in a message besides its key and value.
+const ENTRY_BYTES: usize = 8;
 
 /// The CRI configuration of a pod's sandbox.
 pub(crate) fn sandbox_config(
@@ -16,9 +25,10 @@ pub(crate) fn sandbox_config(
     options: &Options,
     host: &HostDns,
 ) -> v1::PodSandboxConfig {
-    let spec = pod.spec.clone().unwrap_or_default();
+    let none = PodSpec::default();
+    let spec = pod.spec.as_ref().unwrap_or(&none);
     let host_network = spec.host_network == Some(true);
-    let mut labels: HashMap<String, String> = pod.metadata.labels.clone().into_iter().flatten().collect();
+    let mut labels = for_runtime(&pod.metadata.labels);
     labels.insert(LABEL.pod_name.to_owned(), key.name.clone());
     labels.insert(LABEL.pod_namespace.to_owned(), key.namespace.clone());
     labels.insert(LABEL.pod_uid.to_owned(), key.uid.clone());
@@ -40,25 +50,46 @@ pub(crate) fn sandbox_config(
         dns_config: Some(pod_dns(pod, options, host).config),
         port_mappings: if host_network { Vec::new() } else { port_mappings(pod) },
         labels,
-        annotations: pod.metadata.annotations.clone().into_iter().flatten().collect(),
+        annotations: for_runtime(&pod.metadata.annotations),
         linux: Some(v1::LinuxPodSandboxConfig {
             cgroup_parent: options.pod_cgroup(&key.uid),
             security_context: Some(v1::LinuxSandboxSecurityContext {
-                namespace_options: Some(security::namespaces(&spec)),
+                namespace_options: Some(security::namespaces(spec)),
                 run_as_user: context.run_as_user.map(|value| v1::Int64Value { value }),
                 run_as_group: context.run_as_group.map(|value| v1::Int64Value { value }),
-                supplemental_groups: security::supplemental_groups(&spec),
+                supplemental_groups: security::supplemental_groups(spec),
                 privileged,
                 seccomp: Some(security::seccomp(context.seccomp_profile.as_ref(), options)),
                 selinux_options: context.se_linux_options.map(security::selinux),
-                supplemental_groups_policy: security::groups_policy(&spec).into(),
+                supplemental_groups_policy: security::groups_policy(spec).into(),
                 ..v1::LinuxSandboxSecurityContext::default()
             }),
             sysctls,
             overhead: None,
-            resources: Some(pod_resources(&spec)),
+            resources: Some(pod_resources(spec)),
         }),
     }
+}
+
+/// Messages of events about the labels and annotations that the runtime does not get.
+pub(crate) fn omitted_metadata(pod: &Pod) -> impl Iterator<Item = String> {
+    let maps = [("labels", &pod.metadata.labels), ("annotations", &pod.metadata.annotations)];
+    maps.into_iter().filter(|(_, map)| for_runtime(map).len() < map.iter().flatten().count()).map(|(field, _)| {
+        format!(
+            "metadata.{field}: exceeds the limit of {RUNTIME_METADATA_BYTES_MAX} bytes for the container runtime, \
+             which does not get the largest ones"
+        )
+    })
+}
+
+/// The smallest entries that fit.
+fn for_runtime(map: &Option<BTreeMap<String, String>>) -> HashMap<String, String> {
+    let bytes = |(key, value): &(&String, &String)| key.len() + value.len() + ENTRY_BYTES;
+    let mut entries: Vec<_> = map.iter().flatten().collect();
+    entries.sort_by_key(bytes);
+    let mut budget = Budget::new(RUNTIME_METADATA_BYTES_MAX, "the container runtime");
+    let fitting = entries.into_iter().take_while(|entry| budget.take(bytes(entry)).is_ok());
+    fitting.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
 fn port_mappings(pod: &Pod) -> Vec<v1::PortMapping> {
@@ -77,4 +108,22 @@ fn port_mappings(pod: &Pod) -> Vec<v1::PortMapping> {
             host_ip: port.host_ip.clone().unwrap_or_default(),
         })
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_runtime_does_not_get_the_largest_annotations() {
+        let most = RUNTIME_METADATA_BYTES_MAX - 2 * (1 + ENTRY_BYTES);
+        for (len, passed, events) in [(most, 2, 0), (most + 1, 1, 1)] {
+            let mut pod = Pod::default();
+            pod.metadata.annotations =
+                Some([("a".to_owned(), "x".repeat(len)), ("b".to_owned(), String::new())].into());
+            let annotations = for_runtime(&pod.metadata.annotations);
+            assert!(annotations.contains_key("b"));
+            assert_eq!((annotations.len(), omitted_metadata(&pod).count()), (passed, events));
+        }
+    }
 }

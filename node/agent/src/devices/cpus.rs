@@ -67,12 +67,12 @@ impl Cpus {
         let Some(spec) = pod.spec.as_ref().filter(|_| !self.topology.is_empty() && !self.assignments.has(uid)) else {
             return Ok(());
         };
-        let (mut free, mut new) = (&self.shared() - &self.reserved, Vec::new());
+        let (mut free, mut new) = (without(&self.shared(), &self.reserved), Vec::new());
         for (container, requested) in exclusive_cpus(spec) {
             let cpus = choose(&self.topology, &free, requested).ok_or_else(|| {
                 format!("not enough cpus available to satisfy request: requested={requested}, available={}", free.len())
             })?;
-            free = &free - &cpus;
+            free = without(&free, &cpus);
             new.push(Assignment { container: container.to_owned(), cpus });
         }
         self.change(uid, new)
@@ -157,9 +157,13 @@ fn choose(topology: &Topology, free: &Set, count: usize) -> Option<Set> {
             (rank(socket), **socket, !is_whole, free.len())
         })?;
         chosen.extend(threads.into_iter().take(needed));
-        left = &left - &chosen;
+        left = without(&left, &chosen);
     }
     Some(chosen)
+}
+
+fn without(all: &Set, taken: &Set) -> Set {
+    all.difference(taken).copied().collect()
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skep_clock::InstantExt as _;
 use skep_devices::health::dra_resource_health_client::DraResourceHealthClient;
 use skep_devices::health::{Health, Report, WatchRequest};
 use tokio::sync::watch;
@@ -29,7 +30,7 @@ pub(super) async fn follow(driver: &str, channel: Channel, reports: &watch::Send
             let (mut stream, mut valid) = (stream.into_inner(), BTreeMap::<DeviceId, Instant>::new());
             loop {
                 let until = valid.values().min().copied();
-                match timeout_at(until.unwrap_or_else(|| Instant::now() + RETRY), stream.message()).await {
+                match timeout_at(until.unwrap_or_else(|| Instant::now().plus(RETRY)), stream.message()).await {
                     Ok(Ok(Some(report))) => enter(driver, report, &mut valid, reports),
                     Ok(_) => break,
                     Err(_) => {}
@@ -53,7 +54,7 @@ fn enter(driver: &str, report: Report, valid: &mut BTreeMap<DeviceId, Instant>, 
         let Some(device) = one.device else { continue };
         let id = [driver.to_owned(), device.pool_name, device.device_name];
         let seconds = u64::try_from(one.health_check_timeout_seconds).ok().filter(|seconds| *seconds > 0);
-        valid.insert(id.clone(), Instant::now() + Duration::from_secs(seconds.unwrap_or(VALID_S).min(VALID_MAX_S)));
+        valid.insert(id.clone(), Instant::now().plus(Duration::from_secs(seconds.unwrap_or(VALID_S).min(VALID_MAX_S))));
         one.message.truncate(one.message.floor_char_boundary(MESSAGE_BYTES_MAX));
         let new = (health, one.message);
         reports.send_if_modified(|all| all.insert(id, new.clone()) != Some(new));

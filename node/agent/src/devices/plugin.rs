@@ -44,7 +44,7 @@ pub(crate) struct Plugins {
     /// The same for many receivers.
     pub(super) versions: watch::Sender<()>,
     /// Cancelled when the agent ends.
-    stop: CancellationToken,
+    pub(crate) stop: CancellationToken,
 }
 
 struct Resource {
@@ -129,7 +129,8 @@ impl Plugins {
         let (resources, needs) = (self.resources(), allocate::needs(pod));
         for (name, requested) in needs.iter().filter(|_| !is_running) {
             let Some(resource) = resources.get(name).filter(|held| held.plugin.is_ok()) else { continue };
-            let used: usize = admitted.values().filter_map(|other| other.get(name)).sum();
+            let used: usize =
+                admitted.values().filter_map(|other| other.get(name).copied()).fold(0, usize::saturating_add);
             let available = resource.healthy().count().saturating_sub(used);
             if available < *requested {
                 return Err(format!(

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::{Container, Pod, ResourceFieldSelector};
+use k8s_openapi::api::core::v1::{Container, Pod, ResourceFieldSelector, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::Error;
@@ -74,7 +74,16 @@ pub(crate) fn resource(
     };
     let unsupported = || Error::Resource(reference.resource.clone());
     let (kind, name) = reference.resource.split_once('.').ok_or_else(unsupported)?;
-    let resources = crate::config::inherit(spec.and_then(|spec| spec.resources.as_ref()), container.resources.as_ref());
+    // Only this resource is copied: a pod can have thousands, and as many references.
+    let only = |all: &ResourceRequirements| {
+        let only = |list: &Option<BTreeMap<String, Quantity>>| {
+            Some([(name.to_owned(), list.as_ref()?.get(name)?.clone())].into())
+        };
+        ResourceRequirements { limits: only(&all.limits), requests: only(&all.requests), claims: None }
+    };
+    let (of_pod, own) =
+        (spec.and_then(|spec| spec.resources.as_ref()).map(only), container.resources.as_ref().map(only));
+    let resources = crate::config::inherit(of_pod.as_ref(), own.as_ref());
     let value = match kind {
         "limits" => {
             resources.limits.and_then(|map| map.get(name).cloned()).or_else(|| node.allocatable.get(name).cloned())

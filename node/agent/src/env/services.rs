@@ -11,8 +11,9 @@ use kube::runtime::watcher::Event;
 use skep_informer::{Events, Index, Informer};
 use tokio::sync::watch;
 
-/// A pod gets all variables of its namespace's Services. If there are more than this, it gets none
-/// (ADR 190).
+/// The environment variables for the Services of a pod's namespace. Beyond the limit, the pod gets
+/// only those of the Service `kubernetes`, and an Event (ADR 190).
+#[doc(alias = "limit")]
 pub(super) const VARIABLES_MAX: usize = 1_000;
 /// A Service with one port sets this many. More ports, and names of ports, add to it.
 const VARIABLES_PER_SERVICE_MIN: usize = 7;
@@ -75,8 +76,10 @@ impl Services {
         // The number of Services alone rules out most large namespaces, without reading any of
         // them.
         if enabled && self.by_namespace.len(namespace) * VARIABLES_PER_SERVICE_MIN <= VARIABLES_MAX {
-            let variables = self.variables(self.by_namespace.get(namespace));
-            if variables.len() <= VARIABLES_MAX {
+            let services = self.by_namespace.get(namespace);
+            let ports: usize = services.iter().filter_map(|service| Some(frontend(service)?.1.len())).sum();
+            let variables = (ports <= VARIABLES_MAX).then(|| self.variables(services));
+            if let Some(variables) = variables.filter(|variables| variables.len() <= VARIABLES_MAX) {
                 return ServiceLinks { variables, omitted: false };
             }
         }

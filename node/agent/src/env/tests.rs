@@ -145,3 +145,26 @@ fn a_pod_gets_all_links_of_its_namespace_or_none() {
         assert!(!cluster.links("other", true).omitted);
     }
 }
+
+#[test]
+fn the_environment_is_limited_after_expansion() {
+    let half = "x".repeat(ENVIRONMENT_BYTES_MAX / 2 - 1 - VARIABLE_BYTES);
+    let with = |second: &str| {
+        let env = json!([{"name": "A", "value": half}, {"name": "B", "value": second}]);
+        build_env(json!({"name": "c", "env": env}), &BTreeMap::new()).map(|env| env.len())
+    };
+    assert_eq!(with("$(A)"), Ok(2));
+    let text = "env[1]: exceeds the limit of 2097152 bytes for a container's environment";
+    assert_eq!(with("$(A)x").unwrap_err().to_string(), text);
+}
+
+#[test]
+fn prefixes_count_towards_the_limit() {
+    let with = |len: usize| {
+        let from = json!([{"prefix": "x".repeat(len), "configMapRef": {"name": "m"}}]);
+        build_env(json!({"name": "c", "envFrom": from}), &BTreeMap::new()).map(|env| env.len())
+    };
+    let most = ENVIRONMENT_BYTES_MAX - "Kv".len() - VARIABLE_BYTES;
+    assert_eq!(with(most), Ok(1));
+    assert!(with(most + 1).unwrap_err().to_string().starts_with("envFrom[0]: exceeds"));
+}

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use skep_cri::v1;
 
 use crate::context::Context;
 
 /// An image that was pulled a moment ago is about to be used.
-const AGE_MIN: SignedDuration = SignedDuration::from_mins(2);
+const AGE_MIN: Duration = Duration::from_mins(2);
 
 /// When each image was first seen and last used, by its id.
 #[derive(Debug, Default)]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
+use skep_clock::InstantExt as _;
 use tokio_util::sync::CancellationToken;
 
 use super::images::Images;
@@ -196,7 +197,7 @@ impl Manager {
         // A hard threshold leaves no time.
         let grace_s = if threshold.grace.is_zero() { 0 } else { self.options().pod_grace_max_s };
         self.pods.evict(&evicted.pod, Eviction { reason: "Evicted", message, grace_s: grace_s.into() });
-        self.evicted = Some((uid, Instant::now() + Duration::from_secs(grace_s.into()) + END_MAX));
+        self.evicted = Some((uid, Instant::now().plus(skep_clock::seconds(grace_s)).plus(END_MAX)));
         Ok(())
     }
 }
@@ -224,9 +225,10 @@ fn candidate(usage: PodUsage, signal: Signal) -> Candidate {
             let requested = u64::try_from(pod_requests(&spec).memory).unwrap_or(0);
             Share { used: usage.memory, requested }
         }
-        Signal::DiskAvailable => {
-            Share { used: usage.disk, requested: containers.iter().map(|(_, share)| share.requested).sum() }
-        }
+        Signal::DiskAvailable => Share {
+            used: usage.disk,
+            requested: containers.iter().map(|(_, share)| share.requested).fold(0, u64::saturating_add),
+        },
         Signal::InodesFree => Share { used: usage.inodes, requested: 0 },
         Signal::PidAvailable => Share { used: usage.processes, requested: 0 },
     };

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
+use skep_cri::{remove_tree, walk_tree};
 
 /// The file that marks the logs of a pod that is gone.
 const MARK: &str = "gone.json";
@@ -29,7 +30,7 @@ impl GonePod {
 /// bytes. With a budget of 0, nothing stays.
 pub(crate) fn keep(log_dir: &Path, labels: &BTreeMap<String, String>, budget_bytes: u64) -> io::Result<()> {
     if budget_bytes == 0 || !log_dir.exists() {
-        return remove(log_dir);
+        return remove_tree(log_dir);
     }
     fs::write(log_dir.join(MARK), serde_json::to_vec(&GonePod { labels: labels.clone() })?)?;
     log_dir.parent().map_or(Ok(()), |all| enforce(all, budget_bytes))
@@ -48,27 +49,20 @@ fn enforce(all: &Path, budget_bytes: u64) -> io::Result<()> {
     for (_, size, dir) in gone {
         kept_bytes = kept_bytes.saturating_add(size);
         if kept_bytes > budget_bytes {
-            remove(&dir)?;
+            remove_tree(&dir)?;
         }
     }
     Ok(())
 }
 
-fn remove(dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-}
-
 fn size_bytes(dir: &Path) -> u64 {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(found) if found.is_dir() => size_bytes(&entry.path()),
-        Ok(found) => found.len(),
-        Err(_) => 0,
+    let mut bytes = 0_u64;
+    // Another pod's worker may remove the directory meanwhile.
+    let _gone = walk_tree(dir, |entry| {
+        bytes = bytes.saturating_add(if entry.metadata.is_dir() { 0 } else { entry.metadata.len() });
+        Ok(())
     });
-    sizes.sum()
+    bytes
 }
 
 #[cfg(test)]

@@ -54,7 +54,9 @@ async fn rotate_all(context: &SharedContext) -> Result<(), skep_cri::Error> {
     for container in running {
         let Some(path) = log_path(context, &container) else { continue };
         if tokio::fs::metadata(&path).await.is_ok_and(|meta| meta.len() > context.options.eviction.log_bytes_max) {
-            rotate(context, &container.id, &path).await?;
+            // One container must not keep the logs of the others from being rotated.
+            let rotated = rotate(context, &container.id, &path).await;
+            rotated.unwrap_or_else(|error| tracing::debug!(%error, container = container.id, "log not rotated"));
         }
     }
     Ok(())

@@ -32,7 +32,7 @@ pub(crate) async fn run(context: SharedContext, node_uid: watch::Receiver<String
             }
             Err(error) => {
                 tracing::debug!(%error, "node Lease not renewed");
-                retry = (retry * 2).min(RETRY_MAX);
+                retry = retry.saturating_mul(2).min(RETRY_MAX);
                 retry
             }
         };

@@ -39,7 +39,7 @@ pub(crate) async fn run(client: &kube::Client, options: &Options, machine: &Mach
             Err(error) => tracing::info!(node = options.node_name, %error, "Node not registered yet; retrying"),
         }
         tokio::time::sleep(retry).await;
-        retry = (retry * 2).min(RETRY_MAX);
+        retry = retry.saturating_mul(2).min(RETRY_MAX);
     }
 }
 

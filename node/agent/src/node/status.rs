@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
     NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSystemInfo,
@@ -31,7 +31,7 @@ const CHECK: Duration = Duration::from_secs(10);
 /// Checked more often while the node is not ready, so that it becomes ready without delay.
 const CHECK_UNREADY: Duration = Duration::from_millis(250);
 /// An unchanged status is still written this often.
-const REPORT: SignedDuration = SignedDuration::from_secs(300);
+const REPORT: Duration = Duration::from_secs(300);
 const IMAGES_MAX: usize = 50;
 /// The scheduler and upstream's API server use these only with nodes that declare them (KEP-5328).
 const FEATURES: [&str; 4] = [
@@ -107,7 +107,7 @@ impl StatusReporter {
     ///
     /// # Errors
     /// The Node was deleted, and its pod CIDR now belongs to another node.
-    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), PodCidrTaken> {
+    pub(crate) async fn run(&mut self, stop: CancellationToken) -> Result<(), PodCidrTaken> {
         let mut written = Timestamp::UNIX_EPOCH;
         let (mut sent, mut was_ready) = (None, false);
         let context = self.context.clone();

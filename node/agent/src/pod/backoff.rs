@@ -1,15 +1,17 @@
 //! Exponential back-off by key, for crash loops and image pulls.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
+use skep_clock::TimestampExt as _;
 
 use crate::clock::is_within;
 
-const INITIAL: SignedDuration = SignedDuration::from_secs(10);
-const MAX: SignedDuration = SignedDuration::from_secs(300);
+const INITIAL: Duration = Duration::from_secs(10);
+const MAX: Duration = Duration::from_secs(300);
 /// An entry that is not used for this long starts over.
-const RESET_AFTER: SignedDuration = SignedDuration::from_secs(600);
+const RESET_AFTER: Duration = Duration::from_secs(600);
 
 /// Delays that double from 10 s to 300 s and start over after ten minutes without a failure.
 #[derive(Debug, Default, Clone)]
@@ -17,28 +19,28 @@ pub(crate) struct Backoffs(BTreeMap<String, Entry>);
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
-    delay: SignedDuration,
+    delay: Duration,
     updated: Timestamp,
 }
 
 impl Entry {
     fn expired(self, event: Timestamp) -> bool {
-        event.duration_since(self.updated) > RESET_AFTER
+        event.saturating_duration_since(self.updated) > RESET_AFTER
     }
 }
 
 impl Backoffs {
     /// The current delay and its end, if `now` is within the delay that began at `event`.
-    pub(crate) fn waiting(&self, key: &str, event: Timestamp, now: Timestamp) -> Option<(SignedDuration, Timestamp)> {
+    pub(crate) fn waiting(&self, key: &str, event: Timestamp, now: Timestamp) -> Option<(Duration, Timestamp)> {
         let entry = self.0.get(key)?;
-        (!entry.expired(event) && is_within(event, entry.delay, now)).then_some((entry.delay, event + entry.delay))
+        (!entry.expired(event) && is_within(event, entry.delay, now)).then_some((entry.delay, event.plus(entry.delay)))
     }
 
     /// Records another attempt at `now` after `event`, and returns the delay after the next
     /// failure.
-    pub(crate) fn step(&mut self, key: &str, event: Timestamp, now: Timestamp) -> SignedDuration {
+    pub(crate) fn step(&mut self, key: &str, event: Timestamp, now: Timestamp) -> Duration {
         let delay = match self.0.get(key) {
-            Some(entry) if !entry.expired(event) => (entry.delay * 2).min(MAX),
+            Some(entry) if !entry.expired(event) => entry.delay.saturating_mul(2).min(MAX),
             _ => INITIAL,
         };
         self.0.insert(key.to_owned(), Entry { delay, updated: now });
@@ -67,10 +69,10 @@ mod tests {
         let mut now = 0;
         let mut seen = Vec::new();
         for _ in 0..7 {
-            let delay = backoffs.step("a", at(now), at(now)).as_secs();
+            let delay = backoffs.step("a", at(now), at(now)).as_secs().cast_signed();
             seen.push(delay);
             let (held, end) = backoffs.waiting("a", at(now + 1), at(now + 2)).unwrap();
-            assert_eq!((held.as_secs(), end), (delay, at(now + 1 + delay)));
+            assert_eq!((held.as_secs().cast_signed(), end), (delay, at(now + 1 + delay)));
             now += 1 + delay;
         }
         assert_eq!(seen, [10, 20, 40, 80, 160, 300, 300]);

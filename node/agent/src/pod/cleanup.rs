@@ -80,7 +80,7 @@ fn ignore_missing(answer: Result<(), skep_cri::Error>) -> Result<(), String> {
 }
 
 fn remove(dir: PathBuf) -> Result<(), String> {
-    volume::remove_tree(&dir).map_err(|error| format!("cannot remove {}: {error}", dir.display()))
+    skep_cri::remove_tree(&dir).map_err(|error| format!("cannot remove {}: {error}", dir.display()))
 }
 
 async fn blocking(work: impl FnOnce() -> Result<(), String> + Send + 'static) -> Result<(), String> {

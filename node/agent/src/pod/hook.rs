@@ -25,7 +25,7 @@ pub(crate) async fn run(
         return match answer.exit_code {
             0 => Ok(()),
             code => {
-                let output = String::from_utf8_lossy(&[answer.stdout, answer.stderr].concat()).into_owned();
+                let output = probe::output(&answer);
                 Err(format!("command '{shown}' exited with {code}: {output}"))
             }
         };
@@ -36,7 +36,7 @@ pub(crate) async fn run(
         return target.get(Duration::from_secs(30)).await.map(drop);
     }
     if let Some(sleep) = &hook.sleep {
-        tokio::time::sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0))).await;
+        tokio::time::sleep(skep_clock::seconds(sleep.seconds)).await;
     }
     Ok(())
 }

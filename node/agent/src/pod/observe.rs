@@ -15,7 +15,12 @@ use crate::config::{ANNOTATION, LABEL};
 use crate::context::Context;
 use crate::volume::message_file;
 
-const MESSAGE_BYTES_MAX: usize = 4096;
+/// The termination message of a container. The rest is cut off.
+#[doc(alias = "limit")]
+const TERMINATION_MESSAGE_BYTES_MAX: usize = 4096;
+/// The termination messages of a pod. Each container gets an equal part, as upstream.
+#[doc(alias = "limit")]
+const POD_TERMINATION_MESSAGES_BYTES_MAX: usize = 12 << 10;
 /// With `FallbackToLogsOnError`, the message is the end of the log, up to this size.
 const LOG_MESSAGE_BYTES_MAX: usize = 2048;
 const LOG_MESSAGE_LINES_MAX: usize = 80;
@@ -45,8 +50,12 @@ impl Observer {
         }
         let filter = v1::ContainerFilter { label_selector: selector, ..v1::ContainerFilter::default() };
         let listed = context.cri.list_containers(v1::ListContainersRequest { filter: Some(filter) }).await?.containers;
+        let message_bytes = POD_TERMINATION_MESSAGES_BYTES_MAX / super::containers(pod).count().max(1);
         for item in listed {
-            if let Some(container) = self.container(context, key, &item).await? {
+            if let Some(mut container) = self.container(context, key, &item).await? {
+                if let State::Exited(Exit { message, .. }) = &mut container.state {
+                    message.truncate(message.floor_char_boundary(message_bytes));
+                }
                 runtime.containers.push(container);
             }
         }
@@ -194,7 +203,7 @@ fn read_start(path: &Path) -> String {
     use std::io::Read;
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path);
-    let read = file.and_then(|file| file.take(MESSAGE_BYTES_MAX as u64).read_to_end(&mut bytes));
+    let read = file.and_then(|file| file.take(TERMINATION_MESSAGE_BYTES_MAX as u64).read_to_end(&mut bytes));
     if read.is_err() {
         return String::new();
     }

@@ -5,8 +5,9 @@ mod resize;
 mod restart;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{self, Pod, PodSpec};
 
 use super::backoff::Backoffs;
@@ -19,7 +20,7 @@ pub(crate) use restart::{AtExit, at_exit, round};
 pub(crate) const SANDBOX: &str = "/sandbox";
 
 /// The delay before a failed task is retried.
-pub(crate) const RETRY: SignedDuration = SignedDuration::from_secs(5);
+pub(crate) const RETRY: Duration = Duration::from_secs(5);
 
 /// The input of [`plan`].
 #[derive(Debug)]

@@ -23,7 +23,7 @@ pub(super) async fn pace(cri: skep_cri::Client, due: Arc<Notify>) {
                     wait = SOON;
                     sleep(SOON).await;
                 } else {
-                    wait = (wait * 4).min(RARELY);
+                    wait = wait.saturating_mul(4).min(RARELY);
                 }
                 due.notify_one();
             }

@@ -14,13 +14,13 @@ use crate::context::SharedContext;
 /// Gives the containers, which have these ids, the resources in the pod's spec.
 pub(crate) async fn resize(
     context: SharedContext,
-    pod: Pod,
+    pod: Arc<Pod>,
     key: PodKey,
     containers: Vec<(String, Container)>,
     applied: Arc<Mutex<Applied>>,
 ) -> Result<(), String> {
     let lock = || applied.lock().unwrap_or_else(PoisonError::into_inner);
-    let spec = pod.spec.unwrap_or_default();
+    let spec = pod.spec.clone().unwrap_or_default();
     let mut before = spec.clone();
     let applied = lock().clone();
     set_resources(&mut before, &applied.pod.unwrap_or(applied.containers));

@@ -1,23 +1,25 @@
 //! Creates a pod's sandbox, and what it needs before.
 
 use std::fs;
+use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::Api;
+use skep_clock::TimestampExt as _;
 use skep_cri::v1;
 
 use super::features::Features;
 use super::{PodKey, cgroup, host_network};
-use crate::config::{hostname, hosts_file, pod_dns, pod_resources, sandbox_config};
+use crate::config::{hostname, hosts_file, omitted_metadata, pod_dns, pod_resources, sandbox_config};
 use crate::context::{Context, SharedContext};
 use crate::devices;
 use crate::volume::{self, Occasion};
 
 /// Gets the volumes and devices, and creates the log directory, the cgroup and then the sandbox.
 /// Reports failures as events.
-pub(crate) async fn create(context: SharedContext, pod: Pod, key: PodKey, attempt: u32) -> Result<(), String> {
+pub(crate) async fn create(context: SharedContext, pod: Arc<Pod>, key: PodKey, attempt: u32) -> Result<(), String> {
     ensure_volumes(context.clone(), pod.clone(), key.clone(), Occasion::Start).await?;
     devices::prepare(&context, &pod, &key).await?;
     let failed = |error: String| {
@@ -45,6 +47,7 @@ pub(crate) async fn create(context: SharedContext, pod: Pod, key: PodKey, attemp
     for (reason, message) in pod_dns(&pod, &context.options, &context.host_dns).warnings {
         context.recorder.warning(&pod, None, reason, message);
     }
+    omitted_metadata(&pod).for_each(|message| context.recorder.warning(&pod, None, "LimitExceeded", message));
     let request = v1::RunPodSandboxRequest { config: Some(config), runtime_handler };
     let answer = context.cri.run_pod_sandbox(request).await.map_err(|error| failed(error.to_string()))?;
     let request = v1::PodSandboxStatusRequest { pod_sandbox_id: answer.pod_sandbox_id, verbose: false };
@@ -83,7 +86,7 @@ fn write_hosts(context: &SharedContext, pod: &Pod, key: &PodKey, ip: Option<std:
 /// Mounts or updates the pod's volumes. Reports a failure as an event.
 pub(crate) async fn ensure_volumes(
     context: SharedContext,
-    pod: Pod,
+    pod: Arc<Pod>,
     key: PodKey,
     occasion: Occasion,
 ) -> Result<(), String> {
@@ -96,5 +99,5 @@ pub(crate) async fn ensure_volumes(
 
 /// When to retry a sandbox that could not be created.
 pub(crate) fn retry_at() -> Timestamp {
-    Timestamp::now() + super::plan::RETRY
+    Timestamp::now().plus(super::plan::RETRY)
 }

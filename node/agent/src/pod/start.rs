@@ -1,10 +1,13 @@
 //! Starts one container: image, environment, mounts, devices, create, start, `postStart`.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodIP};
+use skep_clock::TimestampExt as _;
 use skep_cri::v1;
+use tokio_util::sync::CancellationToken;
 
 use super::features::Features;
 use super::status::Failure;
@@ -33,27 +36,32 @@ pub(crate) struct Placement {
 }
 
 /// Starts a container. Reports a failure as an event, and returns it for the pod's status.
+/// A pull or a `postStart` hook may never end, so neither is waited for once the pod is `ending`.
 pub(crate) async fn start(
     context: SharedContext,
-    mut pod: Pod,
+    pod: Arc<Pod>,
     key: PodKey,
     container: Container,
     placement: Placement,
+    ending: CancellationToken,
 ) -> Result<(), Failure> {
-    set_pod_ips(&mut pod, &placement, &context);
     let at = Some(container.name.as_str());
     let failed = |reason: &str, message: String| {
         let now = Timestamp::now();
-        Failure { reason: reason.to_owned(), message, since: now, retry_at: now + super::plan::RETRY }
+        Failure { reason: reason.to_owned(), message, since: now, retry_at: now.plus(super::plan::RETRY) }
     };
     let refused = |reason: &str, message: String| {
         context.recorder.warning(&pod, at, "Failed", format!("Error: {message}"));
         failed(reason, message)
     };
     let sandbox = super::sandbox::config(&context, &pod, &key, placement.sandbox_attempt);
-    let image = image::ensure(&context, &pod, &container, &sandbox)
-        .await
-        .map_err(|missing| Failure { retry_at: missing.retry_at, ..failed(missing.reason, missing.message) })?;
+    let Some(image) = ending.run_until_cancelled(image::ensure(&context, &pod, &container, &sandbox)).await else {
+        return Ok(());
+    };
+    let image =
+        image.map_err(|missing| Failure { retry_at: missing.retry_at, ..failed(missing.reason, missing.message) })?;
+    // One container of a pod at a time, so that its limits do not multiply with the containers.
+    let alone = context.creating.lock(&key.uid).await;
     let mut config = config(&context, &pod, &key, &container, &placement, image)
         .await
         .map_err(|message| refused("CreateContainerConfigError", message))?;
@@ -68,6 +76,7 @@ pub(crate) async fn start(
         sandbox_config: Some(sandbox),
     };
     let created = context.cri.create_container(request).await;
+    drop(alone);
     let id = created.map_err(|error| refused("CreateContainerError", error.message()))?.container_id;
     if let Some(cdi) = cdi
         && let Err(error) = context.cri.edit_spec(&id, |spec| cdi.apply(spec)).await
@@ -82,13 +91,13 @@ pub(crate) async fn start(
     context.recorder.normal(&pod, at, "Started", format!("Started container {}", container.name));
     let post_start = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.clone());
     if let Some(hook) = post_start {
-        let run = hook::run(&context, &pod, &container, &id, placement.ips.first().copied(), &hook).await;
-        if let Err(error) = run {
+        let run = hook::run(&context, &pod, &container, &id, placement.ips.first().copied(), &hook);
+        if let Some(Err(error)) = ending.run_until_cancelled(run).await {
             let text = format!("PostStartHook failed: {error}");
             context.recorder.warning(&pod, at, "FailedPostStartHook", text.clone());
             context.recorder.normal(&pod, at, "Killing", "FailedPostStartHook");
             let request = v1::StopContainerRequest { container_id: id, timeout: super::grace_s(&pod) };
-            if let Err(error) = context.cri.stop_container(request).await {
+            if let Some(Err(error)) = ending.run_until_cancelled(context.cri.stop_container(request)).await {
                 tracing::warn!(pod = %key, container = container.name, %error, "container not stopped");
             }
             return Err(failed("PostStartHookError", text));
@@ -98,22 +107,24 @@ pub(crate) async fn start(
 }
 
 /// Sets the pod's addresses, which the API's copy of the pod does not have yet.
-fn set_pod_ips(pod: &mut Pod, placement: &Placement, context: &SharedContext) {
+/// A copy is made only if they are missing.
+pub(super) fn set_pod_ips(pod: &mut Arc<Pod>, placement: &Placement, context: &SharedContext) {
     let own = if super::host_network(pod) { context.options.node_ips() } else { placement.ips.clone() };
-    let status = pod.status.get_or_insert_default();
-    status.pod_ips = Some(own.iter().map(|ip| PodIP { ip: ip.to_string() }).collect());
+    let own: Vec<PodIP> = own.iter().map(|ip| PodIP { ip: ip.to_string() }).collect();
+    if pod.status.as_ref().and_then(|status| status.pod_ips.as_ref()) != Some(&own) {
+        Arc::make_mut(pod).status.get_or_insert_default().pod_ips = Some(own);
+    }
 }
 
 async fn config(
     context: &SharedContext,
-    pod: &Pod,
+    pod: &Arc<Pod>,
     key: &PodKey,
     container: &Container,
     placement: &Placement,
     image: image::Image,
 ) -> Result<v1::ContainerConfig, String> {
-    let sources = volume::fetch(&context.client, &key.namespace, Sources::of(container)).await;
-    let sources = sources.map_err(|error| error.to_string())?;
+    let sources = volume::fetch(&context.client, &key.namespace, Sources::of(container)).await?;
     let enabled = pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);
     let links = context.services.links(&key.namespace, enabled);
     if links.omitted {
@@ -154,7 +165,7 @@ async fn config(
         devices,
         host,
     };
-    let mut config = container_config(pod, container, input).map_err(|error| error.to_string())?;
+    let mut config = container_config(pod, container, input)?;
     let security = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
     context.id_ranges.map(&key.uid, security.and_then(|held| held.namespace_options.as_mut()), &mut config.mounts);
     Ok(config)

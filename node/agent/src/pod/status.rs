@@ -267,7 +267,7 @@ fn restart_reason(
     let pod = &input.pod.metadata;
     let text = format!(
         "back-off {} restarting failed container={} pod={}_{}({})",
-        go_duration(delay.as_secs()),
+        go_duration(delay.as_secs().cast_signed()),
         container.name,
         pod.name.as_deref().unwrap_or_default(),
         pod.namespace.as_deref().unwrap_or_default(),

@@ -1,7 +1,8 @@
 //! Stops one container: `preStop`, SIGTERM, and SIGKILL at the end of the grace period.
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Instant;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 use skep_cri::v1;
@@ -26,7 +27,7 @@ pub(crate) struct StopTarget {
 /// Stops a container and waits until it has ended.
 pub(crate) async fn stop(
     context: SharedContext,
-    pod: Pod,
+    pod: Arc<Pod>,
     container: Option<Container>,
     target: StopTarget,
 ) -> Result<(), String> {
@@ -43,7 +44,7 @@ pub(crate) async fn stop(
     let began = Instant::now();
     let pre_stop = container.as_ref().and_then(|container| container.lifecycle.as_ref()?.pre_stop.clone());
     if let (Some(container), Some(hook)) = (&container, pre_stop.filter(|_| target.grace_s > 0)) {
-        let bound = Duration::from_secs(target.grace_s.unsigned_abs());
+        let bound = skep_clock::seconds(target.grace_s);
         let run = hook::run(&context, &pod, container, &target.id, target.ip, &hook);
         let failure = match tokio::time::timeout(bound, run).await {
             Ok(Ok(())) => None,

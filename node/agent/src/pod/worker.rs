@@ -3,6 +3,7 @@
 
 mod housekeeping;
 mod resources;
+mod restart;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -13,7 +14,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::api::{Api, DeleteParams, Preconditions};
 use tokio::sync::{Notify, watch};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::{AbortHandle, JoinError, JoinSet};
+use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, trace_span};
 
 use super::backoff::Backoffs;
@@ -30,6 +32,8 @@ use crate::config::{ContainerResources, effective, resources_of};
 use crate::context::SharedContext;
 use crate::probe::Probes;
 use crate::{devices, stats};
+
+pub(super) use restart::supervise;
 
 /// The key of the task that updates the volumes.
 const VOLUMES: &str = "/volumes";
@@ -61,11 +65,11 @@ impl Desired {
 
 /// A pod worker. Nothing in it but the pod has to survive: a new worker finds the rest in the
 /// runtime.
-pub(crate) struct Worker {
+struct Worker {
     context: SharedContext,
     key: PodKey,
-    /// The pod, with the requests and limits that the node has given to it.
-    pod: Pod,
+    /// The pod, with the requests and limits that the node has given to it. Its tasks share it.
+    pod: Arc<Pod>,
     /// The requests and limits that the pod has in the API.
     wanted: ContainerResources,
     allocation: Allocation,
@@ -80,10 +84,14 @@ pub(crate) struct Worker {
     gone: bool,
     /// The pod comes from a manifest on the node. The API has a mirror of it.
     is_static: bool,
+    /// The pod is only removed, because its spec makes workers panic.
+    ignores_spec: bool,
     desired: watch::Receiver<Desired>,
     wake: Arc<Notify>,
     /// Set when the node ends the pod because it uses too much, or shuts down.
     eviction: Arc<OnceLock<Eviction>>,
+    /// Cancelled when the pod is deleted, or the agent has failed it.
+    ending: CancellationToken,
     observer: Observer,
     probes: Probes,
     work: JoinSet<FinishedTask>,
@@ -120,14 +128,16 @@ enum Next {
 }
 
 impl Worker {
-    pub(crate) fn new(
+    fn new(
         context: SharedContext,
         desired: watch::Receiver<Desired>,
         wake: Arc<Notify>,
         eviction: Arc<OnceLock<Eviction>>,
         is_static: bool,
+        ignores_spec: bool,
     ) -> Self {
-        let pod = desired.borrow().pod().as_ref().clone();
+        let latest = Arc::clone(desired.borrow().pod());
+        let pod = if ignores_spec { Arc::new(restart::without_spec(&latest)) } else { latest };
         Self {
             key: PodKey::of(&pod),
             wanted: pod.spec.as_ref().map(resources_of).unwrap_or_default(),
@@ -139,6 +149,8 @@ impl Worker {
             arrived: is_new(&pod).then(Instant::now),
             gone: false,
             is_static,
+            ignores_spec,
+            ending: CancellationToken::new(),
             observer: Observer::default(),
             work: JoinSet::new(),
             busy: BTreeMap::new(),
@@ -160,7 +172,7 @@ impl Worker {
 
     /// Runs until the pod is gone from the API and from the node. Containers survive if the future
     /// is dropped.
-    pub(crate) async fn run(mut self) {
+    async fn run(mut self) {
         let mut devices = self.context.devices.changes();
         loop {
             self.update_desired();
@@ -172,11 +184,11 @@ impl Worker {
                 _ = self.desired.changed() => {}
                 () = self.wake.notified() => {}
                 _ = devices.next(), if self.context.devices.has(&self.key.uid) => {}
-                Some(done) = self.work.join_next(), if !self.work.is_empty() => self.finish_task(done.ok()),
+                Some(done) = self.work.join_next(), if !self.work.is_empty() => self.finish_task(done),
                 () = tokio::time::sleep(wait) => {}
             }
             while let Some(done) = self.work.try_join_next() {
-                self.finish_task(done.ok());
+                self.finish_task(done);
             }
         }
     }
@@ -185,7 +197,7 @@ impl Worker {
         let desired = self.desired.borrow_and_update().clone();
         let was_gone = std::mem::replace(&mut self.gone, matches!(desired, Desired::Gone(_)));
         let held_grace_s = grace_s(&self.pod);
-        if !self.is_static && newer(desired.pod(), &self.pod) {
+        if !self.is_static && !self.ignores_spec && newer(desired.pod(), &self.pod) {
             self.set_pod(desired.pod().as_ref().clone());
         }
         let forced = self.gone && !was_gone && self.pod.metadata.deletion_timestamp.is_none();
@@ -199,16 +211,19 @@ impl Worker {
         }
     }
 
-    fn finish_task(&mut self, done: Option<FinishedTask>) {
-        let Some(done) = done else {
-            // An aborted task is no longer in `busy`, but one that panicked is.
-            self.busy.retain(|_, handle| !handle.is_finished());
-            return;
+    fn finish_task(&mut self, done: Result<FinishedTask, JoinError>) {
+        let done = match done.map_err(JoinError::try_into_panic) {
+            Ok(done) => done,
+            // The task may have left shared state half updated, so the whole worker starts anew.
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // An aborted task is no longer in `busy`.
+            Err(Err(_)) => return,
         };
         self.busy.remove(&done.key);
         self.stopping.remove(&done.key);
         match done.failure {
-            Some(failure) => {
+            Some(mut failure) => {
+                crate::event::truncate(&mut failure.message);
                 tracing::info!(pod = %self.key, part = done.key, reason = failure.reason, message = failure.message, "pod action failed");
                 if done.key == RESIZE && !self.failures.contains_key(RESIZE) {
                     self.report_resize("ResizeError", "Pod resize error", Some(&failure.message));
@@ -233,8 +248,13 @@ impl Worker {
         let applied = self.allocate(&runtime);
         let deadline = self.check_deadline(now);
         self.check_eviction();
-        self.admit(&runtime);
+        if !self.ignores_spec {
+            self.admit(&runtime);
+        }
         let deleting = self.gone || self.pod.metadata.deletion_timestamp.is_some();
+        if deleting || self.failed.is_some() {
+            self.ending.cancel();
+        }
         let ended = self.restarting.is_empty() && plan::finished(&self.pod, &runtime);
         let finished = self.failed.is_some() || terminal(&self.pod) || ended;
         let stop = deleting || finished;
@@ -292,12 +312,13 @@ impl Worker {
         stop: bool,
         now: Timestamp,
     ) -> Result<(), Next> {
-        if self.gone {
+        if self.gone || self.ignores_spec {
             return Ok(());
         }
         if self.is_static && self.pod.status.is_none() {
             // A restarted agent goes on with the times that it has reported.
-            self.pod.status = self.context.mirrors.of(&self.pod).and_then(|mirror| mirror.status.clone());
+            let status = self.context.mirrors.of(&self.pod).and_then(|mirror| mirror.status.clone());
+            Arc::make_mut(&mut self.pod).status = status;
         }
         let busy = self.busy.keys().cloned().collect();
         let input = StatusInput {
@@ -341,6 +362,10 @@ impl Worker {
             Ok(Some(pod)) if newer(&pod, &self.pod) => self.set_pod(pod),
             Ok(_) => {}
             Err(error) if gone(&error) => tracing::debug!(pod = %self.key, "status not written: the pod was deleted"),
+            // The pod may be too large to get a status. That must not keep it from being deleted.
+            Err(kube::Error::Api(refused)) if matches!(refused.code, 400 | 413 | 422) => {
+                tracing::warn!(pod = %self.key, error = refused.message, "the API refused the pod's status");
+            }
             Err(error) => {
                 tracing::warn!(pod = %self.key, %error, "pod status not written");
                 return Err(Next::Wait(RETRY));
@@ -362,7 +387,7 @@ impl Worker {
                 log_failure(&key, done.map_err(crate::chain)).await
             });
         }
-        self.pod.status = Some(status);
+        Arc::make_mut(&mut self.pod).status = Some(status);
     }
 
     fn spawn(&mut self, key: &str, work: impl Future<Output = Option<Failure>> + Send + 'static) {
@@ -380,6 +405,7 @@ impl Worker {
     }
 
     fn apply(&mut self, actions: Vec<Action>, runtime: &Runtime, now: Timestamp) {
+        let mut with_ips = self.pod.clone();
         for action in actions {
             let (context, pod, key) = (self.context.clone(), self.pod.clone(), self.key.clone());
             match action {
@@ -418,14 +444,14 @@ impl Worker {
                     });
                     tracing::debug!(container = name, "removed an old container");
                 }
-                Action::Start { name, attempt } => self.start(&name, attempt, runtime, now),
+                Action::Start { name, attempt } => self.start(&mut with_ips, &name, attempt, runtime, now),
                 Action::Stop { id, name, why, grace_s } => self.stop(id, name, why, grace_s, runtime),
                 Action::Resize { names } => self.resize(&names, runtime),
             }
         }
     }
 
-    fn start(&mut self, name: &str, attempt: u32, runtime: &Runtime, now: Timestamp) {
+    fn start(&mut self, pod: &mut Arc<Pod>, name: &str, attempt: u32, runtime: &Runtime, now: Timestamp) {
         let Some(container) = container(&self.pod, name) else { return };
         let Some(sandbox) = runtime.ready_sandbox() else { return };
         if let Some(exit) = runtime.latest_in(&sandbox.id, name).and_then(|held| held.exit()) {
@@ -442,7 +468,15 @@ impl Worker {
             target: target.map(|held| held.id.clone()),
         };
         self.applied().containers.insert(name.to_owned(), effective(spec, &container));
-        let work = start::start(self.context.clone(), self.pod.clone(), self.key.clone(), container, placement);
+        start::set_pod_ips(pod, &placement, &self.context);
+        let work = start::start(
+            self.context.clone(),
+            pod.clone(),
+            self.key.clone(),
+            container,
+            placement,
+            self.ending.clone(),
+        );
         self.spawn(name, async move { work.await.err() });
     }
 

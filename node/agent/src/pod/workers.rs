@@ -19,7 +19,7 @@ use super::manifest::Manifests;
 use super::mirror::{self, Name, is_mirror, name_of};
 use super::observe::relist;
 use super::relist::pace;
-use super::worker::{Desired, Worker};
+use super::worker::{self, Desired};
 use crate::context::SharedContext;
 use crate::log::GonePod;
 
@@ -106,6 +106,9 @@ impl PodWorkers {
     /// Runs all workers until `stop`. Containers keep running. Pods of the API wait until `ready`;
     /// static ones need nothing but the node.
     pub(crate) async fn run(self, mut events: Events<Pod>, ready: impl Future<Output = ()>, stop: CancellationToken) {
+        // After a panic of this loop, its workers are gone, and its list is not to be trusted.
+        self.lock().clear();
+        let mut is_listed = false;
         let options = &self.context.options;
         let mut manifests = Manifests::new(options.manifests_dir.clone(), &options.node_name, options.check_pod);
         let mut ready = std::pin::pin!(ready);
@@ -129,7 +132,7 @@ impl PodWorkers {
                     },
                     Some(Event::InitDone) => {
                         self.replace(&mut workers, listing.take().unwrap_or_default());
-                        if !self.listed.is_cancelled() {
+                        if !std::mem::replace(&mut is_listed, true) {
                             self.remove_orphaned_dirs(&mut workers);
                         }
                         self.listed.cancel();
@@ -146,6 +149,7 @@ impl PodWorkers {
                     Some(Event::Delete(pod)) => self.update(&mut workers, Desired::Gone(pod), false),
                     None => return,
                 },
+                _ = pacer.join_next() => return,
                 Some(ended) = workers.join_next(), if !workers.is_empty() => {
                     if let Ok(uid) = ended {
                         self.lock().remove(&uid);
@@ -158,7 +162,7 @@ impl PodWorkers {
                     self.sync_static(&mut workers, manifests.pods());
                     match relist(&self.context.cri).await {
                         Ok(now) => {
-                            self.sync_runtime(&mut workers, &fingerprints, &now);
+                            self.sync_runtime(&mut workers, &fingerprints, &now, is_listed);
                             fingerprints = now;
                         }
                         Err(error) => tracing::debug!(%error, "the runtime did not list its pods"),
@@ -261,22 +265,28 @@ impl PodWorkers {
         let eviction = Arc::new(OnceLock::new());
         let handle = Handle { desired: sender, wake: wake.clone(), eviction: Arc::clone(&eviction), is_static };
         handles.insert(uid.clone(), handle);
-        let worker = Worker::new(self.context.clone(), receiver, wake, eviction, is_static);
+        let worker = worker::supervise(self.context.clone(), receiver, wake, eviction, is_static);
         workers.spawn(async move {
-            worker.run().await;
+            worker.await;
             uid
         });
     }
 
     /// Wakes the workers of pods that changed in the runtime. Pods that the API does not know get a
     /// worker that ends them.
-    fn sync_runtime(&self, workers: &mut JoinSet<String>, before: &BTreeMap<PodKey, u64>, now: &BTreeMap<PodKey, u64>) {
+    fn sync_runtime(
+        &self,
+        workers: &mut JoinSet<String>,
+        before: &BTreeMap<PodKey, u64>,
+        now: &BTreeMap<PodKey, u64>,
+        is_listed: bool,
+    ) {
         for key in before.keys().chain(now.keys()).filter(|key| before.get(key) != now.get(key)) {
             if let Some(handle) = self.lock().get(&key.uid) {
                 handle.wake.notify_one();
                 continue;
             }
-            if self.listed.is_cancelled() && now.contains_key(key) {
+            if is_listed && now.contains_key(key) {
                 tracing::info!(pod = %key, uid = key.uid, "the API has no such pod; stopping it");
                 self.update(workers, Desired::Gone(Arc::new(orphan(key))), false);
             }

@@ -4,9 +4,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
+
+use super::run::PROBE_OUTPUT_BYTES_MAX;
 
 /// `HealthCheckResponse.ServingStatus.SERVING`
 const SERVING: u8 = 1;
@@ -35,7 +37,8 @@ async fn exchange(ip: IpAddr, port: u16, service: &str) -> Result<u8, String> {
             .body(Full::new(encode(service)?))
             .map_err(|error| error.to_string())?;
         let answer = sender.send_request(request).await.map_err(|error| error.to_string())?;
-        let collected = answer.into_body().collect().await.map_err(|error| error.to_string())?;
+        let body = Limited::new(answer.into_body(), PROBE_OUTPUT_BYTES_MAX);
+        let collected = body.collect().await.map_err(|error| error.to_string())?;
         decode(&collected.to_bytes())
     };
     super::http::drive(connection, ask).await

@@ -15,8 +15,9 @@ use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
+use super::run::PROBE_OUTPUT_BYTES_MAX;
+
 const REDIRECTS_MAX: usize = 10;
-const BODY_BYTES_MAX: usize = 10 * 1024;
 
 /// Why a connection failed, as Go's programs say it.
 pub(super) fn dial_error(host: &str, port: u16, error: &io::Error) -> String {
@@ -138,7 +139,7 @@ impl HttpTarget {
             }
             let location = answer.headers().get(LOCATION).and_then(|location| location.to_str().ok());
             let location = location.map(str::to_owned);
-            let body = Limited::new(answer.into_body(), BODY_BYTES_MAX).collect().await;
+            let body = Limited::new(answer.into_body(), PROBE_OUTPUT_BYTES_MAX).collect().await;
             let body = body.map(Collected::to_bytes).unwrap_or_default();
             Ok((Answer { code, redirect: Some(String::from_utf8_lossy(&body).into_owned()) }, location))
         };

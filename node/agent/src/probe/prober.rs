@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
+use skep_clock::InstantExt as _;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -16,7 +17,7 @@ const FAILURE_THRESHOLD: i32 = 3;
 /// One probe of one running container.
 pub(super) struct Prober {
     pub(super) context: SharedContext,
-    pub(super) pod: Pod,
+    pub(super) pod: Arc<Pod>,
     pub(super) container: Container,
     pub(super) container_id: String,
     pub(super) started: Timestamp,
@@ -57,14 +58,15 @@ impl Prober {
     pub(super) async fn run(self) {
         let age = Duration::try_from(Timestamp::now().duration_since(self.started)).unwrap_or(Duration::ZERO);
         let delay = seconds(self.probe.initial_delay_seconds, 0).saturating_sub(age);
-        let mut tick = tokio::time::interval_at(Instant::now() + delay, seconds(self.probe.period_seconds, PERIOD_S));
+        let mut tick =
+            tokio::time::interval_at(Instant::now().plus(delay), seconds(self.probe.period_seconds, PERIOD_S));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let timeout = seconds(self.probe.timeout_seconds, 1);
         let mut streak = Streak::default();
         loop {
             tick.tick().await;
-            let result =
-                run::run(&self.context, &self.container, &self.container_id, self.ip, &self.probe, timeout).await;
+            let probe = run::run(&self.context, &self.container, &self.container_id, self.ip, &self.probe, timeout);
+            let result = skep_supervisor::catch_future(probe).await.unwrap_or_else(|panic| Err(panic.to_string()));
             self.context.probe_counts.add(&self.pod, &self.container.name, self.kind, result.is_ok());
             let event = match &result {
                 Ok(None) => None,

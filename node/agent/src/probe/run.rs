@@ -8,7 +8,15 @@ use tokio::net::TcpStream;
 use super::http::{Answer, HttpTarget, dial_error, port_of};
 use crate::context::Context;
 
-const OUTPUT_BYTES_MAX: usize = 10 * 1024;
+/// What is read or kept of the output of a probe or a lifecycle hook, as upstream.
+#[doc(alias = "limit")]
+pub(super) const PROBE_OUTPUT_BYTES_MAX: usize = 10 * 1024;
+
+/// The beginning of a command's output.
+pub(crate) fn output(answer: &v1::ExecSyncResponse) -> String {
+    let bytes: Vec<u8> = answer.stdout.iter().chain(&answer.stderr).copied().take(PROBE_OUTPUT_BYTES_MAX).collect();
+    String::from_utf8_lossy(&bytes).into_owned()
+}
 
 /// Runs a probe once. A success can have a warning. Warning and error are messages of events.
 pub(super) async fn run(
@@ -58,11 +66,7 @@ async fn run_exec(context: &Context, id: &str, cmd: Vec<String>, timeout: Durati
     let request = v1::ExecSyncRequest { container_id: id.to_owned(), cmd: cmd.clone(), timeout: seconds };
     match context.cri.exec_sync(request).await {
         Ok(answer) if answer.exit_code == 0 => Ok(()),
-        Ok(answer) => {
-            let mut output = [answer.stdout, answer.stderr].concat();
-            output.truncate(OUTPUT_BYTES_MAX);
-            Err(String::from_utf8_lossy(&output).into_owned())
-        }
+        Ok(answer) => Err(output(&answer)),
         Err(error) if error.is_timeout() => Err(format!("command timed out: {cmd:?} timed out after {seconds}s")),
         Err(error) => Err(error.to_string()),
     }

@@ -8,6 +8,8 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
+use skep_cri::{remove_tree, walk_tree};
+
 use super::payload::Payload;
 
 const DATA: &str = "..data";
@@ -19,8 +21,25 @@ pub(crate) fn write(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Re
         return Ok(());
     }
     let version = fresh_version(dir)?;
+    if let Err(error) = write_files(&dir.join(&version), payload, group) {
+        // Otherwise each attempt would leave another version behind.
+        let _ = remove_tree(&dir.join(&version));
+        return Err(error);
+    }
+    let staged = dir.join("..data_tmp");
+    remove_file(&staged)?;
+    symlink(&version, &staged)?;
+    fs::rename(&staged, dir.join(DATA))?;
+    let linked = link_names(dir, payload);
+    if let Some(old) = current.filter(|old| *old != version) {
+        let _ = remove_tree(&dir.join(old));
+    }
+    linked
+}
+
+fn write_files(version: &Path, payload: &Payload, group: Option<u32>) -> io::Result<()> {
     for (path, entry) in payload {
-        let path = dir.join(&version).join(relative(path)?);
+        let path = version.join(relative(path)?);
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent)?;
         }
@@ -30,14 +49,6 @@ pub(crate) fn write(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Re
         if entry.user.is_some() || group.is_some() {
             std::os::unix::fs::chown(&path, entry.user, group)?;
         }
-    }
-    let staged = dir.join("..data_tmp");
-    remove_file(&staged)?;
-    symlink(&version, &staged)?;
-    fs::rename(&staged, dir.join(DATA))?;
-    link_names(dir, payload)?;
-    if let Some(old) = current.filter(|old| *old != version) {
-        let _ = fs::remove_dir_all(dir.join(old));
     }
     Ok(())
 }
@@ -63,23 +74,14 @@ fn fresh_version(dir: &Path) -> io::Result<PathBuf> {
 
 /// Whether a version directory has exactly these files.
 fn holds(version: &Path, payload: &Payload) -> bool {
-    let mut found = BTreeSet::new();
-    collect(version, Path::new(""), &mut found);
-    found.len() == payload.len()
-        && payload.iter().all(|(path, entry)| {
-            found.contains(Path::new(path)) && fs::read(version.join(path)).is_ok_and(|bytes| bytes == entry.bytes)
-        })
-}
-
-fn collect(dir: &Path, below: &Path, found: &mut BTreeSet<PathBuf>) {
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let path = below.join(entry.file_name());
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            collect(&entry.path(), &path, found);
-        } else {
-            found.insert(path);
-        }
-    }
+    let mut files = 0;
+    let counted = walk_tree(version, |entry| {
+        files += usize::from(!entry.metadata.is_dir());
+        Ok(())
+    });
+    counted.is_ok()
+        && files == payload.len()
+        && payload.iter().all(|(path, entry)| fs::read(version.join(path)).is_ok_and(|bytes| bytes == entry.bytes))
 }
 
 /// Creates a link for the first component of each path, and removes links that are no longer
@@ -141,5 +143,6 @@ mod tests {
         for path in ["../x", "/x", "a/../../x", ""] {
             assert!(write(dir.path(), &payload(&[(path, "1")]), None).is_err(), "{path}");
         }
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "failed attempts leave nothing behind");
     }
 }

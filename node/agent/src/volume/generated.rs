@@ -1,15 +1,34 @@
 //! Volumes whose files the agent writes: `configMap`, `secret`, `downwardAPI` and `projected`.
 
-use std::path::Path;
+use std::collections::HashMap;
+use std::fs;
+use std::path::{Path, PathBuf};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use skep_cri::tree_usage;
+use tokio::sync::{Mutex, Semaphore};
 
 use super::claim::Source;
-use super::plugin::{MountRequest, VolumePlugin};
+use super::plugin::{MountRequest, PLUGINS, VolumePlugin, records};
 use super::usage::{Usage, of_directory};
 use super::{Error, atomic_writer, blocking, file, make_dir, mount, payload, source};
+use crate::budget::Budget;
 use crate::context::SharedContext;
+
+/// The files in all `configMap`, `secret`, `downwardAPI` and `projected` volumes of a pod. Each
+/// file and directory counts 1 KiB more. Beyond the limit, a volume is not mounted or no longer
+/// updated, and the pod gets an Event.
+#[doc(alias = "limit")]
+const POD_VOLUME_FILES_BYTES_MAX: usize = 64 << 20;
+
+/// The payloads of all pods that may be in memory at once.
+static PAYLOADS: Semaphore = Semaphore::const_new(4);
+
+/// The bytes in the generated volumes of a pod, by their records; `None` until they are measured.
+/// The volumes take turns, so that only one payload is in memory.
+#[derive(Default)]
+pub(super) struct Space(Mutex<Option<HashMap<PathBuf, usize>>>);
 
 pub(super) enum Generated {
     ConfigMap,
@@ -64,10 +83,22 @@ impl Generated {
     async fn write(&self, request: &MountRequest<'_>) -> Result<(), Error> {
         let (context, volume) = (request.context, request.source.volume);
         let failed = |reason: String| Error::set_up(&volume.name, reason);
+        let mut space = request.space.0.lock().await;
+        if space.is_none() {
+            let pod_dir = context.options.pod_dir(&request.key.uid);
+            *space = Some(blocking(move || Ok(measure(&pod_dir))).await?);
+        }
+        let sizes = space.get_or_insert_default();
+        let others: usize = sizes.iter().filter(|(record, _)| **record != request.record).map(|(_, size)| size).sum();
+        let mut budget = Budget::new(POD_VOLUME_FILES_BYTES_MAX, "the files in a pod's volumes");
+        budget.take(others).map_err(|exceeded| failed(exceeded.to_string()))?;
         let sources = source::fetch(&context.client, &request.key.namespace, source::sources_of(volume)).await;
-        let sources = sources.map_err(|error| failed(error.to_string()))?;
+        let sources = sources.map_err(failed)?;
         let tokens = source::tokens(request).await?;
-        let payload = payload::payload(request.pod, volume, &sources, &tokens, &context.node).map_err(failed)?;
+        let _permit = PAYLOADS.acquire().await;
+        let payload = payload::payload(request.pod, volume, &sources, &tokens, &context.node, &mut budget);
+        let payload = payload.map_err(failed)?;
+        sizes.insert(request.record.clone(), budget.used() - others);
         let (path, group, is_secret) = (request.record.clone(), request.fs_group(), self.is_secret());
         blocking(move || {
             make_dir(&path, 0o755)?;
@@ -78,4 +109,15 @@ impl Generated {
         })
         .await
     }
+}
+
+/// What the volumes hold now. A volume that cannot be updated keeps its files, so they count too.
+fn measure(pod_dir: &Path) -> HashMap<PathBuf, usize> {
+    let kinds = PLUGINS.iter().filter(|plugin| plugin.is_generated());
+    let volumes = kinds.flat_map(|plugin| fs::read_dir(records(pod_dir, *plugin)).into_iter().flatten().flatten());
+    let size = |record: PathBuf| {
+        let usage = tree_usage(&record).unwrap_or_default();
+        (record, (usage.bytes as usize).max(usage.inodes as usize * payload::INODE_BYTES))
+    };
+    volumes.map(|volume| size(volume.path())).collect()
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use skep_cri::mounts_below;
+use skep_cri::{mounts_below, remove_tree};
 
 use super::{Error, blocking, file};
 
@@ -52,17 +52,6 @@ pub(super) async fn unmount(path: &Path) -> Result<(), Error> {
 }
 
 /// Unmounts everything at and below `path`, then removes the directory.
-pub(crate) fn remove_tree(path: &Path) -> io::Result<()> {
-    if !path.exists() {
-        return Ok(());
-    }
-    for point in mounts_below(&fs::canonicalize(path)?)? {
-        umount2(&point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
-    }
-    fs::remove_dir_all(path)
-}
-
-/// Like [`remove_tree`], without blocking.
 pub(super) async fn remove(path: &Path) -> Result<(), Error> {
     let path = path.to_owned();
     blocking(move || remove_tree(&path).map_err(file("cannot remove", &path))).await

@@ -7,8 +7,14 @@ use k8s_openapi::api::core::v1::{Container, Pod, VolumeMount};
 use skep_cri::{receives_mounts, v1};
 
 use super::{Error, claim, file, plugin, subpath};
+use crate::budget::Budget;
 use crate::config::message_path;
-use crate::env::expand;
+use crate::env::{by_name, expand};
+
+/// A `subPathExpr` after expansion, which is Linux's limit for a path. Beyond it, the container is
+/// not created, and the pod gets an Event.
+#[doc(alias = "limit")]
+const SUB_PATH_BYTES_MAX: usize = 4_096;
 
 /// The input of [`container_mounts`].
 #[derive(Debug)]
@@ -94,14 +100,18 @@ fn volume_mount(input: &MountInput<'_>, index: usize, mount: &VolumeMount) -> Re
     let mounted = plugin::find(input.pod_dir, &mount.name);
     let (plugin, record) = mounted.ok_or_else(|| refuse(format!("volume {} is not mounted", mount.name)))?;
     let mut host_path = plugin.host_path(&record);
-    let lookup = |name: &str| input.env.iter().find(|(held, _)| held == name).map(|(_, value)| value.clone());
     let sub_path = match (&mount.sub_path, &mount.sub_path_expr) {
         (Some(path), _) if !path.is_empty() => Some(path.clone()),
-        (_, Some(text)) if !text.is_empty() => Some(expand(text, lookup)),
+        (_, Some(text)) if !text.is_empty() => {
+            let (env, mut budget) = (by_name(input.env), Budget::new(SUB_PATH_BYTES_MAX, "a path"));
+            let path = expand(text, |name| env.get(name).copied(), &mut budget);
+            Some(path.map_err(|exceeded| refuse(format!("subPathExpr: {exceeded}")))?)
+        }
         _ => None,
     };
     if let Some(sub_path) = sub_path {
-        let container = format!("{}-{}", input.container.name, input.attempt);
+        // The same for each attempt, so that a crash loop does not fill the node's mount table.
+        let container = &input.container.name;
         let target = input.pod_dir.join("volume-subpaths").join(&mount.name).join(container).join(index.to_string());
         subpath::bind(&host_path, &sub_path, &target)
             .map_err(|error| refuse(format!("failed to prepare subPath {sub_path}: {error}")))?;

@@ -2,8 +2,10 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+
+use skep_cri::{TreeEntry, walk_tree};
 
 use super::{Error, file};
 
@@ -26,25 +28,20 @@ pub(super) fn ensure(root: &Path, group: u32, policy: Policy) -> Result<(), Erro
     let change = || {
         let found = fs::metadata(root)?;
         let is_right = found.gid() == group && found.mode() & DIRECTORY == DIRECTORY;
-        if policy == Policy::OnRootMismatch && is_right { Ok(()) } else { give(root, group) }
+        // The root comes last, so an interrupted change is repeated.
+        if policy == Policy::OnRootMismatch && is_right { Ok(()) } else { walk_tree(root, |entry| give(entry, group)) }
     };
     change().map_err(file("cannot change the group of", root))
 }
 
-/// The directory itself comes last. So an interrupted change is repeated.
-fn give(path: &Path, group: u32) -> io::Result<()> {
-    let found = fs::symlink_metadata(path)?;
-    if found.is_dir() {
-        for entry in fs::read_dir(path)? {
-            give(&entry?.path(), group)?;
-        }
-    }
+fn give(entry: &TreeEntry<'_>, group: u32) -> io::Result<()> {
+    let found = entry.metadata;
     if found.gid() != group {
-        lchown(path, None, Some(group))?;
+        entry.set_group(group)?;
     }
     let wanted = found.mode() | if found.is_dir() { DIRECTORY } else { FILE };
-    if !found.is_symlink() && (wanted != found.mode() || found.gid() != group) {
-        fs::set_permissions(path, fs::Permissions::from_mode(wanted & 0o7777))?;
+    if wanted != found.mode() || found.gid() != group {
+        entry.set_mode(wanted)?;
     }
     Ok(())
 }
@@ -52,6 +49,8 @@ fn give(path: &Path, group: u32) -> io::Result<()> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     #[test]

@@ -6,9 +6,12 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, Container, DownwardAPIVolumeFile, KeyToPath, Pod, Secret, Volume, VolumeProjection,
 };
 
+use crate::budget::Budget;
 use crate::env::{NodeInfo, Sources, field, resource};
 
 const MODE_DEFAULT: i32 = 0o644;
+/// What a file or directory takes besides its content.
+pub(super) const INODE_BYTES: usize = 1_024;
 
 /// The files of a volume, by path.
 pub(crate) type Payload = BTreeMap<String, FileProjection>;
@@ -27,30 +30,31 @@ pub(crate) struct Token {
     pub(crate) token: String,
 }
 
-/// Collects the files of a volume. The error says what is missing.
+/// Collects the files of a volume. The error says what is missing or exceeds the budget.
 pub(crate) fn payload(
     pod: &Pod,
     volume: &Volume,
     sources: &Sources,
     tokens: &[Token],
     node: &NodeInfo,
+    budget: &mut Budget,
 ) -> Result<Payload, String> {
     let mut files = Payload::new();
     if let Some(source) = &volume.config_map {
-        let builder = PayloadBuilder { files: &mut files, mode: source.default_mode };
+        let builder = PayloadBuilder { files: &mut files, budget, mode: source.default_mode };
         let (items, optional) = (source.items.as_deref(), source.optional);
         builder.config_map(sources, &Source { name: &source.name, items, optional })?;
     } else if let Some(source) = &volume.secret {
         let name = source.secret_name.as_deref().unwrap_or_default();
         let (items, optional) = (source.items.as_deref(), source.optional);
-        let builder = PayloadBuilder { files: &mut files, mode: source.default_mode };
+        let builder = PayloadBuilder { files: &mut files, budget, mode: source.default_mode };
         builder.secret(sources, &Source { name, items, optional })?;
     } else if let Some(source) = &volume.downward_api {
         let items = source.items.as_deref().unwrap_or_default();
-        PayloadBuilder { files: &mut files, mode: source.default_mode }.downward(pod, node, items)?;
+        PayloadBuilder { files: &mut files, budget, mode: source.default_mode }.downward(pod, node, items)?;
     } else if let Some(source) = &volume.projected {
         for projection in source.sources.iter().flatten() {
-            let builder = PayloadBuilder { files: &mut files, mode: source.default_mode };
+            let builder = PayloadBuilder { files: &mut files, budget, mode: source.default_mode };
             builder.projection(pod, sources, tokens, node, projection)?;
         }
     }
@@ -66,13 +70,17 @@ struct Source<'a> {
 
 struct PayloadBuilder<'a> {
     files: &'a mut Payload,
+    budget: &'a mut Budget,
     mode: Option<i32>,
 }
 
 impl PayloadBuilder<'_> {
-    fn add(&mut self, path: &str, bytes: Vec<u8>, mode: Option<i32>) {
+    fn add(&mut self, path: &str, bytes: &[u8], mode: Option<i32>) -> Result<(), String> {
+        let taken = self.budget.take(bytes.len() + path.len() + path.split('/').count() * INODE_BYTES);
+        taken.map_err(|exceeded| format!("file {path:?} {exceeded}"))?;
         let mode = u32::try_from(mode.or(self.mode).unwrap_or(MODE_DEFAULT)).unwrap_or(0) & 0o777;
-        self.files.insert(path.to_owned(), FileProjection { bytes, mode, user: None });
+        self.files.insert(path.to_owned(), FileProjection { bytes: bytes.to_vec(), mode, user: None });
+        Ok(())
     }
 
     fn config_map(mut self, sources: &Sources, source: &Source) -> Result<(), String> {
@@ -85,18 +93,21 @@ impl PayloadBuilder<'_> {
         self.keys("secret", object.map(secret_data), source)
     }
 
-    fn keys(&mut self, kind: &str, data: Option<BTreeMap<String, Vec<u8>>>, source: &Source) -> Result<(), String> {
+    fn keys(&mut self, kind: &str, data: Option<BTreeMap<&str, &[u8]>>, source: &Source) -> Result<(), String> {
         let optional = source.optional == Some(true);
         let Some(data) = data else {
             return if optional { Ok(()) } else { Err(format!("{kind} \"{}\" not found", source.name)) };
         };
         let Some(items) = source.items.filter(|items| !items.is_empty()) else {
-            data.into_iter().for_each(|(key, bytes)| self.add(&key, bytes, None));
-            return Ok(());
+            return data.into_iter().try_for_each(|(key, bytes)| self.add(key, bytes, None));
         };
+        // The index of the keys is built for each source, so it counts too.
+        self.budget
+            .take(data.len() * size_of::<(&str, &[u8])>())
+            .map_err(|exceeded| format!("{kind} {:?} {exceeded}", source.name))?;
         for item in items {
-            match data.get(&item.key) {
-                Some(bytes) => self.add(&item.path, bytes.clone(), item.mode),
+            match data.get(item.key.as_str()) {
+                Some(bytes) => self.add(&item.path, bytes, item.mode)?,
                 None if optional => {}
                 None => return Err(format!("{kind} references non-existent config key: {}", item.key)),
             }
@@ -113,7 +124,7 @@ impl PayloadBuilder<'_> {
             } else {
                 return Err(format!("downwardAPI file {} has neither fieldRef nor resourceFieldRef", item.path));
             };
-            self.add(&item.path, text.map_err(|error| error.to_string())?.into_bytes(), item.mode);
+            self.add(&item.path, text.map_err(|error| error.to_string())?.as_bytes(), item.mode)?;
         }
         Ok(())
     }
@@ -137,7 +148,7 @@ impl PayloadBuilder<'_> {
         } else if let Some(source) = &projection.service_account_token {
             let held = tokens.iter().find(|token| token.path == source.path);
             let token = held.ok_or_else(|| format!("no token for {}", source.path))?;
-            self.add(&source.path, token.token.clone().into_bytes(), None);
+            self.add(&source.path, token.token.as_bytes(), None)?;
             if let Some(entry) = self.files.get_mut(&source.path) {
                 let spec = pod.spec.as_ref();
                 let user = spec.and_then(|spec| crate::config::run_as_user(spec, spec.containers.first()?));
@@ -151,12 +162,32 @@ impl PayloadBuilder<'_> {
     }
 }
 
-fn config_map_data(object: &ConfigMap) -> BTreeMap<String, Vec<u8>> {
-    let text = object.data.iter().flatten().map(|(key, value)| (key.clone(), value.clone().into_bytes()));
-    let binary = object.binary_data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone()));
+fn config_map_data(object: &ConfigMap) -> BTreeMap<&str, &[u8]> {
+    let text = object.data.iter().flatten().map(|(key, value)| (key.as_str(), value.as_bytes()));
+    let binary = object.binary_data.iter().flatten().map(|(key, value)| (key.as_str(), value.0.as_slice()));
     text.chain(binary).collect()
 }
 
-fn secret_data(object: &Secret) -> BTreeMap<String, Vec<u8>> {
-    object.data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone())).collect()
+fn secret_data(object: &Secret) -> BTreeMap<&str, &[u8]> {
+    object.data.iter().flatten().map(|(key, value)| (key.as_str(), value.0.as_slice())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn each_copy_of_a_key_counts() {
+        let mut sources = Sources::default();
+        sources.config_maps.insert("m".to_owned(), from_value(json!({"data": {"k": "x".repeat(100)}})).unwrap());
+        let source = json!({"configMap": {"name": "m"}});
+        let volume = from_value(json!({"name": "v", "projected": {"sources": [source, source, source]}})).unwrap();
+        let node = NodeInfo { ip: [192, 0, 2, 1].into(), allocatable: BTreeMap::new() };
+        let within = |bytes| payload(&Pod::default(), &volume, &sources, &[], &node, &mut Budget::new(bytes, "a test"));
+        let needed = 3 * (100 + 1 + INODE_BYTES);
+        assert!(within(needed).is_ok());
+        assert!(within(needed - 1).unwrap_err().starts_with("file \"k\" exceeds the limit"));
+    }
 }

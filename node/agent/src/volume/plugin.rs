@@ -10,7 +10,7 @@ use super::Error;
 use super::claim::Source;
 use super::csi::Csi;
 use super::empty_dir::EmptyDir;
-use super::generated::Generated;
+use super::generated::{Generated, Space};
 use super::host_path::HostPath;
 use super::image::Image;
 use super::local::Local;
@@ -87,6 +87,7 @@ pub(super) struct MountRequest<'a> {
     pub(super) record: PathBuf,
     /// The pod runs with the volume, which may have to be updated.
     pub(super) is_mounted: bool,
+    pub(super) space: &'a Space,
 }
 
 impl MountRequest<'_> {

@@ -1,16 +1,34 @@
 //! Reads the objects that volumes and environments refer to.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec, TokenRequestStatus};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret, ServiceAccount, Volume};
-use kube::api::{Api, PostParams};
+use kube::Resource;
+use kube::api::{Api, ObjectMeta, PostParams};
+use serde::de::DeserializeOwned;
 
 use super::Error;
 use super::payload::Token;
 use super::plugin::MountRequest;
+use crate::budget::Budget;
 use crate::env::Sources;
+
+/// The data of the ConfigMaps and Secrets that one container's environment, one volume or a pod's
+/// `imagePullSecrets` refer to. Each object counts 16 KiB more. Beyond the limit, none of them is
+/// used, and the pod gets an Event.
+#[doc(alias = "limit")]
+const SOURCES_BYTES_MAX: usize = 16 << 20;
+/// What a request counts as, so that their number is bounded too.
+const REQUEST_BYTES: usize = 16 << 10;
+/// The `serviceAccountToken` sources of a projected volume. Beyond the limit, the volume is not
+/// mounted, and the pod gets an Event.
+#[doc(alias = "limit")]
+const VOLUME_TOKENS_MAX: usize = 64;
 
 /// Tokens are renewed at least once a day.
 const DAY_S: i64 = 24 * 3600;
@@ -34,28 +52,49 @@ pub(crate) async fn fetch(
     client: &kube::Client,
     namespace: &str,
     (config_maps, secrets): (Vec<String>, Vec<String>),
-) -> Result<Sources, kube::Error> {
-    let mut sources = Sources::default();
-    let api = Api::<ConfigMap>::namespaced(client.clone(), namespace);
-    for name in config_maps {
-        if !sources.config_maps.contains_key(&name) {
-            sources.config_maps.insert(name.clone(), api.get_opt(&name).await?);
-        }
+) -> Result<Sources, String> {
+    let mut budget = Budget::new(SOURCES_BYTES_MAX, "the ConfigMaps and Secrets of a container or volume");
+    let config_map_bytes = |object: &ConfigMap| {
+        let text = object.data.iter().flatten().map(|(key, value)| key.len() + value.len());
+        text.chain(object.binary_data.iter().flatten().map(|(key, value)| key.len() + value.0.len())).sum()
+    };
+    let secret_bytes =
+        |object: &Secret| object.data.iter().flatten().map(|(key, value)| key.len() + value.0.len()).sum();
+    Ok(Sources {
+        config_maps: read(Api::namespaced(client.clone(), namespace), config_maps, config_map_bytes, &mut budget)
+            .await?,
+        secrets: read(Api::namespaced(client.clone(), namespace), secrets, secret_bytes, &mut budget).await?,
+    })
+}
+
+async fn read<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned>(
+    api: Api<K>,
+    names: Vec<String>,
+    data_bytes: fn(&K) -> usize,
+    budget: &mut Budget,
+) -> Result<BTreeMap<String, Option<K>>, String> {
+    let mut objects = BTreeMap::new();
+    for name in names.into_iter().collect::<BTreeSet<_>>() {
+        let mut object = api.get_opt(&name).await.map_err(|error| error.to_string())?;
+        let taken = budget.take(REQUEST_BYTES + object.as_ref().map_or(0, data_bytes));
+        taken.map_err(|exceeded| format!("{} {name:?} {exceeded}", K::kind(&())))?;
+        // Metadata is not needed, and can be as large as the data.
+        object.iter_mut().for_each(|object| *object.meta_mut() = ObjectMeta::default());
+        objects.insert(name, object);
     }
-    let api = Api::<Secret>::namespaced(client.clone(), namespace);
-    for name in secrets {
-        if !sources.secrets.contains_key(&name) {
-            sources.secrets.insert(name.clone(), api.get_opt(&name).await?);
-        }
-    }
-    Ok(sources)
+    Ok(objects)
 }
 
 /// The tokens of a projected volume: those on disk while they are fresh, else new ones.
 pub(super) async fn tokens(request: &MountRequest<'_>) -> Result<Vec<Token>, Error> {
     let mut tokens = Vec::new();
     let projections = request.source.volume.projected.iter().flat_map(|source| source.sources.iter().flatten());
-    for wanted in projections.filter_map(|projection| projection.service_account_token.as_ref()) {
+    let wanted: Vec<_> = projections.filter_map(|projection| projection.service_account_token.as_ref()).collect();
+    if wanted.len() > VOLUME_TOKENS_MAX {
+        let text = format!("projected.sources: {} tokens exceed the limit of {VOLUME_TOKENS_MAX}", wanted.len());
+        return Err(Error::set_up(&request.source.volume.name, text));
+    }
+    for wanted in wanted {
         let expiration_s = wanted.expiration_seconds.unwrap_or(EXPIRATION_S);
         let token = match read_fresh_token(&request.record.join(&wanted.path), expiration_s, Timestamp::now()) {
             Some(token) => token,

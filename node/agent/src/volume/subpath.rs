@@ -6,8 +6,8 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Component, Path};
 
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
+use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, mkdirat};
 
 /// Bind-mounts `volume/sub_path` at `target`. Creates missing directories inside the volume.
@@ -19,20 +19,19 @@ pub(crate) fn bind(volume: &Path, sub_path: &str, target: &Path) -> io::Result<(
             format!("subPath {sub_path} must not leave the volume"),
         ));
     }
-    let root = File::open(volume)?;
+    // With `O_PATH`, a FIFO does not block.
+    let root = File::from(open(volume, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?);
     let opened = open_below(&root, relative)?;
     let source = format!("/proc/self/fd/{}", opened.as_raw_fd());
     let is_dir = fs::metadata(&source)?.is_dir();
-    // A failed start may have left its mount.
-    let _ = umount2(target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
-    if !target.exists() {
-        match target.parent() {
-            Some(parent) if !is_dir => {
-                fs::create_dir_all(parent)?;
-                File::create(target)?;
-            }
-            _ => fs::create_dir_all(target)?,
+    // An earlier start may have left its mount.
+    skep_cri::remove_tree(target)?;
+    match target.parent() {
+        Some(parent) if !is_dir => {
+            fs::create_dir_all(parent)?;
+            File::create(target)?;
         }
+        _ => fs::create_dir_all(target)?,
     }
     mount(Some(source.as_str()), target, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
     // Otherwise unmounting it would also unmount what the node has mounted in the volume.
@@ -82,7 +81,7 @@ mod tests {
         for path in ["out", "out/passwd", "../x", "/etc"] {
             assert!(bind(&volume, path, &dir.path().join("sub/2")).is_err(), "{path}");
         }
-        crate::volume::remove_tree(&dir.path().join("sub")).unwrap();
+        skep_cri::remove_tree(&dir.path().join("sub")).unwrap();
     }
 
     #[test]
@@ -101,9 +100,9 @@ mod tests {
         let target = dir.path().join("target");
         bind(&volume, "sub", &target).unwrap();
         assert!(target.join("inner/file").exists());
-        crate::volume::remove_tree(&target).unwrap();
+        skep_cri::remove_tree(&target).unwrap();
         let stays = inner.join("file").exists();
-        crate::volume::remove_tree(&volume).unwrap();
+        skep_cri::remove_tree(&volume).unwrap();
         assert!(stays);
     }
 }

@@ -1,17 +1,18 @@
 //! How much of each volume is used.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
-use std::{fs, io};
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, join_all};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use nix::sys::statvfs::statvfs;
+use skep_cri::tree_usage;
 
 use super::claim::claim_name;
 use super::plugin;
@@ -20,7 +21,7 @@ use crate::pod::PodKey;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an answer is used, as upstream. Some volumes have many files to count.
-const VALID: SignedDuration = SignedDuration::from_mins(1);
+const VALID: Duration = Duration::from_mins(1);
 
 /// Of a block device, only the total is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -126,25 +127,7 @@ fn count(path: &Path) -> io::Result<Option<(u64, u64)>> {
     if path.parent().map(Path::symlink_metadata).transpose()?.is_some_and(|parent| parent.dev() != root.dev()) {
         return Ok(None);
     }
-    let (mut blocks, mut inodes, mut linked) = (root.blocks(), 1, HashSet::new());
-    let mut folders = vec![path.to_owned()];
-    while let Some(folder) = folders.pop() {
-        // Files may be deleted meanwhile.
-        for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
-            let Ok(found) = entry.metadata() else { continue };
-            let is_known = !found.is_dir() && found.nlink() > 1 && !linked.insert(found.ino());
-            if found.dev() != root.dev() || is_known {
-                continue;
-            }
-            blocks += found.blocks();
-            inodes += 1;
-            if found.is_dir() {
-                folders.push(entry.path());
-            }
-        }
-    }
-    // The unit does not depend on the file system: stat(2).
-    Ok(Some((blocks * 512, inodes)))
+    tree_usage(path).map(|usage| Some((usage.bytes, usage.inodes)))
 }
 
 /// Asks a file system. May block for as long as the file system does.
@@ -152,9 +135,9 @@ pub(crate) async fn of_file_system(path: &Path) -> Option<Usage> {
     let path = path.to_owned();
     let found = tokio::task::spawn_blocking(move || statvfs(&path)).await.ok()?.ok()?;
     let amounts = |unit: u64, total: u64, free: u64, available: u64| Amounts {
-        total: total * unit,
-        available: Some(available * unit),
-        used: Some(total.saturating_sub(free) * unit),
+        total: total.saturating_mul(unit),
+        available: Some(available.saturating_mul(unit)),
+        used: Some(total.saturating_sub(free).saturating_mul(unit)),
     };
     let inodes = amounts(1, found.files(), found.files_free(), found.files_free());
     Some(Usage {
@@ -166,6 +149,8 @@ pub(crate) async fn of_file_system(path: &Path) -> Option<Usage> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -24,7 +24,6 @@ const CONNECT_RETRY: Duration = Duration::from_millis(100);
 
 /// Takes registrations until `stop`.
 pub(crate) async fn serve(context: SharedContext, stop: CancellationToken) {
-    let _end_lists = context.devices.plugins.stop.clone().drop_guard();
     let dir = context.options.root_dir.join("device-plugins");
     let serving = async {
         let incoming = skep_devices::incoming(listen(&dir)?);

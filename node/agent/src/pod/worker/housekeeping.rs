@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
+use skep_clock::TimestampExt as _;
 
 use super::super::runtime::Runtime;
-use super::super::{containers, plan, sandbox};
+use super::super::{containers, limits, plan, sandbox};
 use super::{Eviction, RESYNC, VOLUMES, Worker, log_failure, terminal, until};
 use crate::clock::is_within;
 use crate::config::forbidden_sysctl;
@@ -14,7 +15,7 @@ use crate::eviction::refusal;
 use crate::volume::Occasion;
 
 /// How long the status shows `ErrImagePull` before `ImagePullBackOff`.
-const PULL_ERROR_SHOWN: SignedDuration = SignedDuration::from_secs(2);
+const PULL_ERROR_SHOWN: Duration = Duration::from_secs(2);
 
 impl Worker {
     /// Changes `ErrImagePull` to `ImagePullBackOff` after a while. Returns when to check again.
@@ -24,7 +25,7 @@ impl Worker {
             if failure.reason != "ErrImagePull" {
                 continue;
             }
-            let shown_until = failure.since + PULL_ERROR_SHOWN;
+            let shown_until = failure.since.plus(PULL_ERROR_SHOWN);
             if is_within(failure.since, PULL_ERROR_SHOWN, now) {
                 wait = wait.min(until(shown_until, now));
                 continue;
@@ -46,7 +47,7 @@ impl Worker {
         let limit_s = self.pod.spec.as_ref().and_then(|spec| spec.active_deadline_seconds);
         let start = self.pod.status.as_ref().and_then(|status| status.start_time.clone());
         let (Some(limit_s), Some(start), false) = (limit_s, start, terminal(&self.pod)) else { return RESYNC };
-        let end = start.0 + SignedDuration::from_secs(limit_s);
+        let end = start.0.plus(skep_clock::seconds(limit_s));
         if now < end {
             return until(end, now);
         }
@@ -87,6 +88,8 @@ impl Worker {
             self.reject("NodeShutdown", "the node is shutting down");
         } else if self.pod.spec.as_ref().and_then(|spec| spec.os.as_ref()).is_some_and(|os| os.name != "linux") {
             self.reject("PodOSNotSupported", "the OS field doesn't match the node's OS");
+        } else if !has_run && let Some(why) = self.pod.spec.as_ref().and_then(limits::excess) {
+            self.reject("LimitExceeded", &why);
         } else if let Err(shortage) = self.context.allocations.admit(&self.key.uid, has_run) {
             self.reject(shortage.reason(), &shortage.to_string());
         } else if !self.context.host_ports.reserve(&self.pod, has_run) {
@@ -114,7 +117,7 @@ impl Worker {
         let meta = &self.pod.metadata;
         // Users change an annotation to have a volume updated at once.
         let changed = self.volumes_metadata.each_ref() != [&meta.labels, &meta.annotations];
-        let old = !is_within(self.volumes_at, SignedDuration::from_secs(RESYNC.as_secs().cast_signed()), now);
+        let old = !is_within(self.volumes_at, RESYNC, now);
         let due = changed || old;
         if stop || !due || runtime.ready_sandbox().is_none() || self.busy.contains_key(VOLUMES) {
             return;

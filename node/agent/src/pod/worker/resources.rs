@@ -1,9 +1,10 @@
 //! The pod's requests and limits: what it wants, what the node has given to it, and what its
 //! containers run with.
 
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 
 use k8s_openapi::api::core::v1::Pod;
+use skep_clock::TimestampExt as _;
 
 use super::super::runtime::Runtime;
 use super::super::{container, plan, resize};
@@ -12,12 +13,12 @@ use crate::config::{resources_of, set_resources};
 
 impl Worker {
     /// Takes the pod as the API has it, except for the resources.
-    pub(super) fn set_pod(&mut self, pod: Pod) {
-        self.pod = pod;
-        if let Some(spec) = &mut self.pod.spec {
+    pub(super) fn set_pod(&mut self, mut pod: Pod) {
+        if let Some(spec) = &mut pod.spec {
             self.wanted = resources_of(spec);
             set_resources(spec, &self.allocation.resources);
         }
+        self.pod = Arc::new(pod);
     }
 
     pub(super) fn applied(&self) -> MutexGuard<'_, Applied> {
@@ -32,14 +33,16 @@ impl Worker {
             // A pod that was deleted by force is no longer in the way of the next one.
             self.context.allocations.remove(&self.key.uid);
         }
-        if self.gone || self.released || terminal(&self.pod) {
+        if self.gone || self.ignores_spec || self.released || terminal(&self.pod) {
             self.allocation.deferred = None;
             self.resizing = None;
             return self.applied().clone();
         }
         let allocation = self.context.allocations.update(&self.pod, &self.wanted, &self.wake);
         let before = std::mem::replace(&mut self.allocation, allocation);
-        if let Some(spec) = &mut self.pod.spec {
+        if before.resources != self.allocation.resources
+            && let Some(spec) = &mut Arc::make_mut(&mut self.pod).spec
+        {
             set_resources(spec, &self.allocation.resources);
         }
         if self.allocation.resized != before.resized {
@@ -91,7 +94,7 @@ impl Worker {
         );
         self.spawn(RESIZE, async move {
             let failed = work.await.err();
-            failed.map(|message| failure("Error", message, jiff::Timestamp::now() + plan::RETRY))
+            failed.map(|message| failure("Error", message, jiff::Timestamp::now().plus(plan::RETRY)))
         });
     }
 }
