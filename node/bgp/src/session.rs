@@ -11,6 +11,8 @@ use netgauze_bgp_pkt::codec::{BgpCodec, BgpCodecDecoderError};
 use netgauze_bgp_pkt::notification::{
     BgpNotificationMessage as Notification, CeaseError, FiniteStateMachineError, HoldTimerExpiredError,
 };
+use skep_clock::InstantExt as _;
+use skep_supervisor::catch_future;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -164,13 +166,13 @@ struct Speaker {
 impl Speaker {
     async fn run(mut self, cease: CancellationToken) {
         let mut pause = RETRY_MIN;
-        while let Some(why) = self.attempt(&cease).await {
+        while let Some(why) = catch_future(self.attempt(&cease)).await.unwrap_or_else(|panic| Some(panic.to_string())) {
             let before = self.status.borrow().clone();
             if why != before.error {
                 tracing::warn!(peer = %self.settings.peer, error = why, "no BGP session");
             }
             let was_up = before.state == State::Established;
-            pause = if was_up { RETRY_MIN } else { (pause * 2).min(RETRY_MAX) };
+            pause = if was_up { RETRY_MIN } else { pause.saturating_mul(2).min(RETRY_MAX) };
             let since = if was_up { Instant::now() } else { before.since };
             self.status.send_replace(Status { state: State::Idle, since, announced: BTreeSet::new(), error: why });
             if cease.run_until_cancelled(sleep(pause)).await.is_none() {
@@ -191,7 +193,7 @@ impl Speaker {
             None => (None, Some(Notification::CeaseError(CeaseError::PeerDeConfigured { value: Box::default() }))),
         };
         let last = Vec::from_iter(notice.map(BgpMessage::Notification));
-        let _maybe_lost = connection.send(last, Instant::now() + CLOSE_TIMEOUT).await;
+        let _maybe_lost = connection.send(last, Instant::now().plus(CLOSE_TIMEOUT)).await;
         why
     }
 
@@ -202,7 +204,7 @@ impl Speaker {
     async fn open(&mut self, connection: &mut Connection) -> Result<Agreement, End> {
         let others = self.settings.next_hops.iter().filter(|hop| hop.is_ipv4() != connection.local.is_ipv4());
         let next_hops: Vec<IpAddr> = [connection.local].into_iter().chain(others.take(1).copied()).collect();
-        let until = || Instant::now() + OPEN_TIMEOUT;
+        let until = || Instant::now().plus(OPEN_TIMEOUT);
         connection.send(vec![message::open(&self.settings, &next_hops, self.is_restarting)], until()).await?;
         self.enter(State::OpenSent);
         let BgpMessage::Open(theirs) = connection.receive(until()).await? else { return Err(unexpected()) };
@@ -221,17 +223,18 @@ impl Speaker {
     async fn speak(&mut self, connection: &mut Connection) -> Result<Infallible, End> {
         let agreed = self.open(connection).await?;
         let hold = if agreed.hold_time_s == 0 { FOR_EVER } else { Duration::from_secs(agreed.hold_time_s.into()) };
-        let mut keepalives = tokio::time::interval_at(Instant::now() + hold / 3, hold / 3);
+        let period = hold.checked_div(3).unwrap_or(hold);
+        let mut keepalives = tokio::time::interval_at(Instant::now().plus(period), period);
         keepalives.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut heard = Instant::now();
         let mut messages = self.updates(&agreed, false);
         messages.extend(agreed.next_hops.iter().copied().map(message::end_of_rib));
         loop {
-            connection.send(messages, Instant::now() + hold).await?;
+            connection.send(messages, Instant::now().plus(hold)).await?;
             messages = tokio::select! {
                 _ = keepalives.tick() => vec![BgpMessage::KeepAlive],
                 Ok(()) = self.addresses.changed() => self.updates(&agreed, false),
-                message = connection.receive(heard + hold) => {
+                message = connection.receive(heard.plus(hold)) => {
                     heard = Instant::now();
                     match message? {
                         BgpMessage::KeepAlive => Vec::new(),

@@ -1,7 +1,7 @@
 //! The name server of a node.
 //!
-//! [`Zone`] has the cluster's names, as Kubernetes' DNS specification 1.1 defines them. [`follow`]
-//! fills it from the node's watches. [`spawn`] starts the server, which answers from the zone and
+//! [`Zone`] has the cluster's names, as Kubernetes' DNS specification 1.1 defines them. The node
+//! fills it from its watches. [`spawn`] starts the server, which answers from the zone and
 //! forwards all other questions to the node's own name servers, or to those of a stub domain.
 //!
 //! Invariants:
@@ -13,6 +13,7 @@
 //!   the name has IPv4 addresses.
 //! * Each pod has sockets of its own, so that it cannot use up what others need. The server cannot
 //!   be reached from outside the node.
+//! * A panic costs one query.
 //!
 //! Tasks: one thread for the server, with a task for each link, for each TCP connection, and for
 //! each question that waits for other servers. All are limited in number by link.
@@ -20,7 +21,6 @@
 #![forbid(unsafe_code)]
 
 mod answer_cache;
-mod follow;
 mod link;
 mod message;
 mod outbox;
@@ -32,7 +32,6 @@ mod zone;
 /// The port of every name server, unless it says otherwise.
 pub const PORT: u16 = 53;
 
-pub use follow::follow;
 pub use hickory_proto::rr::Name;
 pub use link::reserve;
 pub use server::{Options, PodLink, spawn};

@@ -198,6 +198,11 @@ enum Step {
 
 impl Client {
     fn answer(&self, message: &[u8], transport: Transport) -> Step {
+        // This only reads the zone, and each entry of the cache is written in one step.
+        skep_supervisor::catch(|| self.look_up(message, transport)).unwrap_or(Step::Nothing)
+    }
+
+    fn look_up(&self, message: &[u8], transport: Transport) -> Step {
         let (version, known) = self.resolver.known();
         if transport == Transport::Udp
             && let Some(answer) = known.get(message, version)

@@ -88,7 +88,10 @@ impl Resolver {
     /// The zone's answer. The error is an alias that leads out of the zone. `None` if the name is
     /// not in the zone.
     fn local(&self, name: &Name, kind: RecordType) -> Option<Result<Reply, (Record, Name)>> {
-        let zone = self.zone.read().unwrap_or_else(PoisonError::into_inner);
+        // After a panic in an update, the zone is not trusted until it is built anew.
+        let Ok(zone) = self.zone.read() else {
+            return self.domain.zone_of(name).then_some(Ok(Reply::empty(ResponseCode::ServFail)));
+        };
         let negative = |code| Reply {
             code,
             authoritative: true,

@@ -57,8 +57,12 @@ pub fn spawn(
     let serve = move || {
         runtime.block_on(async {
             let resolver = Arc::new(Resolver::new(zone, options.stubs.clone()));
-            let server = Server { options, resolver, served: BTreeMap::new(), upstreams: Vec::new() };
-            stop.run_until_cancelled(server.run(links)).await;
+            let run = || {
+                let (options, resolver) = (options.clone(), Arc::clone(&resolver));
+                let server = Server { options, resolver, served: BTreeMap::new(), upstreams: Vec::new() };
+                stop.run_until_cancelled(server.run(links.clone()))
+            };
+            skep_supervisor::supervise("dns-server", &stop, run).await;
         });
     };
     std::thread::Builder::new().name("dns".to_owned()).spawn(serve)
@@ -110,7 +114,10 @@ impl Server {
         let own = PodLink { name: LOOPBACK.to_owned(), search: Vec::new() };
         let wanted: BTreeMap<&str, &Vec<String>> =
             links.iter().chain([&own]).map(|link| (link.name.as_str(), &link.search)).collect();
-        self.served.retain(|name, (search, _)| wanted.get(name.as_str()) == Some(&&*search));
+        // A link's task only ends by a panic. Its sockets are then opened again.
+        self.served.retain(|name, (search, tasks)| {
+            wanted.get(name.as_str()) == Some(&&*search) && tasks.try_join_next().is_none()
+        });
         for (name, search) in wanted {
             if self.served.contains_key(name) {
                 continue;

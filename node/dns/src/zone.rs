@@ -54,6 +54,11 @@ impl Zone {
         }
     }
 
+    /// Removes all names. They are unknown until [`Zone::set_complete`].
+    pub fn clear(&mut self) {
+        *self = Self { serial: self.serial.wrapping_add(1), ..Self::new(self.domain.clone(), self.servers.clone()) };
+    }
+
     /// The cluster's domain.
     pub(crate) fn domain(&self) -> &Name {
         &self.domain

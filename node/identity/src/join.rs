@@ -7,6 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use kube::Client;
 use rustls::ServerConfig;
+use skep_clock::InstantExt as _;
 use tokio::time::Instant;
 
 use crate::error::Error;
@@ -114,7 +115,7 @@ pub(crate) async fn retried<'a, T, F: Future<Output = Result<T, Error>>>(
     options: &'a Options,
     mut attempt: impl FnMut(&'a str) -> F,
 ) -> Result<T, Error> {
-    let deadline = Instant::now() + SERVER_WITHIN;
+    let deadline = Instant::now().plus(SERVER_WITHIN);
     for server in options.servers.iter().cycle() {
         match attempt(server).await {
             Err(error) if error.is_transient() && Instant::now() < deadline => {

@@ -45,7 +45,7 @@ impl Identity {
                 Err(error) => {
                     self.warn(purpose, &error, "certificate not renewed");
                     tokio::time::sleep(retry).await;
-                    retry = (retry * 2).min(RETRY_MAX);
+                    retry = retry.saturating_mul(2).min(RETRY_MAX);
                 }
             }
         }

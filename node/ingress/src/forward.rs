@@ -9,6 +9,7 @@ use http::uri::{Authority, PathAndQuery};
 use http::{Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use nix::sys::resource::{Resource, getrlimit};
+use skep_clock::InstantExt as _;
 use skep_httproute::{Matched, Origin, Socket, Table, normalize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -106,7 +107,7 @@ impl Proxy {
         }
         let permit = Arc::clone(&self.requests).try_acquire_owned().or(Err(StatusCode::SERVICE_UNAVAILABLE))?;
         let upgrade = head.extensions.remove().filter(|_| head.headers.contains_key(header::UPGRADE));
-        let deadline = matched.rule().timeout.map(|timeout| Instant::now() + timeout);
+        let deadline = matched.rule().timeout.map(|timeout| Instant::now().plus(timeout));
         let sending = self.upstream.send(head, body, &endpoints, target.h2c && upgrade.is_none());
         let sent = match deadline {
             Some(deadline) => tokio::time::timeout_at(deadline, sending).await.or(Err(StatusCode::GATEWAY_TIMEOUT))?,

@@ -17,6 +17,7 @@ mod body;
 mod endpoints;
 mod forward;
 mod listener;
+mod routes;
 mod sockets;
 mod upstream;
 
@@ -34,12 +35,13 @@ use kube::runtime::watcher::{Config, Event, watcher};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use skep_httproute::{NAMESPACE, PART_KEY, PROXY_ANNOTATION, Part, REPORT_ANNOTATION, Report};
-use skep_informer::{Events, Informers};
+use skep_informer::{EventType, Events, Informers, Recorder};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::endpoints::Endpoints;
 use self::forward::Proxy;
+use self::routes::{Routes, Skipped};
 use self::sockets::Sockets;
 
 /// The pause after a socket could not be opened or reported.
@@ -62,7 +64,13 @@ struct Role {
 }
 
 /// Runs until `stop`. `node` has the events of this node's Node.
-pub async fn run(options: Options, client: Client, mut node: Events<Node>, stop: CancellationToken) {
+pub async fn run(
+    options: Options,
+    client: Client,
+    recorder: Recorder,
+    mut node: Events<Node>,
+    stop: CancellationToken,
+) {
     let (sender, mut role) = watch::channel(Role::default());
     let follow = async {
         while let Some(event) = node.next().await {
@@ -78,7 +86,7 @@ pub async fn run(options: Options, client: Client, mut node: Events<Node>, stop:
             tracing::info!("this node serves Gateways and Ingresses");
             let mut own = role.clone();
             tokio::select! {
-                () = Box::pin(serve(&options, &client, &mut own, &stop)) => return,
+                () = Box::pin(serve(&options, &client, &recorder, &mut own, &stop)) => return,
                 _ = async { role.wait_for(|role| !role.is_chosen).await.is_ok() } => {}
             }
             tracing::info!("this node no longer serves Gateways and Ingresses");
@@ -88,7 +96,13 @@ pub async fn run(options: Options, client: Client, mut node: Events<Node>, stop:
 }
 
 /// Serves until it is dropped. Requests in progress go on after that, but not after `stop`.
-async fn serve(options: &Options, client: &Client, role: &mut watch::Receiver<Role>, stop: &CancellationToken) {
+async fn serve(
+    options: &Options,
+    client: &Client,
+    recorder: &Recorder,
+    role: &mut watch::Receiver<Role>,
+    stop: &CancellationToken,
+) {
     let watches = stop.child_token();
     let _end_watches = watches.clone().drop_guard();
     let informers = Informers::new(client.clone(), watches);
@@ -100,17 +114,24 @@ async fn serve(options: &Options, client: &Client, role: &mut watch::Receiver<Ro
     let mut events = pin!(watcher(secrets, Config::default().page_size(100)).default_backoff());
     let (mut sockets, mut sent) = (Sockets::new(Arc::clone(&proxy), options.addresses.clone()), None);
     let (mut unlisted, mut is_listed, mut has_failed) = (BTreeSet::new(), false, false);
+    let mut routes = Routes::new();
+    let set = |routes: &mut Routes, name: &str, part: Option<Part>| {
+        for Skipped { object, reason, message } in routes.set(&mut proxy.table_mut(), name, part) {
+            tracing::warn!(secret = name, problem = message, "ignoring a part of the routes");
+            recorder.event(EventType::Warning, object, reason, message);
+        }
+    };
     loop {
         tokio::select! {
             Some(event) = events.next() => match event {
-                Ok(Event::Init) => unlisted = proxy.table().names(),
+                Ok(Event::Init) => unlisted = routes.names(),
                 Ok(Event::Apply(secret) | Event::InitApply(secret)) => {
                     unlisted.remove(&secret.name_any());
-                    insert(&proxy, &secret);
+                    decode(&secret).into_iter().for_each(|part| set(&mut routes, &secret.name_any(), Some(part)));
                 }
-                Ok(Event::Delete(secret)) => proxy.table_mut().remove(&secret.name_any()),
+                Ok(Event::Delete(secret)) => set(&mut routes, &secret.name_any(), None),
                 Ok(Event::InitDone) => {
-                    std::mem::take(&mut unlisted).iter().for_each(|name| proxy.table_mut().remove(name));
+                    std::mem::take(&mut unlisted).iter().for_each(|name| set(&mut routes, name, None));
                     is_listed = true;
                 }
                 Err(error) => tracing::warn!(%error, "the watch of routes failed; retrying"),
@@ -138,15 +159,11 @@ async fn serve(options: &Options, client: &Client, role: &mut watch::Receiver<Ro
     }
 }
 
-fn insert(proxy: &Proxy, secret: &Secret) {
-    let Some(bytes) = secret.data.as_ref().and_then(|data| data.get(PART_KEY)) else { return };
-    let name = secret.name_any();
-    let problems = match serde_json::from_slice::<Part>(&bytes.0) {
-        Ok(part) => proxy.table_mut().insert(&name, part),
-        // Its text may quote a key.
-        Err(error) => vec![format!("not valid at column {}", error.column())],
+fn decode(secret: &Secret) -> Option<Part> {
+    let decoded = serde_json::from_slice(&secret.data.as_ref()?.get(PART_KEY)?.0);
+    // The error's text may quote a key.
+    let warn = |error: &serde_json::Error| {
+        tracing::warn!(secret = secret.name_any(), column = error.column(), "ignoring routes that are not valid JSON");
     };
-    for problem in problems {
-        tracing::warn!(secret = name, problem, "ignoring a part of the routes");
-    }
+    decoded.inspect_err(warn).ok()
 }

@@ -57,7 +57,8 @@ impl Uplinks {
             while events.next().await.is_some() {
                 // One read covers all pending events, and those that the kernel dropped.
                 while let Some(Some(_)) = events.next().now_or_never() {}
-                match observe(&links, &names).await {
+                let observed = skep_supervisor::catch_future(observe(&links, &names)).await;
+                match observed.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
                     Ok(now) => {
                         sender.send_if_modified(|held| {
                             let changed = *held != now;

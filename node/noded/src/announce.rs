@@ -13,6 +13,7 @@ use kube::runtime::watcher::Event;
 use kube::{Resource as _, ResourceExt as _};
 use serde::Deserialize;
 use skep_bpf::{Datapath, Gateway, Memberships};
+use skep_clock::InstantExt as _;
 use skep_informer::Events;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -91,6 +92,7 @@ impl Announcer {
         datapath: Arc<Datapath>,
         node: Events<Node>,
         balancers: watch::Receiver<Addresses>,
+        routed: watch::Sender<Routed>,
     ) -> Self {
         let (wanted, holders) = (watch::Sender::default(), watch::Sender::default());
         Self {
@@ -115,16 +117,12 @@ impl Announcer {
             },
             election: JoinSet::new(),
             wanted,
-            routed: watch::Sender::default(),
+            routed,
             gateways: None,
             on_links: None,
             renew_at: None,
             memberships: Memberships::default(),
         }
-    }
-
-    pub(crate) fn routed(&self) -> watch::Receiver<Routed> {
-        self.routed.subscribe()
     }
 
     /// Runs until `stop`.
@@ -150,7 +148,7 @@ impl Announcer {
             };
             if let Err(error) = written {
                 tracing::warn!(error = &error as &dyn std::error::Error, "addresses not announced; retrying");
-                self.renew_at = Some(Instant::now() + RENEW);
+                self.renew_at = Some(Instant::now().plus(RENEW));
             }
         }
         drop(self.node);
@@ -189,7 +187,11 @@ impl Announcer {
         let wanted: BTreeSet<IpAddr> = on_links.chain(&egress).copied().collect();
         self.wanted.send_replace(wanted.clone());
         if self.election.is_empty() && (!wanted.is_empty() || self.egress.iter().next().is_some()) {
-            self.election.spawn(self.candidate.clone().run(self.releases, stop.clone()));
+            let (candidate, releases, stop) = (self.candidate.clone(), self.releases, stop.clone());
+            self.election.spawn(async move {
+                skep_supervisor::supervise("address-election", &stop, || candidate.clone().run(releases, stop.clone()))
+                    .await;
+            });
         }
 
         let holders = self.holders.borrow().clone();
@@ -248,7 +250,7 @@ impl Announcer {
         }
         let fresh = held.iter().filter(|(_, since)| now - **since < FRESH);
         let fresh: BTreeSet<IpAddr> = fresh.map(|(address, _)| *address).collect();
-        self.renew_at = Some(now + RENEW);
+        self.renew_at = Some(now.plus(RENEW));
         self.datapath.announce(addresses, &fresh, VALID, &mut self.memberships)
     }
 }

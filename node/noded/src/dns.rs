@@ -1,6 +1,8 @@
 //! Cluster DNS: the node answers the queries of its pods itself, at the address that all nodes have
 //! for it (ADR 73).
 
+mod zone;
+
 use std::collections::BTreeMap;
 use std::net::{AddrParseError, IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -13,14 +15,16 @@ use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodIP, PodSpec, PodStatus, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use skep_agent::Feed;
 use skep_dns::{Name, PodLink, Stub, Zone};
-use skep_informer::Events;
 use skep_network::{Attachment, Network, add_loopback_address, remove_loopback_address};
 use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::Options;
+use crate::quarantine::Quarantine;
+use crate::tasks::Tasks;
 
 /// A domain outside the cluster with its name servers: `corp.example=192.0.2.1,192.0.2.2:5353`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,24 +84,27 @@ pub(crate) async fn reserve(options: &Options) -> Result<Option<OwnedFd>> {
 /// The thread cannot be started.
 pub(crate) fn start(
     options: &Options,
-    network: &Network,
-    services: Events<Service>,
-    slices: Events<EndpointSlice>,
+    network: Arc<Network>,
+    (services, slices): (Feed<Service>, Feed<EndpointSlice>),
+    quarantine: Quarantine,
+    tasks: &mut Tasks,
     stop: &CancellationToken,
 ) -> Result<JoinHandle<()>> {
     let addresses = own_addresses(options);
     let zone = Arc::new(RwLock::new(Zone::new(parse_domain(&options.cluster_domain)?, addresses.clone())));
     let (sender, links) = watch::channel(Vec::new());
-    let mut attachments = WatchStream::new(network.subscribe());
-    let following = skep_dns::follow(Arc::clone(&zone), services, slices);
-    tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
-        let publishing = async {
-            while let Some(attachments) = attachments.next().await {
-                sender.send_replace(attachments.iter().map(link).collect());
-            }
-        };
-        tokio::join!(following, publishing);
-    }));
+    let followed = Arc::clone(&zone);
+    tasks.spawn("dns-zone", move |stop| {
+        let (services, slices) = (quarantine.filter(services.events()), quarantine.filter(slices.events()));
+        stop.run_until_cancelled_owned(zone::follow(Arc::clone(&followed), services, slices, quarantine.clone()))
+    });
+    tasks.spawn("dns-links", move |stop| {
+        let sender = sender.clone();
+        stop.run_until_cancelled_owned(WatchStream::new(network.subscribe()).for_each(move |attachments| {
+            sender.send_replace(attachments.iter().map(link).collect());
+            std::future::ready(())
+        }))
+    });
     let server = skep_dns::Options {
         addresses,
         resolv_conf: options.resolv_conf.clone(),

@@ -15,6 +15,7 @@ use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{Config, watcher};
 use kube::{Api, ResourceExt as _};
+use skep_clock::InstantExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -89,7 +90,11 @@ impl Candidate {
         loop {
             tokio::select! {
                 () = stop.cancelled() => break,
-                Some(Ok(done)) = work.join_next() => drop(busy.remove(&done)),
+                Some(done) = work.join_next() => match done {
+                    Ok(done) => drop(busy.remove(&done)),
+                    // An action has panicked, and would stay busy. The election is restarted.
+                    Err(_) => return,
+                },
                 Some(event) = leases.next() => match event {
                     Ok(event) => listing.update(event).into_iter().for_each(|update| self.observe(update, &mut heard)),
                     Err(error) => tracing::warn!(%error, "watch of the addresses' Leases failed"),
@@ -132,7 +137,7 @@ impl Candidate {
 
     async fn apply(self, action: Action) -> Action {
         let began = Instant::now();
-        let done = timeout(REQUEST_TIMEOUT + SILENCE, async {
+        let done = timeout(REQUEST_TIMEOUT.saturating_add(SILENCE), async {
             match &action {
                 Action::Beat => self.beat().await,
                 Action::Acquire(address) => self.acquire(*address).await,
@@ -152,8 +157,12 @@ impl Candidate {
             }
             Ok(Ok(())) | Err(_) => {}
         }
-        tokio::time::sleep_until(if action == Action::Beat { began + BEAT - TICK / 2 } else { Instant::now() + PAUSE })
-            .await;
+        tokio::time::sleep_until(if action == Action::Beat {
+            began.plus(BEAT).minus(TICK.checked_div(2).unwrap_or_default())
+        } else {
+            Instant::now().plus(PAUSE)
+        })
+        .await;
         action
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::{BoxStream, ReadyChunks, SelectAll, select_all};
 use kube::runtime::watcher::Event;
+use skep_clock::InstantExt as _;
 use skep_informer::Events;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -42,7 +43,7 @@ impl<I> Inputs<I> {
 
     /// A write failed. Until the retry is due, events are only recorded.
     pub(crate) fn retry_later(&mut self) {
-        self.retry_at = Some(Instant::now() + RETRY_AFTER);
+        self.retry_at = Some(Instant::now().plus(RETRY_AFTER));
     }
 
     /// Whether a retry is pending.

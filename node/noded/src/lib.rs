@@ -9,16 +9,18 @@
 //! Invariants: a lock that ends with its process allows one daemon per state directory. A new
 //! daemon adopts the pods, the network and the kernel's tables of the previous one. It removes no
 //! Service and no policy before it has listed all objects. A pod that a policy may select is
-//! isolated before it runs.
+//! isolated before it runs. A loop that panics is restarted with a new model and a new list, and
+//! leaves out the object on which it panicked.
 //!
 //! Tasks: one for each watch, the loop for external links, the removal of stale sockets, the
 //! service loop with a listener for each health check node port, the health checks of the proxy,
 //! the policy loop, the routing loop, the loop for announcements with its election, the loop for
 //! BGP with a task for each session, the garbage collection of flows, the name server with its
-//! zone, the driver of local volumes, the agent, the proxy of Gateways, the socket's server, and
-//! containerd's supervisor. All end before [`run`] returns.
+//! zone, the driver of local volumes, the agent, the proxy of Gateways, the socket's server, the
+//! writer of Events, and containerd's supervisor. All end before [`run`] returns.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
 mod announce;
 mod bgp;
@@ -33,6 +35,7 @@ mod kube_proxy;
 mod links;
 mod load_balancers;
 mod lock;
+mod loops;
 mod metrics;
 mod node;
 mod options;
@@ -41,12 +44,15 @@ mod policy;
 mod preflight;
 mod proxy;
 mod proxy_health;
+mod quarantine;
+mod reporter;
 mod resources;
 mod routing;
 mod service_health;
 mod services;
 mod socket;
 mod stale;
+mod tasks;
 mod watches;
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -54,12 +60,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
-use skep_netmodel::NodeIdentity;
 use tokio_util::sync::CancellationToken;
 
 use self::inhibitor::Inhibitor;
 use self::lock::Lock;
+use self::loops::Loops;
 use self::node::Node;
+use self::tasks::Tasks;
 use self::watches::Watches;
 
 pub use dns::StubDomain;
@@ -156,73 +163,26 @@ async fn serve(
     shutdown: CancellationToken,
     stop: &CancellationToken,
 ) -> Result<()> {
-    let datapath = node.datapath.clone().context("the datapath is not open")?;
-    let network = node.network.clone().context("the network is not open")?;
-    let tables = node.tables.clone().context("the datapath is not open")?;
-    let policy_tables = node.policy_tables.clone().context("the datapath is not open")?;
-    let pods = stale::PodNamespaces::Own(Arc::clone(&network));
-    let stale = tokio::spawn(stale::run(Arc::clone(&datapath), pods, tables.backends_removed(), stop.clone()));
-    let links = node.links.clone().context("the datapath is not open")?;
-    let addresses = links.addresses();
-    let links = tokio::spawn(links.run(stop.clone()));
-    let mut watches = Watches::default();
-    let routing = routing::Routing::new(options.clone(), Arc::clone(&datapath), Arc::clone(&network));
-    let routing = tokio::spawn(routing.run(watches.nodes.subscribe(), stop.clone()));
-    let timing = Arc::clone(&node.programming);
-    let identity = NodeIdentity {
-        name: options.name.clone(),
-        zone: options.labels.get(ZONE).cloned(),
-        addresses: addresses.borrow().clone(),
-        dns_addresses: dns::own_addresses(options),
-    };
-    let host_ports = host_ports::follow(network.subscribe(), addresses);
-    let mut own_node = || {
-        let name = Some(options.name.clone());
-        watches.nodes.subscribe_to(move |node| node.metadata.name == name)
-    };
-    let (zones, announced, proxied) = (services::zones(own_node()), own_node(), own_node());
-    let inputs = services::follow(watches.services.subscribe(), watches.slices.subscribe(), host_ports, zones);
-    let health = Arc::default();
-    let nodes = watches.nodes.subscribe();
-    let healthz = tokio::spawn(proxy_health::run(options.name.clone(), nodes, Arc::clone(&health), stop.clone()));
-    let balancers = load_balancers::LoadBalancers::default();
-    let announcer = announce::Announcer::new(options, &client, datapath, announced, balancers.subscribe());
-    let bgp = tokio::spawn(bgp::run(
-        options.clone(),
-        client.clone(),
-        announcer.routed(),
-        Arc::clone(&node.peers),
-        stop.clone(),
-    ));
-    let announcer = tokio::spawn(announcer.run(stop.clone()));
-    let services = tokio::spawn(services::run(inputs, identity, tables, timing, health, balancers, stop.clone()));
-    let timing = Arc::clone(&node.policy_timing);
-    let inputs = policy::follow(watches.pods.subscribe(), watches.namespaces.subscribe(), watches.policies.subscribe());
-    let policy = tokio::spawn(policy::run(inputs, Arc::clone(&policy_tables), timing, stop.clone()));
-    let sweep = tokio::spawn(policy::sweep(policy_tables, stop.clone()));
-    let dns = if options.serve_dns {
-        Some(dns::start(options, &network, watches.services.subscribe(), watches.slices.subscribe(), stop)?)
-    } else {
-        None
-    };
-    let volumes = tokio::spawn(serve_local_volumes(options.clone(), stop.clone()));
-    let proxy = skep_ingress::Options { name: options.name.clone(), addresses: options.node_ips.clone() };
-    let ingress = tokio::spawn(skep_ingress::run(proxy, client.clone(), proxied, stop.clone()));
+    let (mut watches, mut tasks) = (Watches::default(), Tasks::new(stop));
+    let dns = Loops { node, options, client: &client, watches: &mut watches, tasks: &mut tasks }.start(stop)?;
     let mut agent = agent_options(options, node.cri_socket(), Some(serving_tls));
     agent.eviction.kept_images.clone_from(&node.kept_images);
     agent.shutdown = skep_agent::Shutdown { begin: shutdown, stages: options.shutdown_stages.clone() };
     agent.routes = node.inspect.clone().map(skep_observe::routes).unwrap_or_default();
-    let own = skep_agent::Watches::share(&options.name, &mut watches.pods, &mut watches.services, &mut watches.nodes);
+    let own = skep_agent::Watches::share(
+        &client,
+        &options.name,
+        &mut watches.pods,
+        &mut watches.services,
+        &mut watches.nodes,
+    );
     let mut watching = watches.start(&client);
     let ended = skep_agent::run_with(agent, client, own, stop.clone()).await.context("node agent");
-    stop.cancel();
-    futures::future::try_join_all([announcer, bgp, ingress, services, healthz, stale, links, routing, policy, sweep])
-        .await?;
+    tasks.stop().await;
     watching.shutdown().await;
     if let Some(dns) = dns {
         tokio::task::spawn_blocking(|| dns.join()).await?.map_err(|_| anyhow!("the name server panicked"))?;
     }
-    volumes.await.context("the driver of local volumes panicked")?;
     ended
 }
 
@@ -295,12 +255,7 @@ pub fn clean(state_dir: &Path, name: &str) -> Result<()> {
     skep_localvolume::remove_devices(&volumes_dir(state_dir)).context("remove the devices of volumes")?;
     for part in ["run", "cni", "pods", "logs", "plugins", "plugins_registry", "device-plugins"] {
         let path = state_dir.join(part);
-        match std::fs::remove_dir_all(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(error).with_context(|| format!("remove {}", path.display()));
-            }
-            _ => {}
-        }
+        skep_cri::remove_tree(&path).with_context(|| format!("remove {}", path.display()))?;
     }
     Ok(())
 }

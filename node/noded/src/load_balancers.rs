@@ -45,8 +45,8 @@ fn decode(service: &Service) -> Option<Balanced> {
 }
 
 impl LoadBalancers {
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Addresses> {
-        self.addresses.subscribe()
+    pub(crate) fn new(addresses: watch::Sender<Addresses>) -> Self {
+        Self { addresses, ..Self::default() }
     }
 
     pub(crate) fn observe(&mut self, event: &Event<Arc<Service>>) {

@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Namespace, Pod};
-use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicySpec};
 use kube::runtime::watcher::Event;
 use skep_bpf::Sweep;
 use skep_informer::Events;
@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::tables::PolicyTables;
 use crate::inputs::{Inputs, inputs};
+use crate::quarantine::Quarantine;
 
 /// The interval of the garbage collection of flows, and the number of flows that it checks each
 /// time.
@@ -37,27 +38,43 @@ pub(crate) enum Input {
 
 /// What the policies of this node's pods depend on.
 pub(crate) fn follow(
+    quarantine: &Quarantine,
     pods: Events<Pod>,
     namespaces: Events<Namespace>,
     policies: Events<NetworkPolicy>,
 ) -> Inputs<Input> {
+    // An unknown pod is isolated, but an unknown policy would leave its pods open.
+    let (pods, namespaces) = (quarantine.filter(pods), quarantine.filter(namespaces));
+    let policies = quarantine.substitute(policies, without_rules);
     Inputs::new([inputs(pods, Input::Pod), inputs(namespaces, Input::Namespace), inputs(policies, Input::Policy)])
 }
 
-/// Writes until `stop`. Before all watches have delivered their lists, it only writes pods that are
-/// new on this node: the policy that an earlier daemon wrote stays in force.
+/// A policy that isolates the same pods and allows nothing.
+fn without_rules(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
+    let spec = NetworkPolicySpec { ingress: None, egress: None, ..policy.spec.clone()? };
+    Some(NetworkPolicy { metadata: policy.metadata.clone(), spec: Some(spec) })
+}
+
+/// Writes until `stop`, or until a panic has discarded the model. Before all watches have delivered
+/// their lists, it only writes pods that are new on this node: the policy in the kernel stays in
+/// force.
 pub(crate) async fn run(
     mut inputs: Inputs<Input>,
     policy_tables: Arc<PolicyTables>,
     timing: Arc<Timing>,
+    quarantine: Quarantine,
     stop: CancellationToken,
 ) {
-    while let Some(batch) = inputs.next(&stop).await {
+    let discarded = policy_tables.discarded();
+    while let Some(Some(batch)) = discarded.run_until_cancelled(inputs.next(&stop)).await {
         let arrived = Instant::now();
         let (tables, is_waiting) = (Arc::clone(&policy_tables), inputs.is_waiting());
+        let (quarantine, discarded) = (quarantine.clone(), discarded.clone());
         let written = tokio::task::spawn_blocking(move || {
-            batch.into_iter().for_each(|input| tables.handle(input));
-            if is_waiting { Ok(0) } else { tables.write() }
+            batch.into_iter().for_each(|input| tables.handle(input, &quarantine, &discarded));
+            let written = if is_waiting { Ok(0) } else { tables.write() };
+            tables.take_problems().into_iter().for_each(|problem| quarantine.reporter.problem(problem));
+            written
         });
         match written.await {
             Ok(Ok(0)) => {}
@@ -94,7 +111,11 @@ pub(crate) async fn sweep(policy_tables: Arc<PolicyTables>, stop: CancellationTo
         let Ok((next, round)) = round.await else { return };
         sweep = next;
         // The kernel walks through all buckets, also of an empty table.
-        pause = if round.as_ref().is_ok_and(|round| round.seen == 0) { 10 * SWEEP_INTERVAL } else { SWEEP_INTERVAL };
+        pause = if round.as_ref().is_ok_and(|round| round.seen == 0) {
+            SWEEP_INTERVAL.saturating_mul(10)
+        } else {
+            SWEEP_INTERVAL
+        };
         match round {
             Ok(round) if round.deleted > 0 => tracing::debug!(flows = round.deleted, "idle flows removed"),
             Ok(_) => {}

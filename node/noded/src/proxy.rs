@@ -27,14 +27,16 @@ use tokio_util::sync::CancellationToken;
 
 use self::node::NodeState;
 use crate::links::{self, Links};
-use crate::load_balancers::LoadBalancers;
 use crate::lock::Lock;
 use crate::node::detach;
 use crate::proxy_health::{self, ProxyHealth};
-use crate::services::ServiceTables;
+use crate::quarantine::Quarantine;
+use crate::reporter::Reporter;
+use crate::services::{ServiceLoop, ServiceTables};
 use crate::socket::Socket;
 use crate::stale::{self, PodNamespaces};
-use crate::{host_ports, metrics, preflight, services};
+use crate::tasks::Tasks;
+use crate::{host_ports, metrics, preflight};
 
 /// The longest name of a Node object.
 const NAME_LEN_MAX: usize = 253;
@@ -117,7 +119,8 @@ pub async fn run_service_proxy(options: ProxyOptions, client: Client, stop: Canc
     served.and(ended)
 }
 
-/// Runs all parts until `stop`, or until one of them ends. All have ended when this returns.
+/// Runs all parts until `stop`, or until health checks cannot be served. All have ended when this
+/// returns.
 async fn serve(
     options: &ProxyOptions,
     client: &Client,
@@ -136,17 +139,19 @@ async fn serve(
     );
     let socket = Socket::serve(&options.state_dir.join("run/skep.sock"), None, inspect)?;
     let pods = PodNamespaces::In(options.netns_dir.clone());
-    let stale = tokio::spawn(stale::run(Arc::clone(datapath), pods, tables.backends_removed(), stop.clone()));
-    let links = tokio::spawn(links.run(stop.clone()));
+    let (mut tasks, kernel, gone) = (Tasks::new(stop), Arc::clone(datapath), tables.backends_removed());
+    tasks.spawn("stale-sockets", move |stop| stale::run(Arc::clone(&kernel), pods.clone(), Arc::clone(&gone), stop));
+    tasks.spawn("links", move |stop| Arc::clone(&links).run(stop));
     tracing::info!(node = options.name, "serving Services");
     let health = Arc::<ProxyHealth>::default();
     tokio::spawn(
         stop.clone().run_until_cancelled_owned(proxy_health::serve_locally(Arc::clone(&health), stop.clone())),
     );
-    let following = async {
-        let _all = stop.clone().drop_guard();
-        follow(options, client, &tables, &timing, &health, stop).await
-    };
+    // Without a watch of all Nodes, the proxies cannot agree on who writes Events.
+    let quarantine = Quarantine::new(&Reporter::new().0);
+    let writer = ServiceLoop { tables, timing, health: Arc::clone(&health), balancers: Default::default(), quarantine };
+    let (name, api) = (options.name.clone(), client.clone());
+    tasks.spawn("services", move |stop| follow(name.clone(), api.clone(), writer.clone(), stop));
     let answering = async {
         let _all = stop.clone().drop_guard();
         let answers = async {
@@ -161,42 +166,32 @@ async fn serve(
             () = stop.cancelled() => Ok(()),
         }
     };
-    let (followed, answered) = tokio::join!(following, answering);
-    links.await.context("the link loop panicked")?;
-    stale.await.context("the removal of stale sockets panicked")?;
+    let answered = answering.await;
+    tasks.stop().await;
     socket.close().await;
-    answered.and(followed)
+    answered
 }
 
 /// Excludes headless Services and those of another proxy.
 const OURS: &str = "!service.kubernetes.io/service-proxy-name,!service.kubernetes.io/headless";
 
 /// Serves Services for the node's zone until `stop`.
-async fn follow(
-    options: &ProxyOptions,
-    client: &Client,
-    tables: &Arc<ServiceTables>,
-    timing: &Arc<Timing>,
-    health: &Arc<ProxyHealth>,
-    stop: &CancellationToken,
-) -> Result<()> {
-    let (watching, mut seen) = node::watch(client, &options.name, stop.clone());
-    let watching = tokio::spawn(watching);
-    if let Ok(Some(own)) = seen.wait_for(Option::is_some).await.map(|own| own.clone()) {
-        health.set_eligible(own.eligible);
-        let identity = NodeIdentity { name: options.name.clone(), zone: own.zone, ..NodeIdentity::default() };
-        let reported = Arc::clone(health);
+async fn follow(name: String, client: Client, writer: ServiceLoop, stop: CancellationToken) {
+    let (watching, mut seen) = node::watch(&client, &name, stop.clone());
+    let writing = async {
+        let Ok(Some(own)) = seen.wait_for(Option::is_some).await.map(|own| own.clone()) else { return };
+        writer.health.set_eligible(own.eligible);
+        let identity = NodeIdentity { name: name.clone(), zone: own.zone, ..NodeIdentity::default() };
+        let reported = Arc::clone(&writer.health);
         let zones = WatchStream::new(seen).filter_map(ready).map(move |own: NodeState| {
             reported.set_eligible(own.eligible);
             own.zone
         });
         let ours = || Config::default().labels(OURS);
-        let inputs = services::follow(watch(client, ours()), watch(client, ours()), host_ports::none(), zones.boxed());
-        let (tables, timing, health) = (Arc::clone(tables), Arc::clone(timing), Arc::clone(health));
-        let running = services::run(inputs, identity, tables, timing, health, LoadBalancers::default(), stop.clone());
-        tokio::spawn(running).await.context("the service loop panicked")?;
-    }
-    watching.await.context("the watch of the node panicked")
+        let inputs = writer.follow(watch(&client, ours()), watch(&client, ours()), host_ports::none(), zones.boxed());
+        writer.run(inputs, identity, stop).await;
+    };
+    tokio::join!(watching, writing);
 }
 
 /// Reads the state of the Node.

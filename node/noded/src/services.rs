@@ -17,14 +17,16 @@ use skep_informer::Events;
 use skep_netmodel::NodeIdentity;
 use skep_observe::Timing;
 use skep_telemetry::{Family, Histogram, Labels, Registry};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::tables::ServiceTables;
 pub(crate) use self::tracker::Input;
 use self::tracker::{ServiceTracker, TableUpdate};
 use crate::inputs::{Inputs, inputs};
-use crate::load_balancers::LoadBalancers;
+use crate::load_balancers::{Addresses, LoadBalancers};
 use crate::proxy_health::ProxyHealth;
+use crate::quarantine::Quarantine;
 use crate::service_health::HealthPorts;
 
 static PROGRAMMING: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
@@ -45,60 +47,70 @@ pub(crate) fn zones(own: Events<Node>) -> BoxStream<'static, Option<String>> {
     own.filter_map(zone).boxed()
 }
 
-/// What the service tables depend on. `host_ports` yields the current host ports first, then every
-/// change.
-pub(crate) fn follow(
-    services: Events<Service>,
-    slices: Events<EndpointSlice>,
-    host_ports: BoxStream<'static, Input>,
-    zones: BoxStream<'static, Option<String>>,
-) -> Inputs<Input> {
-    Inputs::new([
-        inputs(services, Input::Service),
-        inputs(slices, Input::Slice),
-        host_ports,
-        zones.map(Input::Zone).boxed(),
-    ])
+/// The loop that writes the service tables, without the state of one run.
+#[derive(Clone)]
+pub(crate) struct ServiceLoop {
+    pub(crate) tables: Arc<ServiceTables>,
+    pub(crate) timing: Arc<Timing>,
+    pub(crate) health: Arc<ProxyHealth>,
+    pub(crate) balancers: watch::Sender<Addresses>,
+    pub(crate) quarantine: Quarantine,
 }
 
-/// Writes until `stop`. Nothing is written before all lists are complete, so that the tables of an
-/// earlier daemon stay in use. The first write is a full one.
-pub(crate) async fn run(
-    mut inputs: Inputs<Input>,
-    identity: NodeIdentity,
-    tables: Arc<ServiceTables>,
-    timing: Arc<Timing>,
-    health: Arc<ProxyHealth>,
-    mut balancers: LoadBalancers,
-    stop: CancellationToken,
-) {
-    let mut tracker = ServiceTracker::new(identity);
-    let mut ports = HealthPorts::default();
-    while let Some(batch) = inputs.next(&stop).await {
-        let arrived = Instant::now();
-        for input in batch {
-            if let Input::Service(event) = &input {
-                balancers.observe(event);
+impl ServiceLoop {
+    /// What the service tables depend on. `host_ports` yields the current host ports first, then
+    /// every change.
+    pub(crate) fn follow(
+        &self,
+        services: Events<Service>,
+        slices: Events<EndpointSlice>,
+        host_ports: BoxStream<'static, Input>,
+        zones: BoxStream<'static, Option<String>>,
+    ) -> Inputs<Input> {
+        Inputs::new([
+            inputs(self.quarantine.filter(services), Input::Service),
+            inputs(self.quarantine.filter(slices), Input::Slice),
+            host_ports,
+            zones.map(Input::Zone).boxed(),
+        ])
+    }
+
+    /// Writes until `stop`. Nothing is written before all lists are complete, so that the tables of
+    /// an earlier run stay in use. The first write is a full one.
+    pub(crate) async fn run(self, mut inputs: Inputs<Input>, identity: NodeIdentity, stop: CancellationToken) {
+        let Self { tables, timing, health, balancers, quarantine } = self;
+        let (mut tracker, mut balancers) = (ServiceTracker::new(identity), LoadBalancers::new(balancers));
+        let mut ports = HealthPorts::default();
+        while let Some(batch) = inputs.next(&stop).await {
+            let arrived = Instant::now();
+            tracker.handle_all(batch, |input| match input {
+                Input::Service(event) => {
+                    let suspect = quarantine.suspect_of(event);
+                    balancers.observe(event);
+                    (suspect, None)
+                }
+                Input::Slice(event) => (None, quarantine.suspect_of(event)),
+                _ => (None, None),
+            });
+            tracker.problems().into_iter().for_each(|problem| quarantine.reporter.problem(problem));
+            if !inputs.is_waiting()
+                && let Err(error) = write(&mut tracker, &tables, &timing, arrived).await
+            {
+                tracing::error!(error = format!("{error:#}"), "services not written; retrying with a full write");
+                tracker.resync();
+                inputs.retry_later();
+                health.sync_failed();
             }
-            tracker.handle(input);
-        }
-        if !inputs.is_waiting()
-            && let Err(error) = write(&mut tracker, &tables, &timing, arrived).await
-        {
-            tracing::error!(error = format!("{error:#}"), "services not written; retrying with a full write");
-            tracker.resync();
-            inputs.retry_later();
-            health.sync_failed();
-        }
-        // Load balancers must not be sent here before the tables hold the endpoints.
-        if !inputs.is_waiting() {
-            for (service, check) in tracker.health() {
-                ports.set(&service, check);
-                balancers.set_health(&service, check);
-            }
-            if tracker.is_complete() {
-                balancers.publish();
-                health.synced();
+            // Load balancers must not be sent here before the tables hold the endpoints.
+            if !inputs.is_waiting() {
+                for (service, check) in tracker.health() {
+                    ports.set(&service, check);
+                    balancers.set_health(&service, check);
+                }
+                if tracker.is_complete() {
+                    balancers.publish();
+                    health.synced();
+                }
             }
         }
     }
@@ -110,9 +122,6 @@ async fn write(
     timing: &Timing,
     arrived: Instant,
 ) -> Result<()> {
-    for problem in tracker.problems() {
-        tracing::warn!(%problem, "ignoring an invalid field of a Service or EndpointSlice");
-    }
     let Some(update) = tracker.next_update() else { return Ok(()) };
     let (tables, full) = (Arc::clone(tables), matches!(update, TableUpdate::Full { .. }));
     let count = match &update {

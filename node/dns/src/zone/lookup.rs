@@ -18,6 +18,14 @@ const REFRESH_S: i32 = 7_200;
 const RETRY_S: i32 = 1_800;
 const EXPIRE_S: i32 = 86_400;
 
+/// The records in one DNS answer; more addresses do not fit into a message. A larger headless
+/// Service is answered with a part of its endpoints.
+#[doc(alias = "limit")]
+pub(super) const DNS_RECORDS_MAX: usize = 4_000;
+/// The endpoints that one DNS query searches. Those beyond the limit have no names.
+#[doc(alias = "limit")]
+pub(super) const DNS_ENDPOINTS_MAX: usize = 1 << 16;
+
 /// What the zone knows about a question.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "it lives as long as one query")]
@@ -103,7 +111,7 @@ impl Zone {
         };
         let Some(records) = held.services.get(*service) else { return Found::NoName };
         let slices = held.slices.get(*service).map(Vec::as_slice).unwrap_or_default();
-        let endpoints = || slices.iter().flat_map(|(_, slice)| &slice.endpoints);
+        let endpoints = || slices.iter().flat_map(|(_, slice)| &slice.endpoints).take(DNS_ENDPOINTS_MAX);
         let path = [*service, namespace, "svc"];
         match (below, records) {
             ([], Records::ClusterIp { addresses: ips, .. }) => addresses(name, ips.iter().copied(), kind),
@@ -130,8 +138,9 @@ impl Zone {
                     let exists = ports_of(records, slices).any(has);
                     return if exists { Found::Answer(Answer::default()) } else { Found::NoName };
                 }
+                let address = undashed(label);
                 let named: Vec<IpAddr> = endpoints()
-                    .filter(|endpoint| endpoint.label() == *label)
+                    .filter(|endpoint| endpoint.has_label(label, address))
                     .map(|endpoint| endpoint.address)
                     .collect();
                 if named.is_empty() { Found::NoName } else { addresses(name, named, kind) }
@@ -156,12 +165,11 @@ impl Zone {
         if kind != RecordType::SRV {
             return Found::Answer(Answer::default());
         }
-        let mut found = Answer::default();
+        let (mut found, mut seen) = (Answer::default(), BTreeSet::new());
         let mut add = |port: &Port, label: &[&str], ips: &[IpAddr]| {
             let Some(target) = self.below_domain(&[label, &path[..]].concat()) else { return };
-            let service = record(name, RData::SRV(SRV::new(0, 100, port.number, target.clone())));
-            if !found.records.contains(&service) {
-                found.records.push(service);
+            if seen.insert((port.number, label.concat())) {
+                found.records.push(record(name, RData::SRV(SRV::new(0, 100, port.number, target.clone()))));
             }
             found.additionals.extend(ips.iter().map(|ip| record(&target, address_data(*ip))));
         };
@@ -170,12 +178,13 @@ impl Zone {
                 ports.iter().filter(|port| asked(port)).for_each(|port| add(port, &[], addresses));
             }
             _ => {
-                for (_, slice) in slices {
-                    for port in slice.ports.iter().filter(|port| asked(port)) {
-                        let each = |endpoint: &Endpoint| add(port, &[&endpoint.label()], &[endpoint.address]);
-                        slice.endpoints.iter().for_each(each);
-                    }
-                }
+                let ports = slices.iter().flat_map(|(_, slice)| slice.ports.iter().map(move |port| (port, slice)));
+                let ports = ports.filter(|(port, _)| asked(port));
+                let pairs =
+                    ports.flat_map(|(port, slice)| slice.endpoints.iter().map(move |endpoint| (port, endpoint)));
+                pairs
+                    .take(DNS_RECORDS_MAX)
+                    .for_each(|(port, endpoint)| add(port, &[&endpoint.label()], &[endpoint.address]));
             }
         }
         Found::Answer(found)
@@ -186,7 +195,8 @@ impl Zone {
         let net = name.parse_arpa_name().ok().filter(|net| net.prefix_len() == net.max_prefix_len())?;
         let owners = self.owners.get(&net.addr())?;
         // Several slices of a Service may have the address.
-        let owners: BTreeSet<_> = owners.iter().collect();
+        let owners: BTreeSet<_> = owners.iter().take(DNS_RECORDS_MAX).collect();
+        let mut unsearched = DNS_ENDPOINTS_MAX;
         let targets = owners.into_iter().flat_map(|owner| {
             let held = self.namespaces.get(owner.namespace.as_str());
             let path = [owner.name.as_str(), &owner.namespace, "svc"];
@@ -197,12 +207,13 @@ impl Zone {
                 return self.below_domain(&path).into_iter().collect::<Vec<_>>();
             }
             let slices = held.and_then(|held| held.slices.get(owner.name.as_str())).into_iter().flatten();
-            let endpoints = slices.flat_map(|(_, slice)| &slice.endpoints);
-            let labels: BTreeSet<String> =
-                endpoints.filter(|endpoint| endpoint.address == net.addr()).map(Endpoint::label).collect();
+            let endpoints =
+                slices.flat_map(|(_, slice)| &slice.endpoints).take(unsearched).inspect(|_| unsearched -= 1);
+            let own = endpoints.filter(|endpoint| endpoint.address == net.addr()).take(DNS_RECORDS_MAX);
+            let labels: BTreeSet<String> = own.map(Endpoint::label).collect();
             labels.iter().filter_map(|label| self.below_domain(&[&[label.as_str()], &path[..]].concat())).collect()
         });
-        let targets: Vec<Name> = targets.collect();
+        let targets: Vec<Name> = targets.take(DNS_RECORDS_MAX).collect();
         Some(answer(kind, RecordType::PTR, || {
             targets.into_iter().map(|target| record(name, RData::PTR(PTR(target)))).collect()
         }))
@@ -237,7 +248,7 @@ fn answer(asked: RecordType, has: RecordType, records: impl FnOnce() -> Vec<Reco
 fn addresses(name: &Name, all: impl IntoIterator<Item = IpAddr>, kind: RecordType) -> Found {
     let mut seen = BTreeSet::new();
     let fits = |ip: &IpAddr| matches!((kind, ip), (RecordType::A, IpAddr::V4(_)) | (RecordType::AAAA, IpAddr::V6(_)));
-    let asked = all.into_iter().filter(|ip| fits(ip) && seen.insert(*ip));
+    let asked = all.into_iter().filter(|ip| fits(ip) && seen.insert(*ip)).take(DNS_RECORDS_MAX);
     let records = asked.map(|ip| record(name, address_data(ip))).collect();
     Found::Answer(Answer { records, additionals: Vec::new() })
 }

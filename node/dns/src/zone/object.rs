@@ -1,5 +1,6 @@
 //! What the names of a Service follow from.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use hickory_proto::rr::Name;
@@ -112,11 +113,20 @@ impl Slice {
     }
 
     pub(super) fn addresses(&self) -> Vec<IpAddr> {
-        self.endpoints.iter().map(|endpoint| endpoint.address).collect()
+        let distinct: BTreeSet<IpAddr> = self.endpoints.iter().map(|endpoint| endpoint.address).collect();
+        distinct.into_iter().collect()
     }
 }
 
 impl Endpoint {
+    /// Whether [`Endpoint::label`] is `label`. `address` is [`undashed`] of the label.
+    pub(super) fn has_label(&self, label: &str, address: Option<IpAddr>) -> bool {
+        match &self.hostname {
+            Some(hostname) => **hostname == *label,
+            None => address == Some(self.address) && dashed(self.address) == label,
+        }
+    }
+
     /// Its label below the Service's name: its host name, or else its address with dashes.
     pub(super) fn label(&self) -> String {
         match &self.hostname {

@@ -156,3 +156,22 @@ fn changes_and_removals_leave_nothing_behind() {
     assert_eq!([ask(&zone, "shop.svc A"), ask(&zone, "kubernetes.default.svc A")], ["no name", "10.96.0.1"]);
     assert_eq!((zone.namespaces.len(), zone.owners.len(), zone.slice_service.len()), (1, 1, 0));
 }
+
+#[test]
+fn a_huge_headless_service_is_answered_in_part() {
+    use super::lookup::{DNS_ENDPOINTS_MAX, DNS_RECORDS_MAX};
+    let address = |number: usize| std::net::Ipv4Addr::from(0x0a64_0000 + number as u32).to_string();
+    let with = |len: usize| {
+        let (mut zone, endpoints) = (zone(), (0..len).map(|number| json!({"addresses": [address(number)]})));
+        zone.upsert_slice(&slice("empty", 1, "IPv4", &endpoints.collect(), &json!([{"name": "a", "port": 1}])));
+        zone
+    };
+    for zone in [DNS_RECORDS_MAX, DNS_RECORDS_MAX + 1].map(with) {
+        assert_eq!(ask(&zone, "empty.shop.svc A").split(", ").count(), DNS_RECORDS_MAX);
+        assert_eq!(ask(&zone, "_a._tcp.empty.shop.svc SRV").matches("empty").count(), DNS_RECORDS_MAX);
+    }
+    let zone = with(DNS_ENDPOINTS_MAX + 1);
+    let named = |number| ask(&zone, &format!("{}.empty.shop.svc A", address(number).replace('.', "-")));
+    assert_eq!(named(DNS_ENDPOINTS_MAX - 1), address(DNS_ENDPOINTS_MAX - 1));
+    assert_eq!(named(DNS_ENDPOINTS_MAX), "no name");
+}

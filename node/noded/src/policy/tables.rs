@@ -1,18 +1,21 @@
 //! The model of network policy and the kernel's tables, which change together.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt as _;
 use skep_bpf::Datapath;
-use skep_netmodel::{Direction, PolicyDelta, PolicyModel};
+use skep_netmodel::{Direction, ObjectName, PolicyDelta, PolicyModel, Problem};
 use skep_observe::{Difference, Inspector, Verify};
+use tokio_util::sync::CancellationToken;
 
 use super::Input;
 use crate::inputs::{Listing, Update};
+use crate::quarantine::Quarantine;
 
 /// The network policy of this node's pods. The watches and the pod network update it.
 pub(crate) struct PolicyTables {
@@ -23,7 +26,12 @@ pub(crate) struct PolicyTables {
 struct State {
     model: PolicyModel,
     /// A server of the node that policies select like a pod.
-    server: Option<Pod>,
+    server: Option<Arc<Pod>>,
+    /// The pods of this node, for a new model.
+    attached: BTreeMap<IpAddr, ObjectName>,
+    /// Cancelled when this state is replaced after a panic.
+    discarded: CancellationToken,
+    problems: Vec<Problem>,
     pods: Listing<Arc<Pod>>,
     namespaces: Listing<Arc<Namespace>>,
     policies: Listing<Arc<NetworkPolicy>>,
@@ -39,14 +47,7 @@ impl PolicyTables {
     /// The tables cannot be read.
     pub(crate) fn open(datapath: Arc<Datapath>, server: Option<Pod>) -> Result<Self> {
         let former = datapath.inspect().policy_ids().context("read the policy tables")?;
-        let state = State {
-            model: PolicyModel::new(former),
-            server,
-            pods: Listing::new(),
-            namespaces: Listing::new(),
-            policies: Listing::new(),
-            synced: false,
-        };
+        let state = State::new(former, server.map(Arc::new), BTreeMap::new());
         Ok(Self { datapath, state: Mutex::new(state) })
     }
 
@@ -63,10 +64,11 @@ impl PolicyTables {
     pub(crate) fn attach(&self, address: IpAddr, namespace: &str, name: &str, known: bool) -> Result<()> {
         let mut state = self.state();
         state.model.attach(address, namespace, name);
+        state.attached.insert(address, ObjectName::new(namespace, name));
         if state.synced {
             return state.write(&self.datapath).map(drop);
         }
-        let delta = state.model.take_delta();
+        let delta = state.take_delta();
         if known {
             return Ok(());
         }
@@ -82,12 +84,27 @@ impl PolicyTables {
     /// The tables cannot be written.
     pub(crate) fn detach(&self, address: IpAddr) -> Result<()> {
         let mut state = self.state();
+        state.attached.remove(&address);
         state.model.detach(address);
         if state.synced { state.write(&self.datapath).map(drop) } else { Ok(()) }
     }
 
-    pub(crate) fn handle(&self, input: Input) {
-        self.state().handle(input);
+    /// Cancelled when a panic has discarded the model. The new one needs new lists.
+    pub(crate) fn discarded(&self) -> CancellationToken {
+        self.state().discarded.clone()
+    }
+
+    /// Updates the model, unless the input is for one that is `discarded`.
+    pub(crate) fn handle(&self, input: Input, quarantine: &Quarantine, discarded: &CancellationToken) {
+        let mut state = self.state();
+        if !discarded.is_cancelled() {
+            state.handle(input, quarantine);
+        }
+    }
+
+    /// The problems that were found since the last call.
+    pub(crate) fn take_problems(&self) -> Vec<Problem> {
+        std::mem::take(&mut self.state().problems)
     }
 
     /// Writes pending changes, once all objects have been listed. Returns the number of operations.
@@ -99,33 +116,64 @@ impl PolicyTables {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // After a panic, the next full write repairs the tables.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        State::lock(&self.state, || self.datapath.inspect().policy_ids().unwrap_or_default())
     }
 }
 
 impl State {
-    fn handle(&mut self, input: Input) {
+    /// `former` has the ids in the kernel's tables.
+    fn new(former: Vec<(u32, String)>, server: Option<Arc<Pod>>, attached: BTreeMap<IpAddr, ObjectName>) -> Self {
+        let mut model = PolicyModel::new(former);
+        attached.iter().for_each(|(address, pod)| model.attach(*address, &pod.namespace, &pod.name));
+        let (pods, namespaces, policies) = (Listing::new(), Listing::new(), Listing::new());
+        let (discarded, problems) = Default::default();
+        Self { model, server, attached, discarded, problems, pods, namespaces, policies, synced: false }
+    }
+
+    /// After a panic, the model may be half updated. It is replaced by one like a new daemon's.
+    fn lock(state: &Mutex<Self>, former: impl FnOnce() -> Vec<(u32, String)>) -> MutexGuard<'_, Self> {
+        state.lock().unwrap_or_else(|poisoned| {
+            let mut held = poisoned.into_inner();
+            held.discarded.cancel();
+            *held = Self::new(former(), held.server.clone(), held.attached.clone());
+            state.clear_poison();
+            held
+        })
+    }
+
+    fn take_delta(&mut self) -> PolicyDelta {
+        let mut delta = self.model.take_delta();
+        self.problems.append(&mut delta.problems);
+        delta
+    }
+
+    fn handle(&mut self, input: Input, quarantine: &Quarantine) {
         let model = &mut self.model;
         match input {
             Input::Pod(event) => match self.pods.update(event) {
-                Some(Update::Apply(pod)) => model.upsert_pod(&pod),
+                Some(Update::Apply(pod)) => model.upsert_pod(&quarantine.suspect(pod)),
                 Some(Update::Delete(pod)) => model.remove_pod(&pod.namespace().unwrap_or_default(), &pod.name_any()),
-                Some(Update::Replace(all)) => model.replace_pods(all.iter().map(AsRef::as_ref).chain(&self.server)),
+                Some(Update::Replace(all)) => {
+                    model.replace_pods(all.into_iter().chain(self.server.clone()).map(|pod| quarantine.suspect(pod)));
+                }
                 None => {}
             },
             Input::Namespace(event) => match self.namespaces.update(event) {
-                Some(Update::Apply(namespace)) => model.upsert_namespace(&namespace),
+                Some(Update::Apply(namespace)) => model.upsert_namespace(&quarantine.suspect(namespace)),
                 Some(Update::Delete(namespace)) => model.remove_namespace(&namespace.name_any()),
-                Some(Update::Replace(all)) => model.replace_namespaces(all.iter().map(AsRef::as_ref)),
+                Some(Update::Replace(all)) => {
+                    model.replace_namespaces(all.into_iter().map(|one| quarantine.suspect(one)));
+                }
                 None => {}
             },
             Input::Policy(event) => match self.policies.update(event) {
-                Some(Update::Apply(policy)) => model.upsert_policy(&policy),
+                Some(Update::Apply(policy)) => model.upsert_policy(&quarantine.suspect(policy)),
                 Some(Update::Delete(policy)) => {
                     model.remove_policy(&policy.namespace().unwrap_or_default(), &policy.name_any());
                 }
-                Some(Update::Replace(all)) => model.replace_policies(all.iter().map(AsRef::as_ref)),
+                Some(Update::Replace(all)) => {
+                    model.replace_policies(all.into_iter().map(|one| quarantine.suspect(one)));
+                }
                 None => {}
             },
         }
@@ -142,10 +190,7 @@ impl State {
         if !self.synced {
             self.model.set_complete();
         }
-        let delta = self.model.take_delta();
-        for problem in &delta.problems {
-            tracing::warn!(%problem, "ignoring an invalid field of a policy");
-        }
+        let delta = self.take_delta();
         if self.synced && delta.is_empty() {
             return Ok(0);
         }
@@ -188,5 +233,27 @@ impl Verify for PolicyTables {
     fn policies_of(&self, pod: IpAddr, ingress: bool) -> Option<Vec<String>> {
         let direction = if ingress { Direction::Ingress } else { Direction::Egress };
         Some(self.state().model.policies_of(pod, direction))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_model_is_not_used_after_a_panic() {
+        let address = IpAddr::from([10, 42, 0, 5]);
+        let state = Mutex::new(State::new(Vec::new(), None, [(address, ObjectName::new("x", "web"))].into()));
+        let discarded = State::lock(&state, Vec::new).discarded.clone();
+        let panicked = skep_supervisor::catch(|| {
+            let mut state = State::lock(&state, Vec::new);
+            state.model.detach(address);
+            state.synced = true;
+            panic!("planted");
+        });
+        let fresh = State::lock(&state, Vec::new);
+        assert!(panicked.is_err() && discarded.is_cancelled() && !state.is_poisoned());
+        assert!(!fresh.synced && !fresh.discarded.is_cancelled());
+        assert_eq!(fresh.model.state().endpoints[&address], skep_netmodel::Policed::BOTH);
     }
 }

@@ -1,6 +1,6 @@
 //! Collects the events of the watches and computes the next update of the service tables.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,9 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
-use skep_netmodel::{Change, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome, Problem, ServiceSpec};
+use skep_netmodel::{
+    Change, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome, PortName, Problem, ServiceSpec,
+};
 
 use crate::inputs::Listing;
 
@@ -55,7 +57,8 @@ pub(crate) struct ServiceTracker {
     host_ports_known: bool,
     /// Whether the kernel matches the model, except for `pending`.
     synced: bool,
-    pending: Vec<Change>,
+    /// The last change of each port. A batch may have many versions of one large Service.
+    pending: BTreeMap<PortName, Change>,
     pending_local: Vec<(IpAddr, bool)>,
     problems: Vec<Problem>,
     health: Vec<(ObjectName, Option<HealthCheck>)>,
@@ -78,7 +81,7 @@ impl ServiceTracker {
             slices: Listing::new(),
             host_ports_known: false,
             synced: false,
-            pending: Vec::new(),
+            pending: BTreeMap::new(),
             pending_local: Vec::new(),
             problems: Vec::new(),
             health: Vec::new(),
@@ -87,7 +90,22 @@ impl ServiceTracker {
         }
     }
 
-    pub(crate) fn handle(&mut self, input: Input) {
+    /// Handles a batch, and computes each Service only for its last event. What `guard` returns is
+    /// held while an input is handled.
+    pub(crate) fn handle_all<G>(&mut self, batch: Vec<Input>, mut guard: impl FnMut(&Input) -> G) {
+        let mut later = HashSet::new();
+        let has_later = |input| service_of(input).is_some_and(|service| !later.insert(service));
+        let has_later: Vec<bool> = batch.iter().rev().map(has_later).collect();
+        for (input, has_later) in batch.into_iter().zip(has_later.into_iter().rev()) {
+            let _guard = guard(&input);
+            self.model.defer(has_later);
+            self.handle(input);
+        }
+        let outcome = self.model.flush();
+        self.record(outcome);
+    }
+
+    fn handle(&mut self, input: Input) {
         let outcome = match input {
             Input::Service(event) => self.handle_service(event),
             Input::Slice(event) => self.handle_slice(event),
@@ -98,9 +116,13 @@ impl ServiceTracker {
             Input::NodeAddresses(addresses) => self.model.replace_node_addresses(addresses),
             Input::Zone(zone) => self.model.replace_zone(zone),
         };
+        self.record(outcome);
+    }
+
+    fn record(&mut self, outcome: Outcome) {
         // Before the first full write, single changes are not needed.
         if self.synced {
-            self.pending.extend(outcome.changes);
+            self.pending.extend(outcome.changes.into_iter().map(|change| (change.name().clone(), change)));
             self.pending_local.extend(outcome.local);
         }
         self.problems.extend(outcome.problems);
@@ -175,6 +197,7 @@ impl ServiceTracker {
             let specs = self.model.specs().cloned().collect();
             return Some(TableUpdate::Full { specs, local: self.model.local().collect() });
         }
+        let changes: Vec<Change> = changes.into_values().collect();
         (!changes.is_empty() || !local.is_empty()).then_some(TableUpdate::Changes { changes, local })
     }
 
@@ -207,6 +230,19 @@ impl ServiceTracker {
             trigger.seen.and_then(|seen| Duration::try_from(now.duration_since(seen)).ok())
         };
         unwritten.filter_map(delay).collect()
+    }
+}
+
+/// Namespace and name of the Service that an input is about.
+fn service_of(input: &Input) -> Option<(&String, &String)> {
+    match input {
+        Input::Service(Event::Apply(service) | Event::InitApply(service) | Event::Delete(service)) => {
+            service.metadata.namespace.as_ref().zip(service.metadata.name.as_ref())
+        }
+        Input::Slice(Event::Apply(slice) | Event::InitApply(slice) | Event::Delete(slice)) => {
+            slice.metadata.namespace.as_ref().zip(slice.labels().get("kubernetes.io/service-name"))
+        }
+        _ => None,
     }
 }
 

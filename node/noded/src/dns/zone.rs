@@ -8,13 +8,24 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
+use skep_dns::Zone;
 use skep_informer::Events;
 use skep_netmodel::ObjectName;
 
-use crate::Zone;
+use crate::quarantine::Quarantine;
 
 /// Applies all events until one of the watches ends.
-pub async fn follow(zone: Arc<RwLock<Zone>>, services: Events<Service>, slices: Events<EndpointSlice>) {
+pub(super) async fn follow(
+    zone: Arc<RwLock<Zone>>,
+    services: Events<Service>,
+    slices: Events<EndpointSlice>,
+    quarantine: Quarantine,
+) {
+    if zone.is_poisoned() {
+        // A panic may have left it half updated. The server does not answer from it until now.
+        zone.write().unwrap_or_else(PoisonError::into_inner).clear();
+        zone.clear_poison();
+    }
     let [mut listed_services, mut listed_slices] = [Listing::default(), Listing::default()];
     let (mut services, mut slices) = (services.fuse(), slices.fuse());
     loop {
@@ -23,7 +34,7 @@ pub async fn follow(zone: Arc<RwLock<Zone>>, services: Events<Service>, slices: 
                 let Some(event) = event else { return };
                 let mut zone = zone.write().unwrap_or_else(PoisonError::into_inner);
                 match listed_services.handle(event) {
-                    Update::Apply(service) => zone.upsert_service(&service),
+                    Update::Apply(service) => zone.upsert_service(&quarantine.suspect(service)),
                     Update::Delete(name) => zone.remove_service(&name.namespace, &name.name),
                     Update::Retain(listed) => zone.retain_services(&listed),
                     Update::None => {}
@@ -33,7 +44,7 @@ pub async fn follow(zone: Arc<RwLock<Zone>>, services: Events<Service>, slices: 
                 let Some(event) = event else { return };
                 let mut zone = zone.write().unwrap_or_else(PoisonError::into_inner);
                 match listed_slices.handle(event) {
-                    Update::Apply(slice) => zone.upsert_slice(&slice),
+                    Update::Apply(slice) => zone.upsert_slice(&quarantine.suspect(slice)),
                     Update::Delete(name) => zone.remove_slice(&name.namespace, &name.name),
                     Update::Retain(listed) => zone.retain_slices(&listed),
                     Update::None => {}

@@ -1,0 +1,192 @@
+//! Events about objects that the node cannot serve.
+//!
+//! All nodes see the same Services and policies, so only a few of them report those.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::{Namespace, Node, ObjectReference, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use kube::ResourceExt as _;
+use kube::api::{Api, ApiResource, DynamicObject, ListParams};
+use kube::runtime::watcher::Event;
+use skep_informer::{EventType, Events, Recorder};
+use skep_netmodel::{Cause, ObjectName, Problem};
+use tokio::sync::{Mutex, mpsc};
+use tokio_util::sync::CancellationToken;
+
+/// The first Ready nodes by name report what all nodes see. One may be down and still be Ready.
+const REPORTERS: usize = 3;
+/// Notices that wait, and those that are remembered. Others are only logged.
+const NOTICES: usize = 1_024;
+/// How long a notice is not repeated.
+const QUIET: Duration = Duration::from_secs(600);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Logs problems, and passes them on without blocking.
+#[derive(Clone)]
+pub(crate) struct Reporter(mpsc::Sender<Notice>);
+
+/// The other end of a [`Reporter`].
+#[derive(Clone)]
+pub(crate) struct Notices(Arc<Mutex<mpsc::Receiver<Notice>>>);
+
+/// A future Event.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Notice {
+    pub(crate) kind: String,
+    pub(crate) object: ObjectName,
+    pub(crate) reason: &'static str,
+    pub(crate) message: String,
+    /// Whether other nodes may not see it.
+    pub(crate) is_local: bool,
+}
+
+/// This node's place among the Ready nodes.
+#[derive(Default)]
+struct Rank {
+    /// The Ready nodes whose names come before this one's.
+    ahead: BTreeSet<String>,
+    is_listed: bool,
+}
+
+impl Reporter {
+    /// If the notices are dropped, problems are only logged.
+    pub(crate) fn new() -> (Self, Notices) {
+        let (sender, receiver) = mpsc::channel(NOTICES);
+        (Self(sender), Notices(Arc::new(Mutex::new(receiver))))
+    }
+
+    pub(crate) fn problem(&self, problem: Problem) {
+        tracing::warn!(%problem, "ignoring a field");
+        let Problem { kind, object, field, cause } = problem;
+        if !matches!(cause, Cause::Invalid(_)) {
+            let (message, is_local) = (format!("{field}: {cause}"), matches!(cause, Cause::LocalLimit(_)));
+            self.send(Notice { kind: kind.to_owned(), object, reason: "LimitExceeded", message, is_local });
+        }
+    }
+
+    pub(crate) fn send(&self, notice: Notice) {
+        let _full_or_closed = self.0.try_send(notice);
+    }
+}
+
+impl Notices {
+    /// Writes Events until `stop`. `nodes` has all Nodes, and `name` is this one's.
+    pub(crate) async fn run(
+        self,
+        (client, recorder): (kube::Client, Recorder),
+        name: String,
+        mut nodes: Events<Node>,
+        stop: CancellationToken,
+    ) {
+        let mut queue = self.0.lock().await;
+        let (mut rank, mut sent, mut since) = (Rank::default(), HashSet::new(), Instant::now());
+        loop {
+            let notice = tokio::select! {
+                () = stop.cancelled() => return,
+                Some(event) = nodes.next() => {
+                    rank.observe(&name, &event);
+                    continue;
+                }
+                Some(notice) = queue.recv(), if rank.is_listed => notice,
+            };
+            if sent.len() == NOTICES || since.elapsed() > QUIET {
+                (sent, since) = (HashSet::new(), Instant::now());
+            }
+            if !(notice.is_local || rank.reports()) || !sent.insert(notice.clone()) {
+                continue;
+            }
+            match tokio::time::timeout(LOOKUP_TIMEOUT, reference(&client, &notice)).await {
+                Ok(Some(object)) => recorder.event(EventType::Warning, object, notice.reason, notice.message),
+                _ => drop(sent.remove(&notice)),
+            }
+        }
+    }
+}
+
+impl Rank {
+    fn observe(&mut self, own: &str, event: &Event<Arc<Node>>) {
+        match event {
+            Event::Init => *self = Self::default(),
+            Event::InitDone => self.is_listed = true,
+            Event::Apply(node) | Event::InitApply(node) if is_ready(node) && node.name_any().as_str() < own => {
+                self.ahead.insert(node.name_any());
+            }
+            Event::Apply(node) | Event::InitApply(node) | Event::Delete(node) => {
+                self.ahead.remove(&node.name_any());
+            }
+        }
+    }
+
+    fn reports(&self) -> bool {
+        self.ahead.len() < REPORTERS
+    }
+}
+
+fn is_ready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
+/// `kubectl describe` finds Events by the UID, which the models do not keep.
+async fn reference(client: &kube::Client, notice: &Notice) -> Option<ObjectReference> {
+    let kinds = [
+        ApiResource::erase::<Service>(&()),
+        ApiResource::erase::<EndpointSlice>(&()),
+        ApiResource::erase::<NetworkPolicy>(&()),
+        ApiResource::erase::<Pod>(&()),
+        ApiResource::erase::<Namespace>(&()),
+    ];
+    let resource = kinds.into_iter().find(|resource| resource.kind == notice.kind)?;
+    let ObjectName { namespace, name } = &notice.object;
+    let api = match namespace.as_str() {
+        "" => Api::<DynamicObject>::all_with(client.clone(), &resource),
+        namespace => Api::namespaced_with(client.clone(), namespace, &resource),
+    };
+    // Nodes may list all of these kinds, but not get them.
+    let listed = api.list_metadata(&ListParams::default().fields(&format!("metadata.name={name}"))).await;
+    let metadata = listed.inspect_err(|error| tracing::debug!(%error, "event not written")).ok()?.items.pop()?.metadata;
+    Some(ObjectReference {
+        api_version: Some(resource.api_version),
+        kind: Some(resource.kind),
+        namespace: metadata.namespace,
+        name: metadata.name,
+        uid: metadata.uid,
+        ..ObjectReference::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::serde_json::{from_value, json};
+
+    use super::*;
+
+    impl Notices {
+        pub(crate) fn take(&self) -> Option<Notice> {
+            self.0.try_lock().unwrap().try_recv().ok()
+        }
+    }
+
+    #[test]
+    fn only_the_first_ready_nodes_report() {
+        let node = |name: &str, ready: &str| {
+            let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
+            Arc::new(from_value::<Node>(json!({"metadata": {"name": name}, "status": status})).unwrap())
+        };
+        let mut rank = Rank::default();
+        let mut reports_after = |event| {
+            rank.observe("m", &event);
+            rank.reports()
+        };
+        assert!(["a", "b", "m", "z"].into_iter().all(|name| reports_after(Event::Apply(node(name, "True")))));
+        assert!(!reports_after(Event::Apply(node("c", "True"))));
+        assert!(reports_after(Event::Apply(node("a", "Unknown"))));
+        assert!(!reports_after(Event::Apply(node("a", "True"))));
+        assert!(reports_after(Event::Delete(node("b", "True"))));
+    }
+}
