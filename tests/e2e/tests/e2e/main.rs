@@ -26,6 +26,7 @@ mod kinds;
 mod layer2;
 mod monitoring;
 mod node;
+mod node_limits;
 mod operators;
 mod pods;
 mod proxy;
