@@ -104,30 +104,33 @@ async fn restore(writer: &Writer, service: Target) -> Result<(), ApiError> {
 /// Starts the task that restores deleted IPAddress objects of Services.
 pub(crate) fn start(writer: &Arc<Writer>, registry: &Arc<Registry>, stop: &CancellationToken) {
     let (writer, registry) = (Arc::clone(writer), Arc::clone(registry));
-    tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
-        let (Some(addresses), Some(services)) = (served(&registry), Served::find(&registry, "", "v1", "services"))
-        else {
-            return;
-        };
-        loop {
-            let Ok(mut subscription) = writer.storage.cache.subscribe(&addresses, "", None) else { return };
-            drop(std::mem::take(&mut subscription.items));
-            if let Err(error) = restore_all(&writer, &registry).await {
-                tracing::warn!(%error, "cannot restore the IPAddresses of Services");
-            }
-            // The watch ends when the cache is reloaded.
-            while let Some(event) = subscription.events.recv().await {
-                if event.change.kind == EventKind::Deleted
-                    && let Some(key) = service_of(&event.change.object)
-                    && let Some(service) = writer.storage.cache.get(&services, &key)
-                    && is_incomplete(&writer.storage.cache, &services, &service)
-                    && let Err(error) = restore(&writer, Target::of(&services, &key)).await
-                {
-                    tracing::warn!(service = key, %error, "cannot restore the IPAddress of a Service");
+    crate::task::spawn("ip-addresses", stop, move || {
+        let (writer, registry) = (Arc::clone(&writer), Arc::clone(&registry));
+        async move {
+            let (Some(addresses), Some(services)) = (served(&registry), Served::find(&registry, "", "v1", "services"))
+            else {
+                return;
+            };
+            loop {
+                let Ok(mut subscription) = writer.storage.cache.subscribe(&addresses, "", None) else { return };
+                drop(std::mem::take(&mut subscription.items));
+                if let Err(error) = restore_all(&writer, &registry).await {
+                    tracing::warn!(%error, "cannot restore the IPAddresses of Services");
+                }
+                // The watch ends when the cache is reloaded.
+                while let Some(event) = subscription.events.recv().await {
+                    if event.change.kind == EventKind::Deleted
+                        && let Some(key) = service_of(&event.change.object)
+                        && let Some(service) = writer.storage.cache.get(&services, &key)
+                        && is_incomplete(&writer.storage.cache, &services, &service)
+                        && let Err(error) = restore(&writer, Target::of(&services, &key)).await
+                    {
+                        tracing::warn!(service = key, %error, "cannot restore the IPAddress of a Service");
+                    }
                 }
             }
         }
-    }));
+    });
 }
 
 /// The key of the Service that an IPAddress refers to: `namespace/name`.

@@ -138,11 +138,14 @@ impl Writer {
             let mut lines: Vec<Bytes> = Vec::with_capacity(events.len());
             for event in events.drain(..) {
                 self.bytes.fetch_sub(event.objects_len(), Ordering::Relaxed);
-                let line = event.encode(usize::MAX);
-                if let Some(webhook) = &self.webhook {
-                    webhook.send(&event, &line);
-                }
-                lines.push(line);
+                let encoded = skep_supervisor::catch(|| {
+                    let line = event.encode(usize::MAX);
+                    if let Some(webhook) = &self.webhook {
+                        webhook.send(&event, &line);
+                    }
+                    line
+                });
+                lines.extend(encoded.inspect_err(|_| dropped("log", 1)));
             }
             if let Some(log) = &mut self.log
                 && let Err(error) = log.write(&lines)

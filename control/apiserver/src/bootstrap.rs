@@ -14,6 +14,7 @@ use k8s_openapi::api::networking::v1::{ServiceCIDR, ServiceCIDRSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use skep_rbac::Repair;
 use skep_registry::Registry;
+use tokio_util::sync::CancellationToken;
 
 use crate::object::decode;
 use crate::options::{Error, Options};
@@ -46,8 +47,13 @@ const PRIORITIES: [(&str, i32, &str); 2] = [
 /// How often deleted or changed objects are restored. Upstream uses the same interval.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// Calls [`ensure`] periodically. Does not return.
-pub(crate) async fn run(writer: Arc<Writer>, registry: Arc<Registry>, options: Options) {
+/// Starts the task that calls [`ensure`] periodically.
+pub(crate) fn start(writer: &Arc<Writer>, registry: &Arc<Registry>, options: &Options, stop: &CancellationToken) {
+    let (writer, registry, options) = (Arc::clone(writer), Arc::clone(registry), options.clone());
+    crate::task::spawn("bootstrap", stop, move || run(Arc::clone(&writer), Arc::clone(&registry), options.clone()));
+}
+
+async fn run(writer: Arc<Writer>, registry: Arc<Registry>, options: Options) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         if let Err(error) = ensure(&writer, &registry, &options).await {

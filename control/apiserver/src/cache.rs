@@ -28,10 +28,24 @@ pub(crate) mod reflector;
 pub(crate) use self::event::Event;
 use self::pending::PendingWrites;
 
-/// Changes kept for each resource. Watches that start at an older revision need them.
+/// Changes kept for each resource. A watch that starts before the oldest one gets 410.
+#[doc(alias = "limit")]
 const RECENT_LEN_MAX: usize = 2_048;
 
-/// A watcher that is further behind than this is dropped.
+/// The size of the objects in the changes that are kept for each resource.
+#[doc(alias = "limit")]
+const RECENT_BYTES_MAX: usize = 128 << 20;
+
+/// The size of the large objects that a watch is sent without catching up. Beyond this, the watch
+/// is ended, and its client resumes.
+#[doc(alias = "limit")]
+const WATCHER_QUEUE_BYTES_MAX: usize = 64 << 20;
+
+/// Smaller objects are bounded by the length of the queue.
+const LARGE_OBJECT_BYTES_MIN: usize = 16 << 10;
+
+/// Events that a watch has yet to send. Beyond this, the watch is ended, and its client resumes.
+#[doc(alias = "limit")]
 const WATCHER_QUEUE_LEN_MAX: usize = 1_024;
 
 /// How long a read waits until the cache has the revision that it needs.
@@ -59,6 +73,7 @@ pub(crate) trait EventHandler: Send + Sync {
 struct ResourceCache {
     items: BTreeMap<Box<str>, Arc<Cached>>,
     recent: VecDeque<Arc<Change>>,
+    recent_bytes: usize,
     /// `recent` has all changes after this revision.
     floor: Revision,
     watchers: Vec<Watcher>,
@@ -80,6 +95,8 @@ struct Watcher {
     /// `namespace/`, a whole key, or empty.
     prefix: String,
     queue: mpsc::Sender<Arc<Event>>,
+    /// The size of the large objects since the queue was last found empty.
+    large_bytes: usize,
 }
 
 struct State {
@@ -208,6 +225,14 @@ impl Cache {
         state.resources.get(&served.index()).map_or(0, |kind| with_prefix(&kind.items, prefix).take(most).count())
     }
 
+    /// The size of the objects whose keys start with a prefix, up to `most`.
+    pub(crate) fn bytes(&self, served: &Served, prefix: &str, most: usize) -> usize {
+        let state = self.read();
+        let Some(kind) = state.resources.get(&served.index()) else { return 0 };
+        let add = |sum: usize, item: &Arc<Cached>| Some(sum + item.bytes().len()).filter(|sum| *sum < most);
+        with_prefix(&kind.items, prefix).try_fold(0, add).unwrap_or(most)
+    }
+
     /// The figures of each stored resource.
     pub(crate) fn statistics(&self) -> Vec<Statistics> {
         let (registry, state) = (self.registry(), self.read());
@@ -265,7 +290,7 @@ impl Cache {
             }
         };
         kind.watchers.retain(|w| !w.queue.is_closed());
-        kind.watchers.push(Watcher { prefix: prefix.to_owned(), queue });
+        kind.watchers.push(Watcher { prefix: prefix.to_owned(), queue, large_bytes: 0 });
         Ok(Subscription { revision, items, missed, events })
     }
 }
@@ -294,10 +319,18 @@ impl ResourceCache {
         };
         let change = Arc::new(change);
         let event = Arc::new(Event::of(Arc::clone(&change)));
-        let slow_watches = &mut self.slow_watches;
-        self.watchers.retain(|w| {
+        let (slow_watches, bytes) = (&mut self.slow_watches, change.object.bytes().len());
+        self.watchers.retain_mut(|w| {
             if !key.starts_with(&w.prefix) {
                 return true;
+            }
+            if bytes >= LARGE_OBJECT_BYTES_MIN {
+                let is_empty = w.queue.capacity() == w.queue.max_capacity();
+                w.large_bytes = if is_empty { bytes } else { w.large_bytes + bytes };
+                if w.large_bytes > WATCHER_QUEUE_BYTES_MAX {
+                    *slow_watches += 1;
+                    return false;
+                }
             }
             // Removing a watcher whose queue is full closes its stream. The client resumes at the
             // last revision it has.
@@ -305,11 +338,37 @@ impl ResourceCache {
             *slow_watches += u64::from(matches!(sent, Err(mpsc::error::TrySendError::Full(_))));
             sent.is_ok()
         });
-        if self.recent.len() == RECENT_LEN_MAX
+        self.recent_bytes += bytes;
+        while (self.recent.len() == RECENT_LEN_MAX || self.recent_bytes > RECENT_BYTES_MAX)
             && let Some(oldest) = self.recent.pop_front()
         {
             self.floor = oldest.object.revision;
+            self.recent_bytes -= oldest.object.bytes().len();
         }
         self.recent.push_back(change);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn history_and_queues_are_bounded_in_bytes() {
+        let served = Served::find(&Registry::builtin(), "", "v1", "configmaps").unwrap();
+        let empty = served.strategy.decode_json(b"{}").unwrap().object;
+        let object = Arc::new(Cached::new(&served, "a/b".to_owned(), 1, &vec![b' '; 1 << 20], &*empty));
+        let mut cache = ResourceCache::default();
+        let [stalled, mut reading] = [(); 2].map(|()| {
+            let (queue, events) = mpsc::channel(WATCHER_QUEUE_LEN_MAX);
+            cache.watchers.push(Watcher { prefix: String::new(), queue, large_bytes: 0 });
+            events
+        });
+        for _ in 0..200 {
+            cache.apply("a/b", Some(Arc::clone(&object)), 1);
+            reading.try_recv().unwrap();
+        }
+        assert_eq!((stalled.len(), stalled.is_closed()), (WATCHER_QUEUE_BYTES_MAX >> 20, true));
+        assert_eq!((cache.recent.len(), cache.floor), (RECENT_BYTES_MAX >> 20, 1));
     }
 }

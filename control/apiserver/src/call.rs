@@ -6,11 +6,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, header};
 use hyper::upgrade::OnUpgrade;
+use skep_https::Connection;
 use skep_registry::Resource;
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::{self, Options};
 use crate::audit::Annotations;
+use crate::limits::Meter;
 use crate::negotiate::{self, Output};
 use crate::query::{self, Query};
 use crate::request_info::{self, Path, Verb};
@@ -37,6 +39,10 @@ pub(crate) struct Call {
     pub annotations: Annotations,
     /// The address of the client. Requests within the process have none.
     pub peer: Option<SocketAddr>,
+    /// Requests within the process have none.
+    pub connection: Option<Connection>,
+    /// Charges a watch to its user. `None` for other requests, nodes and the control plane.
+    pub meter: Option<Meter>,
     /// The connection after a 101 response. Requests within the process and those over HTTP/2 have
     /// none.
     pub upgrade: Option<OnUpgrade>,
@@ -55,7 +61,8 @@ impl Call {
         stop: CancellationToken,
     ) -> Result<Self, ApiError> {
         let upgrade = skep_upgrade::take_upgrade(&mut request);
-        let (parts, body) = request.into_parts();
+        let (mut parts, body) = request.into_parts();
+        let connection: Option<Connection> = parts.extensions.remove();
         let query = Query::parse(parts.uri.query());
         let info = request_info::parse(&parts.method, parts.uri.path(), query.flag("watch"));
         Ok(Self {
@@ -69,7 +76,9 @@ impl Call {
             user,
             warnings,
             annotations: Annotations::default(),
-            peer: parts.extensions.get().copied(),
+            peer: connection.as_ref().map(Connection::peer),
+            connection,
+            meter: None,
             upgrade,
             create_refusal: None,
             stop,
@@ -90,6 +99,8 @@ impl Call {
             warnings: self.warnings.clone(),
             annotations: self.annotations.clone(),
             peer: self.peer,
+            connection: self.connection.clone(),
+            meter: None,
             upgrade: None,
             create_refusal: self.create_refusal.clone(),
             stop: self.stop.clone(),

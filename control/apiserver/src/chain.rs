@@ -5,6 +5,7 @@ mod authenticate;
 mod authorize;
 mod fairness;
 mod impersonate;
+mod limits;
 mod route;
 mod trace;
 
@@ -13,6 +14,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use http::{Request, Response};
+use skep_supervisor::catch_future;
 use tokio_util::sync::CancellationToken;
 
 use crate::call::Call;
@@ -26,8 +28,16 @@ use crate::warning::Warnings;
 
 /// In this order. The last one hands the request to its handler, which negotiates the form of the
 /// response.
-const STEPS: &[Step] =
-    &[authenticate::step, trace::step, audit::step, impersonate::step, fairness::step, authorize::step, route::step];
+const STEPS: &[Step] = &[
+    authenticate::step,
+    trace::step,
+    audit::step,
+    impersonate::step,
+    limits::step,
+    fairness::step,
+    authorize::step,
+    route::step,
+];
 
 /// A step refuses the request, or passes it on to the next steps and sees their response.
 type Step = for<'a> fn(&'a Inner, Call, Next) -> Answer<'a>;
@@ -46,7 +56,8 @@ impl Next {
     }
 }
 
-/// Answers a request. `user` comes from the connection. `stop` ends streams.
+/// Answers a request. `user` comes from the connection. `stop` ends streams. A panic gives 500;
+/// guards return what the request held.
 pub(crate) async fn answer(
     server: &Inner,
     request: Request<Body>,
@@ -54,10 +65,8 @@ pub(crate) async fn answer(
     stop: CancellationToken,
 ) -> Response<Body> {
     let (output, warnings) = (Output::of_error(request.headers()), Warnings::default());
-    let answer = match Call::new(request, user, warnings.clone(), stop) {
-        Ok(call) => Next(STEPS).run(server, call).await,
-        Err(error) => Err(error),
-    };
+    let answer = async { Next(STEPS).run(server, Call::new(request, user, warnings.clone(), stop)?).await };
+    let answer = catch_future(answer).await.unwrap_or_else(|panic| Err(panic.into()));
     let mut response = answer.unwrap_or_else(|error| encoder::failed(&error, output));
     warnings.write(&mut response);
     response

@@ -78,7 +78,8 @@ impl ConfigFile {
                     continue;
                 }
                 self.text = text;
-                let parsed = parse(&self.text).map_err(|error| error.to_string());
+                let parsed = skep_supervisor::catch(|| parse(&self.text).map_err(|error| error.to_string()));
+                let parsed = parsed.unwrap_or_else(|panic| Err(panic.to_string()));
                 let status = if parsed.is_ok() { "success" } else { "failure" };
                 let name = self.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
                 RELOADS.get_or_create(&vec![("file", name), ("status", status.to_owned())]).inc();

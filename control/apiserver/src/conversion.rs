@@ -104,7 +104,8 @@ impl Converter {
         let (served, definition) = (served.clone(), self.definition(served));
         let (clients, reviews) = (Arc::clone(&self.clients), Arc::clone(&self.reviews));
         let review = tokio::spawn(async move {
-            let converted = convert_cached(&clients, definition, &served, &batch).await;
+            let converted = skep_supervisor::catch_future(convert_cached(&clients, definition, &served, &batch)).await;
+            let converted = converted.unwrap_or_else(|panic| Err(ApiError::from(panic).to_string()));
             let mut known = reviews.lock().unwrap_or_else(PoisonError::into_inner);
             batch.iter().for_each(|object| drop(known.remove(&address(object))));
             converted.map_err(Arc::from)

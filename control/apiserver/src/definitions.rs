@@ -16,6 +16,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use skep_registry::{Registry, typed_mut, typed_ref};
 use skep_store::{Op, Txn};
+use skep_supervisor::{catch, catch_future};
 use tokio_util::sync::CancellationToken;
 
 use crate::bootstrap;
@@ -38,12 +39,15 @@ pub(crate) fn start(writer: &Arc<Writer>, registry: &Registry, stop: &Cancellati
     };
     let controller =
         DefinitionController { writer: Arc::clone(writer), served, stop: stop.clone(), finalizing: Arc::default() };
-    tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
-        loop {
-            controller.watch().await;
-            tokio::time::sleep(RETRY_WAIT).await;
+    crate::task::spawn("definitions", stop, move || {
+        let controller = controller.clone();
+        async move {
+            loop {
+                controller.watch().await;
+                tokio::time::sleep(RETRY_WAIT).await;
+            }
         }
-    }));
+    });
 }
 
 /// Definitions by name.
@@ -117,7 +121,7 @@ impl DefinitionController {
             return self.start_finalizing(name);
         }
         let others: Vec<&CustomResourceDefinition> = all.values().collect();
-        if skep_custom::status(definition, &others, &now()).is_none() {
+        if !catch(|| skep_custom::status(definition, &others, &now())).is_ok_and(|status| status.is_some()) {
             return;
         }
         let change = |definition: &mut CustomResourceDefinition| {
@@ -165,7 +169,9 @@ impl DefinitionController {
         }
         let (controller, name) = (self.clone(), name.to_owned());
         tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
-            while let Err(error) = controller.finalize(&name).await {
+            while let Err(error) =
+                catch_future(controller.finalize(&name)).await.unwrap_or_else(|panic| Err(panic.into()))
+            {
                 if error.code() == http::StatusCode::NOT_FOUND {
                     break;
                 }

@@ -108,7 +108,7 @@ impl ResponseEncoder {
             }),
         };
         if self.output.encoding == Encoding::Yaml || self.output.pretty {
-            return self.rendered_list(head, &items);
+            return self.rendered_list(head, items);
         }
         let mut open = serde_json::to_vec(&head).unwrap_or_default();
         // The head ends with an empty array. The items are written into it.
@@ -127,16 +127,35 @@ impl ResponseEncoder {
         chunked(StatusCode::OK, chunks, self.output)
     }
 
-    fn rendered_list(&self, mut head: Value, items: &[Arc<Cached>]) -> Response<Body> {
-        let now = Timestamp::now();
-        let all = items.iter().map(|item| match self.output.form {
-            Form::Table(_) => self.row(item, now),
-            Form::Metadata => metadata(item),
-            Form::Object | Form::Discovery => item.value(),
+    /// A list as YAML or indented JSON. `head` ends with its empty array. Only one item at a time
+    /// is decoded.
+    fn rendered_list(&self, head: Value, items: Vec<Arc<Cached>>) -> Response<Body> {
+        if items.is_empty() {
+            return render(StatusCode::OK, &head, self.output);
+        }
+        let is_yaml = self.output.encoding == Encoding::Yaml;
+        let text = move |value: &Value| match is_yaml {
+            true => serde_saphyr::to_string(value).unwrap_or_default(),
+            false => serde_json::to_string_pretty(value).unwrap_or_default(),
+        };
+        let open = text(&head);
+        let open = open.rsplit_once("[]").map_or("", |(open, _)| open.trim_end());
+        let (open, close): (_, &[u8]) =
+            if is_yaml { (format!("{open}\n"), b"") } else { (format!("{open} ["), b"\n  ]\n}") };
+        let (encoder, now, mut first) = (self.clone(), Timestamp::now(), true);
+        let chunks = chunks(open.into_bytes(), items, close, move |item, chunk| {
+            let value = match encoder.output.form {
+                Form::Table(_) => encoder.row(item, now),
+                Form::Metadata => metadata(item),
+                Form::Object | Form::Discovery => item.value(),
+            };
+            if is_yaml {
+                return chunk.extend_from_slice(text(&Value::Array(vec![value])).as_bytes());
+            }
+            chunk.extend_from_slice(if std::mem::replace(&mut first, false) { b"\n    " } else { b",\n    " });
+            chunk.extend_from_slice(text(&value).replace('\n', "\n    ").as_bytes());
         });
-        let array = if matches!(self.output.form, Form::Table(_)) { "rows" } else { "items" };
-        head[array] = all.collect();
-        render(StatusCode::OK, &head, self.output)
+        chunked(StatusCode::OK, chunks, self.output)
     }
 
     /// The index of a form that is the same for all watchers. Tables differ by client.

@@ -39,16 +39,19 @@ pub(crate) fn start(writer: &Arc<Writer>, resources: impl Iterator<Item = Served
         let Some(ttl) = served.strategy.time_to_live() else { continue };
         // Usually, one of several servers deletes all objects before the others try.
         let ttl = ttl + STAGGER_MAX.mul_f64(rand::random());
-        let (writer, stop) = (Arc::clone(writer), stop.clone());
-        tokio::spawn(stop.run_until_cancelled_owned(async move {
-            loop {
-                match writer.storage.cache.subscribe(&served, "", None) {
-                    Ok(subscription) => expire(&writer, &served, ttl, subscription).await,
-                    Err(floor) => tracing::debug!(floor = floor.0, "watch revision is too old, listing again"),
+        let writer = Arc::clone(writer);
+        crate::task::spawn("expiry", stop, move || {
+            let (writer, served) = (Arc::clone(&writer), served.clone());
+            async move {
+                loop {
+                    match writer.storage.cache.subscribe(&served, "", None) {
+                        Ok(subscription) => expire(&writer, &served, ttl, subscription).await,
+                        Err(floor) => tracing::debug!(floor = floor.0, "watch revision is too old, listing again"),
+                    }
+                    tokio::time::sleep(RETRY_WAIT).await;
                 }
-                tokio::time::sleep(RETRY_WAIT).await;
             }
-        }));
+        });
     }
 }
 
@@ -87,7 +90,9 @@ async fn remove(writer: &Writer, served: &Served, due: &Due) {
         preconditions: Preconditions { resource_version: version, ..Preconditions::default() },
         ..DeleteOptions::default()
     };
-    if let Err(error) = write::delete(writer, &WriteOptions::by_server(), &target, &options).await {
+    let deleted =
+        skep_supervisor::catch_future(write::delete(writer, &WriteOptions::by_server(), &target, &options)).await;
+    if let Ok(Err(error)) = deleted {
         tracing::debug!(key = due.key, %error, "cannot delete an expired object");
     }
 }

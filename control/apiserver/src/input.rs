@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::HeaderMap;
@@ -20,6 +21,10 @@ use crate::status::ApiError;
 /// The largest accepted body.
 pub(crate) const BODY_BYTES_MAX: usize = 3 * 1024 * 1024;
 
+/// The time in which a user must send the body of a request. Then the request gets 504.
+#[doc(alias = "limit")]
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// How many field errors the client is told.
 const FIELD_FAULTS_MAX: usize = 20;
 
@@ -35,6 +40,12 @@ pub(crate) async fn read(body: Body) -> Result<Bytes, ApiError> {
         Err(error) if error.is::<LengthLimitError>() => Err(ApiError::too_large(BODY_BYTES_MAX)),
         Err(error) => Err(ApiError::bad_request(format!("the body could not be read: {error}"))),
     }
+}
+
+/// Like [`read`], for a body that comes from the network.
+pub(crate) async fn read_in_time(body: Body) -> Result<Bytes, ApiError> {
+    let late = |_| ApiError::timeout("the request's body did not arrive in time");
+    tokio::time::timeout(BODY_TIMEOUT, read(body)).await.map_err(late)?
 }
 
 /// Boxed because rustc cannot prove that the future of a limited body is `Send` inside another

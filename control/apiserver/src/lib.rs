@@ -19,6 +19,8 @@
 //! * Nothing is locked while admission runs, since webhooks may be slow and may write themselves.
 //! * A slow watcher costs only itself: its queue is bounded, and the watcher is dropped when the
 //!   queue is full.
+//! * One user cannot take all connections, watches, memory or async workers (`limits`).
+//! * A panic fails one request, or leaves out one object. Tasks are restarted after a panic.
 //!
 //! Tasks: one follows the store and feeds the watch cache. One maintains the status of
 //! CustomResourceDefinitions, and one for each definition that is being deleted removes its
@@ -27,7 +29,8 @@
 //! probes its server, and each conversion review has a task. One reads each configuration file
 //! again when it changes, and one each fetches the keys of an OpenID issuer. Each connection has a
 //! task, and so has each upgraded stream to a node, a pod or a WebSocket; the number of streams is
-//! limited. Each watch has a queue, and so have the audit log and its webhook.
+//! limited. Each watch has a queue, and so have the audit log and its webhook. One task ends the
+//! responses of slow readers, and threads with a low priority poll expensive requests.
 
 #![forbid(unsafe_code)]
 
@@ -54,6 +57,7 @@ mod fairness;
 mod generated_name;
 mod input;
 mod jwt;
+mod limits;
 mod listen;
 mod metrics;
 mod negotiate;
@@ -76,6 +80,7 @@ mod server;
 mod site;
 mod status;
 mod storage;
+mod task;
 mod user_info;
 mod version;
 mod warning;

@@ -7,7 +7,6 @@ use http::Request;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use rustls_pki_types::CertificateDer;
-use skep_https::Limits;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -43,7 +42,8 @@ impl ApiServer {
                 async move { Ok::<_, Infallible>(server.answer_connection(request.map(response::boxed), user, stop).await) }
             })
         };
-        let serving = skep_https::serve(listener, &tls, Limits::default(), draining.clone(), service);
+        let serving =
+            skep_https::serve(listener, &tls, self.inner.limits.connections.clone(), draining.clone(), service);
         tokio::join!(serving, async {
             stop.cancelled().await;
             draining.cancel();

@@ -87,7 +87,7 @@ impl Peers {
     }
 
     /// Renews the Lease, and removes servers that are gone. Returns after [`Peers::withdraw`].
-    pub(crate) async fn run(&self) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut renewed: Option<Instant> = None;
         loop {
             {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use http::{Response, StatusCode};
 use skep_registry::{Errors, Object, Path as FieldPath, Scope, Subresource};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::admission::{Attributes, Operation, Request, Untyped};
 use crate::authn::TokenAuthenticator;
@@ -36,6 +35,7 @@ mod subresource;
 mod token;
 
 pub(crate) use kubelet::KubeletClient;
+pub(crate) use merged_log::is_requested as is_merged_log;
 pub(crate) use proxy::HOP_BY_HOP;
 pub(crate) use stream::relay_upgrade;
 pub(crate) use subresource::bind;
@@ -48,28 +48,8 @@ pub(crate) struct Context<'a> {
     pub pods: Option<&'a Served>,
     pub endpoints: Option<&'a Served>,
     pub bindings: Option<&'a Served>,
-    pub streams: &'a Streams,
     pub authorizers: &'a Authorizers,
     pub tokens: &'a TokenAuthenticator,
-}
-
-/// The number of upgraded connections is limited.
-#[derive(Clone)]
-pub(crate) struct Streams(Arc<Semaphore>);
-
-const STREAMS_MAX: usize = 5_000;
-
-impl Default for Streams {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(STREAMS_MAX)))
-    }
-}
-
-impl Streams {
-    /// Reserves a slot for a connection until the permit is dropped.
-    pub(crate) fn slot(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        Arc::clone(&self.0).try_acquire_owned().map_err(|_| ApiError::too_many_requests())
-    }
 }
 
 pub(crate) async fn handle(

@@ -30,13 +30,15 @@ where
     body.map_err(Into::into).boxed_unsync()
 }
 
-/// A body that is produced while it is sent.
+/// A body that is produced while it is sent. A panic ends it with an error.
 pub(crate) fn streamed<S>(stream: S) -> Body
 where
     S: futures::Stream<Item = Result<Bytes, BoxError>> + Send + 'static,
 {
     use futures::StreamExt;
-    StreamBody::new(stream.map(|chunk| chunk.map(http_body::Frame::data))).boxed_unsync()
+    let chunks = std::panic::AssertUnwindSafe(stream).catch_unwind();
+    let chunks = chunks.map(|chunk| chunk.unwrap_or_else(|panic| Err(skep_supervisor::Panic::from(panic).into())));
+    StreamBody::new(chunks.map(|chunk| chunk.map(http_body::Frame::data))).boxed_unsync()
 }
 
 /// Compresses chunks as they arrive.

@@ -4,14 +4,13 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use arc_swap::ArcSwap;
 use http::{Request, Response};
 use skep_encryption::{Encryption, Store};
 use skep_registry::Registry;
-use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -25,11 +24,12 @@ use crate::config_file::{self, ConfigFile};
 use crate::conversion::Converter;
 use crate::extension::ExtensionClients;
 use crate::fairness::{self, Fairness};
+use crate::limits::Limits;
 use crate::openapi::Documents;
 use crate::options::{Error, Options};
 use crate::peers::Peers;
 use crate::pools::Ranges;
-use crate::resource::{KubeletClient, Streams};
+use crate::resource::KubeletClient;
 use crate::resource_metrics::Sampler;
 use crate::response::{self, Body};
 use crate::served::Served;
@@ -38,12 +38,12 @@ use crate::storage::Storage;
 use crate::user_info::UserInfo;
 use crate::webhook_server::WebhookServer;
 use crate::write::Writer;
-use crate::{address, bootstrap, chain, definitions, expiry};
+use crate::{address, bootstrap, chain, definitions, expiry, task};
 
 /// The Kubernetes API. Clones share one server.
 #[derive(Clone)]
 pub struct ApiServer {
-    inner: Arc<Inner>,
+    pub(crate) inner: Arc<Inner>,
     /// Pages beside the API.
     pub(crate) sites: Vec<Arc<dyn Site>>,
 }
@@ -65,7 +65,9 @@ pub(crate) struct Inner {
     pub peers: Option<Arc<Peers>>,
     pub fairness: Arc<Fairness>,
     pub audit: Option<AuditLog>,
-    pub streams: Streams,
+    pub limits: Arc<Limits>,
+    /// This value, for requests that move to another thread.
+    pub shared: Weak<Inner>,
     stop: CancellationToken,
 }
 
@@ -137,10 +139,9 @@ impl ApiServer {
                 reason: error.to_string(),
             })?;
             let peers = Arc::clone(peers);
-            tokio::spawn(stop.clone().run_until_cancelled_owned(async move { peers.run().await }));
+            task::spawn("peers", &stop, move || Arc::clone(&peers).run());
         }
-        let bootstrap = bootstrap::run(Arc::clone(&writer), Arc::clone(&registry), options.clone());
-        tokio::spawn(stop.clone().run_until_cancelled_owned(bootstrap));
+        bootstrap::start(&writer, &registry, &options, &stop);
         expiry::start(&writer, Served::all(&registry), &stop);
         definitions::start(&writer, &registry, &stop);
         address::start(&writer, &registry, &stop);
@@ -151,7 +152,7 @@ impl ApiServer {
         let sampler = sampler.map(|(kubelet, nodes)| Sampler::new(kubelet, &writer.storage.cache, nodes, &stop));
         let server = Self {
             sites: Vec::new(),
-            inner: Arc::new(Inner {
+            inner: Arc::new_cyclic(|shared| Inner {
                 nodes,
                 pods: Served::find(&registry, "", "v1", "pods"),
                 endpoints: Served::find(&registry, "", "v1", "endpoints"),
@@ -166,7 +167,8 @@ impl ApiServer {
                 peers,
                 fairness,
                 audit,
-                streams: Streams::default(),
+                limits: Limits::start(&stop),
+                shared: Weak::clone(shared),
                 stop,
                 documents: Arc::default(),
             }),
@@ -320,11 +322,10 @@ impl tower::Service<Request<kube::client::Body>> for InProcess {
             server.answer(request.map(response::boxed), user, stop).await
         }));
         Box::pin(async move {
-            match answer.await.map_err(JoinError::try_into_panic) {
+            match answer.await {
                 Ok(response) => Ok(response),
-                Err(Ok(panic)) => std::panic::resume_unwind(panic),
-                // The runtime is ending, and the caller with it.
-                Err(Err(_)) => std::future::pending().await,
+                // Panics are caught in the task. So the runtime is ending, and the caller with it.
+                Err(_) => std::future::pending().await,
             }
         })
     }

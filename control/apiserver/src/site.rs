@@ -1,13 +1,17 @@
 //! Pages beside the API, such as a dashboard. They reach the API only as their caller.
 
 use std::future::Future;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use http::{HeaderValue, Request, Response, header};
+use skep_https::{Busy, Connection, Permit, Refusal};
+use skep_supervisor::catch_future;
 use tokio_util::sync::CancellationToken;
 
+use crate::encoder;
+use crate::limits::Size;
+use crate::negotiate::Output;
 use crate::response::Body;
 use crate::server::ApiServer;
 use crate::user_info::UserInfo;
@@ -28,7 +32,7 @@ pub trait Site: Send + Sync {
 pub struct Caller {
     server: ApiServer,
     user: Arc<UserInfo>,
-    peer: Option<SocketAddr>,
+    connection: Option<Connection>,
     token: Option<HeaderValue>,
     stop: CancellationToken,
 }
@@ -50,6 +54,25 @@ impl Caller {
         Some(self)
     }
 
+    /// Counts a request whose body is read before its user is known, until the guard is dropped.
+    ///
+    /// # Errors
+    /// The connection is unauthenticated and has too many such requests.
+    pub fn begin(&self) -> Result<Option<Busy>, Refusal> {
+        self.connection.as_ref().map(Connection::try_busy).transpose()
+    }
+
+    /// Reserves memory for a request's body, at the cost of the connection's user. Call it after a
+    /// request to the API has authenticated that user.
+    ///
+    /// # Errors
+    /// The user's requests in progress are too large.
+    pub fn reserve(&self, bytes: usize) -> Result<Option<Permit>, Refusal> {
+        let Some(connection) = &self.connection else { return Ok(None) };
+        let account = connection.account().cloned().unwrap_or_else(|| UserInfo::anonymous().account());
+        self.server.inner.limits.reserve(&account, bytes).map(Some)
+    }
+
     /// Ends with the server or its listener. Responses that are streams must end then.
     #[must_use]
     pub fn stop_token(&self) -> CancellationToken {
@@ -63,8 +86,8 @@ impl Caller {
         headers.remove(header::COOKIE);
         headers.remove(header::AUTHORIZATION);
         headers.extend(self.token.clone().map(|token| (header::AUTHORIZATION, token)));
-        if let Some(peer) = self.peer {
-            request.extensions_mut().insert(peer);
+        if let Some(connection) = &self.connection {
+            request.extensions_mut().insert(connection.clone());
         }
         self.server.answer(request, Arc::clone(&self.user), self.stop.clone()).await
     }
@@ -74,7 +97,7 @@ impl ApiServer {
     /// The API for a user, as a site gets it.
     #[must_use]
     pub fn caller(&self, user: UserInfo) -> Caller {
-        Caller { server: self.clone(), user: Arc::new(user), peer: None, token: None, stop: self.stop_token() }
+        Caller { server: self.clone(), user: Arc::new(user), connection: None, token: None, stop: self.stop_token() }
     }
 
     /// The same server, which also serves a site on the listeners that are added from now on.
@@ -92,13 +115,20 @@ impl ApiServer {
         stop: CancellationToken,
     ) -> Response<Body> {
         let first = request.uri().path().split('/').nth(1).unwrap_or_default();
-        match self.sites.iter().find(|site| site.prefix() == first) {
-            Some(site) => {
-                let peer = request.extensions().get().copied();
-                let caller = Caller { server: self.clone(), user, peer, token: None, stop };
-                site.answer(request, caller).await
+        let Some(site) = self.sites.iter().find(|site| site.prefix() == first) else {
+            return self.answer(request, user, stop).await;
+        };
+        let connection: Option<Connection> = request.extensions().get().cloned();
+        let account = connection.as_ref().and_then(Connection::account).filter(|account| !account.is_system());
+        let meter = account.map(|account| self.inner.limits.meter(account.clone(), Size::Small));
+        let output = Output::of_error(request.headers());
+        let caller = Caller { server: self.clone(), user, connection, token: None, stop };
+        let answer = async {
+            match meter {
+                Some(meter) => meter.run(site.answer(request, caller)).await,
+                None => site.answer(request, caller).await,
             }
-            None => self.answer(request, user, stop).await,
-        }
+        };
+        catch_future(answer).await.unwrap_or_else(|panic| encoder::failed(&panic.into(), output))
     }
 }

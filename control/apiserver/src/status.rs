@@ -283,6 +283,19 @@ impl ApiError {
     }
 }
 
+impl From<skep_https::Refusal> for ApiError {
+    fn from(refusal: skep_https::Refusal) -> Self {
+        Self::new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests", refusal.to_string()).retry_after(1)
+    }
+}
+
+/// The panic's message may quote objects of other users, so only the log has it.
+impl From<skep_supervisor::Panic> for ApiError {
+    fn from(_: skep_supervisor::Panic) -> Self {
+        Self::internal(&"the request panicked; this is a bug in Skep, see the server's log")
+    }
+}
+
 /// Returns an error if validation found any.
 pub(crate) fn reject_invalid(resource: &Resource, name: &str, errors: &[FieldError]) -> Result<(), ApiError> {
     if errors.is_empty() { Ok(()) } else { Err(ApiError::invalid(&resource.kind, &resource.group, name, errors)) }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rustls_pki_types::CertificateDer;
-use skep_https::Subject;
+use skep_https::{Account, Subject};
 use skep_registry::Requester;
 
 /// A user and its groups.
@@ -58,6 +58,11 @@ impl UserInfo {
     /// The node's name, if the user is a node by upstream's convention.
     pub(crate) fn node(&self) -> Option<&str> {
         self.name.strip_prefix("system:node:").filter(|name| !name.is_empty() && self.is_in("system:nodes"))
+    }
+
+    /// Who is charged for the user's connections and requests.
+    pub(crate) fn account(&self) -> Account {
+        Account::of(&self.name, &self.groups)
     }
 
     pub(crate) fn is_in(&self, group: &str) -> bool {

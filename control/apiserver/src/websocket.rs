@@ -7,7 +7,6 @@ use http::{Response, StatusCode};
 use http_body_util::BodyDataStream;
 use hyper::upgrade::OnUpgrade;
 use skep_upgrade::{Message, WebSocketOffer};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
 use crate::response::{self, Body, BoxError};
@@ -58,7 +57,6 @@ pub(crate) fn serve(
     client: Client,
     watch: bool,
     stop: CancellationToken,
-    slot: OwnedSemaphorePermit,
 ) -> Result<Response<Body>, ApiError> {
     if answer.status() != StatusCode::OK {
         return Ok(answer);
@@ -67,7 +65,6 @@ pub(crate) fn serve(
     let head = client.offer.accept(protocol).map(|()| response::full(""));
     let messages = BodyDataStream::new(answer.into_body());
     tokio::spawn(async move {
-        let _slot = slot;
         let ended = tokio::select! {
             ended = send(client, messages, framing) => ended,
             () = stop.cancelled() => Ok(()),

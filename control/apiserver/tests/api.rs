@@ -53,6 +53,8 @@ mod harness;
 mod issuers;
 #[path = "api/kinds.rs"]
 mod kinds;
+#[path = "api/limits.rs"]
+mod limits;
 #[path = "api/listening.rs"]
 mod listening;
 #[path = "api/lists.rs"]
@@ -65,6 +67,8 @@ mod nodes;
 mod openapi;
 #[path = "api/outside.rs"]
 mod outside;
+#[path = "api/panics.rs"]
+mod panics;
 #[path = "api/pki.rs"]
 mod pki;
 #[path = "api/pods.rs"]

@@ -1,6 +1,7 @@
 //! Finds the page of a request.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
@@ -21,8 +22,17 @@ pub(crate) struct Shared {
     pub observatory: Observatory,
 }
 
-/// The longest form: an object as YAML.
-const FORM_LEN_MAX: usize = 4 << 20;
+/// A dashboard form of a signed-in user, such as an object as YAML. A longer one gets 413.
+#[doc(alias = "limit")]
+const FORM_BYTES_MAX: usize = 4 << 20;
+
+/// The dashboard's sign-in form. A longer one gets 413.
+#[doc(alias = "limit")]
+const SIGN_IN_BYTES_MAX: usize = 32 << 10;
+
+/// The time in which a browser must send a dashboard form. Then the request gets 408.
+#[doc(alias = "limit")]
+const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Answers a request below `/ui`.
 pub(crate) async fn answer(shared: Arc<Shared>, request: Request<Body>, connection: Caller) -> Response<Body> {
@@ -105,21 +115,27 @@ async fn show(visit: &Visit, segments: &[&str]) -> Result<Response<Body>, ApiErr
 async fn post(shared: &Shared, request: Request<Body>, connection: Caller, segments: &[&str]) -> Response<Body> {
     let headers = request.headers().clone();
     let query = Query::parse(request.uri().query().unwrap_or_default().as_bytes());
-    let mut form = match read_form(request.into_body()).await {
-        Ok(form) => form,
-        Err(error) => return plain(&error),
-    };
     match segments {
-        ["sign-in"] => return page::sign_in::submit(connection, &form).await,
+        ["sign-in"] => return sign_in(request.into_body(), connection).await,
         ["sign-out"] => return page::sign_in::leave(),
         _ => {}
     }
     let Some(caller) = session::caller(&headers, connection) else { return sign_in_first("/ui/") };
     let visit =
-        match Visit::new(Api::new(caller), session::has_token(&headers), query, Arc::clone(&shared.summary)).await {
+        match Visit::new(Api::new(caller.clone()), session::has_token(&headers), query, Arc::clone(&shared.summary))
+            .await
+        {
             Ok(visit) => visit,
             Err(error) => return not_signed_in(&error, "/ui/"),
         };
+    let _memory = match caller.reserve(FORM_BYTES_MAX) {
+        Ok(permit) => permit,
+        Err(refusal) => return refused(&refusal),
+    };
+    let mut form = match read_form(request.into_body(), FORM_BYTES_MAX).await {
+        Ok(form) => form,
+        Err(error) => return plain(&error),
+    };
     let other = match Resource::of_path(&visit.api, segments).await {
         Ok(other) => other,
         Err(error) => return frame::failure(&visit, &error),
@@ -135,16 +151,36 @@ async fn post(shared: &Shared, request: Request<Body>, connection: Caller, segme
     answered.unwrap_or_else(|error| frame::failure(&visit, &error))
 }
 
-async fn read_form(mut body: Body) -> Result<Query, ApiError> {
-    let mut text = Vec::new();
-    while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| ApiError::new(StatusCode::BAD_REQUEST, error))?;
-        text.extend_from_slice(frame.data_ref().map(AsRef::as_ref).unwrap_or_default());
-        if text.len() > FORM_LEN_MAX {
-            return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the form is too long"));
-        }
+async fn sign_in(body: Body, connection: Caller) -> Response<Body> {
+    let _busy = match connection.begin() {
+        Ok(busy) => busy,
+        Err(refusal) => return refused(&refusal),
+    };
+    match read_form(body, SIGN_IN_BYTES_MAX).await {
+        Ok(form) => page::sign_in::submit(connection, &form).await,
+        Err(error) => plain(&error),
     }
-    Ok(Query::parse(&text))
+}
+
+fn refused(refusal: &skep_https::Refusal) -> Response<Body> {
+    refusal.response().map(|text| text.map_err(|never| match never {}).boxed_unsync())
+}
+
+async fn read_form(mut body: Body, bytes_max: usize) -> Result<Query, ApiError> {
+    let read = async {
+        let mut text = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|error| ApiError::new(StatusCode::BAD_REQUEST, error))?;
+            text.extend_from_slice(frame.data_ref().map(AsRef::as_ref).unwrap_or_default());
+            if text.len() > bytes_max {
+                let message = format!("the form is too long: the limit is {bytes_max} bytes");
+                return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message));
+            }
+        }
+        Ok(Query::parse(&text))
+    };
+    let late = |_| ApiError::new(StatusCode::REQUEST_TIMEOUT, "the form did not arrive in time");
+    tokio::time::timeout(FORM_TIMEOUT, read).await.map_err(late)?
 }
 
 /// Kind, namespace, name and the rest of a path such as `pods/default/web/logs`. `other` is the

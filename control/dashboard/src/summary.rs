@@ -66,7 +66,10 @@ impl Summary {
                 let mut events = std::pin::pin!(events);
                 while let Some(event) = events.next().await {
                     if let Some(tally) = summary.tallies.get(plural) {
-                        tally.write().unwrap_or_else(PoisonError::into_inner).apply(event, judge);
+                        // A panic leaves one object uncounted.
+                        let _logged = skep_supervisor::catch(|| {
+                            tally.write().unwrap_or_else(PoisonError::into_inner).apply(event, judge);
+                        });
                     }
                 }
             };

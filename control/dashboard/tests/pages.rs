@@ -258,3 +258,24 @@ async fn a_token_signs_in() {
     let expired = test.send(UserInfo::anonymous(), request).await;
     assert!(location(&expired).contains("why=expired") && expired.headers().contains_key(header::SET_COOKIE));
 }
+
+#[tokio::test]
+async fn only_a_short_form_is_read_before_sign_in() {
+    let test = Test::start().await;
+    let token = |bytes: usize| format!("token={}", "a".repeat(bytes - 6));
+    let response = test.post(UserInfo::anonymous(), "/ui/sign-in", &token(32 << 10), "same-origin").await;
+    assert_ne!(response.status(), StatusCode::PAYLOAD_TOO_LARGE);
+    let response = test.post(UserInfo::anonymous(), "/ui/sign-in", &token((32 << 10) + 1), "same-origin").await;
+    assert_eq!(response.status(), StatusCode::PAYLOAD_TOO_LARGE);
+
+    let stalled = |path: &str| {
+        let never = Body::new(http_body_util::StreamBody::new(futures::stream::pending()));
+        test.send(
+            UserInfo::anonymous(),
+            Request::post(path).header("sec-fetch-site", "same-origin").body(never).unwrap(),
+        )
+    };
+    assert!(location(&stalled("/ui/pods/default/a/yaml").await).starts_with("/ui/sign-in"));
+    tokio::time::pause();
+    assert_eq!(stalled("/ui/sign-in").await.status(), StatusCode::REQUEST_TIMEOUT);
+}

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use axum::routing::{any, get};
 use hyper_util::service::TowerToHyperService;
 use rustls::ServerConfig;
-use skep_https::Limits;
+use skep_https::{Limits, within_file_limit};
 use skep_store::{Replica, StoreError};
 use tokio::net::{TcpListener, UnixListener};
 use tokio_util::sync::CancellationToken;
@@ -60,6 +60,11 @@ impl Front {
     }
 }
 
+/// Connections to the store's etcd API, and at most 1/16 of the limit of open files. Further ones
+/// are closed after 30 to 60 seconds.
+#[doc(alias = "limit")]
+const CONNECTIONS_MAX: usize = 10_000;
+
 /// etcd's API for a store. Clones share it.
 #[derive(Clone)]
 pub struct Server {
@@ -84,7 +89,11 @@ impl Server {
     /// Serves until `stop`. `tls` must demand client certificates: who connects may do everything.
     pub async fn serve(&self, listener: TcpListener, tls: &ServerConfig, stop: CancellationToken) {
         let service = TowerToHyperService::new(self.router.clone());
-        skep_https::serve(listener, tls, Limits::default(), stop, move |_| service.clone()).await;
+        let limits = Limits::new("etcd connections", within_file_limit(CONNECTIONS_MAX, 16));
+        skep_https::serve(listener, tls, Limits { trusts_certificates: true, ..limits }, stop, move |_| {
+            service.clone()
+        })
+        .await;
     }
 
     /// Serves on a socket of this machine until `stop`, without TLS. Who can open it may do

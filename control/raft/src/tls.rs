@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::{CertificateDer, ServerName};
-use skep_https::Limits;
+use skep_https::{Limits, within_file_limit};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -43,6 +43,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval of pings, and the time limit for their answers. After a cut in the network, a new
 /// connection is faster than the old one, which would wait for TCP's next attempt.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
+
+/// Connections to the store's peer port, and at most 1/32 of the limit of open files. Clients
+/// without a member's certificate can take a quarter of them.
+#[doc(alias = "limit")]
+const CONNECTIONS_MAX: usize = 2_048;
 
 /// Connects members over TLS. The certificates of all members have the name [`SERVER_NAME`].
 #[derive(Debug)]
@@ -115,7 +120,15 @@ impl Transport for Tls {
                 let server = MemberServer::new(answers).max_decoding_message_size(MESSAGE_BYTES_MAX);
                 TowerToHyperService::new(server)
             };
-            skep_https::serve(listener, &tls, Limits::default(), CancellationToken::new(), service).await;
+            let limits = Limits::new("peer connections", within_file_limit(CONNECTIONS_MAX, 32));
+            skep_https::serve(
+                listener,
+                &tls,
+                Limits { trusts_certificates: true, ..limits },
+                CancellationToken::new(),
+                service,
+            )
+            .await;
         }
         .boxed()
     }

@@ -1,21 +1,50 @@
-use std::net::Ipv4Addr;
+use std::convert::Infallible;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
 
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::Bytes;
+use http::{Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Empty};
+use hyper::body::{Bytes, Incoming};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::crypto::ring::default_provider;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::{PrivatePkcs8KeyDer, ServerName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_util::sync::CancellationToken;
 
 use super::*;
 
 /// A time limit that only matters in a failure.
 const SOON: Duration = Duration::from_secs(60);
 
-/// A server that answers `hello`.
+/// Answers `hello`. The header `user` authenticates, and `upgrade` makes the connection an echo.
+async fn hello(mut request: Request<Incoming>) -> Result<Response<String>, Infallible> {
+    assert_ne!(request.uri().path(), "/panic", "planted");
+    if let Some(user) = request.headers().get("user").map(|user| user.to_str().unwrap())
+        && let Some(connection) = request.extensions().get::<Connection>()
+        && let Err(refusal) = connection.authenticate(|| Account::of(user, &[]))
+    {
+        return Ok(refusal.response());
+    }
+    if request.headers().contains_key("upgrade") {
+        let upgrade = hyper::upgrade::on(&mut request);
+        tokio::spawn(async move {
+            let (mut read, mut write) = tokio::io::split(TokioIo::new(upgrade.await.unwrap()));
+            tokio::io::copy(&mut read, &mut write).await
+        });
+        return Ok(Response::builder().status(101).header("upgrade", "hello").body(String::new()).unwrap());
+    }
+    let _body = request.into_body().collect().await;
+    Ok(Response::new("hello".to_owned()))
+}
+
+/// A server that answers with [`hello`].
 struct Server {
     address: SocketAddr,
     client: ClientConfig,
@@ -40,16 +69,22 @@ impl Server {
         let (address, stop) = (listener.local_addr().unwrap(), CancellationToken::new());
         let stopped = stop.clone();
         let serving = tokio::spawn(async move {
-            let hello = async |_| Ok(Response::new(Full::new(Bytes::from_static(b"hello"))));
             serve(listener, &tls, limits, stopped, move |_| service_fn(hello)).await;
         });
         Self { address, client, stop, serving }
     }
 
     async fn connect(&self, protocol: &str) -> TlsStream<TcpStream> {
+        self.connect_from(1, protocol).await
+    }
+
+    /// Connects from `127.0.0.{host}`.
+    async fn connect_from(&self, host: u8, protocol: &str) -> TlsStream<TcpStream> {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, host], 0).into()).unwrap();
         let mut client = self.client.clone();
         client.alpn_protocols = vec![protocol.as_bytes().to_vec()];
-        let stream = TcpStream::connect(self.address).await.unwrap();
+        let stream = socket.connect(self.address).await.unwrap();
         TlsConnector::from(Arc::new(client)).connect(ServerName::try_from("localhost").unwrap(), stream).await.unwrap()
     }
 }
@@ -82,20 +117,133 @@ async fn clients_that_do_not_send_their_headers_are_disconnected() {
     assert_eq!(read(&mut stream).await.matches("hello").count(), 1);
 }
 
+/// Sends a request with further header lines. Returns the response, or nothing after a close.
+async fn ask(stream: &mut TlsStream<TcpStream>, path: &str, headers: &str) -> String {
+    let _closed = stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: a\r\n{headers}\r\n").as_bytes()).await;
+    let mut text = Vec::with_capacity(1_024);
+    let _closed = tokio::time::timeout(SOON, stream.read_buf(&mut text)).await.unwrap();
+    String::from_utf8(text).unwrap()
+}
+
+/// Limits whose timeouts do not close a connection during a test.
+fn patient(connections_max: usize) -> Limits {
+    let hour = Duration::from_secs(3_600);
+    Limits { header_timeout: hour, unauthenticated_timeout: hour, ..Limits::new("connections", connections_max) }
+}
+
 #[tokio::test]
-async fn connections_beyond_the_limit_wait() {
-    let limits = Limits { connections_max: 1, header_timeout: Duration::from_millis(50), ..Limits::default() };
-    let server = Server::start(limits).await;
-    let mut first = server.connect("http/1.1").await;
-    let mut second = std::pin::pin!(server.connect("http/1.1"));
-    tokio::select! {
-        biased;
-        _ = read(&mut first) => {}
-        _ = &mut second => panic!("the second connection was accepted"),
+async fn unauthenticated_clients_from_many_sources_keep_nobody_out() {
+    let server = Server::start(patient(16)).await;
+    let mut user = server.connect("http/1.1").await;
+    assert!(ask(&mut user, "/", "user: a\r\n").await.ends_with("hello"));
+    let mut flood = Vec::new();
+    for host in 2..22 {
+        let mut stream = server.connect_from(host, "http/1.1").await;
+        match host % 3 {
+            0 => assert!(ask(&mut stream, "/", "upgrade: hello\r\n").await.contains("101")),
+            1 => stream.write_all(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n").await.unwrap(),
+            _ => {}
+        }
+        flood.push(stream);
     }
-    let mut second = tokio::time::timeout(SOON, second).await.unwrap();
-    second.write_all(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await.unwrap();
-    assert!(read(&mut second).await.ends_with("hello"));
+    let mut late = server.connect("http/1.1").await;
+    assert!(ask(&mut late, "/", "user: b\r\n").await.ends_with("hello"));
+    assert!(ask(&mut user, "/", "").await.ends_with("hello"), "the oldest connection is authenticated");
+    for stream in &mut flood[..17] {
+        read(stream).await;
+    }
+}
+
+#[tokio::test]
+async fn a_source_that_floods_evicts_its_own_connections() {
+    let server = Server::start(patient(16)).await;
+    let (mut slow, mut flood) = (server.connect("http/1.1").await, Vec::new());
+    for _ in 0..10 {
+        flood.push(server.connect_from(2, "http/1.1").await);
+    }
+    read(&mut flood[6]).await;
+    assert!(ask(&mut slow, "/", "").await.ends_with("hello"));
+}
+
+#[tokio::test]
+async fn users_behind_one_address_have_a_share_each_and_leave_the_reserve() {
+    let server = Server::start(patient(16)).await;
+    let open = async |user: &str| {
+        let mut stream = server.connect("http/1.1").await;
+        (ask(&mut stream, "/", &format!("user: {user}\r\nupgrade: hello\r\n")).await, stream)
+    };
+    let mut held = Vec::new();
+    for user in ["a", "a", "a", "b", "b", "b", "c", "c", "c"] {
+        let (answer, stream) = open(user).await;
+        assert!(answer.contains("101"), "{answer}");
+        held.push(stream);
+    }
+    let (answer, _) = open("a").await;
+    for part in ["429", "retry-after: 1", "too many connections: the limit for user \"a\" is 3"] {
+        assert!(answer.contains(part), "{answer}");
+    }
+    assert!(open("d").await.0.contains("the limit for all users together is 9"));
+    assert!(open("system:kube-scheduler").await.0.contains("101"));
+    held.remove(0);
+    tokio::time::timeout(SOON, async { while !open("a").await.0.contains("101") {} }).await.unwrap();
+}
+
+#[tokio::test]
+async fn requests_do_not_keep_an_unauthenticated_connection_open() {
+    let server = Server::start(patient(16)).await;
+    let (mut user, mut stranger) = (server.connect("http/1.1").await, server.connect("http/1.1").await);
+    let mut slow = server.connect("http/1.1").await;
+    slow.write_all(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n").await.unwrap();
+    assert!(ask(&mut user, "/", "user: a\r\n").await.ends_with("hello"));
+    let mut answered = 0;
+    for _ in 0..6 {
+        answered += usize::from(ask(&mut stranger, "/", "").await.ends_with("hello"));
+        assert!(ask(&mut user, "/", "").await.ends_with("hello"));
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(1_400)).await;
+        tokio::time::resume();
+    }
+    assert!((3..=4).contains(&answered), "{answered}");
+    assert!(ask(&mut user, "/", "").await.ends_with("hello"));
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(1_400)).await;
+    tokio::time::resume();
+    read(&mut slow).await;
+}
+
+#[tokio::test]
+async fn an_unauthenticated_connection_takes_a_limited_number_of_requests() {
+    let server = Server::start(patient(16)).await;
+    for (headers, is_closed) in [("", true), ("user: a\r\n", false)] {
+        let mut stream = server.connect("http/1.1").await;
+        for _ in 0..server::REQUESTS_BEFORE_AUTHENTICATION_MAX {
+            assert!(ask(&mut stream, "/", headers).await.ends_with("hello"));
+        }
+        assert_eq!(ask(&mut stream, "/", headers).await.is_empty(), is_closed);
+    }
+}
+
+#[tokio::test]
+async fn a_panic_fails_one_request() {
+    let server = Server::start(patient(16)).await;
+    let mut stream = server.connect("http/1.1").await;
+    assert!(ask(&mut stream, "/panic", "").await.contains(StatusCode::INTERNAL_SERVER_ERROR.as_str()));
+    assert!(ask(&mut stream, "/", "").await.ends_with("hello"));
+}
+
+#[tokio::test]
+async fn on_a_public_port_idle_connections_make_room_before_busy_ones() {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let connections = Connections::public("connections", 2, &CancellationToken::new());
+    let open = async || {
+        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        (client, connections.accept(&listener).await)
+    };
+    let ((_first, busy), (mut second, idle)) = (open().await, open().await);
+    let _request = busy.connection().busy();
+    let _third = open().await;
+    assert!(idle.connection().closing().is_cancelled() && !busy.connection().closing().is_cancelled());
+    assert_eq!(second.read(&mut [0]).await.unwrap(), 0);
 }
 
 #[tokio::test]

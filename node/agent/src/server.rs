@@ -25,7 +25,7 @@ use axum::{Extension, Json, Router};
 use http::StatusCode;
 use hyper_util::service::TowerToHyperService;
 use rustls_pki_types::CertificateDer;
-use skep_https::{Limits, Subject};
+use skep_https::{Limits, Quota, Subject, within_file_limit};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -35,17 +35,32 @@ use tracing::{Instrument as _, trace_span};
 use crate::context::SharedContext;
 use crate::pod::PodWorkers;
 
-const CONNECTIONS_MAX: usize = 512;
+/// Connections to the kubelet API, and at most 1/16 of the limit of open files. A quarter of the
+/// authenticated ones is reserved for the control plane. Requests on further ones get 429.
+#[doc(alias = "limit")]
+const CONNECTIONS_MAX: usize = 8_192;
 
-/// The highest number of concurrent streams, which are connections upgraded from HTTP.
-const STREAMS_MAX: usize = 1_000;
+/// Requests and streams in progress on the kubelet API, and at most 1/16 of the limit of open
+/// files. A quarter is reserved for the control plane. Further ones get 429.
+#[doc(alias = "limit")]
+const REQUESTS_MAX: usize = 4_096;
+
+/// Requests and streams of one user who connects to the kubelet API directly. Further ones get 429.
+#[doc(alias = "limit")]
+const USER_REQUESTS_MAX: usize = 256;
+
+/// Tokens that the kubelet API has the API server review at once. Further requests wait, so that
+/// strangers cannot use up the node's share of the API server.
+#[doc(alias = "limit")]
+const TOKEN_REVIEWS_MAX: usize = 16;
 
 /// The state of the handlers.
 #[derive(Clone)]
 struct Server {
     context: SharedContext,
     pods: PodWorkers,
-    streams: Arc<Semaphore>,
+    requests: Quota,
+    token_reviews: Arc<Semaphore>,
     /// Ends all streams.
     stop: CancellationToken,
 }
@@ -69,15 +84,17 @@ pub(crate) async fn run(
     pods: PodWorkers,
     stop: CancellationToken,
 ) {
-    let streams = Arc::new(Semaphore::new(STREAMS_MAX));
-    let router = router(Server { context, pods, streams, stop: stop.clone() });
+    let requests = Quota::new("kubelet requests", within_file_limit(REQUESTS_MAX, 16), USER_REQUESTS_MAX);
+    let token_reviews = Arc::new(Semaphore::new(TOKEN_REVIEWS_MAX));
+    let router = router(Server { context, pods, requests, token_reviews, stop: stop.clone() });
     let service = move |certificate: Option<&CertificateDer<'_>>| {
         TowerToHyperService::new(match certificate.and_then(Subject::of) {
             Some(subject) => router.clone().layer(Extension(Arc::new(subject))),
             None => router.clone(),
         })
     };
-    let limits = Limits { connections_max: CONNECTIONS_MAX, drain_timeout: Duration::ZERO, ..Limits::default() };
+    let limits = Limits::new("kubelet connections", within_file_limit(CONNECTIONS_MAX, 16));
+    let limits = Limits { drain_timeout: Duration::ZERO, ..limits };
     skep_https::serve(listener, &tls, limits, stop, service).await;
 }
 

@@ -6,16 +6,18 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd as _, OwnedFd};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::Name;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, setsockopt, socket, sockopt};
+use skep_https::{Connections, Socket, within_file_limit};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
 use crate::PORT;
 use crate::message::{Decoded, Reply, Request, Transport, decode, encode};
@@ -28,8 +30,10 @@ const QUESTION_LEN_MAX: usize = 4_096;
 const TURN_LEN_MAX: usize = 32;
 /// How many questions of a link may wait for other servers. More fail at once.
 const WAITING_MAX: usize = 64;
-/// How many TCP connections a link may have.
-const CONNECTIONS_MAX: usize = 16;
+/// TCP connections to a node's DNS server, and at most 1/32 of the limit of open files. A new one
+/// beyond this closes the oldest one of the source that has the most.
+#[doc(alias = "limit")]
+const CONNECTIONS_MAX: usize = 1_024;
 /// After this time without a question, a TCP connection is closed (RFC 7766).
 const IDLE_MAX: Duration = Duration::from_secs(10);
 const BACKLOG: u32 = 64;
@@ -142,30 +146,27 @@ async fn serve_udp(socket: &Arc<UdpSocket>, client: &Arc<Client>) {
 }
 
 async fn serve_tcp(listener: &TcpListener, client: &Arc<Client>) {
+    static LIMIT: LazyLock<Connections> = LazyLock::new(|| {
+        Connections::public("DNS connections", within_file_limit(CONNECTIONS_MAX, 32), &CancellationToken::new())
+    });
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                Ok((stream, _)) => {
-                    let client = Arc::clone(client);
-                    connections.spawn(async move {
-                        if let Err(error) = serve_connection(stream, &client).await {
-                            tracing::debug!(%error, "TCP connection of a DNS client ended");
-                        }
-                    });
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "no TCP connection accepted");
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                }
-            },
+            stream = LIMIT.accept(listener) => {
+                let (client, closing) = (Arc::clone(client), stream.connection().closing());
+                connections.spawn(closing.run_until_cancelled_owned(async move {
+                    if let Err(error) = serve_connection(stream, &client).await {
+                        tracing::debug!(%error, "TCP connection of a DNS client ended");
+                    }
+                }));
+            }
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
         }
     }
 }
 
 /// Answers one question after the other. Each message has its length before it.
-async fn serve_connection(mut stream: TcpStream, client: &Client) -> io::Result<()> {
+async fn serve_connection(mut stream: Socket, client: &Client) -> io::Result<()> {
     loop {
         let read = async {
             let mut question = vec![0; usize::from(stream.read_u16().await?)];
@@ -227,5 +228,39 @@ impl Client {
             Err(_) => Reply::empty(ResponseCode::ServFail),
         };
         encode(request, reply)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hickory_proto::op::{Message, Query};
+    use hickory_proto::rr::RecordType;
+
+    use super::*;
+    use crate::zone::Zone;
+
+    #[tokio::test]
+    async fn idle_connections_do_not_keep_a_new_one_out() {
+        let mut zone = Zone::new("cluster.local.".parse().unwrap(), Vec::new());
+        zone.set_complete();
+        let resolver = Arc::new(Resolver::new(Arc::new(std::sync::RwLock::new(zone)), Vec::new()));
+        let client = Arc::new(Client { resolver, search: Vec::new(), waiting: Semaphore::new(WAITING_MAX) });
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(async move { serve_tcp(&listener, &client).await });
+        let mut question = Message::query();
+        question.add_query(Query::query("a.b.svc.cluster.local.".parse().unwrap(), RecordType::A));
+        let question = question.to_vec().unwrap();
+        let framed = [&u16::try_from(question.len()).unwrap().to_be_bytes()[..], &question].concat();
+        let mut held = Vec::new();
+        for _ in 0..=within_file_limit(CONNECTIONS_MAX, 32) {
+            let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
+            stream.write_all(&framed).await.unwrap();
+            let mut answer = vec![0; usize::from(stream.read_u16().await.unwrap())];
+            stream.read_exact(&mut answer).await.unwrap();
+            held.push(stream);
+        }
+        let _closed = held[0].write_all(&framed).await;
+        assert!(held[0].read_u16().await.is_err(), "the oldest connection made room");
     }
 }

@@ -8,9 +8,8 @@ use http::request::Parts;
 use http::uri::{Authority, PathAndQuery};
 use http::{Method, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
-use nix::sys::resource::{Resource, getrlimit};
 use skep_httproute::{Matched, Origin, Socket, Table, normalize};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use skep_https::{Account, Connections, Quota, within_file_limit};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -18,8 +17,14 @@ use crate::body::Body;
 use crate::endpoints::Endpoints;
 use crate::upstream::Upstream;
 
-/// The most connections of clients, and the most requests to backends, for all Gateways together.
-const CONNECTIONS_MAX: u64 = 10_000;
+/// Client connections of an ingress proxy, for all Gateways together, and at most 1/6 of the limit
+/// of open files. A new one beyond this closes an idle one, or one of the source that has the most.
+#[doc(alias = "limit")]
+pub(crate) const CONNECTIONS_MAX: usize = 10_000;
+/// Requests of an ingress proxy to backends, and at most 1/6 of the limit of open files. One source
+/// can have half of them. Further ones get 429.
+#[doc(alias = "limit")]
+const REQUESTS_MAX: usize = 20_000;
 /// Headers that apply to one connection (RFC 9110, 7.6.1), besides those that `Connection` names.
 const HOP_BY_HOP: [&str; 7] =
     ["connection", "keep-alive", "proxy-authorization", "proxy-connection", "te", "transfer-encoding", "upgrade"];
@@ -29,11 +34,10 @@ pub(crate) struct Proxy {
     table: RwLock<Table>,
     endpoints: Endpoints,
     upstream: Upstream,
-    /// One permit for each connection of a client.
-    pub(crate) slots: Arc<Semaphore>,
-    /// One for each request to a backend, since a connection with HTTP/2 makes many.
-    requests: Arc<Semaphore>,
-    /// Ends all connections.
+    pub(crate) connections: Connections,
+    /// Requests to backends, since a connection with HTTP/2 makes many.
+    requests: Quota,
+    /// Ends all listeners and connections.
     pub(crate) stop: CancellationToken,
 }
 
@@ -43,15 +47,14 @@ pub(crate) struct Connection {
     pub(crate) client: IpAddr,
     /// The name that the client asked for in TLS, or empty. `None` without TLS.
     pub(crate) server_name: Option<String>,
-    pub(crate) _slot: OwnedSemaphorePermit,
+    pub(crate) handle: skep_https::Connection,
 }
 
 impl Proxy {
     pub(crate) fn new(endpoints: Endpoints, stop: CancellationToken) -> Self {
-        // The node's daemon needs file descriptors for its other work.
-        let files_max = getrlimit(Resource::RLIMIT_NOFILE).map_or(1_024, |(soft, _)| soft);
-        let [slots, requests] = [CONNECTIONS_MAX.min(files_max / 4) as usize; 2].map(Semaphore::new).map(Arc::new);
-        Self { table: RwLock::default(), endpoints, upstream: Upstream::new(), slots, requests, stop }
+        let connections = Connections::public("ingress connections", within_file_limit(CONNECTIONS_MAX, 6), &stop);
+        let requests = Quota::public("ingress requests", within_file_limit(REQUESTS_MAX, 6));
+        Self { table: RwLock::default(), endpoints, upstream: Upstream::new(), connections, requests, stop }
     }
 
     pub(crate) fn table(&self) -> RwLockReadGuard<'_, Table> {
@@ -104,7 +107,11 @@ impl Proxy {
         if endpoints.is_empty() {
             return Err(StatusCode::SERVICE_UNAVAILABLE);
         }
-        let permit = Arc::clone(&self.requests).try_acquire_owned().or(Err(StatusCode::SERVICE_UNAVAILABLE))?;
+        let permit = match self.requests.take(&Account::Source(connection.client.into()), 1) {
+            Ok(permit) => permit,
+            Err(refusal) if head.method == Method::HEAD => return Ok(refusal.response().map(|_| Body::text(""))),
+            Err(refusal) => return Ok(refusal.response().map(Body::text)),
+        };
         let upgrade = head.extensions.remove().filter(|_| head.headers.contains_key(header::UPGRADE));
         let deadline = matched.rule().timeout.map(|timeout| Instant::now() + timeout);
         let sending = self.upstream.send(head, body, &endpoints, target.h2c && upgrade.is_none());
@@ -118,9 +125,8 @@ impl Proxy {
         })?;
         if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
             let client = upgrade.ok_or(StatusCode::BAD_GATEWAY)?;
-            return Ok(
-                skep_upgrade::relay(client, answer, self.stop.clone(), (connection, permit)).map(|()| Body::text(""))
-            );
+            let (stop, guard) = (connection.handle.closing(), (connection.handle.busy(), permit));
+            return Ok(skep_upgrade::relay(client, answer, stop, guard).map(|()| Body::text("")));
         }
         remove_hop_by_hop(answer.headers_mut());
         *answer.version_mut() = Version::default();

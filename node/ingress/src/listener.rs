@@ -24,14 +24,19 @@ use tokio_util::sync::CancellationToken;
 use crate::body::Busy;
 use crate::forward::{Connection, Proxy};
 
+/// The time for a TLS handshake with an ingress proxy. Then the connection is closed.
+#[doc(alias = "limit")]
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection is closed after this time without a request in progress.
+/// A connection to an ingress proxy is closed after this time without a request in progress.
+#[doc(alias = "limit")]
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// The time for the last bytes of a connection that is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause after a failed accept, such as for a lack of file descriptors.
-const ACCEPT_WAIT: Duration = Duration::from_millis(100);
+/// Concurrent streams in an HTTP/2 connection to an ingress proxy. Further ones are refused.
+#[doc(alias = "limit")]
 const STREAMS_MAX: u32 = 128;
+/// The headers of a request to an ingress proxy. Longer ones get 431.
+#[doc(alias = "limit")]
 const HEAD_BYTES_MAX: u32 = 64 << 10;
 
 /// Chooses certificates from the current table.
@@ -60,24 +65,13 @@ fn acceptor(certificates: Certificates) -> TlsAcceptor {
 /// Accepts connections until `close`.
 pub(crate) async fn accept(tcp: TcpListener, socket: Socket, proxy: Arc<Proxy>, close: CancellationToken) {
     let tls = acceptor(Certificates(Arc::clone(&proxy), socket.clone()));
-    while let Some(accepted) = close.run_until_cancelled(tcp.accept()).await {
-        let (stream, peer) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::warn!(%socket, %error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_WAIT).await;
-                continue;
-            }
-        };
+    while let Some(stream) = close.run_until_cancelled(proxy.connections.accept(&tcp)).await {
         let Some(has_tls) = proxy.table().has_tls(&socket) else { continue };
-        let Ok(slot) = Arc::clone(&proxy.slots).try_acquire_owned() else {
-            tracing::debug!(%socket, %peer, "too many connections");
-            continue;
-        };
-        skep_upgrade::prepare(&stream);
-        let mut connection = Connection { socket: socket.clone(), client: peer.ip(), server_name: None, _slot: slot };
-        let (tls, proxy, close, stop) = (tls.clone(), Arc::clone(&proxy), close.clone(), proxy.stop.clone());
-        tokio::spawn(stop.run_until_cancelled_owned(async move {
+        let handle = stream.connection().clone();
+        let (peer, closing) = (handle.peer(), handle.closing());
+        let mut connection = Connection { socket: socket.clone(), client: peer.ip(), server_name: None, handle };
+        let (tls, proxy, close) = (tls.clone(), Arc::clone(&proxy), close.clone());
+        tokio::spawn(closing.run_until_cancelled_owned(async move {
             if !has_tls {
                 return serve(stream, peer, connection, proxy, close).await;
             }
@@ -99,7 +93,8 @@ where
     let (requests, connection) = (watch::Sender::new(0), Arc::new(connection));
     let mut in_progress = requests.subscribe();
     let service = service_fn(move |request: Request<Incoming>| {
-        let (proxy, connection, busy) = (Arc::clone(&proxy), Arc::clone(&connection), Busy::new(&requests));
+        let busy = (Busy::new(&requests), connection.handle.busy());
+        let (proxy, connection) = (Arc::clone(&proxy), Arc::clone(&connection));
         async move { Ok::<_, Infallible>(proxy.answer(request, connection).await.map(|body| body.holding(busy))) }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());

@@ -13,6 +13,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use futures::StreamExt as _;
+use hyper_util::service::TowerToHyperService;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::watcher::Event;
@@ -109,8 +110,8 @@ pub(crate) async fn serve(address: SocketAddr, state: Arc<ProxyHealth>, stop: Ca
     if address.ip().is_loopback() {
         router = router.route("/metrics", get(metrics));
     }
-    let served = axum::serve(listener, router).with_graceful_shutdown(stop.cancelled_owned());
-    served.await.context("answer health checks")
+    skep_https::serve_health(listener, stop, TowerToHyperService::new(router)).await;
+    Ok(())
 }
 
 /// `[::]` becomes `0.0.0.0` if the kernel has no IPv6.

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use axum::Router;
 use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use hyper_util::service::TowerToHyperService;
 use skep_netmodel::{HealthCheck, ObjectName};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -71,10 +72,7 @@ async fn serve(listener: TcpListener, service: ObjectName, local: Arc<AtomicUsiz
         let (service, local) = (service.clone(), Arc::clone(&local));
         async move { answer(&service, local.load(Ordering::Relaxed)) }
     };
-    let served = axum::serve(listener, Router::new().fallback(answer));
-    if let Err(error) = served.with_graceful_shutdown(async move { stop.cancelled().await }).await {
-        tracing::warn!(%error, "health check node port: cannot accept a connection");
-    }
+    skep_https::serve_health(listener, stop, TowerToHyperService::new(Router::new().fallback(answer))).await;
 }
 
 /// The answer to every request. It has kube-proxy's format, which load balancers know.

@@ -66,13 +66,16 @@ pub(crate) fn start(aggregator: &Arc<Aggregator>, writer: &Arc<Writer>, registry
         services,
         slices,
     });
-    tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
-        let mut probed = HashMap::new();
-        loop {
-            prober.supervise(&mut probed).await;
-            tokio::time::sleep(RETRY_WAIT).await;
+    crate::task::spawn("api-services", stop, move || {
+        let prober = Arc::clone(&prober);
+        async move {
+            let mut probed = HashMap::new();
+            loop {
+                prober.supervise(&mut probed).await;
+                tokio::time::sleep(RETRY_WAIT).await;
+            }
         }
-    }));
+    });
 }
 
 /// The tasks by APIService, with the state for which they were started.
@@ -99,7 +102,8 @@ impl Prober {
                 let remote = Remote { available: false, ..Remote::clone(&remote) };
                 if probed.get(&remote.name).is_none_or(|(known, _)| *known != remote) {
                     let (prober, started) = (Arc::clone(self), remote.clone());
-                    let task = AbortOnDropHandle::new(tokio::spawn(async move { prober.probe(&started).await }));
+                    let probe = async move { crate::task::restarting("api-service", || prober.probe(&started)).await };
+                    let task = AbortOnDropHandle::new(tokio::spawn(probe));
                     probed.insert(remote.name.clone(), (remote, task));
                 }
             }

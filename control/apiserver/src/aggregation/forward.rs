@@ -14,7 +14,7 @@ use super::{AGGREGATOR, Aggregator, Remote};
 use crate::call::Call;
 use crate::extension::Http;
 use crate::request_info::Path;
-use crate::resource::{HOP_BY_HOP, Streams, relay_upgrade};
+use crate::resource::{HOP_BY_HOP, relay_upgrade};
 use crate::response::{self, Body, BoxError};
 use crate::status::ApiError;
 use crate::user_info::UserInfo;
@@ -34,7 +34,6 @@ const REMOVED_PREFIXES: [&str; 2] = ["x-remote-", "impersonate-"];
 pub(crate) async fn forward(
     aggregator: &Aggregator,
     remote: &Remote,
-    streams: &Streams,
     mut call: Call,
 ) -> Result<Response<Body>, ApiError> {
     if !remote.available {
@@ -51,10 +50,9 @@ pub(crate) async fn forward(
     *request.headers_mut() = headers(&call.headers);
     identify(request.headers_mut(), &call.user);
     if let Some(client) = upgrade {
-        let slot = streams.slot()?;
         request.headers_mut().extend(skep_upgrade::headers_to_pass(&call.headers));
         let answer = aggregator.clients.send(&remote.server, request, Http::V1).await;
-        return relay_upgrade(client, answer.map_err(BoxError::from), call.stop, slot);
+        return relay_upgrade(client, answer.map_err(BoxError::from), call.stop);
     }
     let sent = aggregator.clients.send(&remote.server, request, Http::V1OrV2);
     let answer = match tokio::time::timeout(if long { Duration::MAX } else { TIMEOUT }, sent).await {

@@ -64,7 +64,8 @@ async fn run(server: WebhookServer, wait: Duration, mut queue: mpsc::Receiver<By
             bytes += event.len();
             batch.push(event);
         }
-        if let Err(error) = post(&server, &batch).await {
+        let posted = skep_supervisor::catch_future(post(&server, &batch)).await.map_err(|panic| panic.to_string());
+        if let Err(error) = posted.and_then(|posted| posted.map_err(|error| error.to_string())) {
             tracing::error!(%error, "the audit webhook does not take events");
             dropped("webhook", batch.len());
         }

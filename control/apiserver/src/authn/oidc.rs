@@ -122,7 +122,10 @@ impl JwtAuthenticator {
             claim_rules,
             user_rules,
             users: TokenCache::default(),
-            _keys: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&keys).follow())),
+            _keys: AbortOnDropHandle::new(tokio::spawn({
+                let keys = Arc::clone(&keys);
+                crate::task::restarting("issuer-keys", move || Arc::clone(&keys).follow())
+            })),
             keys,
         })
     }

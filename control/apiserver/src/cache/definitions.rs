@@ -8,6 +8,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use skep_encryption::Store;
 use skep_registry::{Registry, Resource};
 use skep_store::{Event, KeyValue, Revision, StoreError};
+use skep_supervisor::catch;
 
 use super::reflector::{Items, cached, for_each_pair};
 use super::{Cache, ResourceCache};
@@ -22,6 +23,14 @@ pub(super) struct Installed(HashMap<String, CustomResourceDefinition>);
 
 fn read(kv: &KeyValue) -> Option<CustomResourceDefinition> {
     serde_json::from_slice(&kv.value).ok()
+}
+
+/// A definition that causes a panic has no resources. It is still served itself, and can be deleted.
+fn resources_of(definition: &CustomResourceDefinition) -> Vec<Resource> {
+    catch(|| skep_custom::resources(definition)).unwrap_or_else(|error| {
+        tracing::error!(definition = definition.metadata.name, %error, "cannot install a custom resource");
+        Vec::new()
+    })
 }
 
 fn name(key: &[u8]) -> Option<String> {
@@ -48,7 +57,7 @@ impl Installed {
             }
         })
         .await?;
-        let resources = all.values().flat_map(skep_custom::resources).collect();
+        let resources = all.values().flat_map(resources_of).collect();
         let registry = registry.replaced(&|_| true, resources);
         Ok((Self(all), registry, revision))
     }
@@ -68,12 +77,12 @@ impl Installed {
             };
             let Some(name) = name(key) else { continue };
             let alike = match (self.0.get(&name), &now) {
-                (Some(before), Some(now)) => skep_custom::serves_alike(before, now),
+                (Some(before), Some(now)) => catch(|| skep_custom::serves_alike(before, now)).unwrap_or(false),
                 (None, None) => true,
                 _ => false,
             };
             if !alike {
-                let resources = now.as_ref().map(skep_custom::resources).unwrap_or_default();
+                let resources = now.as_ref().map(resources_of).unwrap_or_default();
                 install(cache, store, &name, resources, revision).await?;
             }
             match now {

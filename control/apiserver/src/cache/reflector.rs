@@ -9,11 +9,13 @@ use futures::{Stream, StreamExt};
 use skep_encryption::{Store, encrypted_by};
 use skep_registry::{Registry, Resource};
 use skep_store::{Event, KeyValue, Range, Revision, StoreError, WatchBatch};
+use skep_supervisor::catch;
 use tokio_util::sync::CancellationToken;
 
 use super::definitions::{self, Installed};
-use super::{CLAIMS_PREFIX, Cache, PendingWrites, ResourceCache};
+use super::{CLAIMS_PREFIX, Cache, EventHandler, PendingWrites, ResourceCache};
 use crate::object::{self, Cached};
+use crate::task;
 
 /// Pairs in a page while loading.
 const PAGE_LEN: usize = 1_000;
@@ -35,18 +37,19 @@ const REGISTRY_PREFIX: &str = "/registry/";
 
 /// Loads the cache, then starts the task that follows the store until `stop`.
 pub(crate) async fn start(cache: Arc<Cache>, store: Store, stop: CancellationToken) -> Result<(), StoreError> {
-    let loaded = load(&cache, &store).await?;
-    tokio::spawn(async move {
-        tokio::select! {
-            () = follow(&cache, &store, loaded) => {}
-            () = stop.cancelled() => {}
-        }
-    });
+    let mut loaded = Some(load(&cache, &store).await?);
+    task::spawn("watch-cache", &stop, move || follow(Arc::clone(&cache), store.clone(), loaded.take()));
     Ok(())
 }
 
-async fn follow(cache: &Cache, store: &Store, mut loaded: (Revision, Installed)) {
+/// Without `loaded`, as after a panic, it begins by reloading the cache.
+async fn follow(cache: Arc<Cache>, store: Store, mut loaded: Option<(Revision, Installed)>) {
+    let (cache, store) = (&*cache, &store);
     loop {
+        let mut loaded = match loaded.take() {
+            Some(loaded) => loaded,
+            None => reload(cache, store).await,
+        };
         let from = loaded.0 + 1;
         let batches = store.watch(Bytes::from_static(ALL_START), Some(Bytes::from_static(ALL_END)), from);
         tokio::select! {
@@ -56,13 +59,16 @@ async fn follow(cache: &Cache, store: &Store, mut loaded: (Revision, Installed))
             ),
             () = unreadable_until_new_keys(cache, store) => tracing::info!("new keys, reloading the watch cache"),
         }
-        loaded = loop {
-            tokio::time::sleep(RELOAD_WAIT).await;
-            match load(cache, store).await {
-                Ok(loaded) => break loaded,
-                Err(error) => tracing::warn!(%error, "cannot load the watch cache from the store"),
-            }
-        };
+    }
+}
+
+async fn reload(cache: &Cache, store: &Store) -> (Revision, Installed) {
+    loop {
+        tokio::time::sleep(RELOAD_WAIT).await;
+        match load(cache, store).await {
+            Ok(loaded) => return loaded,
+            Err(error) => tracing::warn!(%error, "cannot load the watch cache from the store"),
+        }
     }
 }
 
@@ -182,11 +188,18 @@ fn route(key: &[u8]) -> Option<Route<'_>> {
 }
 
 pub(super) fn cached(resource: &Resource, key: &str, kv: &KeyValue) -> Option<Arc<Cached>> {
-    let cached = Cached::from_stored(resource, key.to_owned(), kv.mod_revision, &kv.value);
+    let cached = catch(|| Cached::from_stored(resource, key.to_owned(), kv.mod_revision, &kv.value)).ok().flatten();
     if cached.is_none() {
         tracing::error!(resource = &*resource.plural, key, "cannot decode a stored object, it is not served");
     }
     cached.map(Arc::new)
+}
+
+/// The object is served even if its handler panics, so that it can be deleted.
+fn notify(handler: &dyn EventHandler, key: &str, now: Option<&Cached>) {
+    if let Err(error) = catch(|| handler.changed(key, now)) {
+        tracing::error!(key, %error, "cannot apply a changed object; it does not take effect");
+    }
 }
 
 /// What an event changes.
@@ -239,7 +252,7 @@ impl Cache {
                     };
                     for (slot, object) in versions {
                         if let Some(handler) = self.handlers.get(&slot) {
-                            handler.changed(key, object.as_deref());
+                            notify(&**handler, key, object.as_deref());
                         }
                         state.resources.entry(slot).or_default().apply(key, object, at);
                     }
@@ -266,7 +279,7 @@ impl Cache {
         for (slot, handler) in &self.handlers {
             handler.reset();
             for item in items.get(slot).into_iter().flat_map(BTreeMap::values) {
-                handler.changed(&item.key, Some(item));
+                notify(&**handler, &item.key, Some(item));
             }
         }
         state.resources = items.into_iter().map(|(slot, items)| (slot, ResourceCache::new(items, revision))).collect();

@@ -1,5 +1,7 @@
 //! Records who asked for what, and the answer, as the audit policy says.
 
+use skep_supervisor::catch_future;
+
 use super::{Answer, Next};
 use crate::call::Call;
 use crate::encoder;
@@ -13,7 +15,8 @@ pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
             return next.run(server, call).await;
         };
         let output = Output::of_error(&call.headers);
-        Ok(match next.run(server, call).await {
+        let answer = catch_future(async { next.run(server, call).await }).await;
+        Ok(match answer.unwrap_or_else(|panic| Err(panic.into())) {
             Ok(response) => record.answer(response, None),
             Err(error) => record.answer(encoder::failed(&error, output), Some(ApiError::status(&error).clone())),
         })

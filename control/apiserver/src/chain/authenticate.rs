@@ -17,6 +17,9 @@ pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
                 None => return Err(ApiError::unauthorized()),
             }
         }
+        if let Some(connection) = call.connection.as_ref().filter(|_| !call.user.is_anonymous()) {
+            connection.authenticate(|| call.user.account())?;
+        }
         next.run(server, call).await
     })
 }

@@ -32,7 +32,7 @@ pub(super) fn step(server: &Inner, call: Call, _: Next) -> Answer<'_> {
     Box::pin(async move {
         let info = Arc::clone(&call.info);
         if let Some(remote) = server.aggregator.remote(&info) {
-            return aggregation::forward(&server.aggregator, &remote, &server.streams, call).await;
+            return aggregation::forward(&server.aggregator, &remote, call).await;
         }
         match &*info {
             Path::NonResource(segments) => non_resource::handle(server, segments, call).await,
@@ -49,7 +49,7 @@ async fn resource(server: &Inner, info: &RequestInfo, mut call: Call) -> Result<
             // It may have just been installed through another server.
             server.writer.storage.catch_up().await?;
             if let Some(remote) = server.aggregator.remote(&call.info) {
-                return aggregation::forward(&server.aggregator, &remote, &server.streams, call).await;
+                return aggregation::forward(&server.aggregator, &remote, call).await;
             }
             find().ok_or_else(ApiError::no_such_path)?
         }
@@ -66,12 +66,15 @@ async fn resource(server: &Inner, info: &RequestInfo, mut call: Call) -> Result<
     let watch = info.verb == Verb::Watch;
     let readable = watch || info.subresource.as_deref() == Some("log");
     let socket = WebSocketOffer::of(&call.headers).filter(|_| readable).zip(call.upgrade.take_if(|_| readable));
-    let stop = call.stop.clone();
+    let (stop, meter) = (call.stop.clone(), call.meter.take());
     let answer = handle(server, served, info, call).await;
     let answer = match socket {
         Some((offer, connection)) => {
-            let slot = server.streams.slot()?;
-            answer.and_then(|answer| websocket::serve(answer, Client { offer, connection }, watch, stop, slot))
+            let metered = |body| match &meter {
+                Some(meter) => meter.stream(body),
+                None => body,
+            };
+            answer.and_then(|answer| websocket::serve(answer.map(metered), Client { offer, connection }, watch, stop))
         }
         None => answer,
     };
@@ -88,7 +91,6 @@ async fn handle(server: &Inner, served: Served, info: &RequestInfo, call: Call) 
         pods: server.pods.as_ref(),
         endpoints: server.endpoints.as_ref(),
         bindings: server.bindings.as_ref(),
-        streams: &server.streams,
         authorizers: &server.authorizers,
         tokens: &server.tokens,
     };

@@ -51,7 +51,6 @@ pub(crate) fn is_requested(path: &RequestInfo) -> bool {
 /// Each line of the answer is a JSON object with `time`, `namespace`, `pod`, `container`, `stream`
 /// and `text`, or with `node` and `error`.
 pub(crate) async fn stream(context: &Context<'_>, path: &RequestInfo, call: Call) -> Result<Response<Body>, ApiError> {
-    let slot = context.streams.slot()?;
     let query = query(context, path.namespace.as_deref(), &call)?;
     let storage = &context.writer.storage;
     let nodes = context.nodes.map(|nodes| storage.cache.list(nodes, "").items).unwrap_or_default();
@@ -66,7 +65,6 @@ pub(crate) async fn stream(context: &Context<'_>, path: &RequestInfo, call: Call
         }
     }
     let chunks = async_stream::stream! {
-        let _slot = slot;
         while let Some(chunk) = merged.next().await {
             yield Ok(chunk);
         }

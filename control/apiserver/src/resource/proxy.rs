@@ -81,9 +81,8 @@ pub(super) async fn forward(
         }
         return Ok(answer.map(response::boxed));
     };
-    let slot = context.streams.slot()?;
     request.headers_mut().extend(skep_upgrade::headers_to_pass(&call.headers));
-    relay_upgrade(client, location.send(request).await, call.stop, slot)
+    relay_upgrade(client, location.send(request).await, call.stop)
 }
 
 /// Redirects to the path with a final slash. Relative links on the page need it.

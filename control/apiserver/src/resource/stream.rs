@@ -7,7 +7,6 @@ use http::{Method, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use skep_registry::Subresource;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
 use super::Context;
@@ -45,10 +44,9 @@ pub(super) async fn connect(
     let node = Kubelet::of_pod(context, name, &pod).await?;
     let upgrade = call.upgrade.take().filter(|_| skep_upgrade::is_upgrade(&call.headers));
     let Some(client) = upgrade else { return Err(ApiError::bad_request("Upgrade request required")) };
-    let slot = context.streams.slot()?;
     let headers = skep_upgrade::headers_to_pass(&call.headers);
     let answer = node.request(call.method, &path, headers, response::full("")).await;
-    relay_upgrade(client, answer, call.stop, slot)
+    relay_upgrade(client, answer, call.stop)
 }
 
 /// Answers an upgrade request. If the other side accepted, its connection is joined to the
@@ -57,12 +55,11 @@ pub(crate) fn relay_upgrade(
     client: OnUpgrade,
     answer: Result<Response<Incoming>, BoxError>,
     stop: CancellationToken,
-    slot: OwnedSemaphorePermit,
 ) -> Result<Response<Body>, ApiError> {
     let answer = answer.map_err(|error| ApiError::unnamed(&format!("error dialing backend: {error}")))?;
     match answer.status() {
         StatusCode::SWITCHING_PROTOCOLS => {
-            Ok(skep_upgrade::relay(client, answer, stop, slot).map(|()| response::full("")))
+            Ok(skep_upgrade::relay(client, answer, stop, ()).map(|()| response::full("")))
         }
         code if code.as_u16() < 400 => {
             Err(ApiError::unnamed(&format!("invalid upgrade response: status code {}", code.as_u16())))

@@ -61,8 +61,8 @@ impl Sampler {
         let mut latest = self.latest.subscribe();
         let is_running = self.asked.lock().unwrap_or_else(PoisonError::into_inner).replace(Instant::now()).is_some();
         if !is_running {
-            let task = Arc::clone(self).run();
-            tokio::spawn(self.stop.clone().run_until_cancelled_owned(task));
+            let sampler = Arc::clone(self);
+            crate::task::spawn("resource-metrics", &self.stop, move || Arc::clone(&sampler).run());
         }
         let usage = latest.wait_for(Option::is_some).await.ok().and_then(|usage| usage.clone());
         usage.ok_or_else(|| ApiError::unavailable("the server is stopping"))

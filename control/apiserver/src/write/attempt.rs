@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use skep_registry::{Claim, FieldError, Object};
+use skep_supervisor::catch_future;
 
 use super::create::ensure_namespace;
 use super::{ATTEMPTS_MAX, Part, WriteOptions, Writer};
@@ -52,7 +53,17 @@ enum Attempt {
     ClaimConflict(Vec<Claim>),
 }
 
+/// A panic is an error, so that a background task goes on with its next object.
 pub(super) async fn write(
+    writer: &Writer,
+    options: &WriteOptions,
+    part: Part,
+    change: &mut dyn Change,
+) -> Result<Arc<Cached>, ApiError> {
+    catch_future(attempts(writer, options, part, change)).await?
+}
+
+async fn attempts(
     writer: &Writer,
     options: &WriteOptions,
     part: Part,

@@ -13,7 +13,7 @@ pub(crate) struct Listening {
     pub(crate) pki: Pki,
     pub(crate) stop: CancellationToken,
     pub(crate) serving: tokio::task::JoinHandle<()>,
-    url: String,
+    pub(crate) url: String,
 }
 
 impl Listening {

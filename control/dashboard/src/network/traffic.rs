@@ -60,7 +60,12 @@ impl Observatory {
         let stop = self.stop.child_token();
         let traffic = Arc::new(Traffic { seen: Mutex::default(), _stop: stop.clone().drop_guard() });
         *current = Arc::downgrade(&traffic);
-        tokio::spawn(stop.run_until_cancelled_owned(follow_all(self.client.clone(), Weak::clone(&current))));
+        let (client, shared) = (self.client.clone(), Weak::clone(&current));
+        tokio::spawn(async move {
+            let follow =
+                skep_supervisor::supervise("dashboard-traffic", &stop, || follow_all(client.clone(), shared.clone()));
+            stop.run_until_cancelled(follow).await
+        });
         traffic
     }
 }

@@ -4,6 +4,8 @@
 
 use std::sync::Arc;
 
+use axum::Extension;
+use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -14,7 +16,7 @@ use k8s_openapi::api::authorization::v1::{
     ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec, SubjectAccessReviewStatus,
 };
 use kube::api::{Api, PostParams};
-use skep_https::Subject;
+use skep_https::{Account, Connection, Refusal, Subject};
 
 use super::Server;
 
@@ -25,14 +27,38 @@ const ADMINISTRATORS: &str = "system:masters";
 const FINE_GRAINED: [&str; 3] = ["configz", "healthz", "pods"];
 
 /// Passes a permitted request on, and rejects others.
-pub(super) async fn check(State(server): State<Server>, request: Request, next: Next) -> Response {
+pub(super) async fn check(
+    State(server): State<Server>,
+    Extension(connection): Extension<Connection>,
+    request: Request,
+    next: Next,
+) -> Response {
+    within_limits(server, &connection, request, next).await.unwrap_or_else(|refusal| refusal.response().into_response())
+}
+
+/// Authenticates a request, and charges it and its connection to the user.
+async fn within_limits(
+    server: Server,
+    connection: &Connection,
+    request: Request,
+    next: Next,
+) -> Result<Response, Refusal> {
     let mut identity = request.extensions().get::<Arc<Subject>>().cloned();
     if identity.is_none()
         && let Some(token) = bearer_token(request.headers())
     {
+        let _busy = connection.try_busy()?;
+        let _turn = server.token_reviews.acquire().await;
         identity = owner(&server, token).await.map(Arc::new);
     }
-    let Some(identity) = identity else { return (StatusCode::UNAUTHORIZED, "Unauthorized").into_response() };
+    let Some(identity) = identity else { return Ok((StatusCode::UNAUTHORIZED, "Unauthorized").into_response()) };
+    let account = Account::of(&identity.user, &identity.groups);
+    connection.authenticate(|| account.clone())?;
+    let permit = server.requests.take(&account, 1)?;
+    Ok(permit.attach(authorize(server, identity, request, next).await, connection).map(Body::new))
+}
+
+async fn authorize(server: Server, identity: Arc<Subject>, request: Request, next: Next) -> Response {
     if identity.groups.iter().any(|group| group == ADMINISTRATORS) {
         return next.run(request).await;
     }

@@ -24,8 +24,6 @@ pub(super) async fn get(
     Query(query): Query<HashMap<String, String>>,
 ) -> Result<impl IntoResponse, Rejection> {
     let filter = filter(&query).map_err(bad)?;
-    let slot = server.streams.clone().try_acquire_owned();
-    let slot = slot.map_err(|_| (http::StatusCode::TOO_MANY_REQUESTS, "too many streams".to_owned()))?;
     let (out, mut chunks) = mpsc::channel(CHUNKS_MAX);
     let root = server.context.options.root_dir.join("logs/pods");
     let pods = server.pods;
@@ -36,7 +34,6 @@ pub(super) async fn get(
             all.filter_map(|meta| Some((meta.uid?, meta.labels.unwrap_or_default()))).collect()
         };
         send_merged(&root, &filter, &labels, &out);
-        drop(slot);
     });
     let stream = futures::stream::poll_fn(move |context| chunks.poll_recv(context));
     Ok(([(CONTENT_TYPE, "application/jsonl")], Body::from_stream(stream)))

@@ -12,7 +12,6 @@ use http::StatusCode;
 use k8s_openapi::api::core::v1::Pod;
 use skep_cri::v1;
 use skep_upgrade::WebSocketOffer;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::remote_command::Streams;
 use super::{Rejection, Server, bad, internal, tunnel};
@@ -114,25 +113,19 @@ async fn connect(
 ) -> Result<Response, Rejection> {
     let upgrade = skep_upgrade::take_upgrade(&mut request).filter(|_| skep_upgrade::is_upgrade(request.headers()));
     let client = upgrade.ok_or_else(|| bad("Upgrade request required".to_owned()))?;
-    let slot = slot(server)?;
     let url: http::Uri =
         url.parse().map_err(|error| internal(&format!("the runtime gave the URL {url:?}: {error}")))?;
     let offer = WebSocketOffer::of(request.headers());
     let tunnelled = offer.and_then(|offer| Some((tunnel::Tunnel::of(&offer, streams)?, offer)));
     if let Some((kind, offer)) = tunnelled {
-        return tunnel::open(&url, kind, offer, client, server.stop.clone(), slot).await;
+        return tunnel::open(&url, kind, offer, client, server.stop.clone()).await;
     }
     let headers = skep_upgrade::headers_to_pass(request.headers());
     let answer = tunnel::request_upgrade(&url, request.method().clone(), headers).await?;
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Ok(answer.map(Body::new));
     }
-    Ok(skep_upgrade::relay(client, answer, server.stop.clone(), slot).map(|()| Body::empty()))
-}
-
-fn slot(server: &Server) -> Result<OwnedSemaphorePermit, Rejection> {
-    let text = || (StatusCode::TOO_MANY_REQUESTS, "too many streams".to_owned());
-    server.streams.clone().try_acquire_owned().map_err(|_| text())
+    Ok(skep_upgrade::relay(client, answer, server.stop.clone(), ()).map(|()| Body::empty()))
 }
 
 fn name<'a>(names: &'a Names, key: &str) -> &'a str {

@@ -15,7 +15,6 @@ use hyper_util::rt::TokioIo;
 use skep_upgrade::{Message, WebSocket, WebSocketOffer};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
 use super::remote_command::{self, Streams};
@@ -65,7 +64,6 @@ pub(super) async fn open(
     offer: WebSocketOffer,
     client: OnUpgrade,
     stop: CancellationToken,
-    slot: OwnedSemaphorePermit,
 ) -> Result<Response, Rejection> {
     let (inner, outer) = kind.protocols();
     let mut headers = HeaderMap::new();
@@ -79,7 +77,6 @@ pub(super) async fn open(
     let response = offer.accept(Some(outer)).map(|()| Body::empty());
     let runtime = hyper::upgrade::on(&mut answer);
     tokio::spawn(async move {
-        let _slot = slot;
         let joined = async {
             let (client, runtime) = tokio::try_join!(offer.open(client), runtime)?;
             match kind {

@@ -1,0 +1,127 @@
+//! What one account can use of the server: watches, streams, memory and CPU (ADR 291).
+//!
+//! Priority and fairness orders requests by their user. These limits come before it, and count all
+//! service accounts of a namespace as one. Requests within the process have none.
+
+mod body;
+mod cpu;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use skep_https::{Account, Quota, within_file_limit};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use self::body::Readers;
+pub(crate) use self::cpu::Size;
+use self::cpu::Usage;
+use crate::task;
+
+/// Connections to an API server, and at most a third of its limit of open files. A quarter of the
+/// authenticated ones is reserved for the control plane and nodes.
+#[doc(alias = "limit")]
+const CONNECTIONS_MAX: usize = 100_000;
+
+/// Watches of all users and nodes on one API server. A quarter is reserved for nodes, and those of
+/// the control plane are not counted. Further ones get 429.
+#[doc(alias = "limit")]
+const WATCHES_MAX: usize = 500_000;
+
+/// Watches of one user on one API server. Further ones get 429.
+#[doc(alias = "limit")]
+const USER_WATCHES_MAX: usize = 10_000;
+
+/// Log, exec, attach, port-forward and proxy requests on one API server, and at most 1/16 of its
+/// limit of open files. A quarter is reserved for the control plane and nodes. Further ones get 429.
+#[doc(alias = "limit")]
+const STREAMS_MAX: usize = 10_000;
+
+/// Log, exec, attach, port-forward and proxy requests of one user on one API server, and at most a
+/// quarter of the total. The logs of many pods count once for each node. Further ones get 429.
+#[doc(alias = "limit")]
+const USER_STREAMS_MAX: usize = 1_000;
+
+/// The size of one user's requests in progress: their bodies and the objects that they address.
+/// Further requests get 429. All users together have six times as much.
+#[doc(alias = "limit")]
+const USER_REQUEST_BYTES_MAX: usize = 256 << 20;
+
+/// Parts of lists and watches that one user has yet to read. Beyond this, responses are aborted.
+/// All users together have six times as much.
+#[doc(alias = "limit")]
+const USER_RESPONSE_BYTES_MAX: usize = 256 << 20;
+
+/// What a request occupies besides its body and its object.
+const REQUEST_OVERHEAD_BYTES: usize = 32 << 10;
+
+/// How often slow readers and idle accounts are removed.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The limits of one server, for all of its listeners.
+pub(crate) struct Limits {
+    pub connections: skep_https::Limits,
+    pub watches: Quota,
+    pub streams: Quota,
+    requests: Quota,
+    responses: Quota,
+    readers: Readers,
+    usage: Mutex<HashMap<Account, Arc<Usage>>>,
+}
+
+/// Charges the CPU time and the responses of one request to its account.
+#[derive(Clone)]
+pub(crate) struct Meter {
+    limits: Arc<Limits>,
+    account: Account,
+    usage: Arc<Usage>,
+    size: Size,
+}
+
+impl Limits {
+    /// Starts the task that sweeps until `stop`.
+    pub(crate) fn start(stop: &CancellationToken) -> Arc<Self> {
+        let limits = Arc::new(Self::new());
+        let swept = Arc::clone(&limits);
+        task::spawn("limits", stop, move || {
+            let limits = Arc::clone(&swept);
+            async move {
+                loop {
+                    tokio::time::sleep(SWEEP_INTERVAL).await;
+                    limits.sweep(Instant::now());
+                }
+            }
+        });
+        limits
+    }
+
+    fn new() -> Self {
+        Self {
+            connections: skep_https::Limits::new("API connections", within_file_limit(CONNECTIONS_MAX, 3)),
+            watches: Quota::new("watches", WATCHES_MAX, USER_WATCHES_MAX),
+            streams: Quota::new("streams", within_file_limit(STREAMS_MAX, 16), USER_STREAMS_MAX),
+            requests: Quota::new("bytes in requests", 8 * USER_REQUEST_BYTES_MAX, USER_REQUEST_BYTES_MAX),
+            responses: Quota::new("bytes in responses", 8 * USER_RESPONSE_BYTES_MAX, USER_RESPONSE_BYTES_MAX),
+            readers: Readers::default(),
+            usage: Mutex::default(),
+        }
+    }
+
+    fn sweep(&self, now: Instant) {
+        self.readers.end_slow(now);
+        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        usage.retain(|_, usage| Arc::strong_count(usage) > 1 || usage.is_over_budget());
+    }
+
+    /// Reserves memory for a request with `bytes` of body and objects.
+    pub(crate) fn reserve(&self, account: &Account, bytes: usize) -> Result<skep_https::Permit, skep_https::Refusal> {
+        self.requests.take(account, bytes.saturating_add(REQUEST_OVERHEAD_BYTES))
+    }
+
+    pub(crate) fn meter(self: &Arc<Self>, account: Account, size: Size) -> Meter {
+        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let usage = Arc::clone(usage.entry(account.clone()).or_default());
+        Meter { limits: Arc::clone(self), account, usage, size }
+    }
+}

@@ -1,0 +1,288 @@
+//! Accepts TCP connections and counts them until their sockets are closed.
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::net::SocketAddr;
+use std::os::fd::{AsRawFd as _, RawFd};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use nix::sys::socket::{Shutdown, shutdown};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::sync::CancellationToken;
+
+use crate::account::{Account, Source};
+use crate::pool::Pool;
+use crate::quota::{Permit, Quota, Refusal, count_refusal};
+
+/// Connections of one server port whose client has not authenticated. A new one beyond this closes
+/// the oldest one: that of a source with more than an eighth of them, if there is one.
+#[doc(alias = "limit")]
+const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 2_048;
+
+/// Authenticated connections of one user to one server port, and at most a quarter of the port's
+/// total. Requests on further ones get 429.
+#[doc(alias = "limit")]
+const USER_CONNECTIONS_MAX: usize = 10_000;
+
+/// Dashboard forms and kubelet token reviews in progress on one unauthenticated connection. Further
+/// ones get 429.
+#[doc(alias = "limit")]
+const UNAUTHENTICATED_REQUESTS_MAX: usize = 16;
+
+/// How long to wait after a failed accept, whose cause may persist.
+const ACCEPT_WAIT: Duration = Duration::from_millis(100);
+
+/// The connections of one or more listeners. Clones share the limits.
+#[derive(Clone)]
+pub struct Connections(Arc<Shared>);
+
+struct Shared {
+    what: &'static str,
+    authenticated: Quota,
+    table: Mutex<Table>,
+    is_public: bool,
+    stop: CancellationToken,
+}
+
+struct Table {
+    next_id: u64,
+    /// A [`Socket`] removes its entry before it closes its file descriptor.
+    unauthenticated: Pool<(RawFd, Arc<State>)>,
+}
+
+struct State {
+    id: u64,
+    peer: SocketAddr,
+    account: OnceLock<Account>,
+    requests: AtomicUsize,
+    closing: CancellationToken,
+    /// `None` once the socket is closed.
+    permits: Mutex<Option<Vec<Permit>>>,
+}
+
+/// A handle of a connection. It does not keep the connection open.
+#[derive(Clone)]
+pub struct Connection {
+    state: Arc<State>,
+    connections: Connections,
+}
+
+/// A TCP stream that is counted until it is dropped, also after a protocol upgrade.
+pub struct Socket {
+    stream: TcpStream,
+    connection: Connection,
+}
+
+/// A request in progress, until it is dropped.
+pub struct Busy(Arc<State>);
+
+impl Connections {
+    /// For a port whose clients authenticate. Up to a quarter of `connections_max` is set aside for
+    /// those that have not done so yet, and the rest is a [`Quota`]. `what` is as in [`Quota::new`].
+    #[must_use]
+    pub fn new(what: &'static str, connections_max: usize) -> Self {
+        let unauthenticated = connections_max.div_ceil(4).min(UNAUTHENTICATED_CONNECTIONS_MAX);
+        Self::with(what, unauthenticated, connections_max - unauthenticated, CancellationToken::new())
+    }
+
+    /// For a port whose clients never authenticate. Idle connections make room before busy ones.
+    /// `stop` cancels [`Connection::closing`] of all of them.
+    #[must_use]
+    pub fn public(what: &'static str, connections_max: usize, stop: &CancellationToken) -> Self {
+        Self::with(what, connections_max, 0, stop.clone())
+    }
+
+    fn with(what: &'static str, unauthenticated_max: usize, authenticated_max: usize, stop: CancellationToken) -> Self {
+        let authenticated = Quota::new(what, authenticated_max, USER_CONNECTIONS_MAX);
+        let table = Mutex::new(Table { next_id: 0, unauthenticated: Pool::new(unauthenticated_max) });
+        Self(Arc::new(Shared { what, authenticated, table, is_public: authenticated_max == 0, stop }))
+    }
+
+    /// The next connection. At the limit, an older unauthenticated one is closed. Cancel safe.
+    pub async fn accept(&self, listener: &TcpListener) -> Socket {
+        loop {
+            if self.table().unauthenticated.is_full() {
+                // Lets the tasks of evicted connections release their file descriptors.
+                tokio::task::yield_now().await;
+            }
+            match listener.accept().await {
+                Ok((stream, peer)) => match self.admit(stream, peer) {
+                    Some(socket) => return socket,
+                    None => count_refusal(self.0.what, "full"),
+                },
+                Err(error) if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept a connection");
+                    if matches!(error.raw_os_error(), Some(nix::libc::EMFILE | nix::libc::ENFILE)) {
+                        self.evict(&mut self.table(), None);
+                    }
+                    tokio::time::sleep(ACCEPT_WAIT).await;
+                }
+            }
+        }
+    }
+
+    fn admit(&self, stream: TcpStream, peer: SocketAddr) -> Option<Socket> {
+        let source = Source::from(peer.ip());
+        skep_upgrade::prepare(&stream);
+        let mut table = self.table();
+        if table.unauthenticated.is_full() && !self.evict(&mut table, Some(source)) {
+            return None;
+        }
+        table.next_id += 1;
+        let state = Arc::new(State {
+            id: table.next_id,
+            peer,
+            account: OnceLock::new(),
+            requests: AtomicUsize::new(0),
+            closing: self.0.stop.child_token(),
+            permits: Mutex::new(Some(Vec::new())),
+        });
+        table.unauthenticated.insert(state.id, source, (stream.as_raw_fd(), Arc::clone(&state)));
+        Some(Socket { stream, connection: Connection { state, connections: self.clone() } })
+    }
+
+    fn evict(&self, table: &mut Table, source: Option<Source>) -> bool {
+        // Where clients authenticate, a slow request must not protect one that does not.
+        let is_idle = |(_, state): &(_, Arc<State>)| !self.0.is_public || state.requests.load(Ordering::Relaxed) == 0;
+        let Some((socket, state)) = table.unauthenticated.evict(source, is_idle) else { return false };
+        // This also wakes the owner of an upgraded connection. It fails if the peer has gone.
+        let _closed = shutdown(socket, Shutdown::Both);
+        state.closing.cancel();
+        count_refusal(self.0.what, "evicted");
+        true
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Connection {
+    /// The client's address.
+    #[must_use]
+    pub fn peer(&self) -> SocketAddr {
+        self.state.peer
+    }
+
+    /// Who is charged for the connection. `None` until a client has authenticated.
+    #[must_use]
+    pub fn account(&self) -> Option<&Account> {
+        self.state.account.get()
+    }
+
+    /// Charges the connection to the first account that authenticates on it. From then on it is
+    /// not evicted.
+    ///
+    /// # Errors
+    /// The account has too many connections. This one stays unauthenticated.
+    pub fn authenticate(&self, account: impl FnOnce() -> Account) -> Result<(), Refusal> {
+        if self.account().is_some() {
+            return Ok(());
+        }
+        let account = account();
+        let mut table = self.connections.table();
+        if self.account().is_none() {
+            self.hold(self.connections.0.authenticated.take(&account, 1)?);
+            table.unauthenticated.remove(self.state.id);
+            self.state.account.get_or_init(|| account);
+        }
+        Ok(())
+    }
+
+    /// Keeps a permit until the socket is closed. For connections that are upgraded.
+    pub(crate) fn hold(&self, permit: Permit) {
+        if let Some(permits) = &mut *self.state.permits.lock().unwrap_or_else(PoisonError::into_inner) {
+            permits.push(permit);
+        }
+    }
+
+    /// Marks a request as in progress.
+    #[must_use]
+    pub fn busy(&self) -> Busy {
+        self.state.requests.fetch_add(1, Ordering::Relaxed);
+        Busy(Arc::clone(&self.state))
+    }
+
+    /// Like [`Connection::busy`], for a request that may wait before its client is authenticated.
+    ///
+    /// # Errors
+    /// The connection is unauthenticated and has too many of them.
+    pub fn try_busy(&self) -> Result<Busy, Refusal> {
+        let busy = self.busy();
+        if self.account().is_none() && self.state.requests.load(Ordering::Relaxed) > UNAUTHENTICATED_REQUESTS_MAX {
+            let what = "unauthenticated requests";
+            return Err(Refusal::new(what, "connection", &"one connection", UNAUTHENTICATED_REQUESTS_MAX));
+        }
+        Ok(busy)
+    }
+
+    /// Cancelled when the connection has to make room for another, or at the stop of a public port.
+    /// Its owner must then drop it.
+    #[must_use]
+    pub fn closing(&self) -> CancellationToken {
+        self.state.closing.clone()
+    }
+
+    pub(crate) fn count_close(&self, reason: &str) {
+        count_refusal(self.connections.0.what, reason);
+    }
+}
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        self.0.requests.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Socket {
+    /// The handle of this socket's connection.
+    #[must_use]
+    pub fn connection(&self) -> &Connection {
+        &self.connection
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        let Connection { state, connections } = &self.connection;
+        connections.table().unauthenticated.remove(state.id);
+        state.permits.lock().unwrap_or_else(PoisonError::into_inner).take();
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
