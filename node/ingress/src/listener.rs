@@ -132,3 +132,48 @@ async fn idle(in_progress: &mut watch::Receiver<usize>, time: Duration) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use skep_httproute::{Listener, Part};
+    use skep_informer::Informers;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
+
+    use super::*;
+    use crate::endpoints::Endpoints;
+    use crate::forward::CONNECTIONS_MAX;
+
+    async fn is_served(stream: &mut TcpStream) -> bool {
+        let _closed = stream.write_all(b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n").await;
+        let mut answer = Vec::with_capacity(1_024);
+        let _closed = stream.read_buf(&mut answer).await;
+        answer.starts_with(b"HTTP/1.1 404")
+    }
+
+    #[tokio::test]
+    async fn a_source_that_takes_all_connections_loses_its_own() {
+        let silent =
+            tower::service_fn(|_| std::future::pending::<Result<http::Response<kube::client::Body>, Infallible>>());
+        let stop = CancellationToken::new();
+        let informers = Informers::new(kube::Client::new(silent, "default"), stop.clone());
+        let proxy = Arc::new(Proxy::new(Endpoints::follow(&informers), stop.clone()));
+        let socket = Socket { gateway: "a/b".to_owned(), port: 80 };
+        let listeners = vec![Listener { socket: socket.clone(), hostname: String::new(), tls: false }];
+        proxy.table_mut().insert("part", Part { listeners, ..Part::default() });
+        let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = tcp.local_addr().unwrap();
+        tokio::spawn(accept(tcp, socket, proxy, stop.child_token()));
+
+        let other = tokio::net::TcpSocket::new_v4().unwrap();
+        other.bind(([127, 0, 0, 2], 0).into()).unwrap();
+        let (mut other, mut flood) = (other.connect(address).await.unwrap(), Vec::new());
+        for _ in 0..skep_https::within_file_limit(CONNECTIONS_MAX, 6) {
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            assert!(is_served(&mut stream).await);
+            flood.push(stream);
+        }
+        assert!(!is_served(&mut flood[0]).await);
+        assert!(is_served(&mut other).await);
+    }
+}

@@ -6,6 +6,7 @@
 mod api;
 mod csi;
 mod image;
+mod server;
 mod volumes;
 
 use std::path::{Path, PathBuf};
@@ -46,11 +47,16 @@ impl Site {
     }
 
     fn agent(&self, api: &Api) -> Agent {
+        self.agent_with(api, |_| {})
+    }
+
+    fn agent_with(&self, api: &Api, change: impl FnOnce(&mut Options)) -> Agent {
         let socket = self.containerd.as_ref().unwrap().socket().to_owned();
         let mut options = Options::new("node", "127.0.0.1".parse().unwrap(), self.root(), socket);
         options.cgroup_parent.clone_from(&self.cgroup);
         // However full this machine's disk is, the pods run.
         (options.eviction.thresholds, options.eviction.image_gc_high_percent) = (Vec::new(), 100);
+        change(&mut options);
         let stop = CancellationToken::new();
         let task = tokio::spawn(skep_agent::run(options, api.client(), stop.clone()));
         Agent { stop, task }
