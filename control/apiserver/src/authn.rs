@@ -1,5 +1,7 @@
 //! Authentication: by client certificate, by bearer token, or anonymous.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 mod configuration;
 mod configured;
 mod impersonation;

@@ -182,5 +182,14 @@ async fn review(
     let conversion = Conversion::new(definition, version, objects, uuid::Uuid::new_v4().to_string())?;
     let answer = clients.post(&server, &conversion.request(), TIMEOUT).await;
     let answer = answer.map_err(|error| conversion.failed(&error.to_string()))?;
-    conversion.finish(answer)
+    let converted = conversion.finish(answer)?;
+    for object in &converted {
+        let why = match skep_json::measure(object, 0) {
+            Ok(bytes) if bytes <= skep_json::EXPANDED_BYTES_MAX => continue,
+            Ok(_) => skep_json::Excess::Size,
+            Err(excess) => excess,
+        };
+        return Err(format!("the conversion webhook returned an invalid object: {why}"));
+    }
+    Ok(converted)
 }

@@ -1,5 +1,7 @@
 //! Durations in Go's format: `1m30s`, `1.5h`, `200ms`.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 use std::time::Duration;
 
 /// Units in nanoseconds.

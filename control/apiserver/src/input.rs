@@ -1,5 +1,9 @@
 //! Request bodies: size limit, parsing, decoding, and checks for unknown fields.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
+pub(crate) mod yaml;
+
 use std::future::Future;
 use std::pin::Pin;
 
@@ -7,8 +11,6 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http_body_util::{BodyExt, Collected, LengthLimitError, Limited};
 use serde_json::Value;
-use serde_saphyr::Error;
-use serde_saphyr::options::DuplicateKeyPolicy;
 use skep_registry::{DecodeError, Decoded, Object, Resource, StrictErrors, decode_json};
 
 use crate::negotiate::{self, Encoding};
@@ -17,7 +19,8 @@ use crate::query::FieldValidation;
 use crate::response::{Body, BoxError};
 use crate::status::ApiError;
 
-/// The largest accepted body.
+/// The size of a request body. A larger one is refused with status 413.
+#[doc(alias = "limit")]
 pub(crate) const BODY_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// How many field errors the client is told.
@@ -66,17 +69,7 @@ fn duplicate_field(path: &String) -> String {
 
 /// Names the first duplicate field only: the parser stops there.
 fn from_yaml(body: &[u8]) -> Result<Parsed, String> {
-    let error = match serde_saphyr::from_slice(body) {
-        Ok(value) => return Ok(Parsed { value, duplicates: Vec::new() }),
-        Err(error) => error,
-    };
-    let Error::DuplicateMappingKey { key: Some(key), location } = error.without_snippet() else {
-        return Err(error.without_snippet().to_string());
-    };
-    let twice = format!("line {}: key \"{key}\" already set in map", location.line());
-    let options = serde_saphyr::options! { duplicate_keys: DuplicateKeyPolicy::LastWins };
-    let value = serde_saphyr::from_slice_with_options(body, options);
-    value.map(|value| Parsed { value, duplicates: vec![twice] }).map_err(|error| error.without_snippet().to_string())
+    yaml::parse(body).map(|(value, twice)| Parsed { value, duplicates: Vec::from_iter(twice) })
 }
 
 /// Parses an apply configuration. YAML includes JSON, and says the lines of duplicate fields.
@@ -248,6 +241,14 @@ mod tests {
         fn any_yaml_is_handled(bytes in proptest::collection::vec(any::<u8>(), 0..64), text in "[ -~\\n]{0,80}") {
             let _ = (from_yaml(&bytes).is_ok(), from_yaml(text.as_bytes()).is_ok());
         }
+    }
+
+    #[test]
+    fn yaml_aliases_expand_within_the_limit() {
+        let text = "a".repeat(skep_json::EXPANDED_BYTES_MAX / 8 - 8);
+        let yaml = |aliases: usize| format!("- &a {text}\n{}", "- *a\n".repeat(aliases));
+        assert!(from_yaml(yaml(7).as_bytes()).is_ok());
+        assert!(from_yaml(yaml(8).as_bytes()).is_err_and(|why| why.contains("may not expand")));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Signed tokens (JWT) with ES256.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 mod provider;
 
 use base64::Engine;
@@ -84,7 +86,7 @@ impl SigningKey {
 
     /// The public key as a JWK set.
     pub(crate) fn public(&self) -> Value {
-        let (x, y) = self.point[1..].split_at(COORDINATE_LEN);
+        let (x, y) = self.point.get(1..).and_then(|point| point.split_at_checked(COORDINATE_LEN)).unwrap_or_default();
         json!({"keys": [{
             "use": "sig", "kty": "EC", "kid": self.id, "crv": "P-256", "alg": "ES256",
             "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y),

@@ -1,5 +1,7 @@
 //! Content negotiation: `Accept` and `Content-Type`.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 use http::{HeaderMap, header};
 
 use crate::query::Query;

@@ -1,5 +1,7 @@
 //! Query parameters: the list, create, update, patch and delete options of `meta/v1`.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 use std::collections::HashMap;
 use std::time::Duration;
 

@@ -1,5 +1,7 @@
 //! Watches and logs over a WebSocket, for clients that cannot read other streams.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::{SinkExt, StreamExt};

@@ -12,6 +12,7 @@ use crate::status::ApiError;
 use crate::storage::{Storage, Target};
 
 mod attempt;
+mod bounds;
 mod create;
 mod delete;
 mod managed_fields;

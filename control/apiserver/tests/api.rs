@@ -13,6 +13,8 @@ mod aggregation;
 mod apply;
 #[path = "api/audit.rs"]
 mod audit;
+#[path = "api/bounds.rs"]
+mod bounds;
 #[path = "api/certificates.rs"]
 mod certificates;
 #[path = "api/conflict.rs"]

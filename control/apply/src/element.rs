@@ -137,11 +137,12 @@ impl Element {
         };
         Ok(Some(match sort {
             "f" => Self::field(rest),
-            "v" => Self::Value(Scalar(serde_json::from_str(rest).map_err(|e| malformed(e.to_string()))?)),
+            "v" => Self::Value(Scalar(skep_json::parse(rest.as_bytes()).map_err(|e| malformed(e.to_string()))?)),
             "i" => Self::Index(rest.parse().map_err(|_| malformed("not a number".to_owned()))?),
             "k" => {
-                let fields: Map<String, Value> =
-                    serde_json::from_str(rest).map_err(|error| malformed(error.to_string()))?;
+                let fields: Map<String, Value> = skep_json::parse(rest.as_bytes())
+                    .and_then(serde_json::from_value)
+                    .map_err(|error| malformed(error.to_string()))?;
                 Self::key(fields.into_iter().map(|(name, value)| (name.into(), Scalar(value))).collect())
             }
             _ => return Ok(None),

@@ -57,8 +57,13 @@ fn read(value: &Value) -> Result<(bool, Set), FieldsError> {
     Ok((member || set.is_empty(), set))
 }
 
-fn merged(nodes: Vec<Node>) -> Set {
-    nodes.into_iter().fold(Set::new(), |set, node| set.union(&Set { nodes: vec![node] }))
+/// Unites halves, so that no node is copied more than a logarithmic number of times.
+fn merged(mut nodes: Vec<Node>) -> Set {
+    if nodes.len() < 2 {
+        return Set { nodes };
+    }
+    let second = nodes.split_off(nodes.len() / 2);
+    merged(nodes).union(&merged(second))
 }
 
 fn write(set: &Set, member: bool) -> Map<String, Value> {

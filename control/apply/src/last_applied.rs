@@ -58,7 +58,7 @@ impl Managers {
 /// valid annotation.
 fn allowed_conflicts(kind: &Kind<'_>, live: &Value) -> Option<Set> {
     let text = annotation(live)?;
-    let last: Value = serde_json::from_str(text).ok()?;
+    let last = skep_json::parse(text.as_bytes()).ok()?;
     if last.get("apiVersion").and_then(Value::as_str) != Some(kind.api_version) {
         return None;
     }

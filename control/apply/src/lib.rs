@@ -11,6 +11,7 @@
 //! pass the time.
 
 #![forbid(unsafe_code)]
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
 
 mod element;
 mod fields;

@@ -235,15 +235,13 @@ pub fn is_reset(entries: &[ManagedFieldsEntry]) -> bool {
 /// Whether two lists of managed fields are equal except for their times and therefore their order.
 #[must_use]
 pub fn same_but_for_times(a: &[ManagedFieldsEntry], b: &[ManagedFieldsEntry]) -> bool {
-    let same = |a: &ManagedFieldsEntry, b: &ManagedFieldsEntry| {
-        a.manager == b.manager
-            && a.operation == b.operation
-            && a.subresource == b.subresource
-            && a.api_version == b.api_version
-            && a.fields_type == b.fields_type
-            && a.fields_v1 == b.fields_v1
-    };
-    a.len() == b.len() && a.iter().all(|a| b.iter().any(|b| same(a, b)))
+    fn id(entry: &ManagedFieldsEntry) -> [&Option<String>; 4] {
+        [&entry.manager, &entry.operation, &entry.subresource, &entry.api_version]
+    }
+    let by_id: BTreeMap<_, _> = b.iter().map(|entry| (id(entry), entry)).collect();
+    a.len() == b.len()
+        && a.iter()
+            .all(|a| by_id.get(&id(a)).is_some_and(|b| a.fields_type == b.fields_type && a.fields_v1 == b.fields_v1))
 }
 
 #[cfg(test)]

@@ -57,22 +57,21 @@ impl Set {
         let Some((last, parents)) = path.split_last() else { return };
         let mut set = self;
         for element in parents {
-            set = &mut set.node(element).children;
+            let Some(node) = set.node(element) else { return };
+            set = &mut node.children;
         }
-        set.node(last).member = true;
+        if let Some(node) = set.node(last) {
+            node.member = true;
+        }
     }
 
     /// The node of an element. Created if missing.
-    fn node(&mut self, element: &Element) -> &mut Node {
-        let at = match self.nodes.binary_search_by(|node| node.element.cmp(element)) {
-            Ok(at) => at,
-            Err(at) => {
-                let node = Node { element: element.clone(), member: false, children: Self::new() };
-                self.nodes.insert(at, node);
-                at
-            }
-        };
-        &mut self.nodes[at]
+    fn node(&mut self, element: &Element) -> Option<&mut Node> {
+        let at = self.nodes.binary_search_by(|node| node.element.cmp(element)).unwrap_or_else(|at| {
+            self.nodes.insert(at, Node { element: element.clone(), member: false, children: Self::new() });
+            at
+        });
+        self.nodes.get_mut(at)
     }
 
     pub(crate) fn get(&self, element: &Element) -> Option<&Node> {

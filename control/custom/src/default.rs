@@ -4,10 +4,65 @@ use serde_json::{Map, Value};
 
 use crate::structural::Structural;
 
-/// Removes nulls that are neither allowed nor replaced by a default, then sets defaults.
+/// The size to which defaults can grow a custom resource, without its metadata. An object that
+/// would grow beyond it is refused. If it is already stored, it is served without defaults.
+#[doc(alias = "limit")]
+pub(crate) const DEFAULTED_BYTES_MAX: usize = 3 << 19;
+
+/// Defaults of this size are set whatever the size of the object.
+const SMALL_BYTES: usize = 16 << 10;
+
+/// Removes nulls that are neither allowed nor replaced by a default, then sets the defaults if they
+/// [`fit`].
 pub(crate) fn default(object: &mut Map<String, Value>, schema: &Structural) {
     prune_nulls(object, schema);
-    fill(object, schema);
+    if fit(object, schema) {
+        fill(object, schema);
+    }
+}
+
+/// Whether the object is within its limit once it has all its defaults.
+pub(crate) fn fit(object: &Map<String, Value>, schema: &Structural) -> bool {
+    let mut added = 0;
+    count_fields(object, schema, &mut added);
+    added <= SMALL_BYTES || added + object.values().map(size).sum::<usize>() <= DEFAULTED_BYTES_MAX
+}
+
+/// The size of a schema's default, with the defaults inside it. Inexact above the limit.
+pub(crate) fn default_bytes(schema: &Structural) -> usize {
+    let Some(default) = &schema.default else { return 0 };
+    let mut bytes = size(default);
+    count_one(default, schema, &mut bytes);
+    bytes
+}
+
+fn size(value: &Value) -> usize {
+    skep_json::measure(value, 0).unwrap_or(DEFAULTED_BYTES_MAX)
+}
+
+/// Adds up what [`fill`] would add, until that exceeds the limit.
+fn count_fields(fields: &Map<String, Value>, schema: &Structural, added: &mut usize) {
+    let missing = defaulted(schema).filter(|(key, _)| !fields.contains_key(*key));
+    *added += missing.map(|(key, property)| key.len() + 4 + property.default_bytes).sum::<usize>();
+    for (key, value) in fields {
+        if let Some(child) = schema.child(key).0 {
+            count_one(value, child, added);
+        }
+    }
+}
+
+fn count_one(value: &Value, schema: &Structural, added: &mut usize) {
+    match (value, schema.items.as_deref()) {
+        _ if *added > DEFAULTED_BYTES_MAX => {}
+        (Value::Null, _) if !schema.nullable => *added += schema.default_bytes,
+        (Value::Object(fields), _) => count_fields(fields, schema, added),
+        (Value::Array(items), Some(schema)) => items.iter().for_each(|item| count_one(item, schema, added)),
+        _ => {}
+    }
+}
+
+fn defaulted(schema: &Structural) -> impl Iterator<Item = (&String, &Structural)> {
+    schema.defaulted.iter().filter_map(|key| schema.properties.get_key_value(key))
 }
 
 fn is_refused_null(value: &Value, schema: &Structural) -> bool {
@@ -15,7 +70,7 @@ fn is_refused_null(value: &Value, schema: &Structural) -> bool {
 }
 
 fn fill(fields: &mut Map<String, Value>, schema: &Structural) {
-    for (key, property) in &schema.properties {
+    for (key, property) in defaulted(schema) {
         let Some(default) = &property.default else { continue };
         if fields.get(key).is_none_or(|value| is_refused_null(value, property)) {
             fields.insert(key.clone(), default.clone());
@@ -47,18 +102,11 @@ fn fill_one(value: &mut Value, schema: &Structural) {
 
 /// Removes nulls that are neither allowed nor replaced by a default.
 fn prune_nulls(fields: &mut Map<String, Value>, schema: &Structural) {
-    let mut gone = Vec::new();
-    for (key, value) in fields.iter_mut() {
-        let Some(child) = schema.child(key).0 else { continue };
-        if is_refused_null(value, child) && child.default.is_none() {
-            gone.push(key.clone());
-        } else {
-            prune_nulls_in(value, child);
-        }
-    }
-    for key in gone {
-        fields.shift_remove(&key);
-    }
+    fields.retain(|key, value| {
+        let Some(child) = schema.child(key).0 else { return true };
+        prune_nulls_in(value, child);
+        !is_refused_null(value, child) || child.default.is_some()
+    });
 }
 
 fn prune_nulls_in(value: &mut Value, schema: &Structural) {

@@ -154,15 +154,11 @@ impl Condition<'_> {
     /// Sets the condition. The transition time changes only with the status.
     pub(crate) fn set(&self, status: &mut api::CustomResourceDefinitionStatus, now: Option<Time>) {
         let conditions = status.conditions.get_or_insert_default();
-        let condition = match conditions.iter_mut().position(|condition| condition.type_ == self.kind) {
-            Some(at) => &mut conditions[at],
-            None => {
-                let type_ = self.kind.to_owned();
-                conditions.push(api::CustomResourceDefinitionCondition { type_, ..Default::default() });
-                let last = conditions.len() - 1;
-                &mut conditions[last]
-            }
-        };
+        if !conditions.iter().any(|condition| condition.type_ == self.kind) {
+            let type_ = self.kind.to_owned();
+            conditions.push(api::CustomResourceDefinitionCondition { type_, ..Default::default() });
+        }
+        let Some(condition) = conditions.iter_mut().find(|condition| condition.type_ == self.kind) else { return };
         if condition.status != self.status || condition.last_transition_time.is_none() {
             condition.last_transition_time = now;
         }

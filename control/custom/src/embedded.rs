@@ -30,7 +30,8 @@ fn coerce_value(dropped: &mut Vec<String>, value: &mut Value, schema: &Structura
                 && let Ok((known, unknown)) = skep_registry::decode::<ObjectMeta>(meta.clone())
             {
                 *meta = serde_json::to_value(known).unwrap_or_default();
-                dropped.extend(unknown.iter().map(|field| format!("{path}.metadata.{field}")));
+                let room = skep_registry::FIELD_ERRORS_MAX.saturating_sub(dropped.len());
+                dropped.extend(unknown.iter().take(room).map(|field| format!("{path}.metadata.{field}")));
             }
             coerce_fields(dropped, fields, schema, path);
         }
@@ -53,6 +54,7 @@ pub(crate) fn validate(value: &Value, schema: &Structural) -> Vec<FieldError> {
 
 fn walk(found: &mut Vec<FieldError>, value: &Value, schema: &Structural, path: &str) {
     match value {
+        _ if found.len() >= skep_registry::FIELD_ERRORS_MAX => {}
         Value::Object(fields) => {
             if schema.embedded {
                 check(found, fields, path);

@@ -3,6 +3,8 @@
 
 use serde_json::Value;
 
+use crate::work::{self, Meter, VALUE_BYTES};
+
 /// A parsed path.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct JsonPath(Vec<Step>);
@@ -35,14 +37,28 @@ enum Operator {
     GreaterOrEqual,
 }
 
+/// The length of the JSON path of a printer column or a selectable field. A longer path is
+/// malformed, and its column stays empty.
+#[doc(alias = "limit")]
+const JSON_PATH_BYTES_MAX: usize = 512;
+
+/// How many values the JSON path of a printer column can visit in one object. Beyond that, its cell
+/// is empty.
+#[doc(alias = "limit")]
+const VISITED_VALUES_MAX: usize = 100_000;
+
 impl JsonPath {
-    /// Returns `None` if the path is malformed.
+    /// Returns `None` if the path is malformed or too long. The length also bounds how deeply
+    /// filters are nested.
     pub(crate) fn parse(text: &str) -> Option<Self> {
+        if text.len() > JSON_PATH_BYTES_MAX {
+            return None;
+        }
         let chars: Vec<char> = text.trim().chars().collect();
         let mut at = usize::from(matches!(chars.first(), Some('$' | '@')));
         let mut steps = Vec::new();
-        while at < chars.len() {
-            match chars[at] {
+        while let Some(next) = chars.get(at) {
+            match next {
                 '.' if chars.get(at + 1) == Some(&'.') => {
                     steps.push(Step::Below);
                     at += 1;
@@ -58,7 +74,7 @@ impl JsonPath {
                 }
                 '[' => {
                     let end = closing_bracket(&chars, at)?;
-                    let inner: String = chars[at + 1..end].iter().collect();
+                    let inner: String = chars.get(at + 1..end)?.iter().collect();
                     steps.push(bracket(inner.trim())?);
                     at = end + 1;
                 }
@@ -68,11 +84,18 @@ impl JsonPath {
         Some(Self(steps))
     }
 
-    /// All values at the path, in order.
+    /// All values at the path, in order. Empty if the search visits too many.
     pub(crate) fn find<'a>(&self, value: &'a Value) -> Vec<&'a Value> {
+        let _meter = Meter::start(VISITED_VALUES_MAX * VALUE_BYTES);
+        let found = self.search(value);
+        if work::is_exhausted() { Vec::new() } else { found }
+    }
+
+    fn search<'a>(&self, value: &'a Value) -> Vec<&'a Value> {
         let mut found = vec![value];
         for step in &self.0 {
-            found = found.into_iter().flat_map(|value| step.of(value)).collect();
+            let visited = found.into_iter().take_while(|_| work::charge(VALUE_BYTES));
+            found = visited.flat_map(|value| step.of(value)).collect();
         }
         found
     }
@@ -162,15 +185,15 @@ fn literal(text: &str) -> Option<Value> {
             return Some(Value::from(inner.replace(&format!("\\{quote}"), &quote.to_string())));
         }
     }
-    serde_json::from_str(text).ok()
+    skep_json::parse(text.as_bytes()).ok()
 }
 
 impl Step {
     fn of<'a>(&self, value: &'a Value) -> Vec<&'a Value> {
         let elements = |value: &'a Value| -> Vec<&'a Value> {
             match value {
-                Value::Array(items) => items.iter().collect(),
-                Value::Object(fields) => fields.values().collect(),
+                Value::Array(items) if work::charge(VALUE_BYTES * items.len()) => items.iter().collect(),
+                Value::Object(fields) if work::charge(VALUE_BYTES * fields.len()) => fields.values().collect(),
                 _ => Vec::new(),
             }
         };
@@ -194,13 +217,13 @@ impl Step {
                 let Some(items) = value.as_array() else { return Vec::new() };
                 let from = from.map_or(Some(0), |from| place(from, items.len())).unwrap_or(items.len());
                 let to = to.map_or(Some(items.len()), |to| place(to, items.len())).unwrap_or(0).min(items.len());
-                items.get(from..to).unwrap_or_default().iter().collect()
+                items.get(from..to).unwrap_or_default().iter().take_while(|_| work::charge(VALUE_BYTES)).collect()
             }
             Self::Filter { path, operator, literal } => {
-                let holds = |value: &&Value| path.find(value).first().is_some_and(|v| operator.holds(v, literal));
+                let holds = |value: &&Value| path.search(value).first().is_some_and(|v| operator.holds(v, literal));
                 elements(value).into_iter().filter(holds).collect()
             }
-            Self::Has(path) => elements(value).into_iter().filter(|value| !path.find(value).is_empty()).collect(),
+            Self::Has(path) => elements(value).into_iter().filter(|value| !path.search(value).is_empty()).collect(),
         }
     }
 }

@@ -9,6 +9,7 @@
 //! within a budget, and the parser limits how deep values are nested.
 
 #![forbid(unsafe_code)]
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
 
 mod cel;
 mod column;
@@ -29,6 +30,7 @@ mod strategy;
 mod structural;
 mod url;
 mod validate;
+mod work;
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -3,23 +3,23 @@
 use std::collections::HashMap;
 
 use serde_json::{Map, Value};
-use skep_registry::{FieldError, FieldErrorKind};
+use skep_registry::{Errors, FieldError, FieldErrorKind};
 
 use crate::structural::Structural;
 use crate::validate::join;
 
 /// Finds duplicate items in sets and keyed lists.
 pub(crate) fn validate(object: &Map<String, Value>, schema: &Structural) -> Vec<FieldError> {
-    let mut found = Vec::new();
+    let mut found = Errors::new();
     fields(&mut found, object, schema, "");
-    found
+    found.into_vec()
 }
 
-fn fields(found: &mut Vec<FieldError>, fields: &Map<String, Value>, schema: &Structural, path: &str) {
+fn fields(found: &mut Errors, fields: &Map<String, Value>, schema: &Structural, path: &str) {
     for (key, value) in fields {
         let place = match schema.properties.contains_key(key) {
             true => join(path, key),
-            false => format!("{path}[{key}]"),
+            false => skep_json::cut_path(format!("{path}[{key}]")),
         };
         if let Some(child) = schema.child(key).0 {
             one(found, value, child, &place);
@@ -27,7 +27,7 @@ fn fields(found: &mut Vec<FieldError>, fields: &Map<String, Value>, schema: &Str
     }
 }
 
-fn one(found: &mut Vec<FieldError>, value: &Value, schema: &Structural, path: &str) {
+fn one(found: &mut Errors, value: &Value, schema: &Structural, path: &str) {
     match value {
         Value::Object(children) => fields(found, children, schema, path),
         Value::Array(items) => {
@@ -46,10 +46,10 @@ fn one(found: &mut Vec<FieldError>, value: &Value, schema: &Structural, path: &s
     }
 }
 
-fn keyed(found: &mut Vec<FieldError>, items: &[Value], schema: &Structural, path: &str) {
+fn keyed(found: &mut Errors, items: &[Value], schema: &Structural, path: &str) {
     if let Some((i, item)) = items.iter().enumerate().find(|(_, item)| !item.is_null() && !item.is_object()) {
         let message = format!("Invalid value: {item}: must be an object for an array of list-type map");
-        found.push(FieldError { kind: FieldErrorKind::Invalid, field: format!("{path}[{i}]"), message });
+        found.add(FieldError { kind: FieldErrorKind::Invalid, field: format!("{path}[{i}]"), message });
         return;
     }
     let key = |item: &Value| -> Value {
@@ -60,7 +60,7 @@ fn keyed(found: &mut Vec<FieldError>, items: &[Value], schema: &Structural, path
 }
 
 /// Reports each duplicate once, at its second item.
-fn duplicates(found: &mut Vec<FieldError>, items: impl Iterator<Item = Value>, path: &str) {
+fn duplicates(found: &mut Errors, items: impl Iterator<Item = Value>, path: &str) {
     let mut seen: HashMap<String, usize> = HashMap::new();
     for (i, item) in items.enumerate() {
         let text = sorted(&item).to_string();
@@ -68,7 +68,7 @@ fn duplicates(found: &mut Vec<FieldError>, items: impl Iterator<Item = Value>, p
         *times += 1;
         if *times == 2 {
             let message = format!("Duplicate value: {}", sorted(&item));
-            found.push(FieldError { kind: FieldErrorKind::Duplicate, field: format!("{path}[{i}]"), message });
+            found.add(FieldError { kind: FieldErrorKind::Duplicate, field: format!("{path}[{i}]"), message });
         }
     }
 }

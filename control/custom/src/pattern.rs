@@ -1,17 +1,82 @@
 //! Converts regular expressions from Go's syntax (RE2) to that of the `regex` crate, which has a
 //! few more features.
 
+use std::collections::HashMap;
 use std::iter::Peekable;
 use std::str::Chars;
+use std::sync::{Arc, LazyLock, PoisonError, RwLock};
 
-use regex::{Error, Regex};
+use regex::{Error, Regex, RegexBuilder};
 
-/// Compiles a pattern.
+use crate::work;
+
+/// The length of a regular expression in a schema or in CEL. A longer one is invalid.
+#[doc(alias = "limit")]
+const PATTERN_BYTES_MAX: usize = 32 << 10;
+
+/// The size of a compiled regular expression in a schema or in CEL. Matching against a larger one
+/// fails.
+#[doc(alias = "limit")]
+const COMPILED_BYTES_MAX: usize = 10 << 20;
+
+/// The memory for compiled regular expressions of all schemas and CEL expressions. When it is full,
+/// all are compiled again at their next use.
+#[doc(alias = "limit")]
+const CACHE_BYTES_MAX: usize = 256 << 20;
+
+/// `regex` does not tell the size of a pattern, only whether it is within a limit. A pattern counts
+/// as the first of these that it fits.
+const SIZES: [usize; 3] = [128 << 10, 1 << 20, COMPILED_BYTES_MAX];
+
+/// A few bytes of a pattern can compile to megabytes, so schemas and expressions keep only the text.
+static CACHE: LazyLock<RwLock<Cache>> = LazyLock::new(RwLock::default);
+
+#[derive(Default)]
+struct Cache {
+    patterns: HashMap<String, Result<Arc<Regex>, Error>>,
+    bytes: usize,
+}
+
+/// Checks the syntax of a pattern, without compiling it.
 ///
 /// # Errors
-/// The pattern is malformed.
-pub(crate) fn compile(pattern: &str) -> Result<Regex, Error> {
-    Regex::new(&translated(pattern))
+/// The pattern is malformed or too long.
+pub(crate) fn check(pattern: &str) -> Result<(), Error> {
+    match build(pattern, 0) {
+        Ok(_) | Err(Error::CompiledTooBig(_)) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// The compiled pattern, from the cache if possible. Compiling is charged as [`work`].
+///
+/// # Errors
+/// The pattern is malformed, too long, or too large when compiled.
+pub(crate) fn compile(pattern: &str) -> Result<Arc<Regex>, Error> {
+    if let Some(known) = CACHE.read().unwrap_or_else(PoisonError::into_inner).patterns.get(pattern) {
+        return known.clone();
+    }
+    let (mut built, mut bytes) = (Err(Error::CompiledTooBig(0)), 0);
+    for size in SIZES {
+        if matches!(built, Err(Error::CompiledTooBig(_))) {
+            (built, bytes) = (build(pattern, size).map(Arc::new), size + pattern.len());
+        }
+    }
+    work::charge(bytes);
+    let mut cache = CACHE.write().unwrap_or_else(PoisonError::into_inner);
+    if cache.bytes + bytes > CACHE_BYTES_MAX {
+        *cache = Cache::default();
+    }
+    cache.bytes += bytes;
+    cache.patterns.insert(pattern.to_owned(), built.clone());
+    built
+}
+
+fn build(pattern: &str, bytes_max: usize) -> Result<Regex, Error> {
+    if pattern.len() > PATTERN_BYTES_MAX {
+        return Err(Error::Syntax(format!("the pattern is longer than {PATTERN_BYTES_MAX} bytes")));
+    }
+    RegexBuilder::new(&translated(pattern)).size_limit(bytes_max).dfa_size_limit(bytes_max).build()
 }
 
 /// The characters of a class such as `\d`, and whether it is negated. Go's classes are ASCII only.
@@ -132,6 +197,13 @@ mod tests {
             assert!(!others.iter().any(|text| regex.is_match(text)), "{pattern}");
         }
         assert!(compile("[a").is_err() && compile("(").is_err());
+    }
+
+    #[test]
+    fn the_length_is_limited() {
+        assert!(check(&"a".repeat(PATTERN_BYTES_MAX)).is_ok());
+        assert!(check(&"a".repeat(PATTERN_BYTES_MAX + 1)).is_err());
+        assert!(check("a{3}b+").is_ok() && check("[a").is_err());
     }
 
     proptest! {

@@ -1,6 +1,9 @@
 //! Pruning: removes fields that the schema does not specify.
 
+use std::collections::HashSet;
+
 use serde_json::{Map, Value};
+use skep_registry::FIELD_ERRORS_MAX;
 
 use crate::structural::{Additional, Structural};
 
@@ -51,26 +54,28 @@ impl Walk {
     fn fields(&mut self, fields: &mut Map<String, Value>, schema: Option<&Structural>, root: bool, preserving: bool) {
         let none = Structural::default();
         let schema = schema.unwrap_or(&none);
-        let mut gone = Vec::new();
+        let mut gone = HashSet::new();
         for (key, value) in fields.iter_mut() {
             if root && META.contains(&key.as_str()) {
                 continue;
             }
-            self.path.push(key.clone());
+            self.path.push(skep_json::cut_path(key.clone()));
             match (schema.properties.get(key), &schema.additional) {
                 (Some(child), _) => self.value(value, Some(child), false),
                 (None, Some(Additional::Fit(child))) => self.value(value, Some(child), false),
                 (None, _) if preserving => {}
                 (None, Some(Additional::Any(_))) => self.value(value, None, false),
                 (None, None) => {
-                    self.dropped.push(self.text());
-                    gone.push(key.clone());
+                    if self.dropped.len() < FIELD_ERRORS_MAX {
+                        self.dropped.push(self.text());
+                    }
+                    gone.insert(key.clone());
                 }
             }
             self.path.pop();
         }
-        for key in gone {
-            fields.shift_remove(&key);
+        if !gone.is_empty() {
+            fields.retain(|key, _| !gone.contains(key));
         }
     }
 

@@ -7,7 +7,7 @@ use skep_registry::{Errors, FieldError, FieldErrorKind, Path};
 use crate::cel::{self, Budget, Outcome, Program};
 use crate::object::CustomObject;
 use crate::structural::{Additional, Structural};
-use crate::validate::{correlated, join};
+use crate::validate::{OldItems, join};
 
 /// The supported reasons of a rule.
 pub(crate) const REASONS: [&str; 4] =
@@ -165,9 +165,9 @@ pub(crate) fn with_meta(value: &Value, object: &CustomObject) -> Value {
 
 /// Evaluates the rules for an object, which replaces `old` in an update.
 pub(crate) fn validate(new: &Value, old: Option<&Value>, schema: &Structural) -> Vec<FieldError> {
-    let mut walk = Walk { found: Vec::new(), budget: Budget::of_request(), spent: false };
+    let mut walk = Walk { found: Errors::new(), budget: Budget::of_request(), spent: false };
     walk.node(new, old, schema, schema, "", Unchanged::No);
-    walk.found
+    walk.found.into_vec()
 }
 
 /// Whether the value, or one around it, is unchanged.
@@ -178,7 +178,7 @@ enum Unchanged {
 }
 
 struct Walk {
-    found: Vec<FieldError>,
+    found: Errors,
     budget: Budget,
     /// Whether an error has reported that the budget is used up.
     spent: bool,
@@ -196,13 +196,13 @@ impl Walk {
         path: &str,
         above: Unchanged,
     ) {
-        if value.is_null() || self.spent {
+        if value.is_null() || self.spent || self.found.is_full() {
             return;
         }
         let same = if old == Some(value) { Unchanged::Yes } else { above };
         for rule in &rules.rules {
             self.rule(rule, value, old.filter(|old| !old.is_null()), schema, path, same);
-            if self.spent {
+            if self.spent || self.found.is_full() {
                 return;
             }
         }
@@ -212,7 +212,7 @@ impl Walk {
                     let Some(child_schema) = schema.child(key).0 else { continue };
                     let place = match schema.properties.contains_key(key) {
                         true => join(path, key),
-                        false => format!("{path}[{key}]"),
+                        false => skep_json::cut_path(format!("{path}[{key}]")),
                     };
                     let atomic = schema.map_type.as_deref() == Some("atomic");
                     let before = old.and_then(|old| old.get(key)).filter(|_| !atomic);
@@ -221,8 +221,9 @@ impl Walk {
             }
             Value::Array(items) => {
                 let Some(item_schema) = schema.items.as_deref() else { return };
+                let old = OldItems::new(old, schema);
                 for (i, item) in items.iter().enumerate() {
-                    let before = correlated(item, old, schema);
+                    let before = old.correlated(item);
                     let place = format!("{path}[{i}]");
                     self.node(item, before, item_schema, item_schema, &place, same);
                 }
@@ -296,11 +297,11 @@ impl Walk {
             FieldErrorKind::Duplicate => format!("Duplicate value{shown}: {detail}"),
             _ => format!("Invalid value{shown}: {detail}"),
         };
-        self.found.push(FieldError { kind: rule.reason, field: place, message });
+        self.found.add(FieldError { kind: rule.reason, field: place, message });
     }
 
     fn invalid(&mut self, field: &str, schema: &Structural, detail: &str) {
         let message = format!("Invalid value: \"{}\": {detail}", schema.kind);
-        self.found.push(FieldError { kind: FieldErrorKind::Invalid, field: field.to_owned(), message });
+        self.found.add(FieldError { kind: FieldErrorKind::Invalid, field: field.to_owned(), message });
     }
 }

@@ -1,6 +1,7 @@
 //! The strategy of custom resources.
 
 use std::borrow::Cow;
+use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -113,6 +114,11 @@ impl CustomResourceStrategy {
         old: Option<&CustomObject>,
         before: Option<&Value>,
     ) {
+        if !default::fit(&new.fields, &self.schema) && old.is_none_or(|old| default::fit(&old.fields, &self.schema)) {
+            let max = default::DEFAULTED_BYTES_MAX;
+            let message = format!("Too long: with the defaults of its schema, may not be more than {max} bytes");
+            found.push(FieldError { kind: FieldErrorKind::TooLong, field: "<nil>".to_owned(), message });
+        }
         found.extend(embedded::validate(value, &self.schema));
         // Stored lists with duplicates may keep them.
         if old.is_none_or(|old| lists::validate(&old.fields, &self.schema).is_empty()) {
@@ -269,10 +275,10 @@ impl Strategy for CustomResourceStrategy {
     }
 
     fn warnings(&self, new: &dyn Object, old: Option<&dyn Object>) -> Vec<String> {
-        let had = old.and_then(|old| old.meta().finalizers.as_deref()).unwrap_or_default();
+        let had: HashSet<&String> = old.iter().flat_map(|old| old.meta().finalizers.iter().flatten()).collect();
         let plain = |name: &&String| {
             let standard = matches!(name.as_str(), "kubernetes" | "orphan" | "foregroundDeletion");
-            !name.contains('/') && !standard && !had.contains(name)
+            !name.contains('/') && !standard && !had.contains(*name)
         };
         let added = new.meta().finalizers.iter().flatten().filter(plain);
         added

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use regex::Regex;
 use serde_json::{Map, Value};
 
-use crate::pattern;
+use crate::default;
 use crate::rule::Rule;
 
 /// `additionalProperties`.
@@ -23,7 +22,11 @@ pub(crate) struct Structural {
     pub kind: String,
     pub nullable: bool,
     pub default: Option<Value>,
+    /// The size of the default with the defaults inside it, in bytes.
+    pub default_bytes: usize,
     pub properties: BTreeMap<String, Structural>,
+    /// The properties that have a default.
+    pub defaulted: Vec<String>,
     pub additional: Option<Additional>,
     pub items: Option<Box<Structural>>,
     pub preserve: bool,
@@ -46,7 +49,7 @@ pub(crate) struct Checks {
     pub exclusive_minimum: bool,
     pub max_length: Option<i64>,
     pub min_length: Option<i64>,
-    pub pattern: Option<Pattern>,
+    pub pattern: Option<String>,
     pub max_items: Option<i64>,
     pub min_items: Option<i64>,
     pub multiple_of: Option<f64>,
@@ -58,21 +61,6 @@ pub(crate) struct Checks {
     pub any_of: Vec<Structural>,
     pub one_of: Vec<Structural>,
     pub not: Option<Box<Structural>>,
-}
-
-/// A regular expression and its text.
-#[derive(Debug)]
-pub(crate) struct Pattern {
-    pub text: String,
-    /// `None` if the pattern is malformed. Such a schema is invalid, and the pattern matches
-    /// nothing.
-    pub regex: Option<Regex>,
-}
-
-impl Pattern {
-    pub(crate) fn new(text: &str) -> Self {
-        Self { text: text.to_owned(), regex: pattern::compile(text).ok() }
-    }
 }
 
 impl Structural {
@@ -87,7 +75,9 @@ impl Structural {
             _ => None,
         };
         let properties = fields.get("properties").and_then(Value::as_object);
-        Self {
+        let mut read = Self {
+            default_bytes: 0,
+            defaulted: Vec::new(),
             kind: text("type").unwrap_or_default(),
             nullable: flag("nullable"),
             default: fields.get("default").filter(|value| !value.is_null()).cloned(),
@@ -102,7 +92,11 @@ impl Structural {
             map_type: text("x-kubernetes-map-type"),
             checks: Checks::read(fields),
             rules: Rule::read_all(fields.get("x-kubernetes-validations")),
-        }
+        };
+        let defaulted = read.properties.iter().filter(|(_, property)| property.default.is_some());
+        read.defaulted = defaulted.map(|(key, _)| key.clone()).collect();
+        read.default_bytes = default::default_bytes(&read);
+        read
     }
 
     /// The schema for the value of a key, and whether the key is allowed.
@@ -169,7 +163,7 @@ impl Checks {
             exclusive_minimum: flag("exclusiveMinimum"),
             max_length: integer("maxLength"),
             min_length: integer("minLength"),
-            pattern: text("pattern").map(Pattern::new),
+            pattern: text("pattern").map(str::to_owned),
             max_items: integer("maxItems"),
             min_items: integer("minItems"),
             multiple_of: number("multipleOf"),

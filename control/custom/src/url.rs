@@ -158,13 +158,15 @@ fn parse_host(scheme: &str, text: &str) -> Result<String, String> {
         // Go allows more colons in the host of other schemes.
         let strict = matches!(scheme, "http" | "https");
         let colon = if strict { text.find(':') } else { text.rfind(':') };
-        check_port(&text[colon.unwrap_or(text.len())..])?;
+        check_port(colon.and_then(|colon| text.get(colon..)).unwrap_or_default())?;
         return unescape(text, Part::Host);
     };
     if open > 0 {
         return Err("invalid IP-literal".to_owned());
     }
-    let Some((address, port)) = text[1..].rsplit_once(']') else { return Err("missing ']' in host".to_owned()) };
+    let Some((address, port)) = text.strip_prefix('[').and_then(|rest| rest.rsplit_once(']')) else {
+        return Err("missing ']' in host".to_owned());
+    };
     check_port(port)?;
     let (address, zone) = address.split_at(address.find("%25").unwrap_or(address.len()));
     let (address, zone) = (unescape(address, Part::Host)?, unescape(zone, Part::Zone)?);
@@ -189,7 +191,7 @@ fn escape_path(path: &str) -> Result<String, String> {
 fn unescape(text: &str, part: Part) -> Result<String, String> {
     let in_host = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~!$&'()*+,;=:[]<>\"".contains(&byte);
     for (at, _) in text.match_indices('%') {
-        let escape = &text.as_bytes()[at..text.len().min(at + 3)];
+        let escape = text.as_bytes().get(at..text.len().min(at + 3)).unwrap_or_default();
         let mut plain = percent_decode(escape);
         let is_allowed = match (plain.next(), plain.next()) {
             // A malformed escape decodes to itself, which is more than one byte.

@@ -1,10 +1,14 @@
 //! Validates values against a schema, with the messages of upstream's OpenAPI validator.
 
-use serde_json::{Map, Value};
-use skep_registry::{FieldError, FieldErrorKind};
+use std::collections::HashMap;
 
-use crate::format;
+use serde_json::{Map, Value};
+use skep_json::cut_path;
+use skep_registry::{Errors, FieldError, FieldErrorKind};
+
 use crate::structural::{Checks, Structural};
+use crate::work::{self, Meter, VALIDATION_WORK_BYTES_MAX, VALUE_BYTES};
+use crate::{format, pattern};
 
 /// Validates a value. `path` is its path in the object, such as `status`, and empty for the object
 /// itself.
@@ -15,14 +19,22 @@ pub(crate) fn validate(value: &Value, schema: &Structural, path: &str) -> Vec<Fi
 /// Validates the new value in an update. Errors in unchanged parts are ignored, so that a schema
 /// can become stricter.
 pub(crate) fn validate_change(value: &Value, old: Option<&Value>, schema: &Structural, path: &str) -> Vec<FieldError> {
-    let mut walk = Walk { root: path, found: Vec::new() };
+    let mut walk = Walk { root: path, found: Errors::new() };
+    let _meter = Meter::start(VALIDATION_WORK_BYTES_MAX);
     walk.check(value, old, schema, path);
-    walk.found
+    if work::is_exhausted() {
+        walk.found = Errors::new();
+        let message = format!(
+            "Too long: validation against the schema would process more than {VALIDATION_WORK_BYTES_MAX} bytes"
+        );
+        walk.push(FieldErrorKind::TooLong, path, message);
+    }
+    walk.found.into_vec()
 }
 
 struct Walk<'r> {
     root: &'r str,
-    found: Vec<FieldError>,
+    found: Errors,
 }
 
 /// The name of a value's type in messages.
@@ -58,16 +70,31 @@ fn is_integer(value: &Value) -> bool {
 }
 
 pub(crate) fn join(path: &str, key: &str) -> String {
-    if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
+    cut_path(if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") })
 }
 
-/// The item of the old list with the same keys.
-pub(crate) fn correlated<'a>(item: &Value, old: Option<&'a Value>, schema: &Structural) -> Option<&'a Value> {
-    if schema.list_type.as_deref() != Some("map") {
-        return None;
+/// The items that a list had before an update, by their keys. Empty unless its type is `map`.
+pub(crate) struct OldItems<'a> {
+    keys: &'a [String],
+    items: HashMap<Vec<Option<&'a Value>>, &'a Value>,
+}
+
+impl<'a> OldItems<'a> {
+    pub(crate) fn new(old: Option<&'a Value>, schema: &'a Structural) -> Self {
+        let old = old.and_then(Value::as_array).filter(|_| schema.list_type.as_deref() == Some("map"));
+        let keys = schema.list_keys.as_slice();
+        // Of items with the same keys, the first one counts.
+        let items = old.into_iter().flatten().rev().map(|item| (keys.iter().map(|key| item.get(key)).collect(), item));
+        Self { keys, items: items.collect() }
     }
-    let same = |before: &&Value| schema.list_keys.iter().all(|key| before.get(key) == item.get(key));
-    old?.as_array()?.iter().find(same)
+
+    /// The old item with the same keys.
+    pub(crate) fn correlated(&self, item: &'a Value) -> Option<&'a Value> {
+        if self.items.is_empty() {
+            return None;
+        }
+        self.items.get(&self.keys.iter().map(|key| item.get(key)).collect::<Vec<_>>()).copied()
+    }
 }
 
 impl Walk<'_> {
@@ -78,7 +105,8 @@ impl Walk<'_> {
     }
 
     fn check(&mut self, value: &Value, old: Option<&Value>, schema: &Structural, path: &str) {
-        if old == Some(value) {
+        let len = value.as_str().map_or(0, str::len) + value.as_object().map_or(0, |fields| VALUE_BYTES * fields.len());
+        if old == Some(value) || self.found.is_full() || !work::charge(VALUE_BYTES + path.len() + len) {
             return;
         }
         let typed = !schema.kind.is_empty() || schema.int_or_string;
@@ -98,8 +126,9 @@ impl Walk<'_> {
             Value::Object(fields) => self.fields(fields, old, schema, path),
             Value::Array(items) => {
                 let Some(item_schema) = schema.items.as_deref() else { return };
-                for (i, item) in items.iter().enumerate() {
-                    self.check(item, correlated(item, old, schema), item_schema, &format!("{path}[{i}]"));
+                let old = OldItems::new(old, schema);
+                for (i, item) in items.iter().enumerate().take_while(|_| !work::is_exhausted()) {
+                    self.check(item, old.correlated(item), item_schema, &format!("{path}[{i}]"));
                 }
             }
             _ => {}
@@ -107,11 +136,11 @@ impl Walk<'_> {
     }
 
     fn fields(&mut self, fields: &Map<String, Value>, old: Option<&Value>, schema: &Structural, path: &str) {
-        for key in schema.checks.required.iter().filter(|key| !fields.contains_key(*key)) {
-            let message = "Required value".to_owned();
-            self.found.push(FieldError { kind: FieldErrorKind::Required, field: join(path, key), message });
+        let required = schema.checks.required.iter().take_while(|key| work::charge(VALUE_BYTES + key.len()));
+        for key in required.filter(|key| !fields.contains_key(*key)) {
+            self.push(FieldErrorKind::Required, &join(path, key), "Required value".to_owned());
         }
-        for (key, value) in fields {
+        for (key, value) in fields.iter().take_while(|_| !work::is_exhausted()) {
             if let Some(child) = schema.child(key).0 {
                 self.check(value, old.and_then(|old| old.get(key)), child, &join(path, key));
             }
@@ -123,9 +152,9 @@ impl Walk<'_> {
         let checks = &schema.checks;
         let (root, name) = (self.root, self.named(path));
         let errors = |schema: &Structural| {
-            let mut walk = Walk { root, found: Vec::new() };
+            let mut walk = Walk { root, found: Errors::new() };
             walk.check(value, None, schema, path);
-            walk.found
+            walk.found.into_vec()
         };
         let mut failed = false;
         for part in &checks.all_of {
@@ -206,7 +235,10 @@ impl Walk<'_> {
 
     /// Checks `enum`.
     fn options(&mut self, value: &Value, checks: &Checks, path: &str) {
-        if !checks.options.is_empty() && !checks.options.iter().any(|option| same(option, value)) {
+        // A comparison of scalars is quick.
+        let compared = |option: &Value| if option.is_object() || option.is_array() { 8 * size(option) } else { 4 };
+        let mut options = checks.options.iter().take_while(|option| work::charge(compared(option)));
+        if !checks.options.is_empty() && !options.any(|option| same(option, value)) {
             let options = checks.options.iter().map(|o| o.as_str().map_or_else(|| o.to_string(), str::to_owned));
             let options: Vec<String> = options.map(|option| format!("\"{option}\"")).collect();
             let message = format!("Unsupported value: {value}: supported values: {}", options.join(", "));
@@ -225,10 +257,18 @@ impl Walk<'_> {
             self.invalid(path, &Value::from(text), &detail);
         }
         if let Some(pattern) = &checks.pattern
-            && !pattern.regex.as_ref().is_some_and(|regex| regex.is_match(text))
+            && work::charge(pattern.len() + pattern.len().saturating_mul(text.len()) / 8)
         {
-            let detail = format!("{name} in body should match '{}'", pattern.text);
-            self.invalid(path, &Value::from(text), &detail);
+            match pattern::compile(pattern).map(|regex| regex.is_match(text)) {
+                Ok(true) => {}
+                Ok(false) => {
+                    self.invalid(path, &Value::from(text), &format!("{name} in body should match '{pattern}'"));
+                }
+                Err(why) => {
+                    let detail = format!("{name} in body should match '{pattern}, but pattern is invalid: {why}'");
+                    self.invalid(path, &Value::from(text), &detail);
+                }
+            }
         }
         if !format::matches(text, &checks.format) {
             let detail = format!("{name} in body must be of type {}: {}", checks.format, Value::from(text));
@@ -277,7 +317,7 @@ impl Walk<'_> {
     fn whole(&mut self, detail: &str) {
         let field = if self.root.is_empty() { "<nil>".to_owned() } else { self.root.to_owned() };
         let message = format!("Invalid value: \"\": {detail}");
-        self.found.push(FieldError { kind: FieldErrorKind::Invalid, field, message });
+        self.push(FieldErrorKind::Invalid, &field, message);
     }
 
     fn too_many(&mut self, path: &str, actual: usize, max: i64) {
@@ -295,8 +335,13 @@ impl Walk<'_> {
 
     fn push(&mut self, kind: FieldErrorKind, path: &str, message: String) {
         let field = if path.is_empty() { "<nil>".to_owned() } else { path.to_owned() };
-        self.found.push(FieldError { kind, field, message });
+        work::charge(VALUE_BYTES + field.len() + message.len());
+        self.found.add(FieldError { kind, field, message });
     }
+}
+
+fn size(value: &Value) -> usize {
+    skep_json::measure(value, 0).unwrap_or(0)
 }
 
 fn exceeds(length: usize, max: i64) -> bool {

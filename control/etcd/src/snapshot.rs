@@ -4,6 +4,8 @@
 //! The file has a bucket `key` with all versions by revision, `lease` with the leases, and `meta`
 //! with the last compaction. The others belong to etcd's members and users, and are empty here.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 mod bolt;
 mod checksum;
 
@@ -158,7 +160,7 @@ fn hash(file: &mut File, len_max: u64) -> io::Result<([u8; 32], u64)> {
         if read == 0 {
             return Ok((hash.finalize().into(), len));
         }
-        hash.update(&chunk[..read]);
+        hash.update(chunk.get(..read).unwrap_or_default());
         len += read as u64;
     }
 }

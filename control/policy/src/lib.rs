@@ -12,6 +12,7 @@
 //! Invariant: each evaluation ends within upstream's cost limits.
 
 #![forbid(unsafe_code)]
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
 
 mod check;
 mod cluster;

@@ -61,12 +61,14 @@ impl Request {
         });
         // Empty texts are left out.
         for (key, text) in [("subResource", &self.subresource), ("requestSubResource", &self.subresource)] {
-            if !text.is_empty() {
-                value[key] = Value::from(text.as_str());
+            if !text.is_empty()
+                && let Some(fields) = value.as_object_mut()
+            {
+                fields.insert(key.to_owned(), Value::from(text.as_str()));
             }
         }
         for key in ["name", "namespace"] {
-            if value[key] == ""
+            if value.get(key).is_some_and(|text| text == "")
                 && let Some(fields) = value.as_object_mut()
             {
                 fields.shift_remove(key);

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, repeats};
 use crate::names;
 
 const STATUSES: [&str; 3] = ["False", "True", "Unknown"];
@@ -12,9 +12,10 @@ const MESSAGE_BYTES_MAX: usize = 32 * 1024;
 
 /// Validates a list of conditions.
 pub(crate) fn validate_conditions(errors: &mut Errors, path: &Path<'_>, conditions: &[Condition]) {
+    let repeated = repeats(conditions, |condition| &condition.type_);
     for (i, condition) in conditions.iter().enumerate() {
         let path = path.index(i);
-        if conditions.iter().take(i).any(|other| other.type_ == condition.type_) {
+        if repeated.contains(&i) {
             errors.duplicate(&path.child("type"), condition.type_.as_str());
         }
         errors.invalid_each(&path.child("type"), &condition.type_, names::qualified_name(&condition.type_));

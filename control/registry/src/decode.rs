@@ -93,6 +93,15 @@ mod tests {
     }
 
     #[test]
+    fn the_memory_of_list_items_is_limited() {
+        let pod = |volumes: usize| json!({"spec": {"containers": [], "volumes": vec![json!({}); volumes]}});
+        let most = tracked::ITEMS_BYTES_MAX / size_of::<k8s_openapi::api::core::v1::Volume>();
+        assert!(decode::<Pod>(pod(most)).is_ok());
+        let error = decode::<Pod>(pod(most + 1)).map(drop).unwrap_err();
+        assert!(error.path == "spec.volumes" && error.message.contains("too many items"), "{error:?}");
+    }
+
+    #[test]
     fn duplicates_are_reported_and_the_later_one_counts() {
         let (value, strict_errors) = decode_json::<Value>(br#"{"a":{"b":[{"c":1,"\u0063":2}]},"d":{"c":3}}"#).unwrap();
         assert_eq!(value, json!({"a": {"b": [{"c": 2}]}, "d": {"c": 3}}));

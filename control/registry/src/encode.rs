@@ -57,7 +57,9 @@ impl SerializeStruct for Fields {
         self.first.extend_from_slice(&self.rest);
         self.first.push(b'}');
         // This replaces the first comma. Objects and metadata always have a field.
-        self.first[0] = b'{';
+        if let Some(comma) = self.first.first_mut() {
+            *comma = b'{';
+        }
         Ok(self.first)
     }
 }

@@ -1,6 +1,8 @@
 //! Paths to fields, and a list of the errors found there.
 
+use std::collections::HashSet;
 use std::fmt;
+use std::hash::Hash;
 
 use serde::Serialize;
 use serde_json::Value;
@@ -63,38 +65,65 @@ impl fmt::Display for Path<'_> {
     }
 }
 
+/// How many validation errors of an object are reported. Further errors are left out.
+#[doc(alias = "limit")]
+pub const FIELD_ERRORS_MAX: usize = 256;
+
+/// The length of a validation error's message, and of its field's path. The middle of a longer one
+/// is left out.
+#[doc(alias = "limit")]
+const MESSAGE_BYTES_MAX: usize = 16 << 10;
+
 /// The errors found so far, with the messages of Kubernetes' `field.Error`.
 #[derive(Debug, Default)]
-pub struct Errors(Vec<FieldError>);
+pub struct Errors {
+    kept: Vec<FieldError>,
+    /// Includes those that are not kept.
+    count: usize,
+}
 
 impl Errors {
     /// An empty list.
     #[must_use]
     pub const fn new() -> Self {
-        Self(Vec::new())
+        Self { kept: Vec::new(), count: 0 }
     }
 
     /// The errors.
     #[must_use]
     pub fn into_vec(self) -> Vec<FieldError> {
-        self.0
+        self.kept
     }
 
     /// Whether there are no errors.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.count == 0
     }
 
     /// The number of errors.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.count
     }
 
     /// Adds errors found elsewhere.
     pub fn extend(&mut self, errors: Vec<FieldError>) {
-        self.0.extend(errors);
+        errors.into_iter().for_each(|error| self.add(error));
+    }
+
+    /// Adds an error found elsewhere.
+    pub fn add(&mut self, FieldError { kind, field, message }: FieldError) {
+        if !self.is_full() {
+            self.kept.push(FieldError { kind, field: abridged(field), message: abridged(message) });
+        }
+        self.count += 1;
+    }
+
+    /// Whether further errors are only counted.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.kept.len() >= FIELD_ERRORS_MAX
     }
 
     /// Adds an error: a required field is not set.
@@ -173,9 +202,30 @@ impl Errors {
     }
 
     fn push(&mut self, kind: FieldErrorKind, path: &Path<'_>, body: &str, detail: &str) {
+        if self.is_full() {
+            self.count += 1;
+            return;
+        }
         let message = if detail.is_empty() { body.to_owned() } else { format!("{body}: {detail}") };
-        self.0.push(FieldError { kind, field: path.to_string(), message });
+        self.add(FieldError { kind, field: path.to_string(), message });
     }
+}
+
+/// Leaves out the middle of a long text. A message starts with the value and ends with the reason.
+fn abridged(text: String) -> String {
+    if text.len() <= MESSAGE_BYTES_MAX {
+        return text;
+    }
+    let half = MESSAGE_BYTES_MAX / 2 - 2;
+    let start = text.get(..text.floor_char_boundary(half)).unwrap_or_default();
+    let end = text.get(text.ceil_char_boundary(text.len() - half)..).unwrap_or_default();
+    format!("{start}...{end}")
+}
+
+/// The indexes of the elements whose key an earlier element has.
+pub(crate) fn repeats<T, K: Eq + Hash>(items: impl IntoIterator<Item = T>, key: impl FnMut(T) -> K) -> HashSet<usize> {
+    let mut seen = HashSet::new();
+    items.into_iter().map(key).enumerate().filter_map(|(index, key)| (!seen.insert(key)).then_some(index)).collect()
 }
 
 #[cfg(test)]

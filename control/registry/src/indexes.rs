@@ -54,17 +54,12 @@ impl Indexes {
             return;
         }
         let after = self.position(index);
-        let joins_after = self.ranges.get(after).is_some_and(|(first, _)| first.checked_sub(1) == Some(index));
-        let joins_before = after > 0 && self.ranges[after - 1].1.checked_add(1) == Some(index);
-        match (joins_before, joins_after) {
-            (true, true) => {
-                let (_, last) = self.ranges.remove(after);
-                self.ranges[after - 1].1 = last;
-            }
-            (true, false) => self.ranges[after - 1].1 = index,
-            (false, true) => self.ranges[after].0 = index,
-            (false, false) => self.ranges.insert(after, (index, index)),
-        }
+        let next = self.ranges.get(after).filter(|(first, _)| first.checked_sub(1) == Some(index));
+        let before = after.checked_sub(1).and_then(|before| self.ranges.get(before));
+        let before = before.filter(|(_, last)| last.checked_add(1) == Some(index));
+        let joined = (before.map_or(index, |(first, _)| *first), next.map_or(index, |(_, last)| *last));
+        let replaced = after - usize::from(before.is_some())..after + usize::from(next.is_some());
+        self.ranges.splice(replaced, [joined]);
     }
 
     /// Removes all indexes that are not less than `completions`.

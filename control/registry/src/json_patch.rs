@@ -1,10 +1,19 @@
 //! JSON patches (RFC 6902) from clients, webhooks and policies, applied as upstream does.
 
+use json_patch::jsonptr::Pointer;
 use json_patch::{PatchError, PatchOperation};
 use serde_json::Value;
+use skep_json::{Excess, RESERVED_KEY, measure};
 
-/// How many bytes a patch may copy. Each copy could double the object.
-const COPIED_BYTES_MAX: usize = 3 * 1024 * 1024;
+/// How much a JSON patch can copy, or move to a deeper place, in all its operations. A patch that
+/// copies more is refused.
+#[doc(alias = "limit")]
+const COPIED_BYTES_MAX: usize = 3 << 20;
+
+/// How many array elements a JSON patch can shift, by inserting or removing elements before them. A
+/// patch that shifts more is refused.
+#[doc(alias = "limit")]
+const SHIFTED_ELEMENTS_MAX: usize = 1 << 25;
 
 /// Why a patch cannot be applied.
 #[derive(Debug, thiserror::Error)]
@@ -15,18 +24,29 @@ pub enum JsonPatchError {
     /// The patch copies too much.
     #[error("the patch copies more than {COPIED_BYTES_MAX} bytes")]
     TooLarge,
+    /// The patch inserts into long arrays, or removes from them, too often.
+    #[error("the patch shifts more than {SHIFTED_ELEMENTS_MAX} array elements; replace the array instead")]
+    TooSlow,
+    /// The result of an operation would exceed a limit of objects.
+    #[error("operation {0} of the patch: {1}")]
+    Excess(usize, Excess),
 }
 
-/// Applies a patch. After an error, a part of it may have been applied.
+/// Applies a patch. No operation makes the value deeper than an object may be. After an error, a
+/// part of the patch may have been applied.
 ///
 /// # Errors
-/// An operation does not fit the object, or copies too much.
+/// An operation does not fit the object, or exceeds a limit.
 pub fn apply_json_patch(value: &mut Value, patch: &[PatchOperation]) -> Result<(), JsonPatchError> {
-    let mut copied = 0;
-    for operation in patch {
-        copied += copied_bytes(value, operation);
+    let (mut copied, mut shifted) = (0, 0);
+    for (index, operation) in patch.iter().enumerate() {
+        copied += check_operation(value, operation).map_err(|excess| JsonPatchError::Excess(index, excess))?;
         if copied > COPIED_BYTES_MAX {
             return Err(JsonPatchError::TooLarge);
+        }
+        shifted += shifted_elements(value, operation);
+        if shifted > SHIFTED_ELEMENTS_MAX {
+            return Err(JsonPatchError::TooSlow);
         }
         operate(value, operation)?;
     }
@@ -51,11 +71,34 @@ fn operate(value: &mut Value, operation: &PatchOperation) -> Result<(), PatchErr
     json_patch::patch(value, std::slice::from_ref(operation))
 }
 
-/// How many bytes an operation copies.
-fn copied_bytes(value: &Value, operation: &PatchOperation) -> usize {
-    let PatchOperation::Copy(copy) = operation else { return 0 };
-    let from = value.pointer(copy.from.as_str());
-    from.and_then(|from| serde_json::to_vec(from).ok()).map_or(0, |bytes| bytes.len())
+/// Checks what an operation puts into the value. Returns how many bytes count as copied.
+fn check_operation(value: &Value, operation: &PatchOperation) -> Result<usize, Excess> {
+    let path = operation.path();
+    if path.back().is_some_and(|key| key.decoded() == RESERVED_KEY) {
+        return Err(Excess::Key);
+    }
+    let existing = |from: &Pointer| value.pointer(from.as_str()).map_or(Ok(0), |from| measure(from, path.count()));
+    match operation {
+        PatchOperation::Add(add) => measure(&add.value, path.count()).map(|_| 0),
+        PatchOperation::Replace(replace) => measure(&replace.value, path.count()).map(|_| 0),
+        PatchOperation::Copy(copy) => existing(&copy.from),
+        PatchOperation::Move(moved) if path.count() > moved.from.count() => existing(&moved.from),
+        PatchOperation::Move(_) | PatchOperation::Remove(_) | PatchOperation::Test(_) => Ok(0),
+    }
+}
+
+/// How many array elements an operation shifts.
+fn shifted_elements(value: &Value, operation: &PatchOperation) -> usize {
+    let after = |path: &Pointer| {
+        let (parent, last) = path.split_back()?;
+        let index: usize = last.encoded().parse().ok()?;
+        value.pointer(parent.as_str())?.as_array()?.len().checked_sub(index)
+    };
+    match operation {
+        PatchOperation::Replace(_) | PatchOperation::Test(_) => 0,
+        PatchOperation::Move(moved) => after(&moved.from).unwrap_or(0) + after(&moved.path).unwrap_or(0),
+        other => after(other.path()).unwrap_or(0),
+    }
 }
 
 #[cfg(test)]
@@ -69,6 +112,38 @@ mod tests {
         let patch: json_patch::Patch = serde_json::from_value(json!([operation])).unwrap();
         let mut value = json!({"a": {"b": 1}, "list": [1]});
         apply_json_patch(&mut value, &patch.0).map(|()| value).map_err(|error| error.to_string())
+    }
+
+    fn applied(mut value: Value, operations: Vec<Value>) -> Result<(), JsonPatchError> {
+        let patch: json_patch::Patch = serde_json::from_value(operations.into()).unwrap();
+        apply_json_patch(&mut value, &patch.0)
+    }
+
+    #[test]
+    fn no_operation_exceeds_the_depth_of_objects() {
+        let deep = (2..skep_json::OBJECT_DEPTH_MAX).fold(json!(1), |inner, _| json!([inner]));
+        let object = json!({"deep": deep, "a": {"b": {}}});
+        for op in ["add", "replace", "copy", "move"] {
+            let to = |path: &str| vec![json!({"op": op, "path": path, "from": "/deep", "value": deep})];
+            applied(object.clone(), to("/a/c")).unwrap();
+            assert!(matches!(applied(object.clone(), to("/a/b/c")), Err(JsonPatchError::Excess(0, Excess::Depth))));
+            let reserved = applied(object.clone(), to(&format!("/{RESERVED_KEY}")));
+            assert!(matches!(reserved, Err(JsonPatchError::Excess(0, Excess::Key))));
+        }
+    }
+
+    #[test]
+    fn copies_and_shifts_are_limited() {
+        let object = json!({"text": "a".repeat(COPIED_BYTES_MAX / 2 - 2)});
+        let copy = json!({"op": "copy", "from": "/text", "path": "/copy"});
+        applied(object.clone(), vec![copy.clone(); 2]).unwrap();
+        assert!(matches!(applied(object, vec![copy; 3]), Err(JsonPatchError::TooLarge)));
+
+        let object = json!({"list": vec![0; 1 << 14]});
+        let rotate = json!({"op": "move", "from": "/list/0", "path": "/list/-"});
+        let times = SHIFTED_ELEMENTS_MAX >> 14;
+        applied(object.clone(), vec![rotate.clone(); times]).unwrap();
+        assert!(matches!(applied(object, vec![rotate; times + 1]), Err(JsonPatchError::TooSlow)));
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! A decoded object has the registered type, and its encoding decodes to the same object.
 
 #![forbid(unsafe_code)]
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
 
 mod certificate;
 mod condition;
@@ -45,7 +46,7 @@ pub use certificate::{CertificateRequest, CertificateRequestError, ca_bundle_fau
 pub use decode::{StrictErrors, decode, decode_json};
 pub use disruption::{DisruptionError, can_evict_unhealthy, can_ignore_pdb, check_and_decrement, covers_pod};
 pub use encode::encode_metadata;
-pub use field::{Errors, Path};
+pub use field::{Errors, FIELD_ERRORS_MAX, Path};
 pub use indexes::Indexes;
 pub use json_patch::{JsonPatchError, apply_json_patch};
 pub use kind::{ApiObject, HasScope, Kind};

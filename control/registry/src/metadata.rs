@@ -1,6 +1,6 @@
 //! Validation of object metadata.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 
@@ -102,7 +102,7 @@ pub fn validate_metadata_update(new: &ObjectMeta, old: &ObjectMeta) -> Vec<Field
         errors.invalid(&path.child("generation"), new.generation.unwrap_or(0), "must not be decremented");
     }
     if old.deletion_timestamp.is_some() {
-        let had = old.finalizers.as_deref().unwrap_or_default();
+        let had: BTreeSet<&String> = old.finalizers.iter().flatten().collect();
         let added: Vec<&String> = new.finalizers.iter().flatten().filter(|f| !had.contains(f)).collect();
         if !added.is_empty() {
             let detail = format!(

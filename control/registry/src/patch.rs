@@ -4,6 +4,8 @@
 mod list;
 mod meta;
 
+use std::collections::HashSet;
+
 use serde_json::{Map, Value};
 use skep_schema::ObjectShape;
 
@@ -40,6 +42,9 @@ pub enum PatchError {
     /// The patch sets a field that `$retainKeys` does not list.
     #[error("retainKeys does not list {0}, which the patch sets")]
     NotRetained(String),
+    /// Too many elements of the patch's list have the same merge key.
+    #[error("{0} may not have more than {max} elements with the same merge key", max = list::SAME_KEY_MAX)]
+    Repeated(String),
 }
 
 /// Applies `patch` to `original`, whose type has this shape.
@@ -77,6 +82,7 @@ fn merge_fields(
     patch: &Map<String, Value>,
     node: SchemaNode<'_>,
 ) -> Result<Map<String, Value>, PatchError> {
+    let mut removed = HashSet::new();
     for (name, value) in patch {
         if name == DIRECTIVE || name == RETAIN_KEYS || name.starts_with(DELETE_FROM) {
             continue;
@@ -95,7 +101,7 @@ fn merge_fields(
         let field = node.field(name);
         match value {
             Value::Null => {
-                original.shift_remove(name);
+                removed.insert(name);
             }
             Value::Object(value) => {
                 let old = match original.get_mut(name).map(Value::take) {
@@ -118,6 +124,9 @@ fn merge_fields(
                 original.insert(name.clone(), scalar.clone());
             }
         }
+    }
+    if !removed.is_empty() {
+        original.retain(|name, _| !removed.contains(name));
     }
     for (name, value) in patch {
         if let Some(name) = name.strip_prefix(DELETE_FROM) {
@@ -148,7 +157,8 @@ fn directive(patch: &Map<String, Value>) -> Result<Option<Directive>, PatchError
 
 fn retain_keys(original: &mut Map<String, Value>, patch: &Map<String, Value>, keys: &Value) -> Result<(), PatchError> {
     let keys = keys.as_array().ok_or_else(|| PatchError::BadDirective(RETAIN_KEYS.to_owned()))?;
-    let kept = |name: &str| keys.iter().any(|key| key.as_str() == Some(name));
+    let keys: HashSet<&str> = keys.iter().filter_map(Value::as_str).collect();
+    let kept = |name: &str| keys.contains(name);
     for (name, value) in patch {
         if !name.starts_with('$') && !value.is_null() && !kept(name) {
             return Err(PatchError::NotRetained(name.clone()));

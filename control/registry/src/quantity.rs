@@ -89,13 +89,14 @@ impl Quantity {
         if (-1023..1024).contains(&number) {
             return self.to_string();
         }
-        let suffixes = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
-        let mut step = 0;
-        while number % 1024 == 0 && step + 1 < suffixes.len() {
-            number /= 1024;
-            step += 1;
+        let mut suffix = "";
+        for next in ["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"] {
+            if number % 1024 != 0 {
+                break;
+            }
+            (number, suffix) = (number / 1024, next);
         }
-        format!("{number}{}", suffixes[step])
+        format!("{number}{suffix}")
     }
 
     fn scaled_up(self, unit: i128) -> i64 {
@@ -178,11 +179,7 @@ impl FromStr for Quantity {
     type Err = QuantityError;
 
     fn from_str(text: &str) -> Result<Self, QuantityError> {
-        let (negative, unsigned) = match text.as_bytes().first() {
-            Some(b'-') => (true, &text[1..]),
-            Some(b'+') => (false, &text[1..]),
-            _ => (false, text),
-        };
+        let (negative, unsigned) = (text.starts_with('-'), text.strip_prefix(['-', '+']).unwrap_or(text));
         let digits = unsigned.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(unsigned.len());
         let (number, suffix) = unsigned.split_at(digits);
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
@@ -249,8 +246,8 @@ fn scaled(whole: &str, fraction: &str, unit: Unit) -> i128 {
     if whole.len() > 28 {
         return Quantity::MAX_NANOS;
     }
-    let kept = &fraction[..fraction.len().min(15).min(34 - whole.len())];
-    let rest = fraction[kept.len()..].bytes().any(|b| b != b'0');
+    let (kept, dropped) = fraction.split_at_checked(15.min(34 - whole.len())).unwrap_or((fraction, ""));
+    let rest = dropped.bytes().any(|b| b != b'0');
     let mut mantissa: i128 = 0;
     for digit in whole.bytes().chain(kept.bytes()) {
         mantissa = mantissa.saturating_mul(10).saturating_add(i128::from(digit - b'0'));

@@ -124,7 +124,7 @@ impl Registry {
         next.add(new);
         let first = next.resources.partition_point(|r| r.definition.is_none());
         // The preferred version comes first.
-        next.resources[first..].sort_by(|a, b| {
+        next.resources.get_mut(first..).unwrap_or_default().sort_by(|a, b| {
             a.group
                 .cmp(&b.group)
                 .then_with(|| version_order(&a.version, &b.version))

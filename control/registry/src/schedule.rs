@@ -208,7 +208,7 @@ impl Field {
     fn parse_part(&self, part: &str) -> Result<(RangeInclusive<u32>, usize), String> {
         let (least, most) = (*self.range.start(), *self.range.end());
         let with_step: Vec<&str> = part.split('/').collect();
-        let low_and_high: Vec<&str> = with_step[0].split('-').collect();
+        let low_and_high: Vec<&str> = with_step.first().unwrap_or(&part).split('-').collect();
         let (start, mut end) = match low_and_high.as_slice() {
             ["*" | "?", ..] => (least, most),
             [single] => {
@@ -275,7 +275,7 @@ fn go_seconds(text: &str) -> Option<i64> {
     let mut seconds = 0.0;
     while !rest.is_empty() {
         let after = rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
-        let number: f64 = rest[..rest.len() - after.len()].parse().ok()?;
+        let number: f64 = rest.strip_suffix(after)?.parse().ok()?;
         (rest, seconds) = UNITS.iter().find_map(|(unit, length)| {
             let after = after.strip_prefix(unit)?;
             let ends = after.chars().next().is_none_or(|c| c.is_ascii_digit() || c == '.');

@@ -1,5 +1,7 @@
 //! Signs approved certificate requests.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 use std::sync::Arc;
 use std::time::Duration;
 

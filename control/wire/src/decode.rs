@@ -7,7 +7,9 @@ use crate::fields::{Fields, Payload};
 use crate::scalar;
 use crate::table::{Field, Message, Shape, Table, Type, Union};
 
-/// How deep messages can nest. Built-in kinds need about ten levels.
+/// How deeply the messages of a protobuf body can be nested. Built-in kinds need about ten levels. A
+/// deeper body is refused.
+#[doc(alias = "limit")]
 const DEPTH_MAX: usize = 64;
 
 type Object = Map<String, Value>;

@@ -38,7 +38,7 @@ pub(crate) fn delimited<T>(number: u32, out: &mut Vec<u8>, write: impl FnOnce(&m
         out.resize(out.len() + more, 0);
         out.copy_within(start..start + len, start + more);
     }
-    encode_varint(len as u64, &mut &mut out[start - 1..]);
+    encode_varint(len as u64, &mut out.get_mut(start - 1..).unwrap_or_default());
     result
 }
 
@@ -77,12 +77,11 @@ impl<'de> Visitor<'de> for Fields<'_> {
         let named = self.table.named(self.message);
         let mut next = 0;
         while let Some(found) = map.next_key_seed(Name { named, next })? {
-            let Some(at) = found else {
+            let Some((at, Named { within, field })) = found.and_then(|at| Some((at, named.get(at)?))) else {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
             next = at + 1;
-            let Named { within, field } = &named[at];
             inside(within, self.out, |out| map.next_value_seed(field.to(self.table, out)))?;
         }
         Ok(())
@@ -122,7 +121,9 @@ impl Visitor<'_> for Name<'_> {
 
     fn visit_str<E: Error>(self, name: &str) -> Result<Option<usize>, E> {
         let len = self.named.len();
-        Ok((self.next..len).chain(0..self.next.min(len)).find(|at| self.named[*at].field.name == name))
+        Ok((self.next..len)
+            .chain(0..self.next.min(len))
+            .find(|at| self.named.get(*at).is_some_and(|named| named.field.name == name)))
     }
 }
 

@@ -19,6 +19,7 @@
 //! skipped, as the format requires.
 
 #![forbid(unsafe_code)]
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
 
 mod decode;
 mod encode;

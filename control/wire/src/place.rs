@@ -39,7 +39,8 @@ impl Place {
             (Shape::Map, of) => Some(Self::one(of)),
             (Shape::One, Type::Message(message)) if table.union(self.of).is_none() => {
                 let named = table.named(message);
-                let field = &named[named.binary_search_by(|named| named.field.name.as_str().cmp(name)).ok()?].field;
+                let field =
+                    &named.get(named.binary_search_by(|named| named.field.name.as_str().cmp(name)).ok()?)?.field;
                 Some(Self { shape: field.shape, of: field.of, omit_zero: field.omit_zero, spares_status: false })
             }
             _ => None,

@@ -92,7 +92,7 @@ pub(crate) fn json(payload: Payload<'_>) -> Result<Value, Fault> {
     if raw.is_empty() {
         return Ok(Value::Null);
     }
-    serde_json::from_slice(raw).map_err(Fault::Json)
+    skep_json::parse(raw).map_err(Fault::Json)
 }
 
 #[cfg(test)]

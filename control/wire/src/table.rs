@@ -129,7 +129,9 @@ impl Table {
             let mut named = Vec::new();
             table.name(Message(message), &[], &mut named);
             named.sort_by(|a, b| a.field.name.cmp(&b.field.name));
-            table.messages[message].named = named;
+            if let Some(fields) = table.messages.get_mut(message) {
+                fields.named = named;
+            }
         }
         Ok(table)
     }
@@ -149,7 +151,7 @@ impl Table {
     }
 
     fn name(&self, message: Message, within: &[u32], into: &mut Vec<Named>) {
-        for field in &self.messages[message.0].fields {
+        for field in self.messages.get(message.0).into_iter().flat_map(|message| &message.fields) {
             match field.of {
                 Type::Message(inner) if field.shape == Shape::Inline => {
                     self.name(inner, &[within, &[field.number]].concat(), into);
@@ -165,17 +167,17 @@ impl Table {
     }
 
     pub(crate) fn field(&self, message: Message, number: u32) -> Option<&Field> {
-        self.messages[message.0].fields.iter().find(|field| field.number == number)
+        self.messages.get(message.0)?.fields.iter().find(|field| field.number == number)
     }
 
     /// All fields of the JSON object, sorted by name.
     pub(crate) fn named(&self, message: Message) -> &[Named] {
-        &self.messages[message.0].named
+        self.messages.get(message.0).map_or(&[], |message| &message.named)
     }
 
     pub(crate) fn union(&self, of: Type) -> Option<Union<'_>> {
         let Type::Message(message) = of else { return None };
-        match &self.messages[message.0] {
+        match self.messages.get(message.0)? {
             Fields { union: true, fields, .. } => match &fields[..] {
                 [other @ Field { of: Type::Bool, .. }, message] | [message, other] => Some(Union { message, other }),
                 _ => None,

@@ -14,6 +14,7 @@
 //! service.
 
 #![forbid(unsafe_code)]
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
 
 mod insecure;
 mod subject;

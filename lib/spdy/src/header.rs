@@ -55,7 +55,7 @@ impl HeaderCompressor {
             out.reserve(input.len() + 64);
             let room = out.capacity();
             // Compression in memory cannot fail. An error would leave the block incomplete.
-            let _ = self.deflate.compress_vec(&input[taken..], out, FlushCompress::Sync);
+            let _ = self.deflate.compress_vec(input.get(taken..).unwrap_or_default(), out, FlushCompress::Sync);
             if out.len() < room {
                 return;
             }
@@ -88,9 +88,9 @@ impl HeaderDecompressor {
 
     pub(crate) fn decompress(&mut self, mut block: &[u8]) -> Result<Headers, Error> {
         if let Some(mut head) = self.head.take() {
-            let missing = HEAD_LEN.saturating_sub(head.len()).min(block.len());
-            head.extend_from_slice(&block[..missing]);
-            block = &block[missing..];
+            let (missing, rest) = block.split_at_checked(HEAD_LEN.saturating_sub(head.len())).unwrap_or((block, &[]));
+            head.extend_from_slice(missing);
+            block = rest;
             if head.len() < HEAD_LEN {
                 self.head = Some(head);
                 return Err(Error::Headers("the head is incomplete"));
@@ -118,7 +118,7 @@ impl HeaderDecompressor {
             let taken = usize::try_from(self.inflate.total_in() - in_before).unwrap_or(0);
             let made = usize::try_from(self.inflate.total_out() - out_before).unwrap_or(0);
             input = input.get(taken..).unwrap_or_default();
-            all.extend_from_slice(&chunk[..made.min(chunk.len())]);
+            all.extend_from_slice(chunk.get(..made).unwrap_or(&chunk));
             match status {
                 Err(_) => return Err(Error::Headers("it cannot be decompressed")),
                 Ok(Status::StreamEnd) => return Err(Error::Headers("it ends the compressed stream")),
@@ -134,11 +134,12 @@ impl HeaderDecompressor {
 }
 
 fn check(head: &[u8]) -> Result<(), Error> {
-    let whole = u16::from_be_bytes([head[0], head[1]]);
-    if head[0] & METHOD_MASK != METHOD_DEFLATE || !whole.is_multiple_of(31) {
+    let [method, flags, checksum @ ..] = head else { return Err(Error::Headers("the head is incomplete")) };
+    let whole = u16::from_be_bytes([*method, *flags]);
+    if method & METHOD_MASK != METHOD_DEFLATE || !whole.is_multiple_of(31) {
         return Err(Error::Headers("it is not a zlib stream"));
     }
-    if head[1] & DICTIONARY_FLAG == 0 || head[2..] != dictionary::ADLER32.to_be_bytes() {
+    if flags & DICTIONARY_FLAG == 0 || checksum != dictionary::ADLER32.to_be_bytes() {
         return Err(Error::Headers("it does not use SPDY's dictionary"));
     }
     Ok(())

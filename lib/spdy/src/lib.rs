@@ -10,6 +10,7 @@
 //! decoder buffers at most one frame, and refuses headers that decompress to more than 64 KiB.
 
 #![forbid(unsafe_code)]
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
 
 mod dictionary;
 mod frame;

@@ -11,6 +11,7 @@
 //! caller's guard limits their number.
 
 #![forbid(unsafe_code)]
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
 
 mod keepalive;
 mod relay;

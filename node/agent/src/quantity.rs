@@ -1,5 +1,7 @@
 //! Kubernetes quantities (`100m`, `1.5Gi`, `2e3`) as integers, rounded up as Kubernetes does.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 /// In thousandths, rounded up. `None` if the text is malformed or the number too large.
@@ -14,11 +16,7 @@ pub(crate) fn whole(quantity: &Quantity) -> Option<i64> {
 }
 
 fn scaled(text: &str, scale: i128) -> Option<i64> {
-    let (negative, text) = match text.as_bytes().first()? {
-        b'-' => (true, &text[1..]),
-        b'+' => (false, &text[1..]),
-        _ => (false, text),
-    };
+    let (negative, text) = (text.starts_with('-'), text.strip_prefix(['-', '+']).unwrap_or(text));
     let number_len = text.bytes().position(|b| !b.is_ascii_digit() && b != b'.').unwrap_or(text.len());
     let (number, suffix) = text.split_at(number_len);
     let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));

@@ -7,6 +7,8 @@
 //! It speaks IPv4 and IPv6 unicast (RFC 4760), AS numbers of four octets (RFC 6793), communities
 //! (RFC 1997, RFC 8092), TCP MD5 signatures (RFC 2385) and graceful restart (RFC 4724).
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 mod message;
 mod session;
 mod settings;

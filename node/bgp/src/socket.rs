@@ -40,7 +40,7 @@ fn sign(socket: &TcpSocket, peer: SocketAddr, password: &[u8]) -> io::Result<()>
         SocketAddr::V6(peer) => (libc::AF_INET6, 8, peer.ip().octets().to_vec()),
     };
     signature.peer[..2].copy_from_slice(&(family as u16).to_ne_bytes());
-    signature.peer[at..at + octets.len()].copy_from_slice(&octets);
+    signature.peer.iter_mut().skip(at).zip(octets).for_each(|(to, octet)| *to = octet);
     let (value, len) = ((&raw const signature).cast(), size_of::<Signature>() as libc::socklen_t);
     // SAFETY: the socket is open, and the value has the length that the kernel reads.
     let set = unsafe { libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_MD5SIG, value, len) };

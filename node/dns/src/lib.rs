@@ -18,6 +18,7 @@
 //! each question that waits for other servers. All are limited in number by link.
 
 #![forbid(unsafe_code)]
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
 
 mod answer_cache;
 mod follow;

@@ -106,7 +106,7 @@ async fn serve_udp(socket: &Arc<UdpSocket>, client: &Arc<Client>) {
         let mut received = socket.recv_from(&mut buffer).await;
         let mut answered = 0;
         while let Ok((len, from)) = received {
-            match client.answer(&buffer[..len], Transport::Udp) {
+            match client.answer(buffer.get(..len).unwrap_or_default(), Transport::Udp) {
                 Step::Send(answer) if is_busy => outbox.add(from, &answer),
                 Step::Send(answer) => send(socket, &answer, from).await,
                 Step::Nothing => {}

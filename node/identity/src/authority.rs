@@ -1,6 +1,8 @@
 //! Finds the cluster's certificate authority: on disk, in a file from the operator, or published by
 //! the server and checked against a hash.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 use std::fmt;
 use std::fs;
 use std::path::Path;

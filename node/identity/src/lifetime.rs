@@ -1,5 +1,7 @@
 //! The validity period of a certificate, and when to renew it.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 use jiff::{SignedDuration, Timestamp};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 

@@ -137,8 +137,8 @@ impl Recorded {
     fn value(&self, omit_managed_fields: bool) -> Option<Value> {
         let mut value: Value = match self.media_type.split(';').next().unwrap_or_default().trim() {
             "application/vnd.kubernetes.protobuf" => skep_wire::decode(&self.bytes).ok()?,
-            "application/yaml" | "application/apply-patch+yaml" => serde_saphyr::from_slice(&self.bytes).ok()?,
-            _ => serde_json::from_slice(&self.bytes).ok()?,
+            "application/yaml" | "application/apply-patch+yaml" => crate::input::yaml::parse(&self.bytes).ok()?.0,
+            _ => skep_json::parse(&self.bytes).ok()?,
         };
         if omit_managed_fields {
             remove_managed_fields(&mut value);

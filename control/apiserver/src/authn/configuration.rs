@@ -193,7 +193,7 @@ impl Jwt {
             ["claims.", "claims.?"].iter().any(|start| {
                 let name = format!("{start}{claim}");
                 let ends = |rest: &str| !rest.starts_with(|next: char| next.is_alphanumeric() || next == '_');
-                text.match_indices(&name).any(|(place, _)| ends(&text[place + name.len()..]))
+                text.match_indices(&name).any(|(place, _)| text.get(place + name.len()..).is_some_and(ends))
             })
         };
         let rules = self.claim_validation_rules.iter().map(|rule| &rule.expression);

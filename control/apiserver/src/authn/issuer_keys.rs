@@ -86,7 +86,7 @@ fn decode(part: &str) -> Option<Vec<u8>> {
 pub(super) fn unverified_claims(token: &str) -> Option<Value> {
     let mut parts = token.split('.');
     let (_, claims, _) = (parts.next()?, parts.next()?, parts.next()?);
-    if parts.next().is_some() { None } else { serde_json::from_slice(&decode(claims)?).ok() }
+    if parts.next().is_some() { None } else { serde_json::from_value(skep_json::parse(&decode(claims)?).ok()?).ok() }
 }
 
 impl Jwk {
@@ -198,8 +198,11 @@ impl IssuerKeys {
 
     fn is_signed(&self, token: &str) -> bool {
         let Some((message, signature)) = token.rsplit_once('.') else { return false };
-        let head: Option<Head> =
-            message.split('.').next().and_then(decode).and_then(|head| serde_json::from_slice(&head).ok());
+        let head: Option<Head> = message
+            .split('.')
+            .next()
+            .and_then(decode)
+            .and_then(|head| serde_json::from_value(skep_json::parse(&head).ok()?).ok());
         let (Some(head), Some(signature), Some(keys)) = (head, decode(signature), self.keys.load_full()) else {
             return false;
         };

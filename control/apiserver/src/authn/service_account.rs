@@ -194,7 +194,7 @@ impl ServiceAccountTokens {
     fn read(&self, token: &str) -> Result<TokenClaims, String> {
         let claims: Value = self.key.verify(token).map_err(|_| String::new())?;
         let read = |error: serde_json::Error| error.to_string();
-        if claims["iss"] == LEGACY_ISSUER {
+        if claims.get("iss").is_some_and(|issuer| issuer == LEGACY_ISSUER) {
             return serde_json::from_value(claims).map(TokenClaims::Legacy).map_err(read);
         }
         let claims: Claims = serde_json::from_value(claims).map_err(read)?;

@@ -1,5 +1,7 @@
 //! Continue tokens: the revision of a list, and where its next page starts.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 use base64::Engine;
 use base64::engine::general_purpose::{URL_SAFE, URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,11 @@
 //! PATCH: JSON patch (RFC 6902), JSON merge patch (RFC 7386) and strategic merge patch. `apply`
 //! handles server-side apply.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 use http::{HeaderMap, Response, StatusCode};
 use serde_json::Value;
+use skep_registry::JsonPatchError;
 use skep_schema::ObjectShape;
 
 use super::{Context, apply};
@@ -17,7 +20,8 @@ use crate::status::ApiError;
 use crate::storage::Target;
 use crate::write::{self, Part};
 
-/// The largest number of operations in a JSON patch.
+/// The number of operations in a JSON patch. A patch with more is refused with status 413.
+#[doc(alias = "limit")]
 const OPERATIONS_MAX: usize = 10_000;
 
 const TYPES: &str = "application/json-patch+json, application/merge-patch+json, \
@@ -40,8 +44,9 @@ impl Patch {
         }
         let body = input::read(body).await?;
         let bad = |error: serde_json::Error| ApiError::bad_request(format!("error decoding patch: {error}"));
+        let value = skep_json::parse(&body).map_err(bad)?;
         if media_type == "application/json-patch+json" {
-            let patch: json_patch::Patch = serde_json::from_slice(&body).map_err(bad)?;
+            let patch: json_patch::Patch = serde_json::from_value(value).map_err(bad)?;
             if patch.0.len() > OPERATIONS_MAX {
                 let message = format!(
                     "The allowed maximum operations in a JSON patch is {OPERATIONS_MAX}, got {}",
@@ -51,7 +56,6 @@ impl Patch {
             }
             return Ok(Self::Json(patch));
         }
-        let value: Value = serde_json::from_slice(&body).map_err(bad)?;
         if !value.is_object() {
             return Err(ApiError::bad_request("error decoding patch: the patch must be a JSON object"));
         }
@@ -63,7 +67,10 @@ impl Patch {
     pub(super) fn apply(&self, mut value: Value, shape: Option<&ObjectShape>) -> Result<Value, ApiError> {
         match (self, shape) {
             (Self::Json(patch), _) => {
-                skep_registry::apply_json_patch(&mut value, patch).map_err(|_| ApiError::unprocessable_patch())?;
+                skep_registry::apply_json_patch(&mut value, patch).map_err(|error| match error {
+                    JsonPatchError::Operation(_) => ApiError::unprocessable_patch(),
+                    limit => ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid", limit.to_string()),
+                })?;
                 Ok(value)
             }
             (Self::Merge(patch), _) => {

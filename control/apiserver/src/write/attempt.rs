@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use skep_registry::{Claim, FieldError, Object};
 
+use super::bounds;
 use super::create::ensure_namespace;
 use super::{ATTEMPTS_MAX, Part, WriteOptions, Writer};
 use crate::admission::{Attributes, Charges, Operation};
@@ -130,6 +131,12 @@ async fn store(
         Part::Main => strategy.allocate(&mut **new, old, &storage.pools(&target.store_key(), refused)),
         _ => Ok(()),
     };
+    let current = stored.as_ref().map(|stored| &stored.cached);
+    let removes = deletes_during_update(target, &**new);
+    let encoded = match removes {
+        true => target.encode(false, &**new),
+        false => bounds::encode(target, current.map(|current| &**current), &mut **new)?,
+    };
     let new = &**new;
     let mut errors = validate(target, part, new, old);
     for error in allocated.err().into_iter().flatten() {
@@ -143,13 +150,10 @@ async fn store(
     }
     writer.admission.validate(&attributes, Some(new)).await?;
 
-    let current = stored.as_ref().map(|stored| &stored.cached);
-    let removes = deletes_during_update(target, new);
     let mut held = old.map(|old| strategy.claims(old)).unwrap_or_default();
     let count = held.len();
     // Clients can delete an IPAddress while its Service lives.
     held.retain(|claim| storage.cache.holder(claim).is_some());
-    let encoded = target.encode(current.is_none(), new);
     if let Some(current) = current
         && current.is_same(&encoded.encoded)
         && !current.stale

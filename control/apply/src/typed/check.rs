@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde_json::Value;
+use skep_json::cut_path;
 use skep_schema::{ObjectShape, Shape, ShapeId, Shapes};
 
 use super::{child, is_untyped, item_element, item_shape};
@@ -54,9 +55,10 @@ fn walk(shapes: &Shapes, id: ShapeId, value: &Value, path: String, faults: &mut 
         (Shape::Leaf, _) | (_, Value::Null) => {}
         (Shape::Map { .. }, Value::Object(map)) => {
             for (key, value) in map {
-                let path = format!("{path}{}", Element::field(key));
+                let path = cut_path(format!("{path}{}", Element::field(key)));
                 match child(shape, key).0 {
                     Some(id) => walk(shapes, id, value, path, faults),
+                    None if faults.len() >= FAULTS_MAX => return,
                     None => faults.push(Fault { path, message: "field not declared in schema".to_owned() }),
                 }
             }
@@ -71,12 +73,12 @@ fn walk(shapes: &Shapes, id: ShapeId, value: &Value, path: String, faults: &mut 
                         return;
                     }
                 };
-                if seen.contains(&element) {
+                if seen.contains(&element) && faults.len() < FAULTS_MAX {
                     let message = format!("duplicate entries for key {element}");
                     faults.push(Fault { path: path.clone(), message });
                 }
                 if let Some(id) = item_shape(shape) {
-                    walk(shapes, id, item, format!("{path}{element}"), faults);
+                    walk(shapes, id, item, cut_path(format!("{path}{element}")), faults);
                 }
                 seen.insert(element);
             }

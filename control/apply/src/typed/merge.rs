@@ -83,8 +83,8 @@ fn list(shapes: &Shapes, shape: &Shape, live: &[Value], config: &[Value]) -> Opt
     let mut out = Vec::with_capacity(live.len().max(config.len()));
     for step in order(&live_items, &config_items) {
         out.extend(match step {
-            Step::Merged(at) => merged(&config_items[at].0),
-            Step::Kept(at) => Some(live_items[at].1.clone()),
+            Step::Merged(at) => config_items.get(at).and_then(|(element, _)| merged(element)),
+            Step::Kept(at) => live_items.get(at).map(|(_, item)| (*item).clone()),
         });
     }
     (!out.is_empty()).then_some(Value::Array(out))

@@ -1,5 +1,7 @@
 //! Validates a version's schema: its keywords, defaults and rules.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as api;
 use serde_json::{Map, Value};
 use skep_registry::{Errors, Path};
@@ -321,9 +323,11 @@ fn keyed(errors: &mut Errors, path: &Path<'_>, items: Option<&Map<String, Value>
         return errors.invalid(&at.child("type"), kind, detail);
     }
     let required = items.get("required").and_then(Value::as_array);
-    let is_required = |key: &str| required.into_iter().flatten().any(|name| name == key);
+    let required: BTreeSet<&str> = required.into_iter().flatten().filter_map(Value::as_str).collect();
+    let is_required = |key: &str| required.contains(key);
+    let mut seen = BTreeSet::new();
     let properties = at.child("properties");
-    for (i, key) in keys.iter().enumerate() {
+    for key in keys.iter() {
         let place = properties.key(key);
         match items.get("properties").and_then(|properties| properties.get(*key)) {
             None => errors.invalid(&list, serde_json::json!(keys), "entries must all be names of item properties"),
@@ -343,7 +347,7 @@ fn keyed(errors: &mut Errors, path: &Path<'_>, items: Option<&Map<String, Value>
                 }
             }
         }
-        if keys[..i].contains(key) {
+        if !seen.insert(key) && !errors.is_full() {
             errors.invalid(&list, serde_json::json!(keys), "must not contain duplicate entries");
         }
     }

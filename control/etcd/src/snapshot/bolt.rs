@@ -9,6 +9,7 @@
 //! there. The first two pages say where the root bucket is: the one with the later transaction
 //! counts. All numbers are little-endian.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
@@ -144,7 +145,7 @@ impl Writer {
         for (number, element) in elements.iter().enumerate() {
             let distance = u32::try_from(data_at - HEADER_LEN - ELEMENT_LEN * number).map_err(io::Error::other)?;
             let mut head = element.head;
-            head[element.distance_at..element.distance_at + 4].copy_from_slice(&distance.to_le_bytes());
+            head.iter_mut().skip(element.distance_at).zip(distance.to_le_bytes()).for_each(|(to, byte)| *to = byte);
             bytes.extend(head);
             data_at += element.data.len();
         }
@@ -196,8 +197,12 @@ fn header(page: u64, kind: u16, elements: usize, further: usize) -> io::Result<V
 /// Reads a file of any page size.
 pub(super) struct Reader {
     file: File,
+    len: u64,
     page_len: u64,
     root: u64,
+    /// The bytes that the current walk may still read. A tree has each page and each entry once, so a
+    /// walk that reads more than twice the file is in a damaged tree, and might never end.
+    unread: Cell<u64>,
 }
 
 /// Where a bucket is.
@@ -227,12 +232,17 @@ impl Reader {
             }
         }
         let (_, page_len, root) = newest.ok_or_else(|| invalid("it has no database"))?;
-        Ok(Reader { file, page_len, root })
+        if page_len < HEADER_LEN as u64 {
+            return Err(invalid("its pages are too short"));
+        }
+        let len = file.metadata()?.len();
+        Ok(Reader { file, len, page_len, root, unread: Cell::new(0) })
     }
 
     /// All buckets by their names, in order.
     pub(super) fn buckets(&self) -> io::Result<Vec<(Vec<u8>, Bucket)>> {
         let mut buckets = Vec::new();
+        self.unread.set(2 * self.len);
         self.walk(&self.page(self.root)?, DEPTH_MAX, &mut |flags, name, value| {
             if flags & IS_BUCKET != 0 {
                 let inline = || Bucket::Inline(value.get(16..).unwrap_or_default().to_owned());
@@ -251,6 +261,7 @@ impl Reader {
         visit: &mut dyn FnMut(&[u8], &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut visit = |_: u32, key: &[u8], value: &[u8]| visit(key, value);
+        self.unread.set(2 * self.len);
         match bucket {
             Bucket::Page(root) => self.walk(&self.page(*root)?, DEPTH_MAX, &mut visit),
             Bucket::Inline(page) => self.walk(page, DEPTH_MAX, &mut visit),
@@ -262,12 +273,19 @@ impl Reader {
         let mut header = [0; HEADER_LEN];
         self.file.read_exact_at(&mut header, at)?;
         let len = (u64::from(u32_at(&header, 12)?) + 1) * self.page_len;
-        if u64_at(&header, 0)? != number || at + len > self.file.metadata()?.len() {
+        if u64_at(&header, 0)? != number || at.saturating_add(len) > self.len {
             return Err(invalid("a page is damaged"));
         }
+        self.count(len)?;
         let mut page = vec![0; usize::try_from(len).map_err(io::Error::other)?];
         self.file.read_exact_at(&mut page, at)?;
         Ok(page)
+    }
+
+    fn count(&self, bytes: u64) -> io::Result<()> {
+        let unread = self.unread.get().checked_sub(bytes).ok_or_else(|| invalid("its pages or entries overlap"))?;
+        self.unread.set(unread);
+        Ok(())
     }
 
     fn walk(&self, page: &[u8], depth_left: usize, visit: Visit<'_>) -> io::Result<()> {
@@ -282,6 +300,7 @@ impl Reader {
             if kind & u32::from(LEAF) != 0 {
                 let (flags, distance) = (u32_at(page, at)?, u32_at(page, at + 4)?);
                 let (key_len, value_len) = (u32_at(page, at + 8)?, u32_at(page, at + 12)?);
+                self.count(u64::from(key_len) + u64::from(value_len))?;
                 visit(flags, data(distance, 0, key_len)?, data(distance, key_len, value_len)?)?;
             } else if kind & u32::from(BRANCH) != 0 && depth_left > 0 {
                 self.walk(&self.page(u64_at(page, at + 8)?)?, depth_left - 1, visit)?;

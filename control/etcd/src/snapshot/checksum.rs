@@ -2,6 +2,7 @@
 
 const CASTAGNOLI: u32 = 0x82f6_3b78;
 
+#[expect(clippy::indexing_slicing, reason = "evaluated at compile time")]
 const TABLE: [u32; 256] = {
     let mut table = [0; 256];
     let mut byte = 0;
@@ -29,7 +30,8 @@ impl Default for Crc32c {
 
 impl Crc32c {
     pub(crate) fn update(&mut self, bytes: &[u8]) {
-        self.0 = bytes.iter().fold(self.0, |crc, byte| (crc >> 8) ^ TABLE[usize::from(crc.to_le_bytes()[0] ^ byte)]);
+        let entry = |index: u8| TABLE.get(usize::from(index)).copied().unwrap_or_default();
+        self.0 = bytes.iter().fold(self.0, |crc, byte| (crc >> 8) ^ entry(crc.to_le_bytes()[0] ^ byte));
     }
 
     pub(crate) fn finish(self) -> u32 {

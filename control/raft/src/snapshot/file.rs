@@ -2,6 +2,8 @@
 //! the data), and the SHA-256 of everything before it. The first frame has the last applied entry.
 //! Each further frame has a position and its record. An empty frame marks the end.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::Path;

@@ -19,6 +19,14 @@ use crate::quantity::canonical;
 /// Only so many errors of one sort are reported.
 const PATHS_MAX: usize = 100;
 
+/// The memory for the large list items of a decoded object, such as containers and volumes. Each
+/// takes a few KiB even if it is empty. An object that needs more is refused.
+#[doc(alias = "limit")]
+pub(super) const ITEMS_BYTES_MAX: usize = 64 << 20;
+
+/// Smaller items do not count, among them all that a deletion adds to a stored object.
+const LARGE_BYTES: usize = 256;
+
 /// Up to this many keys of an object are compared one by one.
 const FEW: usize = 32;
 
@@ -34,6 +42,8 @@ pub(super) struct Report {
     failed: RefCell<Option<String>>,
     /// The time that the object to be decoded next cannot lack.
     time: Cell<Option<&'static str>>,
+    /// The size of the large list items so far.
+    item_bytes: Cell<usize>,
     /// The kind, if its zeros are looked at.
     root: Option<Place>,
     /// Whether there is a zero that the kind does not keep.
@@ -320,6 +330,15 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Items<'_, A> {
             report.note_zero(path.parent);
         }
         self.index += 1;
+        if size_of::<S::Value>() >= LARGE_BYTES && matches!(item, Ok(Some(_))) {
+            report.item_bytes.set(report.item_bytes.get() + size_of::<S::Value>());
+            if report.item_bytes.get() > ITEMS_BYTES_MAX {
+                let why = format_args!(
+                    "too many items: the lists of an object may not take more than {ITEMS_BYTES_MAX} bytes of memory"
+                );
+                return Err(A::Error::custom(why));
+            }
+        }
         item
     }
 
@@ -372,6 +391,9 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<'_, 'de, A> {
             self.is_lacked = lacked.is_some();
             return lacked.map(|time| seed.deserialize(StrDeserializer::new(time))).transpose();
         };
+        if key == skep_json::RESERVED_KEY {
+            return Err(A::Error::custom(skep_json::Excess::Key));
+        }
         if !self.keys.insert(key.clone()) {
             let path = FieldPath { parent: *path, segment: Segment::Field(&key) };
             add(&mut report.strict_errors.borrow_mut().duplicates, Some(&path));

@@ -7,7 +7,7 @@ use k8s_openapi::api::certificates::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::certificate::CertificateRequest;
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, repeats};
 use crate::kind::Kind;
 use crate::names;
 use crate::strategy::{Cell, Column, FieldError, Requester, Subresource};
@@ -201,11 +201,12 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &CertificateSigning
     if usages.is_empty() {
         errors.required(&field, "usages are required for certificates");
     }
+    let repeated = repeats(usages.iter(), |usage| usage);
     for (i, usage) in usages.iter().enumerate() {
         if !USAGES.contains(&usage.as_str()) {
             errors.not_supported(&field.index(i), usage.as_str(), USAGES);
         }
-        if usages.iter().take(i).any(|other| other == usage) {
+        if repeated.contains(&i) {
             errors.duplicate(&field.index(i), usage.as_str());
         }
     }
@@ -240,6 +241,7 @@ fn validate_signer(errors: &mut Errors, path: &Path<'_>, name: &str) {
 fn validate_conditions(errors: &mut Errors, csr: &CertificateSigningRequest) {
     let path = Path::root("status.conditions");
     let list = conditions(csr);
+    let repeated = repeats(list.iter(), |condition| &condition.type_);
     for (i, condition) in list.iter().enumerate() {
         let path = path.index(i);
         if condition.type_.is_empty() {
@@ -251,7 +253,7 @@ fn validate_conditions(errors: &mut Errors, csr: &CertificateSigningRequest) {
             "False" | "Unknown" if !is_decision(condition) && condition.type_ != "Failed" => {}
             other => errors.not_supported(&path.child("status"), other, &["True"]),
         }
-        if list.iter().take(i).any(|other| other.type_ == condition.type_) {
+        if repeated.contains(&i) {
             errors.duplicate(&path.child("type"), condition.type_.as_str());
         }
     }

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
 use crate::endpoint;
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, repeats};
 use crate::kind::Kind;
 use crate::names;
 use crate::strategy::{Cell, Column, FieldError};
@@ -134,9 +134,10 @@ fn validate_endpoint(errors: &mut Errors, path: &Path<'_>, endpoint: &Endpoint, 
         if names.len() > HINTS_MAX {
             errors.too_many(&path, names.len(), HINTS_MAX);
         }
+        let repeated = repeats(names.iter(), |name| name);
         for (i, name) in names.iter().enumerate() {
             let path = path.index(i);
-            if names.iter().take(i).any(|other| other == name) {
+            if repeated.contains(&i) {
                 errors.duplicate(&path.child("name"), name.as_str());
             }
             errors.invalid_each(&path.child("name"), name, crate::names::label_value(name));

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeSpec, Taint};
 
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, repeats};
 use crate::kind::Kind;
 use crate::names;
 use crate::pod_spec::validate_quantity;
@@ -122,8 +122,9 @@ impl Kind for Nodes {
         }
         let path = Path::root("status.addresses");
         let addresses = status.addresses.as_deref().unwrap_or_default();
+        let repeated = repeats(addresses.iter(), |address| (&address.type_, &address.address));
         for (i, address) in addresses.iter().enumerate() {
-            if addresses.iter().take(i).any(|other| other == address) {
+            if repeated.contains(&i) {
                 errors.duplicate(&path.index(i), serde_json::to_value(address).unwrap_or_default());
             }
         }
@@ -190,6 +191,7 @@ fn address<'a>(node: &'a Node, kind: &str) -> Option<&'a str> {
 }
 
 fn validate_taints(errors: &mut Errors, path: &Path<'_>, taints: &[Taint]) {
+    let repeated = repeats(taints.iter(), |taint| (&taint.key, &taint.effect));
     for (i, taint) in taints.iter().enumerate() {
         let path = path.index(i);
         errors.invalid_each(&path.child("key"), &taint.key, names::qualified_name(&taint.key));
@@ -202,7 +204,7 @@ fn validate_taints(errors: &mut Errors, path: &Path<'_>, taints: &[Taint]) {
                 errors.not_supported(&path.child("effect"), other, &["NoSchedule", "PreferNoSchedule", "NoExecute"]);
             }
         }
-        if taints.iter().take(i).any(|other| other.key == taint.key && other.effect == taint.effect) {
+        if repeated.contains(&i) {
             errors.duplicate(&path, serde_json::to_value(taint).unwrap_or_default());
         }
     }

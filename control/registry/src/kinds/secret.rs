@@ -3,7 +3,6 @@
 use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use serde_json::Value;
 
 use super::config_map::{DATA_BYTES_MAX, SEALED};
 use crate::field::{Errors, Path};
@@ -127,7 +126,7 @@ fn validate_json(errors: &mut Errors, path: &Path<'_>, secret: &Secret, key: &st
     match secret.data.as_ref().and_then(|data| data.get(key)) {
         None => errors.required(&path.key(key), ""),
         Some(value) => {
-            if let Err(error) = serde_json::from_slice::<Value>(&value.0) {
+            if let Err(error) = skep_json::parse(&value.0) {
                 errors.invalid(&path.key(key), "<secret contents redacted>", &error.to_string());
             }
         }
@@ -137,7 +136,7 @@ fn validate_json(errors: &mut Errors, path: &Path<'_>, secret: &Secret, key: &st
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 

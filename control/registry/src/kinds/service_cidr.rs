@@ -61,7 +61,7 @@ impl Kind for ServiceCidrs {
         let mut errors = Errors::new();
         let (now, before) = (cidrs(new), cidrs(old));
         // A second family can be added.
-        let grows = now.len() == 2 && before.len() == 1 && now[0] == before[0];
+        let grows = now.len() == 2 && before.len() == 1 && now.first() == before.first();
         if grows {
             errors.extend(Self::validate(new));
         } else {

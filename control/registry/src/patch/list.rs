@@ -1,9 +1,16 @@
 //! Merges lists.
 
+use std::collections::{HashMap, HashSet};
+
 use serde_json::{Map, Value};
 
 use super::meta::{ListStrategy, PatchMeta, SchemaNode};
 use super::{Directive, PatchError, directive, merge_map};
+
+/// How many elements of one list in a strategic merge patch can have the same merge key. Each is
+/// merged into the result of those before it. A patch with more is refused.
+#[doc(alias = "limit")]
+pub(super) const SAME_KEY_MAX: usize = 16;
 
 /// Merges the patch's list into the object's, if it has one. `order` is the patch's
 /// `$setElementOrder`.
@@ -47,11 +54,9 @@ fn new_items(patch: &[Value], node: SchemaNode<'_>) -> Result<Vec<Value>, PatchE
 /// The merged list, and how many of its elements the object already had. Those come first.
 fn merge_set(mut old: Vec<Value>, patch: &[Value]) -> (Vec<Value>, usize) {
     let known = old.len();
-    for value in patch {
-        if !old.contains(value) {
-            old.push(value.clone());
-        }
-    }
+    let mut seen: HashSet<&Value> = old.iter().collect();
+    let added: Vec<Value> = patch.iter().filter(|value| seen.insert(value)).cloned().collect();
+    old.extend(added);
     (old, known)
 }
 
@@ -64,14 +69,13 @@ fn merge_keyed(
     node: SchemaNode<'_>,
 ) -> Result<(Vec<Value>, usize), PatchError> {
     let mut plain: Vec<&Map<String, Value>> = Vec::with_capacity(patch.len());
-    let mut replace = false;
+    let (mut replace, mut deleted) = (false, HashSet::new());
     for item in patch {
         let item = item.as_object().ok_or_else(|| PatchError::NotAnObject(format!("an element of {name}")))?;
         match directive(item)? {
             Some(Directive::Replace) => replace = true,
             Some(Directive::Delete) => {
-                let id = key_of(item, name, key)?;
-                old.retain(|other| other.get(key) != Some(id));
+                deleted.insert(key_of(item, name, key)?);
             }
             Some(Directive::Merge) | None => plain.push(item),
         }
@@ -79,10 +83,20 @@ fn merge_keyed(
     if replace {
         return Ok((new_items(patch, node)?, 0));
     }
+    old.retain(|item| item.get(key).is_none_or(|id| !deleted.contains(id)));
     let known = old.len();
+    let mut places: HashMap<Value, usize> =
+        positions(&old, ListStrategy::ByKey(key)).into_iter().map(|(id, place)| (id.clone(), place)).collect();
+    let mut merges: HashMap<&Value, usize> = HashMap::new();
     for item in plain {
         let id = key_of(item, name, key)?;
-        match old.iter_mut().find(|other| other.get(key) == Some(id)) {
+        let times = merges.entry(id).or_default();
+        *times += 1;
+        if *times > SAME_KEY_MAX {
+            return Err(PatchError::Repeated(name.to_owned()));
+        }
+        let place = *places.entry(id.clone()).or_insert(old.len());
+        match old.get_mut(place) {
             Some(other) => {
                 let base = match other.take() {
                     Value::Object(base) => base,
@@ -103,31 +117,39 @@ fn key_of<'a>(item: &'a Map<String, Value>, list: &str, key: &str) -> Result<&'a
 /// Removes values from a list.
 pub(super) fn remove_primitives(list: Option<&mut Value>, remove: &[Value]) {
     if let Some(Value::Array(items)) = list {
+        let remove: HashSet<&Value> = remove.iter().collect();
         items.retain(|item| !remove.contains(item));
     }
 }
 
-/// Whether two elements are the same one.
-fn is_same(a: &Value, b: &Value, strategy: ListStrategy<'_>) -> bool {
+/// What tells an element from the others. `None` if it lacks its key.
+fn identity<'a>(item: &'a Value, strategy: ListStrategy<'_>) -> Option<&'a Value> {
     match strategy {
-        ListStrategy::ByKey(key) => a.get(key).is_some() && a.get(key) == b.get(key),
-        ListStrategy::Set | ListStrategy::Atomic => a == b,
+        ListStrategy::ByKey(key) => item.get(key),
+        ListStrategy::Set | ListStrategy::Atomic => Some(item),
     }
+}
+
+/// The first position of each identity.
+fn positions<'a>(items: &'a [Value], strategy: ListStrategy<'_>) -> HashMap<&'a Value, usize> {
+    items.iter().enumerate().rev().filter_map(|(place, item)| Some((identity(item, strategy)?, place))).collect()
 }
 
 /// Whether the patch's elements, except directives, are in this order.
 fn is_in_order(patch: &[Value], order: &[Value], strategy: ListStrategy<'_>) -> bool {
     let mut order = order.iter();
     let mut items = patch.iter().filter(|item| item.get(super::DIRECTIVE).is_none());
-    items.all(|item| order.any(|other| is_same(other, item, strategy)))
+    items
+        .all(|item| identity(item, strategy).is_some_and(|id| order.any(|other| identity(other, strategy) == Some(id))))
 }
 
 /// Sorts the elements by `order`. The others, which only the server knows, keep their position
 /// relative to the `known` first elements. So a new element comes before them.
 pub(super) fn reorder(items: Vec<Value>, order: &[Value], known: usize, strategy: ListStrategy<'_>) -> Vec<Value> {
-    let position = |list: &[Value], item: &Value| list.iter().position(|other| is_same(other, item, strategy));
-    let before = items.get(..known).unwrap_or_default();
-    let places: Vec<_> = items.iter().map(|item| (position(order, item), position(before, item))).collect();
+    let (ranks, before) = (positions(order, strategy), positions(items.get(..known).unwrap_or_default(), strategy));
+    let place =
+        |item| identity(item, strategy).map_or((None, None), |id| (ranks.get(id).copied(), before.get(id).copied()));
+    let places: Vec<_> = items.iter().map(place).collect();
     let (mut named, mut others) = (Vec::new(), Vec::new());
     for (item, (rank, was)) in items.into_iter().zip(places) {
         match rank {

@@ -24,8 +24,8 @@ pub fn effective_spec(pod: &Pod) -> Cow<'_, PodSpec> {
     let statuses = || status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
     let resized = |container: &Container| {
         let sidecar = container.restart_policy.as_deref() == Some("Always");
-        let is_init = spec.init_containers.iter().flatten().any(|init| init.name == container.name);
         let held = statuses().find(|held| held.name == container.name && held.resources.is_some())?;
+        let is_init = spec.init_containers.iter().flatten().any(|init| init.name == container.name);
         (sidecar || !is_init).then(|| largest(container, held, infeasible)).flatten()
     };
     let mut effective = Cow::Borrowed(spec);

@@ -1,7 +1,7 @@
 //! `matchLabelKeys` and `mismatchLabelKeys` become a part of their selector when a pod is created
 //! (KEP-3633, KEP-3243). So schedulers need not know them, and later labels change nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{PodAffinityTerm, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
@@ -10,13 +10,18 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelecto
 pub(crate) fn merge_label_keys(spec: &mut PodSpec, labels: &BTreeMap<String, String>) {
     let merge = |selector: &mut Option<LabelSelector>, keys: &Option<Vec<String>>, operator: &str| {
         let Some(selector) = selector else { return };
-        for (key, value) in keys.iter().flatten().filter_map(|key| labels.get_key_value(key)) {
-            let (key, operator, values) = (key.clone(), operator.to_owned(), Some(vec![value.clone()]));
-            let requirement = LabelSelectorRequirement { key, operator, values };
-            // The copy of a pod has it already.
-            let all = selector.match_expressions.get_or_insert_default();
-            if !all.contains(&requirement) {
-                all.push(requirement);
+        let mut wanted = keys.iter().flatten().filter_map(|key| labels.get_key_value(key)).peekable();
+        if wanted.peek().is_none() {
+            return;
+        }
+        let all = selector.match_expressions.get_or_insert_default();
+        // The copy of a pod has them already.
+        let same = all.iter().filter(|known| known.operator == operator);
+        let mut known: BTreeSet<_> = same.map(|known| (known.key.clone(), known.values.clone())).collect();
+        for (key, value) in wanted {
+            let values = Some(vec![value.clone()]);
+            if known.insert((key.clone(), values.clone())) {
+                all.push(LabelSelectorRequirement { key: key.clone(), operator: operator.to_owned(), values });
             }
         }
     };

@@ -78,13 +78,13 @@ fn split_terms(text: &str) -> Vec<&str> {
             _ if escaped => escaped = false,
             '\\' => escaped = true,
             ',' => {
-                terms.push(&text[start..i]);
+                terms.extend(text.get(start..i));
                 start = i + 1;
             }
             _ => {}
         }
     }
-    terms.push(&text[start..]);
+    terms.extend(text.get(start..));
     terms
 }
 

@@ -2,6 +2,8 @@
 //! whose first byte is the channel. The runtime gets SPDY streams of `v4.channel.k8s.io`. The
 //! content is the same.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::{Sink, SinkExt, Stream, StreamExt};
 use skep_spdy::{Decoder, Encoder, Frame};

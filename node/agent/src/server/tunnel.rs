@@ -2,6 +2,8 @@
 //! port-forward, and remote commands in version 5, which can close a stream (KEP-4006). The runtime
 //! speaks older versions of remote commands itself.
 
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
 use std::time::Duration;
 
 use axum::body::Body;

@@ -110,7 +110,7 @@ impl Verdict {
         if self.patch_type != "JSONPatch" {
             return Err(Failure(format!("unsupported patch type {:?}", self.patch_type)));
         }
-        let patch = serde_json::from_slice(&self.patch);
+        let patch = skep_json::parse(&self.patch).and_then(serde_json::from_value);
         patch.map_err(|error| Failure(format!("received undecodable patch in webhook response: {error}")))
     }
 }

@@ -6,7 +6,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 
 use super::rules;
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, repeats};
 use crate::kind::{Kind, with_generations};
 use crate::names;
 use crate::strategy::{Cell, Column, FieldError};
@@ -47,11 +47,12 @@ impl Kind for ValidatingAdmissionPolicyBindings {
         if actions.is_empty() {
             errors.required(&at, "at least one validation action is required");
         }
+        let repeated = repeats(actions.iter(), |action| action);
         for (i, action) in actions.iter().enumerate() {
             if !ACTIONS.contains(&action.as_str()) {
                 errors.not_supported(&at.index(i), action.as_str(), &ACTIONS);
             }
-            if actions.iter().take(i).any(|other| other == action) {
+            if repeated.contains(&i) {
                 errors.duplicate(&at.index(i), action.as_str());
             }
         }

@@ -8,7 +8,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::rules;
-use crate::field::{Errors, Path, default_text};
+use crate::field::{Errors, Path, default_text, repeats};
 use crate::kind::{Kind, with_generations, with_status};
 use crate::metadata::MetadataField;
 use crate::names;
@@ -197,6 +197,7 @@ fn validate_expression(errors: &mut Errors, path: &Path<'_>, expression: &str) {
 }
 
 fn validate_variables(errors: &mut Errors, path: &Path<'_>, variables: &[Variable]) {
+    let repeated = repeats(variables.iter(), |variable| &variable.name);
     for (i, variable) in variables.iter().enumerate() {
         let at = path.index(i);
         let name = variable.name.as_str();
@@ -204,7 +205,7 @@ fn validate_variables(errors: &mut Errors, path: &Path<'_>, variables: &[Variabl
             errors.required(&at.child("name"), "name is not specified");
         } else if !is_identifier(name) {
             errors.invalid(&at.child("name"), name, "must be a valid CEL identifier");
-        } else if variables.iter().take(i).any(|other| other.name == name) {
+        } else if repeated.contains(&i) {
             errors.duplicate(&at.child("name"), name);
         }
         validate_expression(errors, &at.child("expression"), &variable.expression);
@@ -246,6 +247,7 @@ fn validate_annotations(errors: &mut Errors, path: &Path<'_>, policy: &str, anno
         let detail = format!("must not have more than {ANNOTATIONS_MAX} auditAnnotations");
         errors.invalid(path, serde_json::to_value(annotations).unwrap_or_default(), &detail);
     }
+    let repeated = repeats(annotations.iter(), |annotation| &annotation.key);
     for (i, annotation) in annotations.iter().enumerate() {
         let at = path.index(i);
         let key = annotation.key.as_str();
@@ -254,7 +256,7 @@ fn validate_annotations(errors: &mut Errors, path: &Path<'_>, policy: &str, anno
         } else {
             let key_in_log = format!("{policy}/{key}");
             errors.invalid_each(&at.child("key"), &key_in_log, names::qualified_name(&key_in_log));
-            if annotations.iter().take(i).any(|other| other.key == key) {
+            if repeated.contains(&i) {
                 errors.duplicate(&at.child("key"), key);
             }
         }

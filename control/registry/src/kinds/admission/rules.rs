@@ -1,10 +1,12 @@
 //! The rules by which webhooks and policies match requests.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::admissionregistration::v1::{
     MatchCondition, MatchResources, NamedRuleWithOperations, ParamKind, ParamRef, RuleWithOperations,
 };
 
-use crate::field::{Errors, Path, default_text};
+use crate::field::{Errors, Path, default_text, repeats};
 use crate::metadata::validate_label_selector;
 use crate::names;
 
@@ -43,9 +45,10 @@ fn validate_named(errors: &mut Errors, path: &Path<'_>, named: &NamedRuleWithOpe
     validate(errors, path, &rule);
     let at = path.child("resourceNames");
     let all = named.resource_names.as_deref().unwrap_or_default();
+    let repeated = repeats(all.iter(), |name| name);
     for (i, name) in all.iter().enumerate() {
         errors.invalid_each(&at.index(i), name, names::path_segment(name));
-        if all.iter().take(i).any(|other| other == name) {
+        if repeated.contains(&i) {
             errors.duplicate(&at.index(i), name.as_str());
         }
     }
@@ -82,14 +85,16 @@ fn validate(errors: &mut Errors, path: &Path<'_>, rule: &Rule<'_>) {
 /// Validates resources such as `pods`, `pods/*` and `*/status`. No entry may repeat what a wildcard
 /// before it covers.
 fn validate_resources(errors: &mut Errors, path: &Path<'_>, resources: &[String]) {
+    let mut before = BTreeSet::new();
     for (i, text) in resources.iter().enumerate() {
         let Some((resource, sub)) = text.split_once('/') else { continue };
         for wildcard in [format!("{resource}/*"), format!("*/{sub}")] {
-            if resources.iter().take(i).any(|other| *other == wildcard) {
+            if before.contains(&wildcard) {
                 let detail = format!("if '{wildcard}' is present, must not specify {text}");
                 errors.invalid(&path.index(i), text.as_str(), &detail);
             }
         }
+        before.insert(text);
     }
     if resources.len() > 1 && resources.iter().any(|one| one == "*/*") {
         errors.invalid(path, resources.to_vec(), "if '*/*' is present, must not specify other resources");
@@ -159,6 +164,7 @@ pub(super) fn validate_conditions(errors: &mut Errors, path: &Path<'_>, conditio
     if conditions.len() > CONDITIONS_MAX {
         errors.too_many(path, conditions.len(), CONDITIONS_MAX);
     }
+    let repeated = repeats(conditions.iter(), |condition| &condition.name);
     for (i, condition) in conditions.iter().enumerate() {
         let at = path.index(i);
         if condition.expression.trim().is_empty() {
@@ -169,7 +175,7 @@ pub(super) fn validate_conditions(errors: &mut Errors, path: &Path<'_>, conditio
             errors.required(&at.child("name"), "");
         } else {
             errors.invalid_each(&at.child("name"), name, names::qualified_name(name));
-            if conditions.iter().take(i).any(|other| other.name == name) {
+            if repeated.contains(&i) {
                 errors.duplicate(&at.child("name"), name);
             }
         }

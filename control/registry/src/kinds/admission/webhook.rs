@@ -9,7 +9,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 
 use super::rules;
-use crate::field::{Errors, Path, default_text};
+use crate::field::{Errors, Path, default_text, repeats};
 use crate::kind::Kind;
 use crate::metadata::validate_label_selector;
 use crate::names;
@@ -188,8 +188,9 @@ pub fn validate_review_versions(errors: &mut Errors, path: &Path<'_>, versions: 
         errors.required(path, missing);
         return;
     }
+    let repeated = repeats(versions.iter(), |version| version);
     for (i, version) in versions.iter().enumerate() {
-        if versions.iter().take(i).any(|other| other == version) {
+        if repeated.contains(&i) {
             errors.invalid(&path.index(i), version.as_str(), "duplicate version");
             continue;
         }

@@ -160,7 +160,7 @@ fn text(value: &impl Serialize) -> Option<String> {
 
 /// Reads an annotation. Upstream ignores what it cannot read, too.
 fn read<T: DeserializeOwned>(text: Option<&String>) -> Option<T> {
-    serde_json::from_str(text?).ok()
+    serde_json::from_value(skep_json::parse(text?.as_bytes()).ok()?).ok()
 }
 
 /// Metrics as the JSON of `autoscaling/v1`, or `None` if there are none.
@@ -213,7 +213,9 @@ fn older(mut metric: Value) -> Value {
     if let Some(described) = source.shift_remove("describedObject") {
         source.insert("target".to_owned(), described);
     }
-    metric[kind] = Value::Object(source);
+    if let Some(fields) = metric.as_object_mut() {
+        fields.insert(kind.to_owned(), Value::Object(source));
+    }
     metric
 }
 
@@ -251,6 +253,8 @@ fn newer(mut metric: Value) -> Value {
         source.insert("describedObject".to_owned(), described);
     }
     source.insert(side.to_owned(), json!(values));
-    metric[kind] = Value::Object(source);
+    if let Some(fields) = metric.as_object_mut() {
+        fields.insert(kind.to_owned(), Value::Object(source));
+    }
     metric
 }

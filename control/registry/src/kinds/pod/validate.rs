@@ -1,5 +1,7 @@
 //! Validation of pods and their updates.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Toleration};
 
 use crate::field::{Errors, Path};
@@ -47,8 +49,8 @@ pub(super) fn update(new: &Pod, old: &Pod) -> Vec<FieldError> {
     let gates = |spec: &PodSpec| -> Vec<String> {
         spec.scheduling_gates.iter().flatten().map(|gate| gate.name.clone()).collect()
     };
-    let had = gates(&was);
-    for gate in gates(&spec).iter().filter(|gate| !had.contains(gate)) {
+    let had: BTreeSet<String> = gates(&was).into_iter().collect();
+    for gate in gates(&spec).iter().filter(|gate| !had.contains(*gate)) {
         let detail = format!("only deletion is allowed, but found new scheduling gate '{gate}'");
         errors.forbidden(&path.child("schedulingGates"), &detail);
     }
@@ -96,8 +98,10 @@ fn validate_deadline(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec, was: 
 }
 
 fn validate_added_tolerations(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec, was: &PodSpec) {
-    let unbounded = |toleration: &Toleration| Toleration { toleration_seconds: None, ..toleration.clone() };
-    let now: Vec<Toleration> = spec.tolerations.iter().flatten().map(unbounded).collect();
+    let unbounded = |Toleration { key, operator, value, effect, toleration_seconds: _ }: &Toleration| {
+        [key, operator, value, effect].map(Clone::clone)
+    };
+    let now: BTreeSet<_> = spec.tolerations.iter().flatten().map(unbounded).collect();
     if was.tolerations.iter().flatten().any(|toleration| !now.contains(&unbounded(toleration))) {
         errors.forbidden(path, "existing toleration can not be modified except its tolerationSeconds");
     }

@@ -5,7 +5,7 @@
 
 mod families;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
@@ -91,10 +91,10 @@ fn patch_allocated_ports(new: &mut ServiceSpec, old: &ServiceSpec) {
     };
     if gets_node_ports(new) && may_have_node_ports(old) {
         let taken = node_ports(new);
+        let had: BTreeMap<_, _> =
+            old.ports.iter().flatten().rev().map(|was| ((was.port, was.protocol.as_deref()), was.node_port)).collect();
         for port in new.ports.iter_mut().flatten().filter(|port| port.node_port.unwrap_or(0) == 0) {
-            let same =
-                |was: &&k8s_openapi::api::core::v1::ServicePort| was.port == port.port && was.protocol == port.protocol;
-            let given = old.ports.iter().flatten().find(same).and_then(|was| was.node_port);
+            let given = had.get(&(port.port, port.protocol.as_deref())).copied().flatten();
             port.node_port = given.filter(|given| !taken.contains(given)).or(port.node_port);
         }
     } else if !may_have_node_ports(new) && may_have_node_ports(old) && node_ports(new).is_subset(&node_ports(old)) {
@@ -178,31 +178,39 @@ fn allocate_node_ports(errors: &mut Errors, spec: &mut ServiceSpec, held: &BTree
     let fills = gets_node_ports(spec);
     let list = Path::root("spec.ports");
     let ports = spec.ports.as_deref_mut().unwrap_or_default();
-    let mut taken: BTreeSet<i32> = ports.iter().filter_map(|port| port.node_port).filter(|p| *p != 0).collect();
-    for i in 0..ports.len() {
+    let mut taken = BTreeSet::new();
+    // The node ports of each port number by protocol, and those of each protocol.
+    let mut by_number: BTreeMap<i32, BTreeMap<Option<String>, i32>> = BTreeMap::new();
+    let mut by_protocol = BTreeSet::new();
+    for port in ports.iter() {
+        let Some(asked) = port.node_port.filter(|asked| *asked != 0) else { continue };
+        taken.insert(asked);
+        by_number.entry(port.port).or_default().entry(port.protocol.clone()).or_insert(asked);
+        by_protocol.insert((port.protocol.clone(), asked));
+    }
+    let mut is_full = false;
+    for (i, port) in ports.iter_mut().enumerate() {
         let path = list.index(i);
-        let (number, asked) = (ports[i].port, ports[i].node_port.unwrap_or(0));
-        if asked != 0 {
+        if let Some(asked) = port.node_port.filter(|asked| *asked != 0) {
             check_port(errors, &path.child("nodePort"), asked, "", held, pools);
             continue;
         }
-        if !fills {
+        if !fills || is_full {
             continue;
         }
         // A TCP and a UDP port with the same number share a node port.
-        let twin = |p: &&k8s_openapi::api::core::v1::ServicePort| p.port == number && p.protocol != ports[i].protocol;
-        let shared = ports.iter().filter(twin).filter_map(|p| p.node_port).find(|p| *p != 0);
-        let own = |p: i32| ports.iter().any(|o| o.node_port == Some(p) && o.protocol == ports[i].protocol);
-        let port = shared.filter(|p| !own(*p)).or_else(|| free_port(&taken, pools));
-        match port {
-            Some(port) => {
-                taken.insert(port);
-                ports[i].node_port = Some(port);
-            }
-            None => {
-                errors.internal(&path.child("nodePort"), "failed to allocate a nodePort: range is full");
-            }
-        }
+        let twins = by_number.entry(port.port).or_default();
+        let shared = twins.iter().find(|(protocol, _)| **protocol != port.protocol).map(|(_, shared)| *shared);
+        let shared = shared.filter(|shared| !by_protocol.contains(&(port.protocol.clone(), *shared)));
+        let Some(given) = shared.or_else(|| free_port(&taken, pools)) else {
+            errors.internal(&path.child("nodePort"), "failed to allocate a nodePort: range is full");
+            is_full = true;
+            continue;
+        };
+        taken.insert(given);
+        twins.entry(port.protocol.clone()).or_insert(given);
+        by_protocol.insert((port.protocol.clone(), given));
+        port.node_port = Some(given);
     }
 }
 

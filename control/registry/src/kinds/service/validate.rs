@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::{has_cluster_ips, has_health_check_port, is_external, is_headless, kind};
 use crate::endpoint;
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, repeats};
 use crate::metadata::validate_labels;
 use crate::names;
 use crate::strategy::FieldError;
@@ -142,12 +142,13 @@ fn validate_affinity(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
 fn validate_addresses(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
     let families = spec.ip_families.as_deref().unwrap_or_default();
     let at = path.child("ipFamilies");
+    let repeated = repeats(families.iter(), |family| family);
     for (i, family) in families.iter().enumerate() {
         let path = at.index(i);
         if !matches!(family.as_str(), "IPv4" | "IPv6") {
             errors.not_supported(&path, family.as_str(), &["IPv4", "IPv6"]);
         }
-        if families.iter().take(i).any(|other| other == family) {
+        if repeated.contains(&i) {
             errors.duplicate(&path, family.as_str());
         }
     }

@@ -199,9 +199,12 @@ fn validate_mounts(errors: &mut Errors, path: &Path<'_>, mounts: &[VolumeMount],
 
 /// Validates `volumeDevices`: block devices, which are not mounted.
 fn validate_devices(errors: &mut Errors, path: &Path<'_>, container: &Container, volumes: &BTreeSet<&str>) {
-    let mounts = container.volume_mounts.as_deref().unwrap_or_default();
+    let Some(devices) = &container.volume_devices else { return };
+    let mounts = container.volume_mounts.iter().flatten();
+    let (mounted, mount_paths): (BTreeSet<_>, BTreeSet<_>) =
+        mounts.map(|mount| (&*mount.name, &*mount.mount_path)).unzip();
     let (mut names, mut places) = (BTreeSet::new(), BTreeSet::new());
-    for (i, device) in container.volume_devices.iter().flatten().enumerate() {
+    for (i, device) in devices.iter().enumerate() {
         let path = path.index(i);
         let (at, name) = (path.child("name"), device.name.as_str());
         if name.is_empty() {
@@ -212,7 +215,7 @@ fn validate_devices(errors: &mut Errors, path: &Path<'_>, container: &Container,
         if !names.insert(name) {
             errors.invalid(&at, name, "must be unique");
         }
-        if mounts.iter().any(|mount| mount.name == name) {
+        if mounted.contains(name) {
             errors.invalid(&at, name, "must not already exist in volumeMounts");
         }
         let (at, place) = (path.child("devicePath"), device.device_path.as_str());
@@ -224,7 +227,7 @@ fn validate_devices(errors: &mut Errors, path: &Path<'_>, container: &Container,
         if !places.insert(place) {
             errors.invalid(&at, place, "must be unique");
         }
-        if mounts.iter().any(|mount| mount.mount_path == place) {
+        if mount_paths.contains(place) {
             errors.invalid(&at, place, "must not already exist in volumeMounts");
         }
     }

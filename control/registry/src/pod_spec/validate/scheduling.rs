@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
     TopologySpreadConstraint, WeightedPodAffinityTerm,
 };
 
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, repeats};
 use crate::metadata::validate_label_selector;
 use crate::names;
 
@@ -191,6 +191,7 @@ fn validate_pod_term(errors: &mut Errors, path: &Path<'_>, term: &PodAffinityTer
     for (field, keys) in [("matchLabelKeys", same), ("mismatchLabelKeys", other)] {
         validate_label_keys(errors, &path.child(field), keys, term.label_selector.is_some());
     }
+    let other: BTreeSet<&String> = other.iter().collect();
     for (i, key) in same.iter().enumerate().filter(|(_, key)| other.contains(key)) {
         let detail = "exists in both matchLabelKeys and mismatchLabelKeys";
         errors.invalid(&path.child("matchLabelKeys").index(i), key.as_str(), detail);
@@ -212,6 +213,7 @@ fn validate_label_keys(errors: &mut Errors, path: &Path<'_>, keys: &[String], ha
 }
 
 fn validate_spread(errors: &mut Errors, path: &Path<'_>, constraints: &[TopologySpreadConstraint]) {
+    let repeated = repeats(constraints.iter(), |constraint| (&constraint.topology_key, &constraint.when_unsatisfiable));
     for (i, constraint) in constraints.iter().enumerate() {
         let path = path.index(i);
         if constraint.max_skew <= 0 {
@@ -225,10 +227,7 @@ fn validate_spread(errors: &mut Errors, path: &Path<'_>, constraints: &[Topology
         if !supported.contains(&when) {
             errors.not_supported(&path.child("whenUnsatisfiable"), when, &supported);
         }
-        let same = |other: &&TopologySpreadConstraint| {
-            other.topology_key == constraint.topology_key && other.when_unsatisfiable == when
-        };
-        if constraints.iter().take(i).find(same).is_some() {
+        if repeated.contains(&i) {
             errors.duplicate(&path, format!("{{{}, {when}}}", constraint.topology_key));
         }
         if let Some(domains) = constraint.min_domains {

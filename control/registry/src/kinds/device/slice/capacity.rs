@@ -51,8 +51,8 @@ fn validate_values(
     default: &ApiQuantity,
     whole: &ApiQuantity,
 ) {
-    for (i, pair) in values.windows(2).enumerate().filter(|(_, pair)| amount(&pair[0]) > amount(&pair[1])) {
-        errors.invalid(&path.index(i + 1), pair[1].0.as_str(), "values must be sorted in ascending order");
+    for (i, [_, next]) in values.array_windows().enumerate().filter(|(_, [one, next])| amount(one) > amount(next)) {
+        errors.invalid(&path.index(i + 1), next.0.as_str(), "values must be sorted in ascending order");
     }
     let key = |value: &ApiQuantity| amount(value).value().to_string();
     validate_set(errors, path, Some(values), VALUES_MAX, key, |errors, path, value| {

@@ -74,7 +74,7 @@ pub(super) fn init_ip_families(
     }
     // A headless Service without a selector can have endpoints of both families.
     if policy != SINGLE && families.len() == 1 && (open || configured.len() == 2) {
-        let other = family(families[0] != family(true));
+        let other = family(families.first().is_some_and(|first| first != family(true)));
         families.push(other.to_owned());
     }
     true
