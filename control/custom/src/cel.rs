@@ -4,14 +4,13 @@
 //! rule blocks the server. It works on JSON and its schema without a copy. And it has the functions
 //! that Kubernetes adds.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
-use cel::common::ast::{EntryExpr, Expr, IdedEntryExpr, IdedExpr, LiteralValue};
-use cel::parser::Parser;
+use cel::common::ast::{Expr, IdedExpr};
 use serde_json::Value;
 
-use crate::pattern;
 use crate::structural::Structural;
+use crate::work::{self, EXPRESSION_WORK_BYTES_MAX, Meter};
 
 mod access;
 mod bounds;
@@ -25,22 +24,28 @@ mod library;
 mod number;
 mod object;
 mod policy;
+mod syntax;
 mod text;
 mod types;
 mod value;
 
-use eval::{Evaluation, Patterns};
+use eval::Evaluation;
 use infer::Scope;
 use types::Type;
 use value::Val;
 
-/// The limit for the estimated cost of one rule.
+/// The estimated cost of one CEL rule of a schema. A definition with a more expensive rule is
+/// refused.
+#[doc(alias = "limit")]
 pub(crate) const RULE_COST_MAX: u64 = 10_000_000;
-/// The limit for the estimated cost of all rules of a schema.
+/// The estimated cost of all CEL rules of a schema. A definition that exceeds it is refused.
+#[doc(alias = "limit")]
 pub(crate) const SCHEMA_COST_MAX: u64 = 100_000_000;
-/// The limit for the real cost of one evaluation.
+/// The cost of one evaluation of a CEL expression. Beyond it, the evaluation fails.
+#[doc(alias = "limit")]
 const CALL_COST_MAX: u64 = 1_000_000;
-/// The limit for the real cost of all evaluations of one request.
+/// The cost of all CEL rules for one custom resource. Beyond it, the object is refused.
+#[doc(alias = "limit")]
 const REQUEST_COST_MAX: u64 = 10_000_000;
 
 pub use access::{Access, AccessTarget, Authorizer, Decision};
@@ -55,7 +60,8 @@ static ANY: LazyLock<Structural> = LazyLock::new(Structural::default);
 pub struct Program {
     source: String,
     root: IdedExpr,
-    patterns: Patterns,
+    /// The number of levels of `root`.
+    depth: usize,
 }
 
 /// The cost that a request may still have.
@@ -104,19 +110,15 @@ impl Program {
     /// Parses an expression.
     ///
     /// # Errors
-    /// The expression is malformed.
+    /// The expression is malformed, too long or too deep.
     pub fn read(text: &str) -> Result<Self, String> {
-        let parsed = Parser::default().enable_optional_syntax(true).parse(text);
-        // Upstream indents the quoted lines.
-        let root = parsed.map_err(|errors| errors.to_string().replace("\n| ", "\n | "))?;
-        let mut patterns = Patterns::new();
-        read_patterns(&root, &mut patterns);
-        Ok(Self { source: text.to_owned(), root, patterns })
+        let (root, depth) = syntax::parse(text)?;
+        Ok(Self { source: text.to_owned(), root, depth })
     }
 
     /// Whether the expression uses a variable.
     pub(crate) fn names(&self, name: &str) -> bool {
-        any(&self.root, &|expr| matches!(expr, Expr::Ident(ident) if ident == name))
+        syntax::nodes(&self.root).any(|(_, expr)| matches!(expr, Expr::Ident(ident) if ident == name))
     }
 
     /// Checks a rule for the values of a schema. `whole` says whether these are resources.
@@ -139,9 +141,9 @@ impl Program {
 
     fn check_with(&self, variables: &[(&str, Type<'_>, &Structural)]) -> Result<Checked, String> {
         let names = variables.iter().map(|(name, found, _)| ((*name).to_owned(), found.clone())).collect();
-        let kind = infer::infer(&self.source, &self.root, &Scope { names, ..Scope::default() })?.to_string();
+        let kind = infer::infer(self, &Scope { names, ..Scope::default() })?.to_string();
         let schemas: Vec<_> = variables.iter().map(|(name, _, schema)| (*name, *schema)).collect();
-        Ok(Checked { kind, cost: estimate::estimate(&self.root, &schemas) })
+        Ok(Checked { kind, cost: syntax::with_stack(self.depth, || estimate::estimate(&self.root, &schemas)) })
     }
 
     /// Evaluates the expression.
@@ -171,7 +173,11 @@ impl ResultValue {
 impl Outcome {
     fn of(result: eval::Result<Val<'_>>, convert: impl FnOnce(&Val<'_>) -> Result<ResultValue, String>) -> Self {
         match result {
-            Ok(value) => convert(&value).map_or_else(Self::Failed, Self::Value),
+            Ok(value) => {
+                let _meter = Meter::start(EXPRESSION_WORK_BYTES_MAX);
+                let converted = syntax::with_stack(0, || convert(&value));
+                if work::is_exhausted() { Self::Spent } else { converted.map_or_else(Self::Failed, Self::Value) }
+            }
             Err(eval::EvalError::Spent) => Self::Spent,
             Err(eval::EvalError::Error(why)) => Self::Failed(why),
         }
@@ -185,53 +191,6 @@ pub(crate) struct Checked {
     pub kind: String,
     /// The estimated cost.
     pub cost: u64,
-}
-
-/// Compiles the regular expressions that are literals, since the rule runs with each write.
-fn read_patterns(expr: &IdedExpr, patterns: &mut Patterns) {
-    if let Expr::Call(call) = &expr.expr
-        && matches!(call.func_name.as_str(), "matches" | "find" | "findAll")
-    {
-        for arg in &call.args {
-            if let Expr::Literal(LiteralValue::String(text)) = &arg.expr
-                && let Ok(regex) = pattern::compile(text.inner())
-            {
-                patterns.insert(text.inner().to_owned(), Arc::new(regex));
-            }
-        }
-    }
-    for child in children(&expr.expr) {
-        read_patterns(child, patterns);
-    }
-}
-
-/// Whether the test is true for the expression or one inside it.
-fn any(expr: &IdedExpr, test: &dyn Fn(&Expr) -> bool) -> bool {
-    test(&expr.expr) || children(&expr.expr).into_iter().any(|child| any(child, test))
-}
-
-/// The direct subexpressions.
-fn children(expr: &Expr) -> Vec<&IdedExpr> {
-    match expr {
-        Expr::Call(call) => call.target.as_deref().into_iter().chain(&call.args).collect(),
-        Expr::Comprehension(c) => vec![&c.iter_range, &c.accu_init, &c.loop_cond, &c.loop_step, &c.result],
-        Expr::List(list) => list.elements.iter().collect(),
-        Expr::Map(map) => entries(&map.entries),
-        Expr::Select(select) => vec![&select.operand],
-        Expr::Struct(of) => entries(&of.entries),
-        Expr::Unspecified | Expr::Ident(_) | Expr::Literal(_) => Vec::new(),
-    }
-}
-
-fn entries(entries: &[IdedEntryExpr]) -> Vec<&IdedExpr> {
-    let mut found = Vec::new();
-    for entry in entries {
-        match &entry.expr {
-            EntryExpr::StructField(field) => found.push(&field.value),
-            EntryExpr::MapEntry(entry) => found.extend([&entry.key, &entry.value]),
-        }
-    }
-    found
 }
 
 /// Upstream's message for an estimate that exceeds the limit.
@@ -252,3 +211,6 @@ pub(crate) fn too_expensive(what: &str, cost: u64, limit: u64) -> String {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests;
+
+#[cfg(test)]
+mod limit_tests;

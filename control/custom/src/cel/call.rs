@@ -7,6 +7,7 @@ use cel::common::ast::{CallExpr, Expr, IdedExpr};
 use super::eval::{EvalError, Evaluation, Result, error, no_overload};
 use super::value::Val;
 use super::{access, library, number, text};
+use crate::work;
 
 /// Types that rules can name. Upstream has no names for its URLs, quantities, versions and formats,
 /// either.
@@ -240,7 +241,7 @@ fn function<'a>(run: &mut Evaluation<'a>, name: &str, args: &[Val<'a>]) -> Resul
             }))
         }
         ("!_", [Val::Bool(value)]) => Ok(Val::Bool(!value)),
-        ("_+_", [a, b]) if a.items().is_some() => match (a.items(), b.items()) {
+        ("_+_", [a, b]) if a.type_name() == "list" => match (a.items(), b.items()) {
             (Some(mut a), Some(b)) => {
                 run.spend(a.len() + b.len())?;
                 a.extend(b);
@@ -293,11 +294,18 @@ fn compare_cost<'a>(run: &mut Evaluation<'a>, a: &Val<'a>, b: &Val<'a>) -> Resul
         Val::Map(entries) => entries.len(),
         _ => 0,
     };
-    run.spend(weight(a).min(weight(b)))
+    // A comparison with a scalar is free, however large the other side is.
+    let is_scalar = |value: &Val<'_>| !matches!(value, Val::Text(_) | Val::Json(..) | Val::List(_) | Val::Map(_));
+    if is_scalar(a) || is_scalar(b) {
+        return Ok(());
+    }
+    let (a, b) = (weight(a), weight(b));
+    work::charge(4 * a.max(b));
+    run.spend(a.min(b))
 }
 
 /// The number of values in a value, itself included.
-fn count_values(value: &serde_json::Value) -> usize {
+pub(super) fn count_values(value: &serde_json::Value) -> usize {
     match value {
         serde_json::Value::Array(items) => 1 + items.iter().map(count_values).sum::<usize>(),
         serde_json::Value::Object(fields) => 1 + fields.values().map(count_values).sum::<usize>(),
@@ -330,10 +338,7 @@ fn index<'a>(value: &Val<'a>, key: &Val<'a>) -> Result<Val<'a>> {
             }
             _ => return no_overload(),
         };
-        let found = match value {
-            Val::List(items) => at.and_then(|at| items.get(at).cloned()),
-            _ => at.and_then(|at| value.items()?.into_iter().nth(at)),
-        };
+        let found = at.and_then(|at| value.item(at));
         let shown = super::text::display(key);
         return found.map_or_else(|| error(format!("index out of bounds: {shown}")), Ok);
     }
@@ -364,6 +369,9 @@ fn method<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str, args: &[Va
         (_, Val::Access(access), _) => access::method(run, access, name, args),
         (_, Val::Decision(decision), []) => access::of_decision(decision, name),
         _ if target.type_name() == "list" => text::of_list(run, target, name, args),
-        _ => library::method(target, name, args),
+        _ => {
+            work::charge(args.iter().map(|arg| if let Val::Text(text) = arg { text.len() } else { 0 }).sum());
+            library::method(target, name, args)
+        }
     }
 }

@@ -135,7 +135,7 @@ impl<'a> Estimator<'a> {
                     Expr::Map(_) => (StaticType::Nothing, 30, 2),
                     _ => (StaticType::Nothing, 40, 1),
                 };
-                let children = super::children(other);
+                let children = super::syntax::children(other);
                 for child in &children {
                     cost = self.of(child).cost.saturating_add(cost);
                 }

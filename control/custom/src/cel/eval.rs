@@ -3,14 +3,13 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use cel::common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, LiteralValue, MapExpr, SelectExpr};
-use regex::Regex;
 
 use super::access::{self, Access, Authorizer};
 use super::value::Val;
-use super::{CALL_COST_MAX, Program, call, object};
+use super::{CALL_COST_MAX, Program, call, object, syntax};
+use crate::work::{self, EXPRESSION_WORK_BYTES_MAX, Meter};
 
 /// Why an expression has no value.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,9 +29,18 @@ pub(super) fn no_overload<T>() -> Result<T> {
     error("no such overload")
 }
 
-/// Compiled regular expressions by their text. They are shared because a copy would lose its
-/// caches.
-pub(super) type Patterns = HashMap<String, Arc<Regex>>;
+/// How deeply the lists, maps and optional values that a CEL expression builds can be nested. Beyond
+/// that, the evaluation fails.
+#[doc(alias = "limit")]
+pub(super) const VALUE_DEPTH_MAX: usize = 256;
+
+/// How many variables of an admission policy can wait for each other's values. Beyond that, the
+/// evaluation fails.
+#[doc(alias = "limit")]
+pub(super) const VARIABLE_DEPTH_MAX: usize = 250;
+
+/// The budget of all expressions pays one unit of cost for this much work.
+const BYTES_PER_COST: usize = 128;
 
 /// The evaluation of expressions that have the same variables and a common budget.
 pub(super) struct Evaluation<'a> {
@@ -44,10 +52,8 @@ pub(super) struct Evaluation<'a> {
     left: u64,
     /// The same for all expressions.
     pub budget: u64,
-    /// Regular expressions that are literals in the current expression.
-    pub known: Option<&'a Patterns>,
-    /// Regular expressions that were compiled during the evaluation.
-    pub patterns: Patterns,
+    /// How many expressions are being evaluated, each for a variable of the one before.
+    running: usize,
     /// The fields of `variables`.
     variables: &'a [(String, std::result::Result<Program, String>)],
     /// The values of those that were used.
@@ -58,8 +64,7 @@ pub(super) struct Evaluation<'a> {
 impl<'a> Evaluation<'a> {
     pub(super) fn new(names: Vec<(String, Val<'a>)>, budget: u64) -> Self {
         let base = names.len();
-        let (patterns, values) = (Patterns::new(), HashMap::new());
-        Self { names, base, left: 0, budget, known: None, patterns, variables: &[], values, authorizer: None }
+        Self { names, base, left: 0, budget, running: 0, variables: &[], values: HashMap::new(), authorizer: None }
     }
 
     /// Adds `variables`, which can refer to each other in their order, and `authorizer`.
@@ -76,14 +81,21 @@ impl<'a> Evaluation<'a> {
 
     /// Evaluates an expression within the limits for one and for all.
     pub(super) fn run(&mut self, program: &'a Program) -> Result<Val<'a>> {
+        if self.running > VARIABLE_DEPTH_MAX {
+            return error(format!("variables may not depend on each other more than {VARIABLE_DEPTH_MAX} levels deep"));
+        }
         let allowed = self.budget.min(CALL_COST_MAX);
-        let outer = (std::mem::replace(&mut self.left, allowed), self.known.replace(&program.patterns));
+        let outer = std::mem::replace(&mut self.left, allowed);
         let inner = self.names.split_off(self.base);
-        let result = self.eval(&program.root);
+        let meter = (self.running == 0).then(|| Meter::start(EXPRESSION_WORK_BYTES_MAX));
+        self.running += 1;
+        let result = syntax::with_stack(program.depth, || self.eval(&program.root));
+        self.running -= 1;
         self.names.truncate(self.base);
         self.names.extend(inner);
-        self.budget = self.budget.saturating_sub(allowed - self.left);
-        (self.left, self.known) = outer;
+        let work_cost = meter.map_or(0, |meter| meter.used_bytes() / BYTES_PER_COST);
+        self.budget = self.budget.saturating_sub(allowed - self.left + work_cost as u64);
+        self.left = outer;
         result
     }
 
@@ -114,6 +126,22 @@ impl<'a> Evaluation<'a> {
 
     pub(super) fn eval(&mut self, expr: &IdedExpr) -> Result<Val<'a>> {
         self.spend(1)?;
+        let result = self.unchecked(expr);
+        let is_too_deep = match &result {
+            Ok(value) => work::charge(value.owned_bytes()) && wraps(&expr.expr) && value.is_deeper(VALUE_DEPTH_MAX),
+            Err(EvalError::Error(why)) => !work::charge(why.len()),
+            Err(EvalError::Spent) => false,
+        };
+        if work::is_exhausted() {
+            return Err(EvalError::Spent);
+        }
+        if is_too_deep {
+            return error(format!("values may not be nested more than {VALUE_DEPTH_MAX} levels deep"));
+        }
+        result
+    }
+
+    fn unchecked(&mut self, expr: &IdedExpr) -> Result<Val<'a>> {
         match &expr.expr {
             Expr::Literal(literal) => Ok(constant(literal)),
             Expr::Ident(name) => self.name(name, &expr.expr),
@@ -125,7 +153,7 @@ impl<'a> Evaluation<'a> {
             Expr::List(list) => {
                 let mut items = Vec::new();
                 for (i, element) in list.elements.iter().enumerate() {
-                    match (self.eval(element)?, list.optional_indices.contains(&i)) {
+                    match (self.eval(element)?, list.optional_indices.binary_search(&i).is_ok()) {
                         (Val::Optional(value), true) => items.extend(value.map(Rc::unwrap_or_clone)),
                         (value, _) => items.push(value),
                     }
@@ -222,10 +250,10 @@ impl<'a> Evaluation<'a> {
             let next = self.step(&c.loop_step, &c.accu_var, accu);
             self.names.truncate(accu + 1);
             match next {
-                Ok(next) => self.names[accu].1 = next,
+                Ok(next) => *self.accumulator(accu)? = next,
                 // A later element that decides the result outweighs the error, as with `&&` and
                 // `||`.
-                Err(fault @ EvalError::Error(_)) if matches!(self.names[accu].1, Val::Bool(_)) => {
+                Err(fault @ EvalError::Error(_)) if matches!(self.names.get(accu), Some((_, Val::Bool(_)))) => {
                     failed.get_or_insert(fault);
                 }
                 Err(fault) => return Err(fault),
@@ -235,6 +263,10 @@ impl<'a> Evaluation<'a> {
             Some(fault) if !matches!(self.eval(&c.loop_cond)?, Val::Bool(false)) => Err(fault),
             _ => Ok(()),
         }
+    }
+
+    fn accumulator(&mut self, index: usize) -> Result<&mut Val<'a>> {
+        self.names.get_mut(index).map_or_else(no_overload, |(_, value)| Ok(value))
     }
 
     /// The accumulator's next value. Lists grow in place, so that a list of n elements takes n
@@ -253,12 +285,12 @@ impl<'a> Evaluation<'a> {
             if call.func_name == "_+_"
                 && let [left, right] = call.args.as_slice()
                 && matches!(&left.expr, Expr::Ident(name) if name == accu_var)
-                && matches!(self.names[accu].1, Val::List(_))
+                && matches!(self.accumulator(accu)?, Val::List(_))
             {
                 let added = self.eval(right)?;
                 let Some(items) = added.items() else { return no_overload() };
                 self.spend(items.len())?;
-                if let Val::List(mut list) = std::mem::replace(&mut self.names[accu].1, Val::Null) {
+                if let Val::List(mut list) = std::mem::replace(self.accumulator(accu)?, Val::Null) {
                     Rc::make_mut(&mut list).extend(items);
                     return Ok(Val::List(list));
                 }
@@ -342,6 +374,17 @@ impl<'a> Evaluation<'a> {
             (Err(fault), _) | (_, Err(fault)) => Err(fault),
             _ => no_overload(),
         }
+    }
+}
+
+/// Whether the value of an expression can be deeper than those of its subexpressions.
+fn wraps(expr: &Expr) -> bool {
+    match expr {
+        Expr::List(_) | Expr::Map(_) | Expr::Struct(_) => true,
+        Expr::Call(call) => {
+            matches!(call.func_name.as_str(), "of" | "ofNonZeroValue" | "optMap" | "transformList" | "transformMap")
+        }
+        _ => false,
     }
 }
 

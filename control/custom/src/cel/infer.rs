@@ -5,16 +5,23 @@ use std::sync::Arc;
 use cel::common::ast::{
     CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, ListExpr, LiteralValue, MapExpr, StructExpr,
 };
-use cel::parser::Parser;
 
 use super::call::{NAMESPACES, named_type};
-use super::object;
-use super::text;
 use super::types::{BOOL, FUNCTIONS, INT, PARAMS, STRING, Type};
+use super::{Program, object, syntax, text};
+use crate::work::{self, EXPRESSION_WORK_BYTES_MAX, Meter};
 use crate::{format, pattern};
 
 /// Upstream reports no more.
 const ERRORS_MAX: usize = 100;
+
+/// The size of a type in a CEL expression: `map(string, list(int))` has four parts. An expression
+/// with a larger type does not compile.
+#[doc(alias = "limit")]
+pub(super) const TYPE_PARTS_MAX: usize = 512;
+
+/// The work that is charged for visiting one part of a type.
+const PART_BYTES: usize = 16;
 
 /// The names that an expression can use, and their types.
 #[derive(Clone, Default)]
@@ -30,7 +37,7 @@ pub(super) struct Scope<'a> {
 ///
 /// # Errors
 /// All errors in the expression, with their places.
-pub(super) fn infer<'a>(source: &str, expr: &IdedExpr, scope: &Scope<'a>) -> Result<Type<'a>, String> {
+pub(super) fn infer<'a>(program: &Program, scope: &Scope<'a>) -> Result<Type<'a>, String> {
     let mut infer = Infer {
         names: scope.names.clone(),
         scope,
@@ -39,28 +46,16 @@ pub(super) fn infer<'a>(source: &str, expr: &IdedExpr, scope: &Scope<'a>) -> Res
         mixed: false,
         errors: Vec::new(),
     };
-    let found = infer.expr(expr);
-    let found = infer.resolved(&found);
-    if infer.errors.is_empty() { Ok(found) } else { Err(located(source, infer.errors)) }
-}
-
-/// Adds the places of errors, as upstream does.
-fn located(source: &str, errors: Vec<(u64, String)>) -> String {
-    // Places are only needed here, so that programs do not keep them.
-    let info = Parser::default().enable_optional_syntax(true).parse_with_source_info(source).ok();
-    let place = |id| info.as_ref().and_then(|(_, info)| info.offset_for(id)).map_or(0, |(start, _)| start as usize);
-    let mut errors: Vec<(usize, String)> = errors.into_iter().map(|(id, text)| (place(id), text)).collect();
-    errors.sort_by_key(|(place, _)| *place);
-    errors.dedup();
-    let text = |(place, what): &(usize, String)| {
-        let before = source.get(..*place).unwrap_or_default();
-        let line_start = before.rfind('\n').map_or(0, |end| end + 1);
-        let line = before.matches('\n').count() + 1;
-        let column = before[line_start..].chars().count();
-        let shown = source[line_start..].lines().next().unwrap_or_default();
-        format!("ERROR: <input>:{line}:{}: {what}\n | {shown}\n | {}^", column + 1, ".".repeat(column))
-    };
-    errors.iter().take(ERRORS_MAX).map(text).collect::<Vec<_>>().join("\n")
+    let _meter = Meter::start(EXPRESSION_WORK_BYTES_MAX);
+    let found = syntax::with_stack(program.depth + TYPE_PARTS_MAX, || {
+        let found = infer.expr(&program.root);
+        infer.resolved(&found)
+    });
+    if work::is_exhausted() {
+        let why = format!("the expression is too complex to check; a type can have at most {TYPE_PARTS_MAX} parts");
+        infer.errors = vec![(program.root.id, why)];
+    }
+    if infer.errors.is_empty() { Ok(found) } else { Err(syntax::located(&program.source, infer.errors)) }
 }
 
 struct Infer<'a, 's> {
@@ -79,7 +74,9 @@ struct Infer<'a, 's> {
 
 impl<'a> Infer<'a, '_> {
     fn error(&mut self, id: u64, text: String) -> Type<'a> {
-        self.errors.push((id, text));
+        if self.errors.len() < ERRORS_MAX {
+            self.errors.push((id, text));
+        }
         Type::Dyn
     }
 
@@ -87,7 +84,15 @@ impl<'a> Infer<'a, '_> {
         self.error(id, format!("undeclared reference to '{name}' (in container '')"))
     }
 
+    /// Types share their parts, so each level of an expression could double the size of its type.
+    /// Resolving the type checks its size.
     fn expr(&mut self, expr: &IdedExpr) -> Type<'a> {
+        let found = self.unchecked(expr);
+        self.resolved(&found);
+        if work::is_exhausted() { Type::Dyn } else { found }
+    }
+
+    fn unchecked(&mut self, expr: &IdedExpr) -> Type<'a> {
         match &expr.expr {
             Expr::Literal(literal) => match literal {
                 LiteralValue::Boolean(_) => BOOL,
@@ -276,7 +281,7 @@ impl<'a> Infer<'a, '_> {
     fn check_literal(&mut self, name: &str, args: &[IdedExpr]) {
         let Some(IdedExpr { id, expr: Expr::Literal(LiteralValue::String(literal)) }) = args.last() else { return };
         let is_malformed = match name {
-            "matches" => pattern::compile(literal.inner()).is_err(),
+            "matches" => pattern::check(literal.inner()).is_err(),
             "duration" => text::duration(literal.inner()).is_none(),
             "timestamp" => format::date_time(literal.inner()).is_none(),
             _ => false,
@@ -290,7 +295,8 @@ impl<'a> Infer<'a, '_> {
         let mut items = None;
         for (i, item) in list.elements.iter().enumerate() {
             let found = self.expr(item);
-            let found = if list.optional_indices.contains(&i) { self.unwrapped(item.id, &found) } else { found };
+            let found =
+                if list.optional_indices.binary_search(&i).is_ok() { self.unwrapped(item.id, &found) } else { found };
             items = Some(self.joined(item.id, items, found));
         }
         Type::list(items.unwrap_or_else(|| self.open()))
@@ -405,14 +411,23 @@ impl<'a> Infer<'a, '_> {
         Type::Param(self.known.len() - 1)
     }
 
-    /// The type with all that is known about its parts.
+    /// The type with all that is known about its parts. A type that is too large exhausts the meter.
     fn resolved(&self, of: &Type<'a>) -> Type<'a> {
+        self.resolve(of, &mut 0)
+    }
+
+    fn resolve(&self, of: &Type<'a>, parts: &mut usize) -> Type<'a> {
+        let mut of = of;
+        while let Type::Param(param) = of
+            && work::charge(PART_BYTES)
+        {
+            let Some(Some(found)) = self.known.get(*param) else { break };
+            of = found;
+        }
+        *parts += 1;
         match of {
-            Type::Param(param) => match self.known.get(*param) {
-                Some(Some(known)) => self.resolved(known),
-                _ => of.clone(),
-            },
-            Type::Of(name, parameters) => Type::Of(name, parameters.iter().map(|one| self.resolved(one)).collect()),
+            _ if !work::charge(if *parts > TYPE_PARTS_MAX { usize::MAX } else { PART_BYTES }) => Type::Dyn,
+            Type::Of(name, inner) => Type::Of(name, inner.iter().map(|one| self.resolve(one, parts)).collect()),
             other => other.clone(),
         }
     }
@@ -438,6 +453,7 @@ impl<'a> Infer<'a, '_> {
 
     fn unify(&mut self, a: &Type<'a>, b: &Type<'a>) -> bool {
         match (a, b) {
+            _ if !work::charge(PART_BYTES) => true,
             (other, Type::Param(param)) | (Type::Param(param), other) => self.learn(*param, other),
             (Type::Dyn, _) | (_, Type::Dyn) | (Type::Null, Type::Null) => true,
             (Type::Null, other) | (other, Type::Null) => other.is_nullable(),

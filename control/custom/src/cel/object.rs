@@ -6,9 +6,11 @@ use base64::Engine as _;
 use cel::common::ast::{EntryExpr, StructExpr};
 use serde_json::{Map, Value};
 
+use super::call::count_values;
 use super::eval::{Evaluation, Result, error, no_overload};
 use super::text;
 use super::value::Val;
+use crate::work::{self, VALUE_BYTES};
 
 pub(super) const OBJECT: &str = "Object";
 pub(super) const PATCH: &str = "JSONPatch";
@@ -41,6 +43,15 @@ pub(super) fn of<'a>(run: &mut Evaluation<'a>, expr: &StructExpr) -> Result<Val<
 /// # Errors
 /// An object has another type, or the value has no form in JSON.
 pub(super) fn to_json(value: &Val<'_>, path: Option<&str>) -> std::result::Result<Value, String> {
+    let bytes = match value {
+        Val::Text(text) => text.len(),
+        Val::Bytes(bytes) => bytes.len(),
+        Val::Json(value, _) => 2 * VALUE_BYTES * count_values(value),
+        _ => 0,
+    };
+    if !work::charge(2 * VALUE_BYTES + bytes + path.map_or(0, str::len)) {
+        return Err("the value is too large".to_owned());
+    }
     Ok(match value {
         Val::Null => Value::Null,
         Val::Bool(value) => Value::from(*value),
@@ -59,6 +70,7 @@ pub(super) fn to_json(value: &Val<'_>, path: Option<&str>) -> std::result::Resul
                 ));
             }
             let field = |(name, value): &(String, Val<'_>)| {
+                work::charge(name.len());
                 let path = path.map(|path| format!("{path}.{name}"));
                 Ok((name.clone(), to_json(value, path.as_deref())?))
             };
@@ -69,7 +81,7 @@ pub(super) fn to_json(value: &Val<'_>, path: Option<&str>) -> std::result::Resul
         }
         Val::Map(entries) => {
             let entry = |(key, value): &(Val<'_>, Val<'_>)| match key {
-                Val::Text(key) => Ok((key.to_string(), to_json(value, path)?)),
+                Val::Text(_) => Ok((text::display(key), to_json(value, path)?)),
                 key => Err(format!("map key {} is of type {}, not string", text::display(key), key.type_name())),
             };
             Value::Object(entries.iter().map(entry).collect::<std::result::Result<Map<_, _>, String>>()?)
@@ -96,7 +108,7 @@ pub(super) fn to_patch(value: &Val<'_>) -> std::result::Result<Value, String> {
                 // An object may stand for any part of the changed one.
                 ("value", Val::Struct(path, _)) => to_json(value, Some(path))?,
                 ("value", value) => to_json(value, None)?,
-                ("op" | "path" | "from", Val::Text(text)) => Value::from(&**text),
+                ("op" | "path" | "from", Val::Text(_)) => to_json(value, None)?,
                 ("op" | "path" | "from", _) => {
                     return Err(format!("unexpected type {} for JSONPatchType '{field}' field", value.type_name()));
                 }

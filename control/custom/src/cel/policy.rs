@@ -70,7 +70,7 @@ impl<'a> Declarations<'a> {
             self.0.names.push(("variables".to_owned(), Type::Variables));
         }
         let found = match program {
-            Ok(program) => infer::infer(&program.source, &program.root, &self.0),
+            Ok(program) => infer::infer(program, &self.0),
             Err(why) => Err(why.clone()),
         };
         let (found, result) = found.map_or_else(|why| (Type::Dyn, Err(why)), |found| (found, Ok(())));
@@ -83,7 +83,7 @@ impl<'a> Declarations<'a> {
     /// # Errors
     /// The expression uses something that does not exist, or with a wrong type.
     pub fn check(&self, program: &Program) -> Result<String, String> {
-        infer::infer(&program.source, &program.root, &self.0).map(|found| found.to_string())
+        infer::infer(program, &self.0).map(|found| found.to_string())
     }
 }
 

@@ -13,11 +13,7 @@ use regex::Regex;
 use super::eval::{EvalError, Evaluation, Result, error, no_overload};
 use super::number;
 use super::value::Val;
-
-/// The longest regular expression in bytes.
-const PATTERN_BYTES_MAX: usize = 10_000;
-/// The least cost of compiling a regular expression.
-const PATTERN_COST: usize = 300;
+use crate::work::{self, VALUE_BYTES};
 
 /// Padding is optional.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -87,8 +83,8 @@ pub(super) fn display(value: &Val<'_>) -> String {
         Val::Int(value) => value.to_string(),
         Val::UInt(value) => value.to_string(),
         Val::Double(value) => double(*value, f64::to_string),
-        Val::Text(value) => value.to_string(),
-        Val::Bytes(value) => String::from_utf8_lossy(value).into_owned(),
+        Val::Text(value) if work::charge(value.len()) => value.to_string(),
+        Val::Bytes(value) if work::charge(value.len()) => String::from_utf8_lossy(value).into_owned(),
         Val::Duration(value) => {
             let seconds = value.as_secs_f64();
             format!("{seconds}s")
@@ -99,39 +95,37 @@ pub(super) fn display(value: &Val<'_>) -> String {
         Val::Cidr(network) => network.to_string(),
         Val::Quantity(quantity) => quantity.to_string(),
         other => match (other.items(), other.entries()) {
-            (Some(items), _) => format!("[{}]", items.iter().map(display).collect::<Vec<_>>().join(", ")),
+            (Some(items), _) => charged(format!("[{}]", items.iter().map(display).collect::<Vec<_>>().join(", "))),
             (_, Some(entries)) => {
                 let mut entries: Vec<_> = entries.iter().map(|(key, value)| (display(key), display(value))).collect();
                 entries.sort();
                 let entries: Vec<_> = entries.iter().map(|(key, value)| format!("{key}: {value}")).collect();
-                format!("{{{}}}", entries.join(", "))
+                charged(format!("{{{}}}", entries.join(", ")))
             }
             _ => other.type_name().to_owned(),
         },
     }
 }
 
-/// Compiles a regular expression. This takes as long as hundreds of steps, so each is compiled
-/// once.
-fn regex(run: &mut Evaluation<'_>, pattern: &str) -> Result<Arc<Regex>> {
-    if pattern.len() > PATTERN_BYTES_MAX {
-        return error("the regular expression is too long");
+/// The text, or none once the work is exhausted.
+fn charged(text: String) -> String {
+    if work::charge(text.len()) { text } else { String::new() }
+}
+
+/// The compiled pattern, for a search in a text. The time of a search can be the product of both
+/// lengths.
+fn regex(pattern: &str, text: &str) -> Result<Arc<Regex>> {
+    if !work::charge(pattern.len().saturating_mul(text.len() + 1)) {
+        return Err(EvalError::Spent);
     }
-    if let Some(known) = run.known.and_then(|known| known.get(pattern)).or_else(|| run.patterns.get(pattern)) {
-        return Ok(Arc::clone(known));
-    }
-    run.spend(PATTERN_COST + pattern.len())?;
-    let read = crate::pattern::compile(pattern);
-    let read = Arc::new(read.map_err(|_| EvalError::Error(format!("error parsing regexp: `{pattern}`")))?);
-    run.patterns.insert(pattern.to_owned(), Arc::clone(&read));
-    Ok(read)
+    crate::pattern::compile(pattern).map_err(|_| EvalError::Error(format!("error parsing regexp: `{pattern}`")))
 }
 
 fn index_of(text: &[char], what: &[char], from: usize) -> Option<usize> {
     if what.is_empty() {
         return Some(from.min(text.len()));
     }
-    (from..text.len()).find(|at| text[*at..].starts_with(what))
+    (from..text.len()).find(|at| text.get(*at..).is_some_and(|rest| rest.starts_with(what)))
 }
 
 fn int<'a>(at: Option<usize>) -> Val<'a> {
@@ -158,11 +152,11 @@ pub(super) fn method<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str,
         ("endsWith", [Val::Text(part)]) => Val::Bool(text.ends_with(&**part)),
         ("matches", [Val::Text(pattern)]) => {
             run.spend(pattern.len() / 4 + text.len() / 4)?;
-            Val::Bool(regex(run, pattern)?.is_match(text))
+            Val::Bool(regex(pattern, text)?.is_match(text))
         }
         ("find", [Val::Text(pattern)]) => {
             run.spend(pattern.len() / 4 + text.len() / 4)?;
-            Val::text(regex(run, pattern)?.find(text).map_or("", |found| found.as_str()))
+            Val::text(regex(pattern, text)?.find(text).map_or("", |found| found.as_str()))
         }
         ("findAll", [Val::Text(pattern), rest @ ..]) => {
             run.spend(pattern.len() / 4 + text.len() / 4)?;
@@ -171,8 +165,11 @@ pub(super) fn method<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str,
                 [Val::Int(limit)] => usize::try_from(*limit).unwrap_or(usize::MAX),
                 _ => return no_overload(),
             };
-            let regex = regex(run, pattern)?;
-            Val::list(regex.find_iter(text).take(limit).map(|found| Val::text(found.as_str())).collect())
+            let regex = regex(pattern, text)?;
+            // The search for each match can read the rest of the text.
+            let found = regex.find_iter(text).take(limit);
+            let found = found.take_while(|found| work::charge(4 * VALUE_BYTES + (text.len() - found.start()) / 64));
+            Val::list(found.map(|found| Val::text(found.as_str())).collect())
         }
         ("charAt", [Val::Int(at)]) => {
             let chars = chars();
@@ -191,7 +188,9 @@ pub(super) fn method<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str,
             if name == "indexOf" {
                 int(index_of(&chars, &part, from))
             } else {
-                int((0..=from.min(chars.len())).rev().find(|at| chars[*at..].starts_with(&part)))
+                int((0..=from.min(chars.len()))
+                    .rev()
+                    .find(|at| chars.get(*at..).is_some_and(|rest| rest.starts_with(&part))))
             }
         }
         ("lowerAscii", []) => Val::text(text.to_ascii_lowercase()),
@@ -230,7 +229,7 @@ pub(super) fn method<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str,
             if from > to {
                 return error(format!("invalid substring range. start: {from}, end: {to}"));
             }
-            Val::text(chars[from..to].iter().collect::<String>())
+            Val::text(chars.iter().take(to).skip(from).collect::<String>())
         }
         ("format", [list]) => match list.items() {
             Some(items) => Val::text(formatted(run, text, &items)?),

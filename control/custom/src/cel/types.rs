@@ -278,9 +278,9 @@ pub(super) static FUNCTIONS: LazyLock<HashMap<&'static str, Vec<Signature>>> = L
     for line in SIGNATURES.lines().filter(|line| !line.is_empty()) {
         let (names, mut rest) = line.split_once(" (").unwrap_or((line, ""));
         let mut lists = Vec::new();
-        while let Some(end) = end_of_list(rest) {
-            lists.push(split(&rest[..end]));
-            rest = rest[end + 1..].trim_start();
+        while let Some((list, after)) = end_of_list(rest).and_then(|end| rest.get(..end).zip(rest.get(end + 1..))) {
+            lists.push(split(list));
+            rest = after.trim_start();
             let Some(next) = rest.strip_prefix('(') else { break };
             rest = next;
         }
@@ -315,13 +315,13 @@ fn split(list: &'static str) -> Vec<&'static str> {
             '(' => depth += 1,
             ')' => depth -= 1,
             ',' if depth == 0 => {
-                parts.push(list[start..at].trim());
+                parts.extend(list.get(start..at).map(str::trim));
                 start = at + 1;
             }
             _ => {}
         }
     }
-    parts.extend(Some(list[start..].trim()).filter(|last| !last.is_empty()));
+    parts.extend(list.get(start..).map(str::trim).filter(|last| !last.is_empty()));
     parts
 }
 

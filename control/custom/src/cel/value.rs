@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::rc::Rc;
 
@@ -18,6 +19,7 @@ use super::object::{OBJECT, PATCH};
 use crate::format;
 use crate::structural::Structural;
 use crate::url::Url;
+use crate::work::{self, VALUE_BYTES};
 
 #[derive(Clone, Debug)]
 pub(super) enum Val<'a> {
@@ -72,6 +74,8 @@ impl<'a> Val<'a> {
                 (_, None) => Self::Double(number.as_f64().unwrap_or(f64::NAN)),
             },
             Value::String(text) => match schema.checks.format.as_str() {
+                "" => Self::Text(Cow::Borrowed(text)),
+                _ if !work::charge(text.len()) => Self::Null,
                 "date-time" => format::date_time(text).map_or(Self::Text(Cow::Borrowed(text)), Self::Time),
                 "date" => format::date(text).map_or(Self::Text(Cow::Borrowed(text)), |date| Self::Time(date.into())),
                 "duration" => super::text::duration(text).map_or(Self::Text(Cow::Borrowed(text)), Self::Duration),
@@ -124,13 +128,52 @@ impl<'a> Val<'a> {
         }
     }
 
+    /// The bytes of text that a clone copies, or that taking it out of an optional value does.
+    pub(super) fn owned_bytes(&self) -> usize {
+        match self {
+            Self::Text(Cow::Owned(text)) => text.len(),
+            Self::Optional(Some(value)) => value.owned_bytes(),
+            _ => 0,
+        }
+    }
+
+    /// Whether the value has more levels than this. JSON counts as none, since it has its own limit.
+    pub(super) fn is_deeper(&self, levels: usize) -> bool {
+        let deeper = |inner: &Self| levels == 0 || inner.is_deeper(levels - 1);
+        match self {
+            _ if !work::charge(VALUE_BYTES / 8) => true,
+            Self::List(items) => items.iter().any(deeper),
+            Self::Map(entries) => entries.iter().any(|(key, value)| deeper(key) || deeper(value)),
+            Self::Struct(_, fields) => fields.iter().any(|(_, value)| deeper(value)),
+            Self::Optional(Some(value)) => deeper(value),
+            _ => false,
+        }
+    }
+
+    /// Charges for a copy of the value. Returns whether it may be made.
+    fn charge(&self) -> bool {
+        work::charge(VALUE_BYTES + self.owned_bytes())
+    }
+
+    /// The element at an index, if it is a list.
+    pub(super) fn item(&self, index: usize) -> Option<Val<'a>> {
+        match self {
+            Self::List(items) => items.get(index).cloned(),
+            Self::Json(Value::Array(items), schema) => {
+                let schema: &'a Structural = schema.items.as_deref().unwrap_or(&ANY);
+                items.get(index).map(|item| Self::of(item, schema))
+            }
+            _ => None,
+        }
+    }
+
     /// The elements, if it is a list.
     pub(super) fn items(&self) -> Option<Vec<Val<'a>>> {
         match self {
-            Self::List(items) => Some(items.as_ref().clone()),
+            Self::List(items) => Some(items.iter().take_while(|item| item.charge()).cloned().collect()),
             Self::Json(Value::Array(items), schema) => {
                 let schema: &'a Structural = schema.items.as_deref().unwrap_or(&ANY);
-                Some(items.iter().map(|item| Self::of(item, schema)).collect())
+                Some(items.iter().map(|item| Self::of(item, schema)).take_while(Self::charge).collect())
             }
             _ => None,
         }
@@ -139,7 +182,9 @@ impl<'a> Val<'a> {
     /// The keys and values, if it is a map.
     pub(super) fn entries(&self) -> Option<Vec<(Val<'a>, Val<'a>)>> {
         match self {
-            Self::Map(entries) | Self::Domains(entries) => Some(entries.as_ref().clone()),
+            Self::Map(entries) | Self::Domains(entries) => {
+                Some(entries.iter().take_while(|(key, value)| key.charge() && value.charge()).cloned().collect())
+            }
             Self::Json(Value::Object(fields), schema) => {
                 let entry = |(key, value): (&'a String, &'a Value)| {
                     let key_text = match schema.properties.contains_key(key) {
@@ -148,7 +193,7 @@ impl<'a> Val<'a> {
                     };
                     (Self::Text(key_text), Self::of(value, child(schema, key)))
                 };
-                Some(fields.iter().map(entry).collect())
+                Some(fields.iter().map(entry).take_while(|(key, value)| key.charge() && value.charge()).collect())
             }
             _ => None,
         }
@@ -156,7 +201,7 @@ impl<'a> Val<'a> {
 
     pub(super) fn len(&self) -> Option<usize> {
         match self {
-            Self::Text(text) => Some(text.chars().count()),
+            Self::Text(text) => work::charge(text.len() / 16).then(|| text.chars().count()),
             Self::Bytes(bytes) => Some(bytes.len()),
             Self::List(items) => Some(items.len()),
             Self::Map(entries) | Self::Domains(entries) => Some(entries.len()),
@@ -170,6 +215,7 @@ impl<'a> Val<'a> {
     pub(super) fn field(&self, name: &str) -> Option<Val<'a>> {
         match self {
             Self::Json(Value::Object(fields), schema) => {
+                work::charge(name.len());
                 let plain = unescape(name);
                 let key = if schema.properties.contains_key(&*plain) { &*plain } else { name };
                 fields.get(key).map(|value| Self::of(value, child(schema, key)))
@@ -183,6 +229,7 @@ impl<'a> Val<'a> {
     pub(super) fn key(&self, key: &Val<'_>) -> Option<Val<'a>> {
         match (self, key) {
             (Self::Json(Value::Object(fields), schema), Val::Text(key)) => {
+                work::charge(key.len());
                 fields.get(&**key).map(|value| Self::of(value, child(schema, key)))
             }
             (Self::Map(entries) | Self::Domains(entries), key) => {
@@ -197,6 +244,7 @@ impl<'a> Val<'a> {
             Bool, Bytes, Cidr, Double, Duration, Format, Int, Ip, Null, Optional, Semver, Text, Time, Type, UInt, Url,
         };
         match (self, other) {
+            _ if !self.charge_comparison(other) => false,
             (Null, Null) => true,
             (Bool(a), Bool(b)) => a == b,
             (Text(a), Text(b)) => a == b,
@@ -222,25 +270,46 @@ impl<'a> Val<'a> {
         }
     }
 
+    fn charge_comparison(&self, other: &Val<'_>) -> bool {
+        let len = match (self, other) {
+            (Self::Text(a), Val::Text(b)) => a.len().min(b.len()),
+            (Self::Bytes(a), Val::Bytes(b)) => a.len().min(b.len()),
+            _ => 0,
+        };
+        work::charge((VALUE_BYTES + len) / 8)
+    }
+
     fn same_items(&self, other: &Val<'_>) -> Option<bool> {
-        let (a, b) = (self.items()?, other.items()?);
-        if a.len() != b.len() {
+        if self.type_name() != "list" || other.type_name() != "list" {
+            return None;
+        }
+        if self.len() != other.len() {
             return Some(false);
         }
+        let (a, b) = (self.items()?, other.items()?);
         // Sets and keyed lists are equal in any order.
         let unordered = |val: &Val<'_>| match val {
             Val::Json(_, schema) => matches!(schema.list_type.as_deref(), Some("set" | "map")),
             _ => false,
         };
-        if unordered(self) && unordered(other) {
-            return Some(a.iter().all(|item| b.iter().any(|other| item.equals(other))));
+        if unordered(self)
+            && unordered(other)
+            && let (Val::Json(Value::Array(raw_a), _), Val::Json(Value::Array(raw_b), _)) = (self, other)
+        {
+            // Elements that are equal are nearly always the same JSON, which saves the search.
+            let twins: HashMap<&Value, &Val<'_>> = raw_b.iter().zip(&b).collect();
+            let is_in_b = |(raw, item): (&Value, &Val<'a>)| {
+                twins.get(raw).copied().into_iter().chain(&b).any(|other| item.equals(other))
+            };
+            return Some(raw_a.iter().zip(&a).all(is_in_b));
         }
         Some(a.iter().zip(&b).all(|(a, b)| a.equals(b)))
     }
 
     fn same_entries(&self, other: &Val<'_>) -> Option<bool> {
-        let a = self.entries()?;
-        let count = other.entries()?.len();
+        if self.type_name() != "map" || other.type_name() != "map" {
+            return None;
+        }
         let same = |(key, value): &(Val<'a>, Val<'a>)| {
             let found = match (key, other) {
                 (Val::Text(key), Val::Json(..)) => other.field(key),
@@ -248,12 +317,13 @@ impl<'a> Val<'a> {
             };
             found.is_some_and(|found| value.equals(&found))
         };
-        Some(a.len() == count && a.iter().all(same))
+        Some(self.len() == other.len() && self.entries()?.iter().all(same))
     }
 
     /// The order of two values, if their types have one.
     pub(super) fn compare(&self, other: &Val<'_>) -> Option<Ordering> {
         use Val::{Bool, Bytes, Double, Duration, Int, Text, Time, UInt};
+        self.charge_comparison(other);
         // Large integers lose precision when they are compared with doubles.
         match (self, other) {
             (Bool(a), Bool(b)) => Some(a.cmp(b)),
