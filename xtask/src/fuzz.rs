@@ -1,28 +1,30 @@
-//! `./x fuzz`: made packets through the programs in the kernel, and through the same parsing
-//! outside of it.
+//! `./x fuzz`: looks for bugs with generated input.
+
+mod decoders;
+mod packets;
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 
-use crate::build::{self, Profile};
-use crate::shell::{cargo, say};
-
-/// Programs that packets are run through.
-const PROGRAMS: u64 = 5;
-
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// How many packets, over all programs.
-    #[arg(long, default_value_t = 1_000_000)]
-    packets: u64,
+    #[command(subcommand)]
+    subject: Subject,
+}
+
+#[derive(clap::Subcommand)]
+enum Subject {
+    /// Run generated packets through the programs in the kernel, and compare with what the same code
+    /// says outside of it.
+    Packets(packets::Args),
+    /// Fuzz the decoders of untrusted bytes with libFuzzer.
+    Decoders(decoders::Args),
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    build::run(Profile::Dev)?;
-    say(&format!("{} packets", args.packets));
-    let mut command = cargo();
-    command.args(["test", "--locked", "--package", "skep-netns", "--test", "netns", "fuzz::", "--", "--nocapture"]);
-    command.env("SKEP_FUZZ_PACKETS", args.packets.div_ceil(PROGRAMS).to_string());
-    Ok(if command.status()?.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    match &args.subject {
+        Subject::Packets(args) => packets::run(args),
+        Subject::Decoders(args) => decoders::run(args),
+    }
 }

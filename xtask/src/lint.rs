@@ -46,7 +46,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 }
 
 fn fmt(fix: bool) -> Result<()> {
-    for folder in [paths::root(), paths::root().join("ebpf/programs")] {
+    for folder in [paths::root(), paths::root().join("ebpf/programs"), paths::root().join("tests/fuzz")] {
         let mut command = cargo();
         command.current_dir(folder).args(["fmt", "--all"]);
         if !fix {

@@ -59,8 +59,7 @@ enum Verb {
     Test(test::Args),
     /// Run Kubernetes' own test suite against a cluster, and write docs/conformance.md.
     Conformance(conformance::Args),
-    /// Run made packets through the programs in the kernel, and compare with what the same code
-    /// says outside of it.
+    /// Look for bugs with generated input.
     Fuzz(fuzz::Args),
     /// Simulate clusters of the replicated store, with faults of network, disks and processes.
     ///
