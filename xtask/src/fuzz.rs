@@ -15,8 +15,8 @@ pub(crate) struct Args {
 
 #[derive(clap::Subcommand)]
 enum Subject {
-    /// Run generated packets through the programs in the kernel, and compare with what the same code
-    /// says outside of it.
+    /// Run generated packets through the programs in the kernel, and compare with what the same
+    /// code says outside of it.
     Packets(packets::Args),
     /// Fuzz the decoders of untrusted bytes with libFuzzer.
     Decoders(decoders::Args),

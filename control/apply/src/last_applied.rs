@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use crate::managers::Managers;
-use crate::merge::{Conflict, Kind, Refusal, Writer};
+use crate::merge::{Kind, Refusal, Writer};
 use crate::set::Set;
 use crate::typed;
 
@@ -35,20 +35,8 @@ impl Managers {
         if writer.name != KUBECTL {
             return self.apply(kind, writer, live, config, force);
         }
-        let before = self.clone();
-        let applied = self.apply(kind, writer, live, config, force);
-        let mut merged = match applied {
-            Err(Refusal::Conflicts(conflicts)) => {
-                let allowed = allowed_conflicts(kind, live).unwrap_or_default();
-                let left: Vec<Conflict> = conflicts.into_iter().filter(|c| !allowed.has(&c.path)).collect();
-                if !left.is_empty() {
-                    return Err(Refusal::Conflicts(left));
-                }
-                *self = before;
-                self.apply(kind, writer, live, config, true)?
-            }
-            other => other?,
-        };
+        let allowed = (!force).then(|| allowed_conflicts(kind, live).unwrap_or_default());
+        let mut merged = self.apply_allowing(kind, writer, live, config, allowed.as_ref())?;
         update_annotation(&mut merged, config);
         Ok(merged)
     }

@@ -33,6 +33,10 @@ static UNOWNED: LazyLock<Set> = LazyLock::new(|| {
 /// The owner of existing fields when an object is first applied.
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
+/// Once the conflicts that server-side apply reports have this length, further ones are left out.
+#[doc(alias = "limit")]
+const CONFLICTS_BYTES_MAX: usize = 256 << 10;
+
 /// A kind of object.
 #[derive(Clone, Copy)]
 pub struct Kind<'a> {
@@ -168,6 +172,18 @@ impl Managers {
         config: &Value,
         force: bool,
     ) -> Result<Value, Refusal> {
+        self.apply_allowing(kind, writer, live, config, (!force).then(Set::new).as_ref())
+    }
+
+    /// `allowed` has the fields that can be taken from other managers. `None` stands for all.
+    pub(crate) fn apply_allowing(
+        &mut self,
+        kind: &Kind<'_>,
+        writer: &Writer<'_>,
+        live: &Value,
+        config: &Value,
+        allowed: Option<&Set>,
+    ) -> Result<Value, Refusal> {
         let faults = typed::check(kind.shape, config);
         if !faults.is_empty() {
             return Err(Refusal::Faults(faults));
@@ -190,8 +206,8 @@ impl Managers {
             merged = typed::merge(kind.shape, &self.pruned(kind, &merged, &last), config);
         }
         let changes = typed::compare(kind.shape, live, &merged).without(kind.reset);
-        let conflicts = self.conflicts(&changes, &id);
-        if !force && !conflicts.is_empty() {
+        let conflicts = allowed.map(|allowed| self.conflicts(&changes, &id, allowed)).unwrap_or_default();
+        if !conflicts.is_empty() {
             return Err(Refusal::Conflicts(conflicts));
         }
         self.disown(&changes, Some(&id));
@@ -210,12 +226,17 @@ impl Managers {
         }
     }
 
-    fn conflicts(&self, changes: &Changes, applier: &ManagerId) -> Vec<Conflict> {
-        let set = changes.modified.union(&changes.added);
-        let mut conflicts = Vec::new();
+    fn conflicts(&self, changes: &Changes, applier: &ManagerId, allowed: &Set) -> Vec<Conflict> {
+        let mut set = changes.modified.union(&changes.added);
+        set.subtract(allowed);
+        let (mut conflicts, mut bytes) = (Vec::new(), 0);
         for (id, owned) in self.0.iter().filter(|(id, _)| *id != applier) {
-            let both = owned.set.intersection(&set);
-            conflicts.extend(both.paths().into_iter().map(|path| Conflict { manager: id.clone(), path }));
+            owned.set.intersection(&set).each(&mut |path| {
+                if bytes < CONFLICTS_BYTES_MAX {
+                    bytes += id.to_string().len() + path_text(path).len();
+                    conflicts.push(Conflict { manager: id.clone(), path: path.to_vec() });
+                }
+            });
         }
         conflicts
     }

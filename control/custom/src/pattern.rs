@@ -28,7 +28,8 @@ const CACHE_BYTES_MAX: usize = 256 << 20;
 /// as the first of these that it fits.
 const SIZES: [usize; 3] = [128 << 10, 1 << 20, COMPILED_BYTES_MAX];
 
-/// A few bytes of a pattern can compile to megabytes, so schemas and expressions keep only the text.
+/// A few bytes of a pattern can compile to megabytes, so schemas and expressions keep only the
+/// text.
 static CACHE: LazyLock<RwLock<Cache>> = LazyLock::new(RwLock::default);
 
 #[derive(Default)]

@@ -2,8 +2,8 @@
 //!
 //! Upstream's cost model counts steps, but one step can copy, compare or print a value of any size.
 //! So the functions that touch values charge this meter, and return early when it is exhausted.
-//! Their results are then meaningless: whoever started the meter must ask [`is_exhausted`] before it
-//! uses them. The meter is thread-local; the metered code is synchronous.
+//! Their results are then meaningless: whoever started the meter must ask [`is_exhausted`] before
+//! it uses them. The meter is thread-local; the metered code is synchronous.
 
 use std::cell::Cell;
 

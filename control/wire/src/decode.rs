@@ -7,8 +7,8 @@ use crate::fields::{Fields, Payload};
 use crate::scalar;
 use crate::table::{Field, Message, Shape, Table, Type, Union};
 
-/// How deeply the messages of a protobuf body can be nested. Built-in kinds need about ten levels. A
-/// deeper body is refused.
+/// How deeply the messages of a protobuf body can be nested. Built-in kinds need about ten levels.
+/// A deeper body is refused.
 #[doc(alias = "limit")]
 const DEPTH_MAX: usize = 64;
 

@@ -1,7 +1,7 @@
 //! The limits of JSON from clients, and a parser that holds input to them.
 //!
-//! [`parse`] and [`Bounded`] build a [`Value`] from untrusted input. [`measure`] checks a value that
-//! was built otherwise, and [`check_encoded`] checks the text that is about to be stored.
+//! [`parse`] and [`Bounded`] build a [`Value`] from untrusted input. [`measure`] checks a value
+//! that was built otherwise, and [`check_encoded`] checks the text that is about to be stored.
 //!
 //! Invariant: `serde_json` can parse whatever these accept, also inside a list, a watch event, a
 //! table, a review or an audit event.
@@ -68,8 +68,8 @@ pub fn measure(value: &Value, above: usize) -> Result<usize, Excess> {
     }
 }
 
-/// The path of a field, cut to a length that is cheap to copy. A walk copies the path for each value
-/// below it, and a key can have any length.
+/// The path of a field, cut to a length that is cheap to copy. A walk copies the path for each
+/// value below it, and a key can have any length.
 #[must_use]
 pub fn cut_path(mut path: String) -> String {
     path.truncate(path.floor_char_boundary(PATH_BYTES_MAX));

@@ -15,8 +15,8 @@ use crate::storage::Target;
 #[doc(alias = "limit")]
 const OBJECT_BYTES_MAX: usize = (3 << 20) - (64 << 10);
 
-/// Objects of this size cannot reach the decoder's limit on memory. Larger ones can, after admission
-/// has added to them, so they are decoded once more.
+/// Objects of this size cannot reach the decoder's limit on memory. Larger ones can, after
+/// admission has added to them, so they are decoded once more.
 const SMALL_BYTES: usize = 64 << 10;
 
 /// Encodes an object that replaces `current`. If only its managed fields make it exceed a limit,

@@ -21,6 +21,11 @@ pub(crate) enum FieldManager {
     Untracked,
 }
 
+/// How many entries a client can put into `metadata.managedFields`, unless the object has as many
+/// already. A longer list is ignored, like a malformed one.
+#[doc(alias = "limit")]
+const GIVEN_MANAGERS_MAX: usize = 256;
+
 /// The type of `metadata.managedFields`.
 pub(crate) type ManagedFields = Option<Vec<ManagedFieldsEntry>>;
 
@@ -50,6 +55,7 @@ pub(super) fn after_create(
         FieldManager::Applied => return given,
         FieldManager::Untracked => return None,
     };
+    let given = given.filter(|entries| entries.len() <= GIVEN_MANAGERS_MAX);
     let mut managers = given.and_then(|entries| Managers::decode(&entries).ok()).unwrap_or_default();
     let writer = Writer { name, subresource: options.request.subresource, now: Timestamp::now() };
     // Custom resources have no structs that are always present.
@@ -83,6 +89,7 @@ pub(super) fn after_update(options: &WriteOptions, target: &Target, part: Part, 
     }
     let (before, after) = (old.to_value(), new.to_value());
     let changed = before != after;
+    let given = given.filter(|entries| entries.len() <= GIVEN_MANAGERS_MAX.max(held.as_ref().map_or(0, Vec::len)));
     let given = given.and_then(|entries| Managers::decode(&entries).ok()).filter(|managers| !managers.is_empty());
     let mut managers = match given {
         Some(managers) => managers,

@@ -157,3 +157,20 @@ async fn the_number_of_errors_is_limited() {
     let (_, status) = server.json("POST", FOOS, &foo("a", json!(vec![0; skep_registry::FIELD_ERRORS_MAX + 1]))).await;
     assert_eq!(status["details"]["causes"].as_array().unwrap().len(), skep_registry::FIELD_ERRORS_MAX);
 }
+
+#[tokio::test]
+async fn clients_cannot_invent_any_number_of_managers() {
+    let server = serve_any().await;
+    for (name, given, kept) in [("a", 256, 257), ("b", 257, 1)] {
+        let entry = |i: usize| {
+            json!({
+                "manager": format!("m{i}"), "operation": "Apply", "apiVersion": "example.com/v1",
+                "fieldsType": "FieldsV1", "fieldsV1": {"f:other": {}},
+            })
+        };
+        let mut object = foo(name, json!({"a": 1}));
+        object["metadata"]["managedFields"] = (0..given).map(entry).collect();
+        let (_, created) = server.json("POST", FOOS, &object).await;
+        assert_eq!(created["metadata"]["managedFields"].as_array().map(Vec::len), Some(kept));
+    }
+}

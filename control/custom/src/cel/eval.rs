@@ -29,8 +29,8 @@ pub(super) fn no_overload<T>() -> Result<T> {
     error("no such overload")
 }
 
-/// How deeply the lists, maps and optional values that a CEL expression builds can be nested. Beyond
-/// that, the evaluation fails.
+/// How deeply the lists, maps and optional values that a CEL expression builds can be nested.
+/// Beyond that, the evaluation fails.
 #[doc(alias = "limit")]
 pub(super) const VALUE_DEPTH_MAX: usize = 256;
 

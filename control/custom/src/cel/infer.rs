@@ -411,7 +411,8 @@ impl<'a> Infer<'a, '_> {
         Type::Param(self.known.len() - 1)
     }
 
-    /// The type with all that is known about its parts. A type that is too large exhausts the meter.
+    /// The type with all that is known about its parts. A type that is too large exhausts the
+    /// meter.
     fn resolved(&self, of: &Type<'a>) -> Type<'a> {
         self.resolve(of, &mut 0)
     }

@@ -30,7 +30,7 @@ const QUOTED_LINE_BYTES: usize = 2 << 10;
 // Stack sizes for unoptimized code, with a margin. Pages that are not used cost no memory.
 const BASE_STACK_BYTES: usize = 1 << 20;
 const NESTING_STACK_BYTES: usize = 256 << 10;
-const CHAIN_STACK_BYTES: usize = 4 << 10;
+const CHAIN_STACK_BYTES: usize = 8 << 10;
 const LEVEL_STACK_BYTES: usize = 16 << 10;
 
 /// Parses an expression. Returns its tree, and the depth of the tree.

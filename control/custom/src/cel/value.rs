@@ -137,7 +137,8 @@ impl<'a> Val<'a> {
         }
     }
 
-    /// Whether the value has more levels than this. JSON counts as none, since it has its own limit.
+    /// Whether the value has more levels than this. JSON counts as none, since it has its own
+    /// limit.
     pub(super) fn is_deeper(&self, levels: usize) -> bool {
         let deeper = |inner: &Self| levels == 0 || inner.is_deeper(levels - 1);
         match self {

@@ -200,8 +200,8 @@ pub(super) struct Reader {
     len: u64,
     page_len: u64,
     root: u64,
-    /// The bytes that the current walk may still read. A tree has each page and each entry once, so a
-    /// walk that reads more than twice the file is in a damaged tree, and might never end.
+    /// The bytes that the current walk may still read. A tree has each page and each entry once, so
+    /// a walk that reads more than twice the file is in a damaged tree, and might never end.
     unread: Cell<u64>,
 }
 

@@ -204,3 +204,12 @@ proptest! {
         prop_assert_eq!(apply(once.clone(), &patch), once);
     }
 }
+
+#[test]
+fn elements_with_the_same_key_are_limited() {
+    let original = json!({"spec": {"containers": [{"name": "a"}]}});
+    let patch = |times: usize| json!({"spec": {"containers": vec![json!({"name": "a", "image": "b"}); times]}});
+    assert_eq!(apply(original.clone(), &patch(list::SAME_KEY_MAX)), patch(1));
+    let beyond = strategic_merge(original, &patch(list::SAME_KEY_MAX + 1), &POD);
+    assert_eq!(beyond, Err(PatchError::Repeated("containers".to_owned())));
+}
