@@ -1,6 +1,5 @@
 //! CEL: parsing, checking, estimating and evaluating, for policies and for device selectors.
 
-use serde_json::json;
 use skep_custom::{Access, Authorizer, Decision, Declarations, DeviceSelector, Program, Session};
 
 /// Less than the server allows, so that inputs stay fast.

@@ -214,7 +214,7 @@ fn older(mut metric: Value) -> Value {
         source.insert("target".to_owned(), described);
     }
     if let Some(fields) = metric.as_object_mut() {
-        fields.insert(kind.to_owned(), Value::Object(source));
+        fields.insert(kind, Value::Object(source));
     }
     metric
 }
@@ -254,7 +254,7 @@ fn newer(mut metric: Value) -> Value {
     }
     source.insert(side.to_owned(), json!(values));
     if let Some(fields) = metric.as_object_mut() {
-        fields.insert(kind.to_owned(), Value::Object(source));
+        fields.insert(kind, Value::Object(source));
     }
     metric
 }
