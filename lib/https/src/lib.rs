@@ -18,6 +18,7 @@
 //! service.
 
 #![forbid(unsafe_code)]
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
 
 mod account;
 mod connection;
