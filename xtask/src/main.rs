@@ -21,6 +21,7 @@ mod paths;
 mod rocksdb;
 mod shell;
 mod sim;
+mod soak;
 mod steps;
 mod test;
 mod tools;
@@ -66,6 +67,9 @@ enum Verb {
     ///
     /// Example: ./x sim --seeds 10000
     Sim(sim::Args),
+    /// Kill daemons, partition hosts and fill disks in a cluster under load, and check that nothing
+    /// is lost, broken or leaked.
+    Soak(soak::Args),
     /// Formatting, clippy, layering, file sizes, times of the eBPF programs, licences.
     Lint(lint::Args),
     /// Measure how fast Skep is, with one of the benchmarks below.
@@ -111,6 +115,7 @@ fn run(verb: Verb) -> Result<ExitCode> {
         Verb::Conformance(args) => conformance::run(&args),
         Verb::Fuzz(args) => fuzz::run(&args),
         Verb::Sim(args) => sim::run(&args),
+        Verb::Soak(args) => soak::run(&args),
         Verb::Lint(args) => lint::run(&args),
         Verb::Bench(args) => bench::run(&args).map(done),
         Verb::Ebpf => ebpf::build().map(done),

@@ -19,7 +19,7 @@ use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 
 use crate::cluster::{self, Artifacts, kubeconfig, read, state_dir};
-use crate::{Netns, wait_until};
+use crate::{Disk, Netns, wait_until};
 
 use self::record::{BackgroundProcess, Record, netns_name};
 pub use self::record::{Family, Options, SERVER};
@@ -61,6 +61,11 @@ impl Fleet {
         let artifacts = artifacts.clone();
         let mut fleet = Fleet { record, artifacts, keep: false, ready_after: Duration::ZERO };
         fleet.switch().create(&fleet.record)?;
+        if let Some(size_mib) = fleet.record.options.disk_mib {
+            for daemon in fleet.record.daemons() {
+                Disk::mount(&state_dir(name).join(daemon), size_mib)?.keep();
+            }
+        }
         let started = Instant::now();
         let servers = fleet.servers();
         fleet.start_server(SERVER)?;
@@ -204,6 +209,15 @@ impl Fleet {
         state_dir(&self.record.name).join(node)
     }
 
+    /// The file system of a node or a control plane.
+    ///
+    /// # Errors
+    /// The cluster was started without [`Options::disk_mib`].
+    pub fn disk(&self, daemon: &str) -> Result<Disk> {
+        ensure!(self.record.options.disk_mib.is_some(), "{daemon} has no file system of its own");
+        Ok(Disk::existing(state_dir(&self.record.name).join(daemon)))
+    }
+
     /// The host outside the cluster that is the nodes' router.
     #[must_use]
     pub fn router(&self) -> Netns {
@@ -303,6 +317,18 @@ impl Fleet {
     }
 
     fn start_server_with(&mut self, server: &str, join: &[String]) -> Result<()> {
+        self.spawn_server(server, join)?;
+        wait_until(&format!("the control plane {server}"), READY_WITHIN, || {
+            self.check_processes()?;
+            Ok(self.kubeconfig(server).exists() && self.kubectl_at(server, &["get", "--raw", "/readyz"]).is_ok())
+        })
+    }
+
+    /// Starts a control plane, and does not wait for it. `join` is empty unless it is new.
+    ///
+    /// # Errors
+    /// The binary does not start.
+    pub fn spawn_server(&mut self, server: &str, join: &[String]) -> Result<()> {
         let (name, options) = (self.record.name.clone(), &self.record.options);
         let number = self.record.server_number(server)?;
         let listen = if number == 1 { options.listen } else { ([127, 0, 0, 1], 0).into() };
@@ -321,11 +347,7 @@ impl Fleet {
         if kubeconfig.exists() {
             fs::remove_file(&kubeconfig).context("remove the old kubeconfig")?;
         }
-        self.spawn(server, command)?;
-        wait_until(&format!("the control plane {server}"), READY_WITHIN, || {
-            self.check_processes()?;
-            Ok(kubeconfig.exists() && self.kubectl_at(server, &["get", "--raw", "/readyz"]).is_ok())
-        })
+        self.spawn(server, command)
     }
 
     /// Starts the daemon of a node that has already joined, with `more` arguments.
@@ -380,7 +402,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// The process of a node's daemon.
+    /// The process of a node's daemon, or of a control plane.
     ///
     /// # Errors
     /// It was never started.
@@ -409,8 +431,10 @@ impl Fleet {
         Switch::new(&self.record.name)
     }
 
-    fn log_path(&self, key: &str) -> PathBuf {
-        state_dir(&self.record.name).join(format!("{key}.log"))
+    /// The log of a node's daemon, or of a control plane.
+    #[must_use]
+    pub fn log_path(&self, daemon: &str) -> PathBuf {
+        state_dir(&self.record.name).join(format!("{daemon}.log"))
     }
 
     fn spawn(&mut self, key: &str, command: Command) -> Result<()> {
@@ -446,8 +470,11 @@ impl Fleet {
         let addresses = self.record.addresses(self.record.number(node)?);
         command.args(["--link", switch::LINK, "--node-ip", &addresses]);
         command.args(["--service-cidr", &self.record.options.family.service_cidr()]);
-        command.args(["--sandbox-image", cluster::PAUSE]).args(cluster::SHARED_DISK);
-        command.args(&self.record.options.node_args);
+        // Without archives, the node uses its built-in pause image.
+        if !self.artifacts.images.is_empty() {
+            command.args(["--sandbox-image", cluster::PAUSE]);
+        }
+        command.args(cluster::SHARED_DISK).args(&self.record.options.node_args);
         for archive in &self.artifacts.images {
             command.arg("--image").arg(archive);
         }
@@ -494,6 +521,9 @@ pub fn remove(name: &str, skep: &Path) -> Result<()> {
         if dir.exists() {
             read(Command::new(skep).args(["clean", "--name", &node, "--state-dir"]).arg(&dir)).context("clean up")?;
         }
+    }
+    if record.options.disk_mib.is_some() {
+        record.daemons().iter().try_for_each(|daemon| Disk::existing(state_dir(name).join(daemon)).unmount())?;
     }
     record.hosts().iter().try_for_each(|host| Netns::remove_stale(&netns_name(host)))?;
     Switch::new(name).remove()?;

@@ -4,6 +4,7 @@
 //!   [`Netns::command`] a program.
 //! * [`connect`]: a veth pair between two namespaces.
 //! * [`Cgroup`]: a directory in the cgroup2 hierarchy.
+//! * [`Disk`]: a small file system that a test can fill.
 //! * [`packet::Packets`]: valid and damaged packets for BPF programs.
 //! * [`scheduling::RandomObjects`]: random nodes and pods.
 //! * [`Etcd`]: an etcd with an empty database.
@@ -16,6 +17,7 @@
 
 mod cgroup;
 pub mod cluster;
+mod disk;
 mod etcd;
 pub mod fleet;
 mod leaks;
@@ -26,6 +28,7 @@ pub mod scheduling;
 mod signal;
 
 pub use cgroup::{Cgroup, cgroup2_root, remove_cgroup_tree};
+pub use disk::Disk;
 pub use etcd::Etcd;
 pub use netns::{Netns, VethEnd, connect};
 pub use process::{Process, free_ports, wait_until};

@@ -40,7 +40,7 @@ impl Netns {
         Ok(())
     }
 
-    /// An existing namespace, which is not removed on drop.
+    /// An existing namespace, by name or absolute path. It is not removed on drop.
     #[must_use]
     pub fn existing(name: &str) -> Netns {
         Netns { name: name.to_owned(), kept: true }

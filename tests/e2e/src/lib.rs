@@ -2,7 +2,6 @@
 
 #![forbid(unsafe_code)]
 
-mod disk;
 mod lines;
 
 use std::io::Write as _;
@@ -16,7 +15,6 @@ use skep_testkit::fleet::{self, Fleet};
 use skep_testkit::wait_until;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-pub use disk::Disk;
 pub use lines::Lines;
 
 /// The time limit for anything that a test waits for.

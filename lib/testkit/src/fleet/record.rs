@@ -69,12 +69,22 @@ pub struct Options {
     pub server_args: Vec<String>,
     /// Additional arguments for each `skep node`.
     pub node_args: Vec<String>,
+    /// If set, each daemon's state directory is a file system of its own with this many MiB.
+    pub disk_mib: Option<u32>,
 }
 
 impl Default for Options {
     fn default() -> Self {
         let listen = ([127, 0, 0, 1], 0).into();
-        Self { servers: 1, nodes: 2, family: Family::Ipv4, listen, server_args: Vec::new(), node_args: Vec::new() }
+        Self {
+            servers: 1,
+            nodes: 2,
+            family: Family::Ipv4,
+            listen,
+            server_args: Vec::new(),
+            node_args: Vec::new(),
+            disk_mib: None,
+        }
     }
 }
 
@@ -113,6 +123,11 @@ impl Record {
     pub(super) fn servers(&self) -> Vec<String> {
         let name = |number| if number == 1 { SERVER.to_owned() } else { format!("{SERVER}{number}") };
         (1..=self.options.servers).map(name).collect()
+    }
+
+    /// The names of all control planes and nodes.
+    pub(super) fn daemons(&self) -> Vec<String> {
+        [self.servers(), self.nodes()].concat()
     }
 
     /// The hosts of nodes and control planes.

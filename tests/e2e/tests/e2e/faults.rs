@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use skep_e2e::{Disk, TestCluster, skep};
+use skep_e2e::{TestCluster, skep};
+use skep_testkit::Disk;
 use skep_testkit::cluster::{log_tail, state_dir};
 
 use crate::{ROLLOUT, ask, serve_echo};

@@ -5,10 +5,15 @@ use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-/// A tmpfs with a fixed size. Dropping it unmounts it.
-pub struct Disk(PathBuf);
+/// A tmpfs with a fixed size. Dropping it unmounts it, if [`Disk::mount`] returned it.
+pub struct Disk {
+    path: PathBuf,
+    /// Whether it stays mounted when this value is dropped.
+    kept: bool,
+}
 
 impl Disk {
     /// Mounts a tmpfs of this many MiB at `path`, and creates the directory if necessary.
@@ -20,15 +25,41 @@ impl Disk {
         let options = format!("size={size_mib}m");
         mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))
             .with_context(|| format!("mount {}", path.display()))?;
-        Ok(Disk(path.to_owned()))
+        Ok(Disk { path: path.to_owned(), kept: false })
     }
 
-    /// Fills all free space.
+    /// Keeps it mounted until [`Disk::unmount`].
+    pub(crate) fn keep(mut self) {
+        self.kept = true;
+    }
+
+    /// A disk that is already mounted at `path`.
+    pub(crate) fn existing(path: PathBuf) -> Disk {
+        Disk { path, kept: true }
+    }
+
+    /// Unmounts it, if it is mounted.
+    pub(crate) fn unmount(&self) -> Result<()> {
+        match umount2(&self.path, MntFlags::MNT_DETACH) {
+            Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => Ok(()),
+            Err(error) => Err(error).with_context(|| format!("unmount {}", self.path.display())),
+        }
+    }
+
+    /// The bytes in use. `None` between [`Disk::fill`] and [`Disk::free`].
+    #[must_use]
+    pub fn used_bytes(&self) -> Option<u64> {
+        let was_filled = self.filler().exists();
+        let stat = nix::sys::statvfs::statvfs(&self.path).ok()?;
+        (!was_filled && !self.filler().exists()).then(|| (stat.blocks() - stat.blocks_free()) * stat.fragment_size())
+    }
+
+    /// Fills all free space. A further call fills what was freed since.
     ///
     /// # Errors
     /// Writing fails for another reason than a full disk.
     pub fn fill(&self) -> Result<()> {
-        let mut file = File::create(self.filler())?;
+        let mut file = File::options().create(true).append(true).open(self.filler())?;
         for size in [1 << 20, 1 << 12, 1] {
             let block = vec![0_u8; size];
             loop {
@@ -52,16 +83,19 @@ impl Disk {
     }
 
     fn filler(&self) -> PathBuf {
-        self.0.join("filler")
+        self.path.join("filler")
     }
 }
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        if let Err(error) = umount2(&self.0, MntFlags::MNT_DETACH) {
-            eprintln!("{} stays mounted: {error}", self.0.display());
+        if self.kept {
+            return;
+        }
+        if let Err(error) = self.unmount() {
+            eprintln!("{error:#}");
         }
         // The directory itself belongs to the caller.
-        let _removed = fs::remove_dir(&self.0);
+        let _removed = fs::remove_dir(&self.path);
     }
 }
