@@ -21,7 +21,13 @@ pub(crate) fn provide(node: &mut skep_noded::Options) -> Result<()> {
     let image =
         Image { name: IMAGE, entrypoint: &["/pause"], user: "65535:65535", layers: &[&layer], ..Image::default() };
     let archive = dir.join("pause.tar");
-    skep_oci::write(&archive, &[image])?;
+    match skep_oci::write(&archive, &[image]) {
+        // The disk may be full. The node must start in order to free it.
+        Err(error) if archive.exists() => {
+            tracing::warn!(error = format!("{error:#}"), "failed to write the pause image; using the previous one");
+        }
+        written => written?,
+    }
     node.images.insert(0, archive);
     Ok(())
 }

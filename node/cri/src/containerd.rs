@@ -25,6 +25,7 @@ const READY_INTERVAL: Duration = Duration::from_millis(50);
 const STOP_GRACE: Duration = Duration::from_secs(10);
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
+const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// After running this long, a containerd that ends is restarted with the shortest backoff.
 const HEALTHY_AFTER: Duration = Duration::from_secs(60);
 
@@ -296,7 +297,11 @@ async fn supervise(launch: Arc<Launch>, current: Arc<Mutex<Arc<Process>>>) {
     loop {
         let process = Arc::clone(&lock(&current));
         let began = Instant::now();
-        if let Err(error) = process.exited().await {
+        let exited = tokio::select! {
+            exited = process.exited() => exited,
+            never = rotate_log(launch.log_path()) => match never {},
+        };
+        if let Err(error) = exited {
             tracing::error!(%error, "cannot wait for containerd to end; it will not be restarted");
             return;
         }
@@ -317,6 +322,16 @@ async fn supervise(launch: Arc<Launch>, current: Arc<Mutex<Arc<Process>>>) {
                 }
             }
         }
+    }
+}
+
+async fn rotate_log(log: &Path) -> std::convert::Infallible {
+    loop {
+        let path = log.to_owned();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || launch::rotate_log(&path)).await {
+            tracing::warn!(?log, %error, "failed to rotate containerd's log");
+        }
+        tokio::time::sleep(LOG_CHECK_INTERVAL).await;
     }
 }
 

@@ -58,6 +58,10 @@ impl KeyPair {
 
 /// Writes a file atomically. Only its owner can read it.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<(), Error> {
+    // An unchanged file is not written, so that a node can restart on a full disk.
+    if fs::read_to_string(path).is_ok_and(|held| held == text) {
+        return Ok(());
+    }
     let temporary = path.with_extension("new");
     let write = || -> std::io::Result<()> {
         if let Some(dir) = path.parent() {

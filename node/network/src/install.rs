@@ -1,8 +1,9 @@
-//! Installs the files through which a container runtime finds the network.
+//! Installs the files through which a container runtime finds the network. Files that are up to
+//! date are not written, so that a node can restart on a full disk.
 
 use std::fs;
-use std::io;
-use std::os::unix::fs::PermissionsExt as _;
+use std::io::{self, Read as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use crate::lease::replace;
@@ -52,7 +53,8 @@ impl Install {
             "plugins": [{ "type": PLUGIN, "socket": self.socket, "capabilities": { "portMappings": true, "dns": true } }],
         });
         let text = serde_json::to_vec_pretty(&conflist).map_err(io::Error::other)?;
-        replace(&self.conf_dir.join(CONF_FILE), &text)
+        let path = self.conf_dir.join(CONF_FILE);
+        if fs::read(&path).is_ok_and(|held| held == text) { Ok(()) } else { replace(&path, &text) }
     }
 
     /// Removes the network configuration. The runtime then reports that its network is not ready.
@@ -72,14 +74,38 @@ impl Install {
 fn install(program: &Path, to: &Path) -> io::Result<()> {
     let fresh = to.with_extension("new");
     let _ = fs::remove_file(&fresh);
+    if is_installed(program, to).unwrap_or(false) {
+        return Ok(());
+    }
     if fs::hard_link(program, &fresh).is_err() {
-        fs::copy(program, &fresh)?;
+        // A partial copy would occupy the rest of the disk.
+        fs::copy(program, &fresh).inspect_err(|_| drop(fs::remove_file(&fresh)))?;
         fs::set_permissions(&fresh, fs::Permissions::from_mode(0o755))?;
     }
-    fs::rename(&fresh, to)?;
-    // If both names are already the same file, rename does nothing.
-    let _ = fs::remove_file(&fresh);
-    Ok(())
+    fs::rename(&fresh, to)
+}
+
+/// Whether `to` is `program`, or a copy of it on another file system.
+fn is_installed(program: &Path, to: &Path) -> io::Result<bool> {
+    const CHUNK_BYTES: u64 = 1 << 16;
+    let (mut program, mut to) = (fs::File::open(program)?, fs::File::open(to)?);
+    let (wanted, held) = (program.metadata()?, to.metadata()?);
+    if (wanted.dev(), wanted.ino()) == (held.dev(), held.ino()) {
+        return Ok(true);
+    }
+    if wanted.dev() == held.dev() || wanted.len() != held.len() {
+        return Ok(false);
+    }
+    let (mut ours, mut theirs) = (vec![0; CHUNK_BYTES as usize], vec![0; CHUNK_BYTES as usize]);
+    for offset in (0..wanted.len()).step_by(CHUNK_BYTES as usize) {
+        let len = (wanted.len() - offset).min(CHUNK_BYTES) as usize;
+        program.read_exact(&mut ours[..len])?;
+        to.read_exact(&mut theirs[..len])?;
+        if ours != theirs {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 #[cfg(test)]
@@ -89,7 +115,6 @@ mod tests {
 
     #[test]
     fn both_plugins_are_one_file() {
-        use std::os::unix::fs::MetadataExt as _;
         let dir = tempfile::tempdir().unwrap();
         let install = Install { bin_dir: dir.path().into(), conf_dir: "".into(), socket: "".into() };
         // No directory can have a link to this file.

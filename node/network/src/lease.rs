@@ -161,10 +161,19 @@ impl Leases {
         self.commit(next, last)
     }
 
+    /// Succeeds on a full disk too, because pods must end to free it. The lease then stays in the
+    /// file until the next change, or until the next daemon finds that its interface is gone.
     pub(crate) fn remove(&mut self, key: &AttachmentKey, last: Vec<IpAddr>) -> io::Result<()> {
         let mut next = self.held.clone();
         next.remove(key);
-        self.commit(next, last)
+        match self.commit(next, last) {
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                tracing::warn!(path = ?self.path, %error, "failed to remove a lease from the file");
+                self.held.remove(key);
+                Ok(())
+            }
+            committed => committed,
+        }
     }
 
     /// Changes memory only after the disk: a lease that could not be written does not exist.

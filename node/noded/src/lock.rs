@@ -40,7 +40,10 @@ impl Lock {
             file.rewind()?;
             writeln!(file, "{}", std::process::id())
         };
-        write(&mut held).with_context(|| format!("write {}", path.display()))?;
+        // The pid is only for the error message above, and the disk may be full.
+        if let Err(error) = write(&mut held) {
+            tracing::warn!(?path, %error, "failed to write the pid to the lock file");
+        }
         Ok(Lock { _held: held })
     }
 }

@@ -70,6 +70,10 @@ fn load(file: &Path) -> Vec<String> {
 fn save(node: &Node, file: &Path) -> Result<Vec<IpNet>> {
     let all = ranges(node);
     let text: Vec<String> = all.iter().map(ToString::to_string).collect();
+    // An unchanged file is not written, so that a node can restart on a full disk.
+    if load(file) == text {
+        return Ok(all);
+    }
     let write = || -> std::io::Result<()> {
         if let Some(dir) = file.parent() {
             std::fs::create_dir_all(dir)?;

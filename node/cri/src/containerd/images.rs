@@ -13,7 +13,7 @@ const VISIBLE_TIMEOUT: Duration = Duration::from_secs(10);
 const VISIBLE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Imports an image archive into the containerd at `socket`, and returns the images' names when CRI
-/// lists them.
+/// lists them. If the disk is full and containerd already has images of these names, they are used.
 ///
 /// # Errors
 /// The runtime is no containerd or refuses the file, or the file names no image.
@@ -31,7 +31,14 @@ pub async fn import_image(socket: &Path, snapshotter: &str, path: &Path) -> Resu
         output = import(&[]).await.map_err(|error| refused(format!("ctr: {error}")))?;
     }
     if !output.status.success() {
-        return Err(refused(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
+        let reason = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        if reason.contains("no space left on device")
+            && let Some(names) = present_names(socket, path).await
+        {
+            tracing::warn!(archive = ?path, reason, "failed to import images; using those of an earlier import");
+            return Ok(names);
+        }
+        return Err(refused(reason));
     }
     let names = imported_names(&String::from_utf8_lossy(&output.stdout));
     if names.is_empty() {
@@ -50,6 +57,25 @@ pub async fn import_image(socket: &Path, snapshotter: &str, path: &Path) -> Resu
 fn imported_names(stdout: &str) -> Vec<String> {
     let name = |line: &str| line.trim().strip_prefix("unpacking ")?.split(' ').next().map(str::to_owned);
     stdout.lines().filter_map(name).collect()
+}
+
+/// The names of an archive's images, if CRI lists them all.
+async fn present_names(socket: &Path, path: &Path) -> Option<Vec<String>> {
+    let (names, client) = (archived_names(path).filter(|names| !names.is_empty())?, Client::connect(socket).ok()?);
+    for name in &names {
+        wait_visible(&client, name).await.ok()?;
+    }
+    Some(names)
+}
+
+/// The names in the `index.json` of an OCI archive.
+fn archived_names(path: &Path) -> Option<Vec<String>> {
+    let mut archive = tar::Archive::new(std::fs::File::open(path).ok()?);
+    let mut entries = archive.entries_with_seek().ok()?.map_while(Result::ok);
+    let index = entries.find(|entry| entry.path().is_ok_and(|path| path.ends_with("index.json")))?;
+    let index: serde_json::Value = serde_json::from_reader(std::io::BufReader::new(index)).ok()?;
+    let names = index["manifests"].as_array()?.iter().map(|image| &image["annotations"]["io.containerd.image.name"]);
+    Some(names.filter_map(|name| name.as_str().map(str::to_owned)).collect())
 }
 
 /// CRI learns of an imported image from a containerd event, shortly after the import returns.

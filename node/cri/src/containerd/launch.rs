@@ -8,6 +8,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
 
@@ -18,6 +19,8 @@ use crate::cgroup::Cgroups;
 use crate::mount::mounts_below;
 use crate::process::{Identity, Process};
 
+/// The size of `containerd.log`. A larger log is rotated within a minute; one old file is kept.
+#[doc(alias = "limit")]
 const LOG_BYTES_MAX: u64 = 16 << 20;
 const TAIL_BYTES: u64 = 8 << 10;
 const TAIL_LINES: usize = 4;
@@ -127,7 +130,8 @@ impl Launch {
             });
         };
         let record = serde_json::to_vec(process.identity()).expect("a struct of numbers and strings always encodes");
-        replace(&self.dir.join("process.json"), &record)?;
+        // No later daemon could adopt or stop a process that is not recorded.
+        replace(&self.dir.join("process.json"), &record).inspect_err(|_| drop(process.terminate(Duration::ZERO)))?;
         Ok(process)
     }
 
@@ -142,10 +146,6 @@ impl Launch {
     }
 
     fn open_log(&self) -> Result<File, ContainerdError> {
-        let old = self.log.with_extension("log.1");
-        if fs::metadata(&self.log).is_ok_and(|held| held.len() > LOG_BYTES_MAX) {
-            fs::rename(&self.log, &old).map_err(|source| file(&self.log, source))?;
-        }
         let open = OpenOptions::new().create(true).append(true).mode(0o640).open(&self.log);
         open.map_err(|source| file(&self.log, source))
     }
@@ -173,6 +173,18 @@ impl Launch {
     pub(super) fn snapshotter(&self) -> &str {
         &self.options.snapshotter
     }
+}
+
+/// Copies a log that exceeds [`LOG_BYTES_MAX`] to `NAME.log.1` and truncates it. It cannot be renamed,
+/// because containerd never reopens it.
+pub(super) fn rotate_log(log: &Path) -> io::Result<()> {
+    if fs::metadata(log)?.len() <= LOG_BYTES_MAX {
+        return Ok(());
+    }
+    // On a full disk, the old lines are lost.
+    let copied = fs::copy(log, log.with_extension("log.1"));
+    OpenOptions::new().write(true).open(log)?.set_len(0)?;
+    copied.map(drop)
 }
 
 fn file(path: &Path, source: io::Error) -> ContainerdError {
@@ -262,6 +274,20 @@ fn unmount_below(state_dir: &Path) -> Result<(), ContainerdError> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_log_is_rotated_while_it_is_open() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("containerd.log");
+        let mut log = OpenOptions::new().create(true).append(true).open(&path).unwrap();
+        log.set_len(LOG_BYTES_MAX).unwrap();
+        for _ in 0..2 {
+            rotate_log(&path).unwrap();
+            log.write_all(b"x").unwrap();
+        }
+        assert_eq!(fs::read(&path).unwrap(), b"x");
+        assert_eq!(fs::metadata(path.with_extension("log.1")).unwrap().len(), LOG_BYTES_MAX + 1);
+    }
 
     #[test]
     fn a_long_path_is_refused_by_name() {

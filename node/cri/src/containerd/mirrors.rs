@@ -10,18 +10,22 @@ use super::config::text;
 /// Files without this line are an administrator's.
 const MARK: &str = "# The node writes this file from --registry-mirror.\n";
 
-/// Writes a file for each registry, and removes those of earlier starts.
+/// Writes a file for each registry, and removes those of earlier starts. An unchanged file is not
+/// written, so that a node can restart on a full disk.
 pub(super) fn write(dir: &Path, mirrors: &[(String, String)]) -> io::Result<()> {
-    for entry in fs::read_dir(dir).into_iter().flatten() {
-        let file = entry?.path().join("hosts.toml");
-        if fs::read_to_string(&file).is_ok_and(|held| held.starts_with(MARK)) {
-            fs::remove_file(file)?;
-        }
-    }
     let mut files = BTreeMap::<&str, String>::new();
     for (registry, url) in mirrors {
         let file = files.entry(registry).or_insert_with(|| MARK.to_owned());
         let _ = writeln!(file, "[host.{}]\ncapabilities = [\"pull\", \"resolve\"]", text(url));
+    }
+    for entry in fs::read_dir(dir).into_iter().flatten() {
+        let entry = entry?;
+        let (registry, file) = (entry.file_name().to_string_lossy().into_owned(), entry.path().join("hosts.toml"));
+        match fs::read_to_string(&file) {
+            Ok(held) if files.get(&*registry) == Some(&held) => drop(files.remove(&*registry)),
+            Ok(held) if held.starts_with(MARK) => fs::remove_file(file)?,
+            _ => {}
+        }
     }
     for (registry, content) in files {
         let file = dir.join(registry).join("hosts.toml");
@@ -29,7 +33,8 @@ pub(super) fn write(dir: &Path, mirrors: &[(String, String)]) -> io::Result<()> 
             return Err(io::Error::other(format!("{registry}/hosts.toml exists: name the mirror there, or remove it")));
         }
         fs::create_dir_all(dir.join(registry))?;
-        fs::write(file, content)?;
+        // An empty file would count as an administrator's at the next start.
+        fs::write(&file, content).inspect_err(|_| drop(fs::remove_file(&file)))?;
     }
     Ok(())
 }

@@ -6,10 +6,12 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use skep_e2e::{TestCluster, skep};
-use skep_testkit::Disk;
+use skep_e2e::{TestCluster, TestFleet, WITHIN, skep};
 use skep_testkit::cluster::{log_tail, state_dir};
+use skep_testkit::fleet::Options;
+use skep_testkit::{Disk, wait_until};
 
+use crate::fleet::{echo, wait_ready};
 use crate::{ROLLOUT, ask, serve_echo};
 
 /// Runs a start that must fail, and returns the last line of its log, which is the error message.
@@ -120,5 +122,31 @@ fn a_full_disk_refuses_writes_and_serves_on_once_there_is_room() -> Result<()> {
     test.wait_until("writes again", || test.cluster.kubectl(&["create", "configmap", "after"]).is_ok())?;
     test.cluster.kubectl(&["scale", "deployment/echo", "--replicas=4"])?;
     test.cluster.kubectl(ROLLOUT)?;
+    Ok(())
+}
+
+#[test]
+fn a_node_restarts_on_a_full_disk_and_evicts_pods() -> Result<()> {
+    let node_args = vec!["--registry-mirror=a.example=https://mirror.example".to_owned()];
+    let options = Options { nodes: 1, node_args, disk_mib: Some(1024), ..Options::default() };
+    let mut test = TestFleet::start("e2e-full-node", options)?;
+    let node = test.fleet.nodes().swap_remove(0);
+    let critical = "priorityClassName: system-node-critical";
+    test.apply(&[echo("critical", &node, critical), echo("plain", &node, "")].concat())?;
+    wait_ready(&test, &["critical", "plain"])?;
+
+    test.fleet.kill_node(&node)?;
+    let disk = test.fleet.disk(&node)?;
+    disk.fill()?;
+    test.fleet.start_node(&node, &[])?;
+    let is_up = || Ok(test.fleet.node_log(&node).matches("node is up").count() == 2);
+    wait_until("the second start", WITHIN, is_up).with_context(|| test.fleet.node_log(&node))?;
+    let events = ["events", "--field-selector=involvedObject.name=plain", "-o", "jsonpath={.items[*].reason}"];
+    test.wait_for(&events, |reasons| reasons.contains("Evicted"))?;
+
+    disk.free()?;
+    test.wait_for(&["pod", "plain", "-o", "jsonpath={.status.phase}"], |phase| phase == "Failed")?;
+    let status = "jsonpath={.status.phase} {.status.containerStatuses[0].restartCount}";
+    assert_eq!(test.fleet.kubectl(&["get", "pod", "critical", "-o", status])?, "Running 0");
     Ok(())
 }
