@@ -87,6 +87,8 @@ impl ApiServer {
         store: impl skep_store::Storage,
     ) -> Result<Self, Error> {
         let stop = CancellationToken::new();
+        // A failed start leaves no tasks behind, so the caller can try again.
+        let stop_on_error = stop.clone().drop_guard();
         let store = open_encrypted(store, options.encryption_config.as_deref(), &stop).await?;
         let registry = Arc::new(Registry::clone(&registry).with(vec![skep_custom::definitions()]));
         let authorizers = Arc::new(Authorizers::default());
@@ -167,7 +169,7 @@ impl ApiServer {
                 fairness,
                 audit,
                 streams: Streams::default(),
-                stop,
+                stop: stop_on_error.disarm(),
                 documents: Arc::default(),
             }),
         };

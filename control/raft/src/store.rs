@@ -105,6 +105,17 @@ impl Store {
         }
     }
 
+    /// Waits until the store fails, for example on a disk error, and returns why. It then refuses
+    /// all requests until it is opened again.
+    pub async fn failed(&self) -> StoreError {
+        let mut tip = match self.running() {
+            Ok(running) => running.state.tip(),
+            Err(error) => return error,
+        };
+        let failed = tip.wait_for(|tip| tip.failed.is_some()).await.ok().and_then(|tip| tip.failed.clone());
+        failed.unwrap_or(StoreError::Stopped)
+    }
+
     /// Finishes pending writes, closes the database and ends all watches. If this member leads,
     /// another one takes over first. Further calls only wait for this.
     ///

@@ -25,7 +25,7 @@ const RETRY: Duration = Duration::from_millis(5);
 /// Creates what is missing, and leaves the rest as it is. A failure does not stop the server: it
 /// may come from a webhook, whose pods need a cluster that runs.
 pub(crate) async fn publish(client: Client) {
-    if let Err(error) = create_missing(client).await {
+    if let Err(error) = crate::startup::retry(|| create_missing(client.clone())).await {
         tracing::error!(error = format!("{error:#}"), "Gateways and Ingresses may not be served until the next start");
     }
 }

@@ -21,6 +21,7 @@ mod pki;
 mod renewal;
 mod server_id;
 mod signer;
+mod startup;
 mod storage;
 mod store;
 mod token;
@@ -138,7 +139,8 @@ impl ControlPlane {
         let store = std::mem::take(&mut options.store);
         let store = ClusterStore::open(store, options.peer, &options.state_dir, &mut tasks, &stop).await?;
         let identity = server_id::server_id(&options.state_dir)?;
-        let mut api = start_api(&options, &identity, &authority, front_proxy.clone(), store.storage()).await?;
+        let start = || start_api(&options, &identity, &authority, front_proxy.clone(), store.storage());
+        let mut api = startup::retry(start).await?;
         let publisher = api.client("system:apiserver", &["system:masters"]);
         if !options.without.dashboard {
             api = api.with_site(Arc::new(Dashboard::start(&publisher, &stop)));
@@ -173,11 +175,11 @@ impl ControlPlane {
         let workers = Workers { api: api.clone(), identity, controllers, scheduler };
         let address = format!("https://{}", options.advertise);
         let front_proxy = front_proxy.certificate_pem();
-        discovery::publish(&publisher, &address, authority.certificate_pem(), front_proxy).await?;
+        startup::retry(|| discovery::publish(&publisher, &address, authority.certificate_pem(), front_proxy)).await?;
         if has_local_volumes {
-            storage::publish(&publisher).await?;
+            startup::retry(|| storage::publish(&publisher)).await?;
         }
-        load_balancer::publish(&publisher).await?;
+        startup::retry(|| load_balancer::publish(&publisher)).await?;
         if workers.controllers.ingress {
             gateway::publish(publisher).await;
         }

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::pki::{self, Authority};
-use crate::{FOUNDER, discovery, membership};
+use crate::{FOUNDER, discovery, membership, startup};
 
 /// Added to the revision of a restored store. More than any cluster has written since the snapshot.
 const REVISIONS_SKIPPED: u64 = 1_000_000_000;
@@ -257,7 +257,12 @@ async fn serve(
     let socket = store_socket(state_dir);
     let address = options.listener.as_ref().map(TcpListener::local_addr).transpose()?;
     let url = address.map_or_else(|| format!("unix://{}", socket.display()), |address| format!("https://{address}"));
-    let server = skep_etcd::Server::new(Arc::new(store.clone()), &url, state_dir.join("store")).await?;
+    let url_ref = &url;
+    let start = || async move {
+        anyhow::Ok(skep_etcd::Server::new(Arc::new(store.clone()), url_ref, state_dir.join("store")).await?)
+    };
+    let server = startup::retry(start).await?;
+    tasks.spawn(fail_with(store.clone(), stop.clone()));
     match bind(&socket) {
         Ok(listener) => {
             let (server, stop) = (server.clone(), stop.clone());
@@ -326,6 +331,11 @@ fn tls(pki: &Path, address: SocketAddr, names: &[String]) -> Result<Arc<rustls::
             issuer.issue_server("skep-etcd", &[], &hosts, &addresses)
         },
     )
+}
+
+/// Ends the process when the store fails, because only a restart can reopen it.
+async fn fail_with(store: Store, stop: CancellationToken) -> Result<()> {
+    stop.run_until_cancelled(store.failed()).await.map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// Removes history that no watch needs any more.
