@@ -183,9 +183,11 @@ impl<'a> Daemon<'a> {
             // Each process listens on another port.
             let kubeconfig = Kubeconfig::read_from(self.run.fleet().kubeconfig(self.name))?;
             let client = self.run.runtime.block_on(async {
-                let config = kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
+                let mut config =
+                    kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
                 // A retry would hide that the outcome of the first attempt is unknown.
-                anyhow::Ok(kube::Client::try_from(kube::Config { default_retry: false, ..config })?)
+                config.default_retry = false;
+                anyhow::Ok(kube::Client::try_from(config)?)
             })?;
             self.run.clients()[self.host] = Some(client);
         }

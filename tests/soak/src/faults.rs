@@ -16,8 +16,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const DOWN_MS: Range<u64> = 0..1000;
 /// When a daemon is killed again after its start.
 const STARTUP_MS: Range<u64> = 0..1500;
-/// How long a node works between two faults.
-const NODE_UP_MS: Range<u64> = 0..5000;
+/// How long the servers, or a node, work between two faults.
+const SERVERS_UP_MS: Range<u64> = 0..2000;
+const NODE_UP_MS: Range<u64> = 0..10_000;
 const PARTITION_MS: Range<u64> = 2000..12_000;
 const FULL_DISK_MS: Range<u64> = 2000..12_000;
 
@@ -59,6 +60,7 @@ impl<'a> Lane<'a> {
     }
 
     fn server_fault(&mut self) -> Result<()> {
+        self.pause(SERVERS_UP_MS)?;
         let exposed: Vec<usize> = (0..HOSTS).filter(|host| !self.run.is_spared(*host)).collect();
         let victim = exposed[self.rng.random_range(0..exposed.len())];
         match self.rng.random_range(0..100) {
@@ -76,7 +78,7 @@ impl<'a> Lane<'a> {
     fn node_fault(&mut self) -> Result<()> {
         self.pause(NODE_UP_MS)?;
         match self.rng.random_range(0..100) {
-            0..4 => self.full_disk(0),
+            0..8 => self.full_disk(0),
             _ => self.restart(&[0]),
         }
     }

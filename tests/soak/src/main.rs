@@ -36,7 +36,8 @@ use crate::faults::Lane;
 use crate::report::{Check, Format, Report};
 use crate::run::{HOSTS, Run};
 
-const DISK_MIB: u32 = 512;
+/// The size of each daemon's disk, plus that of the binary, which nodes copy as their CNI plugin.
+const DISK_MIB: u32 = 320;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 const NODE_ARGS: [&str; 3] = [
@@ -94,9 +95,10 @@ fn start(args: &Args) -> Result<bool> {
     let seed = args.seed.unwrap_or_else(|| rand::random::<u32>().into());
     let skep = fs::canonicalize(&args.skep).with_context(|| format!("--skep {}", args.skep.display()))?;
     eprintln!("soak: {} kills with seed {seed}; logs are in {}", args.kills, state_dir(&args.name).display());
+    let disk_mib = Some(DISK_MIB + u32::try_from(fs::metadata(&skep)?.len() >> 20)?);
     let artifacts = Artifacts { skep, kubectl: args.kubectl.clone(), images: Vec::new() };
     let (hosts, node_args) = (u8::try_from(HOSTS)?, NODE_ARGS.map(str::to_owned).into());
-    let options = Options { servers: hosts, nodes: hosts, node_args, disk_mib: Some(DISK_MIB), ..Options::default() };
+    let options = Options { servers: hosts, nodes: hosts, node_args, disk_mib, ..Options::default() };
     let fleet = Fleet::start(&args.name, &artifacts, options)?;
     fleet.load_image(&args.image)?;
 
@@ -148,7 +150,7 @@ fn soak(run: &Arc<Run>) -> Result<()> {
 /// Returns when the kills are done and all daemons have recovered.
 fn inject_faults(run: &Run, lanes: &mut [Lane<'_>]) -> Result<()> {
     thread::scope(|scope| {
-        let threads: Vec<_> = lanes.iter_mut().map(|lane| scope.spawn(|| lane.inject())).collect();
+        let threads: Vec<_> = lanes.iter_mut().map(|lane| scope.spawn(move || lane.inject())).collect();
         let mut reported = Instant::now();
         while !threads.iter().all(|thread| thread.is_finished()) {
             thread::sleep(SAMPLE_INTERVAL);
