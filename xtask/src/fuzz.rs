@@ -1,6 +1,7 @@
 //! `./x fuzz`: looks for bugs with generated input.
 
 mod decoders;
+mod objects;
 mod packets;
 
 use std::process::ExitCode;
@@ -20,11 +21,15 @@ enum Subject {
     Packets(packets::Args),
     /// Fuzz the decoders of untrusted bytes with libFuzzer.
     Decoders(decoders::Args),
+    /// Send generated objects to a real cluster as a tenant, and check that nothing else suffers.
+    #[command(disable_help_flag = true)]
+    Objects(objects::Args),
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     match &args.subject {
         Subject::Packets(args) => packets::run(args),
         Subject::Decoders(args) => decoders::run(args),
+        Subject::Objects(args) => objects::run(args),
     }
 }
