@@ -1,5 +1,5 @@
 //! Tests of the API in process and over TLS.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::arithmetic_side_effects, clippy::unwrap_used)]
 
 #[path = "api/access.rs"]
 mod access;

@@ -17,6 +17,10 @@ use skep_reconcile::WorkQueue;
 
 use crate::error::Error;
 
+/// The concurrent creations of one reconcile. All controllers share a priority level of the API
+/// server, which one object must not fill.
+const CONCURRENT_CREATES_MAX: usize = 64;
+
 /// A namespace and a name; the namespace is empty for cluster-scoped objects.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ObjectKey {
@@ -166,7 +170,8 @@ impl<K: Writable> Objects<K> {
             match result {
                 Ok(object) => {
                     created(&object);
-                    running.extend(left.by_ref().take(if outcome.is_ok() { 2 } else { 0 }));
+                    let room = if outcome.is_ok() { CONCURRENT_CREATES_MAX - running.len() } else { 0 };
+                    running.extend(left.by_ref().take(room.min(2)));
                 }
                 Err(error) => outcome = Err(error),
             }

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::DeleteParams;
 use serde::Serialize;
 use skep_informer::{Index, Informers, Recorder, reference};
+use skep_registry::pod_claims;
 
 use crate::context::{normal, warning};
 use crate::error::Error;
@@ -23,6 +24,11 @@ const PENDING_PODS_MAX: usize = 5_000;
 #[doc(alias = "limit")]
 const PENDING_BYTES_MAX: usize = 32 << 20;
 
+/// The same limit by claims: the number of pending pods times the PersistentVolumeClaims and
+/// ResourceClaims of each.
+#[doc(alias = "limit")]
+const PENDING_CLAIMS_MAX: usize = 10_000;
+
 /// The size of the pods and claims that one reconcile plans. A larger template gives one pod.
 const BURST_BYTES_MAX: usize = 4 << 20;
 
@@ -33,7 +39,9 @@ pub(crate) fn burst(template: &impl Serialize, count_max: usize) -> usize {
 
 /// How many pods like this one a workload may have pending.
 fn pending_max(pod: &Pod) -> usize {
-    (PENDING_BYTES_MAX / json_len(pod)).min(PENDING_PODS_MAX)
+    let devices = pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten());
+    let claims = pod_claims(pod).count() + devices.count();
+    (PENDING_BYTES_MAX / json_len(pod)).min(PENDING_CLAIMS_MAX / claims.max(1)).clamp(1, PENDING_PODS_MAX)
 }
 
 fn json_len(object: &impl Serialize) -> usize {
@@ -115,5 +123,7 @@ mod tests {
         assert_eq!(burst(&template(BURST_BYTES_MAX / 2), 500), 2);
         assert_eq!(burst(&template(BURST_BYTES_MAX + 1), 500), 1);
         assert_eq!(pending_max(&Pod::default()), PENDING_PODS_MAX);
+        let spec = serde_json::json!({"spec": {"resourceClaims": vec![serde_json::json!({"name": "a"}); 100]}});
+        assert_eq!(serde_json::from_value(spec).map(|pod| pending_max(&pod)).ok(), Some(PENDING_CLAIMS_MAX / 100));
     }
 }

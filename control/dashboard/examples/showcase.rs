@@ -2,6 +2,8 @@
 //! `cargo run -p skep-dashboard --example showcase -- 10000` makes 10,000 pods, and prints an
 //! address and a token.
 
+#![allow(clippy::arithmetic_side_effects)]
+
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
 

@@ -92,6 +92,6 @@ mod tests {
         assert_eq!(catch(|| 1), Ok(1));
         assert_eq!(catch::<()>(|| panic!("planted")).unwrap_err().to_string(), "panicked: planted");
         let long = catch_future(async { panic!("{}", "é".repeat(MESSAGE_CHARS_MAX + 1)) }).await;
-        assert_eq!(long.map(|()| ()).unwrap_err().message.chars().count(), MESSAGE_CHARS_MAX);
+        assert_eq!(long.unwrap_err().message.chars().count(), MESSAGE_CHARS_MAX);
     }
 }

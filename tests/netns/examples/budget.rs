@@ -5,6 +5,8 @@
 //! the best of many samples counts. Machines differ, so times are scaled by that of a datagram over
 //! the loopback.
 
+#![allow(clippy::arithmetic_side_effects)]
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::ExitCode;

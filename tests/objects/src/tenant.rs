@@ -114,8 +114,10 @@ impl Tenant<'_> {
             history.recent.push_back((request.clone(), body.clone()));
         }
         let answer = api.send(method, path, media_type, body).await?;
-        let is_overloaded = answer.status == StatusCode::GATEWAY_TIMEOUT;
-        ensure!(!answer.status.is_server_error() || is_overloaded, "{request}: {}", answer.text());
+        // Upstream also answers 500 to an applied configuration that does not fit the schema.
+        let is_expected =
+            || answer.status == StatusCode::GATEWAY_TIMEOUT || answer.text().contains("failed to create typed");
+        ensure!(!answer.status.is_server_error() || is_expected(), "{request}: {}", answer.text());
         let mut history = self.history();
         history.refused += u64::from(!answer.status.is_success());
         if began.elapsed() > history.slowest.0 {
@@ -136,7 +138,8 @@ struct Worker<'a> {
 
 impl<'a> Worker<'a> {
     async fn step(&mut self, name: &str) -> Result<()> {
-        let large = if self.namespace.runs_pods { self.tenant.large.max(0.4) } else { self.tenant.large };
+        // The node gets few objects, so more of them are large.
+        let large = if self.namespace.runs_pods { (self.tenant.large * 40.0).min(0.8) } else { self.tenant.large };
         let is_large = self.generator.random.random_bool(large);
         let target = self.generator.random.random_range(0..2 * LIVE_LEN_MAX);
         match self.live.get(target).cloned() {

@@ -23,7 +23,8 @@ const BURST: usize = 500;
 /// The most pods of this StatefulSet that one reconcile creates. Its spec has the templates of both
 /// pods and claims.
 pub(super) fn burst(set: &StatefulSet) -> usize {
-    crate::pod_control::burst(&set.spec, BURST)
+    let claims = set.spec.volume_claim_templates.as_ref().map_or(0, Vec::len);
+    crate::pod_control::burst(&set.spec, (2 * BURST / claims.max(2)).max(1))
 }
 
 /// A StatefulSet, its pods and claims.

@@ -1,5 +1,5 @@
 //! Tests of the store's interface: results, watches, restarts, crashes and full disks.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::arithmetic_side_effects, clippy::unwrap_used)]
 
 mod basic;
 mod cluster;

@@ -1,5 +1,5 @@
 //! End-to-end tests with real binaries, real containers and `kubectl`.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::arithmetic_side_effects, clippy::unwrap_used)]
 
 mod access;
 mod admission;

@@ -1,5 +1,5 @@
 //! Tests of the datapath with real sockets.
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::arithmetic_side_effects, clippy::unwrap_used)]
 
 mod announce;
 mod churn;
