@@ -80,6 +80,14 @@ impl Workers {
         async move { AbortOnDropHandle::new(threads.spawn(work)).await? }
     }
 
+    /// A client whose requests are served on the controllers' threads. Otherwise a tenant could keep
+    /// the API's threads busy through the writes of a controller.
+    fn client(&self, leader: &Candidate, user: &str) -> kube::Client {
+        // A client dispatches its requests from a task on the runtime in which it was created.
+        let _runtime = self.threads.enter();
+        leader.client(self.api.service(user, &[]))
+    }
+
     async fn work(&self, stop: CancellationToken) -> Result<()> {
         let lease = match self.controllers.disabled.is_empty() {
             true => CONTROLLERS_LEASE,
@@ -90,13 +98,13 @@ impl Workers {
             Candidate::new(client, lease, component, self.identity.clone(), &stop)
         };
         let manager = candidate(lease, CONTROLLERS_LEASE);
-        let client = manager.client(self.api.service("system:kube-controller-manager", &[]));
+        let client = self.client(&manager, "system:kube-controller-manager");
         let informers = Informers::new(client, stop.clone());
         let controllers = skep_controllers::run(informers.clone(), self.controllers.clone(), stop.clone());
         let controllers = manager.lead(&stop, self.isolate(controllers.map(Ok)));
         let Some(options) = self.scheduler.clone() else { return controllers.await };
         let scheduler = candidate(SCHEDULER_LEASE, "default-scheduler");
-        let client = scheduler.client(self.api.service("system:kube-scheduler", &[]));
+        let client = self.client(&scheduler, "system:kube-scheduler");
         let scheduling = skep_scheduler::run(client, informers, options, stop.clone());
         let (controlled, scheduled) = tokio::join!(controllers, scheduler.lead(&stop, self.isolate(scheduling)));
         controlled.and(scheduled)

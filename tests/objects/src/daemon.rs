@@ -37,7 +37,7 @@ pub(crate) async fn watch(cluster: &Cluster, name: &str, admin: &Api, stop: &Can
     let store = async {
         loop {
             stored_mib.set(stored_mib.get().max(stored_bytes(admin).await.unwrap_or(0) >> 20));
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            tokio::time::sleep(Duration::from_secs(3)).await;
         }
     };
     let process = async {

@@ -16,7 +16,7 @@ const SECTIONS: [(&str, &[&str]); 6] = [
         &["control/controllers", "control/scheduler", "control/allocator", "lib/reconcile", "lib/informer"],
     ),
     ("Store", &["control/raft", "control/store", "control/etcd"]),
-    ("API requests and objects", &["control", "lib/clock"]),
+    ("API requests and objects", &["control", "lib/clock", "lib/json"]),
     (
         "Network",
         &["lib/netmodel", "lib/httproute", "node/bpf", "node/datapath", "node/dns", "node/ingress", "node/noded"],
