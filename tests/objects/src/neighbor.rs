@@ -15,7 +15,7 @@ const NAME: &str = "neighbor";
 const NAMESPACE: &str = "/api/v1/namespaces/neighbor";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/neighbor/deployments";
 const START_INTERVAL: Duration = Duration::from_secs(10);
-const GET_INTERVAL: Duration = Duration::from_millis(10);
+const GET_INTERVAL: Duration = Duration::from_millis(25);
 
 pub(crate) struct Neighbor {
     api: Api,

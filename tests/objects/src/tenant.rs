@@ -28,6 +28,8 @@ const NODE_INTERVAL: Duration = Duration::from_millis(300);
 /// The kinds that a node acts on, each as often as it is to be chosen.
 const NODE_KINDS: &[&str] =
     &["Pod", "Pod", "Pod", "Pod", "Service", "Service", "NetworkPolicy", "Ingress", "Job", "StatefulSet", "DaemonSet"];
+const REPLICA_COUNTS: [&str; 4] =
+    ["/spec/replicas", "/spec/minReplicas", "/spec/parallelism", "/spec/jobTemplate/spec/parallelism"];
 const REPRESENTATIONS: &[&str] = &[
     JSON,
     "application/yaml",
@@ -169,7 +171,8 @@ impl<'a> Worker<'a> {
         }
         let path = format!("{collection}/{name}");
         self.stored(kind, &path, is_large).await?;
-        if !is_large && is_good_parent(&object) {
+        // The garbage collector deletes objects with made-up owners at once.
+        if !is_large && object["metadata"]["ownerReferences"].is_null() {
             self.remember(collection, object.clone());
         }
         self.live.push_back((kind, path, object));
@@ -241,6 +244,14 @@ impl<'a> Worker<'a> {
         if is_large {
             self.generator.grow(object);
         }
+        // A high replica count makes thousands of pods, so it counts as large.
+        for count in REPLICA_COUNTS {
+            match object.pointer_mut(count) {
+                Some(count) if is_large && self.generator.random.random_bool(0.2) => *count = i32::MAX.into(),
+                Some(count) if !is_large && count.as_i64() > Some(3) => *count = 3.into(),
+                _ => {}
+            }
+        }
         localize(object, self.namespace);
     }
 
@@ -251,13 +262,6 @@ impl<'a> Worker<'a> {
         }
         known.push(object);
     }
-}
-
-/// Whether to derive objects from this one. Those with many replicas would take most of a run's
-/// time, and the garbage collector deletes those with made-up owners at once.
-fn is_good_parent(object: &Value) -> bool {
-    let is_few = |field: &&str| object["spec"][field].as_i64() <= Some(3);
-    ["replicas", "parallelism", "minReplicas"].iter().all(is_few) && object["metadata"]["ownerReferences"].is_null()
 }
 
 /// Fills in the namespace's name, and keeps pods off the node unless they are to run.
