@@ -16,6 +16,7 @@ use skep_https::Refusal;
 use thread_priority::{ThreadPriority, ThreadPriorityValue, set_current_thread_priority};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::Meter;
 
@@ -178,17 +179,22 @@ async fn poll_away<S>(runtime: &Runtime, usage: Arc<Usage>, mut stream: S, waker
 where
     S: Stream<Item: Send + 'static> + Send + Unpin + 'static,
 {
-    let thread = Arc::clone(&usage.threads).acquire_owned().await;
-    let polled = runtime.spawn_blocking(move || {
-        // Held here, so that a client cannot get further threads by resetting its requests.
-        let _thread = thread;
-        thread_local!(static LOWERED: () = lower_priority());
-        LOWERED.with(|()| ());
-        let polled = usage.charge(|| stream.poll_next_unpin(&mut Context::from_waker(&waker)));
-        (stream, polled)
-    });
+    // A task of its own takes the permit. This future may not be polled when its turn comes: if it
+    // is nested in another metered one, that one needs the same permit first.
+    let polled = AbortOnDropHandle::new(runtime.spawn(async move {
+        let thread = Arc::clone(&usage.threads).acquire_owned().await;
+        let polled = tokio::task::spawn_blocking(move || {
+            // Held here, so that a client cannot get further threads by resetting its requests.
+            let _thread = thread;
+            thread_local!(static LOWERED: () = lower_priority());
+            LOWERED.with(|()| ());
+            let polled = usage.charge(|| stream.poll_next_unpin(&mut Context::from_waker(&waker)));
+            (stream, polled)
+        });
+        polled.await
+    }));
     // The runtime never shuts down, so the error is a panic.
-    polled.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    polled.await.flatten().unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 fn lower_priority() {
@@ -274,5 +280,16 @@ mod tests {
         let refusal = large.turn().await.unwrap_err().to_string();
         assert_eq!(refusal, "too many concurrent requests: the limit for user \"a\" is 128");
         assert!(meter(&limits, "b", Size::Large).turn().await.is_ok());
+    }
+
+    /// A page of the dashboard is metered, and so are its requests to the API.
+    #[tokio::test]
+    async fn metered_work_can_be_nested_with_one_thread() {
+        let usage = Arc::new(Usage { threads: Arc::new(Semaphore::new(1)), ..Usage::default() });
+        let inner = futures::stream::iter([1, 2]);
+        let inner = Metered { usage: Arc::clone(&usage), size: Size::Large, here: Some(inner), away: None };
+        let outer = Metered { usage, size: Size::Large, here: Some(inner), away: None };
+        let items = tokio::time::timeout(Duration::from_secs(120), outer.collect::<Vec<_>>()).await;
+        assert_eq!(items.ok(), Some(vec![1, 2]));
     }
 }
