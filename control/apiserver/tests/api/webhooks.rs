@@ -53,11 +53,12 @@ impl Hooks {
             let hooks = Arc::clone(&hooks);
             async move {
                 let path = request.uri().path().to_owned();
+                let connection = request.extensions().get::<skep_https::Connection>().unwrap().clone();
                 let review = request.into_body().collect().await.unwrap().to_bytes();
                 match path.as_str() {
                     "/error" => return Response::builder().status(500).body(body("broken")).unwrap(),
-                    "/close" => close(),
-                    "/restart" if !hooks.restarted.swap(true, Ordering::Relaxed) => close(),
+                    "/close" => close(&connection).await,
+                    "/restart" if !hooks.restarted.swap(true, Ordering::Relaxed) => close(&connection).await,
                     _ => {}
                 }
                 Response::new(body(hooks.answer(&path, serde_json::from_slice(&review).unwrap()).await))
@@ -104,9 +105,10 @@ impl Hooks {
     }
 }
 
-/// Ends the task of the connection, and so closes it.
-fn close() {
-    std::panic::resume_unwind(Box::new("closed"));
+/// Closes a connection without a response.
+async fn close(connection: &skep_https::Connection) {
+    connection.closing().cancel();
+    std::future::pending().await
 }
 
 /// The answer to a ConversionReview. In version 1, `data` is called `former`.
