@@ -33,8 +33,9 @@ type Subject = (Option<String>, Option<String>);
 /// The recent events of one component.
 #[derive(Default)]
 pub(crate) struct Correlator {
-    /// The time at which an object has its whole burst again.
-    whole_at: HashMap<Option<String>, Instant>,
+    /// The time at which an object has its whole burst again. Each type has its own, so that normal
+    /// events do not suppress a warning.
+    whole_at: HashMap<(Option<String>, EventType), Instant>,
     /// The messages of similar events, and the time of the last one.
     similar: HashMap<(Subject, EventType, &'static str), (HashSet<String>, Instant)>,
 }
@@ -62,7 +63,7 @@ impl Correlator {
         if is_alone {
             messages.insert(message.to_owned());
         }
-        let whole_at = self.whole_at.entry(object).or_insert(now);
+        let whole_at = self.whole_at.entry((object, kind)).or_insert(now);
         if whole_at.saturating_duration_since(now) > REFILL.saturating_mul(BURST - 1) {
             return Fate::Dropped;
         }
@@ -90,5 +91,13 @@ mod tests {
         assert_eq!(fate("a", "Created pod: a-1", now + REFILL), Fate::Alone, "a repeated message");
         assert_eq!(fate("a", "Created pod: a-2", now + REFILL), Fate::Dropped);
         assert_eq!(fate("a", "Created pod: a-99", now + REFILL * 4), Fate::Alone, "after a long time");
+    }
+
+    #[test]
+    fn normal_events_do_not_suppress_a_warning() {
+        let (mut correlator, object) = (Correlator::default(), ObjectReference::default());
+        let mut fate = |kind| correlator.correlate(&object, kind, "Reason", "message", Instant::now());
+        assert!((0..=BURST).any(|_| fate(EventType::Normal) == Fate::Dropped));
+        assert_eq!(fate(EventType::Warning), Fate::Alone);
     }
 }

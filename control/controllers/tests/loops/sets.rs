@@ -240,17 +240,17 @@ async fn the_largest_replica_count_leaves_a_bounded_number_of_pods_pending() {
     let cluster = Cluster::start().await;
     let client = cluster.client();
     let [sets, _] = Sets::both(&client);
-    // 32 MiB hold 32 of these pods.
-    let container = json!({"name": "c", "image": "one", "args": ["x".repeat((1 << 20) - 1000)]});
-    let pod = json!({"schedulerName": "none", "containers": [container]});
+    let volume = |index| json!({"name": format!("v{index}"), "persistentVolumeClaim": {"claimName": "missing"}});
+    let pod =
+        json!({"containers": [{"name": "c", "image": "one"}], "volumes": (0..250).map(volume).collect::<Value>()});
     sets.create("many", 0, &[]).await;
     sets.patch("many", json!({"spec": {"replicas": i32::MAX, "template": {"spec": pod}}})).await;
     let events = Api::<Event>::default_namespaced(client.clone());
     eventually("the controller stops at the limit", async || {
         let failed = events.list(&ListParams::default().fields("reason=FailedCreate")).await.unwrap();
-        failed.iter().any(|event| event.message.as_ref().unwrap().ends_with("may have 32 pending pods of this size"))
+        failed.iter().any(|event| event.message.as_ref().unwrap().ends_with("may have 40 pending pods of this size"))
     })
     .await;
-    assert_eq!(pods(&client).list_metadata(&ListParams::default()).await.unwrap().items.len(), 32);
+    assert_eq!(pods(&client).list_metadata(&ListParams::default()).await.unwrap().items.len(), 40);
     cluster.stop().await;
 }
