@@ -82,7 +82,8 @@ enum Verb {
     ///
     /// Example: ./x package --out dist
     Package(package::Args),
-    /// Write the generated parts of docs/: commands and flags, drop reasons, limits, the list of decisions.
+    /// Write the generated parts of docs/: commands and flags, drop reasons, limits, the list of
+    /// decisions.
     Docs,
     /// Run cargo as the other verbs do: with their target folder and RocksDB.
     #[command(disable_help_flag = true)]

@@ -34,7 +34,8 @@ const WATCHES_MAX: usize = 500_000;
 const USER_WATCHES_MAX: usize = 10_000;
 
 /// Log, exec, attach, port-forward and proxy requests on one API server, and at most 1/16 of its
-/// limit of open files. A quarter is reserved for the control plane and nodes. Further ones get 429.
+/// limit of open files. A quarter is reserved for the control plane and nodes. Further ones get
+/// 429.
 #[doc(alias = "limit")]
 const STREAMS_MAX: usize = 10_000;
 

@@ -80,8 +80,8 @@ impl Workers {
         async move { AbortOnDropHandle::new(threads.spawn(work)).await? }
     }
 
-    /// A client whose requests are served on the controllers' threads. Otherwise a tenant could keep
-    /// the API's threads busy through the writes of a controller.
+    /// A client whose requests are served on the controllers' threads. Otherwise a tenant could
+    /// keep the API's threads busy through the writes of a controller.
     fn client(&self, leader: &Candidate, user: &str) -> kube::Client {
         // A client dispatches its requests from a task on the runtime in which it was created.
         let _runtime = self.threads.enter();

@@ -82,7 +82,8 @@ pub struct Busy(Arc<State>);
 
 impl Connections {
     /// For a port whose clients authenticate. Up to a quarter of `connections_max` is set aside for
-    /// those that have not done so yet, and the rest is a [`Quota`]. `what` is as in [`Quota::new`].
+    /// those that have not done so yet, and the rest is a [`Quota`]. `what` is as in
+    /// [`Quota::new`].
     #[must_use]
     pub fn new(what: &'static str, connections_max: usize) -> Self {
         let unauthenticated = connections_max.div_ceil(4).min(UNAUTHENTICATED_CONNECTIONS_MAX);

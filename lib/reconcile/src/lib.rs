@@ -11,7 +11,8 @@
 //!   namespace; an overflow causes a resync of all [`Reconciler::keys`];
 //! * namespaces take turns, so the keys of one do not delay those of another;
 //! * a failed key is retried after a delay that doubles from [`Options::backoff_min`] to
-//!   [`Options::backoff_max`]. After a panic or a timeout it is set aside: no change ends the delay.
+//!   [`Options::backoff_max`]. After a panic or a timeout it is set aside: no change ends the
+//!   delay.
 //!
 //! Tasks: [`run`] dispatches keys and spawns a task for each reconcile, at most
 //! [`Options::workers`] at once. When its token is cancelled, it waits for them or aborts them, and

@@ -54,7 +54,8 @@ pub struct Options {
     /// The seed of the generators.
     #[arg(long, default_value_t = 1)]
     pub seed: u32,
-    /// The percentage of requests with high replica counts, or with lists or strings of up to 1 MiB.
+    /// The percentage of requests with high replica counts, or with lists or strings of up to 1
+    /// MiB.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub large: u8,
     /// The name of the cluster. Runs with different names can share a machine.

@@ -25,7 +25,8 @@ fn read(kv: &KeyValue) -> Option<CustomResourceDefinition> {
     serde_json::from_slice(&kv.value).ok()
 }
 
-/// A definition that causes a panic has no resources. It is still served itself, and can be deleted.
+/// A definition that causes a panic has no resources. It is still served itself, and can be
+/// deleted.
 fn resources_of(definition: &CustomResourceDefinition) -> Vec<Resource> {
     catch(|| skep_custom::resources(definition)).unwrap_or_else(|error| {
         tracing::error!(definition = definition.metadata.name, %error, "cannot install a custom resource");

@@ -58,7 +58,8 @@ async fn long_running(
     call.meter.clone_from(&meter);
     let mut response = next.run(server, call).await?;
     if let Some(account) = anonymous.filter(|_| response.status().as_u16() < 300) {
-        // An administrator has allowed this stream, so it may outlive an unauthenticated connection.
+        // An administrator has allowed this stream, so it may outlive an unauthenticated
+        // connection.
         connection.authenticate(|| account)?;
     }
     if let Some(meter) = meter {

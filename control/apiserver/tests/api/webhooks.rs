@@ -108,7 +108,7 @@ impl Hooks {
 /// Closes a connection without a response.
 async fn close(connection: &skep_https::Connection) {
     connection.closing().cancel();
-    std::future::pending().await
+    std::future::pending::<()>().await;
 }
 
 /// The answer to a ConversionReview. In version 1, `data` is called `former`.

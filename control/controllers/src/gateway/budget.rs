@@ -42,7 +42,8 @@ impl Budget {
     }
 }
 
-/// The certificates of one object. Each Secret is parsed and stored once, however many hosts use it.
+/// The certificates of one object. Each Secret is parsed and stored once, however many hosts use
+/// it.
 #[derive(Default)]
 pub(super) struct Certificates {
     /// The index in `list`, or why the Secret cannot be used.

@@ -175,8 +175,8 @@ impl Launch {
     }
 }
 
-/// Copies a log that exceeds [`LOG_BYTES_MAX`] to `NAME.log.1` and truncates it. It cannot be renamed,
-/// because containerd never reopens it.
+/// Copies a log that exceeds [`LOG_BYTES_MAX`] to `NAME.log.1` and truncates it. It cannot be
+/// renamed, because containerd never reopens it.
 pub(super) fn rotate_log(log: &Path) -> io::Result<()> {
     if fs::metadata(log)?.len() <= LOG_BYTES_MAX {
         return Ok(());
