@@ -2,6 +2,8 @@
 
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 
+mod names;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +43,7 @@ impl Sign for RequestSigner {
         let now = OffsetDateTime::now_utc();
         let signed = |duration: Duration| duration.try_into().unwrap_or(time::Duration::MAX);
         let params = &mut request.params;
+        names::keep_standard_names(params);
         params.not_before = now.saturating_sub(signed(BACKDATE_MAX.min(skep_clock::fraction(lifetime, 1, 10))));
         params.not_after = now.saturating_add(signed(lifetime));
         params.is_ca = IsCa::ExplicitNoCa;

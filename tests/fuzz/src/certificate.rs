@@ -1,5 +1,8 @@
 //! Certificate signing requests and CA bundles.
 
+#[path = "../../../control/server/src/signer/names.rs"]
+mod names;
+
 use std::sync::LazyLock;
 
 use rcgen::{CertificateParams, CertificateSigningRequestParams, Issuer, KeyPair, PublicKeyData as _, SigningKey as _};
@@ -35,8 +38,10 @@ pub fn request(input: &[u8]) {
     let text = pem::encode(&pem::Pem::new("CERTIFICATE REQUEST", signed));
     // The signer sees only requests that the API has accepted.
     if CertificateRequest::from_pem(text.as_bytes()).is_ok()
-        && let Ok(request) = CertificateSigningRequestParams::from_pem(&text)
+        && let Ok(mut request) = CertificateSigningRequestParams::from_pem(&text)
     {
+        names::keep_standard_names(&mut request.params);
+        request.params.extended_key_usages.clear();
         let _ = request.signed_by(&Issuer::new(CertificateParams::default(), &*KEY));
     }
 }
