@@ -4,6 +4,7 @@ mod config;
 mod images;
 mod launch;
 mod mirrors;
+mod shims;
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -12,6 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 
 pub use self::images::import_image;
 use self::launch::Launch;
@@ -157,7 +159,7 @@ impl Containerd {
         };
         tracing::info!(pid = process.pid(), adopted, socket = ?launch.socket(), "containerd is ready");
         let current = Arc::new(Mutex::new(Arc::new(process)));
-        let supervisor = tokio::spawn(supervise(Arc::clone(&launch), Arc::clone(&current)));
+        let supervisor = tokio::spawn(supervise(Arc::clone(&launch), Arc::clone(&current), client.clone()));
         Ok(Containerd { launch, current, client, adopted, supervisor })
     }
 
@@ -292,17 +294,23 @@ async fn wait_ready(launch: &Launch, client: &Client, process: &Process) -> Resu
 }
 
 /// Restarts containerd whenever it ends. The task ends when its [`Containerd`] is dropped.
-async fn supervise(launch: Arc<Launch>, current: Arc<Mutex<Arc<Process>>>) {
+async fn supervise(launch: Arc<Launch>, current: Arc<Mutex<Arc<Process>>>, client: Client) {
+    skep_supervisor::supervise("containerd", &CancellationToken::new(), || keep_running(&launch, &current, &client))
+        .await;
+}
+
+async fn keep_running(launch: &Launch, current: &Mutex<Arc<Process>>, client: &Client) {
     let mut backoff = BACKOFF_MIN;
     loop {
-        let process = Arc::clone(&lock(&current));
+        let process = Arc::clone(&lock(current));
         let began = Instant::now();
         let exited = tokio::select! {
             exited = process.exited() => exited,
             never = rotate_log(launch.log_path()) => match never {},
+            never = shims::remove_orphans_forever(launch, client) => match never {},
         };
         if let Err(error) = exited {
-            tracing::error!(%error, "cannot wait for containerd to end; it will not be restarted");
+            tracing::error!(%error, "failed to wait for containerd to end");
             return;
         }
         tracing::warn!(pid = process.pid(), tail = launch.log_tail(), "containerd ended; restarting it");
@@ -314,7 +322,7 @@ async fn supervise(launch: Arc<Launch>, current: Arc<Mutex<Arc<Process>>>) {
             backoff = backoff.saturating_mul(2).min(BACKOFF_MAX);
             match launch.spawn() {
                 Ok(process) => {
-                    *lock(&current) = Arc::new(process);
+                    *lock(current) = Arc::new(process);
                     break;
                 }
                 Err(error) => {

@@ -309,3 +309,35 @@ async fn running_pods_are_resized() {
     agent.stop().await;
     site.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shim_without_a_sandbox_is_removed_and_others_stay() {
+    let mut site = Site::start().await;
+    let api = Api::new();
+    let agent = site.agent(&api);
+    api.put("pods", pod("kept", "sleep 1000", &json!({})));
+    api.wait("pod ready", |api| api.get("pods", "ns", "kept").filter(|pod| condition(pod, "Ready"))).await;
+    agent.stop().await;
+    let (cgroups, cgroup) = (Cgroups::detect().unwrap(), format!("{}/containerd", site.cgroup));
+    let before = cgroups.processes(&cgroup);
+
+    // Starts a shim as containerd does, and never connects to it.
+    site.containerd.take().unwrap().release();
+    let options = skep_cri::Options::new(site.dir.path(), &site.cgroup, image::NAME);
+    let script = "echo $$ > $0/cgroup.procs; echo {} > config.json; touch log
+        TTRPC_ADDRESS=$1.ttrpc exec containerd-shim-runc-v2 -namespace k8s.io -address $1 -id lost start";
+    let mut start = std::process::Command::new("sh");
+    start.args(["-ec", script]).arg(cgroups.unified().dir(&cgroup)).arg(options.socket()).current_dir(site.dir.path());
+    let address = String::from_utf8(start.output().unwrap().stdout).unwrap();
+    let socket = Path::new(address.trim().strip_prefix("unix://").unwrap());
+    assert!(socket.exists() && cgroups.processes(&cgroup).len() == before.len() + 1);
+
+    site.containerd = Some(Containerd::start(options).await.unwrap());
+    let is_removed = async {
+        while socket.exists() || cgroups.processes(&cgroup) != before {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(120), is_removed).await.unwrap();
+    site.end().await;
+}

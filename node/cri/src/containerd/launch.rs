@@ -26,6 +26,8 @@ const TAIL_BYTES: u64 = 8 << 10;
 const TAIL_LINES: usize = 4;
 /// containerd appends this to its own socket's path for the socket that its shims use.
 const TTRPC_SUFFIX: &str = ".ttrpc";
+/// The directory with a bundle for each task, below containerd's own.
+const BUNDLES: &str = "state/io.containerd.runtime.v2.task/k8s.io";
 /// Directories searched for programs in addition to PATH.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -133,6 +135,16 @@ impl Launch {
         // No later daemon could adopt or stop a process that is not recorded.
         replace(&self.dir.join("process.json"), &record).inspect_err(|_| drop(process.terminate(Duration::ZERO)))?;
         Ok(process)
+    }
+
+    /// The processes in containerd's cgroup: itself, its shims, and the commands that they run.
+    pub(super) fn processes(&self) -> Vec<i32> {
+        self.cgroups.processes(&format!("{}/containerd", self.options.cgroup))
+    }
+
+    /// Whether containerd has a task with this ID, or is creating one. True if that is unknown.
+    pub(super) fn has_bundle(&self, id: &str) -> bool {
+        self.dir.join(BUNDLES).join(id).try_exists().unwrap_or(true)
     }
 
     /// Kills every process in the cgroups of containerd and of the pods.
@@ -249,8 +261,7 @@ pub(super) fn remove_dir(state_dir: &Path) -> Result<(), ContainerdError> {
 /// A shim's socket is outside our directory. The file `address` in its bundle holds the socket's
 /// path.
 fn remove_shim_sockets(dir: &Path) {
-    let bundles = dir.join("state/io.containerd.runtime.v2.task/k8s.io");
-    for bundle in fs::read_dir(&bundles).into_iter().flatten().flatten() {
+    for bundle in fs::read_dir(dir.join(BUNDLES)).into_iter().flatten().flatten() {
         let Ok(address) = fs::read_to_string(bundle.path().join("address")) else { continue };
         if let Some(socket) = address.trim().strip_prefix("unix://") {
             let _ = fs::remove_file(socket);
