@@ -1,11 +1,14 @@
 //! Walks directory trees that a pod wrote, and may still write.
 //!
-//! The walk is iterative and relative to one open directory, so neither the depth of a tree nor the
-//! length of its paths matters. It never follows a symbolic link and never enters another mount.
+//! The walk is iterative and relative to one open directory, so the length of paths does not matter.
+//! It never follows a symbolic link and never enters another mount.
+//!
+//! Its depth is limited. In a bind mount, Linux resolves `..` in time proportional to the depth
+//! (`path_connected` in `fs/namei.c`), so the way back from a deep directory would be quadratic.
 
-use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
 use std::fs::{self, File, Metadata, Permissions};
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd as _};
@@ -14,11 +17,15 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, umount2};
-use rustix::fs::{AtFlags, Gid, Mode, OFlags, RawDir, ResolveFlags, SeekFrom, chownat, openat2, seek, unlinkat};
+use rustix::fs::{
+    AtFlags, Gid, Mode, OFlags, RawDir, ResolveFlags, SeekFrom, chownat, openat2, renameat, seek, statvfs, unlinkat,
+};
 use rustix::io::Errno;
 
-/// How many ancestors remember their position. The others are searched for it on the way back.
-const FRAMES: usize = 1_024;
+/// Nested directories in a volume, which is more than a path can name. A deeper volume counts as
+/// using all that its file system holds, and cannot be mounted with `fsGroup`. It is still removed.
+#[doc(alias = "limit")]
+const DIRECTORY_DEPTH_MAX: usize = 2_048;
 /// Small, because the rest of the buffer is read again after each subdirectory.
 const BUFFER_BYTES: usize = 4_096;
 
@@ -45,7 +52,8 @@ pub struct TreeUsage {
 enum Mounts {
     /// The root may be a mount point. Those below it are left out.
     Skip,
-    /// Mount points are unmounted, and what they covered is walked.
+    /// For a removal: mount points are unmounted, and what they covered is walked. Directories that
+    /// are too deep are moved up into the root.
     Detach,
 }
 
@@ -61,6 +69,7 @@ struct Frame {
 ///
 /// # Errors
 /// Those of `visit` and of the file system. `Interrupted` if a directory was moved meanwhile.
+/// `InvalidData` if the tree is too deep.
 pub fn walk_tree(root: &Path, mut visit: impl FnMut(&TreeEntry<'_>) -> io::Result<()>) -> io::Result<()> {
     walk(root, Mounts::Skip, &mut visit)
 }
@@ -79,6 +88,12 @@ pub fn tree_usage(root: &Path) -> io::Result<TreeUsage> {
         Ok(())
     });
     match walked {
+        // Nothing smaller is known to be true, and a pod must not hide its use from eviction.
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            let all = statvfs(root)?;
+            let bytes = all.f_blocks.saturating_sub(all.f_bfree).saturating_mul(all.f_frsize);
+            Ok(TreeUsage { bytes, inodes: all.f_files.saturating_sub(all.f_ffree) })
+        }
         Err(error) if error.kind() != io::ErrorKind::Interrupted => Err(error),
         // The unit does not depend on the file system: stat(2).
         _ => Ok(TreeUsage { bytes: (blocks * 512.0).round() as u64, inodes: inodes.round() as u64 }),
@@ -144,47 +159,46 @@ fn walk(root: &Path, mounts: Mounts, visit: Visit<'_>) -> io::Result<()> {
     };
     let metadata = file.metadata()?;
     if metadata.is_dir() {
-        walk_below(open_dir(&file, c".")?, id(&metadata), mounts, visit)?;
+        walk_below(&file, mounts, visit)?;
     }
     visit(&TreeEntry { parent: &parent, name: &name, file: &file, metadata: &metadata })
 }
 
-fn walk_below(mut dir: File, root: (u64, u64), mounts: Mounts, visit: Visit<'_>) -> io::Result<()> {
-    let (mut frames, mut depth) = (VecDeque::<Frame>::new(), 0_u64);
+fn walk_below(root: &File, mounts: Mounts, visit: Visit<'_>) -> io::Result<()> {
+    let (mut dir, root_id) = (open_dir(root, c".")?, id(&root.metadata()?));
+    let mut frames = Vec::<Frame>::new();
     loop {
-        let subdirectory = scan(&dir, mounts, |entry| match entry.metadata.is_dir() {
-            true => open_dir(entry.file, c".").map(Some),
-            false => visit(entry).map(|()| None),
+        let subdirectory = scan(&dir, mounts, |entry| match (entry.metadata.is_dir(), mounts) {
+            (false, _) => visit(entry).map(|()| None),
+            (true, _) if frames.len() < DIRECTORY_DEPTH_MAX => open_dir(entry.file, c".").map(Some),
+            (true, Mounts::Detach) => move_up(entry, root).map(|()| None),
+            (true, Mounts::Skip) => {
+                let why = format!("directories are nested more than {DIRECTORY_DEPTH_MAX} levels deep");
+                Err(io::Error::new(io::ErrorKind::InvalidData, why))
+            }
         })?;
         if let Some((child, frame)) = subdirectory {
-            if frames.len() == FRAMES {
-                frames.pop_front();
-            }
-            frames.push_back(frame);
-            (dir, depth) = (child, depth + 1);
+            frames.push(frame);
+            dir = child;
             continue;
         }
-        if depth == 0 {
-            return Ok(());
-        }
-        depth -= 1;
+        let Some(frame) = frames.pop() else { return Ok(()) };
         let (parent, metadata) = (open_dir(&dir, c"..")?, dir.metadata()?);
-        let frame = match frames.pop_back() {
-            Some(frame) => Some(frame),
-            None => {
-                let found = scan(&parent, mounts, |entry| Ok((id(entry.metadata) == id(&metadata)).then_some(())))?;
-                found.map(|((), frame)| frame)
-            }
-        };
         // If a directory was moved, `..` leads elsewhere. The walk must not pass the root then.
         let reached = id(&parent.metadata()?);
-        let Some(frame) = frame.filter(|frame| frame.parent == reached && (reached == root) == (depth == 0)) else {
+        if frame.parent != reached || (reached == root_id) != frames.is_empty() {
             return Err(io::Error::new(io::ErrorKind::Interrupted, "a directory was moved during the walk"));
-        };
+        }
         visit(&TreeEntry { parent: &parent, name: &frame.name, file: &dir, metadata: &metadata })?;
         seek(&parent, SeekFrom::Start(frame.resume_at))?;
         dir = parent;
     }
+}
+
+/// Gives a directory a new name in `root`, which a pod cannot have guessed.
+fn move_up(entry: &TreeEntry<'_>, root: &File) -> io::Result<()> {
+    let name = format!("{:x}", RandomState::new().hash_one(entry.metadata.ino()));
+    Ok(renameat(entry.parent, entry.name, root, name)?)
 }
 
 /// Reads a directory from its current offset, until `pick` returns something.
@@ -266,15 +280,17 @@ mod tests {
     }
 
     #[test]
-    fn trees_of_any_depth_are_measured_and_removed_with_a_small_stack() {
-        for depth in [0, FRAMES, FRAMES + 1, 3 * FRAMES] {
+    fn trees_of_any_depth_are_removed_and_never_count_as_smaller() {
+        for depth in [0, DIRECTORY_DEPTH_MAX, DIRECTORY_DEPTH_MAX + 1, 3 * DIRECTORY_DEPTH_MAX] {
             let dir = tempfile::tempdir().unwrap();
             let root = dir.path().join("root");
             chain(&root, depth);
+            assert_eq!(walk_tree(&root, |_| Ok(())).is_ok(), depth <= DIRECTORY_DEPTH_MAX);
             let walk = || (tree_usage(&root).unwrap().inodes, remove_tree(&root).unwrap());
             let small = std::thread::Builder::new().stack_size(128 << 10);
             let (inodes, ()) = std::thread::scope(|scope| small.spawn_scoped(scope, walk).unwrap().join().unwrap());
-            assert_eq!(inodes, 3 * depth as u64 + 1);
+            let exact = 3 * depth as u64 + 1;
+            assert!(inodes == exact || (depth > DIRECTORY_DEPTH_MAX && inodes > exact), "{inodes} at {depth}");
             assert!(!root.exists());
             remove_tree(&root).unwrap();
         }

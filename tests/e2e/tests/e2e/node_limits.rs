@@ -12,9 +12,8 @@ use crate::{ask, serve_echo, wait_for_agreement};
 const NAME: &str = "e2e-node-limits";
 const NAMESPACE: &str = "large";
 
-/// Writes a chain of directories into each volume that is deeper than the walker remembers, and
-/// whose paths are longer than `PATH_MAX`. It grows at the top, so that no command needs such a
-/// path.
+/// Writes a chain of directories into each volume, whose paths are longer than `PATH_MAX`. It grows
+/// at the top, so that no command needs such a path.
 const DEEP: &str = "set -e; part=$(printf 'directory/%.0s' $(seq 100)); for volume in /empty /claim; do \
                     cd $volume; mkdir -p chain; for i in $(seq 12); do \
                     mkdir -p new/$part; mv chain new/$part; mv new chain; done; mkfifo fifo; done; touch /tmp/done";
