@@ -30,6 +30,14 @@ pub enum Metric {
     DropNoGateway = 13,
     /// A packet came through the tunnel with a network identifier that is not the cluster's.
     DropTunnelId = 9,
+    /// A packet came through the tunnel from a host that is no node, or with the source address of
+    /// another node or its pods.
+    DropTunnelSource = 14,
+    /// A pod, or a client of a Service, sent to the tunnel's UDP port of a node or another host.
+    DropTunnelPort = 15,
+    /// A packet on an external interface has the source address of a pod that cannot be there: a
+    /// pod of this node, or any pod in VXLAN mode.
+    DropPodSource = 19,
     /// No policy of the destination allows it.
     DropIngressPolicy = 16,
     /// No policy of the source allows it.
@@ -83,7 +91,7 @@ impl Metric {
     pub const ROWS: u32 = 128;
 
     /// Every metric, by number.
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 39] = [
         Self::DropNoBackend,
         Self::DropBackendRace,
         Self::DropMalformed,
@@ -97,9 +105,12 @@ impl Metric {
         Self::DropNoLocalBackend,
         Self::DropNoRoute,
         Self::DropNoGateway,
+        Self::DropTunnelSource,
+        Self::DropTunnelPort,
         Self::DropIngressPolicy,
         Self::DropEgressPolicy,
         Self::DropFragment,
+        Self::DropPodSource,
         Self::BindRefused,
         Self::Connect,
         Self::SendMsg,
@@ -138,6 +149,9 @@ impl Metric {
             Self::DropNoLocalBackend => "no_local_backend",
             Self::DropNoRoute => "no_route",
             Self::DropNoGateway => "no_gateway",
+            Self::DropTunnelSource => "tunnel_source",
+            Self::DropTunnelPort => "tunnel_port",
+            Self::DropPodSource => "pod_source",
             Self::DropIngressPolicy => "ingress_policy",
             Self::DropEgressPolicy => "egress_policy",
             Self::DropFragment => "fragment",

@@ -290,9 +290,8 @@ fn release<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow) {
 #[inline(always)]
 fn first_port<T: NatTable>(table: &T, key: &NatKey, is_clients: bool, snat: &SnatPorts) -> Be16 {
     let own = key.src_port.get();
-    let is_own_kept =
-        if snat.addr == key.src { own < UNPRIVILEGED } else { own >= snat.port_min && own <= snat.port_max };
-    if is_own_kept {
+    // Nobody chooses a port of the node's address: it might be that of a listener on the host.
+    if snat.addr == key.src && own < UNPRIVILEGED {
         return key.src_port;
     }
     if !is_clients {

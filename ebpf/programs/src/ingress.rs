@@ -7,8 +7,8 @@ use skep_logic::{Frame, Malformed, Tables as _};
 use crate::checked::{MALFORMED, arguments, code, verdict};
 use crate::egress::guard_transit;
 use crate::{
-    Kernel, NEXT, NOT_SERVICE, Skb, TRANSLATED, drop_packet, egress, endpoint, is_of_stack, note_decision, remote,
-    reverse, serve,
+    Kernel, NEXT, NOT_SERVICE, Skb, TRANSLATED, drop_packet, egress, endpoint, is_for_tunnel, is_of_stack,
+    note_decision, remote, reverse, serve,
 };
 
 /// Delivers a packet to its pod, forwards it to a backend, or forwards a reply to its client. All
@@ -41,6 +41,9 @@ fn forward_to_backend(skb: &Skb) -> Result<i32, Malformed> {
     let Some(frame) = skb.frame()? else { return Ok(NEXT) };
     if let Some(endpoint) = endpoint(&frame.ip.dst) {
         return skb.deliver(frame, &endpoint);
+    }
+    if is_for_tunnel(skb, frame) {
+        return Ok(drop_packet(skb, Metric::DropTunnelPort));
     }
     if is_of_stack(&frame.ip.dst) {
         return Ok(NEXT);

@@ -28,6 +28,7 @@ mod route;
 mod scratch;
 mod serve;
 mod socket;
+mod source;
 mod xdp;
 
 pub use bind::guard_node_port;
@@ -47,6 +48,7 @@ pub use reverse::reverse;
 pub use rewrite::Field;
 pub use serve::{NOT_SERVICE, TRANSLATED, is_here, serve};
 pub use socket::SockAddrHook;
+pub use source::{has_hidden_packet, has_tunnel_port, is_for_tunnel, is_misplaced, is_pods, may_tunnel};
 pub use xdp::relay;
 
 #[cfg(target_arch = "bpf")]

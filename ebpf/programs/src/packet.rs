@@ -68,7 +68,7 @@ impl Skb {
 
     /// The context.
     #[inline(always)]
-    pub(crate) const fn raw(&self) -> *mut __sk_buff {
+    pub const fn raw(&self) -> *mut __sk_buff {
         self.0.skb.skb
     }
 

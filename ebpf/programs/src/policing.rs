@@ -132,7 +132,8 @@ extern "C" fn concerns_known_flow(skb: *mut __sk_buff, frame: *const Frame, slot
     let (skb, l4) = (Skb::of(skb), frame.ip.l4);
     let is_read =
         if frame.ip.v4 { read_reported::<true>(&skb, l4, slot) } else { read_reported::<false>(&skb, l4, slot) };
-    (is_read && is_related(&Kernel::at_link(), slot)).into()
+    // An error goes to the sender of the packet that it quotes.
+    (is_read && slot.src == frame.ip.dst && is_related(&Kernel::at_link(), slot)).into()
 }
 
 /// Not inlined, to save stack.

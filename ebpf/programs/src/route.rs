@@ -321,12 +321,16 @@ impl Skb {
         let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };
         key.tunnel_id = config.vni;
         key.tunnel_ttl = TUNNEL_TTL;
+        // The receiver knows this node by the address in its Node, whichever route the packet
+        // takes.
         let flags = if node.is_v4() {
-            // This field is in host order, unlike the others.
+            // These fields are in host order, unlike the others.
             key.__bindgen_anon_1.remote_ipv4 = u32::from_be(node.v4().to_ne());
+            key.__bindgen_anon_3.local_ipv4 = u32::from_be(config.node_v4.v4().to_ne());
             BPF_F_ZERO_CSUM_TX
         } else {
             key.__bindgen_anon_1.remote_ipv6 = node.words();
+            key.__bindgen_anon_3.local_ipv6 = config.node_v6.words();
             BPF_F_TUNINFO_IPV6
         };
         let len = size_of::<bpf_tunnel_key>() as u32;
@@ -340,9 +344,9 @@ impl Skb {
         Ok(unsafe { bpf_redirect(config.overlay, 0) as i32 })
     }
 
-    /// The VXLAN network identifier that the packet came with. Not inlined, to save stack.
-    #[inline(never)]
-    pub fn tunnel_id(&self) -> Option<u32> {
+    /// The VXLAN network identifier that the packet came with, and its outer source address.
+    #[inline(always)]
+    pub fn tunnel_origin(&self) -> Option<(u32, Ip)> {
         // SAFETY: the struct is made of integers, so zeros are valid.
         let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };
         let len = size_of::<bpf_tunnel_key>() as u32;
@@ -351,8 +355,13 @@ impl Skb {
             unsafe { bpf_skb_get_tunnel_key(self.0.skb.skb, &raw mut key, len, flags) == 0 }
         };
         // The kernel requires the family that the key has.
-        let found = get(0) || get(u64::from(BPF_F_TUNINFO_IPV6));
-        found.then_some(key.tunnel_id)
+        let is_v4 = get(0);
+        if !is_v4 && !get(u64::from(BPF_F_TUNINFO_IPV6)) {
+            return None;
+        }
+        // SAFETY: both members are integers. The IPv4 address is the first word, in host order.
+        let words = unsafe { key.__bindgen_anon_1.remote_ipv6 };
+        Some((key.tunnel_id, if is_v4 { Ip::from_v4(Ip4(words[0].to_be_bytes())) } else { Ip::from_words(words) }))
     }
 
     /// Marks the packet as addressed to this host. Ethernet addresses have no meaning inside the

@@ -57,7 +57,8 @@ impl Options {
             cgroup: cgroup.into(),
             overlay: None,
             masquerade: false,
-            nat_ports: 10_000..=29_999,
+            // Above the ports of the kubelet API, of health checks and of metrics.
+            nat_ports: 11_000..=29_999,
             addresses: Vec::new(),
             foreign_pods: false,
             xdp: Xdp::default(),

@@ -2,7 +2,7 @@
 //! BPF programs pass to the stack.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use rtnetlink::packet_route::route::{
@@ -110,12 +110,25 @@ impl Network {
                 let missing = || io::Error::new(io::ErrorKind::NotFound, format!("no device {OVERLAY}"));
                 let route = route.output_interface(overlay.ok_or_else(missing)?).scope(RouteScope::Link);
                 let id = u64::from(vni);
-                match node {
-                    IpAddr::V4(node) => route.encap_ip(vec![RouteIpTunnel::Id(id), RouteIpTunnel::Destination(node)]),
+                // The receiver knows this node by the address in its Node.
+                match (node, self.node_ip(node)) {
+                    (IpAddr::V4(node), own) => {
+                        let own = if let Some(IpAddr::V4(own)) = own { own } else { Ipv4Addr::UNSPECIFIED };
+                        route.encap_ip(vec![
+                            RouteIpTunnel::Id(id),
+                            RouteIpTunnel::Destination(node),
+                            RouteIpTunnel::Source(own),
+                        ])
+                    }
                     // The receiver drops UDP over IPv6 without a checksum (RFC 8200, 8.1).
-                    IpAddr::V6(node) => route.encap_ip6(vec![
+                    (IpAddr::V6(node), own) => route.encap_ip6(vec![
                         RouteIp6Tunnel::Id(id),
                         RouteIp6Tunnel::Destination(node),
+                        RouteIp6Tunnel::Source(if let Some(IpAddr::V6(own)) = own {
+                            own
+                        } else {
+                            Ipv6Addr::UNSPECIFIED
+                        }),
                         RouteIp6Tunnel::Flags(RouteIp6TunnelFlags::Checksum),
                     ]),
                 }

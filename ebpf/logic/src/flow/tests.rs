@@ -11,7 +11,7 @@ use super::*;
 fn fragments_of_ipv6_share_a_key_too() {
     let part = |word: u16, payload: &[u8]| -> Flow {
         let mut bytes = std::vec![0u8; 12];
-        bytes.extend([0x86, 0xdd, 0x60, 0, 0, 0, 0, 0, 44, 64]);
+        bytes.extend([0x86, 0xdd, 0x60, 0, 0, 0, 0, 16, 44, 64]);
         bytes.extend([0xfd; 32]);
         bytes.extend([17, 0]);
         bytes.extend(word.to_be_bytes());

@@ -88,11 +88,11 @@ fn inbound(table: &Memory, key: &NatKey) -> Option<(Ip, Be16)> {
 }
 
 #[test]
-fn the_pods_own_port_is_kept_where_it_is_free_and_in_the_range() {
+fn a_pod_does_not_choose_the_nodes_port() {
+    let [other, same] = [10_005, 10_006].map(|own| outbound(&Memory::default(), &key(3, own), true, &OUTSIDE));
+    assert_eq!(other, same);
     let table = Memory::default();
-    assert_eq!(outbound(&table, &key(2, 10_005), true, &OUTSIDE), Outbound::As(NODE, Be16::new(10_005)));
     let Outbound::As(_, other) = outbound(&table, &key(3, 10_005), true, &OUTSIDE) else { panic!() };
-    assert_ne!(other.get(), 10_005);
     let Outbound::As(_, moved) = outbound(&table, &key(2, 50_000), true, &OUTSIDE) else { panic!() };
     assert!((10_000..=10_031).contains(&moved.get()));
     assert_eq!(outbound(&table, &key(2, 50_000), false, &OUTSIDE), Outbound::As(NODE, moved));

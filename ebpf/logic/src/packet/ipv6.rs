@@ -6,6 +6,8 @@ use super::{ETH_LEN, Frame, Malformed, Packet, Part};
 pub(super) const HOP_LIMIT: usize = ETH_LEN + 7;
 
 const HEADER_LEN: usize = 40;
+/// The part of a transport header that ICMP errors quote, with the ports.
+const TRANSPORT_LEN_MIN: usize = 8;
 const SRC: usize = ETH_LEN + 8;
 const DST: usize = ETH_LEN + 24;
 
@@ -45,6 +47,11 @@ pub(super) fn read<P: Packet + ?Sized>(frame: &mut Frame, packet: &P) -> Result<
     ip.hops = raw[HOP_LIMIT];
     let mut chain = Chain { proto: raw[ETH_LEN + 6], at: ETH_LEN + HEADER_LEN, part: Part::Whole, id: 0 };
     follow(packet, &mut chain)?;
+    // A first fragment has all headers (RFC 7112). The receiver ignores bytes beyond its length.
+    let end = ETH_LEN + HEADER_LEN + usize::from(u16::from_be_bytes([raw[ETH_LEN + 4], raw[ETH_LEN + 5]]));
+    if chain.part == Part::First && chain.at + TRANSPORT_LEN_MIN > end {
+        return Err(Malformed);
+    }
     (ip.proto, ip.l4, ip.part, ip.id) = (chain.proto, chain.at, chain.part, chain.id);
     Ok(())
 }
@@ -67,6 +74,9 @@ fn skip_extensions<P: Packet + ?Sized>(packet: &P, chain: &mut Chain) -> Result<
         }
         let [next, len, high, low] = packet.load::<4>(chain.at).ok_or(Malformed)?;
         if chain.proto == FRAGMENT {
+            if chain.part != Part::Whole {
+                return Err(Malformed);
+            }
             let word = u16::from_be_bytes([high, low]);
             chain.part = Part::of(word & OFFSET != 0, word & MORE != 0);
             chain.id = u32::from_be_bytes(packet.load::<4>(chain.at + 4).ok_or(Malformed)?);

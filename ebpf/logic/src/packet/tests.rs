@@ -83,6 +83,15 @@ fn ipv6_fragments_are_told_from_whole_packets_in_a_fragment_header() {
 }
 
 #[test]
+fn a_first_fragment_has_its_transport_header_and_one_fragment_header() {
+    let first = |next: u8| [next, 0, 0, 1, 0, 0, 0, 9];
+    let mut short = frame6(44, &[&first(PROTO_UDP)[..], &UDP_8080_TO_53].concat());
+    short[19] = 15;
+    let twice = frame6(44, &[&first(44)[..], &first(PROTO_UDP), &UDP_8080_TO_53].concat());
+    assert!(Frame::parse(&short[..]).is_err() && Frame::parse(&twice[..]).is_err());
+}
+
+#[test]
 fn an_ipv4_address_in_an_ipv6_header_is_malformed() {
     let mut bytes = frame6(PROTO_UDP, &UDP_8080_TO_53);
     bytes[22..38].copy_from_slice(&v4(10, 0, 0, 1).0);

@@ -6,10 +6,11 @@
 #![no_main]
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
-use skep_abi::{Be16, Metric, PROTO_UDP, REASON_UNKNOWN_PORT, TUNNEL_PORT};
-use skep_logic::{Frame, Malformed, Packet as _, is_service_address};
+use skep_abi::{Metric, PROTO_UDP, REASON_UNKNOWN_PORT};
+use skep_logic::{Malformed, is_service_address};
 use skep_programs::{
-    Kernel, NEXT, Skb, drop_packet, egress, endpoint, is_of_stack, masquerade, note_refusal, remote, reverse,
+    Kernel, NEXT, Skb, drop_packet, egress, endpoint, has_tunnel_port, is_of_stack, masquerade, note_refusal, remote,
+    reverse,
 };
 
 #[classifier]
@@ -25,7 +26,7 @@ fn translate(skb: &Skb) -> Result<i32, Malformed> {
     if egress.is_some() || endpoint(&frame.ip.src).is_some() {
         return if remote(&frame.ip.dst).is_none() { masquerade(skb, frame, egress) } else { Ok(NEXT) };
     }
-    if !is_of_stack(&frame.ip.src) || is_tunnel(skb, frame) {
+    if !is_of_stack(&frame.ip.src) || (frame.ip.proto == PROTO_UDP && has_tunnel_port(skb, frame)) {
         return Ok(NEXT);
     }
     match reverse(skb, frame)? {
@@ -41,11 +42,4 @@ fn translate(skb: &Skb) -> Result<i32, Malformed> {
         }
         _ => Ok(NEXT),
     }
-}
-
-/// Whether it is a packet of the tunnel.
-#[inline(always)]
-fn is_tunnel(skb: &Skb, frame: &Frame) -> bool {
-    frame.ip.proto == PROTO_UDP
-        && skb.load::<2>(frame.ip.l4 + 2).is_some_and(|port| Be16::from_bytes(port).get() == TUNNEL_PORT)
 }

@@ -7,7 +7,7 @@
 use aya_ebpf::{macros::classifier, programs::TcContext};
 use skep_abi::{Metric, PROTO_ICMPV6};
 use skep_logic::Malformed;
-use skep_programs::{NEXT, Skb, answer_neighbour, drop_packet, receive};
+use skep_programs::{NEXT, Skb, answer_neighbour, drop_packet, has_hidden_packet, is_misplaced, receive};
 
 #[classifier]
 pub fn host_ingress(ctx: TcContext) -> i32 {
@@ -18,10 +18,12 @@ pub fn host_ingress(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn read(skb: &Skb) -> Result<i32, Malformed> {
     match skb.frame()? {
+        Some(frame) if is_misplaced(skb, frame) => Ok(drop_packet(skb, Metric::DropPodSource)),
         Some(frame) => match receive(skb, frame)? {
             NEXT if frame.ip.proto == PROTO_ICMPV6 => Ok(answer_neighbour(skb)),
             verdict => Ok(verdict),
         },
+        None if has_hidden_packet(skb) => Err(Malformed),
         None => Ok(answer_neighbour(skb)),
     }
 }

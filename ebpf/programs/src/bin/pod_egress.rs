@@ -7,11 +7,11 @@
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
 use aya_log_ebpf::info;
-use skep_abi::{EP_TRANSLATED, Endpoint, Ip, Metric, REMOTE_PODS};
+use skep_abi::{EP_TRANSLATED, Endpoint, Metric};
 use skep_logic::{Frame, Malformed, Tables as _};
 use skep_programs::{
-    DROP, Kernel, NOT_SERVICE, Skb, TRANSLATED, debugging, drop_packet, endpoint, mark_translated, may_pass,
-    note_decision, remote, reverse, sender, serve,
+    DROP, Kernel, NOT_SERVICE, Skb, TRANSLATED, debugging, drop_packet, endpoint, is_for_tunnel, is_pods,
+    mark_translated, may_pass, note_decision, reverse, sender, serve,
 };
 
 #[classifier]
@@ -29,18 +29,21 @@ fn send(skb: &Skb) -> Result<i32, Malformed> {
     let Some(own) = sender(skb, frame) else { return Ok(drop_packet(skb, Metric::DropSpoofed)) };
     let (mut frame, mut peer) = (frame, endpoint(&frame.ip.dst));
     if peer.is_none() && !is_pods(&frame.ip.dst) {
-        match translate(skb, frame, &own)? {
-            TRANSLATED => {
-                frame = skb.frame()?.ok_or(Malformed)?;
-                peer = endpoint(&frame.ip.dst);
-                // A pod's connection to itself by a service is not subject to policy, and neither
-                // are the replies, which go to the node's address.
-                if let Some(itself) = peer.filter(|peer| peer.ifindex == own.ifindex) {
-                    return skb.redirect_to_pod(frame, &itself);
-                }
-            }
+        let outcome = translate(skb, frame, &own)?;
+        match outcome {
+            TRANSLATED => frame = skb.frame()?.ok_or(Malformed)?,
             NOT_SERVICE => {}
             verdict => return Ok(verdict),
+        }
+        if is_for_tunnel(skb, frame) {
+            return Ok(drop_packet(skb, Metric::DropTunnelPort));
+        }
+        // Assigned after the call: the verifier refuses to save the unset fields of `None` for it.
+        peer = if outcome == TRANSLATED { endpoint(&frame.ip.dst) } else { None };
+        // A pod's connection to itself by a service is not subject to policy, and neither are the
+        // replies, which go to the node's address.
+        if let Some(itself) = peer.filter(|peer| peer.ifindex == own.ifindex) {
+            return skb.redirect_to_pod(frame, &itself);
         }
     }
     if !may_pass(skb, frame, Some(&own), peer.as_ref())? {
@@ -54,12 +57,6 @@ fn send(skb: &Skb) -> Result<i32, Malformed> {
         return skb.deliver_reply(frame, &peer);
     }
     forward_or_reply(skb, frame)
-}
-
-/// Whether it is the address of a pod, on any node.
-#[inline(always)]
-fn is_pods(addr: &Ip) -> bool {
-    remote(addr).is_some_and(|remote| remote.flags & REMOTE_PODS != 0)
 }
 
 /// Translates a packet for a service. If the packet is the pod's reply to itself, it is sent back

@@ -5,7 +5,7 @@ use std::os::fd::FromRawFd as _;
 use std::time::Duration;
 
 use serde_json::json;
-use skep_abi::{Metric, PROTO_SCTP};
+use skep_abi::{Metric, PROTO_ICMP, PROTO_SCTP};
 use skep_netns::{Cluster, POD_PORT, Setup, datagrams, datagrams_at};
 use skep_testkit::Netns;
 
@@ -52,7 +52,7 @@ fn sctp_is_policed_by_its_ports() {
     let (node, asks, answers) = (&cluster.nodes[0], cluster.pod(0, 0), cluster.pod(0, 1));
     for family in 0..2 {
         let (from, to) = (asks.addresses[family], answers.addresses[family]);
-        let (here, there) = (raw(&asks.netns, from), raw(&answers.netns, to));
+        let (here, there) = (raw(&asks.netns, from, PROTO_SCTP), raw(&answers.netns, to, PROTO_SCTP));
         here.send_to(&packet(1_000, SCTP_PORT), (to, 0)).unwrap();
         assert_eq!(ports(&there, to), (1_000, SCTP_PORT));
         // A reply passes by its flow, and other packets are dropped.
@@ -67,12 +67,26 @@ fn sctp_is_policed_by_its_ports() {
     }
 }
 
-/// A raw socket for SCTP, which the kernel may not support.
-fn raw(netns: &Netns, own: IpAddr) -> UdpSocket {
+#[test]
+fn an_icmp_error_passes_only_to_the_sender_of_what_it_quotes() {
+    let cluster = stage();
+    let (node, asks, answers) = (&cluster.nodes[0], cluster.pod(0, 0), cluster.pod(0, 1));
+    let (IpAddr::V4(from), IpAddr::V4(to)) = (asks.addresses[0], answers.addresses[0]) else { panic!("IPv4 is first") };
+    let flow = datagrams(&asks.netns, 4_000, to.into());
+    skep_netns::ask(&flow).unwrap();
+    let (header, ports) = ([0x45, 0, 0, 28, 0, 0, 0, 0, 64, 17, 0, 0], packet(4_000, POD_PORT));
+    let error = [&[3, 3, 0, 0, 0, 0, 0, 0][..], &header, &from.octets(), &to.octets(), &ports].concat();
+    let socket = raw(&answers.netns, to.into(), PROTO_ICMP);
+    rises(node, Metric::LocalDelivery, 1, || assert!(socket.send_to(&error, (from, 0)).is_ok()));
+    rises(node, Metric::DropEgressPolicy, 1, || assert!(socket.send_to(&error, (skep_netns::OUTSIDE, 0)).is_ok()));
+}
+
+/// A raw socket. It also works for SCTP where the kernel does not support that.
+fn raw(netns: &Netns, own: IpAddr, protocol: u8) -> UdpSocket {
     let domain = if own.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     let open = || {
         // SAFETY: the call takes no pointer; the descriptor is owned from here on.
-        unsafe { libc::socket(domain, libc::SOCK_RAW | libc::SOCK_CLOEXEC, i32::from(PROTO_SCTP)) }
+        unsafe { libc::socket(domain, libc::SOCK_RAW | libc::SOCK_CLOEXEC, i32::from(protocol)) }
     };
     let fd = netns.enter(open).unwrap();
     assert!(fd >= 0, "{}", std::io::Error::last_os_error());

@@ -17,6 +17,8 @@ const PACKETS_VARIABLE: &str = "SKEP_FUZZ_PACKETS";
 
 const NEXT: i32 = -1;
 const PASS: i32 = 0;
+/// The pod CIDRs of both nodes.
+const POD_RANGES: [&str; 4] = ["10.42.1.0/24", "10.42.2.0/24", "fd00:42:1::/64", "fd00:42:2::/64"];
 const DROP: i32 = 2;
 const REDIRECT: i32 = 7;
 
@@ -92,9 +94,11 @@ fn foresee(program: &str, node: &Member, packet: &[u8]) -> Option<i32> {
         return Some(DROP);
     }
     let from_pod = program.starts_with("pod_");
+    let from_link = program.starts_with("host_ingress");
+    let is_tagged = matches!(packet.get(12..14), Some([0x81, 0x00] | [0x88, 0xa8]));
     let frame = match Frame::parse(packet) {
         Err(_) => return Some(DROP),
-        Ok(None) => return Some(if from_pod { DROP } else { NEXT }),
+        Ok(None) => return Some(if from_pod || (from_link && is_tagged) { DROP } else { NEXT }),
         Ok(Some(frame)) => frame,
     };
     let is_of = |pod: &skep_netns::MemberPod, ip: &Ip| pod.addresses.iter().any(|own| Ip::from(*own) == *ip);
@@ -108,6 +112,10 @@ fn foresee(program: &str, node: &Member, packet: &[u8]) -> Option<i32> {
         if frame.ip.dst.is_multicast() || spoofed {
             return Some(DROP);
         }
+    }
+    let source = IpAddr::from(frame.ip.src);
+    if from_link && POD_RANGES.iter().any(|range| range.parse::<ipnet::IpNet>().unwrap().contains(&source)) {
+        return Some(DROP);
     }
     if program.starts_with("host_egress") {
         let is_node = node.spec.addresses.iter().any(|own| Ip::from(*own) == frame.ip.src);

@@ -27,6 +27,7 @@ mod refusals;
 mod routing;
 mod sockets;
 mod sockets_v6;
+mod sources;
 mod survival;
 mod upstream;
 mod xdp;

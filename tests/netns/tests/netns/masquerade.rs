@@ -31,7 +31,7 @@ fn the_outside_sees_the_node() {
         for (family, to) in OUTSIDES.into_iter().enumerate() {
             let (name, peer, mut stream) = call(&pod.netns, to).unwrap();
             assert_eq!((name.as_str(), peer.ip()), ("outside", node.spec.addresses[family]));
-            assert!((10_000..=29_999).contains(&peer.port()), "{peer}");
+            assert!((11_000..=29_999).contains(&peer.port()), "{peer}");
             there_and_back(&mut stream, 1 << 20);
             let block: Vec<u8> = (0..20_000).map(|i: u32| (i >> 3) as u8).collect();
             let socket = datagrams(&pod.netns, 0, to);
@@ -65,7 +65,6 @@ fn many_flows_to_one_place_never_meet() {
                 sockets.push((pod, socket));
             }
         }
-        assert!(ports.contains(&10_000), "a port of the range is kept");
         // Each flow still has its own port.
         for (_, socket) in &sockets {
             assert!(ports.remove(&ask(socket).unwrap().1.port()));

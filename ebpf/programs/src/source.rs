@@ -1,0 +1,83 @@
+//! Checks that a packet comes from where its source address is. NetworkPolicies identify peers by
+//! that address (ADR 295).
+
+use aya_ebpf::bindings::__sk_buff;
+use skep_abi::{Be16, Ip, PROTO_UDP, REMOTE_NODE, REMOTE_PODS, TUNNEL_PORT};
+use skep_logic::{ETH_LEN, Frame, Packet as _, Part};
+
+use crate::checked::arguments;
+use crate::{Skb, config, endpoint, remote};
+
+/// Whether a packet from an external interface has the address of a pod that cannot be there: a pod
+/// of this node, or any pod if pods use the tunnel.
+#[inline(always)]
+pub fn is_misplaced(skb: &Skb, frame: &Frame) -> bool {
+    has_misplaced_source(skb.raw(), frame) != 0
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn has_misplaced_source(skb: *mut __sk_buff, frame: *const Frame) -> i32 {
+    arguments!(frame or 1);
+    let src = &frame.ip.src;
+    i32::from(match config().map_or(0, |config| config.overlay) {
+        0 => endpoint(src).is_some(),
+        // `skep net explain` cannot make outer headers, so it runs `host_ingress` for the tunnel
+        // too.
+        // SAFETY: the context is valid for the whole program.
+        overlay => is_pods(src) && unsafe { (*skb).ifindex } != overlay,
+    })
+}
+
+/// Whether a frame has a VLAN tag below one without a VLAN. The kernel removes only the first
+/// before tc sees the frame, and would route the packet below the second without any check.
+#[inline(always)]
+pub fn has_hidden_packet(skb: &Skb) -> bool {
+    const VLAN_ID: u32 = 0x0fff;
+    // SAFETY: the context is valid for the whole program.
+    let has_vlan = unsafe { (*skb.raw()).vlan_present != 0 && (*skb.raw()).vlan_tci & VLAN_ID != 0 };
+    !has_vlan && matches!(skb.load::<2>(ETH_LEN - 2), Some([0x81, 0x00] | [0x88, 0xa8]))
+}
+
+/// Whether the node at `sender` may send a packet through the tunnel: it has the source address, or
+/// that is outside the cluster, as with direct server return and replies to egress addresses.
+#[inline(always)]
+pub fn may_tunnel(sender: &Ip, frame: &Frame) -> bool {
+    match remote(&frame.ip.src).filter(|source| source.flags & (REMOTE_PODS | REMOTE_NODE) != 0) {
+        Some(source) if source.node == *sender => true,
+        source => remote(sender)
+            .is_some_and(|node| node.flags & REMOTE_NODE != 0 && source.is_none_or(|source| source.id == node.id)),
+    }
+}
+
+/// Whether a packet that this node forwards would arrive at a tunnel device. With the node's source
+/// address, the receiver would trust its content.
+#[inline(always)]
+pub fn is_for_tunnel(skb: &Skb, frame: &Frame) -> bool {
+    frame.ip.proto == PROTO_UDP && has_tunnel_destination(skb.raw(), frame) != 0
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn has_tunnel_destination(skb: *mut __sk_buff, frame: *const Frame) -> i32 {
+    arguments!(frame or 1);
+    let ip = &frame.ip;
+    i32::from(ip.part != Part::Later && has_tunnel() && has_tunnel_port(&Skb::of(skb), frame) && !is_pods(&ip.dst))
+}
+
+/// Whether a UDP packet has the tunnel's destination port.
+#[inline(always)]
+pub fn has_tunnel_port(skb: &Skb, frame: &Frame) -> bool {
+    skb.load::<2>(frame.ip.l4 + 2).is_some_and(|port| Be16::from_bytes(port).get() == TUNNEL_PORT)
+}
+
+/// Whether it is the address of a pod, on any node.
+#[inline(always)]
+pub fn is_pods(addr: &Ip) -> bool {
+    remote(addr).is_some_and(|remote| remote.flags & REMOTE_PODS != 0)
+}
+
+#[inline(always)]
+fn has_tunnel() -> bool {
+    config().is_some_and(|config| config.overlay != 0)
+}
