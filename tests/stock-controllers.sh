@@ -48,7 +48,9 @@ pki=$state/server/pki
     --controllers='*,bootstrap-signer-controller,token-cleaner-controller' \
     --allocate-node-cidrs --cluster-cidr=10.42.0.0/16 --service-cluster-ip-range=10.96.0.0/16 \
     --root-ca-file=$pki/ca.crt --service-account-private-key-file=$pki/sa.key \
-    --cluster-signing-cert-file=$pki/ca.crt --cluster-signing-key-file=$pki/ca.key \
+    --cluster-signing-kube-apiserver-client-cert-file=$pki/ca.crt --cluster-signing-kube-apiserver-client-key-file=$pki/ca.key \
+    --cluster-signing-kubelet-client-cert-file=$pki/ca.crt --cluster-signing-kubelet-client-key-file=$pki/ca.key \
+    --cluster-signing-kubelet-serving-cert-file=$pki/node-ca.crt --cluster-signing-kubelet-serving-key-file=$pki/node-ca.key \
     >"$logs/kube-controller-manager" 2>&1 &
 pids="$pids $!"
 check "two nodes join and become Ready" wait $up

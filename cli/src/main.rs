@@ -2,6 +2,7 @@
 //! container runtime calls.
 
 mod bench;
+mod certificate;
 mod clean;
 mod config;
 mod host;
@@ -65,6 +66,10 @@ enum Verb {
     Config(config::Args),
     /// Create, list and delete bootstrap tokens, with which nodes join.
     Token(token::Args),
+    /// List and revoke client certificates.
+    Certificate(certificate::CertificateArgs),
+    /// Create kubeconfigs for people, so that they need not share the admin's.
+    Kubeconfig(certificate::KubeconfigArgs),
     /// Look after the store of a cluster: figures, snapshots, backups. Or run a store alone.
     Store(store::Args),
     /// Show what the node's kernel holds: services, backends, endpoints, maps, programs.
@@ -112,6 +117,8 @@ fn run(verb: Verb) -> anyhow::Result<ExitCode> {
         Verb::Config(args) => config::run(&args),
         Verb::Manual(args) => manual::run(&args),
         Verb::Token(args) => token::run(&args),
+        Verb::Certificate(args) => certificate::run_certificate(&args),
+        Verb::Kubeconfig(args) => certificate::run_kubeconfig(&args),
         Verb::Store(args) => store::run(args),
         Verb::Net(args) => net::run(args),
         Verb::Logs(args) => logs::run(&args),

@@ -166,15 +166,15 @@ async fn serve(args: &Args, outside: TcpListener) -> Result<()> {
     join(args, &options).await.context("join the cluster")?;
     let stop = CancellationToken::new();
     let mut plane = ControlPlane::start(options, listeners, stop.clone()).await?;
-    let write_kubeconfigs = |plane: &ControlPlane| -> Result<()> {
+    let write_kubeconfigs = async |plane: &ControlPlane| -> Result<()> {
         for name in &components {
             let path = kubeconfig.with_file_name(format!("{name}.kubeconfig"));
             let identity = plane.component(name)?;
             skep_server::write_kubeconfig(&path, &args.name, &server, plane.authority_pem(), &identity)?;
         }
-        skep_server::write_kubeconfig(&kubeconfig, &args.name, &server, plane.authority_pem(), &plane.admin()?)
+        skep_server::write_kubeconfig(&kubeconfig, &args.name, &server, plane.authority_pem(), &plane.admin().await?)
     };
-    write_kubeconfigs(&plane)?;
+    write_kubeconfigs(&plane).await?;
     let hash = skep_server::authority_hash(plane.authority_pem())?;
     tracing::info!(kubeconfig = %kubeconfig.display(), %server, %advertise, ca_cert_hash = hash, "control plane is up");
 
@@ -186,7 +186,7 @@ async fn serve(args: &Args, outside: TcpListener) -> Result<()> {
             failed = plane.failed() => {
                 break failed.and_then(|()| bail!("a part of the control plane stopped unexpectedly"));
             }
-            () = tokio::time::sleep(KUBECONFIG_RENEWAL) => write_kubeconfigs(&plane)?,
+            () = tokio::time::sleep(KUBECONFIG_RENEWAL) => write_kubeconfigs(&plane).await?,
         }
     };
     tracing::info!("stopping");

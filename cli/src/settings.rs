@@ -42,6 +42,8 @@ impl Log {
     }
 }
 
+const DENY_EXTERNAL_IPS: &str = "DenyServiceExternalIPs";
+
 /// The cluster's addresses and certificates.
 #[derive(clap::Args)]
 pub(crate) struct Cluster {
@@ -66,6 +68,9 @@ pub(crate) struct Cluster {
     /// health checks are answered, and nodes need the authority's certificate to join (--ca-file).
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL")]
     anonymous_auth: bool,
+    /// Admission plugins to turn on, besides those that always run.
+    #[arg(long, value_delimiter = ',', value_name = "PLUGIN,…", value_parser = [DENY_EXTERNAL_IPS])]
+    enable_admission_plugins: Vec<String>,
     /// The keys that encrypt stored objects: an EncryptionConfiguration, as in kube-apiserver. It
     /// is read again when it changes [default: STATE_DIR/pki/encryption.yaml, which encrypts
     /// Secrets with a key of this cluster].
@@ -180,6 +185,7 @@ impl Cluster {
             anonymous_auth: self.anonymous_auth,
             encryption_config: self.encryption_provider_config.clone(),
             access: self.access.options(),
+            deny_external_ips: self.enable_admission_plugins.iter().any(|plugin| plugin == DENY_EXTERNAL_IPS),
             audit: self.audit.options(),
             names,
             scheduler_config: self.scheduler_config.clone(),

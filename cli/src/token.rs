@@ -34,11 +34,11 @@ pub(crate) struct Admin {
     kubeconfig: Option<PathBuf>,
     /// The cluster's name.
     #[arg(long, default_value = "skep", global = true)]
-    name: String,
+    pub(crate) name: String,
 }
 
 impl Admin {
-    fn read(&self) -> Result<Kubeconfig> {
+    pub(crate) fn read(&self) -> Result<Kubeconfig> {
         let path = self.kubeconfig.clone().unwrap_or_else(|| default_state_dir(&self.name).join("admin.kubeconfig"));
         Kubeconfig::read_from(&path).with_context(|| format!("read {}", path.display()))
     }
@@ -129,7 +129,7 @@ async fn answer(args: &Args) -> Result<()> {
     Ok(())
 }
 
-fn authority(kubeconfig: &Kubeconfig) -> Result<String> {
+pub(crate) fn authority(kubeconfig: &Kubeconfig) -> Result<String> {
     let cluster = kubeconfig.clusters.first().and_then(|named| named.cluster.as_ref());
     let data = cluster.and_then(|cluster| cluster.certificate_authority_data.clone());
     let data = data.context("the kubeconfig does not hold the authority's certificate")?;
@@ -137,7 +137,7 @@ fn authority(kubeconfig: &Kubeconfig) -> Result<String> {
 }
 
 /// The URLs of the API servers for nodes, which may differ from the one for this machine.
-async fn servers(client: &Client) -> Result<String> {
+pub(crate) async fn servers(client: &Client) -> Result<String> {
     let api = kube::Api::<EndpointSlice>::namespaced(client.clone(), "default");
     let slice = api.get("kubernetes").await.context("read the endpoints of the API")?;
     let port = slice.ports.iter().flatten().find_map(|port| port.port).context("the API has no port")?;

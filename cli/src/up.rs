@@ -77,10 +77,10 @@ async fn up(args: &Args, outside: TcpListener) -> Result<()> {
     let mut control = args.cluster.control_plane(state_dir, advertise, names)?;
     control.without.dns = !node.serve_dns;
     let mut plane = ControlPlane::start(control, listeners, stop.clone()).await?;
-    let write_kubeconfig = |plane: &ControlPlane| {
-        skep_server::write_kubeconfig(&kubeconfig, &args.name, &server, plane.authority_pem(), &plane.admin()?)
+    let write_kubeconfig = async |plane: &ControlPlane| {
+        skep_server::write_kubeconfig(&kubeconfig, &args.name, &server, plane.authority_pem(), &plane.admin().await?)
     };
-    write_kubeconfig(&plane)?;
+    write_kubeconfig(&plane).await?;
     tracing::info!(kubeconfig = %kubeconfig.display(), %server, "control plane is up");
 
     let client = plane.client(&format!("system:node:{}", args.name), &["system:nodes"]);
@@ -98,7 +98,7 @@ async fn up(args: &Args, outside: TcpListener) -> Result<()> {
             failed = plane.failed() => {
                 break failed.and_then(|()| bail!("a part of the control plane stopped unexpectedly"));
             }
-            () = tokio::time::sleep(crate::server::KUBECONFIG_RENEWAL) => write_kubeconfig(&plane)?,
+            () = tokio::time::sleep(crate::server::KUBECONFIG_RENEWAL) => write_kubeconfig(&plane).await?,
         }
     };
     tracing::info!("stopping");

@@ -13,7 +13,7 @@ scrape_configs:
     scheme: https
     authorization: &token
       credentials_file: /var/run/secrets/kubernetes.io/serviceaccount/token
-    tls_config: &authority
+    tls_config:
       ca_file: /var/run/secrets/kubernetes.io/serviceaccount/ca.crt
     kubernetes_sd_configs:
       - role: endpointslice
@@ -28,7 +28,9 @@ scrape_configs:
   - job_name: node
     scheme: https
     authorization: *token
-    tls_config: *authority
+    # The key `ca.crt` of the ConfigMap kube-public/kubelet-serving-ca.
+    tls_config: &node_ca
+      ca_file: kubelet-serving-ca.crt
     kubernetes_sd_configs: &nodes
       - role: node
     relabel_configs: &node_name
@@ -40,7 +42,7 @@ scrape_configs:
     metrics_path: /metrics/cadvisor
     scheme: https
     authorization: *token
-    tls_config: *authority
+    tls_config: *node_ca
     kubernetes_sd_configs: *nodes
     relabel_configs: *node_name
 

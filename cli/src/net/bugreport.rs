@@ -1,6 +1,7 @@
 //! `skep net bugreport`: everything that the commands show, in one file.
 
 use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
@@ -42,7 +43,8 @@ pub(super) async fn write(source: &mut Source, file: Option<&Path>) -> Result<Pa
     let name = if node.is_empty() { "skep-net".to_owned() } else { format!("skep-net-{node}") };
     let path = file.map_or_else(|| PathBuf::from(format!("{name}.tar")), Path::to_owned);
     let what = || format!("write {}", path.display());
-    let mut archive = tar::Builder::new(File::create(&path).with_context(what)?);
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
+    let mut archive = tar::Builder::new(file.with_context(what)?);
     let mut add = |file: &str, text: &str| {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);

@@ -5,6 +5,7 @@
 //! is a plain function over [`Attributes`] and reads other objects from the watch cache. Policies
 //! follow the plugins of their phase, and then webhooks are called. Quotas are charged last.
 
+mod addresses;
 mod certificates;
 mod devices;
 mod grants;
@@ -30,6 +31,7 @@ mod webhook;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use ipnet::IpNet;
 use skep_policy::Reinvocation;
 use skep_registry::{Object, Registry};
 use skep_store::Revision;
@@ -42,6 +44,7 @@ pub(crate) use self::webhook::Webhooks;
 
 use crate::authz::Authorizers;
 use crate::extension::ExtensionClients;
+use crate::holders::Holders;
 use crate::served::Served;
 use crate::status::ApiError;
 use crate::storage::{Storage, Target};
@@ -134,6 +137,8 @@ const VALIDATING: &[(&str, Validate)] = &[
     ("CertificateSigning", certificates::check_signing),
     ("CertificateSubjectRestriction", certificates::check_subject),
     ("PodResizeValidator", resize::check),
+    (addresses::DENY_EXTERNAL_IPS, addresses::deny_external_ips),
+    (addresses::NAME, addresses::check),
     (grants::NAME, grants::check),
     (devices::NAME, devices::check),
     (policy::expressions::NAME, policy::expressions::check),
@@ -156,6 +161,9 @@ pub(crate) struct Admission {
     runtime_classes: Option<Served>,
     service_accounts: Option<Served>,
     storage_classes: Option<Served>,
+    holders: Holders,
+    pod_ranges: Vec<(IpNet, u8)>,
+    allocates_pod_cidrs: bool,
     quota_locks: quota::QuotaLocks,
     /// Names of the plugins that are turned off.
     disabled: Vec<String>,
@@ -164,11 +172,13 @@ pub(crate) struct Admission {
 impl Admission {
     pub(crate) fn new(
         storage: Arc<Storage>,
-        authorizers: Arc<Authorizers>,
+        (authorizers, holders): (Arc<Authorizers>, Holders),
         (policies, webhooks, extensions): (Policies, Webhooks, Arc<ExtensionClients>),
         registry: &Registry,
-        disabled: &[String],
+        options: &crate::Options,
     ) -> Self {
+        let mut disabled = options.disabled_admission.clone();
+        disabled.extend((!options.deny_external_ips).then(|| addresses::DENY_EXTERNAL_IPS.to_owned()));
         let find = |group, plural| Served::find(registry, group, "v1", plural);
         Self {
             storage,
@@ -187,7 +197,10 @@ impl Admission {
             service_accounts: find("", "serviceaccounts"),
             storage_classes: find("storage.k8s.io", "storageclasses"),
             quota_locks: quota::QuotaLocks::default(),
-            disabled: disabled.to_vec(),
+            holders,
+            allocates_pod_cidrs: options.allocates_pod_cidrs,
+            pod_ranges: options.pod_ranges.clone(),
+            disabled,
         }
     }
 
@@ -195,6 +208,10 @@ impl Admission {
     /// revision.
     pub(crate) fn namespace(&self, attributes: &Attributes<'_>) -> Result<Option<(Bytes, Revision)>, ApiError> {
         if self.is_enabled("NamespaceLifecycle") { lifecycle::condition(self, attributes) } else { Ok(None) }
+    }
+
+    pub(crate) fn authorizers(&self) -> &Authorizers {
+        &self.authorizers
     }
 
     fn is_enabled(&self, plugin: &str) -> bool {

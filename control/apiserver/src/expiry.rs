@@ -126,7 +126,8 @@ mod tests {
         let converter = Converter::new(&cache, Arc::clone(&extensions));
         let storage = Arc::new(Storage { store: store.clone().into(), cache, ranges, converter });
         let reviewers = (Policies::default(), Webhooks::default(), extensions);
-        let admission = Admission::new(Arc::clone(&storage), Arc::default(), reviewers, &registry, &[]);
+        let admission =
+            Admission::new(Arc::clone(&storage), Default::default(), reviewers, &registry, &crate::Options::new());
         let writer = Arc::new(Writer { storage, admission });
         let events = Served::find(&registry, "", "v1", "events").unwrap();
         let event = serde_json::json!({

@@ -16,6 +16,14 @@ use crate::server::ApiServer;
 use crate::user_info::UserInfo;
 
 impl ApiServer {
+    /// The same server, which refuses these client certificates on the listeners that are added
+    /// from now on.
+    #[must_use]
+    pub fn with_revoked(mut self, revoked: skep_https::Revoked) -> Self {
+        self.revoked = Some(revoked);
+        self
+    }
+
     /// Serves a listener until `stop`. Requests in progress may finish, and watches end. Can be
     /// called for several listeners. Client certificates that `tls` verified authenticate the user.
     ///
@@ -42,8 +50,8 @@ impl ApiServer {
                 async move { Ok::<_, Infallible>(server.answer_connection(request.map(response::boxed), user, stop).await) }
             })
         };
-        let serving =
-            skep_https::serve(listener, &tls, self.inner.limits.connections.clone(), draining.clone(), service);
+        let limits = skep_https::Limits { revoked: self.revoked.clone(), ..self.inner.limits.connections.clone() };
+        let serving = skep_https::serve(listener, &tls, limits, draining.clone(), service);
         tokio::join!(serving, async {
             stop.cancelled().await;
             draining.cancel();

@@ -16,6 +16,12 @@ pub struct Options {
     /// Address ranges for Services, e.g. `10.96.0.0/16`: one range, or one for each IP family, the
     /// default first.
     pub service_cidrs: Vec<IpNet>,
+    /// Address ranges for pods, each with the prefix length of a node's block. Services and nodes
+    /// cannot claim their addresses.
+    pub pod_ranges: Vec<(IpNet, u8)>,
+    /// Whether every node gets a block. Otherwise the pods of a node without one may have any
+    /// address.
+    pub allocates_pod_cidrs: bool,
     /// The range for node ports, e.g. `30000..=32767`.
     pub node_ports: RangeInclusive<u16>,
     /// The address at which pods reach the API server: an endpoint of the Service `kubernetes`.
@@ -34,6 +40,8 @@ pub struct Options {
     pub proxy_identity: Option<Arc<dyn rustls::client::ResolvesClientCert>>,
     /// Admission plugins to turn off, by upstream's names, e.g. `ServiceAccount`.
     pub disabled_admission: Vec<String>,
+    /// Whether the admission plugin `DenyServiceExternalIPs` is on.
+    pub deny_external_ips: bool,
     /// The key that signs service account tokens, PKCS#8 in PEM. Without a key, tokens are invalid
     /// after a restart.
     pub service_account_key: Option<String>,
@@ -89,6 +97,8 @@ impl Options {
     pub fn new() -> Self {
         Self {
             service_cidrs: vec![IpNet::V4(ipnet::Ipv4Net::new_assert([10, 96, 0, 0].into(), 16))],
+            pod_ranges: Vec::new(),
+            allocates_pod_cidrs: false,
             node_ports: 30_000..=32_767,
             advertise: None,
             identity: None,
@@ -96,6 +106,7 @@ impl Options {
             kubelet_client: None,
             proxy_identity: None,
             disabled_admission: Vec::new(),
+            deny_external_ips: false,
             service_account_key: None,
             service_account_issuer: "https://kubernetes.default.svc.cluster.local".to_owned(),
             anonymous_auth: true,

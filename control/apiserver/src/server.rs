@@ -24,6 +24,7 @@ use crate::config_file::{self, ConfigFile};
 use crate::conversion::Converter;
 use crate::extension::ExtensionClients;
 use crate::fairness::{self, Fairness};
+use crate::holders::Holders;
 use crate::limits::Limits;
 use crate::openapi::Documents;
 use crate::options::{Error, Options};
@@ -46,6 +47,7 @@ pub struct ApiServer {
     pub(crate) inner: Arc<Inner>,
     /// Pages beside the API.
     pub(crate) sites: Vec<Arc<dyn Site>>,
+    pub(crate) revoked: Option<skep_https::Revoked>,
 }
 
 /// What the steps of a request use.
@@ -96,7 +98,9 @@ impl ApiServer {
         let authorizers = Arc::new(Authorizers::default());
         let (policies, webhooks, remotes) = (Policies::default(), Webhooks::default(), Arc::new(Remotes::default()));
         let fairness = Arc::new(Fairness::new(options.requests_max));
+        let holders = Holders::default();
         let handlers = [
+            holders.event_handlers(&registry),
             authorizers.event_handlers(&registry),
             policies.event_handlers(&registry),
             webhooks.event_handlers(&registry),
@@ -119,9 +123,9 @@ impl ApiServer {
         let aggregator = ExtensionClients::new(&cache, options.proxy_identity.clone());
         let aggregator = Arc::new(Aggregator::new(remotes, aggregator));
         let storage = Arc::new(Storage { store, cache, ranges, converter });
-        let disabled = &options.disabled_admission;
+        let indexes = (Arc::clone(&authorizers), holders);
         let reviewers = (policies, webhooks, extensions);
-        let admission = Admission::new(Arc::clone(&storage), Arc::clone(&authorizers), reviewers, &registry, disabled);
+        let admission = Admission::new(Arc::clone(&storage), indexes, reviewers, &registry, &options);
         let writer = Arc::new(Writer { storage, admission });
         let restored = address::restore_all(&writer, &registry).await;
         restored.map_err(|error| Error::Bootstrap {
@@ -154,6 +158,7 @@ impl ApiServer {
         let sampler = sampler.map(|(kubelet, nodes)| Sampler::new(kubelet, &writer.storage.cache, nodes, &stop));
         let server = Self {
             sites: Vec::new(),
+            revoked: None,
             inner: Arc::new_cyclic(|shared| Inner {
                 nodes,
                 pods: Served::find(&registry, "", "v1", "pods"),

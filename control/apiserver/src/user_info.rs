@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rustls_pki_types::CertificateDer;
-use skep_https::{Account, Subject};
+use skep_https::{Account, Credential, Subject};
 use skep_registry::Requester;
 
 /// A user and its groups.
@@ -41,12 +41,12 @@ impl UserInfo {
     /// no common name. The TLS handshake has already verified the certificate.
     #[must_use]
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
-        let Subject { user, groups } = Subject::of(certificate)?;
+        let Credential { subject: Subject { user, groups }, uid, .. } = Credential::of(certificate)?;
         let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
         let digest = ring::digest::digest(&ring::digest::SHA256, certificate);
         let id = digest.as_ref().iter().fold("X509SHA256=".to_owned(), |text, byte| text + &format!("{byte:02x}"));
         let extra = BTreeMap::from([("authentication.kubernetes.io/credential-id".to_owned(), vec![id])]);
-        Some(Self { extra, ..Self::authenticated(&user, &groups) })
+        Some(Self { extra, uid, ..Self::authenticated(&user, &groups) })
     }
 
     /// Whether the request had no credentials.

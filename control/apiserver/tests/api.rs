@@ -69,6 +69,8 @@ mod nodes;
 mod openapi;
 #[path = "api/outside.rs"]
 mod outside;
+#[path = "api/ownership.rs"]
+mod ownership;
 #[path = "api/panics.rs"]
 mod panics;
 #[path = "api/pki.rs"]

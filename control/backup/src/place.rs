@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -88,7 +89,7 @@ fn names_in(path: &Path) -> io::Result<Vec<String>> {
 /// Moves or copies a file. It appears when it is complete.
 fn store(file: &Path, path: &Path) -> io::Result<()> {
     if let Some(folder) = path.parent() {
-        std::fs::create_dir_all(folder)?;
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     }
     if std::fs::rename(file, path).is_ok() {
         return Ok(());

@@ -12,10 +12,10 @@ use crate::context::Context;
 use crate::csr::Stage;
 use crate::options::Options;
 use crate::{
-    admissionpolicy, attachdetach, bootstrap, clusterrole, cronjob, csr, daemonset, deployment, devicetaint,
-    disruption, endpoints, endpointslice, ephemeral, garbagecollector, gateway, job, legacytoken, loadbalancer,
-    localvolume, namespace, nodeipam, nodelifecycle, persistentvolume, podautoscaler, podgc, protection, replicaset,
-    resourceclaim, resourcequota, rootca, serviceaccount, servicecidr, statefulset, ttlafterfinished,
+    admissionpolicy, attachdetach, bootstrap, clusterrole, credential, cronjob, csr, daemonset, deployment,
+    devicetaint, disruption, endpoints, endpointslice, ephemeral, garbagecollector, gateway, job, legacytoken,
+    loadbalancer, localvolume, namespace, nodeipam, nodelifecycle, persistentvolume, podautoscaler, podgc, protection,
+    replicaset, resourceclaim, resourcequota, rootca, serviceaccount, servicecidr, statefulset, ttlafterfinished,
 };
 
 /// The work of a controller, until it is stopped.
@@ -103,6 +103,7 @@ controllers! {
     CsrSigning, "certificatesigningrequest-signing-controller",
         |context, options| task(csr::run(context, Stage::Sign(options.signer.clone()?)));
     CsrCleaner, "certificatesigningrequest-cleaner-controller", |context, _| task(csr::run(context, Stage::Clean));
+    IssuedCertificate, "issued-certificate-controller", |context, _| task(credential::run(context));
     AdmissionPolicyStatus, "validatingadmissionpolicy-status-controller", |context, _| task(admissionpolicy::run(context));
 }
 

@@ -11,14 +11,14 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 pub(crate) use run::{Stage, run};
 
 /// Signer of nodes' client certificates.
-const NODE_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
+pub(crate) const NODE_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 /// Signer of nodes' serving certificates.
 const NODE_SERVING: &str = "kubernetes.io/kubelet-serving";
 /// Signer of other client certificates.
-const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
+pub(crate) const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 
 const NODES: &str = "system:nodes";
-const NODE_PREFIX: &str = "system:node:";
+pub(crate) const NODE_PREFIX: &str = "system:node:";
 
 fn has_condition(csr: &CertificateSigningRequest, condition: &str) -> bool {
     let mut conditions = csr.status.iter().flat_map(|status| status.conditions.iter().flatten());

@@ -7,6 +7,7 @@ mod budget;
 mod caches;
 mod condition;
 mod exposure;
+mod hosts;
 mod ingress;
 mod key;
 mod listeners;

@@ -22,6 +22,7 @@ mod cloud;
 mod clusterrole;
 mod context;
 mod controller;
+mod credential;
 mod cronjob;
 mod csr;
 mod daemonset;
@@ -75,10 +76,13 @@ use tokio::task::JoinSet;
 
 use crate::context::Context;
 pub use crate::controller::{Controller, UnknownController};
+pub use crate::credential::{IssuedCertificate, IssuedCertificateSpec};
 pub use crate::gateway::GATEWAY_CONTROLLER;
 pub use crate::loadbalancer::definition as load_balancer_ip_pools;
 pub use crate::localvolume::LOCAL_VOLUME_DRIVER;
-pub use crate::options::{NodeHealth, Options, PodRange, PodRangeError, Sign, SignToken, Signer, TokenSigner};
+pub use crate::options::{
+    CertificateOrder, NodeHealth, Options, PodRange, PodRangeError, Sign, SignToken, Signer, TokenSigner,
+};
 
 /// Runs the controllers until `stop` is cancelled. They use the client of the informers. They wait
 /// until the API is reachable. A controller that ends early is restarted.

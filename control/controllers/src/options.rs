@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use skep_registry::CertificateRequest;
 
 use crate::controller::Controller;
 
@@ -63,6 +64,12 @@ pub struct PodRangeError {
 const BLOCK_BITS_MAX: u8 = 16;
 
 impl PodRange {
+    /// The whole CIDR, and the prefix length of a node's block.
+    #[must_use]
+    pub fn parts(self) -> (IpNet, u8) {
+        (self.cluster, self.node_prefix_len)
+    }
+
     /// Divides `cluster` into blocks with this prefix length.
     ///
     /// # Errors
@@ -95,13 +102,26 @@ impl fmt::Display for PodRange {
 
 /// Signs certificate requests.
 pub trait Sign: Send + Sync {
-    /// Signs a PEM request whose subject and names have been checked. The certificate is for
-    /// `usages`. It is valid for `lifetime`, or for as long as the signer allows, whichever is
-    /// shorter.
+    /// Returns a certificate, in PEM, with nothing but what `order` has.
     ///
     /// # Errors
     /// The message for the condition of the request.
-    fn sign(&self, request_pem: &[u8], usages: &[&str], lifetime: Option<Duration>) -> Result<String, String>;
+    fn sign(&self, order: &CertificateOrder) -> Result<String, String>;
+}
+
+/// An approved request that follows the rules of its signer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CertificateOrder {
+    /// The subject, the names and the key.
+    pub request: CertificateRequest,
+    /// The UID for the subject, or empty. Renewals of a node's certificate keep it.
+    pub uid: String,
+    /// Whether it is a node's serving certificate. Otherwise it is a client certificate.
+    pub is_serving: bool,
+    /// Whether the key may also be used for `key encipherment`.
+    pub enciphers_keys: bool,
+    /// The requested lifetime. The signer may shorten it.
+    pub lifetime: Option<Duration>,
 }
 
 /// A shared [`Sign`].

@@ -12,6 +12,7 @@ mod checksum;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::ops::ControlFlow;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -174,7 +175,9 @@ pub async fn save(member: Channel, path: &Path) -> io::Result<Summary> {
     let answered = |status: tonic::Status| io::Error::other(format!("the store does not answer: {}", status.message()));
     let mut parts = client.snapshot(SnapshotRequest {}).await.map_err(answered)?.into_inner();
     let unfinished = PathBuf::from(format!("{}.part", path.display()));
-    let mut file = File::create(&unfinished)?;
+    // It has all objects of the cluster. A file that is left over would keep its mode.
+    let _missing = std::fs::remove_file(&unfinished);
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&unfinished)?;
     while let Some(part) = parts.message().await.map_err(answered)? {
         file.write_all(&part.blob)?;
     }

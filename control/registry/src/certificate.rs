@@ -1,11 +1,14 @@
 //! What a certificate signing request (PKCS#10) asks for.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::pem::{Pem, parse_x509_pem};
 use x509_parser::prelude::FromDer;
+use x509_parser::x509::AttributeTypeAndValue;
+
+use self::CertificateRequestError::Ambiguous;
 
 /// The label of the PEM block that holds a request.
 const LABEL: &str = "CERTIFICATE REQUEST";
@@ -22,9 +25,13 @@ pub enum CertificateRequestError {
     /// The signature is not by the request's own key.
     #[error("the request is not signed by its own key")]
     Signature,
+    /// Programs could disagree about what the request asks for.
+    #[error("the request is ambiguous: {0}")]
+    Ambiguous(&'static str),
 }
 
-/// A request: its subject, and the names that the certificate is to be valid for.
+/// All that a certificate takes from a request. Admission, the approver and the signer read
+/// requests only through this type.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CertificateRequest {
     /// The subject's common name: a user.
@@ -35,54 +42,75 @@ pub struct CertificateRequest {
     pub dns_names: Vec<String>,
     /// IP addresses.
     pub addresses: Vec<IpAddr>,
-    /// Other alternative names, such as mail addresses and URIs.
-    pub other_names: usize,
+    /// Email addresses.
+    pub emails: Vec<String>,
+    /// URIs.
+    pub uris: Vec<String>,
+    /// The public key: a `SubjectPublicKeyInfo` in DER (RFC 5280, 4.1).
+    pub public_key: Vec<u8>,
 }
 
 impl CertificateRequest {
-    /// Reads one PEM block, and checks that the request is signed by the key in it.
+    /// Reads one PEM block, and checks that the request is signed by the key in it. Other
+    /// attributes of the subject, other kinds of names and other extensions are ignored.
     ///
     /// # Errors
-    /// The text is no such block, or its signature is wrong.
+    /// The text is no such block, the request is ambiguous, or its signature is wrong.
     pub fn from_pem(pem: &[u8]) -> Result<Self, CertificateRequestError> {
-        let (_, block) = parse_x509_pem(pem).map_err(|_| CertificateRequestError::NotPem)?;
+        let (after, block) = parse_x509_pem(pem).map_err(|_| CertificateRequestError::NotPem)?;
         if block.label != LABEL {
             return Err(CertificateRequestError::NotPem);
         }
-        let (_, request) =
+        let (trailing, request) =
             X509CertificationRequest::from_der(&block.contents).map_err(|_| CertificateRequestError::Malformed)?;
+        if !trailing.is_empty() || parse_x509_pem(after).is_ok() {
+            return Err(Ambiguous("give one PEM block, with nothing after the request"));
+        }
         request.verify_signature().map_err(|_| CertificateRequestError::Signature)?;
-        let subject = &request.certification_request_info.subject;
+        let info = &request.certification_request_info;
+        let mut common_names = texts(info.subject.iter_common_name())?;
+        if common_names.len() > 1 {
+            return Err(Ambiguous("the subject may have only one common name"));
+        }
         let mut found = Self {
-            common_name: subject.iter_common_name().filter_map(|name| name.as_str().ok()).collect(),
-            organizations: subject.iter_organization().filter_map(|o| o.as_str().ok()).map(str::to_owned).collect(),
+            common_name: common_names.pop().unwrap_or_default(),
+            organizations: texts(info.subject.iter_organization())?,
+            public_key: info.subject_pki.raw.to_vec(),
             ..Self::default()
         };
-        for extension in request.requested_extensions().into_iter().flatten() {
-            let ParsedExtension::SubjectAlternativeName(names) = extension else { continue };
-            names.general_names.iter().for_each(|name| found.add(name));
-        }
-        Ok(found)
+        let mut lists = request.requested_extensions().into_iter().flatten().filter_map(|extension| match extension {
+            ParsedExtension::SubjectAlternativeName(names) => Some(&names.general_names),
+            _ => None,
+        });
+        lists.next().into_iter().flatten().try_for_each(|name| found.add(name))?;
+        lists.next().map_or(Ok(found), |_| Err(Ambiguous("it may have only one list of alternative names")))
     }
 
-    fn add(&mut self, name: &GeneralName<'_>) {
+    fn add(&mut self, name: &GeneralName<'_>) -> Result<(), CertificateRequestError> {
         match name {
             GeneralName::DNSName(name) => self.dns_names.push((*name).to_owned()),
-            GeneralName::IPAddress(bytes) => match address(bytes) {
-                Some(address) => self.addresses.push(address),
-                None => self.other_names += 1,
-            },
-            _ => self.other_names += 1,
+            GeneralName::RFC822Name(email) => self.emails.push((*email).to_owned()),
+            GeneralName::URI(uri) => self.uris.push((*uri).to_owned()),
+            GeneralName::IPAddress(bytes) => self.addresses.push(address(bytes)?),
+            _ => {}
         }
+        Ok(())
     }
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
-    match bytes.len() {
-        4 => <[u8; 4]>::try_from(bytes).ok().map(|bytes| Ipv4Addr::from(bytes).into()),
-        16 => <[u8; 16]>::try_from(bytes).ok().map(|bytes| Ipv6Addr::from(bytes).into()),
-        _ => None,
-    }
+fn texts<'a>(
+    attributes: impl Iterator<Item = &'a AttributeTypeAndValue<'a>>,
+) -> Result<Vec<String>, CertificateRequestError> {
+    let text = |attribute: &AttributeTypeAndValue<'_>| {
+        attribute.as_str().ok().filter(|text| !text.contains(char::is_control)).map(str::to_owned)
+    };
+    let why = "the common name and the organizations must be UTF-8 without control characters";
+    attributes.map(text).collect::<Option<_>>().ok_or(Ambiguous(why))
+}
+
+fn address(bytes: &[u8]) -> Result<IpAddr, CertificateRequestError> {
+    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).or(Err(CertificateRequestError::Malformed))
 }
 
 /// Why a CA bundle (PEM) has no usable certificate, in upstream's words. `None` if it has one.

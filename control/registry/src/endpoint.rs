@@ -10,7 +10,8 @@ use crate::names;
 /// Validates an address that traffic can be sent to.
 pub(crate) fn validate_ip(errors: &mut Errors, path: &Path<'_>, ip: &str) {
     let address = match names::ip(ip) {
-        Ok(address) => address,
+        // Sockets treat an IPv4-mapped address as the IPv4 address.
+        Ok(address) => address.to_canonical(),
         Err(detail) => {
             errors.invalid(path, ip, detail);
             return;
@@ -81,7 +82,8 @@ mod tests {
 
     #[test]
     fn special_addresses_are_refused() {
-        for ip in ["1.2.3", "0.0.0.0", "127.0.0.1", "169.254.1.1", "224.0.0.1", "::", "::1", "fe80::1", "ff02::1"] {
+        let ipv6 = ["::", "::1", "fe80::1", "ff02::1", "::ffff:0.0.0.0"];
+        for ip in ["1.2.3", "0.0.0.0", "127.0.0.1", "169.254.1.1", "224.0.0.1"].into_iter().chain(ipv6) {
             let mut errors = Errors::new();
             validate_ip(&mut errors, &Path::root("ip"), ip);
             assert_eq!(errors.len(), 1, "{ip}");

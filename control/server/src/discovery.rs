@@ -34,6 +34,11 @@ pub(crate) async fn publish(client: &Client, server: &str, authority_pem: &str, 
     write_map(client, "kube-system", "extension-apiserver-authentication", trust).await
 }
 
+/// Publishes the CA of the nodes' serving certificates, for those who scrape the kubelet API.
+pub(crate) async fn publish_node_ca(client: &Client, pem: &str) -> Result<()> {
+    write_map(client, "kube-public", "kubelet-serving-ca", json!({"ca.crt": pem})).await
+}
+
 async fn write_map(client: &Client, namespace: &str, name: &str, data: Value) -> Result<()> {
     let api = Api::<ConfigMap>::namespaced(client.clone(), namespace);
     let held = api.get_opt(name).await.with_context(|| format!("read {name}"))?;

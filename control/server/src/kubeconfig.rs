@@ -36,6 +36,14 @@ pub fn write_kubeconfig(
     authority_pem: &str,
     identity: &Identity,
 ) -> Result<()> {
+    write_private(path, &kubeconfig(cluster, server, authority_pem, identity)?)
+}
+
+/// The text that [`write_kubeconfig`] writes.
+///
+/// # Errors
+/// Never: all values are text.
+pub fn kubeconfig(cluster: &str, server: &str, authority_pem: &str, identity: &Identity) -> Result<String> {
     let config = json!({
         "apiVersion": "v1",
         "kind": "Config",
@@ -47,6 +55,5 @@ pub fn write_kubeconfig(
         "contexts": [{"name": cluster, "context": {"cluster": cluster, "user": cluster}}],
         "current-context": cluster,
     });
-    let text = serde_saphyr::to_string(&config).context("encode kubeconfig")?;
-    write_private(path, &text)
+    serde_saphyr::to_string(&config).context("encode kubeconfig")
 }

@@ -11,6 +11,7 @@
 
 #![forbid(unsafe_code)]
 
+mod credentials;
 mod discovery;
 mod gateway;
 mod kubeconfig;
@@ -52,13 +53,14 @@ use self::signer::{RequestSigner, SecretTokens};
 use self::store::ClusterStore;
 use self::workers::{Threads, Workers};
 
+pub use credentials::{request_user, revoke_certificate};
 pub use discovery::authority_hash;
-pub use kubeconfig::write_kubeconfig;
+pub use kubeconfig::{kubeconfig, write_kubeconfig};
 pub use membership::{ServerEntry, has_joined, join, list_servers, remove_server};
 pub use pki::{Authority, Identity};
 pub use skep_apiserver::{AccessOptions, AuditLogFile, AuditOptions, dns_address};
 pub use skep_backup::{Place, Schedule};
-pub use skep_controllers::{CloudPlugin, PodRange, PodRangeError};
+pub use skep_controllers::{CloudPlugin, IssuedCertificate, PodRange, PodRangeError};
 pub use skep_etcd::{ClientOptions, Credentials};
 pub use skep_registry::check_pod;
 pub use store::{Embedded, StoreOptions, StoreServerOptions, restore_store, serve_store, store_socket};
@@ -96,6 +98,8 @@ pub struct Options {
     pub encryption_config: Option<PathBuf>,
     /// Who is let in besides nodes, service accounts and client certificates.
     pub access: AccessOptions,
+    /// Whether the admission plugin `DenyServiceExternalIPs` is on.
+    pub deny_external_ips: bool,
     /// The audit log. `None` records nothing.
     pub audit: Option<AuditOptions>,
     /// Additional names of the API server, for its certificate.
@@ -116,6 +120,8 @@ pub struct Options {
 pub struct ControlPlane {
     api: ApiServer,
     authority: Arc<Authority>,
+    node_authority: Arc<Authority>,
+    pki: PathBuf,
     store: ClusterStore,
     tasks: JoinSet<Result<()>>,
     _threads: Threads,
@@ -134,14 +140,16 @@ impl ControlPlane {
     ) -> Result<ControlPlane> {
         let scheduler = skep_scheduler::Options::read(options.scheduler_config.as_deref()).await?;
         let scheduler = (!options.without.scheduler).then_some(scheduler);
-        let authority = Arc::new(Authority::open(&options.state_dir.join("pki"))?);
-        let front_proxy = Arc::new(Authority::open_front_proxy(&options.state_dir.join("pki"))?);
+        let pki = options.state_dir.join("pki");
+        let authority = Arc::new(Authority::open(&pki)?);
+        let node_authority = Arc::new(authority.open_for_nodes(&pki)?);
+        let front_proxy = Arc::new(Authority::open_front_proxy(&pki)?);
         let mut tasks = JoinSet::new();
         let settings = membership::settings(&options);
         let store = std::mem::take(&mut options.store);
         let store = ClusterStore::open(store, options.peer, &options.state_dir, &mut tasks, &stop).await?;
         let identity = server_id::server_id(&options.state_dir)?;
-        let start = || start_api(&options, &identity, &authority, front_proxy.clone(), store.storage());
+        let start = || start_api(&options, &identity, [&authority, &node_authority, &front_proxy], store.storage());
         let mut api = startup::retry(start).await?;
         let publisher = api.client("system:apiserver", &["system:masters"]);
         if !options.without.dashboard {
@@ -153,16 +161,22 @@ impl ControlPlane {
             ClusterStore::Etcd(_) => Some(None),
         };
         if let Some(members) = shared {
-            let (pki, encryption) = (options.state_dir.join("pki"), encryption_config(&options)?);
+            let (pki, encryption) = (pki.clone(), encryption_config(&options)?);
             api = api.with_site(Arc::new(Membership::new(members, publisher.clone(), pki, encryption, settings)));
         }
         let tls = serving_tls(&options, &authority, &listeners)?;
+        startup::retry(|| credentials::publish(&publisher)).await?;
+        let api = api.with_revoked(credentials::follow_revoked(publisher.clone(), &mut tasks, stop.clone()).await?);
 
         for listener in listeners {
             let (api, tls, stop) = (api.clone(), Arc::clone(&tls), stop.clone());
             tasks.spawn(async move { api.serve(listener, tls, stop).await.context("serve the API") });
         }
-        let signer = RequestSigner { authority: Arc::clone(&authority), lifetime_max: options.signing_lifetime };
+        let signer = RequestSigner {
+            clients: Arc::clone(&authority),
+            nodes: Arc::clone(&node_authority),
+            lifetime_max: options.signing_lifetime,
+        };
         let controllers = skep_controllers::Options {
             ingress: options.ingress && !options.without.controllers.contains(&Controller::Gateway),
             cloud: options.cloud,
@@ -179,6 +193,7 @@ impl ControlPlane {
         let address = format!("https://{}", options.advertise);
         let front_proxy = front_proxy.certificate_pem();
         startup::retry(|| discovery::publish(&publisher, &address, authority.certificate_pem(), front_proxy)).await?;
+        startup::retry(|| discovery::publish_node_ca(&publisher, node_authority.certificate_pem())).await?;
         if has_local_volumes {
             startup::retry(|| storage::publish(&publisher)).await?;
         }
@@ -188,7 +203,7 @@ impl ControlPlane {
         }
         // Controllers wait for the objects above.
         tasks.spawn(workers.run(stop).map(Ok));
-        Ok(ControlPlane { api, authority, store, tasks, _threads: threads })
+        Ok(ControlPlane { api, authority, node_authority, pki, store, tasks, _threads: threads })
     }
 
     /// A client in this process that acts as `user` in `groups`.
@@ -200,9 +215,10 @@ impl ControlPlane {
     /// Issues a certificate for the cluster's administrator.
     ///
     /// # Errors
-    /// Signing failed.
-    pub fn admin(&self) -> Result<Identity> {
-        self.authority.issue_client("kubernetes-admin", &["system:masters"])
+    /// Signing failed, or the store does not answer.
+    pub async fn admin(&self) -> Result<Identity> {
+        let client = self.api.client("system:apiserver", &["system:masters"]);
+        startup::retry(|| credentials::issue_admin(&client, &self.authority, &self.pki)).await
     }
 
     /// Issues a certificate for an upstream component that runs in a process of its own, e.g.
@@ -225,7 +241,7 @@ impl ControlPlane {
     /// # Errors
     /// Signing failed.
     pub fn node_tls(&self, node: &str, addresses: &[IpAddr]) -> Result<Arc<ServerConfig>> {
-        let (authority, node, addresses) = (Arc::clone(&self.authority), node.to_owned(), addresses.to_vec());
+        let (authority, node, addresses) = (Arc::clone(&self.node_authority), node.to_owned(), addresses.to_vec());
         self.authority.server_config(move || {
             authority.issue_server(&format!("system:node:{node}"), &["system:nodes"], &[&node], &addresses)
         })
@@ -273,23 +289,25 @@ fn encryption_config(options: &Options) -> Result<PathBuf> {
 async fn start_api(
     options: &Options,
     identity: &str,
-    authority: &Arc<Authority>,
-    front_proxy: Arc<Authority>,
+    [authority, node_authority, front_proxy]: [&Arc<Authority>; 3],
     store: Arc<dyn Storage>,
 ) -> Result<ApiServer> {
     let clients = Arc::clone(authority);
     let kubelet = move || clients.issue_client("kube-apiserver-kubelet-client", &["system:masters"]);
-    let proxies = Arc::clone(&front_proxy);
+    let proxies = Arc::clone(front_proxy);
     let proxy = front_proxy.client_config(move || proxies.issue_client(discovery::FRONT_PROXY, &[]))?;
     let pki = options.state_dir.join("pki");
     let encryption = encryption_config(options)?;
     let api = skep_apiserver::Options {
         service_cidrs: options.service_cidrs.clone(),
+        pod_ranges: options.pod_ranges.iter().map(|range| range.parts()).collect(),
+        allocates_pod_cidrs: !options.without.controllers.contains(&Controller::NodeIpam),
+        deny_external_ips: options.deny_external_ips,
         anonymous_auth: options.anonymous_auth,
         advertise: Some(options.advertise),
         identity: Some(identity.to_owned()),
         dns_address: options.service_cidrs.first().and_then(dns_address).filter(|_| !options.without.dns),
-        kubelet_client: Some(authority.client_config(kubelet)?),
+        kubelet_client: Some(node_authority.client_config(kubelet)?),
         proxy_identity: Some(Arc::clone(&proxy.client_auth_cert_resolver)),
         service_account_key: Some(pki::service_account_key(&pki)?),
         encryption_config: Some(encryption),

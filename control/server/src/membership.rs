@@ -22,7 +22,7 @@ use skep_apiserver::{Body, Caller, Site};
 use skep_raft::{NodeId, Store};
 
 use crate::StoreOptions;
-use crate::pki::write_private;
+use crate::pki::{create_private_dir, write_private};
 use crate::token::SERVERS_GROUP;
 
 /// The file with the ID of this member of the store. A server that founded its cluster has none.
@@ -112,7 +112,7 @@ pub fn has_joined(state_dir: &Path) -> Result<bool> {
 /// The other server refuses, and says why.
 pub async fn join(client: &Client, options: &crate::Options) -> Result<()> {
     let pki = options.state_dir.join("pki");
-    fs::create_dir_all(&pki).with_context(|| format!("create {}", pki.display()))?;
+    create_private_dir(&pki)?;
     // Further attempts use the same ID.
     let member = match member_id(&options.state_dir)? {
         Some(id) => id,

@@ -1,10 +1,12 @@
 //! The cluster's certificate authorities. Only their own certificates and keys are stored. All
 //! other certificates are issued at each start, and renewed before they expire.
 
+mod subject;
+
 use std::fs;
 use std::io::Write;
 use std::net::IpAddr;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -13,15 +15,17 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    SanType,
+    PublicKeyData, SanType, SerialNumber,
 };
 use rustls::server::{ClientCertVerifierBuilder, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::json;
+use sha2::{Digest as _, Sha256};
 use time::{Duration, OffsetDateTime};
 
+pub(crate) use self::subject::Subject;
 use crate::renewal::RenewableCertificate;
 
 const AUTHORITY_VALID: Duration = Duration::days(3650);
@@ -30,7 +34,10 @@ const LEAF_VALID: Duration = Duration::days(365);
 /// behind.
 const BACKDATE: Duration = Duration::hours(1);
 
-/// A CA. The cluster's signs the certificates of the API server, its clients, and the nodes.
+/// PKCS#8 of an Ed25519 key, up to its 32 bytes (RFC 8410, 10.3).
+const ED25519_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+
+/// A CA. The cluster's signs the certificates of the API server and of its clients.
 pub struct Authority {
     certificate_pem: String,
     issuer: Issuer<'static, KeyPair>,
@@ -106,10 +113,23 @@ impl Authority {
         Authority::open_named(dir, "store-ca")
     }
 
+    /// Reads the CA of the nodes' serving certificates (`node-ca.crt`, `node-ca.key`), or creates
+    /// it. Nodes choose their own names and addresses, so no client of the API may trust it. Its
+    /// key is derived from this CA's, so that all servers create the same one.
+    pub(crate) fn open_for_nodes(&self, dir: &Path) -> Result<Authority> {
+        let seed = Sha256::new().chain_update("node-ca\0").chain_update(self.issuer.key().serialized_der()).finalize();
+        Authority::open_with(dir, "node-ca", || KeyPair::try_from([ED25519_PREFIX, &seed[..]].concat()))
+    }
+
     pub(crate) fn open_named(dir: &Path, name: &str) -> Result<Authority> {
+        Authority::open_with(dir, name, KeyPair::generate)
+    }
+
+    fn open_with(dir: &Path, name: &str, new_key: impl FnOnce() -> Result<KeyPair, rcgen::Error>) -> Result<Authority> {
         let (certificate_path, key_path) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
         if !certificate_path.exists() || !key_path.exists() {
-            Authority::create(dir, name, &certificate_path, &key_path)?;
+            create_private_dir(dir)?;
+            Authority::create(name, &new_key().context("generate the CA's key")?, &certificate_path, &key_path)?;
         }
         let read = |path: &PathBuf| fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
         let certificate_pem = read(&certificate_path)?;
@@ -119,14 +139,13 @@ impl Authority {
         Ok(Authority { certificate_pem, issuer })
     }
 
-    fn create(dir: &Path, name: &str, certificate_path: &Path, key_path: &Path) -> Result<()> {
-        fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
-        let mut params = params(&format!("skep-{name}"), &[], AUTHORITY_VALID);
+    fn create(name: &str, key: &KeyPair, certificate_path: &Path, key_path: &Path) -> Result<()> {
+        let mut params = params(AUTHORITY_VALID);
+        params.distinguished_name.push(DnType::CommonName, format!("skep-{name}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages =
             vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate().context("generate the authority's key")?;
-        let certificate = params.self_signed(&key).context("sign the authority")?;
+        let certificate = params.self_signed(key).context("sign the authority")?;
         write_private(key_path, &key.serialize_pem())?;
         write_private(certificate_path, &certificate.pem())
     }
@@ -148,13 +167,13 @@ impl Authority {
         names: &[&str],
         addresses: &[IpAddr],
     ) -> Result<Identity> {
-        let mut params = params(common_name, organizations, LEAF_VALID);
+        let mut params = params(LEAF_VALID);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         for name in names {
             params.subject_alt_names.push(SanType::DnsName((*name).try_into().context("server name")?));
         }
         params.subject_alt_names.extend(addresses.iter().map(|address| SanType::IpAddress(*address)));
-        self.sign(params)
+        self.issue(params, Subject { user: common_name, groups: organizations, uid: "" })
     }
 
     /// Issues a certificate for the user `common_name` in the groups `organizations`.
@@ -162,25 +181,33 @@ impl Authority {
     /// # Errors
     /// Signing failed.
     pub fn issue_client(&self, common_name: &str, organizations: &[&str]) -> Result<Identity> {
-        let mut params = params(common_name, organizations, LEAF_VALID);
+        self.issue_user(Subject { user: common_name, groups: organizations, uid: "" })
+    }
+
+    pub(crate) fn issue_user(&self, subject: Subject<'_>) -> Result<Identity> {
+        let mut params = params(LEAF_VALID);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        self.sign(params)
+        self.issue(params, subject)
     }
 
-    fn sign(&self, mut params: CertificateParams) -> Result<Identity> {
-        params.use_authority_key_identifier_extension = true;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    fn issue(&self, params: CertificateParams, subject: Subject<'_>) -> Result<Identity> {
         let key = KeyPair::generate().context("generate a key")?;
-        let certificate = params.signed_by(&key, &self.issuer).context("sign a certificate")?;
-        Ok(Identity { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
+        Ok(Identity { certificate_pem: self.certify(params, subject, &key)?, key_pem: key.serialize_pem() })
     }
 
-    /// Signs a certificate request with its parameters. Returns PEM.
-    ///
-    /// # Errors
-    /// Signing failed.
-    pub(crate) fn sign_request(&self, request: &rcgen::CertificateSigningRequestParams) -> Result<String> {
-        Ok(request.signed_by(&self.issuer).context("sign a request")?.pem())
+    /// Signs an end-entity certificate for a key. Returns PEM.
+    pub(crate) fn certify(
+        &self,
+        mut params: CertificateParams,
+        subject: Subject<'_>,
+        key: &impl PublicKeyData,
+    ) -> Result<String> {
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages.push(KeyUsagePurpose::DigitalSignature);
+        params.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
+        let certificate = params.signed_by(key, &self.issuer).context("sign a certificate")?;
+        subject.certificate_pem(certificate.der(), self.issuer.key()).context("set the subject of a certificate")
     }
 
     /// TLS settings for a server with the certificates that `issue` makes. Clients may have a
@@ -252,24 +279,36 @@ impl Identity {
     }
 }
 
-fn params(common_name: &str, organizations: &[&str], valid: Duration) -> CertificateParams {
+/// Makes a key, and a request for it with this subject. Returns both in PEM, the request first.
+pub(crate) fn request(user: &str, groups: &[&str]) -> Result<(String, String)> {
+    let key = KeyPair::generate().context("generate a key")?;
+    let request = CertificateParams::default().serialize_request(&key).context("encode a certificate request")?;
+    Ok((Subject { user, groups, uid: "" }.request_pem(request.der(), &key)?, key.serialize_pem()))
+}
+
+fn params(valid: Duration) -> CertificateParams {
     let mut params = CertificateParams::default();
-    params.distinguished_name = rcgen::DistinguishedName::new();
-    for organization in organizations {
-        params.distinguished_name.push(DnType::OrganizationName, *organization);
-    }
-    params.distinguished_name.push(DnType::CommonName, common_name);
     let now = OffsetDateTime::now_utc();
     params.not_before = now.saturating_sub(BACKDATE);
     params.not_after = now.saturating_add(valid);
     params
 }
 
+/// Creates a directory that only its owner can enter. Missing parents get the usual mode, because
+/// containers in user namespaces must pass through the state directory.
+pub(crate) fn create_private_dir(dir: &Path) -> Result<()> {
+    let parent = dir.parent().map_or(Ok(()), fs::create_dir_all);
+    let created = parent.and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o700).create(dir));
+    created.with_context(|| format!("create {}", dir.display()))
+}
+
 /// Writes a file atomically. Only its owner can read it.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
     let temporary = path.with_extension("new");
     let write = || -> std::io::Result<()> {
-        let mut file = fs::OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
+        // An existing file would keep its mode and owner, and a symbolic link would be followed.
+        let _missing = fs::remove_file(&temporary);
+        let mut file = fs::OpenOptions::new().create_new(true).write(true).mode(0o600).open(&temporary)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         fs::rename(&temporary, path)
@@ -294,5 +333,16 @@ mod tests {
         assert_eq!(fs::read_to_string(encryption_config(dir.path()).unwrap()).unwrap(), text, "the next one keeps it");
         let other = tempfile::tempdir().unwrap();
         assert_ne!(fs::read_to_string(encryption_config(other.path()).unwrap()).unwrap(), text);
+    }
+
+    #[test]
+    fn all_servers_derive_the_same_ca_for_nodes() {
+        let [first, second, stranger] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let hash = |cluster: &Path, own: &Path| {
+            let nodes = Authority::open(cluster).unwrap().open_for_nodes(own).unwrap();
+            crate::authority_hash(nodes.certificate_pem()).unwrap()
+        };
+        assert_eq!(hash(first.path(), first.path()), hash(first.path(), second.path()));
+        assert_ne!(hash(first.path(), first.path()), hash(stranger.path(), stranger.path()));
     }
 }

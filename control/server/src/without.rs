@@ -40,10 +40,10 @@ impl FromStr for Without {
                 "scheduler" => without.scheduler = true,
                 "dns" => without.dns = true,
                 "dashboard" => without.dashboard = true,
-                // Upstream's does not approve the serving certificates of nodes.
-                "controllers" => without
-                    .controllers
-                    .extend(Controller::ALL.into_iter().filter(|controller| *controller != Controller::CsrApproving)),
+                // Upstream's neither approves the serving certificates of nodes nor revokes any.
+                "controllers" => without.controllers.extend(Controller::ALL.into_iter().filter(|controller| {
+                    !matches!(controller, Controller::CsrApproving | Controller::IssuedCertificate)
+                })),
                 name => {
                     without.controllers.insert(name.parse()?);
                 }
@@ -62,7 +62,7 @@ mod tests {
     fn parts_are_listed_by_name() {
         let all: Without = "scheduler,controllers".parse().unwrap();
         assert_eq!(all.components(), ["kube-scheduler", "kube-controller-manager"]);
-        assert_eq!(all.controllers.len(), Controller::ALL.len() - 1);
+        assert_eq!(all.controllers.len(), Controller::ALL.len() - 2);
         let one: Without = "deployment-controller,dns,dashboard".parse().unwrap();
         assert_eq!(
             one,

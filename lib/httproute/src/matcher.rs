@@ -5,7 +5,7 @@ use http::{HeaderName, Method};
 use regex::{Regex, RegexBuilder};
 use serde::{Deserialize, Serialize};
 
-use crate::path::normalize;
+use crate::path::{canonical, normalize};
 
 /// The memory of a compiled regular expression of a route, and of its cache. A rule with a larger
 /// one is not accepted, and the status of the route says so.
@@ -71,7 +71,11 @@ impl Pattern {
     }
 
     fn of_path(path: &ValueMatch) -> Result<Self, String> {
-        let normal = || normalize(&path.value).ok_or_else(|| format!("value {:?} is no absolute path", path.value));
+        let normal = || {
+            normalize(&path.value)
+                .map(|normal| canonical(&normal).into_owned())
+                .ok_or_else(|| format!("value {:?} is no absolute path", path.value))
+        };
         match path.r#type.as_str() {
             "PathPrefix" => Ok(Self::Prefix(normal()?.trim_end_matches('/').to_owned())),
             "Exact" => Ok(Self::Exact(normal()?)),
@@ -132,7 +136,8 @@ impl Matcher {
         if let Pattern::Prefix(prefix) = &self.path { prefix.len() } else { 0 }
     }
 
-    pub(crate) fn matches(&self, request: &Parts) -> bool {
+    /// `path` is the canonical form of the request's.
+    pub(crate) fn matches(&self, path: &str, request: &Parts) -> bool {
         let has_header = |(name, pattern): &(HeaderName, Pattern)| {
             let values = request.headers.get_all(name).iter();
             let values: Vec<_> = values.map(|value| String::from_utf8_lossy(value.as_bytes())).collect();
@@ -142,7 +147,7 @@ impl Matcher {
             let mut all = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
             all.find(|(key, _)| key == name).is_some_and(|(_, value)| pattern.matches(&value))
         };
-        self.path.matches(request.uri.path())
+        self.path.matches(path)
             && self.method.as_ref().is_none_or(|method| *method == request.method)
             && self.headers.iter().all(has_header)
             && self.query.iter().all(has_parameter)

@@ -43,12 +43,21 @@ impl fmt::Display for Socket {
 pub struct Part {
     /// When the object was created, and its `namespace/name`. Of equal rules, the lowest wins.
     pub rank: (i64, String),
+    /// For an Ingress, the hosts that its namespace owns. Only the control plane reads them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub owned_hosts: Vec<String>,
     /// The listeners that it opens.
     pub listeners: Vec<Listener>,
     /// Its certificates.
     pub certificates: Vec<Certificate>,
     /// Its routes.
     pub routes: Vec<Route>,
+}
+
+impl Part {
+    pub(crate) fn namespace(&self) -> &str {
+        self.rank.1.split('/').next().unwrap_or_default()
+    }
 }
 
 /// Takes the requests of a socket for which no other listener has a more specific hostname.

@@ -1,7 +1,12 @@
 //! Paths of requests.
 
+use std::borrow::Cow;
+
+use percent_encoding::{percent_decode_str, percent_encode_byte};
+
 /// The normal form of a path (RFC 3986, 6.2.2): without `.` and `..`, and without escapes of
-/// characters that need none. `None` if it does not begin with `/`, or if an escape is incomplete.
+/// characters that need none. `None` if it does not begin with `/`, if an escape is incomplete, or
+/// if it has `.` or `..` beside an escaped slash, about which backends disagree.
 #[must_use]
 pub fn normalize(path: &str) -> Option<String> {
     let mut pieces = path.strip_prefix('/')?.split('%');
@@ -19,6 +24,7 @@ pub fn normalize(path: &str) -> Option<String> {
         match segment {
             "." => {}
             ".." => drop(segments.pop()),
+            segment if segment.split("%2F").any(|part| matches!(part, "." | "..")) => return None,
             segment => segments.push(segment),
         }
     }
@@ -26,4 +32,45 @@ pub fn normalize(path: &str) -> Option<String> {
         segments.push("");
     }
     Some(format!("/{}", segments.join("/")))
+}
+
+/// The form in which paths are compared, as in nginx: also without escapes of `/` and of other
+/// characters that a path may have, and without repeated slashes. So a backend that decodes more
+/// than the proxy does not get a path that belongs to another rule. `path` is normalized.
+pub(crate) fn canonical(path: &str) -> Cow<'_, str> {
+    if path.bytes().all(is_plain) && !path.contains("//") {
+        return path.into();
+    }
+    let mut text = String::with_capacity(path.len());
+    for byte in percent_decode_str(path) {
+        match byte {
+            b'/' if text.ends_with('/') => {}
+            byte if is_plain(byte) => text.push(byte.into()),
+            byte => text.push_str(percent_encode_byte(byte)),
+        }
+    }
+    text.into()
+}
+
+/// How many bytes of `path` are the prefix that takes `prefix_len` bytes of its canonical form.
+pub(crate) fn prefix_len_in(path: &str, prefix_len: usize) -> usize {
+    let (mut bytes, mut taken, mut follows_slash) = (percent_decode_str(path), 0, false);
+    let mut at = 0;
+    while let Some(byte) = bytes.next().filter(|_| taken < prefix_len) {
+        at += if path.as_bytes().get(at) == Some(&b'%') { 3 } else { 1 };
+        taken += if byte == b'/' {
+            usize::from(!follows_slash)
+        } else if is_plain(byte) {
+            1
+        } else {
+            3
+        };
+        follows_slash = byte == b'/';
+    }
+    at
+}
+
+/// Whether a path may have a character without an escape (RFC 3986, 3.3).
+fn is_plain(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=:@/".contains(&byte)
 }

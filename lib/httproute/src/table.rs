@@ -15,6 +15,7 @@ use crate::filter::{Filter, Origin};
 use crate::hostname::candidates;
 use crate::matcher::{Match, Matcher, Precedence};
 use crate::part::{Backend, Listener, Part, Route, Rule, Socket, Target};
+use crate::path::{canonical, prefix_len_in};
 
 /// 2^64 divided by the golden ratio. Its multiples are spread evenly, also over a few requests.
 const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
@@ -178,16 +179,27 @@ impl Table {
         if listener.tls != server_name.is_some() || server.listener(server_name.unwrap_or(host)) != Some(listener) {
             return Err(StatusCode::MISDIRECTED_REQUEST);
         }
+        let path = canonical(request.uri.path());
+        // The Ingresses of the most specific host. Other namespaces get none of its requests.
+        let mut closest: &[Held<Entry>] = &[];
         let entry = candidates(host).enumerate().find_map(|(labels, hostname)| {
-            let is_deep = labels > 1 && !hostname.is_empty();
-            server.routes.get(&hostname)?.iter().map(|(_, entry)| entry).find(|entry| {
+            let (is_deep, entries) = (labels > 1 && !hostname.is_empty(), server.routes.get(&hostname)?);
+            let owners = closest;
+            if closest.is_empty() && !is_deep {
+                closest = entries;
+            }
+            let is_owner = |part: &Part| {
+                owners.is_empty() || owners.iter().any(|(owner, _)| owner.namespace() == part.namespace())
+            };
+            entries.iter().find(|(part, entry)| {
                 entry.listener == listener.hostname
-                    && !(is_deep && entry.single_label)
-                    && entry.matcher.matches(request)
+                    && entry.matcher.matches(&path, request)
+                    && (!entry.single_label || (!is_deep && is_owner(part)))
             })
         });
-        let entry = entry.ok_or(StatusCode::NOT_FOUND)?;
-        let (backend, prefix_len) = (entry.rule.next_backend(), entry.matcher.prefix_len());
+        let (_, entry) = entry.ok_or(StatusCode::NOT_FOUND)?;
+        let (backend, prefix_len) =
+            (entry.rule.next_backend(), prefix_len_in(request.uri.path(), entry.matcher.prefix_len()));
         Ok(Matched { rule: Arc::clone(&entry.rule), backend, prefix_len })
     }
 }

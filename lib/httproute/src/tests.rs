@@ -27,7 +27,7 @@ fn backend(name: &str, weight: u32) -> Value {
 fn add(table: &mut Table, (created, name): (i64, &str), [on, hostname]: [&str; 2], mut rule: Value) {
     rule.as_object_mut().unwrap().entry("backends").or_insert(json!([backend(name, 1)]));
     let route = json!({"listeners": [listener(on, false)], "hostnames": [hostname], "rules": [rule],
-        "single_label": name == "ingress"});
+        "single_label": name.ends_with("ingress")});
     let part = from_value(json!({"rank": [created, name], "routes": [route]})).unwrap();
     assert_eq!(table.insert(name, part), [""; 0]);
 }
@@ -184,5 +184,36 @@ fn paths_have_one_form() {
     {
         assert_eq!(normalize(path).as_deref(), Some(normal));
     }
-    assert_eq!(["*", "/%", "/%4", "/%+1", "/%zz"].map(normalize), [None, None, None, None, None]);
+    assert_eq!(["*", "/%", "/%4", "/%+1", "/%zz", "/a%2f.."].map(normalize), [const { None }; 6]);
+}
+
+#[test]
+fn spellings_of_a_path_match_the_same_rule() {
+    let mut table = gateway(&[""], false);
+    add(&mut table, (1, "root"), ["", ""], json!({}));
+    let rewrite = json!({"type": "URLRewrite", "urlRewrite": {"path": {"type": "ReplacePrefixMatch", "replacePrefixMatch": "/x"}}});
+    add(
+        &mut table,
+        (2, "deep"),
+        ["", ""],
+        json!({"matches": [{"path": path("PathPrefix", "/a/b:c")}], "filters": [rewrite]}),
+    );
+    for (target, forwarded) in [("/a/b:c/d%2F", "/x/d%2F"), ("//a//b:c//d", "/x//d"), ("/a%2Fb%3Ac", "/x")] {
+        let mut request = request(&format!("GET {target}"));
+        let matched = table.route(&socket(), None, "a.test", &request).unwrap();
+        matched.filter_request(&mut request, Origin { scheme: "http", host: "a.test", port: 80 });
+        assert_eq!((matched.target().unwrap().service.as_str(), request.uri.path()), ("deep", forwarded));
+    }
+}
+
+#[test]
+fn a_host_of_an_ingress_falls_back_only_to_its_own_namespace() {
+    let mut table = gateway(&[""], false);
+    let below = |prefix| json!({"matches": [{"path": path("PathPrefix", prefix)}]});
+    add(&mut table, (1, "shop/ingress"), ["", "shop.a.test"], below("/cart"));
+    add(&mut table, (2, "shop/other-ingress"), ["", ""], below("/help"));
+    add(&mut table, (0, "stranger/ingress"), ["", "*.a.test"], below("/"));
+    let winners = ["/cart", "/help", "/login"].map(|path| winner(&table, "shop.a.test", &format!("GET {path}")));
+    assert_eq!(winners, ["shop/ingress", "shop/other-ingress", "404"]);
+    assert_eq!(winner(&table, "other.a.test", "GET /login"), "stranger/ingress");
 }

@@ -50,8 +50,7 @@ struct Shared {
 
 struct Table {
     next_id: u64,
-    /// A [`Socket`] removes its entry before it closes its file descriptor.
-    unauthenticated: Pool<(RawFd, Arc<State>)>,
+    unauthenticated: Pool<Arc<State>>,
 }
 
 struct State {
@@ -60,8 +59,23 @@ struct State {
     account: OnceLock<Account>,
     requests: AtomicUsize,
     closing: CancellationToken,
-    /// `None` once the socket is closed.
-    permits: Mutex<Option<Vec<Permit>>>,
+    closed: CancellationToken,
+    /// The socket and its permits. A [`Socket`] takes them before it closes its file descriptor.
+    open: Mutex<Option<(RawFd, Vec<Permit>)>>,
+}
+
+impl State {
+    fn open(&self) -> MutexGuard<'_, Option<(RawFd, Vec<Permit>)>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn close(&self) {
+        if let Some((socket, _)) = &*self.open() {
+            // This also wakes the owner of an upgraded connection. It fails if the peer has gone.
+            let _closed = shutdown(*socket, Shutdown::Both);
+        }
+        self.closing.cancel();
+    }
 }
 
 /// A handle of a connection. It does not keep the connection open.
@@ -141,19 +155,18 @@ impl Connections {
             account: OnceLock::new(),
             requests: AtomicUsize::new(0),
             closing: self.0.stop.child_token(),
-            permits: Mutex::new(Some(Vec::new())),
+            closed: CancellationToken::new(),
+            open: Mutex::new(Some((stream.as_raw_fd(), Vec::new()))),
         });
-        table.unauthenticated.insert(state.id, source, (stream.as_raw_fd(), Arc::clone(&state)));
+        table.unauthenticated.insert(state.id, source, Arc::clone(&state));
         Some(Socket { stream, connection: Connection { state, connections: self.clone() } })
     }
 
     fn evict(&self, table: &mut Table, source: Option<Source>) -> bool {
         // Where clients authenticate, a slow request must not protect one that does not.
-        let is_idle = |(_, state): &(_, Arc<State>)| !self.0.is_public || state.requests.load(Ordering::Relaxed) == 0;
-        let Some((socket, state)) = table.unauthenticated.evict(source, is_idle) else { return false };
-        // This also wakes the owner of an upgraded connection. It fails if the peer has gone.
-        let _closed = shutdown(socket, Shutdown::Both);
-        state.closing.cancel();
+        let is_idle = |state: &Arc<State>| !self.0.is_public || state.requests.load(Ordering::Relaxed) == 0;
+        let Some(state) = table.unauthenticated.evict(source, is_idle) else { return false };
+        state.close();
         count_refusal(self.0.what, "evicted");
         true
     }
@@ -197,7 +210,7 @@ impl Connection {
 
     /// Keeps a permit until the socket is closed. For connections that are upgraded.
     pub(crate) fn hold(&self, permit: Permit) {
-        if let Some(permits) = &mut *self.state.permits.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some((_, permits)) = &mut *self.state.open() {
             permits.push(permit);
         }
     }
@@ -229,6 +242,16 @@ impl Connection {
         self.state.closing.clone()
     }
 
+    /// Shuts the socket down, whoever owns it.
+    pub(crate) fn close(&self) {
+        self.state.close();
+    }
+
+    /// Cancelled when the socket is dropped.
+    pub(crate) fn closed(&self) -> CancellationToken {
+        self.state.closed.clone()
+    }
+
     pub(crate) fn count_close(&self, reason: &str) {
         count_refusal(self.connections.0.what, reason);
     }
@@ -252,7 +275,8 @@ impl Drop for Socket {
     fn drop(&mut self) {
         let Connection { state, connections } = &self.connection;
         connections.table().unauthenticated.remove(state.id);
-        state.permits.lock().unwrap_or_else(PoisonError::into_inner).take();
+        state.open().take();
+        state.closed.cancel();
     }
 }
 

@@ -12,10 +12,11 @@
 //! * Accepting never pauses at a limit: an unauthenticated connection makes room for a new one.
 //! * A connection is closed if the client does not finish its handshake, its first request or the
 //!   headers of a later request in time, or if it does not authenticate in time.
+//! * A connection with a [`Revoked`] certificate is closed, and never reaches a service again.
 //! * A panic in a service fails one request.
 //!
-//! Tasks: one for each connection. They end with [`serve`]. Upgraded connections belong to their
-//! service.
+//! Tasks: one for each connection, which ends with [`serve`], and one that waits for the revocation
+//! of its certificate. Upgraded connections belong to their service.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
@@ -26,6 +27,7 @@ mod holding;
 mod insecure;
 mod pool;
 mod quota;
+mod revocation;
 mod server;
 mod subject;
 #[cfg(test)]
@@ -38,6 +40,7 @@ pub use connection::{Busy, Connection, Connections, Socket};
 pub use holding::Holding;
 pub use insecure::insecure_client;
 pub use quota::{Permit, Quota, Refusal, count_refusal, within_file_limit};
+pub use revocation::{ISSUED_CERTIFICATES_PATH, REVOKED_SELECTOR, Revoked};
 pub use server::{Limits, serve, serve_health};
-pub use subject::Subject;
+pub use subject::{Credential, Subject, UID_ATTRIBUTE};
 pub use trust::{BundleError, client};

@@ -25,7 +25,8 @@ use tokio_util::task::TaskTracker;
 use crate::account::Account;
 use crate::connection::{Connection, Connections, Socket};
 use crate::quota::within_file_limit;
-use crate::subject::Subject;
+use crate::revocation::{Revoked, is_revoked_or_watch, refusal};
+use crate::subject::Credential;
 
 /// The time for a TLS handshake. Then the connection is closed.
 #[doc(alias = "limit")]
@@ -69,6 +70,8 @@ pub struct Limits {
     pub connections: Connections,
     /// Whether every client with a certificate belongs to the control plane, whatever its subject.
     pub trusts_certificates: bool,
+    /// Client certificates that are refused.
+    pub revoked: Option<Revoked>,
     /// The time limit for a connection's first request, and for the headers of each HTTP/1.1
     /// request.
     pub header_timeout: Duration,
@@ -85,6 +88,7 @@ impl Limits {
         Self {
             connections: Connections::new(what, connections_max),
             trusts_certificates: false,
+            revoked: None,
             header_timeout: HEADER_TIMEOUT,
             unauthenticated_timeout: UNAUTHENTICATED_TIMEOUT,
             drain_timeout: Duration::from_secs(5),
@@ -131,13 +135,16 @@ pub async fn serve<F, S, B>(
                 Err(_) => return tracing::debug!(%peer, "TLS handshake timed out"),
             };
             let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            let account = certificate.and_then(|certificate| match limits.trusts_certificates {
+            let credential = certificate.and_then(Credential::of);
+            let is_revoked = (limits.revoked.as_ref().zip(credential.as_ref()))
+                .is_some_and(|(revoked, credential)| is_revoked_or_watch(revoked, credential.id.clone(), &connection));
+            let account = certificate.filter(|_| !is_revoked).and_then(|_| match limits.trusts_certificates {
                 true => Some(Account::ControlPlane),
-                false => Subject::of(certificate).map(|subject| Account::of(&subject.user, &subject.groups)),
+                false => credential.map(|Credential { subject, .. }| Account::of(&subject.user, &subject.groups)),
             });
             // The service tries again, and can tell the client.
             let _refused = account.map(|account| connection.authenticate(|| account));
-            let service = service(certificate);
+            let service = (!is_revoked).then(|| service(certificate));
             http(stream, connection, limits, stop, service).await;
         }
     })
@@ -164,7 +171,7 @@ where
     });
     accept(listener, LIMITS.clone(), stop.clone(), move |socket| {
         let connection = socket.connection().clone();
-        http(socket, connection, LIMITS.clone(), stop.clone(), service.clone())
+        http(socket, connection, LIMITS.clone(), stop.clone(), Some(service.clone()))
     })
     .await;
 }
@@ -204,8 +211,9 @@ struct Requests {
     too_many: Notify,
 }
 
-/// Serves a connection to its end. After `stop`, it accepts no further requests.
-async fn http<I, S, B>(stream: I, connection: Connection, limits: Limits, stop: CancellationToken, service: S)
+/// Serves a connection to its end. After `stop`, it accepts no further requests. A client whose
+/// certificate is revoked has no service.
+async fn http<I, S, B>(stream: I, connection: Connection, limits: Limits, stop: CancellationToken, service: Option<S>)
 where
     I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>,
@@ -223,7 +231,7 @@ where
         request.extensions_mut().insert(own.clone());
         // hyper leaves out the body of an answer to HEAD in HTTP/1.1 only.
         let has_no_body = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
-        answer(service.call(request), has_no_body)
+        answer(service.as_ref().map(|service| service.call(request)), has_no_body)
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(limits.header_timeout);
@@ -269,9 +277,10 @@ async fn only_if(event: impl Future, condition: impl FnOnce() -> bool) {
 
 /// The service's response, or 500 if it panics.
 async fn answer<B: Body>(
-    response: impl Future<Output = Result<Response<B>, Infallible>>,
+    response: Option<impl Future<Output = Result<Response<B>, Infallible>>>,
     has_no_body: bool,
 ) -> Result<Response<Either<B, Empty<B::Data>>>, Infallible> {
+    let Some(response) = response else { return Ok(refusal(Either::Right(Empty::new()))) };
     let Ok(Ok(response)) = catch_future(response).await else {
         let mut failed = Response::new(Either::Right(Empty::new()));
         *failed.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;

@@ -32,6 +32,7 @@ mod index;
 mod informer;
 mod informers;
 mod list_watch;
+mod names;
 mod recorder;
 mod shared_watch;
 
@@ -40,5 +41,6 @@ pub use index::Index;
 pub use informer::{Informer, Watchable};
 pub use informers::Informers;
 pub use list_watch::{ListWatch, RawObject, Representation, WatchEvent, list_and_watch};
+pub use names::follow_names;
 pub use recorder::{EventType, Recorder, reference};
 pub use shared_watch::{Events, SharedWatch, watch};

@@ -37,6 +37,11 @@ pub(crate) fn owner(pod: &ObjectName) -> ObjectName {
     ObjectName::new(&pod.namespace, format!("{OWNER_PREFIX}{}", pod.name))
 }
 
+/// The inverse of [`owner`]. `None` for a Service.
+pub(crate) fn pod_of(owner: &ObjectName) -> Option<ObjectName> {
+    Some(ObjectName::new(&owner.namespace, owner.name.strip_prefix(OWNER_PREFIX)?))
+}
+
 /// The specs of a pod's host ports, by name. `node` has the node's addresses. A host port at
 /// another address is left out, because it would take traffic of another host.
 pub(crate) fn specs_of(

@@ -17,6 +17,7 @@
 
 #![forbid(unsafe_code)]
 
+mod claims;
 mod host_port;
 mod identity;
 mod maglev;

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use crate::claims::{Claims, HOST_PORT_CREATED_S};
 use crate::host_port::{self, HostPorts};
 use crate::service::{Decoded, Port, decode_service, is_own};
 use crate::slice::{Slice, decode_slice, service_of};
@@ -46,6 +47,7 @@ pub struct Model {
     /// By pod.
     host_ports: BTreeMap<ObjectName, HostPorts>,
     quota: Quota,
+    claims: Claims,
     /// Services whose specs are out of date.
     deferred: BTreeSet<ObjectName>,
     is_deferring: bool,
@@ -87,6 +89,7 @@ impl Model {
             local: BTreeMap::new(),
             host_ports: BTreeMap::new(),
             quota: Quota::new(NAMESPACE_SERVICE_ENTRIES_MAX, NODE_SERVICE_ENTRIES_MAX),
+            claims: Claims::default(),
             deferred: BTreeSet::new(),
             is_deferring: false,
         }
@@ -187,15 +190,14 @@ impl Model {
         let gone: Vec<ObjectName> = self.host_ports.keys().filter(|pod| !pods.contains_key(*pod)).cloned().collect();
         for pod in gone {
             self.host_ports.remove(&pod);
-            all.changes.extend(self.replace_specs(&host_port::owner(&pod), BTreeMap::new()));
+            all.extend(self.refresh_specs(&host_port::owner(&pod)));
         }
         for (pod, ports) in pods {
             if self.host_ports.get(pod) == Some(ports) {
                 continue;
             }
             self.host_ports.insert(pod.clone(), ports.clone());
-            let next = host_port::specs_of(pod, ports, &self.node.addresses, &mut all.problems);
-            all.changes.extend(self.replace_specs(&host_port::owner(pod), next));
+            all.extend(self.refresh_specs(&host_port::owner(pod)));
         }
         all
     }
@@ -293,7 +295,44 @@ impl Model {
         outcome
     }
 
-    fn refresh_specs(&mut self, service: &ObjectName) -> Outcome {
+    /// Computes the specs of a Service or a pod, and of those that gain or lose an address by it.
+    fn refresh_specs(&mut self, owner: &ObjectName) -> Outcome {
+        let (mut all, mut owners) = (Outcome::default(), BTreeSet::from([owner.clone()]));
+        while let Some(owner) = owners.pop_first() {
+            let (mut next, created_s) = match host_port::pod_of(&owner) {
+                Some(pod) => {
+                    let specs = |ports| host_port::specs_of(&pod, ports, &self.node.addresses, &mut all.problems);
+                    (self.host_ports.get(&pod).map(specs).unwrap_or_default(), HOST_PORT_CREATED_S)
+                }
+                None => (self.service_specs(&owner, &mut all), self.services.get(&owner).map_or(0, |it| it.created_s)),
+            };
+            let held = specs_by(&self.specs, &owner).map(|(_, spec)| &**spec);
+            let others = self.claims.set((&owner, created_s), held, next.values());
+            // A deferred Service follows with the flush.
+            owners.extend(others.into_iter().filter(|other| !self.deferred.contains(other)));
+            all.problems.extend(self.remove_taken(&owner, &mut next));
+            all.changes.extend(self.replace_specs(&owner, next));
+        }
+        all
+    }
+
+    /// Removes the frontends that others have. The problem names the first.
+    fn remove_taken(&self, owner: &ObjectName, specs: &mut BTreeMap<PortName, ServiceSpec>) -> Option<Problem> {
+        let mut first = None;
+        specs.retain(|_, ServiceSpec { frontends, protocol, .. }| {
+            let taken = frontends.extract_if(.., |frontend| !self.claims.is_granted(owner, *protocol, frontend));
+            first = first.or(taken.min().map(|frontend| (Frontend { scope: Scope::External, ..frontend }, *protocol)));
+            !frontends.is_empty()
+        });
+        let cause = first.map(|(frontend, protocol)| Cause::Taken(format!("{frontend}/{protocol}")))?;
+        Some(match host_port::pod_of(owner) {
+            Some(pod) => Problem::limit("Pod", &pod, "hostPort", cause),
+            None => Problem::limit("Service", owner, "spec.externalIPs or status.loadBalancer.ingress", cause),
+        })
+    }
+
+    /// The specs that a Service asks for. Its health check and problems are added to `outcome`.
+    fn service_specs(&mut self, service: &ObjectName, outcome: &mut Outcome) -> BTreeMap<PortName, ServiceSpec> {
         let problem = self.quota.refusal(service).map(|refusal| {
             let cause = Cause::Limit(format!("for its frontends and backends, {refusal}; the Service is not served"));
             Problem::limit("Service", service, "spec.ports", cause)
@@ -307,19 +346,18 @@ impl Model {
         });
         let specs = decoded.ports.iter().flat_map(|port| specs_of(decoded, port, slices));
         let next: BTreeMap<PortName, ServiceSpec> = specs.map(|spec| (spec.name.clone(), spec)).collect();
-        let changes = self.replace_specs(service, next);
         let held = match check {
             Some(check) => self.health.insert(service.clone(), check),
             None => self.health.remove(service),
         };
-        let health = if held == check { Vec::new() } else { vec![(service.clone(), check)] };
-        Outcome { changes, health, problems: problem.into_iter().collect(), ..Outcome::default() }
+        outcome.health.extend((held != check).then(|| (service.clone(), check)));
+        outcome.problems.extend(problem);
+        next
     }
 
     /// Sets all specs of an owner, and returns the changes.
     fn replace_specs(&mut self, owner: &ObjectName, next: BTreeMap<PortName, ServiceSpec>) -> Vec<Change> {
-        let first = PortName { service: owner.clone(), port: String::new(), external: false, v6: false };
-        let held = self.specs.range(first..).take_while(|(name, _)| name.service == *owner);
+        let held = specs_by(&self.specs, owner);
         let gone: Vec<PortName> = held.map(|(name, _)| name).filter(|name| !next.contains_key(name)).cloned().collect();
         let mut changes = Vec::new();
         for name in gone {
@@ -370,6 +408,14 @@ impl fmt::Display for Change {
             }
         }
     }
+}
+
+fn specs_by<'a>(
+    specs: &'a BTreeMap<PortName, Arc<ServiceSpec>>,
+    owner: &'a ObjectName,
+) -> impl Iterator<Item = (&'a PortName, &'a Arc<ServiceSpec>)> {
+    let first = PortName { service: owner.clone(), port: String::new(), external: false, v6: false };
+    specs.range(first..).take_while(move |(name, _)| name.service == *owner)
 }
 
 /// An upper bound of the entries of a Service. Counting stops soon after the namespace's limit.

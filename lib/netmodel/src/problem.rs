@@ -28,6 +28,9 @@ pub enum Cause {
     /// It exceeds a limit because of the pods that this node has.
     #[error("{0}")]
     LocalLimit(String),
+    /// Another Service or pod has this address and port, and comes first.
+    #[error("{0} is in use by another Service or pod; it is served here once that is gone")]
+    Taken(String),
 }
 
 impl Problem {

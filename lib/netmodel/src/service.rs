@@ -40,6 +40,8 @@ pub(crate) struct Decoded {
     pub(crate) ports: Vec<Port>,
     /// Port of the health check for load balancers.
     pub(crate) health_port: Option<u16>,
+    /// Its creation time, in seconds since the Unix epoch.
+    pub(crate) created_s: i64,
     /// Cluster IPs, external IPs and the load balancer's addresses, sorted.
     addresses: Vec<FrontendAddress>,
     /// Client prefixes that may use the load balancer's addresses; empty if there is no limit.
@@ -163,7 +165,8 @@ pub(crate) fn decode_service(service: &Service, name: &ObjectName, problems: &mu
     }
     ports.shrink_to_fit();
     addresses.shrink_to_fit();
-    Decoded { ports, health_port: health_port(spec, name, problems), addresses, sources }
+    let created_s = service.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second());
+    Decoded { ports, health_port: health_port(spec, name, problems), created_s, addresses, sources }
 }
 
 /// Whether each port can have the `len` entries of a list.

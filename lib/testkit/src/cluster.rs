@@ -346,7 +346,10 @@ pub fn remove(name: &str, skep: &Path) -> Result<()> {
 }
 
 /// Runs a command and returns its output.
-pub(crate) fn read(command: &mut Command) -> Result<String> {
+///
+/// # Errors
+/// The standard error of the command.
+pub fn read(command: &mut Command) -> Result<String> {
     let output =
         command.stdin(Stdio::null()).output().with_context(|| format!("start {}", command.get_program().display()))?;
     if !output.status.success() {

@@ -187,6 +187,7 @@ impl Fleet {
     /// # Errors
     /// The node does not exist.
     pub fn on_node(&self, node: &str, program: &str) -> Result<Command> {
+        let program = self.artifacts.skep.to_str().filter(|_| program == "skep").unwrap_or(program);
         let mut command = cluster::on_node(&Netns::existing(&netns_name(node)), node, program)?;
         let own = self.artifacts.skep.parent().map(Path::to_owned);
         let others = env::var_os("PATH").unwrap_or_default();
@@ -445,7 +446,10 @@ impl Fleet {
 
     /// The arguments with which a node joins, besides the server: token and hash. With `--server`,
     /// those of a control plane.
-    fn join_command(&self, more: &[&str]) -> Result<Vec<String>> {
+    ///
+    /// # Errors
+    /// The API server does not answer.
+    pub fn join_command(&self, more: &[&str]) -> Result<Vec<String>> {
         let line = self.skep(&[&["token", "create", "--print-join-command"], more].concat())?;
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         let from = words.iter().position(|word| word == "--token").context("the join command has no --token")?;

@@ -1,3 +1,5 @@
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use anyhow::{Context as _, ensure};
@@ -57,7 +59,10 @@ pub async fn run_with(
     ensure!(options.root_dir.is_absolute(), "root_dir {} is not absolute", options.root_dir.display());
     for dir in ["pods", "logs/pods", "plugins", "plugins_registry"] {
         let dir = options.root_dir.join(dir);
-        std::fs::create_dir_all(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        // Secrets and logs of pods are below, with modes for the users inside containers.
+        let created =
+            std::fs::create_dir_all(&dir).and_then(|()| std::fs::set_permissions(&dir, Permissions::from_mode(0o750)));
+        created.with_context(|| format!("cannot make {}", dir.display()))?;
     }
     // CSI drivers in pods mount volumes there.
     for dir in ["pods", "plugins"].map(|dir| options.root_dir.join(dir)) {

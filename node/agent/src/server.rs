@@ -25,9 +25,9 @@ use axum::{Extension, Json, Router};
 use http::StatusCode;
 use hyper_util::service::TowerToHyperService;
 use rustls_pki_types::CertificateDer;
-use skep_https::{Limits, Quota, Subject, within_file_limit};
+use skep_https::{ISSUED_CERTIFICATES_PATH, Limits, Quota, REVOKED_SELECTOR, Subject, within_file_limit};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::field::Empty;
 use tracing::{Instrument as _, trace_span};
@@ -86,6 +86,7 @@ pub(crate) async fn run(
 ) {
     let requests = Quota::new("kubelet requests", within_file_limit(REQUESTS_MAX, 16), USER_REQUESTS_MAX);
     let token_reviews = Arc::new(Semaphore::new(TOKEN_REVIEWS_MAX));
+    let (client, (sender, revoked)) = (context.client.clone(), watch::channel(None));
     let router = router(Server { context, pods, requests, token_reviews, stop: stop.clone() });
     let service = move |certificate: Option<&CertificateDer<'_>>| {
         TowerToHyperService::new(match certificate.and_then(Subject::of) {
@@ -94,8 +95,11 @@ pub(crate) async fn run(
         })
     };
     let limits = Limits::new("kubelet connections", within_file_limit(CONNECTIONS_MAX, 16));
-    let limits = Limits { drain_timeout: Duration::ZERO, ..limits };
-    skep_https::serve(listener, &tls, limits, stop, service).await;
+    let limits = Limits { drain_timeout: Duration::ZERO, revoked: Some(revoked), ..limits };
+    tokio::select! {
+        () = skep_https::serve(listener, &tls, limits, stop, service) => {}
+        () = skep_informer::follow_names(client, (ISSUED_CERTIFICATES_PATH, REVOKED_SELECTOR), &sender) => {}
+    }
 }
 
 fn router(server: Server) -> Router {

@@ -8,7 +8,7 @@ mod usages;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use futures::future::{join, join_all};
+use futures::future::{join_all, join3};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -40,12 +40,12 @@ impl Measured {
     }
 
     /// What the pod has on the node's disk: its containers' own files, their logs, and volumes.
-    fn ephemeral_storage(&self, disk: Usage, volumes: &[VolumeUsage], logs: Option<Usage>) -> Usage {
+    fn ephemeral_storage(&self, disk: Usage, volumes: &[VolumeUsage], logs: Option<Usage>, mounted: u64) -> Usage {
         let layers = self.stats.containers.iter().filter_map(|stats| stats.writable_layer.as_ref());
         let layers = layers.map(|layer| (number(layer.used_bytes), number(layer.inodes_used)));
         let volumes = volumes.iter().filter(|volume| volume.is_ephemeral).map(|volume| volume.usage);
         let files = volumes.chain(logs).map(|usage| (usage.bytes.used, usage.inodes.and_then(|inodes| inodes.used)));
-        let (bytes, inodes) = layers.chain(files).fold((0, 0), |(all_bytes, all_inodes), (bytes, inodes)| {
+        let (bytes, inodes) = layers.chain(files).fold((mounted, 0), |(all_bytes, all_inodes), (bytes, inodes)| {
             (all_bytes + bytes.unwrap_or(0), all_inodes + inodes.unwrap_or(0))
         });
         Usage {
@@ -95,11 +95,13 @@ async fn measure(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<Vec<Mea
 pub(crate) async fn summary(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<Value, skep_cri::Error> {
     let now = Time(Timestamp::now());
     let measured = measure(context, pods).await?;
-    let files =
-        measured.iter().map(|held| join(volume::usage(context, &held.pod), volume::usage_of_logs(context, &held.key)));
+    let files = measured.iter().map(|held| {
+        let mounted = volume::bytes_of_mounted_files(context, &held.key.uid);
+        join3(volume::usage(context, &held.pod), volume::usage_of_logs(context, &held.key), mounted)
+    });
     let files = join_all(files).await;
     let (machine, disk) = (machine_usage(), volume::of_file_system(&context.options.root_dir).await);
-    let pods = measured.iter().zip(files).map(|(held, (volumes, logs))| {
+    let pods = measured.iter().zip(files).map(|(held, (volumes, logs, mounted))| {
         let containers = held.containers().into_iter().map(|(name, stats)| {
             json!({
                 "name": name,
@@ -122,7 +124,7 @@ pub(crate) async fn summary(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Res
             "network": network(held.stats.network.as_ref(), &now),
             "process_stats": held.stats.process.as_ref().map(|held| json!({"process_count": number(held.process_count)})),
             "volume": volumes.iter().map(|volume| volume_stats(volume, &held.key.namespace)).collect::<Vec<_>>(),
-            "ephemeral-storage": disk.map(|disk| file_system(&held.ephemeral_storage(disk, &volumes, logs), &now)),
+            "ephemeral-storage": disk.map(|disk| file_system(&held.ephemeral_storage(disk, &volumes, logs, mounted), &now)),
         })
     });
     let mut summary = json!({

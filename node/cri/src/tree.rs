@@ -1,7 +1,7 @@
 //! Walks directory trees that a pod wrote, and may still write.
 //!
-//! The walk is iterative and relative to one open directory, so the length of paths does not matter.
-//! It never follows a symbolic link and never enters another mount.
+//! The walk is iterative and relative to one open directory, so the length of paths does not
+//! matter. It never follows a symbolic link and never enters another mount.
 //!
 //! Its depth is limited. In a bind mount, Linux resolves `..` in time proportional to the depth
 //! (`path_connected` in `fs/namei.c`), so the way back from a deep directory would be quadratic.

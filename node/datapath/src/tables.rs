@@ -273,11 +273,6 @@ impl Tables {
             })
             .collect();
         for (key, head) in &heads {
-            // Any user can name any external IP. It must not take over a cluster IP.
-            let is_taken = self.heads.get(key).is_some_and(|&(owner, flags)| owner != id && is_internal(flags));
-            if is_taken && !is_internal(head.flags) {
-                continue;
-            }
             let same = former.as_ref().is_some_and(|former| former.heads.get(key) == Some(head));
             if !same || self.heads.get(key).is_none_or(|(owner, _)| *owner != id) {
                 self.assign_head(*key, id, head.flags);

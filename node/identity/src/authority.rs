@@ -35,11 +35,13 @@ pub struct AuthorityHash([u8; 32]);
 pub struct AuthorityHashError;
 
 impl AuthorityHash {
-    /// The hash of a PEM certificate's public key.
-    fn of(pem: &str) -> Result<Self, String> {
+    /// The hash of the first certificate's public key, and that certificate alone in PEM.
+    fn of_first(pem: &str) -> Result<(Self, String), String> {
         let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).map_err(|error| error.to_string())?;
-        let (_, certificate) = X509Certificate::from_der(&block.contents).map_err(|error| error.to_string())?;
-        Ok(Self(Sha256::digest(certificate.public_key().raw).into()))
+        let (rest, certificate) = X509Certificate::from_der(&block.contents).map_err(|error| error.to_string())?;
+        let der = block.contents.strip_suffix(rest).unwrap_or_default();
+        let pem = pem::encode(&pem::Pem::new("CERTIFICATE", der));
+        Ok((Self(Sha256::digest(certificate.public_key().raw).into()), pem))
     }
 }
 
@@ -84,12 +86,16 @@ pub(crate) async fn find(options: &Options) -> Result<String, Error> {
         (Some(Trust::Pinned(_)), None) => join::retried(options, fetch).await?,
         (None, None) => return Err(Error::NoTrust),
     };
-    let found = AuthorityHash::of(&pem).map_err(|why| Error::malformed("the authority's certificate", why))?;
-    if let Some(Trust::Pinned(hashes)) = &options.trust
-        && !hashes.contains(&found)
-    {
-        return Err(Error::WrongAuthority { server: options.servers.join(" or "), found: found.to_string() });
-    }
+    let (found, first) =
+        AuthorityHash::of_first(&pem).map_err(|why| Error::malformed("the authority's certificate", why))?;
+    let pem = match &options.trust {
+        Some(Trust::Pinned(hashes)) if !hashes.contains(&found) => {
+            return Err(Error::WrongAuthority { server: options.servers.join(" or "), found: found.to_string() });
+        }
+        // The hash vouches for nothing else that the server sent.
+        Some(Trust::Pinned(_)) => first,
+        Some(Trust::File(_)) | None => pem,
+    };
     write_private(&path, &pem)?;
     Ok(pem)
 }
@@ -125,5 +131,14 @@ mod tests {
         for bad in ["", "sha256:", "sha256:0a", "md5:0a", &format!("sha256:{}", "xy".repeat(32))] {
             assert_eq!(bad.parse::<AuthorityHash>(), Err(AuthorityHashError), "{bad}");
         }
+    }
+
+    #[test]
+    fn a_hash_covers_one_certificate() {
+        let [pinned, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed([]).unwrap().cert);
+        let (hash, trusted) = AuthorityHash::of_first(&[pinned.pem(), other.pem()].concat()).unwrap();
+        assert_eq!(hash, AuthorityHash::of_first(&pinned.pem()).unwrap().0);
+        let blocks = pem::parse_many(trusted).unwrap();
+        assert_eq!(blocks.iter().map(pem::Pem::contents).collect::<Vec<_>>(), [&pinned.der()[..]]);
     }
 }

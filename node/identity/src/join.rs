@@ -20,6 +20,8 @@ use crate::{authority, client};
 
 /// How long to wait until the server answers.
 const SERVER_WITHIN: Duration = Duration::from_secs(60);
+/// A node with a certificate starts without the server after this time.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(250);
 
 /// A node's identity in its cluster.
@@ -32,7 +34,8 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Loads the identity from disk, or requests one with the bootstrap token.
+    /// Loads the identity from disk, or requests one with the bootstrap token if there is none
+    /// that is valid.
     ///
     /// # Errors
     /// The server cannot be reached or has another authority, the token is not accepted, or the
@@ -42,7 +45,8 @@ impl Identity {
         let path = client_path(&options);
         let held = KeyPair::load(&path)?;
         let usable = match &held {
-            Some(pair) => !pair.lifetime()?.is_over(Timestamp::now()),
+            Some(pair) if pair.lifetime()?.is_over(Timestamp::now()) => false,
+            Some(pair) => options.token.is_none() || !is_refused(&options, &authority_pem, pair).await,
             None => false,
         };
         let pair = match held {
@@ -96,6 +100,16 @@ pub(crate) fn client_path(options: &Options) -> PathBuf {
 
 pub(crate) fn serving_path(options: &Options) -> PathBuf {
     options.dir.join("serving.pem")
+}
+
+/// Whether the first server refuses the certificate, as after the deletion of the Node.
+async fn is_refused(options: &Options, authority_pem: &str, pair: &KeyPair) -> bool {
+    let ask = async {
+        let client = client::with_certificate(options.servers.first()?, authority_pem, pair).await.ok()?;
+        client.apiserver_version().await.err()
+    };
+    let error = tokio::time::timeout(CHECK_TIMEOUT, ask).await;
+    matches!(error, Ok(Some(kube::Error::Api(status))) if status.code == 401)
 }
 
 async fn bootstrap(options: &Options, server: &str, authority_pem: &str) -> Result<KeyPair, Error> {

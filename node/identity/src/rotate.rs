@@ -12,6 +12,8 @@ use crate::join::{Identity, client_path, serving_path};
 use crate::keypair::KeyPair;
 use crate::request::{Purpose, obtain};
 
+/// The attribute of a subject with the user's UID.
+const UID_ATTRIBUTE: &str = "1.3.6.1.4.1.57683.2";
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 /// The clock is checked at least this often, because a timer does not notice that the clock was
@@ -105,15 +107,21 @@ fn renew_at(pair: &KeyPair) -> Result<Timestamp, Error> {
     Ok(pair.lifetime()?.renew_at(rand::random()))
 }
 
-/// A serving certificate must name the node's current addresses.
+/// A client certificate must have a UID, or the cluster has no record by which to revoke it.
+///
+/// A serving certificate must name the node's current addresses, and not be from the cluster's CA:
+/// API servers trust only the CA for nodes.
 fn fits(pair: &KeyPair, purpose: Purpose, addresses: &[std::net::IpAddr]) -> bool {
     use x509_parser::extensions::GeneralName;
     use x509_parser::prelude::{FromDer as _, X509Certificate};
-    if let Purpose::Client = purpose {
-        return true;
-    }
     let Ok((_, block)) = x509_parser::pem::parse_x509_pem(pair.chain_pem.as_bytes()) else { return false };
     let Ok((_, certificate)) = X509Certificate::from_der(&block.contents) else { return false };
+    if let Purpose::Client = purpose {
+        return certificate.subject().iter_attributes().any(|one| one.attr_type().to_id_string() == UID_ATTRIBUTE);
+    }
+    if certificate.issuer().iter_common_name().any(|name| name.as_str().is_ok_and(|name| name == "skep-ca")) {
+        return false;
+    }
     let names = certificate.subject_alternative_name().ok().flatten().map(|names| &names.value.general_names);
     let held: Vec<&[u8]> = names
         .into_iter()

@@ -62,7 +62,10 @@ pub(crate) struct Driver {
 /// The directories are not writable, or the path of a socket is longer than 107 bytes.
 pub async fn serve(options: Options, stop: CancellationToken) -> Result<(), Error> {
     let volumes_dir = options.volumes_dir.clone();
-    fs::create_dir_all(&volumes_dir).map_err(|source| Error::File { path: volumes_dir, source })?;
+    // Each volume is writable for all users, so only its pod may reach it.
+    let created = fs::create_dir_all(&volumes_dir)
+        .and_then(|()| fs::set_permissions(&volumes_dir, fs::Permissions::from_mode(0o700)));
+    created.map_err(|source| Error::File { path: volumes_dir, source })?;
     let socket = options.root_dir.join("plugins").join(NAME).join("csi.sock");
     let registry = options.root_dir.join("plugins_registry").join(format!("{NAME}.sock"));
     let driver = Driver { options: Arc::new(options), socket: Arc::new(socket.clone()), creating: Arc::default() };

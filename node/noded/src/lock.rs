@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read as _, Seek as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
@@ -19,7 +20,8 @@ impl Lock {
     pub(crate) fn acquire(state_dir: &Path) -> Result<Self> {
         let path = state_dir.join("node.lock");
         fs::create_dir_all(state_dir).with_context(|| format!("create state directory {}", state_dir.display()))?;
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
+        // Whoever can read the file can lock it, and so keep the node from starting.
+        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
         let file = file.with_context(|| format!("open {}", path.display()))?;
         let mut held = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(held) => held,

@@ -65,7 +65,8 @@ impl Reporter {
         let Problem { kind, object, field, cause } = problem;
         if !matches!(cause, Cause::Invalid(_)) {
             let (message, is_local) = (format!("{field}: {cause}"), matches!(cause, Cause::LocalLimit(_)));
-            self.send(Notice { kind: kind.to_owned(), object, reason: "LimitExceeded", message, is_local });
+            let reason = if matches!(cause, Cause::Taken(_)) { "AddressInUse" } else { "LimitExceeded" };
+            self.send(Notice { kind: kind.to_owned(), object, reason, message, is_local });
         }
     }
 

@@ -1,11 +1,8 @@
 //! Certificate signing requests and CA bundles.
 
-#[path = "../../../control/server/src/signer/names.rs"]
-mod names;
-
 use std::sync::LazyLock;
 
-use rcgen::{CertificateParams, CertificateSigningRequestParams, Issuer, KeyPair, PublicKeyData as _, SigningKey as _};
+use rcgen::{CertificateParams, Issuer, KeyPair, PublicKeyData as _, SigningKey as _, SubjectPublicKeyInfo};
 use skep_registry::CertificateRequest;
 
 /// A fixed Ed25519 key in PKCS #8, so that a corpus stays valid.
@@ -36,13 +33,11 @@ pub fn request(input: &[u8]) {
     let signature = der(0x03, &[&[0], &KEY.sign(&info).unwrap()[..]].concat());
     let signed = der(0x30, &[&info, ED25519, &signature].concat());
     let text = pem::encode(&pem::Pem::new("CERTIFICATE REQUEST", signed));
-    // The signer sees only requests that the API has accepted.
-    if CertificateRequest::from_pem(text.as_bytes()).is_ok()
-        && let Ok(mut request) = CertificateSigningRequestParams::from_pem(&text)
+    // The signer takes the key as it is.
+    if let Ok(request) = CertificateRequest::from_pem(text.as_bytes())
+        && let Ok(key) = SubjectPublicKeyInfo::from_der(&request.public_key)
     {
-        names::keep_standard_names(&mut request.params);
-        request.params.extended_key_usages.clear();
-        let _ = request.signed_by(&Issuer::new(CertificateParams::default(), &*KEY));
+        let _ = CertificateParams::default().signed_by(&key, &Issuer::new(CertificateParams::default(), &*KEY));
     }
 }
 

@@ -6,14 +6,16 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::resource::v1::ResourceSlice;
+use skep_https::Credential;
 use skep_registry::{CertificateRequest, Object, typed_ref};
 
 use super::{Admission, Attributes, Operation};
+use crate::pod_references::{MIRROR, is_mirror, references};
+use crate::served::Served;
 use crate::status::ApiError;
 
 /// The namespace of the nodes' Leases.
 const LEASES: &str = "kube-node-lease";
-const MIRROR: &str = "kubernetes.io/config.mirror";
 /// Labels of these domains have a meaning for the cluster. A node may set only a few of them on
 /// itself.
 const DOMAINS: [&str; 2] = ["kubernetes.io", "k8s.io"];
@@ -33,8 +35,15 @@ const LABELS: [&str; 11] = [
 const LABEL_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
 /// Checks a creation or an update.
-pub(super) fn admit(_: &Admission, attributes: &Attributes<'_>, object: &mut dyn Object) -> Result<(), ApiError> {
-    check(attributes, Some(object))
+pub(super) fn admit(
+    admission: &Admission,
+    attributes: &Attributes<'_>,
+    object: &mut dyn Object,
+) -> Result<(), ApiError> {
+    check(attributes, Some(object))?;
+    let registers = attributes.operation == Operation::Create && attributes.is_for("", "nodes");
+    let why = registers.then(|| deleted_node(admission, attributes)).flatten();
+    why.map_or(Ok(()), |why| Err(attributes.forbidden(&why)))
 }
 
 /// Checks a deletion.
@@ -83,6 +92,11 @@ fn other_slice(node: &str, attributes: &Attributes<'_>, object: Option<&dyn Obje
 fn own_node(node: &str, attributes: &Attributes<'_>, object: Option<&dyn Object>) -> Option<String> {
     let new = object.and_then(|object| typed_ref::<Node>(object))?;
     let old = attributes.old.and_then(|old| typed_ref::<Node>(old));
+    // A finalizer would keep the Node, and so its certificate, after a deletion.
+    let finalizers = |of: &Node| of.metadata.finalizers.clone().unwrap_or_default();
+    if finalizers(new) != old.map(finalizers).unwrap_or_default() {
+        return Some(format!("node \"{node}\" is not allowed to modify finalizers"));
+    }
     if let Some(old) = old {
         let taints = |of: &Node| of.spec.as_ref().and_then(|spec| spec.taints.clone()).unwrap_or_default();
         if taints(new) != taints(old) {
@@ -122,17 +136,7 @@ fn own_pod(node: &str, attributes: &Attributes<'_>, object: Option<&dyn Object>)
     let is_bound = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node);
     let old = attributes.old.and_then(|old| typed_ref::<Pod>(old));
     match (attributes.operation, attributes.request.subresource) {
-        (Operation::Create, "") => {
-            let pod = object.and_then(|object| typed_ref::<Pod>(object))?;
-            let mirrors = pod.metadata.annotations.as_ref().is_some_and(|held| held.contains_key(MIRROR));
-            if !mirrors {
-                return Some(format!(
-                    "pod does not have \"{MIRROR}\" annotation, node \"{node}\" can only create mirror pods"
-                ));
-            }
-            let why = format!("node \"{node}\" can only create pods with spec.nodeName set to itself");
-            (!is_bound(pod)).then_some(why)
-        }
+        (Operation::Create, "") => mirror_pod(node, object.and_then(|object| typed_ref::<Pod>(object))?),
         (Operation::Delete, _) => {
             let why = format!("node \"{node}\" can only delete pods with spec.nodeName set to itself");
             (!is_bound(old?)).then_some(why)
@@ -152,6 +156,10 @@ fn own_pod(node: &str, attributes: &Attributes<'_>, object: Option<&dyn Object>)
             if claims(old) != claims(new) {
                 return Some(format!("node \"{node}\" cannot update resource claim statuses"));
             }
+            let owners = |pod: &Pod| pod.metadata.owner_references.clone().unwrap_or_default();
+            if owners(old) != owners(new) {
+                return Some(format!("node \"{node}\" cannot update ownerReferences through pod status"));
+            }
             let labels = |pod: &Pod| pod.metadata.labels.clone().unwrap_or_default();
             let why = format!("node \"{node}\" cannot update labels through pod status");
             (labels(old) != labels(new)).then_some(why)
@@ -161,6 +169,33 @@ fn own_pod(node: &str, attributes: &Attributes<'_>, object: Option<&dyn Object>)
         }
         (_, other) => Some(format!("unexpected operation on pods/{other} by node \"{node}\"")),
     }
+}
+
+/// A node may create only mirror pods that are bound to it, refer to nothing, and have no other
+/// owner than the Node.
+fn mirror_pod(node: &str, pod: &Pod) -> Option<String> {
+    if !is_mirror(pod) {
+        return Some(format!("pod does not have \"{MIRROR}\" annotation, node \"{node}\" can only create mirror pods"));
+    }
+    if pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) != Some(node) {
+        return Some(format!("node \"{node}\" can only create pods with spec.nodeName set to itself"));
+    }
+    let mut owners = pod.metadata.owner_references.iter().flatten();
+    if owners.any(|owner| (&*owner.api_version, &*owner.kind, &*owner.name) != ("v1", "Node", node)) {
+        return Some(format!("node \"{node}\" can only create pods with an owner reference set to itself"));
+    }
+    let (resource, _) = references(pod).into_iter().next()?;
+    Some(format!("node \"{node}\" can not create pods that reference {resource}"))
+}
+
+/// A certificate registers one Node. It is revoked shortly after that Node's deletion, and must not
+/// bring the Node back meanwhile.
+fn deleted_node(admission: &Admission, attributes: &Attributes<'_>) -> Option<String> {
+    let (user, cache) = (&attributes.request.user, &admission.storage.cache);
+    let records = Served::find(&cache.registry(), "skep.io", "v1alpha1", "issuedcertificates")?;
+    let record = cache.get(&records, &Credential::id_of(&user.name, &user.uid))?.value();
+    let why = "the Node of this certificate was deleted; join again with a token from `skep token create`";
+    record.pointer("/spec/nodeUID").map(|_| why.to_owned())
 }
 
 /// A node reports how far the resizing of a claim is, and nothing else.

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{
-    ConfigMapProjection, Container, DownwardAPIProjection, DownwardAPIVolumeFile, KeyToPath, ObjectFieldSelector, Pod,
-    PodSpec, ProjectedVolumeSource, ServiceAccount, ServiceAccountTokenProjection, Volume, VolumeMount,
-    VolumeProjection,
+    ConfigMapProjection, DownwardAPIProjection, DownwardAPIVolumeFile, KeyToPath, ObjectFieldSelector, Pod, PodSpec,
+    ProjectedVolumeSource, ServiceAccount, ServiceAccountTokenProjection, Volume, VolumeMount, VolumeProjection,
 };
 use skep_registry::{Object, typed_mut, typed_ref};
 
 use super::{Admission, Attributes, Operation};
 use crate::generated_name::generate_name;
 use crate::object::Cached;
+use crate::pod_references::{account_of, is_mirror, references, token_audiences};
 use crate::status::ApiError;
 
 /// How long a pod's creation waits for its service account. A controller creates one in each new
@@ -21,7 +21,6 @@ use crate::status::ApiError;
 const ACCOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 const DEFAULT: &str = "default";
-const MIRROR: &str = "kubernetes.io/config.mirror";
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const VOLUME_PREFIX: &str = "kube-api-access-";
 /// A little more than an hour. The odd value distinguishes these tokens from those that a user
@@ -76,19 +75,6 @@ fn find(admission: &Admission, attributes: &Attributes<'_>, name: &str) -> Optio
     admission.storage.cache.get(accounts, &format!("{namespace}/{name}"))
 }
 
-/// The service account that a pod runs as. Mirror pods have none.
-fn account_of(pod: &Pod) -> Option<&str> {
-    if is_mirror(pod) {
-        return None;
-    }
-    let name = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
-    Some(name.filter(|name| !name.is_empty()).unwrap_or(DEFAULT))
-}
-
-fn is_mirror(pod: &Pod) -> bool {
-    pod.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(MIRROR))
-}
-
 /// Fills in a pod from its service account. `make_name` makes a volume name from a prefix.
 fn fill(pod: &mut Pod, account: &ServiceAccount, make_name: impl FnOnce(&str) -> String) {
     let Some(spec) = &mut pod.spec else { return };
@@ -106,28 +92,14 @@ fn fill(pod: &mut Pod, account: &ServiceAccount, make_name: impl FnOnce(&str) ->
 
 /// Why a mirror pod is refused, in upstream's words.
 fn refusal_of_mirror(pod: &Pod) -> Option<&'static str> {
-    let spec = pod.spec.as_ref().filter(|_| is_mirror(pod))?;
-    if spec.service_account_name.as_deref().is_some_and(|name| !name.is_empty()) {
-        return Some("a mirror pod may not reference service accounts");
-    }
-    let volumes = || spec.volumes.iter().flatten();
-    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let from_secret = |container: &Container| {
-        container.env_from.iter().flatten().any(|source| source.secret_ref.is_some())
-            || container
-                .env
-                .iter()
-                .flatten()
-                .any(|variable| variable.value_from.as_ref().is_some_and(|source| source.secret_key_ref.is_some()))
-    };
-    if volumes().any(|volume| volume.secret.is_some()) || containers.into_iter().any(from_secret) {
-        return Some("a mirror pod may not reference secrets");
-    }
-    let projects = |volume: &Volume| {
-        let sources = volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten());
-        sources.into_iter().any(|source| source.service_account_token.is_some())
-    };
-    volumes().any(projects).then_some("a mirror pod may not use ServiceAccountToken volume projections")
+    let named = is_mirror(pod).then(|| references(pod))?;
+    let names = |resource| named.iter().any(|(named, _)| *named == resource);
+    let refusals = [
+        (names("serviceaccounts"), "a mirror pod may not reference service accounts"),
+        (names("secrets"), "a mirror pod may not reference secrets"),
+        (token_audiences(pod).next().is_some(), "a mirror pod may not use ServiceAccountToken volume projections"),
+    ];
+    refusals.into_iter().find_map(|(holds, why)| holds.then_some(why))
 }
 
 /// Mounts the token's volume in each container that mounts nothing at the same path.
@@ -193,6 +165,7 @@ mod tests {
     use serde_json::{Value, from_value, json, to_value};
 
     use super::*;
+    use crate::pod_references::MIRROR;
 
     fn filled(pod: Value, account: Value) -> Pod {
         let mut pod: Pod = from_value(json!({"metadata": {"name": "p"}, "spec": pod})).unwrap();

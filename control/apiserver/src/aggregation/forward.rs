@@ -60,6 +60,9 @@ pub(crate) async fn forward(
         Ok(Err(why)) => return Ok(unavailable(&why)),
         Err(_) => return Err(ApiError::timeout("request did not complete within the allotted timeout")),
     };
+    if let Some(refusal) = refuse_redirect(&answer) {
+        return Ok(refusal);
+    }
     let (mut head, body) = answer.into_parts();
     HOP_BY_HOP.iter().for_each(|name| while head.headers.remove(name).is_some() {});
     if !long {
@@ -68,6 +71,13 @@ pub(crate) async fn forward(
     let chunks = BodyDataStream::new(body).map(|chunk| chunk.map_err(BoxError::from));
     let body = response::streamed(chunks.take_until(call.stop.cancelled_owned()));
     Ok(Response::from_parts(head, body))
+}
+
+/// Some clients follow a redirect with their credentials (CVE-2022-3172).
+fn refuse_redirect<B>(answer: &Response<B>) -> Option<Response<Body>> {
+    let is_redirect = answer.status().is_redirection() && answer.headers().contains_key(http::header::LOCATION);
+    let why = "the backend attempted to redirect this request, which is not permitted\n";
+    is_redirect.then(|| response::text(StatusCode::BAD_GATEWAY, why.to_owned()))
 }
 
 /// As upstream, this is plain text.
@@ -145,6 +155,12 @@ pub(crate) async fn document_of_v3(
         _ => return Ok(unavailable("service unavailable")),
     };
     let (mut head, body) = answer.into_parts();
+    // Upstream's servers redirect to the document's current hash, which is a path of this server
+    // too.
+    let is_local = |location: &http::HeaderValue| location.as_bytes().starts_with(b"/openapi/v3/");
+    if head.headers.get_all(http::header::LOCATION).iter().any(|location| !is_local(location)) {
+        return Ok(unavailable("service unavailable"));
+    }
     HOP_BY_HOP.iter().for_each(|name| while head.headers.remove(name).is_some() {});
     Ok(Response::from_parts(head, body.map_err(BoxError::from).boxed_unsync()))
 }
@@ -170,5 +186,12 @@ mod tests {
         assert_eq!(sent.get_all("x-remote-group").iter().collect::<Vec<_>>(), ["dev", "system:authenticated"]);
         assert_eq!(sent.get_all("x-remote-extra-example.com%2fscope%20s").iter().count(), 2);
         assert!(!sent.contains_key("x-remote-uid"));
+    }
+
+    #[test]
+    fn redirects_are_not_forwarded() {
+        let answer = |code: u16| Response::builder().status(code).header("location", "/a").body(()).unwrap();
+        let codes = [201, 302, 307].map(|code| refuse_redirect(&answer(code)).map(|refusal| refusal.status().as_u16()));
+        assert_eq!(codes, [None, Some(502), Some(502)]);
     }
 }

@@ -172,18 +172,13 @@ impl ServiceAccountTokens {
         match &*self.token_cache.get(token, || self.read(token))? {
             TokenClaims::Legacy(claims) => {
                 self.check_legacy(cache, claims, token, now)?;
-                let good = audiences.iter().filter(|audience| self.audiences.contains(audience)).cloned().collect();
+                let good = accepted(&self.audiences, audiences)?;
                 let account = ObjectRef { name: claims.account.clone(), uid: claims.uid.clone() };
                 Ok((user_info(&claims.namespace, &account, BTreeMap::new()), good))
             }
             TokenClaims::Bound(claims) => {
                 self.check(cache, claims, now)?;
-                let good: Vec<String> = claims.aud.iter().filter(|held| audiences.contains(held)).cloned().collect();
-                if good.is_empty() {
-                    let quoted = |list: &[String]| format!("{list:?}").replace(", ", " ");
-                    let (held, wanted) = (quoted(&claims.aud), quoted(audiences));
-                    return Err(format!("token audiences {held} is invalid for the target audiences {wanted}"));
-                }
+                let good = accepted(&claims.aud, audiences)?;
                 Ok((user_info(&claims.private.namespace, &claims.private.serviceaccount, extra(claims)), good))
             }
         }
@@ -251,6 +246,16 @@ impl ServiceAccountTokens {
             _ => None,
         }
     }
+}
+
+/// Those audiences of a token that are wanted. There must be one.
+fn accepted(held: &[String], wanted: &[String]) -> Result<Vec<String>, String> {
+    let good: Vec<String> = held.iter().filter(|held| wanted.contains(held)).cloned().collect();
+    if good.is_empty() {
+        let [held, wanted] = [held, wanted].map(|list| format!("{list:?}").replace(", ", " "));
+        return Err(format!("token audiences {held} is invalid for the target audiences {wanted}"));
+    }
+    Ok(good)
 }
 
 fn invalidated() -> String {

@@ -73,7 +73,7 @@ impl TokenAuthenticator {
         let audiences = if audiences.is_empty() { own } else { audiences };
         let now = Timestamp::now();
         let good: Vec<String> = audiences.iter().filter(|audience| own.contains(audience)).cloned().collect();
-        match self.accounts.authenticate(&storage.cache, token, audiences, now) {
+        let may_be_ours = match self.accounts.authenticate(&storage.cache, token, audiences, now) {
             Ok(found) => return Ok(found),
             // Another issuer made the token.
             Err(why) if why.is_empty() => {
@@ -81,13 +81,15 @@ impl TokenAuthenticator {
                 match configured.authenticate(token, now).await {
                     Some(Ok(user)) if !good.is_empty() => return Ok((user, good)),
                     Some(Err(why)) => return Err(format!("[invalid bearer token, {why}]")),
-                    _ => {}
+                    _ => split(token).is_some(),
                 }
             }
-            Err(_) => {}
-        }
+            Err(_) => true,
+        };
         // The cache may lag behind the object to which the token is bound.
-        storage.catch_up().await.map_err(|error| error.to_string())?;
+        if may_be_ours {
+            storage.catch_up().await.map_err(|error| error.to_string())?;
+        }
         let why = match self.accounts.authenticate(&storage.cache, token, audiences, now) {
             Ok(found) => return Ok(found),
             Err(why) => why,

@@ -63,7 +63,8 @@ impl TokenWebhook {
         let mut known = self.known();
         if known.len() >= CACHE_LEN_MAX {
             let now = Instant::now();
-            known.retain(|_, (until, _)| now < *until);
+            // Anybody can cause refusals, so they must not displace valid tokens.
+            known.retain(|_, (until, answer)| now < *until && answer.is_ok());
             if known.len() >= CACHE_LEN_MAX {
                 known.clear();
             }

@@ -2,8 +2,6 @@
 //! reads only those Secrets, ConfigMaps, claims and service accounts that one of its pods refers
 //! to.
 
-mod references;
-
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, PoisonError, RwLock};
 
@@ -12,17 +10,14 @@ use k8s_openapi::api::rbac::v1::PolicyRule;
 use skep_rbac::Action;
 use skep_registry::claim_ref;
 
-use self::references::references;
 use crate::cache::EventHandler;
 use crate::object::Cached;
+use crate::pod_references::{Reference, granted};
 
 const LEASES: &str = "kube-node-lease";
 const HEARTBEAT: &str = "heartbeat.skep.io.";
 
 static RULES: LazyLock<Vec<PolicyRule>> = LazyLock::new(skep_rbac::node_rules);
-
-/// An object that a pod refers to: the resource, and `namespace/name`.
-type Reference = (&'static str, String);
 
 #[derive(Default)]
 struct Graph {
@@ -58,7 +53,7 @@ impl Graph {
         self.remove_pod(key);
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).filter(|node| !node.is_empty());
         let Some(node) = node else { return };
-        let references = references(pod);
+        let references = granted(pod);
         let held = self.nodes.entry(node.clone()).or_default();
         for reference in &references {
             *held.entry(reference.clone()).or_default() += 1;

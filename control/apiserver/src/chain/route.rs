@@ -54,8 +54,13 @@ async fn resource(server: &Inner, info: &RequestInfo, mut call: Call) -> Result<
             find().ok_or_else(ApiError::no_such_path)?
         }
     };
-    if info.subresource.is_none() && !served.verbs.contains(&info.verb.name()) {
-        return Err(ApiError::method_not_allowed());
+    match &info.subresource {
+        None if !served.verbs.contains(&info.verb.name()) => return Err(ApiError::method_not_allowed()),
+        // Before the name becomes a label of metrics.
+        Some(name) if served.subresources.iter().all(|known| known.name() != name) => {
+            return Err(ApiError::no_such_path());
+        }
+        _ => {}
     }
     if let Some(warning) = served.strategy.deprecation() {
         call.warnings.add(warning);

@@ -10,6 +10,7 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use rustls_pki_types::ServerName;
 use serde_json::Value;
+use skep_https::Subject;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tracing::{Instrument as _, trace_span};
@@ -47,7 +48,7 @@ impl KubeletClient {
             let mut request = Request::new(response::full(""));
             *request.uri_mut() = path.parse()?;
             request.headers_mut().insert(header::HOST, HeaderValue::from_str(&address.to_string())?);
-            let answer = self.send(address, request).await?;
+            let answer = self.send(&node.key, address, request).await?;
             if answer.status() != StatusCode::OK {
                 return Err(BoxError::from(format!("the node answers {}", answer.status())));
             }
@@ -60,7 +61,13 @@ impl KubeletClient {
         }
     }
 
-    async fn send(&self, address: SocketAddr, mut request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
+    /// A node chooses its own address, so the certificate must also have its name.
+    async fn send(
+        &self,
+        name: &str,
+        address: SocketAddr,
+        mut request: Request<Body>,
+    ) -> Result<Response<Incoming>, BoxError> {
         let span = trace_span!(
             "node",
             otel.kind = "client",
@@ -77,6 +84,11 @@ impl KubeletClient {
         let answer = async {
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
             let stream = connected.map_err(|_| format!("dial tcp {address}: i/o timeout"))??;
+            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            let user = certificate.and_then(Subject::of).map(|subject| subject.user).unwrap_or_default();
+            if user.strip_prefix("system:node:") != Some(name) {
+                return Err(format!("the server at {address} is {user:?}, not the node {name:?}").into());
+            }
             Ok::<_, BoxError>(skep_upgrade::send(stream, request).await?)
         };
         answer.instrument(span).await
@@ -86,6 +98,7 @@ impl KubeletClient {
 /// The kubelet API of one node.
 pub(super) struct Kubelet<'a> {
     client: &'a KubeletClient,
+    name: String,
     address: SocketAddr,
 }
 
@@ -97,7 +110,7 @@ impl<'a> Kubelet<'a> {
         };
         let node = Target { served: nodes.clone(), namespace: None, name: name.to_owned() };
         let address = endpoint(&node, &*context.writer.storage.current(&node).await?)?;
-        Ok(Kubelet { client, address })
+        Ok(Kubelet { client, name: node.name, address })
     }
 
     /// Finds the node of a pod.
@@ -130,7 +143,7 @@ impl<'a> Kubelet<'a> {
 
     /// Sends a request unchanged.
     pub(super) async fn send(&self, request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
-        self.client.send(self.address, request).await
+        self.client.send(&self.name, self.address, request).await
     }
 
     /// The error for a request without a response.

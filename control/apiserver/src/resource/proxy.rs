@@ -36,6 +36,13 @@ const CORS: [HeaderName; 4] = [
     header::ACCESS_CONTROL_ALLOW_ORIGIN,
 ];
 
+/// A proxied page gets an origin of its own. On this server's origin its scripts could use the API
+/// and the dashboard with the credentials of whoever opens it.
+const SANDBOX: HeaderValue =
+    HeaderValue::from_static("sandbox allow-downloads allow-forms allow-modals allow-popups allow-scripts");
+/// The start of the names of the dashboard's cookies.
+const OWN_COOKIES: &[u8] = b"skep-";
+
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 const IMPERSONATION_PREFIX: &str = "impersonate-";
 
@@ -63,7 +70,8 @@ pub(super) async fn forward(
             .send(request)
             .await
             .map_err(|error| ApiError::unavailable(format!("error trying to reach service: {error}")))?;
-        HOP_BY_HOP.iter().chain(&CORS).for_each(|name| while answer.headers_mut().remove(name).is_some() {});
+        HOP_BY_HOP.iter().for_each(|name| drop(answer.headers_mut().remove(name)));
+        confine(answer.headers_mut());
         let prefix = call.path.strip_suffix(tail).unwrap_or(&call.path);
         let host = call.headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
         let hosts = [location.host(), host.to_owned()];
@@ -83,6 +91,22 @@ pub(super) async fn forward(
     };
     request.headers_mut().extend(skep_upgrade::headers_to_pass(&call.headers));
     relay_upgrade(client, location.send(request).await, call.stop)
+}
+
+/// Keeps a response from acting in this server's name.
+pub(super) fn confine(headers: &mut HeaderMap) {
+    let is_own = |cookie: &HeaderValue| {
+        // A browser sends a cookie without a name as its value alone.
+        let cookie = cookie.as_bytes().trim_ascii_start();
+        cookie.starts_with(OWN_COOKIES) || cookie.starts_with(b"=")
+    };
+    let cookies: Vec<HeaderValue> =
+        headers.get_all(header::SET_COOKIE).iter().filter(|it| !is_own(it)).cloned().collect();
+    let others = [header::SET_COOKIE, HeaderName::from_static("service-worker-allowed")];
+    CORS.iter().chain(&others).for_each(|name| drop(headers.remove(name)));
+    headers.extend(cookies.into_iter().map(|cookie| (header::SET_COOKIE, cookie)));
+    // Browsers enforce all policies of a response.
+    headers.append(header::CONTENT_SECURITY_POLICY, SANDBOX);
 }
 
 /// Redirects to the path with a final slash. Relative links on the page need it.
@@ -151,5 +175,19 @@ mod tests {
         ] {
             assert_eq!(through_proxy(link, "/p", &hosts).as_deref(), expected, "{link}");
         }
+    }
+
+    #[test]
+    fn a_proxied_page_is_sandboxed_and_sets_no_cookie_of_the_dashboard() {
+        let given =
+            [("set-cookie", "skep-token-0=a"), ("set-cookie", "own=b"), ("content-security-policy", "img-src *")];
+        let mut headers: HeaderMap = given
+            .into_iter()
+            .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)))
+            .collect();
+        confine(&mut headers);
+        assert_eq!(headers.get_all(header::SET_COOKIE).iter().collect::<Vec<_>>(), ["own=b"]);
+        let policies: Vec<_> = headers.get_all(header::CONTENT_SECURITY_POLICY).iter().cloned().collect();
+        assert_eq!(policies, [HeaderValue::from_static("img-src *"), SANDBOX]);
     }
 }

@@ -56,7 +56,8 @@ pub(crate) fn relay_upgrade(
     answer: Result<Response<Incoming>, BoxError>,
     stop: CancellationToken,
 ) -> Result<Response<Body>, ApiError> {
-    let answer = answer.map_err(|error| ApiError::unnamed(&format!("error dialing backend: {error}")))?;
+    let mut answer = answer.map_err(|error| ApiError::unnamed(&format!("error dialing backend: {error}")))?;
+    super::proxy::confine(answer.headers_mut());
     match answer.status() {
         StatusCode::SWITCHING_PROTOCOLS => {
             Ok(skep_upgrade::relay(client, answer, stop, ()).map(|()| response::full("")))

@@ -3,20 +3,25 @@
 
 use http::{Response, StatusCode};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestStatus};
+use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec, TokenRequestStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde::Deserialize;
+use serde_json::Value;
 use skep_registry::{FieldError, FieldErrorKind};
 
 use super::Context;
 use super::subresource::admit_posted;
 use crate::authn::{ObjectRef, PrivateClaims};
+use crate::authz::Action;
+use crate::cache::Cache;
 use crate::call::Call;
 use crate::encoder;
 use crate::input;
 use crate::negotiate::Output;
+use crate::pod_references::{account_of, references, token_audiences};
 use crate::response::{self, Body};
+use crate::served::Served;
 use crate::status::ApiError;
 use crate::storage::Target;
 use crate::user_info::UserInfo;
@@ -73,7 +78,7 @@ pub(super) async fn create(
     if let Some(bound) = &bound {
         bind(context, target, bound, &mut private)?;
     }
-    check_node(context, &call.user, target, bound.as_ref())?;
+    check_node(context, &call.user, target, spec)?;
 
     let now = Timestamp::now();
     let mut lifetime = SignedDuration::from_secs(requested);
@@ -165,17 +170,14 @@ fn bind(
         "nodes" => private.node = Some(named),
         _ => {
             let pod: Pod = serde_json::from_slice(found.bytes()).map_err(|error| ApiError::internal(&error))?;
-            let spec = pod.spec.unwrap_or_default();
-            let account = spec.service_account_name.filter(|name| !name.is_empty());
-            // Pods without a service account run as `default`.
-            if account.as_deref().unwrap_or("default") != target.name {
+            if account_of(&pod) != Some(&target.name) {
                 return Err(ApiError::bad_request(format!(
                     "cannot bind token for serviceaccount {:?} to pod running with different serviceaccount name.",
                     target.name
                 )));
             }
             private.pod = Some(named);
-            private.node = spec.node_name.filter(|name| !name.is_empty()).map(|name| {
+            private.node = pod.spec.and_then(|spec| spec.node_name).filter(|name| !name.is_empty()).map(|name| {
                 let found = context.tokens.accounts.object(&context.writer.storage.cache, "nodes", "", &name);
                 let node = found.and_then(|found| serde_json::from_slice::<MetadataOnly>(found.bytes()).ok());
                 ObjectRef { name, uid: node.and_then(|node| node.metadata.uid).unwrap_or_default() }
@@ -185,16 +187,17 @@ fn bind(
     Ok(())
 }
 
-/// Nodes may request tokens only for their own pods.
+/// Nodes may request tokens only for their own pods, and for the audiences that these use
+/// (KEP-4412).
 fn check_node(
     context: &Context<'_>,
     user: &UserInfo,
     target: &Target,
-    bound: Option<&BoundObjectReference>,
+    spec: &TokenRequestSpec,
 ) -> Result<(), ApiError> {
     let Some(node) = user.node() else { return Ok(()) };
     let refuse = |why: &str| Err(ApiError::forbidden("serviceaccounts", "", &target.name, why));
-    let Some(bound) = bound.filter(|bound| bound.kind.as_deref() == Some("Pod")) else {
+    let Some(bound) = spec.bound_object_ref.as_ref().filter(|bound| bound.kind.as_deref() == Some("Pod")) else {
         return refuse("node requested token not bound to a pod");
     };
     if bound.uid.as_deref().unwrap_or_default().is_empty() {
@@ -204,8 +207,41 @@ fn check_node(
     let namespace = target.namespace.as_deref().unwrap_or_default();
     let pod = context.tokens.accounts.object(&context.writer.storage.cache, "pods", namespace, name);
     let pod = pod.and_then(|found| serde_json::from_slice::<Pod>(found.bytes()).ok());
-    if pod.and_then(|pod| pod.spec?.node_name).as_deref() != Some(node) {
+    let Some(pod) = pod.filter(|pod| pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node)) else {
         return refuse("node requested token bound to a pod scheduled on a different node");
+    };
+    let is_allowed = |audience: &str| {
+        let is_default = context.tokens.accounts.audiences().iter().any(|own| own == audience);
+        let is_same = |used: &str| used == audience || (used.is_empty() && is_default);
+        let (verb, name) = ("request-serviceaccounts-token-audience", Some(target.name.as_str()));
+        let action =
+            Action::Resource { verb, group: "", resource: audience, subresource: "", namespace: Some(namespace), name };
+        token_audiences(&pod).any(is_same)
+            || driver_audiences(&context.writer.storage.cache, &pod).iter().any(|used| is_same(used))
+            || context.writer.admission.authorizers().allows(user, &action)
+    };
+    match spec.audiences.as_deref().unwrap_or_default() {
+        [audience] if is_allowed(audience) => Ok(()),
+        [audience] => refuse(&format!(
+            "audience {audience:?} not found in pod spec volume, system:node:{node} is not authorized to request tokens for this audience"
+        )),
+        _ => refuse("node may only request 0 or 1 audiences"),
     }
-    Ok(())
+}
+
+/// The audiences in `tokenRequests` of the CSI drivers of a pod's volumes.
+fn driver_audiences(cache: &Cache, pod: &Pod) -> Vec<String> {
+    let registry = cache.registry();
+    let get = |group, plural, key: &str| Some(cache.get(&Served::find(&registry, group, "v1", plural)?, key)?.value());
+    let text = |object: Value, pointer| Some(object.pointer(pointer)?.as_str()?.to_owned());
+    let claims = references(pod).into_iter().filter(|(resource, _)| *resource == "persistentvolumeclaims");
+    let claimed = claims.filter_map(|(resource, key)| {
+        let volume = text(get("", resource, &key)?, "/spec/volumeName")?;
+        text(get("", "persistentvolumes", &volume)?, "/spec/csi/driver")
+    });
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let inline = volumes.flat_map(|volume| &volume.csi).map(|csi| csi.driver.clone());
+    let drivers = inline.chain(claimed).filter_map(|name| get("storage.k8s.io", "csidrivers", &name));
+    let requests = drivers.flat_map(|driver| driver["spec"]["tokenRequests"].as_array().cloned().unwrap_or_default());
+    requests.map(|request| text(request, "/audience").unwrap_or_default()).collect()
 }

@@ -112,6 +112,15 @@ fn texts(lists: &[&[&str]]) -> BTreeSet<String> {
     lists.iter().flat_map(|list| list.iter().map(|text| (*text).to_owned())).collect()
 }
 
+/// The requests in a file beside this one, and those that every user may send. A line is a path
+/// after its methods, which commas separate.
+fn listed(file: &str) -> BTreeSet<String> {
+    let text = std::fs::read_to_string(format!("tests/api/{file}")).unwrap();
+    let lines = text.lines().filter_map(|line| line.split_once(' '));
+    let own = lines.flat_map(|(methods, path)| methods.split(',').map(move |method| format!("{method} {path}")));
+    own.chain(PUBLIC.iter().map(|path| format!("GET {path}"))).chain(texts(&[AUTHENTICATED])).collect()
+}
+
 async fn token(server: &Server, namespace: &str, name: &str) -> String {
     let account: ServiceAccount = from_value(json!({"metadata": {"name": name}})).unwrap();
     let accounts: Api<ServiceAccount> = Api::namespaced(server.client(), namespace);
@@ -169,15 +178,24 @@ async fn no_credential_opens_more_than_it_should() {
     expected.extend(public.clone());
     compare("an account of another namespace", &opened(&foreign, &all, &[], 403).await, &expected);
 
+    // No controller aggregates the role `edit` here.
+    for role in ["system:aggregate-to-edit", "system:aggregate-to-view"] {
+        let binding = json!({"metadata": {"name": role}, "subjects": [{"kind": "User", "name": "tenant"}],
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role}});
+        let (path, status) = ("/apis/rbac.authorization.k8s.io/v1/namespaces/b/rolebindings", 201);
+        assert_eq!(server.json("POST", path, &binding).await.0, status);
+    }
+    let tenant = listening.client(pki, Some(("tenant", None))).await;
+    compare("a tenant", &opened(&tenant, &all, &[], 403).await, &listed("tenant_access.txt"));
+    let joining = listening.client(pki, Some(("system:bootstrap:abcdef", Some("system:bootstrappers")))).await;
+    compare("a join token", &opened(&joining, &all, &[], 403).await, &listed("token_access.txt"));
+
     let jane = listening.client(pki, Some(("jane", None))).await;
     let masters = [("impersonate-user", "root"), ("impersonate-group", "system:masters")];
     compare("impersonation", &opened(&jane, &all, &masters, 403).await, &none);
 
     let node = listening.client(pki, Some(("system:node:n", Some("system:nodes")))).await;
     // Nodes also serve Services and network policies.
-    let mut expected: BTreeSet<String> = include_str!("node_access.txt").lines().map(str::to_owned).collect();
-    expected.extend(texts(&[AUTHENTICATED]));
-    expected.extend(public);
-    compare("a node", &opened(&node, &all, &[], 403).await, &expected);
+    compare("a node", &opened(&node, &all, &[], 403).await, &listed("node_access.txt"));
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }

@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 
-use crate::streams::Cluster;
+use crate::streams::{Cluster, node};
 
 /// What each node answers: two lines, the first of which contains the query.
 pub(crate) fn lines(query: &str) -> String {
@@ -34,6 +34,11 @@ async fn lines_of_all_nodes_are_merged() {
         nodes.create(&PostParams::default(), &node).await.unwrap();
     }
     let status = json!({"status": first.status});
+    nodes.patch_status("two", &PatchParams::default(), &Patch::Merge(&status)).await.unwrap();
+    let (_, lines) = ask(&cluster, "/api/v1/pods/-/log", &[]).await;
+    assert!(json!(lines).to_string().contains("not the node"), "one node answers for another: {lines:?}");
+    let port = node(&cluster.pki, "two").await.port();
+    let status = json!({"status": {"daemonEndpoints": {"kubeletEndpoint": {"Port": port}}}});
     nodes.patch_status("two", &PatchParams::default(), &Patch::Merge(&status)).await.unwrap();
 
     let (code, lines) = ask(&cluster, "/api/v1/pods/-/log?labelSelector=app%3Dweb&grep=a%7Cb", &[]).await;

@@ -13,11 +13,9 @@ use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-/// The CA, and a server certificate for loopback, in PEM.
+/// The CA, in PEM.
 pub(crate) struct Pki {
     pub(crate) ca: String,
-    server_chain: String,
-    server_key: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -35,13 +33,7 @@ impl Pki {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
         let key = KeyPair::generate()?;
         let ca = params.self_signed(&key)?.pem();
-        let issuer = Issuer::new(params, key);
-        let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned(), "localhost".to_owned()])?;
-        params.distinguished_name.push(DnType::CommonName, "kube-apiserver");
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        let key = KeyPair::generate()?;
-        let server_chain = params.signed_by(&key, &issuer)?.pem();
-        Ok(Self { ca, server_chain, server_key: key.serialize_pem(), issuer })
+        Ok(Self { ca, issuer: Issuer::new(params, key) })
     }
 
     pub(crate) fn client(&self, user: &str, group: Option<&str>) -> Result<Client> {
@@ -66,14 +58,23 @@ impl Pki {
 
     /// Client certificates are optional.
     pub(crate) fn server_tls(&self) -> Result<Arc<ServerConfig>> {
+        self.named_server_tls("kube-apiserver")
+    }
+
+    /// The same, with this common name in the certificate, which is for loopback.
+    pub(crate) fn named_server_tls(&self, name: &str) -> Result<Arc<ServerConfig>> {
+        let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned(), "localhost".to_owned()])?;
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        let key = KeyPair::generate()?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.ca.as_bytes())?)?;
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
             .allow_unauthenticated()
             .build()?;
-        let chain = vec![CertificateDer::from_pem_slice(self.server_chain.as_bytes())?];
-        let key = PrivateKeyDer::from_pem_slice(self.server_key.as_bytes())?;
+        let chain = vec![params.signed_by(&key, &self.issuer)?.der().clone()];
+        let key = PrivateKeyDer::from_pem_slice(key.serialize_pem().as_bytes())?;
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(verifier)

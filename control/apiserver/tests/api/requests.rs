@@ -279,12 +279,13 @@ async fn metrics_have_upstreams_names() {
     let server = Server::start().await;
     let maps = "/api/v1/namespaces/default/configmaps";
     server.json("GET", &format!("{maps}/none"), &Value::Null).await;
+    assert_eq!(server.json("GET", &format!("{maps}/none/invented"), &Value::Null).await.0, 404);
     let map = json!({"metadata": {"name": "counted"}});
     server.json("POST", &format!("{maps}?dryRun=All"), &map).await;
     server.json("POST", maps, &map).await;
     server.raw("GET", &format!("{maps}?watch=true&timeoutSeconds=1"), &[], "").await;
     let (code, text) = server.raw("GET", "/metrics", &[], "").await;
-    assert_eq!(code, 200);
+    assert_eq!((code, text.contains("invented")), (200, false));
     let labels = |verb: &str, dry_run: &str| {
         format!(
             "{{verb=\"{verb}\",dry_run=\"{dry_run}\",group=\"\",version=\"v1\",resource=\"configmaps\",\

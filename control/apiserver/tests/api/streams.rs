@@ -35,6 +35,7 @@ type Body = Full<bytes::Bytes>;
 /// with the request itself.
 pub(crate) struct Cluster {
     pub(crate) api: ApiServer,
+    pub(crate) pki: Pki,
     store: Store,
     address: SocketAddr,
     connector: TlsConnector,
@@ -46,7 +47,7 @@ impl Cluster {
     pub(crate) async fn start() -> Self {
         let pki = Pki::new().unwrap();
         let root = Arc::new(pki.client_tls("root", Some("system:masters")).unwrap());
-        let node = node(&pki).await;
+        let node = node(&pki, "one").await;
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(skep_raft::Options::new(dir.path(), 1)).await.unwrap();
         // No controller creates service accounts here.
@@ -61,7 +62,7 @@ impl Cluster {
             async move { api.serve(listener, tls, stop).await.unwrap() }
         });
         let cluster =
-            Self { api, store, address, connector: TlsConnector::from(root), _stop: stop.drop_guard(), _dir: dir };
+            Self { api, pki, store, address, connector: TlsConnector::from(root), _stop: stop.drop_guard(), _dir: dir };
         cluster.fill(node).await;
         cluster
     }
@@ -134,8 +135,8 @@ impl Cluster {
 }
 
 /// Starts the node's server.
-async fn node(pki: &Pki) -> SocketAddr {
-    let acceptor = TlsAcceptor::from(pki.server_tls().unwrap());
+pub(crate) async fn node(pki: &Pki, name: &str) -> SocketAddr {
+    let acceptor = TlsAcceptor::from(pki.named_server_tls(&format!("system:node:{name}")).unwrap());
     let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {

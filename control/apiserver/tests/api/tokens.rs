@@ -20,7 +20,8 @@ async fn account(server: &Server, name: &str) {
 
 async fn pod(server: &Server, name: &str, account: &str, node: &str) -> Pod {
     let pod = json!({"metadata": {"name": name}, "spec": {"serviceAccountName": account, "nodeName": node,
-        "automountServiceAccountToken": false, "containers": [{"name": "c", "image": "i"}]}});
+        "automountServiceAccountToken": false, "containers": [{"name": "c", "image": "i"}],
+        "volumes": [{"name": "token", "projected": {"sources": [{"serviceAccountToken": {"path": "token"}}]}}]}});
     let pods: Api<Pod> = Api::default_namespaced(server.client());
     pods.create(&PostParams::default(), &from_value(pod).unwrap()).await.unwrap()
 }

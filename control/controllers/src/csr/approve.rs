@@ -15,6 +15,8 @@ const BOOTSTRAPPERS: &str = "system:bootstrappers";
 pub(super) enum Verdict {
     /// Approve, with this message.
     Approve(&'static str),
+    /// Deny, with this message.
+    Deny(&'static str),
     /// Try again later: the Node does not have the requested names and addresses yet.
     Wait,
     /// This controller does not approve the request.
@@ -27,9 +29,13 @@ pub(super) fn node_name(csr: &CertificateSigningRequest) -> Option<String> {
     request.common_name.strip_prefix(NODE_PREFIX).filter(|name| !name.is_empty()).map(str::to_owned)
 }
 
+pub(super) fn is_decided(csr: &CertificateSigningRequest) -> bool {
+    ["Approved", "Denied", "Failed"].iter().any(|condition| has_condition(csr, condition))
+}
+
 /// Decides about a request. `node` is the Node that it is for.
 pub(super) fn approval(csr: &CertificateSigningRequest, node: Option<&Node>) -> Verdict {
-    if has_condition(csr, "Approved") || has_condition(csr, "Denied") || has_condition(csr, "Failed") {
+    if is_decided(csr) {
         return Verdict::Ignore;
     }
     let Ok(request) = CertificateRequest::from_pem(&csr.spec.request.0) else { return Verdict::Ignore };
@@ -42,6 +48,9 @@ pub(super) fn approval(csr: &CertificateSigningRequest, node: Option<&Node>) -> 
     match csr.spec.signer_name.as_str() {
         NODE_CLIENT if !is_for_client(csr, &request) => Verdict::Ignore,
         NODE_CLIENT if own => Verdict::Approve("Auto approving self kubelet client certificate."),
+        NODE_CLIENT if is_in(BOOTSTRAPPERS) && node.is_some() => Verdict::Deny(
+            "a Node with this name exists. Choose another name, or delete the Node if this machine replaces it",
+        ),
         NODE_CLIENT if is_in(BOOTSTRAPPERS) => Verdict::Approve("Auto approving kubelet client certificate."),
         NODE_SERVING if own && is_for_serving(csr, &request) => {
             if has_names(node, &request) {
@@ -56,6 +65,8 @@ pub(super) fn approval(csr: &CertificateSigningRequest, node: Option<&Node>) -> 
 
 fn is_of_a_node(request: &CertificateRequest) -> bool {
     request.organizations == [NODES]
+        && request.emails.is_empty()
+        && request.uris.is_empty()
         && request.common_name.strip_prefix(NODE_PREFIX).is_some_and(|name| !name.is_empty())
 }
 
@@ -70,13 +81,13 @@ fn has_usages(csr: &CertificateSigningRequest, purpose: &str) -> bool {
 }
 
 pub(super) fn is_for_client(csr: &CertificateSigningRequest, request: &CertificateRequest) -> bool {
-    let nameless = request.dns_names.is_empty() && request.addresses.is_empty() && request.other_names == 0;
+    let nameless = request.dns_names.is_empty() && request.addresses.is_empty();
     is_of_a_node(request) && nameless && has_usages(csr, "client auth")
 }
 
 pub(super) fn is_for_serving(csr: &CertificateSigningRequest, request: &CertificateRequest) -> bool {
     let named = !request.dns_names.is_empty() || !request.addresses.is_empty();
-    is_of_a_node(request) && named && request.other_names == 0 && has_usages(csr, "server auth")
+    is_of_a_node(request) && named && has_usages(csr, "server auth")
 }
 
 /// Whether the Node has every name and address of the request.
@@ -135,7 +146,9 @@ mod tests {
     fn first_and_own_client_certificates_are_approved() {
         let client = |who, usages| csr(NODE_CLIENT, who, usages, request("system:node:a", NODES, &[], &[]));
         assert!(matches!(approval(&client(TOKEN, CLIENT), None), Verdict::Approve(_)));
-        assert!(matches!(approval(&client(A, CLIENT), None), Verdict::Approve(_)));
+        let registered = Node::default();
+        assert!(matches!(approval(&client(TOKEN, CLIENT), Some(&registered)), Verdict::Deny(_)));
+        assert!(matches!(approval(&client(A, CLIENT), Some(&registered)), Verdict::Approve(_)));
         assert_eq!(approval(&client(("system:node:b", NODES), CLIENT), None), Verdict::Ignore, "another node's");
         assert_eq!(approval(&client(("jane", "people"), CLIENT), None), Verdict::Ignore);
         assert_eq!(approval(&client(TOKEN, SERVING), None), Verdict::Ignore, "usages");

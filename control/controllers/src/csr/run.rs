@@ -19,7 +19,7 @@ use super::sign::{self, SigningDecision};
 use crate::context::{Context, now, wait};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects};
-use crate::options::Signer;
+use crate::options::{CertificateOrder, Signer};
 
 /// What a controller does.
 #[derive(Clone, Debug)]
@@ -64,9 +64,8 @@ enum Plan {
     /// Try again after the back-off.
     Later,
     Approve(&'static str),
-    Sign {
-        lifetime: Option<Duration>,
-    },
+    Deny(&'static str),
+    Sign(Box<CertificateOrder>),
     Fail(&'static str),
     Delete,
     /// Reconcile again when the request is due for deletion.
@@ -98,9 +97,11 @@ impl Reconciler for Controller {
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(request) = self.requests.get(key) else { return Ok(None) };
-        let node = match self.stage {
-            Stage::Approve => approve::node_name(&request).and_then(|name| self.nodes.get(&ObjectKey::new("", &name))),
-            Stage::Sign(_) | Stage::Clean => None,
+        let is_open = matches!(self.stage, Stage::Approve) && !approve::is_decided(&request);
+        let node = match is_open.then(|| approve::node_name(&request)).flatten() {
+            // Not from the cache: a Node that was just deleted or created decides about a token.
+            Some(name) => self.nodes.read(&ObjectKey::new("", &name)).await?,
+            None => None,
         };
         Ok(Some(Observed { request, node, stage: self.stage.clone(), now: now() }))
     }
@@ -109,12 +110,13 @@ impl Reconciler for Controller {
         match &observed.stage {
             Stage::Approve => match approve::approval(&observed.request, observed.node.as_deref()) {
                 Verdict::Approve(why) => Plan::Approve(why),
+                Verdict::Deny(why) => Plan::Deny(why),
                 Verdict::Wait => Plan::Later,
                 Verdict::Ignore => Plan::Nothing,
             },
             Stage::Sign(_) => match sign::decide(&observed.request) {
                 SigningDecision::Ignore => Plan::Nothing,
-                SigningDecision::Sign { lifetime } => Plan::Sign { lifetime },
+                SigningDecision::Sign(order) => Plan::Sign(order),
                 SigningDecision::Refuse(why) => Plan::Fail(why),
             },
             Stage::Clean => match time_left(&observed.request, observed.now) {
@@ -128,8 +130,9 @@ impl Reconciler for Controller {
         let request = &observed.request;
         match plan {
             Plan::Nothing | Plan::Later | Plan::After(_) => Ok(()),
-            Plan::Approve(why) => self.approve(key, observed, why).await,
-            Plan::Sign { lifetime } => match self.sign(request, *lifetime) {
+            Plan::Approve(why) => self.decide(key, observed, ("Approved", "AutoApproved"), why).await,
+            Plan::Deny(why) => self.decide(key, observed, ("Denied", "NodeExists"), why).await,
+            Plan::Sign(order) => match self.sign(order) {
                 Ok(pem) => {
                     let certificate = Some(k8s_openapi::ByteString(pem.into_bytes()));
                     let set_certificate = |request: &mut CertificateSigningRequest| {
@@ -156,15 +159,21 @@ impl Reconciler for Controller {
 }
 
 impl Controller {
-    fn sign(&self, request: &CertificateSigningRequest, lifetime: Option<Duration>) -> Result<String, String> {
+    fn sign(&self, order: &CertificateOrder) -> Result<String, String> {
         let Stage::Sign(signer) = &self.stage else { return Err("this controller does not sign".to_owned()) };
-        let usages: Vec<&str> = request.spec.usages.iter().flatten().map(String::as_str).collect();
-        signer.0.sign(&request.spec.request.0, &usages, lifetime)
+        signer.0.sign(order)
     }
 
-    async fn approve(&self, key: &ObjectKey, observed: &Observed, why: &str) -> Result<(), Error> {
+    /// Approves or denies a request, with this type and reason of the condition.
+    async fn decide(
+        &self,
+        key: &ObjectKey,
+        observed: &Observed,
+        (type_, reason): (&str, &str),
+        why: &str,
+    ) -> Result<(), Error> {
         let mut conditions = conditions(&observed.request);
-        conditions.push(condition("Approved", "AutoApproved", why, observed.now));
+        conditions.push(condition(type_, reason, why, observed.now));
         let meta = &observed.request.metadata;
         let patch = json!({
             "metadata": {"uid": meta.uid, "resourceVersion": meta.resource_version},
@@ -179,7 +188,7 @@ impl Controller {
             source: Box::new(source),
         })?;
         self.requests.informer().record(patched);
-        tracing::info!(request = key.name, user = observed.request.spec.username, "request approved");
+        tracing::info!(request = key.name, user = observed.request.spec.username, decision = type_, "request decided");
         Ok(())
     }
 

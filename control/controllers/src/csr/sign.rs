@@ -7,16 +7,14 @@ use skep_registry::CertificateRequest;
 
 use super::approve::{is_for_client, is_for_serving};
 use super::{CLIENT, NODE_CLIENT, NODE_SERVING, has_condition, is_issued, usages};
+use crate::options::CertificateOrder;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum SigningDecision {
     /// The request is not approved, is for another signer, or is done.
     Ignore,
     /// Sign it.
-    Sign {
-        /// The requested lifetime.
-        lifetime: Option<Duration>,
-    },
+    Sign(Box<CertificateOrder>),
     /// The request does not follow the rules of its signer.
     Refuse(&'static str),
 }
@@ -42,7 +40,16 @@ pub(super) fn decide(csr: &CertificateSigningRequest) -> SigningDecision {
         return SigningDecision::Refuse("the signer does not sign this subject, these names or these usages");
     }
     let seconds = csr.spec.expiration_seconds.and_then(|seconds| u64::try_from(seconds).ok());
-    SigningDecision::Sign { lifetime: seconds.map(Duration::from_secs) }
+    let is_renewal = csr.spec.username.as_ref() == Some(&request.common_name);
+    let held_uid = csr.spec.uid.as_ref().filter(|uid| is_renewal && !uid.is_empty());
+    let uid = held_uid.or(csr.metadata.uid.as_ref()).filter(|_| signer == NODE_CLIENT);
+    SigningDecision::Sign(Box::new(CertificateOrder {
+        request,
+        uid: uid.cloned().unwrap_or_default(),
+        is_serving: signer == NODE_SERVING,
+        enciphers_keys: usages(csr).contains(&"key encipherment"),
+        lifetime: seconds.map(Duration::from_secs),
+    }))
 }
 
 /// Client certificates for anybody but `system:masters`.

@@ -13,7 +13,7 @@ use skep_informer::{Index, Informers};
 use super::api::{GROUP, Gateway, GatewayClass, HTTPRoute, Reference, ReferenceGrant};
 use super::condition::Fault;
 use super::key::Key;
-use super::{GATEWAY_CONTROLLER, ingress};
+use super::{GATEWAY_CONTROLLER, hosts, ingress};
 use crate::loadbalancer::LoadBalancerIPPool;
 use crate::objects::{ObjectKey, Objects, namespace};
 
@@ -44,6 +44,8 @@ pub(super) struct Caches {
     /// These two by the key for which they were made.
     pub(super) services_made: Index<Service>,
     pub(super) slices_made: Index<EndpointSlice>,
+    /// The parts of Ingresses, by the hosts that they own.
+    pub(super) parts_owning: Index<Secret>,
 }
 
 impl Caches {
@@ -52,7 +54,9 @@ impl Caches {
         let (gateways, routes) = (Objects::<Gateway>::namespaced(own), Objects::<HTTPRoute>::namespaced(own));
         let (services, slices) = (Objects::<Service>::namespaced(shared), Objects::<EndpointSlice>::namespaced(shared));
         let ingresses = Objects::<Ingress>::namespaced(shared);
+        let parts = Objects::<Secret>::selected(shared, OWN);
         Self {
+            parts_owning: parts.informer().index("hosts", hosts::owned),
             gateways_using: gateways.informer().index("uses", gateway_uses),
             routes_using: routes.informer().index("uses", route_uses),
             ingresses_using: ingresses.informer().index("uses", ingress::uses),
@@ -69,11 +73,11 @@ impl Caches {
             namespaces: Objects::cluster(shared),
             nodes: Objects::cluster(shared),
             certificates: Objects::selected(shared, "type=kubernetes.io/tls"),
-            parts: Objects::selected(shared, OWN),
             bindings: Objects::selected(shared, OWN),
             gateways,
             routes,
             ingresses,
+            parts,
             services,
             slices,
         }

@@ -16,6 +16,7 @@ use super::budget::{Budget, Certificates};
 use super::caches::{Caches, rank};
 use super::condition::Fault;
 use super::exposure::{self, Exposure};
+use super::hosts::{self, Owners};
 use super::key::Key;
 use super::write::{Write, changed, held_part, plan_part};
 use crate::objects::{ObjectKey, namespace};
@@ -33,7 +34,7 @@ fn listener(tls: bool) -> Listener {
 }
 
 /// Empty if it has none.
-fn class(ingress: &Ingress) -> &str {
+pub(super) fn class(ingress: &Ingress) -> &str {
     let named = ingress.spec.as_ref().and_then(|spec| spec.ingress_class_name.as_ref());
     ingress.annotations().get(CLASS).or(named).map_or("", String::as_str)
 }
@@ -53,10 +54,11 @@ fn own_classes(caches: &Caches) -> Vec<String> {
         .collect()
 }
 
-/// The index keys: the class, once more if it has TLS, and the Secrets and Services.
+/// The index keys: the class, once more if it has TLS, the hosts, and the Secrets and Services.
 pub(super) fn uses(ingress: &Ingress) -> Vec<String> {
     let (class, namespace) = (class(ingress), namespace(ingress));
     let mut keys = vec![format!("IngressClass/{class}")];
+    keys.extend(hosts::index_keys(ingress));
     let Some(spec) = &ingress.spec else { return keys };
     for secret in spec.tls.iter().flatten().filter_map(|tls| tls.secret_name.as_ref()) {
         keys.extend([format!("TLS/{class}"), format!("Secret/{namespace}/{secret}")]);
@@ -90,13 +92,16 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey) -> Vec<Write> {
         let status = changed(&json!(ingress.status)["loadBalancer"], wanted)?;
         Some(Write::IngressStatus(Arc::clone(&ingress), json!({"loadBalancer": status})))
     };
-    if !own_classes(caches).iter().any(|own| own == class(&ingress)) {
+    let classes = own_classes(caches);
+    if !classes.iter().any(|own| own == class(&ingress)) {
         // Only the part says that the address came from here, so it is removed last.
         let cleared = held_part(caches, &key).and_then(|_| status(Vec::new()));
         return cleared.into_iter().chain(plan_part(caches, &key, None)).collect();
     }
     let (budget, certificates) = Default::default();
-    let mut translator = Translator { caches, namespace: &object.namespace, faults: Vec::new(), budget, certificates };
+    let owners = Owners { caches, classes: &classes, namespace: &object.namespace };
+    let mut translator =
+        Translator { caches, namespace: &object.namespace, owners, faults: Vec::new(), budget, certificates };
     let mut part = Part { rank: rank(&ingress.metadata), ..Part::default() };
     let exceeded = ingress.spec.as_ref().and_then(|spec| translator.translate(spec, &mut part).err());
     part.certificates = translator.certificates.into_used();
@@ -111,6 +116,7 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey) -> Vec<Write> {
 struct Translator<'a> {
     caches: &'a Caches,
     namespace: &'a str,
+    owners: Owners<'a>,
     faults: Vec<Fault>,
     budget: Budget,
     certificates: Certificates,
@@ -123,6 +129,9 @@ impl Translator<'_> {
         // The default backend and certificates without hosts are for the hosts of this Ingress.
         let mut hosts: BTreeSet<String> = rules.iter().map(|rule| rule.host.clone().unwrap_or_default()).collect();
         hosts.extend(hosts.is_empty().then(String::new));
+        hosts.retain(|host| {
+            self.permit(host).inspect(|owns| part.owned_hosts.extend(owns.then(|| host.clone()))).is_some()
+        });
         let hosts = Vec::from_iter(hosts);
         // First, so that no route is served without its certificate.
         for (index, tls) in spec.tls.iter().flatten().enumerate() {
@@ -135,8 +144,12 @@ impl Translator<'_> {
             rules,
         };
         for (index, rule) in rules.iter().enumerate() {
+            let host = rule.host.clone().unwrap_or_default();
+            if hosts.binary_search(&host).is_err() {
+                continue;
+            }
             let paths = rule.http.iter().flat_map(|http| &http.paths).filter_map(|path| self.rule(path)).collect();
-            let route = route(vec![rule.host.clone().unwrap_or_default()], paths);
+            let route = route(vec![host], paths);
             self.budget.spend(&route).map_err(|fault| fault.at(format!("spec.rules[{index}]")))?;
             part.routes.push(route);
         }
@@ -148,6 +161,11 @@ impl Translator<'_> {
         Ok(())
     }
 
+    /// Whether the namespace owns a host. `None`, with a fault, if it may not use it.
+    fn permit(&mut self, host: &str) -> Option<bool> {
+        self.owners.check(host).map_err(|fault| self.faults.push(fault)).ok()
+    }
+
     /// Fails only if the budget is spent.
     fn tls(&mut self, tls: &IngressTLS, all_hosts: &[String]) -> Result<(), Fault> {
         let message = "spec.tls: secretName is required, as there is no default certificate";
@@ -155,7 +173,15 @@ impl Translator<'_> {
         let secret = secret.map(|name| ObjectKey::new(self.namespace, name));
         match secret.and_then(|secret| self.certificates.load(self.caches, &mut self.budget, &secret)) {
             Ok(number) => {
-                for host in tls.hosts.as_deref().filter(|named| !named.is_empty()).unwrap_or(all_hosts) {
+                let named: BTreeSet<&String> =
+                    tls.hosts.as_deref().filter(|named| !named.is_empty()).unwrap_or(all_hosts).iter().collect();
+                // Many namespaces may have a certificate for a wildcard. Each host gets its
+                // owner's.
+                let covered =
+                    all_hosts.iter().filter(|host| hosts::wildcard(host).is_some_and(|it| named.contains(&it)));
+                let mut served: BTreeSet<&String> = covered.collect();
+                served.extend(named.iter().filter(|host| self.owners.check(host).is_ok()));
+                for host in served {
                     self.certificates.serve(&mut self.budget, number, (listener(true).socket, host.clone()))?;
                 }
             }

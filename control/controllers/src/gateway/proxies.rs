@@ -1,6 +1,7 @@
 //! Which nodes are proxies. Only they may read routes and certificates.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
@@ -29,13 +30,21 @@ fn is_cordoned(node: &Node) -> bool {
 
 /// All that decisions read of a node.
 pub(super) fn facts(node: &Node) -> impl PartialEq + '_ {
-    let annotations = [PROXY_ANNOTATION, REPORT_ANNOTATION].map(|name| node.annotations().get(name));
+    let annotations = (node.annotations().get(PROXY_ANNOTATION), report(node));
     let provider = node.spec.as_ref().map(|spec| &spec.provider_id);
     (is_ready(node), is_cordoned(node), takes_load_balancers(node), node.labels().get(LABEL), annotations, provider)
 }
 
+/// Where a node says that it listens, as far as that is at its InternalIPs, which admission checks.
 pub(super) fn report(node: &Node) -> Report {
-    node.annotations().get(REPORT_ANNOTATION).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    let text = node.annotations().get(REPORT_ANNOTATION);
+    let mut report: Report = text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+    let listed = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let own: Vec<IpAddr> =
+        listed.filter(|one| one.type_ == "InternalIP").filter_map(|one| one.address.parse().ok()).collect();
+    report.values_mut().for_each(|addresses| addresses.retain(|address| own.contains(&address.ip())));
+    report.retain(|_, addresses| !addresses.is_empty());
+    report
 }
 
 /// The nodes that are proxies now.
@@ -103,5 +112,14 @@ mod tests {
         assert_eq!(chosen(&nodes), "ace");
         nodes[1] = node("b", "True", LABEL);
         assert_eq!(chosen(&nodes), "b");
+    }
+
+    #[test]
+    fn a_node_reports_only_its_own_addresses() {
+        let text = json!({"a": ["192.0.2.1:1", "192.0.2.2:2"], "b": ["192.0.2.2:3"]}).to_string();
+        let status = json!({"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]});
+        let node =
+            from_value(json!({"metadata": {"annotations": {REPORT_ANNOTATION: text}}, "status": status})).unwrap();
+        assert_eq!(json!(report(&node)), json!({"a": ["192.0.2.1:1"]}));
     }
 }

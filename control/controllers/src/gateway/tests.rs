@@ -199,3 +199,38 @@ async fn a_certificate_is_stored_once_and_an_ingress_is_served_up_to_its_budget(
     let (part, warnings) = translated(&caches, &spec(2000, 10));
     assert_eq!((part.routes.len(), warnings), (0, vec![format!("spec.tls[8]: {limit}")]));
 }
+
+#[tokio::test]
+async fn the_namespace_that_serves_a_host_first_owns_it() {
+    let caches = caches();
+    put(&caches.ingress_classes, "/skep", json!({"spec": {"controller": GATEWAY_CONTROLLER}}));
+    // Stores an Ingress and then its part. Returns the hosts that are served.
+    let serve = |namespace: &str, hosts: &[&str], shared_with: &str| {
+        let rules: Value = hosts.iter().map(|host| json!({"host": host})).collect();
+        let key = ObjectKey::new(namespace, "web");
+        put(&caches.ingresses, &key.to_string(), json!({"spec": {"ingressClassName": "skep", "rules": rules}}));
+        let mut ingress = std::sync::Arc::unwrap_or_clone(caches.ingresses.get(&key).unwrap());
+        ingress.metadata.annotations = Some([(super::hosts::SHARED_WITH.to_owned(), shared_with.to_owned())].into());
+        ingress.metadata.resource_version = ingress.metadata.resource_version.map(|version| version + "0");
+        caches.ingresses.informer().record(ingress.clone());
+        for write in plan(&caches, &Key::Ingress(key.clone()), Timestamp::UNIX_EPOCH) {
+            if let Write::Secret(change) = write
+                && let Change::Create(mut part) | Change::Replace(mut part) = *change
+            {
+                part.metadata.resource_version.clone_from(&ingress.metadata.resource_version);
+                caches.parts.informer().record(part);
+            }
+        }
+        let part = super::write::held_part(&caches, &Key::Ingress(key)).unwrap();
+        let part: Part = serde_json::from_slice(&part.data.as_ref().unwrap()[PART_KEY].0).unwrap();
+        part.routes.into_iter().flat_map(|route| route.hostnames).collect::<Vec<_>>()
+    };
+    assert_eq!(serve("owner", &["shop.test", "*.apps.test"], ""), ["shop.test", "*.apps.test"]);
+    // This namespace would win by rank.
+    let wanted = ["shop.test", "x.apps.test", "own.test", ""];
+    assert_eq!(serve("a", &wanted, "*"), ["own.test", ""]);
+    assert_eq!(serve("owner", &["shop.test", "*.apps.test"], "b, a"), ["shop.test", "*.apps.test"]);
+    assert_eq!(serve("a", &wanted, ""), wanted);
+    serve("owner", &["shop.test"], "");
+    assert_eq!(serve("a", &wanted, ""), ["x.apps.test", "own.test", ""], "a grant can be taken back");
+}

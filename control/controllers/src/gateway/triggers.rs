@@ -1,5 +1,6 @@
 //! Which keys a change of an object concerns.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use k8s_openapi::api::core::v1::Service;
@@ -9,7 +10,7 @@ use skep_reconcile::WorkQueue;
 use super::api::{Gateway, HTTPRoute};
 use super::caches::{Caches, MADE};
 use super::key::Key;
-use super::{exposure, proxies, route};
+use super::{exposure, hosts, proxies, route};
 use crate::objects::{ObjectKey, Objects, Writable, name, namespace};
 
 /// Adds keys to the queue.
@@ -42,6 +43,15 @@ impl Waker<'_> {
         gateways_using.get(used).iter().for_each(|it| self.key(Key::Gateway(ObjectKey::of(it.as_ref()))));
         routes_using.get(used).iter().for_each(|it| self.key(Key::Route(ObjectKey::of(it.as_ref()))));
         ingresses_using.get(used).iter().for_each(|it| self.key(Key::Ingress(ObjectKey::of(it.as_ref()))));
+    }
+
+    /// The Ingresses of other namespaces that depend on who owns a host.
+    fn rivals(&self, host: &str, own: &str) {
+        let users = self.caches.ingresses_using.get(&format!("Uses/{host}"));
+        users
+            .iter()
+            .filter(|it| namespace(it.as_ref()) != own)
+            .for_each(|it| self.key(Key::Ingress(ObjectKey::of(it.as_ref()))));
     }
 
     fn ingresses(&self) {
@@ -115,12 +125,22 @@ pub(super) fn watch(caches: &Arc<Caches>, queue: &WorkQueue<Key>) {
     triggers.on(&caches.ingresses, "Ingress", |wake, change| {
         wake.key(Key::Ingresses);
         change.latest().into_iter().for_each(|it| wake.key(Key::Ingress(ObjectKey::of(it.as_ref()))));
+        if matters(change, |old, new| old.spec != new.spec || old.metadata.annotations != new.metadata.annotations) {
+            change
+                .each()
+                .for_each(|it| hosts::claimed(it).into_iter().for_each(|host| wake.rivals(host, namespace(&**it))));
+        }
     });
     triggers.on(&caches.certificates, "Secret", |wake, change| {
         change.latest().into_iter().for_each(|it| wake.users(&format!("Secret/{}", ObjectKey::of(it.as_ref()))));
     });
     triggers.on(&caches.services, "Service", |wake, change| wake.service(change));
     triggers.on(&caches.parts, "Secret", |wake, change| {
+        let [old, new] = [&change.old, &change.new]
+            .map(|part| part.iter().flat_map(|part| hosts::owned(part)).collect::<BTreeSet<_>>());
+        if let Some(Key::Ingress(owner)) = change.latest().and_then(|it| Key::of(&it.metadata)) {
+            old.symmetric_difference(&new).for_each(|host| wake.rivals(host, &owner.namespace));
+        }
         change.each().filter_map(|it| Key::of(&it.metadata)).for_each(|key| wake.key(key));
     });
     triggers.on(&caches.slices, "EndpointSlice", |wake, change| {

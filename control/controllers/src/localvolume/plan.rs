@@ -205,6 +205,13 @@ fn reclaim_policy(volume: &PersistentVolume) -> Option<&str> {
 }
 
 /// The key of the label with which the driver names its node.
+impl Created {
+    /// A node is not believed about which volume it has made, or where.
+    pub(super) fn confined(self, volume: &str, node: &str) -> Self {
+        Self { handle: volume.to_owned(), topology: vec![[(topology_key(), node.to_owned())].into()], ..self }
+    }
+}
+
 fn topology_key() -> String {
     format!("{LOCAL_VOLUME_DRIVER}/node")
 }

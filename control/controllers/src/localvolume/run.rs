@@ -101,8 +101,10 @@ impl Controller {
             match self.ask(node, Method::PUT, volume, Some(wanted)).await {
                 Err(error) if error.is_out_of_storage() => last = error,
                 answer => {
-                    return serde_json::from_str(&answer?)
-                        .map_err(|error| unusable(format!("node {node}"), format!("cannot read its answer: {error}")));
+                    let created: Created = serde_json::from_str(&answer?).map_err(|error| {
+                        unusable(format!("node {node}"), format!("cannot read its answer: {error}"))
+                    })?;
+                    return Ok(created.confined(volume, node));
                 }
             }
         }

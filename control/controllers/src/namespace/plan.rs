@@ -34,6 +34,8 @@ pub(crate) struct Remains {
     pub(crate) version_failure: Option<String>,
     /// Why objects could not be listed or deleted.
     pub(crate) content_failures: Vec<String>,
+    /// Whether the pods could not be listed.
+    pub(crate) are_pods_unknown: bool,
 }
 
 impl Remains {
@@ -61,13 +63,16 @@ pub(crate) struct Plan {
     pub(crate) finalize: bool,
 }
 
+pub(crate) fn is_pods(resource: &ApiResource) -> bool {
+    resource.group.is_empty() && resource.plural == "pods"
+}
+
 /// Plans one namespace.
 pub(crate) fn plan(observed: &Observed) -> Plan {
     let Observed { namespace, remains, now } = observed;
-    let is_pods = |content: &&Content| content.resource.group.is_empty() && content.resource.plural == "pods";
-    let pods_left = remains.contents.iter().any(|content| is_pods(&content));
+    let pods_left = remains.are_pods_unknown || remains.contents.iter().any(|content| is_pods(&content.resource));
     // Pods first: while they run, they need their policies, accounts and volumes.
-    let turn = remains.contents.iter().filter(|content| !pods_left || is_pods(content));
+    let turn = remains.contents.iter().filter(|content| !pods_left || is_pods(&content.resource));
     Plan {
         delete: turn.filter(|content| content.untouched > 0).map(|content| content.resource.clone()).collect(),
         finalize: remains.is_empty() && conditions(namespace, remains, *now) == known_conditions(namespace),
@@ -190,6 +195,10 @@ mod tests {
         let plan = decide(vec![content("apps", "Deployment", 1, 1), content("", "Secret", 3, 3)]);
         assert_eq!(plan.delete.len(), 2);
         assert!(decide(vec![content("", "Pod", 0, 1), content("", "Secret", 3, 3)]).delete.is_empty());
+        let contents = vec![content("", "Secret", 3, 3)];
+        let remains = Remains { contents, are_pods_unknown: true, ..Default::default() };
+        let observed = Observed { namespace: Arc::new(namespace()), remains, now: Timestamp::UNIX_EPOCH };
+        assert!(super::plan(&observed).delete.is_empty());
     }
 
     #[test]

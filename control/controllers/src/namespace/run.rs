@@ -149,7 +149,10 @@ impl Controller {
             if capabilities.scope == Scope::Namespaced && deletes {
                 match self.content(namespace, &resource).await {
                     Ok(content) => remains.contents.extend(content),
-                    Err(error) => remains.content_failures.push(answer(&error)),
+                    Err(error) => {
+                        remains.are_pods_unknown |= super::plan::is_pods(&resource);
+                        remains.content_failures.push(answer(&error));
+                    }
                 }
             }
         }

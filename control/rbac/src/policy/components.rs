@@ -37,7 +37,7 @@ pub(super) fn node_rules() -> Vec<PolicyRule> {
         rule(&["get"], &[RESOURCE], &["resourceclaims"]),
         rule(&["deletecollection"], &[RESOURCE], &["resourceslices"]),
         rule(&["get"], &[CORE], &["serviceaccounts"]),
-        rule(READ, &["skep.io"], &["bgppeers", "egressaddresses", "l2announcements"]),
+        rule(READ, &["skep.io"], &["bgppeers", "egressaddresses", "issuedcertificates", "l2announcements"]),
     ]
 }
 

@@ -30,6 +30,7 @@ pub(super) fn roles() -> Vec<ClusterRole> {
     // Skep approves the serving certificates of nodes if their names are the node's. In upstream an
     // operator does this.
     all.push(named(&["approve"], CERTIFICATES, "signers", &["kubernetes.io/kubelet-serving"]));
+    all.push(rule(&["create", "delete", "update"], &["skep.io"], &["issuedcertificates"]));
     // Nodes create and delete local volumes for the controller (ADR 194).
     all.push(rule(&["delete", "update"], &[CORE], &["nodes/volumes"]));
     // Gateways and Ingresses (ADR 280), and the finalizers of Services in a cloud (ADR 281).
@@ -38,6 +39,7 @@ pub(super) fn roles() -> Vec<ClusterRole> {
         rule(&["patch"], &["gateway.networking.k8s.io"], &gateway_statuses),
         rule(&["patch"], &[NETWORKING], &["ingresses/status"]),
         rule(&["create", "delete", "patch", "update"], &[CORE], &["services"]),
+        rule(&["use"], &[CORE], &["nodes/addresses"]),
         rule(&["create"], &[CORE], &["namespaces"]),
         rule(&["create", "delete", "update"], &[RBAC], &["rolebindings"]),
         named(&["bind"], RBAC, "clusterroles", &["skep:ingress-proxy"]),

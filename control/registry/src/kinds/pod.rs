@@ -188,11 +188,11 @@ impl Kind for Pods {
     }
 
     fn validate_update(new: &Pod, old: &Pod) -> Vec<FieldError> {
-        validate::update(new, old)
+        [validate::update(new, old), validate::mirror_update(new, old)].concat()
     }
 
-    fn validate_status_update(new: &Pod, _old: &Pod) -> Vec<FieldError> {
-        validate::status(new)
+    fn validate_status_update(new: &Pod, old: &Pod) -> Vec<FieldError> {
+        [validate::status(new), validate::mirror_update(new, old)].concat()
     }
 }
 

@@ -1,5 +1,7 @@
 //! Security contexts. A container's setting wins over the pod's, and the pod's over the default.
 
+use std::sync::LazyLock;
+
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, PodSpec, SELinuxOptions, SeccompProfile};
 use skep_cri::v1;
 use skep_cri::v1::security_profile::ProfileType;
@@ -7,7 +9,7 @@ use skep_cri::v1::security_profile::ProfileType;
 use crate::Options;
 
 /// Paths hidden from containers that are not privileged.
-const MASKED_PATHS: [&str; 10] = [
+const MASKED_PATHS: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
     "/proc/interrupts",
@@ -17,8 +19,16 @@ const MASKED_PATHS: [&str; 10] = [
     "/proc/sched_debug",
     "/proc/scsi",
     "/proc/timer_list",
+    "/proc/timer_stats",
+    "/sys/devices/virtual/powercap",
     "/sys/firmware",
 ];
+/// The thermal counters of each CPU that has them. They are a side channel, so they are masked too.
+static THERMAL_PATHS: LazyLock<Vec<String>> = LazyLock::new(|| {
+    let cpus = std::fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
+    let paths = cpus.map(|cpu| cpu.path().join("thermal_throttle")).filter(|path| path.exists());
+    paths.map(|path| path.display().to_string()).collect()
+});
 const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
 /// What pods may set without a permission by the node's administrator: it affects no other pod.
@@ -70,6 +80,8 @@ pub(crate) enum NonRootError {
     ImageRoot,
     #[error("container has runAsNonRoot and image has non-numeric user ({0}), cannot verify user is non-root")]
     ImageName(String),
+    #[error("container has runAsNonRoot and image has a user ID ({0}) that is not between 1 and 2147483647")]
+    ImageId(i64),
 }
 
 fn container_or_pod<T>(
@@ -166,6 +178,7 @@ pub(crate) fn container_security(
             (None, Ok(0)) => return Err(NonRootError::ImageRoot),
             (None, Err(name)) if !name.is_empty() => return Err(NonRootError::ImageName(name.clone())),
             (None, Err(_)) => return Err(NonRootError::ImageRoot),
+            (None, Ok(id)) if !(1..=i64::from(i32::MAX)).contains(id) => return Err(NonRootError::ImageId(*id)),
             (None, Ok(_)) => {}
         }
     }
@@ -175,7 +188,12 @@ pub(crate) fn container_security(
     let paths = |paths: &[&str]| {
         if unmasked { Vec::new() } else { paths.iter().map(|path| (*path).to_owned()).collect() }
     };
-    let user = user.or_else(|| group.and(image_user.ok()));
+    // The runtime refuses a group without a user.
+    let (user, run_as_username) = match (user, group, image_user) {
+        (None, Some(_), Ok(id)) => (Some(id), String::new()),
+        (None, Some(_), Err(name)) => (name.is_empty().then_some(0), name),
+        _ => (user, String::new()),
+    };
     Ok(v1::LinuxContainerSecurityContext {
         capabilities: own.capabilities.map(|held| v1::Capability {
             add_capabilities: held.add.unwrap_or_default(),
@@ -185,11 +203,14 @@ pub(crate) fn container_security(
         privileged,
         namespace_options: Some(namespaces(spec)),
         run_as_user: user.map(|value| v1::Int64Value { value }),
+        run_as_username,
         run_as_group: group.map(|value| v1::Int64Value { value }),
         readonly_rootfs: own.read_only_root_filesystem == Some(true),
         supplemental_groups: supplemental_groups(spec),
         no_new_privs: own.allow_privilege_escalation == Some(false),
-        masked_paths: paths(&MASKED_PATHS),
+        masked_paths: paths(
+            &MASKED_PATHS.into_iter().chain(THERMAL_PATHS.iter().map(String::as_str)).collect::<Vec<_>>(),
+        ),
         readonly_paths: paths(&READONLY_PATHS),
         seccomp: Some(seccomp(own.seccomp_profile.or(pods.seccomp_profile).as_ref(), options)),
         apparmor: own.app_armor_profile.or(pods.app_armor_profile).map(apparmor),
@@ -219,5 +240,17 @@ mod tests {
         assert!(refusal("vm.swappiness", false).is_some(), "it is not the pod's own");
         let shared = refusal("net.ipv4.tcp_syncookies", true).unwrap();
         assert_eq!(shared, "\"kernel.shm_rmid_forced\" not allowed with host ipc enabled");
+    }
+
+    #[test]
+    fn the_user_of_the_image_is_checked_and_passed_on() {
+        let options = Options::new("node", [192, 0, 2, 1].into(), "/state".into(), "/cri.sock".into());
+        let security = |context, image_user| {
+            let spec = serde_json::from_value(json!({"containers": [], "securityContext": context})).unwrap();
+            container_security(&spec, &Container::default(), image_user, &options)
+        };
+        assert!(security(json!({"runAsNonRoot": true}), Ok(1000)).is_ok());
+        assert!(matches!(security(json!({"runAsNonRoot": true}), Ok(-5)), Err(NonRootError::ImageId(-5))));
+        assert_eq!(security(json!({"runAsGroup": 7}), Err("web".to_owned())).unwrap().run_as_username, "web");
     }
 }

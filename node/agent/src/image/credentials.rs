@@ -68,7 +68,10 @@ pub(super) struct Entry {
 /// Reads a Secret of the type `kubernetes.io/dockerconfigjson` or `kubernetes.io/dockercfg`.
 pub(super) fn read(secret: &Secret) -> Result<Vec<Credential>, String> {
     let data = |key: &str| secret.data.as_ref()?.get(key).map(|value| value.0.as_slice());
-    let parse = |error: serde_json::Error| error.to_string();
+    // The error's own text can quote the Secret, and more users may read Events than Secrets.
+    let parse = |error: serde_json::Error| {
+        format!("it is not a Docker configuration: see line {}, column {}", error.line(), error.column())
+    };
     let entries = match (data(".dockerconfigjson"), data(".dockercfg")) {
         (Some(json), _) => serde_json::from_slice::<Config>(json).map_err(parse)?.auths,
         (None, Some(json)) => serde_json::from_slice(json).map_err(parse)?,
@@ -180,5 +183,11 @@ mod tests {
         assert_eq!(error("x", json!({})), "it has neither .dockerconfigjson nor .dockercfg");
         let wrong = json!({"auths": {"r": {"auth": "eA=="}}});
         assert_eq!(error(".dockerconfigjson", wrong), "auths[\"r\"].auth is not USER:PASSWORD in Base64");
+    }
+
+    #[test]
+    fn errors_do_not_quote_the_secret() {
+        let error = read(&secret(".dockercfg", &json!({"registry.example.com": "a-password"}))).err().unwrap();
+        assert!(error.contains("line 1") && !error.contains("a-password"), "{error}");
     }
 }

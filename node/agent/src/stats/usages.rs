@@ -59,7 +59,9 @@ async fn usage(context: &SharedContext, held: &Measured, with_disk: bool) -> Pod
     let layers = held.stats.containers.iter().filter_map(|stats| number(stats.writable_layer.as_ref()?.inodes_used));
     let volumes: Vec<(String, u64)> =
         ephemeral.map(|volume| (volume.name.clone(), volume.usage.bytes.used.unwrap_or(0))).collect();
-    let disk = containers.iter().map(|held| held.disk).chain(volumes.iter().map(|(_, bytes)| *bytes)).sum();
+    let mounted = OptionFuture::from(with_disk.then(|| volume::bytes_of_mounted_files(context, &held.key.uid))).await;
+    let disk =
+        containers.iter().map(|held| held.disk).chain(volumes.iter().map(|(_, bytes)| *bytes)).chain(mounted).sum();
     PodUsage {
         pod: Arc::clone(&held.pod),
         memory: memory(held.stats.memory.as_ref()),

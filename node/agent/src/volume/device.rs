@@ -42,8 +42,15 @@ pub(super) async fn mount_at_record(what: &str, kind: &str, request: &MountReque
     if !options.is_empty() {
         command.args(["-o", &options.join(",")]);
     }
-    command.arg(what).arg(&request.record);
+    command
+        .args(["--", operand(what).map_err(|reason| Error::set_up(&source.volume.name, reason))?])
+        .arg(&request.record);
     run(command, "mount").await.map(drop).map_err(|reason| Error::set_up(&source.volume.name, reason))
+}
+
+/// A pod names the source. `mount` passes it on to a helper such as `mount.nfs` without `--`.
+fn operand(source: &str) -> Result<&str, String> {
+    if source.starts_with('-') { Err(format!("the source {source:?} must not begin with a dash")) } else { Ok(source) }
 }
 
 async fn ensure_file_system(device: &Path, kind: &str, is_read_only: bool) -> Result<(), String> {
@@ -74,4 +81,15 @@ pub(super) async fn run(mut command: Command, name: &str) -> Result<Output, Stri
         return Ok(output);
     }
     Err(format!("{name} failed: {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_source_is_never_an_option() {
+        assert_eq!(operand("files.test:/a"), Ok("files.test:/a"));
+        assert!(operand("-files.test:/a").is_err());
+    }
 }

@@ -100,6 +100,15 @@ pub(crate) async fn usage_of_logs(context: &SharedContext, key: &PodKey) -> Opti
     usage_of_files(context, context.options.log_dir(&key.namespace, &key.name, &key.uid)).await
 }
 
+/// The bytes in the files that the node mounts into a pod's containers, which these can write:
+/// `/etc/hosts` and the termination messages.
+pub(crate) async fn bytes_of_mounted_files(context: &SharedContext, uid: &str) -> u64 {
+    let dir = context.options.pod_dir(uid);
+    let messages = usage_of_files(context, dir.join("containers")).await.and_then(|usage| usage.bytes.used);
+    let hosts = tokio::fs::symlink_metadata(dir.join("etc-hosts")).await;
+    messages.unwrap_or(0) + hosts.map_or(0, |file| file.blocks() * 512)
+}
+
 /// The files in a directory of the node.
 pub(crate) async fn usage_of_files(context: &SharedContext, path: PathBuf) -> Option<Usage> {
     let folder = path.clone();

@@ -360,18 +360,3 @@ proptest! {
         prop_assert_eq!(kernel.view(), wanted.view());
     }
 }
-
-#[test]
-fn an_external_ip_does_not_take_over_a_cluster_ip() {
-    let victim = spec("victim", 1, None, &active(&[1]));
-    let mut other = spec("other", 2, None, &active(&[2]));
-    other.frontends.push(Frontend { address: FrontendAddress::External([10, 96, 0, 1].into()), ..other.frontends[0] });
-    let (key, _) = keys(&victim).next().unwrap();
-    for order in [[&victim, &other], [&other, &victim]] {
-        let (mut tables, mut kernel) = (Tables::new(LIMITS), Kernel::default());
-        order.into_iter().for_each(|spec| kernel.apply(&tables.plan_changes(&[set(spec.clone())]).unwrap()));
-        assert_eq!(kernel.names[&kernel.heads[&key].service], "ns/victim");
-        kernel.apply(&tables.plan_changes(&[Change::Remove(name("other"))]).unwrap());
-        assert_eq!(kernel.names[&kernel.heads[&key].service], "ns/victim");
-    }
-}

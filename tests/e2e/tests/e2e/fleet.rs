@@ -205,8 +205,14 @@ fn nodes_outlive_their_daemon_and_their_object() -> Result<()> {
 
     let uid = node_field(&test, &two, "{.metadata.uid}")?;
     test.fleet.kubectl(&["delete", "node", &two])?;
-    test.wait_for(&["node", &two, "-o", "jsonpath={.metadata.uid}"], |now| now.contains('-') && now != uid)?;
+    // Its certificate ends with the Node, so it joins again.
+    let join = test.fleet.join_command(&[])?;
+    let join: Vec<&str> = join.iter().map(String::as_str).collect();
+    test.wait_for(&["issuedcertificates", "--field-selector=spec.revoked=true"], |now| now.contains(&two))?;
+    test.fleet.kill_node(&two)?;
+    test.fleet.start_node(&two, &join)?;
     test.fleet.wait_ready()?;
+    assert_ne!(node_field(&test, &two, "{.metadata.uid}")?, uid);
     assert_eq!(node_field(&test, &two, "{.spec.podCIDRs}")?, range, "it keeps the ranges that its pods use");
     let owner = ["-n", "kube-node-lease", "lease", &two, "-o", "jsonpath={.metadata.ownerReferences[0].uid}"];
     let uid = node_field(&test, &two, "{.metadata.uid}")?;
@@ -218,7 +224,8 @@ fn nodes_outlive_their_daemon_and_their_object() -> Result<()> {
     test.fleet.stop_node(&one)?;
     let first = node_field(&test, &one, "{.spec.podCIDRs}")?;
     test.fleet.kubectl(&["delete", "node", &one])?;
-    test.fleet.start_node(&one, &[])?;
+    test.wait_for(&["issuedcertificates", "--field-selector=spec.revoked=true"], |now| now.contains(&one))?;
+    test.fleet.start_node(&one, &join)?;
     test.fleet.wait_ready()?;
     assert_eq!(node_field(&test, &one, "{.spec.podCIDRs}")?, first);
 

@@ -34,6 +34,7 @@ mod room;
 mod runtime;
 mod scheduling;
 mod schema;
+mod security;
 mod servers;
 mod services;
 mod storage;

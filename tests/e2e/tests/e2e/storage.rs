@@ -119,9 +119,12 @@ fn a_pod_can_have_a_device_of_its_own() -> Result<()> {
     let metrics = ask("metrics")?;
     assert!(metrics.contains(&format!("kubelet_volume_stats_capacity_bytes{labels} 8388608\n")), "{metrics}");
     assert!(ask("metrics/resource")?.contains("container_cpu_usage_seconds_total{container=\"c\""));
+    // Any two of these files are within the limit.
+    let script = "for file in /file /etc/hosts /dev/termination-log; do head -c 400000 /dev/zero > $file; done; \
+                  exec sleep 1000";
     let greedy = json!({
         "name": "c", "image": "busybox:1", "resources": {"limits": {"ephemeral-storage": "1Mi"}},
-        "command": ["sh", "-c", "head -c 2097152 /dev/zero > /file; exec sleep 1000"],
+        "command": ["sh", "-c", script],
     });
     let greedy = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "greedy"},
         "spec": {"containers": [greedy]}});

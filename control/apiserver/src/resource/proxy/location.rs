@@ -130,6 +130,7 @@ fn ips(pod: &Value) -> impl Iterator<Item = IpAddr> + '_ {
 
 /// As Go defines it: not multicast, loopback, link-local or unspecified.
 fn is_global_unicast(address: &IpAddr) -> bool {
+    let address = address.to_canonical();
     let link_local = match address {
         IpAddr::V4(v4) => v4.is_link_local() || v4.is_broadcast(),
         IpAddr::V6(v6) => v6.is_unicast_link_local(),
@@ -238,6 +239,7 @@ mod tests {
             ("169.254.169.254", false),
             ("::1", false),
             ("fe80::1", false),
+            ("::ffff:0.0.0.0", false),
             ("fd00::1", true),
         ] {
             assert_eq!(text.parse().ok().as_ref().map(is_global_unicast), Some(allowed), "{text}");

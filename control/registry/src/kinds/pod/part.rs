@@ -8,7 +8,7 @@ use crate::strategy::{FieldError, Subresource};
 
 const RESIZABLE: [&str; 2] = ["cpu", "memory"];
 /// Marks the API's copy of a static pod.
-const MIRROR: &str = "kubernetes.io/config.mirror";
+pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
 
 /// Restores everything from `old` except what the subresource may change.
 pub(super) fn prepare(part: Subresource, new: &mut Pod, old: &Pod) {

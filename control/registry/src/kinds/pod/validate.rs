@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Toleration};
 
+use super::part::MIRROR;
 use crate::field::{Errors, Path};
 use crate::names;
 use crate::pod_spec;
@@ -25,6 +26,18 @@ pub(super) fn create(pod: &Pod) -> Vec<FieldError> {
     let bound = spec.node_name.as_deref().is_some_and(|node| !node.is_empty());
     if bound && spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()) {
         errors.forbidden(&path.child("nodeName"), "cannot be set until all schedulingGates have been cleared");
+    }
+    errors.into_vec()
+}
+
+/// Whether a pod is a mirror decides what its node may read, so it cannot change.
+pub(super) fn mirror_update(new: &Pod, old: &Pod) -> Vec<FieldError> {
+    let mut errors = Errors::new();
+    let [now, before] = [new, old].map(|pod| pod.metadata.annotations.as_ref().and_then(|all| all.get(MIRROR)));
+    if now != before {
+        let change = if before.is_some() { "remove or update" } else { "add" };
+        let path = Path::root("metadata.annotations");
+        errors.forbidden(&path.key(MIRROR), &format!("may not {change} mirror pod annotation"));
     }
     errors.into_vec()
 }

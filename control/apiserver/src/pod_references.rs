@@ -1,15 +1,34 @@
-//! The objects that a pod refers to.
+//! The objects that a pod refers to. The node authorizer, the admission of mirror pods and token
+//! requests all ask here, so that they cannot disagree.
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
 
-use super::Reference;
+/// Marks a pod that its node has created.
+pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
 
-/// The Secrets, ConfigMaps, claims and the service account of a pod, without duplicates.
-pub(super) fn references(pod: &Pod) -> Vec<Reference> {
+/// An object that a pod refers to: the resource, and `namespace/name`.
+pub(crate) type Reference = (&'static str, String);
+
+pub(crate) fn is_mirror(pod: &Pod) -> bool {
+    pod.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(MIRROR))
+}
+
+/// The service account that a pod runs as. Mirror pods have none.
+pub(crate) fn account_of(pod: &Pod) -> Option<&str> {
+    let name = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
+    (!is_mirror(pod)).then(|| name.filter(|name| !name.is_empty()).unwrap_or("default"))
+}
+
+/// What the pod's node may read for it. That is nothing for a mirror pod, whatever it names.
+pub(crate) fn granted(pod: &Pod) -> Vec<Reference> {
+    if is_mirror(pod) { Vec::new() } else { references(pod) }
+}
+
+/// The Secrets, ConfigMaps, claims and the service account that a pod names, without duplicates.
+pub(crate) fn references(pod: &Pod) -> Vec<Reference> {
     let Some(spec) = &pod.spec else { return Vec::new() };
-    let mut names: Vec<(&'static str, String)> = Vec::new();
-    let account = spec.service_account_name.as_deref().filter(|name| !name.is_empty()).unwrap_or("default");
-    names.push(("serviceaccounts", account.to_owned()));
+    let account = account_of(pod).or(spec.service_account_name.as_deref().filter(|name| !name.is_empty()));
+    let mut names = Vec::from_iter(account.map(|name| ("serviceaccounts", name.to_owned())));
     let secrets = spec.image_pull_secrets.iter().flatten().map(|secret| ("secrets", secret.name.clone()));
     names.extend(secrets);
     let pod_name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -48,19 +67,33 @@ fn of_volume(names: &mut Vec<(&'static str, String)>, volume: &Volume, pod: &str
         volume.iscsi.as_ref().and_then(|source| source.secret_ref.as_ref()),
         volume.rbd.as_ref().and_then(|source| source.secret_ref.as_ref()),
         volume.cephfs.as_ref().and_then(|source| source.secret_ref.as_ref()),
+        volume.cinder.as_ref().and_then(|source| source.secret_ref.as_ref()),
+        volume.storageos.as_ref().and_then(|source| source.secret_ref.as_ref()),
+        volume.scale_io.as_ref().map(|source| &source.secret_ref),
     ];
+    names.extend(volume.azure_file.iter().map(|source| ("secrets", source.secret_name.clone())));
     names.extend(drivers.into_iter().flatten().map(|secret| ("secrets", secret.name.clone())));
 }
 
 fn of_containers(names: &mut Vec<(&'static str, String)>, spec: &PodSpec) {
-    for container in spec.containers.iter().chain(spec.init_containers.iter().flatten()) {
-        for source in container.env_from.iter().flatten() {
+    let containers =
+        spec.containers.iter().chain(spec.init_containers.iter().flatten()).map(|it| (&it.env_from, &it.env));
+    let ephemeral = spec.ephemeral_containers.iter().flatten().map(|it| (&it.env_from, &it.env));
+    for (env_from, env) in containers.chain(ephemeral) {
+        for source in env_from.iter().flatten() {
             names.extend(source.secret_ref.iter().map(|secret| ("secrets", secret.name.clone())));
             names.extend(source.config_map_ref.iter().map(|map| ("configmaps", map.name.clone())));
         }
-        for source in container.env.iter().flatten().filter_map(|variable| variable.value_from.as_ref()) {
+        for source in env.iter().flatten().filter_map(|variable| variable.value_from.as_ref()) {
             names.extend(source.secret_key_ref.iter().map(|key| ("secrets", key.name.clone())));
             names.extend(source.config_map_key_ref.iter().map(|key| ("configmaps", key.name.clone())));
         }
     }
+}
+
+/// The audiences of the pod's projected tokens. An empty one stands for the API server's.
+pub(crate) fn token_audiences(pod: &Pod) -> impl Iterator<Item = &str> {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let sources = volumes.flat_map(|volume| &volume.projected).flat_map(|projected| projected.sources.iter().flatten());
+    sources.flat_map(|source| &source.service_account_token).map(|token| token.audience.as_deref().unwrap_or_default())
 }

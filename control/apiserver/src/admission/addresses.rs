@@ -1,0 +1,256 @@
+//! AddressOwnership: a Service, a Node or a Pod cannot claim an address that belongs to another.
+//! The datapath believes these objects, so a false claim would divert traffic or change a pod's
+//! identity in NetworkPolicies (ADR 294).
+//!
+//! DenyServiceExternalIPs: no Service gets a new external IP, as in upstream.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+use skep_registry::{FieldError, FieldErrorKind, Object, typed_ref};
+
+use super::{Admission, Attributes};
+use crate::authz::Action;
+use crate::holders::{Claims, parse_ip};
+use crate::object::Cached;
+use crate::served::Served;
+use crate::status::ApiError;
+
+pub(super) const NAME: &str = "AddressOwnership";
+pub(super) const DENY_EXTERNAL_IPS: &str = "DenyServiceExternalIPs";
+/// The user of the controllers, which open the ports of Ingresses at the nodes' addresses.
+const CONTROLLERS: &str = "system:kube-controller-manager";
+
+/// The InternalIPs that a node can report for itself. A status with more is refused.
+#[doc(alias = "limit")]
+const NODE_INTERNAL_IPS_MAX: usize = 4;
+/// Twice the interval of a node's status. Nodes that have swapped addresses wait this long.
+const STATUS_AGE_MAX: SignedDuration = SignedDuration::from_mins(10);
+
+pub(super) fn check(
+    admission: &Admission,
+    attributes: &Attributes<'_>,
+    new: Option<&dyn Object>,
+) -> Result<(), ApiError> {
+    let (Some(new), old) = (new, attributes.old) else { return Ok(()) };
+    let checked = if let Some(pod) = typed_ref::<Pod>(new) {
+        check_pod(admission, attributes, pod, old.and_then(typed_ref))
+    } else if let Some(service) = typed_ref::<Service>(new) {
+        check_service(admission, attributes, service, old.and_then(typed_ref))
+    } else if let Some(node) = typed_ref::<Node>(new).filter(|_| attributes.request.user.node().is_some()) {
+        let held = old.and_then(typed_ref).map(Claims::of).unwrap_or_default();
+        check_pod_cidrs(admission, node, &held)?;
+        check_node_addresses(admission, &attributes.target.name, &Claims::of(node), &held)
+    } else {
+        Ok(())
+    };
+    checked.map_err(|why| attributes.forbidden(&why))
+}
+
+pub(super) fn deny_external_ips(
+    _: &Admission,
+    attributes: &Attributes<'_>,
+    new: Option<&dyn Object>,
+) -> Result<(), ApiError> {
+    let [new, old] =
+        [new, attributes.old].map(|service| service.and_then(typed_ref).map(external_ips).unwrap_or_default());
+    match new.is_subset(&old) || attributes.request.user.name == CONTROLLERS {
+        true => Ok(()),
+        false => Err(attributes.forbidden("Use of external IPs is denied by admission control")),
+    }
+}
+
+fn external_ips(service: &Service) -> BTreeSet<IpAddr> {
+    service.spec.iter().flat_map(|spec| spec.external_ips.iter().flatten()).filter_map(|ip| parse_ip(ip)).collect()
+}
+
+fn balancer_ips(service: &Service) -> BTreeSet<IpAddr> {
+    let balancers = service.status.iter().flat_map(|status| &status.load_balancer);
+    balancers
+        .flat_map(|balancer| balancer.ingress.iter().flatten())
+        .filter_map(|one| parse_ip(one.ip.as_ref()?))
+        .collect()
+}
+
+fn ports(service: &Service) -> BTreeSet<(i32, &str)> {
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    ports.map(|port| (port.port, port.protocol.as_deref().unwrap_or("TCP"))).collect()
+}
+
+/// Checks new addresses, and all addresses if there is a new port.
+fn check_service(
+    admission: &Admission,
+    attributes: &Attributes<'_>,
+    new: &Service,
+    old: Option<&Service>,
+) -> Result<(), String> {
+    let fields: [(_, fn(&Service) -> _); 2] =
+        [("spec.externalIPs", external_ips), ("status.loadBalancer.ingress", balancer_ips)];
+    for (field, addresses) in fields {
+        let claimed = addresses(new);
+        if claimed.is_empty() {
+            continue;
+        }
+        let wanted = ports(new);
+        let held = old.filter(|old| wanted.is_subset(&ports(old))).map(addresses).unwrap_or_default();
+        let (ranges, (servers, api_port)) = (cluster_ranges(admission), api_endpoints(admission));
+        for address in claimed.difference(&held) {
+            check_outside(&ranges, field, *address)?;
+            if servers.contains(address) && wanted.contains(&(api_port, "TCP")) {
+                return Err(format!("{field}: {address} with port {api_port} is the API server's"));
+            }
+            // An old Service would come before one that has had the address for longer.
+            if old.is_some()
+                && field == "spec.externalIPs"
+                && is_used_elsewhere(admission, attributes, *address, &wanted)
+            {
+                return Err(format!("{field}: a Service of another namespace has {address} with one of these ports"));
+            }
+            let is_of_machine = servers.contains(address) || !admission.holders.nodes.holders(*address).is_empty();
+            if is_of_machine && !may(admission, attributes, "use", ("nodes", "addresses")) {
+                return Err(format!(
+                    "{field}: {address} belongs to a node or a server; this needs the permission to use nodes/addresses"
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn is_used_elsewhere(
+    admission: &Admission,
+    attributes: &Attributes<'_>,
+    address: IpAddr,
+    wanted: &BTreeSet<(i32, &str)>,
+) -> bool {
+    let (target, holders) = (attributes.target, admission.holders.services.holders(address));
+    let foreign = holders.iter().filter(|(key, _)| key.split('/').next() != target.namespace.as_deref());
+    let mut services = foreign.filter_map(|(key, _)| admission.storage.cache.get(&target.served, key));
+    attributes.request.user.name != CONTROLLERS
+        && services.any(|other| other.typed::<Service>().is_some_and(|other| !ports(other).is_disjoint(wanted)))
+}
+
+/// A node may ask for a block that the controller could have allocated. Two nodes cannot have the
+/// same block, so these do not overlap.
+fn check_pod_cidrs(admission: &Admission, node: &Node, held: &Claims) -> Result<(), ApiError> {
+    let ranges = &admission.pod_ranges;
+    let is_block = |text: &String| {
+        text.parse::<IpNet>().is_ok_and(|cidr| {
+            held.pod_cidrs.contains(&cidr)
+                || cidr.trunc().to_string() == *text
+                    && ranges.iter().any(|(range, len)| range.contains(&cidr) && cidr.prefix_len() == *len)
+        })
+    };
+    let mut cidrs = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
+    let Some(cidr) = cidrs.find(|cidr| !ranges.is_empty() && !is_block(cidr)) else { return Ok(()) };
+    let blocks: Vec<String> = ranges.iter().map(|(range, len)| format!("a /{len} in {range}")).collect();
+    let message = format!("Invalid value: {cidr:?}: a node can only ask for {}", blocks.join(" or "));
+    let error = FieldError { kind: FieldErrorKind::Invalid, field: "spec.podCIDRs".to_owned(), message };
+    Err(ApiError::invalid("Node", "", node.metadata.name.as_deref().unwrap_or_default(), &[error]))
+}
+
+/// The address of a node that is not ready may have been given to another machine.
+fn check_node_addresses(admission: &Admission, name: &str, new: &Claims, held: &Claims) -> Result<(), String> {
+    let added: Vec<&IpAddr> = new.addresses.iter().filter(|address| !held.addresses.contains(address)).collect();
+    if !added.is_empty() {
+        let ranges = cluster_ranges(admission);
+        added.into_iter().try_for_each(|address| check_outside(&ranges, "status.addresses", *address))?;
+    }
+    for address in new.internal.iter().filter(|address| !held.internal.contains(address)) {
+        if new.internal.len() > NODE_INTERNAL_IPS_MAX {
+            return Err(format!("status.addresses: a node can report at most {NODE_INTERNAL_IPS_MAX} InternalIPs"));
+        }
+        let mut holders = admission.holders.nodes.holders(*address).into_iter();
+        let is_ready = |of: &Claims| of.ready_at.is_some_and(|at| Timestamp::now().duration_since(at) < STATUS_AGE_MAX);
+        if let Some((other, _)) =
+            holders.find(|(other, of)| other != name && is_ready(of) && of.internal.contains(address))
+        {
+            return Err(format!("status.addresses: {address} is the InternalIP of node {other:?}, which is ready"));
+        }
+    }
+    Ok(())
+}
+
+fn pod_ips(pod: &Pod) -> impl Iterator<Item = &String> {
+    let listed = pod.status.iter().flat_map(|status| status.pod_ips.iter().flatten()).map(|one| &one.ip);
+    listed.chain(pod.status.iter().flat_map(|status| &status.pod_ip)).filter(|ip| !ip.is_empty())
+}
+
+/// A pod's addresses come from its node, or from a user who may write the status of all pods.
+fn check_pod(admission: &Admission, attributes: &Attributes<'_>, new: &Pod, old: Option<&Pod>) -> Result<(), String> {
+    let is_new = |ip: &&String| old.is_none_or(|old| pod_ips(old).all(|held| held != *ip));
+    let mut added = pod_ips(new).filter(is_new).peekable();
+    if added.peek().is_none() {
+        return Ok(());
+    }
+    let Some(node) = attributes.request.user.node() else {
+        let is_trusted = ["patch", "update"].iter().any(|verb| may(admission, attributes, verb, ("pods", "status")));
+        let why = "status.podIPs: only the pod's node and users who may write pods/status in all namespaces can set it";
+        return if is_trusted { Ok(()) } else { Err(why.to_owned()) };
+    };
+    let claims = admission.holders.nodes.get(node).unwrap_or_default();
+    if new.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true)) {
+        // A cloud may have replaced the addresses in the Node, so the pod's need not be among them.
+        let ranges = cluster_ranges(admission);
+        return added.filter_map(|ip| parse_ip(ip)).filter(|ip| !claims.addresses.contains(ip)).try_for_each(|ip| {
+            check_outside(&ranges, "status.podIPs", ip)?;
+            let other = admission.holders.nodes.holders(ip).pop();
+            other.map_or(Ok(()), |(other, _)| Err(format!("status.podIPs: {ip} belongs to node {other:?}")))
+        });
+    }
+    if claims.pod_cidrs.is_empty() && !admission.allocates_pod_cidrs {
+        return Ok(());
+    }
+    let is_own = |ip: &&String| parse_ip(ip).is_some_and(|ip| claims.pod_cidrs.iter().any(|cidr| cidr.contains(&ip)));
+    added
+        .find(|ip| !is_own(ip))
+        .map_or(Ok(()), |ip| Err(format!("status.podIPs: {ip} is not in a pod CIDR of node {node:?}")))
+}
+
+/// Whether the user has a permission in the whole cluster.
+fn may(admission: &Admission, attributes: &Attributes<'_>, verb: &str, (resource, subresource): (&str, &str)) -> bool {
+    let action = Action::Resource { verb, group: "", resource, subresource, namespace: None, name: None };
+    admission.authorizers.allows(&attributes.request.user, &action)
+}
+
+fn check_outside(ranges: &[(IpNet, &str)], field: &str, address: IpAddr) -> Result<(), String> {
+    let found = ranges.iter().find(|(range, _)| range.contains(&address));
+    found.map_or(Ok(()), |(range, of)| Err(format!("{field}: {address} is in {range}, the range of {of}")))
+}
+
+/// The ranges of pods and of cluster IPs.
+fn cluster_ranges(admission: &Admission) -> Vec<(IpNet, &'static str)> {
+    let objects = list(admission, ("networking.k8s.io", "servicecidrs"), "");
+    let specs = objects.iter().filter_map(|object| object.typed::<ServiceCIDR>()?.spec.as_ref());
+    let services = specs.flat_map(|spec| spec.cidrs.iter().flatten()).filter_map(|cidr| cidr.parse().ok());
+    let services = services.chain(admission.storage.ranges.service_cidrs.iter().copied());
+    let pods = admission.pod_ranges.iter().map(|(range, _)| (*range, "pods"));
+    services.map(|range| (range, "cluster IPs")).chain(pods).collect()
+}
+
+/// The addresses of the API servers, and their port.
+fn api_endpoints(admission: &Admission) -> (Vec<IpAddr>, i32) {
+    const KEY: &str = "default/kubernetes";
+    let objects = list(admission, ("discovery.k8s.io", "endpointslices"), KEY);
+    let Some(slice) =
+        objects.iter().find(|object| *object.key == *KEY).and_then(|object| object.typed::<EndpointSlice>())
+    else {
+        return (Vec::new(), 0);
+    };
+    let addresses = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
+    let port = slice.ports.iter().flatten().find_map(|port| port.port);
+    (addresses.filter_map(|address| parse_ip(address)).collect(), port.unwrap_or_default())
+}
+
+fn list(admission: &Admission, (group, plural): (&str, &str), prefix: &str) -> Vec<Arc<Cached>> {
+    let cache = &admission.storage.cache;
+    Served::find(&cache.registry(), group, "v1", plural)
+        .map(|served| cache.list(&served, prefix).items)
+        .unwrap_or_default()
+}

@@ -1,0 +1,206 @@
+//! What a node or a tenant says about itself is checked: mirror pods, tokens, and addresses.
+
+use k8s_openapi::api::authentication::v1::TokenRequest;
+use k8s_openapi::api::core::v1::{Node, Pod, Secret, Service, ServiceAccount};
+use k8s_openapi::api::rbac::v1::RoleBinding;
+use k8s_openapi::api::storage::v1::CSIDriver;
+use kube::api::{Api, Patch, PatchParams, PostParams};
+use kube::{Client, Resource};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, from_value, json};
+use skep_apiserver::Options;
+
+use crate::harness::{Server, options};
+
+const MIRROR: &str = "kubernetes.io/config.mirror";
+
+/// A server with the ready nodes `a` and `b`, and the client of `a`.
+async fn start(deny_external_ips: bool) -> (Server, Client) {
+    let pod_ranges = vec![("10.42.0.0/16".parse().unwrap(), 24)];
+    let server = Server::start_with(Options { pod_ranges, deny_external_ips, ..options(&["ServiceAccount"]) }).await;
+    for (name, number) in [("a", 1), ("b", 2)] {
+        let status = json!({"addresses": [{"type": "InternalIP", "address": format!("192.0.2.1{number}")}],
+            "conditions": [{"type": "Ready", "status": "True"}]});
+        let node = json!({"metadata": {"name": name}, "spec": {"podCIDRs": [format!("10.42.{number}.0/24")]}, "status": status});
+        assert_eq!(create(&Api::<Node>::all(server.client()), node).await, "");
+    }
+    // A read waits until the cache has all writes.
+    Api::<Node>::all(server.client()).get("b").await.unwrap();
+    let node = server.api.client("system:node:a", &["system:nodes"]);
+    (server, node)
+}
+
+/// A client with all rights in the namespace `default`.
+async fn tenant(server: &Server) -> Client {
+    let binding = json!({"metadata": {"name": "jane"}, "subjects": [{"kind": "User", "name": "jane"}],
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin"}});
+    assert_eq!(create(&Api::<RoleBinding>::default_namespaced(server.client()), binding).await, "");
+    server.api.client("jane", &[])
+}
+
+/// The message of a refusal, or nothing.
+fn message<T>(result: kube::Result<T>) -> String {
+    match result {
+        Ok(_) => String::new(),
+        Err(kube::Error::Api(status)) => status.message,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+async fn create<K>(api: &Api<K>, object: Value) -> String
+where
+    K: Resource + Clone + Serialize + DeserializeOwned + std::fmt::Debug,
+{
+    message(api.create(&PostParams::default(), &from_value(object).unwrap()).await)
+}
+
+#[track_caller]
+fn expect(message: &str, part: &str) {
+    assert!(message.contains(part) && message.is_empty() == part.is_empty(), "{message:?} should say {part:?}");
+}
+
+fn pod(name: &str, is_mirror: bool, mut spec: Value) -> Value {
+    spec["nodeName"] = "a".into();
+    spec["containers"] = json!([{"name": "c", "image": "i"}]);
+    json!({"metadata": {"name": name, "annotations": if is_mirror { json!({MIRROR: "1"}) } else { json!({}) }}, "spec": spec})
+}
+
+async fn token(client: &Client, pod: &Pod, audiences: &[&str]) -> String {
+    let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": pod.metadata.name, "uid": pod.metadata.uid});
+    let request: TokenRequest = from_value(json!({"spec": {"audiences": audiences, "boundObjectRef": bound}})).unwrap();
+    let accounts = Api::<ServiceAccount>::default_namespaced(client.clone());
+    message::<TokenRequest>(accounts.create_subresource("token", "default", &PostParams::default(), &request).await)
+}
+
+#[tokio::test]
+async fn a_mirror_pod_refers_to_nothing() {
+    let (server, node) = start(false).await;
+    let pods = Api::<Pod>::default_namespaced(node.clone());
+    let volume = |kind: &str, source: Value| json!({"volumes": [{"name": "v", kind: source}]});
+    for (spec, resource) in [
+        (json!({"serviceAccountName": "default"}), "serviceaccounts"),
+        (json!({"imagePullSecrets": [{"name": "s"}]}), "secrets"),
+        (volume("projected", json!({"sources": [{"secret": {"name": "s"}}]})), "secrets"),
+        (volume("csi", json!({"driver": "d", "nodePublishSecretRef": {"name": "s"}})), "secrets"),
+        (volume("configMap", json!({"name": "s"})), "configmaps"),
+        (volume("persistentVolumeClaim", json!({"claimName": "s"})), "persistentvolumeclaims"),
+        (json!({"resourceClaims": [{"name": "c", "resourceClaimName": "s"}]}), "resourceclaims"),
+    ] {
+        expect(&create(&pods, pod("m", true, spec)).await, &format!("can not create pods that reference {resource}"));
+    }
+    expect(&create(&pods, pod("m", true, json!({}))).await, "");
+    let plain = Patch::Merge(json!({"metadata": {"annotations": {MIRROR: null}}}));
+    expect(&message(pods.patch_status("m", &PatchParams::default(), &plain).await), "mirror pod annotation");
+
+    // One that was stored before gives its node nothing either.
+    let admin = Api::<Pod>::default_namespaced(server.client());
+    expect(&create(&admin, pod("old", true, json!({"imagePullSecrets": [{"name": "s"}]}))).await, "");
+    expect(
+        &create(&Api::<ServiceAccount>::default_namespaced(server.client()), json!({"metadata": {"name": "default"}}))
+            .await,
+        "",
+    );
+    expect(&message(Api::<Secret>::default_namespaced(node.clone()).get("s").await), "no relationship");
+    let mirror = admin.get("m").await.unwrap();
+    expect(&token(&node, &mirror, &[]).await, "no relationship");
+    expect(&token(&server.client(), &mirror, &[]).await, "cannot bind token");
+}
+
+#[tokio::test]
+async fn a_node_gets_tokens_only_for_the_audiences_of_its_pod() {
+    let (server, node) = start(false).await;
+    create(&Api::<ServiceAccount>::default_namespaced(server.client()), json!({"metadata": {"name": "default"}})).await;
+    let driver = json!({"metadata": {"name": "d"}, "spec": {"tokenRequests": [{"audience": "storage"}]}});
+    expect(&create(&Api::<CSIDriver>::all(server.client()), driver).await, "");
+    let projected = json!({"sources": [{"serviceAccountToken": {"path": "t", "audience": "vault"}}]});
+    let volumes = json!([{"name": "v", "projected": projected}, {"name": "w", "csi": {"driver": "d"}}]);
+    let pods = Api::<Pod>::default_namespaced(server.client());
+    expect(&create(&pods, pod("p", false, json!({"volumes": volumes}))).await, "");
+    let pod = pods.get("p").await.unwrap();
+    let unknown = "not found in pod spec";
+    for (audiences, refusal) in
+        [(&["vault"][..], ""), (&["storage"], ""), (&["cloud"], unknown), (&[], unknown), (&["vault", "a"], "0 or 1")]
+    {
+        expect(&token(&node, &pod, audiences).await, refusal);
+    }
+}
+
+#[tokio::test]
+async fn a_node_claims_no_address_of_others() {
+    let (server, node) = start(false).await;
+    let nodes = Api::<Node>::all(node.clone());
+    for (address, refusal) in
+        [("192.0.2.12", "node \"b\""), ("10.42.2.5", "pods"), ("::ffff:10.96.0.1", "cluster IPs"), ("192.0.2.99", "")]
+    {
+        let patch = Patch::Merge(json!({"status": {"addresses": [{"type": "InternalIP", "address": address}]}}));
+        expect(&message(nodes.patch_status("a", &PatchParams::default(), &patch).await), refusal);
+    }
+    let third = Api::<Node>::all(server.api.client("system:node:c", &["system:nodes"]));
+    let other = "can only ask for a /24 in 10.42.0.0/16";
+    for (cidr, refusal) in
+        [("10.42.2.0/25", other), ("10.43.0.0/24", other), ("10.42.2.0/24", "another node"), ("10.42.3.0/24", "")]
+    {
+        expect(&create(&third, json!({"metadata": {"name": "c"}, "spec": {"podCIDRs": [cidr]}})).await, refusal);
+    }
+
+    create(&Api::<Pod>::default_namespaced(server.client()), pod("p", false, json!({}))).await;
+    create(&Api::<Pod>::default_namespaced(server.client()), pod("host", false, json!({"hostNetwork": true}))).await;
+    for (ip, refusal) in [("10.42.2.5", "the range of pods"), ("192.0.2.12", "node \"b\""), ("192.0.2.99", "")] {
+        let patch = Patch::Merge(json!({"status": {"podIP": ip, "podIPs": [{"ip": ip}]}}));
+        let pods = Api::<Pod>::default_namespaced(node.clone());
+        expect(&message(pods.patch_status("host", &PatchParams::default(), &patch).await), refusal);
+    }
+    let undeletable = Patch::Merge(json!({"metadata": {"finalizers": ["example.test/a"]}}));
+    expect(&message(nodes.patch("a", &PatchParams::default(), &undeletable).await), "finalizers");
+    let tenant = tenant(&server).await;
+    for (client, ip, refusal) in [
+        (&node, "10.42.2.5", "not in a pod CIDR"),
+        (&node, "10.42.1.5", ""),
+        (&tenant, "10.42.1.6", "only the pod's node"),
+        (&server.client(), "10.42.1.6", ""),
+    ] {
+        let patch = Patch::Merge(json!({"status": {"podIP": ip, "podIPs": [{"ip": ip}]}}));
+        let pods = Api::<Pod>::default_namespaced(client.clone());
+        expect(&message(pods.patch_status("p", &PatchParams::default(), &patch).await), refusal);
+    }
+}
+
+fn service(ip: &str, port: u16) -> Value {
+    json!({"metadata": {"generateName": "s"}, "spec": {"externalIPs": [ip], "ports": [{"port": port}]}})
+}
+
+#[tokio::test]
+async fn a_service_claims_no_address_of_the_cluster() {
+    let (server, _) = start(false).await;
+    let [admin, tenant] = [server.client(), tenant(&server).await].map(Api::<Service>::default_namespaced);
+    for (api, ip, port, refusal) in [
+        (&admin, "10.96.0.77", 80, "the range of cluster IPs"),
+        (&admin, "10.42.1.5", 80, "the range of pods"),
+        (&admin, "192.0.2.1", 6443, "the API server's"),
+        (&admin, "192.0.2.11", 80, ""),
+        (&tenant, "192.0.2.11", 80, "nodes/addresses"),
+        (&tenant, "192.0.2.1", 22, "nodes/addresses"),
+        (&tenant, "198.51.100.1", 80, ""),
+    ] {
+        expect(&create(api, service(ip, port)).await, refusal);
+    }
+    let granted = admin.create(&PostParams::default(), &from_value(service("192.0.2.12", 80)).unwrap()).await.unwrap();
+    let (name, params) = (granted.metadata.name.unwrap(), PatchParams::default());
+    let label = Patch::Merge(json!({"metadata": {"labels": {"a": "b"}}}));
+    expect(&message(tenant.patch(&name, &params, &label).await), "");
+    let port = Patch::Merge(json!({"spec": {"ports": [{"port": 22}]}}));
+    expect(&message(tenant.patch(&name, &params, &port).await), "nodes/addresses");
+    let elsewhere = Api::<Service>::namespaced(server.client(), "kube-public");
+    expect(&create(&elsewhere, service("198.51.100.2", 80)).await, "");
+    elsewhere.list(&Default::default()).await.unwrap();
+    let later = Patch::Merge(json!({"spec": {"externalIPs": ["198.51.100.2"]}}));
+    expect(&message(tenant.patch(&name, &params, &later).await), "a Service of another namespace");
+    tenant.patch(&name, &params, &Patch::Merge(json!({"spec": {"type": "LoadBalancer"}}))).await.unwrap();
+    let balancer = Patch::Merge(json!({"status": {"loadBalancer": {"ingress": [{"ip": "10.96.0.1"}]}}}));
+    expect(&message(tenant.patch_status(&name, &params, &balancer).await), "the range of cluster IPs");
+
+    let (denying, _) = start(true).await;
+    let services = Api::<Service>::default_namespaced(denying.client());
+    expect(&create(&services, service("198.51.100.1", 80)).await, "denied by admission control");
+}

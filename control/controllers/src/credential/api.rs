@@ -1,0 +1,118 @@
+//! The custom resource.
+
+use jiff::Timestamp;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use kube::core::ClusterResourceScope;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use skep_https::Credential;
+
+/// A client certificate and its renewals. The name is their [`Credential::id`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct IssuedCertificate {
+    api_version: String,
+    kind: String,
+    /// The object's metadata.
+    pub metadata: ObjectMeta,
+    /// Whose certificate it is.
+    pub spec: IssuedCertificateSpec,
+}
+
+/// The holder and the validity of an [`IssuedCertificate`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct IssuedCertificateSpec {
+    /// The common name.
+    pub user: String,
+    /// The organizations.
+    #[serde(default)]
+    pub groups: Vec<String>,
+    /// When the last renewal expires. The object is deleted a day later.
+    pub not_after: Time,
+    /// For a node's certificate, the Node that it registered.
+    #[serde(default, rename = "nodeUID", skip_serializing_if = "Option::is_none")]
+    pub node_uid: Option<String>,
+    /// Whether servers and nodes refuse it.
+    #[serde(default)]
+    pub revoked: bool,
+}
+
+impl k8s_openapi::Resource for IssuedCertificate {
+    const API_VERSION: &str = "skep.io/v1alpha1";
+    const GROUP: &str = "skep.io";
+    const KIND: &str = "IssuedCertificate";
+    const VERSION: &str = "v1alpha1";
+    const URL_PATH_SEGMENT: &str = "issuedcertificates";
+    type Scope = ClusterResourceScope;
+}
+
+impl k8s_openapi::Metadata for IssuedCertificate {
+    type Ty = ObjectMeta;
+
+    fn metadata(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn metadata_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.metadata
+    }
+}
+
+impl IssuedCertificate {
+    /// The record of the first certificate in PEM. `None` if that identifies no user.
+    #[must_use]
+    pub fn of_pem(pem: &[u8]) -> Option<Self> {
+        let Credential { id, subject, not_after_s, .. } = Credential::of_pem(pem)?;
+        let not_after = Time(Timestamp::from_second(not_after_s).unwrap_or(Timestamp::MAX));
+        Some(Self {
+            api_version: <Self as k8s_openapi::Resource>::API_VERSION.to_owned(),
+            kind: <Self as k8s_openapi::Resource>::KIND.to_owned(),
+            metadata: ObjectMeta { name: Some(id), ..ObjectMeta::default() },
+            spec: IssuedCertificateSpec {
+                user: subject.user,
+                groups: subject.groups,
+                not_after,
+                node_uid: None,
+                revoked: false,
+            },
+        })
+    }
+
+    /// The definition of the custom resource.
+    ///
+    /// # Errors
+    /// Never: it is a constant.
+    pub fn definition() -> serde_json::Result<CustomResourceDefinition> {
+        let spec = json!({"type": "object", "required": ["user", "notAfter"], "properties": {
+            "user": {"description": "The common name.", "type": "string"},
+            "groups": {"description": "The organizations.", "type": "array", "items": {"type": "string"}},
+            "notAfter": {"description": "When the last renewal expires.", "type": "string", "format": "date-time"},
+            "nodeUID": {"description": "For a node's certificate, the Node that it registered.", "type": "string"},
+            "revoked": {"description": "Whether servers and nodes refuse it.", "type": "boolean", "default": false},
+        }});
+        let description = "A client certificate and its renewals. See `skep certificate --help`.";
+        serde_json::from_value(json!({
+            "metadata": {"name": "issuedcertificates.skep.io"},
+            "spec": {
+                "group": "skep.io",
+                "scope": "Cluster",
+                "names": {"kind": "IssuedCertificate", "plural": "issuedcertificates", "singular": "issuedcertificate"},
+                "versions": [{
+                    "name": "v1alpha1", "served": true, "storage": true,
+                    "selectableFields": [{"jsonPath": ".spec.revoked"}, {"jsonPath": ".spec.user"}],
+                    "additionalPrinterColumns": [
+                        {"name": "User", "type": "string", "jsonPath": ".spec.user"},
+                        {"name": "Expires", "type": "string", "jsonPath": ".spec.notAfter"},
+                        {"name": "Revoked", "type": "boolean", "jsonPath": ".spec.revoked"},
+                        {"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"},
+                    ],
+                    "schema": {"openAPIV3Schema": {
+                        "description": description, "type": "object", "required": ["spec"], "properties": {"spec": spec},
+                    }},
+                }],
+            },
+        }))
+    }
+}

@@ -1,0 +1,128 @@
+//! Decides which records are written.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use skep_clock::TimestampExt as _;
+
+use super::api::IssuedCertificate;
+use crate::csr::{CLIENT, NODE_CLIENT, NODE_PREFIX};
+
+/// A record outlives its certificate by this time, because clocks differ.
+const KEPT: Duration = Duration::from_hours(24);
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Write {
+    Create(IssuedCertificate),
+    Replace(IssuedCertificate),
+    Delete(IssuedCertificate),
+}
+
+/// The record of the client certificate that was issued for a request.
+pub(super) fn record_of(csr: &CertificateSigningRequest) -> Option<IssuedCertificate> {
+    let is_client = [NODE_CLIENT, CLIENT].contains(&csr.spec.signer_name.as_str());
+    IssuedCertificate::of_pem(&csr.status.as_ref().filter(|_| is_client)?.certificate.as_ref()?.0)
+}
+
+pub(super) fn node_name(record: &IssuedCertificate) -> Option<&str> {
+    record.spec.user.strip_prefix(NODE_PREFIX).filter(|name| !name.is_empty())
+}
+
+pub(super) fn time_left(record: &IssuedCertificate, now: Timestamp) -> SignedDuration {
+    record.spec.not_after.0.plus(KEPT).duration_since(now)
+}
+
+/// How a certificate was requested.
+#[derive(Clone, Debug)]
+pub(super) enum Origin {
+    /// By its holder, or for a person.
+    Renewal,
+    /// With a token. The UID is that of the Node with its name.
+    Join(Option<String>),
+}
+
+/// Records a certificate. `held` are the records of its user. A join revokes the earlier
+/// certificates for its name, so nobody can get one in advance and use it later. But if one of them
+/// has registered the Node meanwhile, that one stays, and the new one is revoked.
+pub(super) fn plan_request(record: &IssuedCertificate, origin: &Origin, held: &[Arc<IssuedCertificate>]) -> Vec<Write> {
+    if let Some(same) = held.iter().find(|held| held.metadata.name == record.metadata.name) {
+        let mut renewed = IssuedCertificate::clone(same);
+        renewed.spec.not_after = record.spec.not_after.clone();
+        return Vec::from_iter((renewed.spec.not_after > same.spec.not_after).then_some(Write::Replace(renewed)));
+    }
+    let mut new = record.clone();
+    let Origin::Join(node_uid) = origin else { return vec![Write::Create(new)] };
+    let valid = || held.iter().filter(|held| !held.spec.revoked);
+    new.spec.revoked = node_uid.is_some() && valid().any(|held| held.spec.node_uid == *node_uid);
+    let mut writes: Vec<Write> = valid().filter(|_| !new.spec.revoked).map(|held| revoke(held)).collect();
+    writes.push(Write::Create(new));
+    writes
+}
+
+/// Ties a node's certificate to its Node, and revokes it when that is gone. `node_uid` is that of
+/// the Node with its name.
+pub(super) fn plan_record(record: &IssuedCertificate, node_uid: Option<&str>, now: Timestamp) -> Option<Write> {
+    if !time_left(record, now).is_positive() {
+        return Some(Write::Delete(record.clone()));
+    }
+    match record.spec.node_uid.as_deref() {
+        held if record.spec.revoked || held == node_uid => None,
+        Some(_) => Some(revoke(record)),
+        None => {
+            let mut bound = record.clone();
+            bound.spec.node_uid = node_uid.map(str::to_owned);
+            Some(Write::Replace(bound))
+        }
+    }
+}
+
+fn revoke(record: &IssuedCertificate) -> Write {
+    let mut revoked = record.clone();
+    revoked.spec.revoked = true;
+    Write::Replace(revoked)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    fn record(id: &str, year: u16, node_uid: Option<&str>, revoked: bool) -> IssuedCertificate {
+        let not_after = format!("{year}-01-01T00:00:00Z");
+        let spec = json!({"user": "system:node:a", "notAfter": not_after, "nodeUID": node_uid, "revoked": revoked});
+        from_value(json!({"apiVersion": "", "kind": "", "metadata": {"name": id}, "spec": spec})).unwrap()
+    }
+
+    #[test]
+    fn a_join_revokes_earlier_certificates_and_a_renewal_stays_revoked() {
+        let held = [record("1", 2030, None, false), record("2", 2030, None, true)].map(Arc::new);
+        let new = record("3", 2031, None, false);
+        assert_eq!(plan_request(&new, &Origin::Renewal, &held), [Write::Create(new.clone())]);
+        let replaced = [Write::Replace(record("1", 2030, None, true)), Write::Create(new.clone())];
+        assert_eq!(plan_request(&new, &Origin::Join(None), &held), replaced);
+        let registered = [Arc::new(record("1", 2030, Some("u"), false))];
+        let late = plan_request(&new, &Origin::Join(Some("u".to_owned())), &registered);
+        assert_eq!(late, [Write::Create(record("3", 2031, None, true))]);
+        let renewed = plan_request(&record("2", 2031, None, false), &Origin::Renewal, &held);
+        assert_eq!(renewed, [Write::Replace(record("2", 2031, None, true))]);
+        assert_eq!(plan_request(&record("1", 2029, None, false), &Origin::Join(None), &held), []);
+    }
+
+    #[test]
+    fn a_certificate_ends_with_the_node_that_it_registered() {
+        let now = "2029-01-01T00:00:00Z".parse().unwrap();
+        let (fresh, bound) = (record("1", 2030, None, false), record("1", 2030, Some("u"), false));
+        assert_eq!(plan_record(&fresh, None, now), None);
+        assert_eq!(plan_record(&fresh, Some("u"), now), Some(Write::Replace(bound.clone())));
+        assert_eq!(plan_record(&bound, Some("u"), now), None);
+        for other in [None, Some("v")] {
+            assert_eq!(plan_record(&bound, other, now), Some(Write::Replace(record("1", 2030, Some("u"), true))));
+        }
+        assert_eq!(plan_record(&record("1", 2029, None, true), None, now), None);
+        assert!(matches!(plan_record(&record("1", 2028, None, true), None, now), Some(Write::Delete(_))));
+    }
+}

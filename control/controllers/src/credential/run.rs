@@ -1,0 +1,174 @@
+//! Follows certificate requests, their records, and Nodes.
+
+use std::fmt;
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use k8s_openapi::api::core::v1::{Node, ObjectReference};
+use kube::api::DeleteParams;
+use skep_informer::{Index, Informers};
+use skep_reconcile::{Options, Reconciler, Requeue};
+
+use super::api::IssuedCertificate;
+use super::plan::{Origin, Write, node_name, plan_record, plan_request, record_of, time_left};
+use crate::context::{Context, now, wait};
+use crate::csr::{NODE_CLIENT, NODE_PREFIX};
+use crate::error::Error;
+use crate::objects::{ObjectKey, Objects, name, uid};
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Key {
+    Request(String),
+    Record(String),
+}
+
+impl skep_reconcile::Key for Key {}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Request(name) | Self::Record(name)) = self;
+        f.write_str(name)
+    }
+}
+
+struct Controller {
+    requests: Objects<CertificateSigningRequest>,
+    nodes: Objects<Node>,
+    records: Objects<IssuedCertificate>,
+    by_user: Index<IssuedCertificate>,
+}
+
+enum Observed {
+    Request { record: Box<IssuedCertificate>, origin: Origin, held: Vec<Arc<IssuedCertificate>> },
+    Record { record: Arc<IssuedCertificate>, node_uid: Option<String>, now: Timestamp },
+}
+
+/// Runs the controller until it is stopped.
+pub(crate) async fn run(context: Context) {
+    // The definition may be missing, which must not delay other controllers.
+    let own = Informers::new(context.client.clone(), context.stop.clone());
+    let records = Objects::<IssuedCertificate>::cluster(&own);
+    let controller = Controller {
+        requests: Objects::cluster(&context.informers),
+        nodes: Objects::cluster(&context.informers),
+        by_user: records.informer().index("user", |record| vec![record.spec.user.clone()]),
+        records,
+    };
+    let queue = context.queue::<Controller>();
+    let [for_requests, for_records, for_nodes] = [(); 3].map(|()| queue.clone());
+    controller.requests.informer().on_change(move |change| {
+        change.new.iter().for_each(|new| for_requests.add(Key::Request(name(&**new).to_owned()), "request"));
+    });
+    controller.records.informer().on_change(move |change| {
+        change.new.iter().for_each(|new| for_records.add(Key::Record(name(&**new).to_owned()), "record"));
+    });
+    let by_user = controller.by_user.clone();
+    controller.nodes.informer().on_change(move |change| {
+        let is_same = change.old.as_ref().zip(change.new.as_ref()).is_some_and(|(old, new)| uid(&**old) == uid(&**new));
+        let Some(node) = change.latest().filter(|_| !is_same) else { return };
+        for record in by_user.get(&format!("{NODE_PREFIX}{}", name(&**node))) {
+            for_nodes.add(Key::Record(name(&*record).to_owned()), "Node");
+        }
+    });
+    if own.synced().await {
+        // One after the other, so that two joins with one name see each other.
+        context.run_with(controller, queue, Options { workers: 1, ..context.reconcile.clone() }).await;
+    }
+}
+
+impl Reconciler for Controller {
+    type Key = Key;
+    type Observed = Observed;
+    type Plan = Vec<Write>;
+    type Applied = ();
+    type Error = Error;
+
+    fn kind(&self) -> &'static str {
+        "issuedcertificate"
+    }
+
+    fn keys(&self) -> Vec<Key> {
+        let requests = self.requests.keys().into_iter().map(|key| Key::Request(key.name));
+        requests.chain(self.records.keys().into_iter().map(|key| Key::Record(key.name))).collect()
+    }
+
+    fn regarding(&self, key: &Key) -> Option<ObjectReference> {
+        match key {
+            Key::Request(name) => self.requests.regarding(&ObjectKey::new("", name)),
+            Key::Record(name) => self.records.regarding(&ObjectKey::new("", name)),
+        }
+    }
+
+    async fn observe(&self, key: &Key) -> Result<Option<Observed>, Error> {
+        match key {
+            Key::Request(name) => {
+                let Some(csr) = self.requests.get(&ObjectKey::new("", name)) else { return Ok(None) };
+                let record = record_of(&csr).filter(|record| time_left(record, now()).is_positive());
+                let Some(record) = record.map(Box::new) else { return Ok(None) };
+                let origin = match csr.spec.signer_name == NODE_CLIENT
+                    && csr.spec.username.as_ref() != Some(&record.spec.user)
+                {
+                    true => Origin::Join(self.node_uid(&record).await?),
+                    false => Origin::Renewal,
+                };
+                Ok(Some(Observed::Request { origin, held: self.by_user.get(&record.spec.user), record }))
+            }
+            Key::Record(name) => {
+                let Some(record) = self.records.get(&ObjectKey::new("", name)) else { return Ok(None) };
+                Ok(Some(Observed::Record { node_uid: self.node_uid(&record).await?, record, now: now() }))
+            }
+        }
+    }
+
+    fn plan(observed: &Observed) -> Vec<Write> {
+        match observed {
+            Observed::Request { record, origin, held } => plan_request(record, origin, held),
+            Observed::Record { record, node_uid, now } => {
+                Vec::from_iter(plan_record(record, node_uid.as_deref(), *now))
+            }
+        }
+    }
+
+    async fn apply(&self, _: &Key, _: &Observed, plan: &Vec<Write>) -> Result<(), Error> {
+        for write in plan {
+            match write {
+                Write::Create(record) => drop(self.records.create(record).await?),
+                Write::Replace(record) => {
+                    self.records.replace(record).await?;
+                    if record.spec.revoked {
+                        tracing::info!(id = name(record), user = record.spec.user, "certificate revoked");
+                    }
+                }
+                Write::Delete(record) => self.records.delete_unchanged(record, DeleteParams::default()).await?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn report(
+        &self,
+        _: &Key,
+        observed: &Observed,
+        plan: &Vec<Write>,
+        _: &Result<(), Error>,
+    ) -> Result<Requeue, Error> {
+        Ok(match observed {
+            Observed::Record { record, now, .. } if plan.is_empty() => Requeue::After(wait(time_left(record, *now))),
+            _ => Requeue::No,
+        })
+    }
+}
+
+impl Controller {
+    /// The UID of the Node that a certificate is for. The cache may lag behind the record, so it is
+    /// believed only if nothing follows from it.
+    async fn node_uid(&self, record: &IssuedCertificate) -> Result<Option<String>, Error> {
+        let Some(key) = node_name(record).map(|name| ObjectKey::new("", name)) else { return Ok(None) };
+        let cached = self.nodes.get(&key).and_then(|node| node.metadata.uid.clone());
+        if record.spec.revoked || cached == record.spec.node_uid {
+            return Ok(cached);
+        }
+        Ok(self.nodes.read(&key).await?.and_then(|node| node.metadata.uid.clone()))
+    }
+}

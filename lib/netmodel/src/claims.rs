@@ -1,0 +1,99 @@
+//! Who gets an external address and port that several Services or pods claim.
+//!
+//! All claims are kept, so the next one is served when the first goes. The order is the same on
+//! every node: a cluster IP, with all its ports; then addresses of load balancers; then external
+//! IPs; then host ports. Among equals the oldest Service wins, and then the first name.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+
+use crate::ObjectName;
+use crate::spec::{Frontend, FrontendAddress, Protocol, ServiceSpec};
+
+/// An address, a port and a protocol.
+type Key = (IpAddr, u16, Protocol);
+/// Whether the address is not a load balancer's, and the creation time in seconds. The lowest wins.
+type Rank = (bool, i64);
+
+/// The creation time that host ports count as.
+pub(crate) const HOST_PORT_CREATED_S: i64 = i64::MAX;
+
+#[derive(Debug, Default)]
+pub(crate) struct Claims {
+    /// The number of frontends at each cluster IP.
+    cluster_ips: HashMap<IpAddr, usize>,
+    claimants: BTreeMap<Key, BTreeSet<(Rank, ObjectName)>>,
+    by_owner: HashMap<ObjectName, BTreeSet<(Key, Rank)>>,
+}
+
+impl Claims {
+    /// Replaces the claims of an owner. `held` are its specs so far. Returns the other owners that
+    /// gain or lose an address.
+    pub(crate) fn set<'a>(
+        &mut self,
+        (owner, created_s): (&ObjectName, i64),
+        held: impl Iterator<Item = &'a ServiceSpec>,
+        wanted: impl Iterator<Item = &'a ServiceSpec> + Clone,
+    ) -> BTreeSet<ObjectName> {
+        let mut others = BTreeSet::new();
+        // New ones first, so that an address in both never counts as free.
+        cluster_ips(wanted.clone()).for_each(|ip| others.extend(self.count_cluster_ip(ip, true)));
+        cluster_ips(held).for_each(|ip| others.extend(self.count_cluster_ip(ip, false)));
+        let claim = |spec: &ServiceSpec, frontend: &Frontend| {
+            Some((
+                key(spec.protocol, frontend)?,
+                (!matches!(frontend.address, FrontendAddress::Balancer(_)), created_s),
+            ))
+        };
+        let claims: BTreeSet<(Key, Rank)> =
+            wanted.flat_map(|spec| spec.frontends.iter().filter_map(move |frontend| claim(spec, frontend))).collect();
+        let former = self.by_owner.remove(owner).unwrap_or_default();
+        for claim @ (key, rank) in claims.symmetric_difference(&former) {
+            let claimants = self.claimants.entry(*key).or_default();
+            let before = claimants.first().map(|(_, first)| first.clone());
+            let entry = (*rank, owner.clone());
+            let _changed = if claims.contains(claim) { claimants.insert(entry) } else { claimants.remove(&entry) };
+            others.extend(before.into_iter().chain(claimants.first().map(|(_, first)| first.clone())));
+            if claimants.is_empty() {
+                self.claimants.remove(key);
+            }
+        }
+        if !claims.is_empty() {
+            self.by_owner.insert(owner.clone(), claims);
+        }
+        others.remove(owner);
+        others
+    }
+
+    /// Whether the owner gets one of its frontends.
+    pub(crate) fn is_granted(&self, owner: &ObjectName, protocol: Protocol, frontend: &Frontend) -> bool {
+        key(protocol, frontend).is_none_or(|key| {
+            let first = self.claimants.get(&key).and_then(BTreeSet::first);
+            !self.cluster_ips.contains_key(&key.0) && first.is_some_and(|(_, first)| first == owner)
+        })
+    }
+
+    /// Returns the first claimants of the address if it has become or ceased to be a cluster IP.
+    fn count_cluster_ip(&mut self, ip: IpAddr, is_added: bool) -> Vec<ObjectName> {
+        let before = self.cluster_ips.remove(&ip).unwrap_or(0);
+        let count = if is_added { before + 1 } else { before.saturating_sub(1) };
+        self.cluster_ips.extend((count > 0).then_some((ip, count)));
+        if (before == 0) == (count == 0) {
+            return Vec::new();
+        }
+        let at_address = self.claimants.range((ip, 0, Protocol::Tcp)..).take_while(|((held, ..), _)| *held == ip);
+        at_address.filter_map(|(_, claimants)| Some(claimants.first()?.1.clone())).collect()
+    }
+}
+
+/// `None` for cluster IPs and node ports, which the API server gives to one Service only. The maps
+/// hold an IPv4 address and its mapped IPv6 form under the same key.
+fn key(protocol: Protocol, frontend: &Frontend) -> Option<Key> {
+    let ip = frontend.address.ip().filter(|_| !frontend.address.is_internal())?;
+    Some((ip.to_canonical(), frontend.port, protocol))
+}
+
+fn cluster_ips<'a>(specs: impl Iterator<Item = &'a ServiceSpec>) -> impl Iterator<Item = IpAddr> {
+    let addresses = specs.flat_map(|spec| &spec.frontends).map(|frontend| frontend.address);
+    addresses.filter(|address| address.is_internal()).filter_map(FrontendAddress::ip)
+}
