@@ -64,7 +64,7 @@ remains() {
     on "$1" 'find /etc /opt /usr /var/lib /var/log /sys/fs/bpf -xdev | grep -vE "^/var/(lib|log)/(dpkg|apt|journal)|^/sys/fs/bpf/(progs|maps).debug"
         find /sys/fs/cgroup /run -name "*skep*" ! -name "skep-*.service"; ip -brief link | cut -d" " -f1 | cut -d@ -f1
         ip -4 -oneline address | cut -d: -f2-
-        ip route; grep . /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv4/conf/all/rp_filter
+        cat /etc/passwd /etc/group; ip route; grep . /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv4/conf/all/rp_filter
         grep skep/ /proc/mounts | grep -v " /mnt " || true; grep -lE "^(skep|containerd-shim|pause)" /proc/[0-9]*/comm || true'
 }
 containers() { kubectl "get pods -o 'jsonpath={.items[*].status.containerStatuses[*].containerID}'"; }
@@ -121,6 +121,11 @@ on third "$(documented server-command first | tr -d '\r' | grep '^skep install')
 documented status first
 on second 'skep status'
 on third 'skep status'
+for name in first third; do
+    on $name 'status=$(dirname "$(grep -la "^/opt/skep/skep.server" /proc/[0-9]*/cmdline)")/status
+        grep -E "^Uid:(.$(id -u skep)){4}$" $status; grep -E "^CapPrm:.0+$" $status'
+done
+on first 'systemd-analyze security skep-server | tail -n 1'
 on first 'journalctl -t skep-node | grep -q "node is up"'
 kubectl "get --raw '/api/v1/nodes/first/proxy/logs/?query=skep-node&pattern=node.is.up&tailLines=1'" | grep 'node is up'
 kubectl "get --raw '/api/v1/nodes/third/proxy/logs/?query=dpkg'" | grep -q skep

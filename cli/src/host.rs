@@ -24,6 +24,7 @@ use anyhow::{Context as _, Result, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::daemon::output;
 pub(crate) use self::machine::Machine;
 use crate::config::{self, Config};
 
@@ -38,12 +39,18 @@ const ENVIRONMENT: &str = "/etc/skep/environment";
 /// This program, also if its file has been replaced.
 const OWN_PROGRAM: &str = "/proc/self/exe";
 
+/// The user that the server runs as, unless the settings name another.
+const USER: &str = "skep";
+
 /// What `skep install` has done.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Record {
     has_server: bool,
     has_node: bool,
+    /// Whether [`USER`] did not exist before.
+    #[serde(default)]
+    owns_user: bool,
     /// The kernel's settings that a node changes, with their earlier values.
     sysctls: BTreeMap<PathBuf, String>,
 }
@@ -87,6 +94,10 @@ pub(crate) fn load_environment() -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn user_exists() -> Result<bool> {
+    Ok(nix::unistd::User::from_name(USER).with_context(|| format!("look up the user {USER}"))?.is_some())
 }
 
 /// Keeps other commands from changing the installation, until the value is dropped.

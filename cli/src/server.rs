@@ -1,6 +1,7 @@
 //! `skep server`: runs only a control plane.
 
 mod members;
+mod user;
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -53,6 +54,10 @@ pub(crate) struct Args {
     /// The path of the admin kubeconfig [default: STATE_DIR/admin.kubeconfig].
     #[arg(long)]
     kubeconfig: Option<PathBuf>,
+    /// Run as this user, once the API's ports are bound. It becomes the owner of the state
+    /// directory, and needs access to all other paths in the settings.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) user: Option<String>,
     /// An additional name for the server's certificate. May be repeated.
     #[arg(long = "tls-san", value_name = "NAME")]
     names: Vec<String>,
@@ -108,6 +113,8 @@ pub(crate) async fn join(args: &Args, options: &skep_server::Options) -> Result<
     if args.join.is_empty() || skep_server::has_joined(&options.state_dir)? {
         return Ok(());
     }
+    // With the usual mode, so that `--user` can pass through its parents.
+    std::fs::create_dir_all(&options.state_dir).with_context(|| format!("create {}", options.state_dir.display()))?;
     // Where the authority's certificate is kept until the server has its own files.
     let dir = options.state_dir.join("join");
     let trusted = skep_identity::Options {
@@ -162,6 +169,9 @@ async fn serve(args: &Args, outside: TcpListener) -> Result<()> {
     let (advertise, kubeconfig) = (options.advertise, args.kubeconfig());
     let server = format!("https://{}", outside.local_addr()?);
     let listeners = vec![settings::listen(advertise)?, outside];
+    if let Some(name) = &args.user {
+        user::switch_to(name, &options).with_context(|| format!("--user {name}"))?;
+    }
     let components = options.without.components();
     join(args, &options).await.context("join the cluster")?;
     let stop = CancellationToken::new();

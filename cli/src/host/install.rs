@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -14,7 +14,10 @@ use skep_server::{Token, TokenUse};
 use super::daemon::{Daemon, has_systemd};
 use super::machine::{NODE_HEALTH, Node, Patience, Server};
 use super::plan::{Consent, Plan};
-use super::{DIR, Machine, OWN_PROGRAM, PROGRAM, RECORD, Record, is_installed_program, lock, open, write};
+use super::{
+    DIR, Machine, OWN_PROGRAM, PROGRAM, RECORD, Record, USER, is_installed_program, lock, open, output, user_exists,
+    write,
+};
 use crate::config::{self, Config};
 
 /// What a node changes, below `/proc/sys/net`.
@@ -100,6 +103,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let source = args.config.as_deref().or(held);
     let given = source.map(Config::read).transpose()?.unwrap_or_default();
     let mut config = args.complete(given.clone(), &record)?;
+    // An earlier installation may name files that only root can use.
+    if record.has_server && earlier.is_none() && config.get("server", "user").is_empty() {
+        config.set("server", "user", &[USER.to_owned()])?;
+    }
     let mut machine = Machine::new(&config, record.has_server, record.has_node)?;
     machine.validate()?;
     check_host(&machine)?;
@@ -124,6 +131,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         plan.add(format!("copy {} to {}", from.display(), to.display()), move || write(to, open(from)?, 0o600));
     }
     if let Some(server) = &machine.server {
+        if server.user.as_deref() == Some(USER) && !user_exists()? {
+            let flags = ["--system", "--user-group", "--home-dir=/nonexistent", "--shell=/usr/sbin/nologin"];
+            plan.add(format!("add the system user {USER}"), move || {
+                output(Command::new("useradd").args(flags).arg(USER)).map(drop)
+            });
+        }
         args.plan_server(&mut plan, &config, server)?;
         args.plan_start(&mut plan, &machine, Daemon::Server, &server.options.state_dir);
     }
@@ -178,7 +191,7 @@ impl Args {
         }
         let paths = SYSCTLS.iter().filter(|_| has_node).map(|name| Path::new("/proc/sys/net").join(name));
         let sysctls = paths.filter_map(|path| Some((path.clone(), fs::read_to_string(path).ok()?))).collect();
-        Ok(Record { has_server, has_node, sysctls })
+        Ok(Record { has_server, has_node, owns_user: has_server && !user_exists()?, sysctls })
     }
 
     /// Adds the flags to the settings, and what must not change later or follows from the server's.

@@ -43,6 +43,7 @@ pub(super) struct Server {
     pub(super) options: skep_server::Options,
     pub(super) listen: SocketAddr,
     pub(super) kubeconfig: PathBuf,
+    pub(super) user: Option<String>,
 }
 
 pub(super) struct Node {
@@ -58,6 +59,7 @@ impl Machine {
                 options: args.options(None).context("server")?,
                 listen: args.listen,
                 kubeconfig: args.kubeconfig(),
+                user: args.user,
             })
         };
         let node = || -> Result<_> {
@@ -73,8 +75,14 @@ impl Machine {
         if let Some(node) = &self.node {
             node.options.validate().context("node")?;
         }
-        let Some(Server { options, .. }) = &self.server else { return Ok(()) };
+        let Some(Server { options, user, .. }) = &self.server else { return Ok(()) };
         ensure!(options.state_dir.is_absolute(), "server.state-dir must be an absolute path");
+        let is_shared = self.node.as_ref().is_some_and(|node| node.options.state_dir.starts_with(&options.state_dir));
+        ensure!(
+            !is_shared || user.as_ref().is_none_or(|user| user == "root"),
+            "server.user would own the node's files: set node.state-dir to a directory outside {:?}",
+            options.state_dir
+        );
         let files = [
             ("encryption-provider-config", options.encryption_config.as_ref()),
             ("scheduler-config", options.scheduler_config.as_ref()),

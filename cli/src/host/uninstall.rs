@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1 as core;
@@ -12,7 +12,7 @@ use kube::api::DeleteParams;
 use super::daemon::{LOG_DIR, RUN_DIR};
 use super::machine::{Node, Server, in_time};
 use super::plan::{Consent, Plan};
-use super::{DIR, Record, if_found, lock, remove};
+use super::{DIR, Record, USER, if_found, lock, output, remove, user_exists};
 use crate::settings::block_on;
 
 /// Directories that others may use too. They are removed if they are empty.
@@ -63,6 +63,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         let is_server = machine.server.as_ref().is_some_and(|server| server.options.state_dir == dir);
         let what = if is_server { "the cluster's store and keys" } else { "images, logs and local volumes" };
         plan.add(format!("DELETE {} with {what}", dir.display()), move || remove_state(dir));
+    }
+    if record.owns_user && user_exists()? {
+        plan.add(format!("delete the user {USER}"), || output(Command::new("userdel").arg(USER)).map(drop));
     }
     plan.add(format!("delete /etc/skep, {DIR} and {LOG_DIR}"), || {
         for dir in SHARED_DIRS {
