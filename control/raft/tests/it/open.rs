@@ -1,10 +1,12 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
 
 use skep_raft::{OpenError, Options, Store};
+use skep_store::Storage as _;
 use tempfile::TempDir;
 
-use crate::support::Fixture;
+use crate::support::{Fixture, put};
 
 async fn error(options: Options) -> OpenError {
     match Store::open(options).await {
@@ -56,4 +58,20 @@ async fn other_users_cannot_read_the_store() {
     let fixture = Fixture::new().await;
     let mode = fs::metadata(&fixture.options.dir).unwrap().permissions().mode();
     assert_eq!(mode & 0o077, 0, "secrets are in there");
+}
+
+#[tokio::test]
+async fn restarts_do_not_postpone_a_snapshot() {
+    let mut fixture = Fixture::new().await;
+    for _ in 0..12 {
+        fixture.reopen().await;
+        fixture.store.txn(put("a", vec![0; 1 << 20])).await.unwrap();
+    }
+    let snapshot = fixture.options.dir.join("snapshots/current");
+    let created = async {
+        while !snapshot.exists() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), created).await.expect("12 MiB of log make a snapshot due");
 }
