@@ -13,6 +13,7 @@ use bytes::Bytes;
 use skep_registry::{Claim, Registry};
 use skep_store::Revision;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 
 use crate::address;
 use crate::object::{self, Cached};
@@ -31,6 +32,14 @@ use self::pending::PendingWrites;
 /// Changes kept for each resource. A watch that starts before the oldest one gets 410.
 #[doc(alias = "limit")]
 const RECENT_LEN_MAX: usize = 2_048;
+
+/// How long a change is kept, as the store keeps its history. A busy resource would otherwise gain
+/// memory for hours.
+#[doc(alias = "limit")]
+const RECENT_AGE_MAX: Duration = Duration::from_secs(300);
+
+/// Changes that are kept whatever their age, as in kube-apiserver's watch cache.
+const RECENT_LEN_MIN: usize = 100;
 
 /// The size of the objects in the changes that are kept for each resource.
 #[doc(alias = "limit")]
@@ -72,7 +81,7 @@ pub(crate) trait EventHandler: Send + Sync {
 #[derive(Default)]
 struct ResourceCache {
     items: BTreeMap<Box<str>, Arc<Cached>>,
-    recent: VecDeque<Arc<Change>>,
+    recent: VecDeque<(Instant, Arc<Change>)>,
     recent_bytes: usize,
     /// `recent` has all changes after this revision.
     floor: Revision,
@@ -284,8 +293,8 @@ impl Cache {
             None => (with_prefix(&kind.items, prefix).cloned().collect(), Vec::new()),
             Some(from) if from < kind.floor => return Err(TooOld(kind.floor)),
             Some(from) => {
-                let begin = kind.recent.partition_point(|c| c.object.revision <= from);
-                let missed = kind.recent.range(begin..).filter(|c| c.object.key.starts_with(prefix));
+                let begin = kind.recent.partition_point(|(_, c)| c.object.revision <= from);
+                let missed = kind.recent.range(begin..).map(|(_, c)| c).filter(|c| c.object.key.starts_with(prefix));
                 (Vec::new(), missed.map(|change| Arc::new(Event::of(Arc::clone(change)))).collect())
             }
         };
@@ -339,13 +348,17 @@ impl ResourceCache {
             sent.is_ok()
         });
         self.recent_bytes += bytes;
-        while (self.recent.len() == RECENT_LEN_MAX || self.recent_bytes > RECENT_BYTES_MAX)
-            && let Some(oldest) = self.recent.pop_front()
+        let now = Instant::now();
+        let is_old = |(at, _): &(Instant, _)| now.duration_since(*at) > RECENT_AGE_MAX;
+        while (self.recent.len() == RECENT_LEN_MAX
+            || self.recent_bytes > RECENT_BYTES_MAX
+            || (self.recent.len() >= RECENT_LEN_MIN && self.recent.front().is_some_and(is_old)))
+            && let Some((_, oldest)) = self.recent.pop_front()
         {
             self.floor = oldest.object.revision;
             self.recent_bytes -= oldest.object.bytes().len();
         }
-        self.recent.push_back(change);
+        self.recent.push_back((now, change));
     }
 }
 
@@ -370,5 +383,23 @@ mod tests {
         }
         assert_eq!((stalled.len(), stalled.is_closed()), (WATCHER_QUEUE_BYTES_MAX >> 20, true));
         assert_eq!((cache.recent.len(), cache.floor), (RECENT_BYTES_MAX >> 20, 1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn old_history_is_dropped_down_to_a_minimum() {
+        let served = Served::find(&Registry::builtin(), "", "v1", "configmaps").unwrap();
+        let empty = served.strategy.decode_json(b"{}").unwrap().object;
+        let mut cache = ResourceCache::default();
+        let mut write = |revision| {
+            cache.apply(
+                "a/b",
+                Some(Arc::new(Cached::new(&served, "a/b".to_owned(), revision, b"{}", &*empty))),
+                revision,
+            );
+            (cache.recent.len(), cache.floor)
+        };
+        assert_eq!((1..=500).map(&mut write).fold((0, 0), |_, last| last), (500, 0));
+        tokio::time::advance(RECENT_AGE_MAX * 2).await;
+        assert_eq!(write(501), (RECENT_LEN_MIN, 401));
     }
 }
