@@ -8,10 +8,16 @@ use crate::maglev::flow_hash;
 use crate::packet::{TCP_ACK, TCP_SYN};
 
 /// Ports that are tried for a new flow. If nine of ten ports towards a destination are in use, one
-/// flow in thirty finds none.
+/// flow in twelve needs the reserve.
 const TRIES: u32 = 32;
 /// After this number of tries, the port of a flow that is over is taken from it.
 const TRIES_FREE: u32 = 8;
+/// After this number of tries, ports come from the source's share of the reserve.
+const TRIES_COMMON: u32 = 24;
+/// A source can use one port in each group of this size in the reserve.
+const GROUP_BITS: u32 = 4;
+/// Smaller ranges have no reserve.
+const RESERVE_SPAN_MIN: u32 = 1_024;
 const SECOND_NS: u64 = 1_000_000_000;
 /// How long a connection keeps its port after both ends have closed it, for the last packets.
 const CLOSED_NS: u64 = SECOND_NS / 4;
@@ -93,6 +99,19 @@ impl SnatPorts {
     #[inline(always)]
     const fn span(&self) -> u32 {
         self.port_max.saturating_sub(self.port_min) as u32 + 1
+    }
+
+    /// Number of groups in the reserve, which is the last eighth of the ports. It keeps one source
+    /// from taking all ports towards a destination.
+    #[inline(always)]
+    const fn groups(&self) -> u32 {
+        if self.span() < RESERVE_SPAN_MIN { 0 } else { self.span() >> (3 + GROUP_BITS) }
+    }
+
+    /// Number of ports before the reserve.
+    #[inline(always)]
+    const fn common(&self) -> u32 {
+        self.span() - (self.groups() << GROUP_BITS)
     }
 }
 
@@ -234,7 +253,8 @@ pub fn open<T: NatTable>(table: &T, key: &NatKey, snat: &SnatPorts, flow: &mut N
         if reserved != Added::Taken {
             break;
         }
-        flow.src_port = random_port(table, snat);
+        let is_common = attempt < TRIES_COMMON || snat.groups() == 0;
+        flow.src_port = if is_common { random_port(table, snat) } else { reserved_port(table, &key.src, snat) };
         if attempt >= TRIES_FREE {
             table.expel(key, flow);
         }
@@ -301,14 +321,26 @@ fn first_port<T: NatTable>(table: &T, key: &NatKey, is_clients: bool, snat: &Sna
     // Linux connects from even ports. They are fewer than the range has, so flows of one client do
     // not collide.
     let number = (flow_hash(&to, &key.src, Be16::new(0)) >> 16) + u32::from(own.rotate_right(1));
-    Be16::new(snat.port_min.wrapping_add((number % snat.span()) as u16))
+    Be16::new(snat.port_min.wrapping_add((number % snat.common().max(1)) as u16))
 }
 
-/// A random port of the range.
+/// A random port before the reserve.
 #[inline(always)]
 fn random_port<T: NatTable>(table: &T, snat: &SnatPorts) -> Be16 {
-    let offset = (u64::from(table.random()) * u64::from(snat.span())) >> 32;
+    let offset = (u64::from(table.random()) * u64::from(snat.common())) >> 32;
     Be16::new(snat.port_min.wrapping_add(offset as u16))
+}
+
+/// The port of a source in a random group of the reserve. Two sources have the same one in about
+/// every sixteenth group.
+#[inline(always)]
+fn reserved_port<T: NatTable>(table: &T, source: &Ip, snat: &SnatPorts) -> Be16 {
+    const FACTOR: u32 = 0x9e37_79b1;
+    let group = ((u64::from(table.random()) * u64::from(snat.groups())) >> 32) as u32;
+    let [a, b, c, d] = source.words();
+    let mixed = (a ^ b ^ c ^ d ^ group.wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
+    let slot = (mixed ^ mixed >> 16).wrapping_mul(FACTOR) >> (32 - GROUP_BITS);
+    Be16::new(snat.port_min.wrapping_add((snat.common() + (group << GROUP_BITS) + slot) as u16))
 }
 
 /// Adds the entry for packets of the client. If two packets of one flow get here at the same time,

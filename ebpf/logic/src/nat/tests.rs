@@ -323,3 +323,17 @@ fn a_clients_flow_that_was_evicted_whole_gets_its_port_again() {
         assert_eq!(open(&later, port), first);
     }
 }
+
+#[test]
+fn a_few_pods_do_not_take_all_ports_towards_a_destination() {
+    let (table, snat) = (Memory::default(), SnatPorts { port_max: 29_999, ..OUTSIDE });
+    let opened = |pod, flows| {
+        let opens = |port: &u16| matches!(outbound(&table, &key(pod, *port), true, &snat), Outbound::As(..));
+        (1..=flows).filter(opens).count()
+    };
+    assert!((17_500..17_700).contains(&opened(2, 30_000)), "a pod gets all but most of the reserve");
+    assert!(opened(3, 2_000) + opened(4, 2_000) <= 2 * 156);
+    for pod in 5..10 {
+        assert_eq!(opened(pod, 20), 20, "pod {pod}");
+    }
+}
