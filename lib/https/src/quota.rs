@@ -9,6 +9,11 @@ use skep_telemetry::{Counter, Family, Labels, Registry};
 
 use crate::account::Account;
 
+/// Requests that one source may have at an ingress proxy that is three quarters full. Further ones
+/// get 429.
+#[doc(alias = "limit")]
+const CROWDED_SOURCE_MAX: usize = 16;
+
 static REFUSALS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
     Registry::global().counters("skep_limit_refusals", "Connections and requests refused or ended at a limit")
 });
@@ -68,6 +73,8 @@ struct Shared {
     /// What accounts without access to the reserve may use together.
     users_max: usize,
     account_max: usize,
+    /// What an account may have once three quarters of the total are in use.
+    crowded_max: usize,
     used: Mutex<Used>,
 }
 
@@ -92,14 +99,29 @@ impl Quota {
     #[must_use]
     pub fn new(what: &'static str, total_max: usize, account_max: usize) -> Self {
         let (users_max, account_max) = (total_max - total_max / 4, account_max.min(total_max.div_ceil(4)));
-        Self(Arc::new(Shared { what, total_max, users_max, account_max, used: Mutex::default() }))
+        Self(Arc::new(Shared {
+            what,
+            total_max,
+            users_max,
+            account_max,
+            crowded_max: account_max,
+            used: Mutex::default(),
+        }))
     }
 
-    /// A quota for clients that never authenticate: it has no reserve, and a source gets half.
+    /// A quota for clients that never authenticate: a source gets half. The last quarter is for
+    /// sources that have little, so a few cannot take everything.
     #[must_use]
     pub fn public(what: &'static str, total_max: usize) -> Self {
-        let account_max = total_max.div_ceil(2);
-        Self(Arc::new(Shared { what, total_max, users_max: total_max, account_max, used: Mutex::default() }))
+        let (account_max, crowded_max) = (total_max.div_ceil(2), CROWDED_SOURCE_MAX);
+        Self(Arc::new(Shared {
+            what,
+            total_max,
+            users_max: total_max,
+            account_max,
+            crowded_max,
+            used: Mutex::default(),
+        }))
     }
 
     /// Takes `amount`. More than an account's limit takes all of that limit.
@@ -107,10 +129,12 @@ impl Quota {
     /// # Errors
     /// The account's share or the total is used up.
     pub fn take(&self, account: &Account, amount: usize) -> Result<Permit, Refusal> {
-        let Shared { what, total_max, users_max, account_max, .. } = *self.0;
+        let Shared { what, total_max, users_max, account_max, crowded_max, .. } = *self.0;
         let amount = amount.min(account_max);
         let unreserved = if account.is_system() { 0 } else { amount };
         let mut used = self.lock();
+        let is_crowded = used.total + amount > total_max - total_max / 4;
+        let account_max = if is_crowded { account_max.min(crowded_max) } else { account_max };
         let own = used.accounts.get(account).map_or(amount, |own| own + amount);
         let (reason, whose, limit): (_, &dyn std::fmt::Display, _) =
             if own > account_max && *account != Account::ControlPlane {
@@ -165,5 +189,13 @@ mod tests {
         drop(held);
         assert!(quota.lock().accounts.is_empty());
         let _all = [(); 4].map(|()| quota.take(&Account::ControlPlane, 2).unwrap());
+    }
+
+    #[test]
+    fn a_few_sources_do_not_use_up_a_public_quota() {
+        let quota = Quota::public("public things", 4_000);
+        let take = |host| quota.take(&Account::Source(std::net::IpAddr::from([192, 0, 2, host]).into()), 1).ok();
+        let held: Vec<Vec<Permit>> = (1..=4).map(|host| std::iter::from_fn(|| take(host)).collect()).collect();
+        assert_eq!(held.iter().map(Vec::len).collect::<Vec<_>>(), [2_000, 1_000, 16, 16]);
     }
 }
