@@ -5,6 +5,7 @@
 //! is a plain function over [`Attributes`] and reads other objects from the watch cache. Policies
 //! follow the plugins of their phase, and then webhooks are called. Quotas are charged last.
 
+mod address_lease;
 mod addresses;
 mod certificates;
 mod devices;

@@ -9,7 +9,7 @@ use k8s_openapi::api::resource::v1::ResourceSlice;
 use skep_https::Credential;
 use skep_registry::{CertificateRequest, Object, typed_ref};
 
-use super::{Admission, Attributes, Operation};
+use super::{Admission, Attributes, Operation, address_lease};
 use crate::pod_references::{MIRROR, is_mirror, references};
 use crate::served::Served;
 use crate::status::ApiError;
@@ -43,6 +43,9 @@ pub(super) fn admit(
     check(attributes, Some(object))?;
     let registers = attributes.operation == Operation::Create && attributes.is_for("", "nodes");
     let why = registers.then(|| deleted_node(admission, attributes)).flatten();
+    let why = why.or_else(|| {
+        address_lease::refusal(&admission.storage.cache, attributes.request.user.node()?, typed_ref(object)?)
+    });
     why.map_or(Ok(()), |why| Err(attributes.forbidden(&why)))
 }
 

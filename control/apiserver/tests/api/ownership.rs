@@ -1,6 +1,7 @@
 //! What a node or a tenant says about itself is checked: mirror pods, tokens, and addresses.
 
 use k8s_openapi::api::authentication::v1::TokenRequest;
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod, Secret, Service, ServiceAccount};
 use k8s_openapi::api::rbac::v1::RoleBinding;
 use k8s_openapi::api::storage::v1::CSIDriver;
@@ -203,4 +204,34 @@ async fn a_service_claims_no_address_of_the_cluster() {
     let (denying, _) = start(true).await;
     let services = Api::<Service>::default_namespaced(denying.client());
     expect(&create(&services, service("198.51.100.1", 80)).await, "denied by admission control");
+}
+
+#[tokio::test]
+async fn only_a_selected_node_holds_an_address() {
+    let (server, node) = start(false).await;
+    let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+    let definition = json!({"metadata": {"name": "egressaddresses.skep.io"}, "spec": {
+        "group": "skep.io", "scope": "Cluster", "names": {"kind": "EgressAddress", "plural": "egressaddresses"},
+        "versions": [{"name": "v1alpha1", "served": true, "storage": true, "schema": schema}]}});
+    assert_eq!(
+        server.json("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &definition).await.0,
+        201
+    );
+    let egress = json!({"apiVersion": "skep.io/v1alpha1", "kind": "EgressAddress", "metadata": {"name": "e"},
+        "spec": {"addresses": ["2001:db8::1"], "nodeSelector": {"matchLabels": {"edge": "true"}}}});
+    let created = async {
+        while server.json("POST", "/apis/skep.io/v1alpha1/egressaddresses", &egress).await.0 == 404 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(60), created).await.unwrap();
+    let (nodes, leases) = (Api::<Node>::all(server.client()), Api::<Lease>::namespaced(node, "kube-node-lease"));
+    nodes.get("a").await.unwrap();
+    let lease = |holder| json!({"metadata": {"name": "address.skep.io.2001-db8-0-0-0-0-0-1"}, "spec": {"holderIdentity": holder}});
+    expect(&create(&leases, lease("a")).await, "does not select node");
+    let label = Patch::Merge(json!({"metadata": {"labels": {"edge": "true"}}}));
+    nodes.patch("a", &PatchParams::default(), &label).await.unwrap();
+    nodes.get("a").await.unwrap();
+    expect(&create(&leases, lease("b")).await, "holderIdentity must be");
+    expect(&create(&leases, lease("a")).await, "");
 }
