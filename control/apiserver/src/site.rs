@@ -14,6 +14,7 @@ use crate::limits::Size;
 use crate::negotiate::Output;
 use crate::response::Body;
 use crate::server::ApiServer;
+use crate::status::ApiError;
 use crate::user_info::UserInfo;
 
 /// Answers the requests below one path. They are not authenticated: what a site shows comes from
@@ -114,6 +115,11 @@ impl ApiServer {
         user: Arc<UserInfo>,
         stop: CancellationToken,
     ) -> Response<Body> {
+        if !user.is_anonymous() && is_cross_origin(&request) {
+            let error =
+                ApiError::forbidden_path("a page of another origin may not use the browser's client certificate");
+            return encoder::failed(&error, Output::of_error(request.headers()));
+        }
         let first = request.uri().path().split('/').nth(1).unwrap_or_default();
         let Some(site) = self.sites.iter().find(|site| site.prefix() == first) else {
             return self.answer(request, user, stop).await;
@@ -131,4 +137,15 @@ impl ApiServer {
         };
         catch_future(answer).await.unwrap_or_else(|panic| encoder::failed(&panic.into(), output))
     }
+}
+
+/// Whether a browser sends the request for a script or form of another origin. It adds its client
+/// certificate to those too, and for WebSockets it asks for no permission. Other clients send
+/// arbitrary origins.
+fn is_cross_origin(request: &Request<Body>) -> bool {
+    let text = |name| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
+    let Some(origin) = text(header::ORIGIN) else { return false };
+    let host = request.uri().authority().map(http::uri::Authority::as_str).or_else(|| text(header::HOST));
+    text(header::USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"))
+        && origin.strip_prefix("https://") != host
 }

@@ -199,3 +199,18 @@ async fn no_credential_opens_more_than_it_should() {
     compare("a node", &opened(&node, &all, &[], 403).await, &listed("node_access.txt"));
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
+
+#[tokio::test]
+async fn a_browsers_certificate_serves_no_other_origin() {
+    let listening = Listening::start().await;
+    let admin = listening.client(&listening.pki, Some(("root", Some("system:masters")))).await;
+    for (agent, origin, code) in [
+        ("Mozilla/5.0", "https://other.example", 403),
+        ("Mozilla/5.0", "null", 403),
+        ("Mozilla/5.0", listening.url.as_str(), 200),
+        ("kubectl", "http://localhost", 200),
+    ] {
+        let headers = [("user-agent", agent), ("origin", origin)];
+        assert_eq!(ask(&admin, "GET /api/v1/namespaces", &headers).await, code, "{agent} {origin}");
+    }
+}
