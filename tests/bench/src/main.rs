@@ -19,6 +19,7 @@ mod node;
 mod peer;
 mod proxy;
 mod report;
+mod revocation;
 mod scheduler;
 mod server;
 mod store;
@@ -68,6 +69,9 @@ struct Args {
     /// Measure only what webhooks and policies for other kinds cost a creation.
     #[arg(long, conflicts_with_all = ["proxy", "workloads"])]
     admission: bool,
+    /// Measure only what revoked certificates cost a get.
+    #[arg(long, conflicts_with_all = ["proxy", "workloads", "admission"])]
+    revocation: bool,
     /// Measure only the API, in turns with this kube-apiserver.
     #[arg(long, requires = "etcd", conflicts_with_all = ["proxy", "workloads"])]
     peer: Option<PathBuf>,
@@ -111,6 +115,9 @@ fn main() -> Result<()> {
         }
         if args.admission {
             return admission::run(&args.skep, args.connections).await;
+        }
+        if args.revocation {
+            return revocation::run(&args.skep, args.connections).await;
         }
         match (args.proxy, args.workloads) {
             (Some(services), _) => proxy::run(&args.skep, services, args.endpoints).await,

@@ -33,8 +33,11 @@ pub(crate) fn run(profile: Profile, peer: Option<(&Path, &Path)>, results: &mut 
     measure(profile, &["--pods", &pods.to_string()], "api", results)?;
     say("creations with a webhook and with policies for other kinds");
     measure(profile, &["--admission"], "api", results)?;
+    say("gets with revoked certificates");
+    measure(profile, &["--revocation"], "api", results)?;
+    let revoked = Aim::new("10000_revoked", "get_cpu").over("none_revoked").at_most(1.02);
     let aim = |subject: &str| Aim::new(subject, "create_cpu").over("no_admission").at_most(1.02);
-    results.aims = vec![aim("webhook_for_others"), aim("1000_policies_for_others")];
+    results.aims = vec![aim("webhook_for_others"), aim("1000_policies_for_others"), revoked];
     Ok(())
 }
 
