@@ -1,4 +1,6 @@
-//! `skep certificate` and `skep kubeconfig`: client certificates of people and nodes.
+//! `skep certificate` and `skep kubeconfig`: client certificates and CAs.
+
+mod rotate;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -44,6 +46,15 @@ enum CertificateVerb {
 
 Deleting a Node revokes its certificate. After revoking that of admin.kubeconfig, restart the server to get a new one.")]
     Revoke(Selection),
+    /// Replace all CAs and the key of service account tokens, while the cluster keeps running.
+    #[command(after_help = "Examples:
+  skep certificate rotate-ca --dry-run
+  skep certificate rotate-ca
+  skep certificate rotate-ca --keep-old     then hand out new kubeconfigs, and run it again
+
+Everything first trusts both the old and the new keys, then gets new credentials, and then drops the old keys.
+If the command is interrupted, run it again.")]
+    RotateCa(rotate::Args),
 }
 
 #[derive(clap::Args)]
@@ -98,6 +109,7 @@ pub(crate) fn run_certificate(args: &CertificateArgs) -> Result<ExitCode> {
         let client = args.admin.client().await?;
         match &args.verb {
             CertificateVerb::List { output } => Printer::new_plain(output.clone()).rows(&list(&client).await?, text),
+            CertificateVerb::RotateCa(rotation) => rotate::run(rotation, &args.admin).await,
             CertificateVerb::Revoke(selection) => {
                 let mut records = select(&client, selection).await?;
                 // The caller's own goes last, because that closes this connection.
@@ -122,8 +134,8 @@ pub(crate) fn run_kubeconfig(args: &KubeconfigArgs) -> Result<ExitCode> {
         "--group system:masters bypasses authorization: bind the ClusterRole cluster-admin to another group instead"
     );
     settings::block_on(async {
-        let admin = args.admin.read()?;
-        let (authority, client) = (token::authority(&admin)?, token::client(admin).await?);
+        let client = args.admin.client().await?;
+        let authority = token::authority(&client, &args.admin.read()?).await?;
         let servers = match server {
             Some(server) => server.clone(),
             None => token::servers(&client).await?,
@@ -171,11 +183,14 @@ fn read(file: &Path) -> Result<IssuedCertificate> {
     record.context("expected a client certificate in PEM, or a kubeconfig with one client-certificate-data")
 }
 
-/// The certificate of the only user who has one.
 fn of_kubeconfig(config: Kubeconfig) -> Option<IssuedCertificate> {
+    IssuedCertificate::of_pem(&only_certificate(config)?)
+}
+
+/// The certificate of the only user who has one, in PEM.
+fn only_certificate(config: Kubeconfig) -> Option<Vec<u8>> {
     let mut certificates = config.auth_infos.into_iter().filter_map(|user| user.auth_info?.client_certificate_data);
-    let only = certificates.next().filter(|_| certificates.next().is_none())?;
-    IssuedCertificate::of_pem(&STANDARD.decode(only).ok()?)
+    STANDARD.decode(certificates.next().filter(|_| certificates.next().is_none())?).ok()
 }
 
 fn text(records: &[IssuedCertificate]) -> Text {

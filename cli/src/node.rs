@@ -112,7 +112,7 @@ async fn join_and_run(args: &Args, name: String) -> Result<()> {
 
     let (stop, rotation_stop) = (CancellationToken::new(), CancellationToken::new());
     let rotation = tokio::spawn(identity.clone().rotate(rotation_stop.clone()));
-    let mut running = tokio::spawn(skep_noded::run(node, identity.client(), identity.serving(), stop.clone()));
+    let mut running = tokio::spawn(skep_noded::run(node, identity.client(), identity.credentials(), stop.clone()));
     let outcome = tokio::select! {
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),

@@ -10,15 +10,17 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use skep_identity::{AuthorityHash, Trust};
-use skep_server::{ControlPlane, Without};
+use skep_server::{ClusterTrust, ControlPlane, Without};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::settings::{self, default_state_dir};
 use crate::uplink;
 
 /// How often the kubeconfigs get new certificates, which are valid for a year.
-pub(crate) const KUBECONFIG_RENEWAL: Duration = Duration::from_hours(24 * 100);
+const KUBECONFIG_RENEWAL: Duration = Duration::from_hours(24 * 100);
+const KUBECONFIG_RETRY: Duration = Duration::from_secs(10);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -95,6 +97,29 @@ pub(crate) struct Args {
     cluster: settings::Cluster,
     #[command(flatten)]
     log: settings::Log,
+}
+
+/// When the kubeconfigs of a server are written again.
+#[derive(Default)]
+pub(crate) struct Renewal {
+    has_failed: bool,
+}
+
+impl Renewal {
+    /// Waits until their certificates get old, or the cluster's CAs change.
+    pub(crate) async fn due(&self, trust: &mut watch::Receiver<ClusterTrust>) {
+        tokio::select! {
+            () = tokio::time::sleep(if self.has_failed { KUBECONFIG_RETRY } else { KUBECONFIG_RENEWAL }) => {}
+            Ok(()) = trust.changed() => {}
+        }
+    }
+
+    pub(crate) fn finish(&mut self, written: Result<()>) {
+        self.has_failed = written.is_err();
+        if let Err(error) = written {
+            tracing::warn!(error = format!("{error:#}"), "failed to renew the kubeconfigs; retrying");
+        }
+    }
 }
 
 /// Runs the control plane until SIGINT or SIGTERM.
@@ -176,19 +201,21 @@ async fn serve(args: &Args, outside: TcpListener) -> Result<()> {
     join(args, &options).await.context("join the cluster")?;
     let stop = CancellationToken::new();
     let mut plane = ControlPlane::start(options, listeners, stop.clone()).await?;
+    let mut trust = plane.trust();
     let write_kubeconfigs = async |plane: &ControlPlane| -> Result<()> {
+        let cas = plane.trust().borrow().ca_bundle.clone();
         for name in &components {
             let path = kubeconfig.with_file_name(format!("{name}.kubeconfig"));
-            let identity = plane.component(name)?;
-            skep_server::write_kubeconfig(&path, &args.name, &server, plane.authority_pem(), &identity)?;
+            skep_server::write_kubeconfig(&path, &args.name, &server, &cas, &plane.component(name)?)?;
         }
-        skep_server::write_kubeconfig(&kubeconfig, &args.name, &server, plane.authority_pem(), &plane.admin().await?)
+        skep_server::write_kubeconfig(&kubeconfig, &args.name, &server, &cas, &plane.admin().await?)
     };
     write_kubeconfigs(&plane).await?;
-    let hash = skep_server::authority_hash(plane.authority_pem())?;
+    let hash = skep_server::authority_hash(&trust.borrow().ca_bundle)?;
     tracing::info!(kubeconfig = %kubeconfig.display(), %server, %advertise, ca_cert_hash = hash, "control plane is up");
 
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut renewal = Renewal::default();
     let outcome = loop {
         tokio::select! {
             _ = interrupt.recv() => break Ok(()),
@@ -196,7 +223,7 @@ async fn serve(args: &Args, outside: TcpListener) -> Result<()> {
             failed = plane.failed() => {
                 break failed.and_then(|()| bail!("a part of the control plane stopped unexpectedly"));
             }
-            () = tokio::time::sleep(KUBECONFIG_RENEWAL) => write_kubeconfigs(&plane).await?,
+            () = renewal.due(&mut trust) => renewal.finish(write_kubeconfigs(&plane).await),
         }
     };
     tracing::info!("stopping");

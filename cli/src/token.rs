@@ -94,9 +94,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 }
 
 async fn answer(args: &Args) -> Result<()> {
-    let kubeconfig = args.admin.read()?;
-    let authority = authority(&kubeconfig);
-    let client = client(kubeconfig).await?;
+    let client = args.admin.client().await?;
     match &args.verb {
         Verb::Create { token, server, ttl, description, print_join_command, print_install_command } => {
             let token = token.clone().unwrap_or_else(Token::generate);
@@ -104,7 +102,9 @@ async fn answer(args: &Args) -> Result<()> {
             let lifetime = Some(ttl.unwrap_or(usual)).filter(|ttl| !ttl.is_zero());
             skep_server::create_token(&client, &token, purpose, lifetime, description).await?;
             if *print_join_command || *print_install_command {
-                let hash = skep_server::authority_hash(&authority?)?;
+                let cas = authority(&client, &args.admin.read()?).await?;
+                // Two during a rotation, so that the command also works after it.
+                let hash = skep_server::authority_hashes(&cas)?.join(" --ca-cert-hash ");
                 let servers = servers(&client).await?;
                 let command = if *server { "server --join" } else { "node --server" };
                 let join = format!("{command} {servers} --token {token} --ca-cert-hash {hash}");
@@ -129,7 +129,12 @@ async fn answer(args: &Args) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn authority(kubeconfig: &Kubeconfig) -> Result<String> {
+/// The cluster's CAs in PEM. Those in the kubeconfig may be from before a rotation, and serve only
+/// if the server does not tell its own.
+pub(crate) async fn authority(client: &Client, kubeconfig: &Kubeconfig) -> Result<String> {
+    if let Ok(trust) = skep_server::cluster_trust(client).await {
+        return Ok(trust.ca_bundle);
+    }
     let cluster = kubeconfig.clusters.first().and_then(|named| named.cluster.as_ref());
     let data = cluster.and_then(|cluster| cluster.certificate_authority_data.clone());
     let data = data.context("the kubeconfig does not hold the authority's certificate")?;

@@ -77,18 +77,20 @@ async fn up(args: &Args, outside: TcpListener) -> Result<()> {
     let mut control = args.cluster.control_plane(state_dir, advertise, names)?;
     control.without.dns = !node.serve_dns;
     let mut plane = ControlPlane::start(control, listeners, stop.clone()).await?;
+    let (mut trust, mut renewal) = (plane.trust(), crate::server::Renewal::default());
     let write_kubeconfig = async |plane: &ControlPlane| {
-        skep_server::write_kubeconfig(&kubeconfig, &args.name, &server, plane.authority_pem(), &plane.admin().await?)
+        let cas = plane.trust().borrow().ca_bundle.clone();
+        skep_server::write_kubeconfig(&kubeconfig, &args.name, &server, &cas, &plane.admin().await?)
     };
     write_kubeconfig(&plane).await?;
     tracing::info!(kubeconfig = %kubeconfig.display(), %server, "control plane is up");
 
     let client = plane.client(&format!("system:node:{}", args.name), &["system:nodes"]);
-    let tls = plane.node_tls(&args.name, &node.node_ips)?;
+    let credentials = (plane.node_tls(&args.name, &node.node_ips)?, plane.trust());
     // The control plane stops after the node, which still writes its last status and the end of its
     // pods.
     let node_stop = CancellationToken::new();
-    let mut node = tokio::spawn(skep_noded::run(node, client, tls, node_stop.clone()));
+    let mut node = tokio::spawn(skep_noded::run(node, client, credentials, node_stop.clone()));
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let outcome = loop {
         tokio::select! {
@@ -98,7 +100,7 @@ async fn up(args: &Args, outside: TcpListener) -> Result<()> {
             failed = plane.failed() => {
                 break failed.and_then(|()| bail!("a part of the control plane stopped unexpectedly"));
             }
-            () = tokio::time::sleep(crate::server::KUBECONFIG_RENEWAL) => write_kubeconfig(&plane).await?,
+            () = renewal.due(&mut trust) => renewal.finish(write_kubeconfig(&plane).await),
         }
     };
     tracing::info!("stopping");

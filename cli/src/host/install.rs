@@ -64,9 +64,9 @@ pub(crate) struct Args {
     /// The token to join with. It is not stored.
     #[arg(long, global = true, env = "SKEP_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// The hash of the cluster authority's public key, sha256:HEX.
-    #[arg(long, global = true, value_name = "HASH")]
-    ca_cert_hash: Option<AuthorityHash>,
+    /// The hash of the cluster authority's public key, sha256:HEX. May be repeated.
+    #[arg(long = "ca-cert-hash", global = true, value_name = "HASH")]
+    ca_cert_hashes: Vec<AuthorityHash>,
     #[command(flatten)]
     patience: Patience,
     #[command(flatten)]
@@ -246,11 +246,13 @@ impl Args {
     fn plan_server<'a>(&self, plan: &mut Plan<'a>, config: &Config, server: &'a Server) -> Result<()> {
         let Role::Server { join, .. } = &self.role else { return Ok(()) };
         if join.is_empty() {
-            ensure!(self.ca_cert_hash.is_none(), "--ca-cert-hash is for joining: add --join with a server's URL");
+            ensure!(self.ca_cert_hashes.is_empty(), "--ca-cert-hash is for joining: add --join with a server's URL");
         } else if !skep_server::has_joined(&server.options.state_dir)? {
-            let (token, hash) = self.token.as_ref().zip(self.ca_cert_hash).context(NO_TOKEN)?;
+            let token = self.token.as_ref().filter(|_| !self.ca_cert_hashes.is_empty()).context(NO_TOKEN)?;
             let join = join.join(",");
-            let flags = [format!("--join={join}"), format!("--token={token}"), format!("--ca-cert-hash={hash}")];
+            let hashes = self.ca_cert_hashes.iter().map(|hash| format!("--ca-cert-hash={hash}"));
+            let flags: Vec<_> =
+                [format!("--join={join}"), format!("--token={token}")].into_iter().chain(hashes).collect();
             let args: crate::server::Args = config.parse("server", &flags)?;
             plan.add_async(format!("join the servers at {join}"), async move {
                 crate::server::join(&args, &server.options).await
@@ -267,7 +269,8 @@ impl Args {
             return Ok(());
         }
         options.token = self.token.clone().or(options.token);
-        options.trust = self.ca_cert_hash.map(|hash| Trust::Pinned(vec![hash])).or(options.trust);
+        options.trust =
+            Some(self.ca_cert_hashes.clone()).filter(|all| !all.is_empty()).map(Trust::Pinned).or(options.trust);
         ensure!(
             options.dir.join("client.pem").exists() || (options.token.is_some() && options.trust.is_some()),
             NO_TOKEN

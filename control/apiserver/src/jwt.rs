@@ -46,9 +46,15 @@ pub(crate) struct SigningKey {
 }
 
 impl SigningKey {
-    pub(crate) fn from_pem(pem: &str) -> Result<Self, KeyError> {
-        let der = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).map_err(KeyError::Pem)?;
-        Self::from_der(der.secret_pkcs8_der())
+    /// All keys in a PEM text.
+    pub(crate) fn all_from_pem(pem: &str) -> Result<Vec<Self>, KeyError> {
+        let keys = PrivatePkcs8KeyDer::pem_slice_iter(pem.as_bytes());
+        keys.map(|der| Self::from_der(der.map_err(KeyError::Pem)?.secret_pkcs8_der())).collect()
+    }
+
+    /// The `kid` in the headers of its tokens.
+    pub(crate) fn id(&self) -> &str {
+        &self.id
     }
 
     /// Makes a random key. It is lost when the process ends.
@@ -84,13 +90,13 @@ impl SigningKey {
         jsonwebtoken::decode(token, &self.decoding, &validation).map(|data| data.claims)
     }
 
-    /// The public key as a JWK set.
+    /// The public key as a JWK (RFC 7517).
     pub(crate) fn public(&self) -> Value {
         let (x, y) = self.point.get(1..).and_then(|point| point.split_at_checked(COORDINATE_LEN)).unwrap_or_default();
-        json!({"keys": [{
+        json!({
             "use": "sig", "kty": "EC", "kid": self.id, "crv": "P-256", "alg": "ES256",
             "x": URL_SAFE_NO_PAD.encode(x), "y": URL_SAFE_NO_PAD.encode(y),
-        }]})
+        })
     }
 }
 
@@ -111,6 +117,6 @@ mod tests {
         }
         let none = URL_SAFE_NO_PAD.encode(json!({"alg": "none"}).to_string());
         assert!(key.verify::<Value>(&format!("{none}.e30.")).is_err());
-        assert_eq!(key.public()["keys"][0]["x"].as_str().unwrap().len(), 43);
+        assert_eq!(key.public()["x"].as_str().unwrap().len(), 43);
     }
 }

@@ -32,7 +32,7 @@ impl ApiServer {
     pub async fn serve(
         &self,
         listener: std::net::TcpListener,
-        tls: Arc<rustls::ServerConfig>,
+        tls: impl Into<skep_https::ServerTls>,
         stop: CancellationToken,
     ) -> Result<(), Error> {
         listener.set_nonblocking(true).map_err(Error::Listen)?;
@@ -51,7 +51,7 @@ impl ApiServer {
             })
         };
         let limits = skep_https::Limits { revoked: self.revoked.clone(), ..self.inner.limits.connections.clone() };
-        let serving = skep_https::serve(listener, &tls, limits, draining.clone(), service);
+        let serving = skep_https::serve(listener, tls, limits, draining.clone(), service);
         tokio::join!(serving, async {
             stop.cancelled().await;
             draining.cancel();

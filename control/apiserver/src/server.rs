@@ -217,6 +217,15 @@ impl ApiServer {
         token.map_err(|error| error.to_string())
     }
 
+    /// Replaces the keys of service account tokens, PKCS#8 in PEM. The first one signs, and its
+    /// `kid` is returned. Tokens of keys that are not in the text are refused from now on.
+    ///
+    /// # Errors
+    /// The text has no key, or one that is not ECDSA P-256.
+    pub fn replace_token_keys(&self, pem: &str) -> Result<String, Error> {
+        Ok(self.inner.tokens.accounts.replace_keys(pem)?)
+    }
+
     /// Sends clients of the Service `kubernetes` to the cluster's other API servers, before this
     /// one stops. Returns whether there are others.
     pub async fn withdraw(&self) -> bool {

@@ -81,11 +81,11 @@ controllers! {
     ClusterRoleAggregation, "clusterrole-aggregation-controller", |context, _| task(clusterrole::run(context));
     ServiceAccount, "serviceaccount-controller", |context, _| task(serviceaccount::run(context));
     LegacyToken, "serviceaccount-token-controller",
-        |context, options| task(legacytoken::run(context, options.token_signer.clone()?, options.ca_pem.clone()));
+        |context, options| task(legacytoken::run(context, options.token_signer.clone()?, options.trust.clone()));
     BootstrapSigner, "bootstrap-signer-controller", |context, _| task(bootstrap::sign(context));
     TokenCleaner, "token-cleaner-controller", |context, _| task(bootstrap::clean(context));
     RootCaPublisher, "root-ca-certificate-publisher-controller",
-        |context, options| task(rootca::run(context, options.ca_pem.clone()?));
+        |context, options| task(rootca::run(context, options.trust.clone()?));
     VolumeBinder, "persistentvolume-binder-controller", |context, _| task(persistentvolume::run(context));
     AttachDetach, "persistentvolume-attach-detach-controller", |context, _| task(attachdetach::run(context));
     LocalVolume, "local-volume-controller", |context, _| task(localvolume::run(context));

@@ -1,29 +1,32 @@
 //! Secrets of the type `kubernetes.io/service-account-token`. Each gets a token for its
-//! ServiceAccount, and is deleted with it.
+//! ServiceAccount, and is deleted with it. A rotation of the signing key replaces the token.
 
 use std::sync::Arc;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ObjectReference, Secret, ServiceAccount};
 use kube::api::DeleteParams;
+use skep_https::{ClusterTrust, PREVIOUS_TOKEN_ANNOTATION, sha256_hex};
 use skep_reconcile::Reconciler;
+use tokio::sync::watch;
 
 use crate::context::Context;
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, uid};
 use crate::options::TokenSigner;
+use crate::rootca::on_rotation;
 
 const TYPE: &str = "kubernetes.io/service-account-token";
 const NAME: &str = "kubernetes.io/service-account.name";
 const UID: &str = "kubernetes.io/service-account.uid";
 
 /// Runs the controller until it is stopped.
-pub(crate) async fn run(context: Context, signer: TokenSigner, ca_pem: Option<String>) {
+pub(crate) async fn run(context: Context, signer: TokenSigner, trust: Option<watch::Receiver<ClusterTrust>>) {
     let controller = Controller {
         secrets: Objects::namespaced(&context.informers),
         accounts: Objects::namespaced(&context.informers),
         signer,
-        ca_pem: ca_pem.map(Arc::from),
+        trust: trust.clone(),
     };
     let queue = context.queue::<Controller>();
     let keys = queue.clone();
@@ -46,7 +49,10 @@ pub(crate) async fn run(context: Context, signer: TokenSigner, ca_pem: Option<St
             }
         }
     });
-    context.run(controller, queue).await;
+    tokio::select! {
+        () = context.run(controller, queue.clone()) => {}
+        () = on_rotation(trust, || queue.resync()) => {}
+    }
 }
 
 fn is_token(secret: &Secret) -> bool {
@@ -61,13 +67,13 @@ struct Controller {
     secrets: Objects<Secret>,
     accounts: Objects<ServiceAccount>,
     signer: TokenSigner,
-    ca_pem: Option<Arc<str>>,
+    trust: Option<watch::Receiver<ClusterTrust>>,
 }
 
 struct Observed {
     secret: Arc<Secret>,
     account: Option<Arc<ServiceAccount>>,
-    ca_pem: Option<Arc<str>>,
+    trust: Option<ClusterTrust>,
 }
 
 #[derive(Debug, PartialEq)]
@@ -75,7 +81,7 @@ enum Plan {
     Nothing,
     /// The account does not exist, or another one has its name.
     Delete,
-    /// Data is missing. `token` says whether the token is.
+    /// Data is missing or out of date. `token` says whether the token is.
     Fill {
         token: bool,
     },
@@ -92,8 +98,9 @@ fn plan(observed: &Observed) -> Plan {
         return Plan::Delete;
     }
     let data = |key: &str| secret.data.as_ref().and_then(|data| data.get(key)).map(|value| value.0.as_slice());
-    let token = data("token").is_none_or(<[u8]>::is_empty);
-    let authority = observed.ca_pem.as_ref().is_some_and(|pem| data("ca.crt") != Some(pem.as_bytes()));
+    let trust = observed.trust.as_ref();
+    let token = data("token").is_none_or(|held| held.is_empty() || trust.is_some_and(|now| now.is_stale_token(held)));
+    let authority = trust.is_some_and(|trust| data("ca.crt") != Some(trust.ca_bundle.as_bytes()));
     let namespace = data("namespace").is_none_or(<[u8]>::is_empty);
     if token || authority || namespace || bound.is_empty() { Plan::Fill { token } } else { Plan::Nothing }
 }
@@ -120,7 +127,7 @@ impl Reconciler for Controller {
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(secret) = self.secrets.get(key).filter(|secret| is_token(secret)) else { return Ok(None) };
         let account = self.accounts.get(&ObjectKey::new(&key.namespace, annotation(&secret, NAME)));
-        Ok(Some(Observed { secret, account, ca_pem: self.ca_pem.clone() }))
+        Ok(Some(Observed { secret, account, trust: self.trust.as_ref().map(|trust| trust.borrow().clone()) }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -135,7 +142,11 @@ impl Reconciler for Controller {
         };
         let Some(account) = &observed.account else { return Ok(()) };
         let mut secret = Secret::clone(&observed.secret);
-        let data = secret.data.get_or_insert_default();
+        let (data, annotations) =
+            (secret.data.get_or_insert_default(), secret.metadata.annotations.get_or_insert_default());
+        if let Some(previous) = data.get("token").filter(|previous| token && !previous.0.is_empty()) {
+            annotations.insert(PREVIOUS_TOKEN_ANNOTATION.to_owned(), sha256_hex(&previous.0));
+        }
         let mut set = |name: &str, value: &str| data.insert(name.to_owned(), ByteString(value.as_bytes().to_vec()));
         if token {
             let name = annotation(&observed.secret, NAME);
@@ -147,11 +158,10 @@ impl Reconciler for Controller {
                 }
             };
         }
-        if let Some(pem) = &self.ca_pem {
-            set("ca.crt", pem);
+        if let Some(trust) = &observed.trust {
+            set("ca.crt", &trust.ca_bundle);
         }
         set("namespace", &key.namespace);
-        let annotations = secret.metadata.annotations.get_or_insert_default();
         annotations.insert(UID.to_owned(), uid(&**account).to_owned());
         self.secrets.replace(&secret).await.map(|_| ())
     }
@@ -168,7 +178,8 @@ mod tests {
         let secret = json!({"metadata": {"name": "s", "namespace": "n", "annotations": annotations}, "type": TYPE, "data": data});
         let account =
             account.map(|uid| Arc::new(from_value(json!({"metadata": {"name": "bot", "uid": uid}})).unwrap()));
-        Observed { secret: Arc::new(from_value(secret).unwrap()), account, ca_pem: Some(Arc::from("ca")) }
+        let trust = Some(ClusterTrust { ca_bundle: "ca".to_owned(), ..ClusterTrust::default() });
+        Observed { secret: Arc::new(from_value(secret).unwrap()), account, trust }
     }
 
     #[test]

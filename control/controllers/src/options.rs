@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use skep_https::ClusterTrust;
 use skep_registry::CertificateRequest;
+use tokio::sync::watch;
 
 use crate::controller::Controller;
 
@@ -159,9 +161,9 @@ impl fmt::Debug for TokenSigner {
 pub struct Options {
     /// Controllers that do not run here.
     pub disabled: BTreeSet<Controller>,
-    /// The certificate of the cluster's CA, for `kube-root-ca.crt`. Without it, the ConfigMap is
-    /// not published.
-    pub ca_pem: Option<String>,
+    /// The cluster's CAs, for `kube-root-ca.crt`, and the key that signs tokens. Without it, the
+    /// ConfigMap is not published.
+    pub trust: Option<watch::Receiver<ClusterTrust>>,
     /// Settings of the node lifecycle controller.
     pub node_health: NodeHealth,
     /// The CIDRs for pods, one of each address family. If empty, nodes get no pod CIDRs.

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use skep_https::ClusterTrust;
 use skep_reconcile::Reconciler;
+use tokio::sync::watch;
 
 use crate::context::Context;
 use crate::error::Error;
@@ -23,11 +25,11 @@ const DESCRIPTION: (&str, &str) = (
 );
 
 /// Runs the controller until it is stopped.
-pub(crate) async fn run(context: Context, ca_pem: String) {
+pub(crate) async fn run(context: Context, trust: watch::Receiver<ClusterTrust>) {
     let controller = Controller {
         namespaces: Objects::cluster(&context.informers),
         config_maps: Objects::selected(&context.informers, SELECTOR),
-        ca_pem: Arc::from(ca_pem),
+        trust: trust.clone(),
     };
     let queue = context.queue::<Controller>();
     controller.namespaces.enqueue_on_change(&queue, "Namespace");
@@ -37,19 +39,32 @@ pub(crate) async fn run(context: Context, ca_pem: String) {
             keys.add(ObjectKey::new("", config_map.metadata.namespace.as_deref().unwrap_or_default()), "ConfigMap");
         }
     });
-    context.run(controller, queue).await;
+    tokio::select! {
+        () = context.run(controller, queue.clone()) => {}
+        () = on_rotation(Some(trust), || queue.resync()) => {}
+    }
+}
+
+/// Calls `action` after each change of the cluster's keys. Never returns.
+pub(crate) async fn on_rotation(trust: Option<watch::Receiver<ClusterTrust>>, action: impl Fn()) {
+    if let Some(mut trust) = trust {
+        while trust.changed().await.is_ok() {
+            action();
+        }
+    }
+    std::future::pending::<()>().await;
 }
 
 struct Controller {
     namespaces: Objects<Namespace>,
     config_maps: Objects<ConfigMap>,
-    ca_pem: Arc<str>,
+    trust: watch::Receiver<ClusterTrust>,
 }
 
 struct Observed {
     namespace: Arc<Namespace>,
     config_map: Option<Arc<ConfigMap>>,
-    ca_pem: Arc<str>,
+    ca_pem: String,
 }
 
 enum Plan {
@@ -62,7 +77,7 @@ fn plan(observed: &Observed) -> Plan {
     if !is_active(&observed.namespace) {
         return Plan::Nothing;
     }
-    let data = Some(BTreeMap::from([(KEY.to_owned(), observed.ca_pem.to_string())]));
+    let data = Some(BTreeMap::from([(KEY.to_owned(), observed.ca_pem.clone())]));
     let description = BTreeMap::from([(DESCRIPTION.0.to_owned(), DESCRIPTION.1.to_owned())]);
     match &observed.config_map {
         Some(known) if known.data == data => Plan::Nothing,
@@ -106,7 +121,7 @@ impl Reconciler for Controller {
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(namespace) = self.namespaces.get(key) else { return Ok(None) };
         let config_map = self.config_maps.get(&ObjectKey::new(&key.name, NAME));
-        Ok(Some(Observed { namespace, config_map, ca_pem: Arc::clone(&self.ca_pem) }))
+        Ok(Some(Observed { namespace, config_map, ca_pem: self.trust.borrow().ca_bundle.clone() }))
     }
 
     fn plan(observed: &Observed) -> Plan {

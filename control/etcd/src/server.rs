@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use axum::routing::{any, get};
 use hyper_util::service::TowerToHyperService;
-use rustls::ServerConfig;
+use skep_https::ServerTls;
 use skep_https::{Limits, within_file_limit};
 use skep_store::{Replica, StoreError};
 use tokio::net::{TcpListener, UnixListener};
@@ -89,7 +89,7 @@ impl Server {
     }
 
     /// Serves until `stop`. `tls` must demand client certificates: who connects may do everything.
-    pub async fn serve(&self, listener: TcpListener, tls: &ServerConfig, stop: CancellationToken) {
+    pub async fn serve(&self, listener: TcpListener, tls: impl Into<ServerTls>, stop: CancellationToken) {
         let service = TowerToHyperService::new(self.router.clone());
         let limits = Limits::new("etcd connections", within_file_limit(CONNECTIONS_MAX, 16));
         skep_https::serve(listener, tls, Limits { trusts_certificates: true, ..limits }, stop, move |_| {

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use rustls::{ClientConfig, ServerConfig};
+use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName};
-use skep_https::{Limits, within_file_limit};
+use skep_https::{Limits, ServerTls, within_file_limit};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -53,7 +53,7 @@ const CONNECTIONS_MAX: usize = 2_048;
 #[derive(Debug)]
 pub struct Tls {
     listener: std::net::TcpListener,
-    server: Arc<ServerConfig>,
+    server: ServerTls,
     client: Arc<ClientConfig>,
     /// A connection for each address.
     channels: Mutex<HashMap<String, Channel>>,
@@ -68,13 +68,13 @@ impl Tls {
     /// The listener cannot be used.
     pub fn new(
         listener: std::net::TcpListener,
-        server: Arc<ServerConfig>,
+        server: impl Into<ServerTls>,
         client: Arc<ClientConfig>,
     ) -> io::Result<Tls> {
         listener.set_nonblocking(true)?;
         let mut client = Arc::unwrap_or_clone(client);
         client.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(Tls { listener, server, client: Arc::new(client), channels: Mutex::default() })
+        Ok(Tls { listener, server: server.into(), client: Arc::new(client), channels: Mutex::default() })
     }
 
     fn channel(&self, address: &str) -> Result<Channel, TransportError> {
@@ -109,7 +109,7 @@ async fn connect(client: Arc<ClientConfig>, address: &str) -> io::Result<TlsStre
 
 impl Transport for Tls {
     fn serve(&self, handler: Arc<dyn Handler>) -> BoxFuture<'static, ()> {
-        let (listener, tls) = (self.listener.try_clone(), Arc::clone(&self.server));
+        let (listener, tls) = (self.listener.try_clone(), self.server.clone());
         async move {
             let listener = match listener.and_then(TcpListener::from_std) {
                 Ok(listener) => listener,
@@ -123,7 +123,7 @@ impl Transport for Tls {
             let limits = Limits::new("peer connections", within_file_limit(CONNECTIONS_MAX, 32));
             skep_https::serve(
                 listener,
-                &tls,
+                tls,
                 Limits { trusts_certificates: true, ..limits },
                 CancellationToken::new(),
                 service,

@@ -24,6 +24,7 @@ use crate::storage::unless_present;
 /// The file with the UID that this server's admin certificates share.
 const ADMIN_UID_FILE: &str = "admin.uid";
 const LIST_TIMEOUT: Duration = Duration::from_secs(120);
+const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(5);
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates the definition of IssuedCertificates, unless the cluster has it.
@@ -34,6 +35,9 @@ pub(crate) async fn publish(client: &Client) -> Result<()> {
     if api.get_metadata_opt(&name).await.with_context(|| format!("read the definition {name}"))?.is_none() {
         let created = api.create(&PostParams::default(), &definition).await;
         unless_present(created).with_context(|| format!("create the definition {name}"))?;
+        // Otherwise the first watch of the resource fails.
+        let established = await_condition(api, &name, kube::runtime::conditions::is_crd_established());
+        let _retried_by_the_watch = tokio::time::timeout(ESTABLISH_TIMEOUT, established).await;
     }
     Ok(())
 }

@@ -6,10 +6,10 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Client;
 use kube::api::{Api, ObjectMeta, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::kubeconfig::cluster_only;
+use crate::pki::{certificates, encode};
 
 /// The name in the certificate with which this server calls other API servers.
 pub(crate) const FRONT_PROXY: &str = "front-proxy-client";
@@ -56,7 +56,16 @@ async fn write_map(client: &Client, namespace: &str, name: &str, data: Value) ->
     Ok(())
 }
 
-/// The hash of a CA's public key, in `kubeadm`'s format: `sha256:` and 64 hexadecimal digits.
+/// The [`authority_hash`] of each certificate in a PEM bundle.
+///
+/// # Errors
+/// A block is not a certificate.
+pub fn authority_hashes(bundle_pem: &str) -> Result<Vec<String>> {
+    certificates(bundle_pem).map(|block| authority_hash(&encode(&block))).collect()
+}
+
+/// The hash of the first CA's public key, in `kubeadm`'s format: `sha256:` and 64 hexadecimal
+/// digits.
 ///
 /// # Errors
 /// The text is not a certificate.
@@ -64,6 +73,5 @@ pub fn authority_hash(pem: &str) -> Result<String> {
     let (_, block) =
         x509_parser::pem::parse_x509_pem(pem.as_bytes()).context("the authority's certificate is not PEM")?;
     let (_, certificate) = X509Certificate::from_der(&block.contents).context("parse the authority's certificate")?;
-    let digest = Sha256::digest(certificate.public_key().raw);
-    Ok(digest.iter().fold("sha256:".to_owned(), |text, byte| text + &format!("{byte:02x}")))
+    Ok(format!("sha256:{}", skep_https::sha256_hex(certificate.public_key().raw)))
 }

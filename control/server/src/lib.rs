@@ -2,9 +2,9 @@
 //! scheduler.
 //!
 //! [`ControlPlane::start`] is the entry. Each listener has a task, and so have the store's
-//! compaction, and the controllers with the scheduler, which work only on one server of the
-//! cluster. All of them stop when the given token is cancelled. [`ControlPlane::join`] waits for
-//! them, and then closes the store.
+//! compaction, the rotation of keys, and the controllers with the scheduler, which work only on one
+//! server of the cluster. All of them stop when the given token is cancelled.
+//! [`ControlPlane::join`] waits for them, and then closes the store.
 //!
 //! Invariant: controllers and scheduler reach the API only through [`ControlPlane::client`], like
 //! clients outside.
@@ -19,9 +19,10 @@ mod leader_election;
 mod load_balancer;
 mod membership;
 mod pki;
-mod renewal;
+mod rotation;
 mod server_id;
 mod signer;
+mod site;
 mod startup;
 mod storage;
 mod store;
@@ -38,30 +39,36 @@ use anyhow::{Context, Result};
 use futures::FutureExt as _;
 use ipnet::IpNet;
 use kube::Client;
-use rustls::ServerConfig;
 use skep_apiserver::ApiServer;
 use skep_controllers::{Controller, Signer, TokenSigner};
 use skep_dashboard::Dashboard;
+use skep_https::{ClientAuth, ServerTls};
 use skep_raft::NodeId;
 use skep_registry::Registry;
 use skep_store::Storage;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::membership::Membership;
+use self::pki::{Authority, Ca, Pki};
+use self::rotation::Rotation;
 use self::signer::{RequestSigner, SecretTokens};
+use self::site::SkepSite;
 use self::store::ClusterStore;
 use self::workers::{Threads, Workers};
 
 pub use credentials::{request_user, revoke_certificate};
-pub use discovery::authority_hash;
+pub use discovery::{authority_hash, authority_hashes};
 pub use kubeconfig::{kubeconfig, write_kubeconfig};
 pub use membership::{ServerEntry, has_joined, join, list_servers, remove_server};
-pub use pki::{Authority, Identity};
+pub use pki::{Identity, Phase, Version};
+pub use rotation::{RotationStatus, advance_rotation, cluster_trust, rotation_status};
 pub use skep_apiserver::{AccessOptions, AuditLogFile, AuditOptions, dns_address};
 pub use skep_backup::{Place, Schedule};
 pub use skep_controllers::{CloudPlugin, IssuedCertificate, PodRange, PodRangeError};
 pub use skep_etcd::{ClientOptions, Credentials};
+pub use skep_https::ClusterTrust;
 pub use skep_registry::check_pod;
 pub use store::{Embedded, StoreOptions, StoreServerOptions, restore_store, serve_store, store_socket};
 pub use token::{Entry as TokenEntry, Token, TokenError, TokenUse, create_token, delete_token, list_tokens};
@@ -119,9 +126,8 @@ pub struct Options {
 /// A running control plane.
 pub struct ControlPlane {
     api: ApiServer,
-    authority: Arc<Authority>,
-    node_authority: Arc<Authority>,
-    pki: PathBuf,
+    pki: Arc<Pki>,
+    trust: watch::Receiver<ClusterTrust>,
     store: ClusterStore,
     tasks: JoinSet<Result<()>>,
     _threads: Threads,
@@ -140,48 +146,54 @@ impl ControlPlane {
     ) -> Result<ControlPlane> {
         let scheduler = skep_scheduler::Options::read(options.scheduler_config.as_deref()).await?;
         let scheduler = (!options.without.scheduler).then_some(scheduler);
-        let pki = options.state_dir.join("pki");
-        let authority = Arc::new(Authority::open(&pki)?);
-        let node_authority = Arc::new(authority.open_for_nodes(&pki)?);
-        let front_proxy = Arc::new(Authority::open_front_proxy(&pki)?);
+        let pki = Arc::new(Pki::open(options.state_dir.join("pki"))?);
+        let (clients, nodes) = (pki.authority(Ca::Cluster)?, pki.authority(Ca::Nodes)?);
         let mut tasks = JoinSet::new();
         let settings = membership::settings(&options);
         let store = std::mem::take(&mut options.store);
-        let store = ClusterStore::open(store, options.peer, &options.state_dir, &mut tasks, &stop).await?;
+        let store = ClusterStore::open(store, options.peer, (&options.state_dir, &pki), &mut tasks, &stop).await?;
         let identity = server_id::server_id(&options.state_dir)?;
-        let start = || start_api(&options, &identity, [&authority, &node_authority, &front_proxy], store.storage());
+        let start = || start_api(&options, &identity, &pki, store.storage());
         let mut api = startup::retry(start).await?;
         let publisher = api.client("system:apiserver", &["system:masters"]);
         if !options.without.dashboard {
             api = api.with_site(Arc::new(Dashboard::start(&publisher, &stop)));
         }
+        let members = store.embedded();
+        let member = membership::member_id(&options.state_dir)?.unwrap_or(FOUNDER);
+        let rotation = Arc::new(Rotation {
+            pki: Arc::clone(&pki),
+            store: store.storage(),
+            server: if members.is_some() { member.to_string() } else { identity.clone() },
+            members: members.clone(),
+            url: format!("https://{}", options.advertise),
+            api: api.clone(),
+            client: publisher.clone(),
+            trust: watch::Sender::default(),
+            applied: Default::default(),
+        });
+        startup::retry(|| rotation.load()).await?;
+        let trust = rotation.trust.subscribe();
         // Other servers can join if they can share the store.
-        let shared = match &store {
-            ClusterStore::Embedded(members) => options.peer.map(|_| Some(members.clone())),
-            ClusterStore::Etcd(_) => Some(None),
-        };
-        if let Some(members) = shared {
-            let (pki, encryption) = (pki.clone(), encryption_config(&options)?);
-            api = api.with_site(Arc::new(Membership::new(members, publisher.clone(), pki, encryption, settings)));
-        }
-        let tls = serving_tls(&options, &authority, &listeners)?;
+        let is_shared = members.is_none() || options.peer.is_some();
+        let (client, encryption_config) = (publisher.clone(), encryption_config(&options)?);
+        let membership = Membership { store: members, client, pki: Arc::clone(&pki), encryption_config, settings };
+        let site = SkepSite { membership: is_shared.then(|| Arc::new(membership)), rotation: Arc::clone(&rotation) };
+        api = api.with_site(Arc::new(site));
+        let tls = serving_tls(&options, &clients, &listeners)?;
         startup::retry(|| credentials::publish(&publisher)).await?;
         let api = api.with_revoked(credentials::follow_revoked(publisher.clone(), &mut tasks, stop.clone()).await?);
 
         for listener in listeners {
-            let (api, tls, stop) = (api.clone(), Arc::clone(&tls), stop.clone());
+            let (api, tls, stop) = (api.clone(), tls.clone(), stop.clone());
             tasks.spawn(async move { api.serve(listener, tls, stop).await.context("serve the API") });
         }
-        let signer = RequestSigner {
-            clients: Arc::clone(&authority),
-            nodes: Arc::clone(&node_authority),
-            lifetime_max: options.signing_lifetime,
-        };
+        let signer = RequestSigner { clients, nodes, lifetime_max: options.signing_lifetime };
         let controllers = skep_controllers::Options {
             ingress: options.ingress && !options.without.controllers.contains(&Controller::Gateway),
             cloud: options.cloud,
             disabled: options.without.controllers,
-            ca_pem: Some(authority.certificate_pem().to_owned()),
+            trust: Some(trust.clone()),
             pod_ranges: options.pod_ranges.clone(),
             signer: Some(Signer(Arc::new(signer))),
             token_signer: Some(TokenSigner(Arc::new(SecretTokens(api.clone())))),
@@ -190,10 +202,8 @@ impl ControlPlane {
         let has_local_volumes = !controllers.disabled.contains(&Controller::LocalVolume);
         let threads = Threads::start()?;
         let workers = Workers { threads: threads.handle.clone(), api: api.clone(), identity, controllers, scheduler };
-        let address = format!("https://{}", options.advertise);
-        let front_proxy = front_proxy.certificate_pem();
-        startup::retry(|| discovery::publish(&publisher, &address, authority.certificate_pem(), front_proxy)).await?;
-        startup::retry(|| discovery::publish_node_ca(&publisher, node_authority.certificate_pem())).await?;
+        startup::retry(|| rotation.sync()).await?;
+        tasks.spawn(rotation.supervise(stop.clone()).map(Ok));
         if has_local_volumes {
             startup::retry(|| storage::publish(&publisher)).await?;
         }
@@ -203,7 +213,7 @@ impl ControlPlane {
         }
         // Controllers wait for the objects above.
         tasks.spawn(workers.run(stop).map(Ok));
-        Ok(ControlPlane { api, authority, node_authority, pki, store, tasks, _threads: threads })
+        Ok(ControlPlane { api, pki, trust, store, tasks, _threads: threads })
     }
 
     /// A client in this process that acts as `user` in `groups`.
@@ -218,7 +228,8 @@ impl ControlPlane {
     /// Signing failed, or the store does not answer.
     pub async fn admin(&self) -> Result<Identity> {
         let client = self.api.client("system:apiserver", &["system:masters"]);
-        startup::retry(|| credentials::issue_admin(&client, &self.authority, &self.pki)).await
+        let authority = self.pki.authority(Ca::Cluster)?;
+        startup::retry(|| credentials::issue_admin(&client, &authority, self.pki.dir())).await
     }
 
     /// Issues a certificate for an upstream component that runs in a process of its own, e.g.
@@ -227,23 +238,23 @@ impl ControlPlane {
     /// # Errors
     /// Signing failed.
     pub fn component(&self, name: &str) -> Result<Identity> {
-        self.authority.issue_client(&format!("system:{name}"), &[])
+        self.pki.authority(Ca::Cluster)?.issue_client(&format!("system:{name}"), &[])
     }
 
-    /// The CA certificate that clients trust, in PEM.
+    /// The CAs that clients trust. After a change, kubeconfigs need new certificates.
     #[must_use]
-    pub fn authority_pem(&self) -> &str {
-        self.authority.certificate_pem()
+    pub fn trust(&self) -> watch::Receiver<ClusterTrust> {
+        self.trust.clone()
     }
 
     /// TLS settings for a node's server. Only the control plane may connect to it.
     ///
     /// # Errors
     /// Signing failed.
-    pub fn node_tls(&self, node: &str, addresses: &[IpAddr]) -> Result<Arc<ServerConfig>> {
-        let (authority, node, addresses) = (Arc::clone(&self.node_authority), node.to_owned(), addresses.to_vec());
-        self.authority.server_config(move || {
-            authority.issue_server(&format!("system:node:{node}"), &["system:nodes"], &[&node], &addresses)
+    pub fn node_tls(&self, node: &str, addresses: &[IpAddr]) -> Result<ServerTls> {
+        let (clients, node, addresses) = (self.pki.authority(Ca::Cluster)?, node.to_owned(), addresses.to_vec());
+        self.pki.authority(Ca::Nodes)?.server_tls(&clients, ClientAuth::Optional, move |ca| {
+            ca.issue_server(&format!("system:node:{node}"), &["system:nodes"], &[&node], &addresses)
         })
     }
 
@@ -286,17 +297,12 @@ fn encryption_config(options: &Options) -> Result<PathBuf> {
     options.encryption_config.clone().map_or_else(usual, Ok)
 }
 
-async fn start_api(
-    options: &Options,
-    identity: &str,
-    [authority, node_authority, front_proxy]: [&Arc<Authority>; 3],
-    store: Arc<dyn Storage>,
-) -> Result<ApiServer> {
-    let clients = Arc::clone(authority);
-    let kubelet = move || clients.issue_client("kube-apiserver-kubelet-client", &["system:masters"]);
-    let proxies = Arc::clone(front_proxy);
-    let proxy = front_proxy.client_config(move || proxies.issue_client(discovery::FRONT_PROXY, &[]))?;
-    let pki = options.state_dir.join("pki");
+async fn start_api(options: &Options, identity: &str, pki: &Pki, store: Arc<dyn Storage>) -> Result<ApiServer> {
+    let (clients, nodes, proxies) =
+        (pki.authority(Ca::Cluster)?, pki.authority(Ca::Nodes)?, pki.authority(Ca::FrontProxy)?);
+    let kubelet =
+        clients.client_tls(&nodes, |ca| ca.issue_client("kube-apiserver-kubelet-client", &["system:masters"]))?;
+    let proxy = proxies.client_tls(&proxies, |ca| ca.issue_client(discovery::FRONT_PROXY, &[]))?;
     let encryption = encryption_config(options)?;
     let api = skep_apiserver::Options {
         service_cidrs: options.service_cidrs.clone(),
@@ -307,9 +313,9 @@ async fn start_api(
         advertise: Some(options.advertise),
         identity: Some(identity.to_owned()),
         dns_address: options.service_cidrs.first().and_then(dns_address).filter(|_| !options.without.dns),
-        kubelet_client: Some(node_authority.client_config(kubelet)?),
+        kubelet_client: Some(kubelet),
         proxy_identity: Some(Arc::clone(&proxy.client_auth_cert_resolver)),
-        service_account_key: Some(pki::service_account_key(&pki)?),
+        service_account_key: Some(pki.token_keys()?),
         encryption_config: Some(encryption),
         access: options.access.clone(),
         audit: options.audit.clone(),
@@ -318,7 +324,7 @@ async fn start_api(
     ApiServer::start(api, Arc::new(Registry::builtin()), store).await.context("start the API server")
 }
 
-fn serving_tls(options: &Options, authority: &Arc<Authority>, listeners: &[TcpListener]) -> Result<Arc<ServerConfig>> {
+fn serving_tls(options: &Options, authority: &Arc<Authority>, listeners: &[TcpListener]) -> Result<ServerTls> {
     let mut addresses = vec![options.advertise.ip(), IpAddr::from([127, 0, 0, 1])];
     // The Service `kubernetes` has the first address of the range.
     addresses.extend(options.service_cidrs.iter().filter_map(skep_apiserver::own_address));
@@ -338,9 +344,8 @@ fn serving_tls(options: &Options, authority: &Arc<Authority>, listeners: &[TcpLi
     let mut names: Vec<String> = own.map(str::to_owned).to_vec();
     names.extend(options.names.iter().cloned());
     names.dedup();
-    let issuer = Arc::clone(authority);
-    authority.server_config(move || {
+    authority.server_tls(authority, ClientAuth::Optional, move |ca| {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        issuer.issue_server("kube-apiserver", &[], &names, &addresses)
+        ca.issue_server("kube-apiserver", &[], &names, &addresses)
     })
 }

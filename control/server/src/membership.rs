@@ -7,49 +7,34 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
-use http::{HeaderMap, Method, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt as _, Full};
+use http::{Request, StatusCode, header};
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
 use kube::Client;
 use kube::api::{Api, PostParams};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
-use skep_apiserver::{Body, Caller, Site};
+use serde_json::Value;
 use skep_raft::{NodeId, Store};
 
 use crate::StoreOptions;
-use crate::pki::{create_private_dir, write_private};
+use crate::pki::{Ca, Pki, ROTATION_FILE, create_private_dir, write_private};
+use crate::site::Refusal;
 use crate::token::SERVERS_GROUP;
 
 /// The file with the ID of this member of the store. A server that founded its cluster has none.
 const MEMBER_FILE: &str = "member-id";
 
-/// The cluster's keys and certificates. A joining server writes the last one when it has all
-/// others.
-const SHARED_FILES: [&str; 10] = [
-    "encryption.yaml",
-    "sa.key",
-    "front-proxy-ca.crt",
-    "front-proxy-ca.key",
-    "store-ca.crt",
-    "store-ca.key",
-    "etcd-ca.crt",
-    "etcd-ca.key",
-    "ca.crt",
-    "ca.key",
-];
-
-const REQUEST_LEN_MAX: usize = 64 << 10;
+const ENCRYPTION_FILE: &str = "encryption.yaml";
+/// A joining server writes this file when it has all others.
+const LAST_FILE: &str = "ca.key";
 
 /// Settings that all servers of a cluster share, by their flags.
 pub(crate) type Settings = BTreeMap<String, String>;
 
 #[derive(Serialize, Deserialize)]
-struct JoinRequest {
+pub(crate) struct JoinRequest {
     member: NodeId,
     /// `HOST:PORT` at which other members reach this one. Without meaning for a store outside.
     address: Option<String>,
@@ -57,8 +42,8 @@ struct JoinRequest {
 }
 
 #[derive(Serialize, Deserialize)]
-struct JoinAnswer {
-    /// The contents of [`SHARED_FILES`].
+pub(crate) struct JoinAnswer {
+    /// The contents of [`shared_files`].
     files: BTreeMap<String, String>,
 }
 
@@ -96,7 +81,7 @@ pub(crate) fn set_member_id(state_dir: &Path, id: NodeId) -> Result<()> {
 /// # Errors
 /// The directory belongs to a server that founded its own cluster.
 pub fn has_joined(state_dir: &Path) -> Result<bool> {
-    let has_keys = SHARED_FILES.last().is_some_and(|last| state_dir.join("pki").join(last).exists());
+    let has_keys = state_dir.join("pki").join(LAST_FILE).exists();
     ensure!(
         !has_keys || state_dir.join(MEMBER_FILE).exists(),
         "{} belongs to a cluster of its own: remove it, or leave out --join",
@@ -127,18 +112,16 @@ pub async fn join(client: &Client, options: &crate::Options) -> Result<()> {
     let request = Request::post("/skep/join").header(header::CONTENT_TYPE, "application/json");
     let request = request.body(serde_json::to_vec(&body)?)?;
     let answer: JoinAnswer = client.request(request).await.context("ask a server of the cluster")?;
-    for name in SHARED_FILES {
-        match answer.files.get(name) {
-            Some(text) => write_private(&pki.join(name), text)?,
-            None => ensure!(is_of_store(name), "the server's answer lacks {name}"),
-        }
+    let last = answer.files.get(LAST_FILE).with_context(|| format!("the server's answer lacks {LAST_FILE}"))?;
+    for name in shared_files().filter(|name| name != LAST_FILE) {
+        answer.files.get(&name).map_or(Ok(()), |text| write_private(&pki.join(&name), text))?;
     }
-    Ok(())
+    write_private(&pki.join(LAST_FILE), last)
 }
 
-/// Whether only servers with a member of the store have a file.
-fn is_of_store(file: &str) -> bool {
-    file.starts_with("store-") || file.starts_with("etcd-")
+/// The files in `pki/` that all servers share. A cluster need not have all of them.
+fn shared_files() -> impl Iterator<Item = String> {
+    Ca::ALL.into_iter().flat_map(Ca::files).chain([ENCRYPTION_FILE, "sa.key", ROTATION_FILE].map(str::to_owned))
 }
 
 /// What must be the same on all servers.
@@ -176,99 +159,20 @@ pub async fn remove_server(client: &Client, id: &str) -> Result<()> {
     client.request::<Value>(request).await.with_context(|| format!("remove the server {id}")).map(drop)
 }
 
-/// Answers requests below `/skep`.
-#[derive(Clone)]
-pub(crate) struct Membership(Arc<Inner>);
-
-struct Inner {
+/// The side of a server that others join.
+pub(crate) struct Membership {
     /// `None` if the store is outside.
-    store: Option<Store>,
+    pub(crate) store: Option<Store>,
     /// Reviews tokens.
-    client: Client,
-    pki: PathBuf,
-    encryption_config: PathBuf,
-    settings: Settings,
-}
-
-/// A refusal, with the message for the client.
-struct Refusal(StatusCode, String);
-
-impl From<anyhow::Error> for Refusal {
-    fn from(error: anyhow::Error) -> Self {
-        tracing::warn!(error = &*error, "cannot answer a request about servers");
-        Self(StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}"))
-    }
-}
-
-impl Site for Membership {
-    fn prefix(&self) -> &str {
-        "skep"
-    }
-
-    fn answer(&self, request: Request<Body>, caller: Caller) -> Pin<Box<dyn Future<Output = Response<Body>> + Send>> {
-        let inner = Arc::clone(&self.0);
-        Box::pin(async move {
-            let (code, value) = match inner.answer(request, caller).await {
-                Ok(value) => (StatusCode::OK, value),
-                Err(Refusal(code, message)) => {
-                    let status = json!({
-                        "kind": "Status", "apiVersion": "v1", "status": "Failure", "reason": "", "code": code.as_u16(),
-                        "message": message,
-                    });
-                    (code, status)
-                }
-            };
-            let body = Full::from(value.to_string()).map_err(|never| match never {}).boxed_unsync();
-            let mut response = Response::new(body);
-            *response.status_mut() = code;
-            let json = header::HeaderValue::from_static("application/json");
-            response.headers_mut().insert(header::CONTENT_TYPE, json);
-            response
-        })
-    }
+    pub(crate) client: Client,
+    pub(crate) pki: Arc<Pki>,
+    pub(crate) encryption_config: PathBuf,
+    pub(crate) settings: Settings,
 }
 
 impl Membership {
-    pub(crate) fn new(
-        store: Option<Store>,
-        client: Client,
-        pki: PathBuf,
-        encryption_config: PathBuf,
-        settings: Settings,
-    ) -> Self {
-        Self(Arc::new(Inner { store, client, pki, encryption_config, settings }))
-    }
-}
-
-impl Inner {
-    async fn answer(&self, request: Request<Body>, caller: Caller) -> Result<Value, Refusal> {
-        let (parts, body) = request.into_parts();
-        let segments: Vec<&str> = parts.uri.path().split('/').skip(2).collect();
-        let token = bearer(&parts.headers);
-        match (&parts.method, segments.as_slice()) {
-            (&Method::POST, ["join"]) => {
-                self.check_token(token.unwrap_or_default()).await?;
-                let asked = serde_json::from_slice(&read(body).await?);
-                self.admit(asked.map_err(|error| Refusal(StatusCode::BAD_REQUEST, error.to_string()))?).await
-            }
-            (method @ (&Method::GET | &Method::DELETE), ["servers", rest @ ..]) => {
-                let caller = match token {
-                    Some(token) => caller.with_token(token).ok_or_else(not_found)?,
-                    None => caller,
-                };
-                check_access(&caller, parts.uri.path(), method).await?;
-                match rest {
-                    [] if method == Method::GET => self.list().await,
-                    [id] if method == Method::DELETE => self.remove(id).await,
-                    _ => Err(not_found()),
-                }
-            }
-            _ => Err(not_found()),
-        }
-    }
-
     /// Refuses tokens that were not made for servers.
-    async fn check_token(&self, token: &str) -> Result<(), Refusal> {
+    pub(crate) async fn check_token(&self, token: &str) -> Result<(), Refusal> {
         let spec = TokenReviewSpec { token: token.to_owned(), ..TokenReviewSpec::default() };
         let review = TokenReview { spec, ..TokenReview::default() };
         let reviewed = Api::<TokenReview>::all(self.client.clone()).create(&PostParams::default(), &review).await;
@@ -285,7 +189,7 @@ impl Inner {
         Err(Refusal(StatusCode::FORBIDDEN, why.to_owned()))
     }
 
-    async fn admit(&self, request: JoinRequest) -> Result<Value, Refusal> {
+    pub(crate) async fn admit(&self, request: JoinRequest) -> Result<JoinAnswer, Refusal> {
         for (flag, own) in &self.settings {
             let given = request.settings.get(flag).map(String::as_str).unwrap_or_default();
             if given != own {
@@ -294,20 +198,19 @@ impl Inner {
                 return Err(Refusal(StatusCode::BAD_REQUEST, why));
             }
         }
-        let read = |name: &str| {
-            let own = if name == SHARED_FILES[0] { self.encryption_config.clone() } else { self.pki.join(name) };
-            fs::read_to_string(&own).with_context(|| format!("read {}", own.display()))
-        };
-        let names = SHARED_FILES.iter().filter(|name| self.store.is_some() || !is_of_store(name));
-        let files = names.map(|name| Ok(((*name).to_owned(), read(name)?))).collect::<Result<_>>()?;
         if let Some(store) = &self.store {
             let why = "other members need an address to reach the new server: give it a --peer-port";
             let address = request.address.as_deref();
             let address = address.ok_or_else(|| Refusal(StatusCode::BAD_REQUEST, why.to_owned()))?;
             store.add_member(request.member, address).await.context("add a member to the store")?;
         }
+        // After the member was added, so that no phase of a rotation ends without it.
+        let mut files = self.pki.read(shared_files())?;
+        let encryption = fs::read_to_string(&self.encryption_config);
+        let encryption = encryption.with_context(|| format!("read {}", self.encryption_config.display()))?;
+        files.insert(ENCRYPTION_FILE.to_owned(), encryption);
         tracing::info!(member = request.member, address = request.address, "a server joins the cluster");
-        Ok(serde_json::to_value(JoinAnswer { files }).context("encode the answer")?)
+        Ok(JoinAnswer { files })
     }
 
     fn store(&self) -> Result<&Store, Refusal> {
@@ -315,7 +218,7 @@ impl Inner {
         self.store.as_ref().ok_or_else(|| Refusal(StatusCode::NOT_FOUND, why.to_owned()))
     }
 
-    async fn list(&self) -> Result<Value, Refusal> {
+    pub(crate) async fn list(&self) -> Result<Vec<ServerEntry>, Refusal> {
         let members = self.store()?.members().await.context("list the members of the store")?;
         let entries = members.into_iter().map(|member| ServerEntry {
             id: member.id.to_string(),
@@ -328,10 +231,10 @@ impl Inner {
             .to_owned(),
             is_reachable: member.applied.is_some(),
         });
-        Ok(serde_json::to_value(entries.collect::<Vec<_>>()).context("encode the servers")?)
+        Ok(entries.collect())
     }
 
-    async fn remove(&self, id: &str) -> Result<Value, Refusal> {
+    pub(crate) async fn remove(&self, id: &str) -> Result<(), Refusal> {
         let store = self.store()?;
         let members = store.members().await.context("list the members of the store")?;
         // `skep store members` and etcdctl print it in hexadecimal.
@@ -346,47 +249,6 @@ impl Inner {
         }
         store.remove_member(member.id).await.context("remove a member of the store")?;
         tracing::info!(member = id, address = member.address, "removed a server from the cluster");
-        Ok(json!({}))
+        Ok(())
     }
-}
-
-async fn read(mut body: Body) -> Result<Vec<u8>, Refusal> {
-    let refused = |why: String| Refusal(StatusCode::BAD_REQUEST, why);
-    let mut bytes = Vec::new();
-    while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| refused(error.to_string()))?;
-        bytes.extend_from_slice(frame.data_ref().map(AsRef::as_ref).unwrap_or_default());
-        if bytes.len() > REQUEST_LEN_MAX {
-            return Err(refused("the request is too large".to_owned()));
-        }
-    }
-    Ok(bytes)
-}
-
-fn not_found() -> Refusal {
-    Refusal(StatusCode::NOT_FOUND, "there is no such path".to_owned())
-}
-
-fn bearer(headers: &HeaderMap) -> Option<&str> {
-    headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
-}
-
-/// Refuses callers to whom no role grants the path.
-async fn check_access(caller: &Caller, path: &str, method: &Method) -> Result<(), Refusal> {
-    let verb = method.as_str().to_lowercase();
-    let review = json!({"spec": {"nonResourceAttributes": {"path": path, "verb": verb}}});
-    let request = Request::post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews")
-        .header(header::CONTENT_TYPE, "application/json")
-        .body(Full::from(review.to_string()).map_err(|never| match never {}).boxed_unsync());
-    let answer = caller.send(request.context("ask for access")?).await.into_body().collect().await;
-    let answer = answer.map_err(|error| anyhow::anyhow!("ask for access: {error}"))?.to_bytes();
-    let answer: Value = serde_json::from_slice(&answer).unwrap_or_default();
-    if answer.pointer("/status/allowed") == Some(&Value::Bool(true)) {
-        return Ok(());
-    }
-    if answer["code"].as_u64().is_some_and(|code| code >= 500) {
-        let why = format!("your rights cannot be checked: {}", answer["message"].as_str().unwrap_or_default());
-        return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, why));
-    }
-    Err(Refusal(StatusCode::FORBIDDEN, format!("you may not {verb} {path}")))
 }

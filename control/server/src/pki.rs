@@ -1,14 +1,17 @@
-//! The cluster's certificate authorities. Only their own certificates and keys are stored. All
-//! other certificates are issued at each start, and renewed before they expire.
+//! The cluster's CAs. Only their own certificates and keys are stored. All other certificates are
+//! issued at each start, and renewed before they expire or when their CA is replaced.
 
+mod keys;
 mod subject;
+mod tls;
 
+use std::collections::HashSet;
 use std::fs;
 use std::io::Write;
 use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use anyhow::{Context, Result};
 use base64::Engine;
@@ -17,16 +20,18 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PublicKeyData, SanType, SerialNumber,
 };
-use rustls::server::{ClientCertVerifierBuilder, WebPkiClientVerifier};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::client::WebPkiServerVerifier;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::json;
-use sha2::{Digest as _, Sha256};
+use skep_https::ClientCas;
 use time::{Duration, OffsetDateTime};
+use tokio::sync::watch;
 
+pub(crate) use self::keys::{Files, Pki, ROTATION_FILE};
+pub use self::keys::{Phase, Version};
 pub(crate) use self::subject::Subject;
-use crate::renewal::RenewableCertificate;
+use self::tls::server_verifier;
 
 const AUTHORITY_VALID: Duration = Duration::days(3650);
 const LEAF_VALID: Duration = Duration::days(365);
@@ -34,26 +39,73 @@ const LEAF_VALID: Duration = Duration::days(365);
 /// behind.
 const BACKDATE: Duration = Duration::hours(1);
 
-/// PKCS#8 of an Ed25519 key, up to its 32 bytes (RFC 8410, 10.3).
-const ED25519_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+/// Rotations of the CA that a client can miss and still verify a server. After more, a node that
+/// was offline needs a token.
+#[doc(alias = "limit")]
+const CHAIN_LEN_MAX: usize = 4;
 
-/// A CA. The cluster's signs the certificates of the API server and of its clients.
-pub struct Authority {
-    certificate_pem: String,
-    issuer: Issuer<'static, KeyPair>,
+/// The CAs of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Ca {
+    /// Signs the certificates of the API server and of its clients.
+    Cluster,
+    /// Signs the nodes' serving certificates. Nodes choose their own names and addresses, so no
+    /// client of the API may trust it.
+    Nodes,
+    /// Extension API servers believe its certificates when a request names its user in headers. So
+    /// no other certificates may come from it.
+    FrontProxy,
+    /// Only members of the store have its certificates.
+    Store,
+    /// For etcd's API, whose clients may do everything.
+    Etcd,
 }
 
-/// The key that signs service account tokens (`sa.key`), PKCS#8 in PEM. The first start creates it.
-///
-/// # Errors
-/// The directory cannot be read or written.
-pub(crate) fn service_account_key(dir: &Path) -> Result<String> {
-    let path = dir.join("sa.key");
-    if !path.exists() {
-        let key = KeyPair::generate().context("generate the key for service account tokens")?;
-        write_private(&path, &key.serialize_pem())?;
+impl Ca {
+    pub(crate) const ALL: [Ca; 5] = [Ca::Cluster, Ca::Nodes, Ca::FrontProxy, Ca::Store, Ca::Etcd];
+
+    fn name(self) -> &'static str {
+        match self {
+            Ca::Cluster => "ca",
+            Ca::Nodes => "node-ca",
+            Ca::FrontProxy => "front-proxy-ca",
+            Ca::Store => "store-ca",
+            Ca::Etcd => "etcd-ca",
+        }
     }
-    fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+
+    pub(crate) fn certificate_file(self) -> String {
+        format!("{}.crt", self.name())
+    }
+
+    fn key_file(self) -> String {
+        format!("{}.key", self.name())
+    }
+
+    /// The file with this CA's key as certified by its predecessor, and so on.
+    fn chain_file(self) -> String {
+        format!("{}-chain.crt", self.name())
+    }
+
+    pub(crate) fn files(self) -> [String; 3] {
+        [self.certificate_file(), self.key_file(), self.chain_file()]
+    }
+}
+
+/// A CA. Its key changes in a rotation.
+pub(crate) struct Authority {
+    keys: RwLock<Arc<Keys>>,
+    pinned: Mutex<HashSet<String>>,
+    clients: watch::Sender<ClientCas>,
+}
+
+/// A CA in one phase of a rotation.
+struct Keys {
+    issuer: Issuer<'static, KeyPair>,
+    /// The certificate of `issuer`, then the other one that is trusted, if any.
+    bundle_pem: String,
+    chain_pem: String,
+    servers: Arc<WebPkiServerVerifier>,
 }
 
 /// The path of the keys that encrypt Secrets in the store (`encryption.yaml`), upstream's
@@ -91,76 +143,116 @@ pub struct Identity {
     pub key_pem: String,
 }
 
-impl Authority {
-    /// Reads the cluster's CA from `dir` (`ca.crt`, `ca.key`), or creates it there.
-    ///
-    /// # Errors
-    /// The directory cannot be read or written, or the files have other contents.
-    pub fn open(dir: &Path) -> Result<Authority> {
-        Authority::open_named(dir, "ca")
-    }
-
-    /// Reads the front proxy's CA (`front-proxy-ca.crt`, `front-proxy-ca.key`), or creates it.
-    /// Extension API servers believe its certificates when a request names its user in headers. So
-    /// no other certificates may come from it.
-    pub(crate) fn open_front_proxy(dir: &Path) -> Result<Authority> {
-        Authority::open_named(dir, "front-proxy-ca")
-    }
-
-    /// Reads the store's CA (`store-ca.crt`, `store-ca.key`), or creates it. Only members of the
-    /// store have its certificates.
-    pub(crate) fn open_store(dir: &Path) -> Result<Authority> {
-        Authority::open_named(dir, "store-ca")
-    }
-
-    /// Reads the CA of the nodes' serving certificates (`node-ca.crt`, `node-ca.key`), or creates
-    /// it. Nodes choose their own names and addresses, so no client of the API may trust it. Its
-    /// key is derived from this CA's, so that all servers create the same one.
-    pub(crate) fn open_for_nodes(&self, dir: &Path) -> Result<Authority> {
-        let seed = Sha256::new().chain_update("node-ca\0").chain_update(self.issuer.key().serialized_der()).finalize();
-        Authority::open_with(dir, "node-ca", || KeyPair::try_from([ED25519_PREFIX, &seed[..]].concat()))
-    }
-
-    pub(crate) fn open_named(dir: &Path, name: &str) -> Result<Authority> {
-        Authority::open_with(dir, name, KeyPair::generate)
-    }
-
-    fn open_with(dir: &Path, name: &str, new_key: impl FnOnce() -> Result<KeyPair, rcgen::Error>) -> Result<Authority> {
-        let (certificate_path, key_path) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
-        if !certificate_path.exists() || !key_path.exists() {
-            create_private_dir(dir)?;
-            Authority::create(name, &new_key().context("generate the CA's key")?, &certificate_path, &key_path)?;
-        }
-        let read = |path: &PathBuf| fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
-        let certificate_pem = read(&certificate_path)?;
-        let key = KeyPair::from_pem(&read(&key_path)?).with_context(|| format!("parse {}", key_path.display()))?;
+impl Keys {
+    fn read(dir: &Path, ca: Ca, other_pem: &str) -> Result<Self> {
+        let [certificate_path, key_path, chain_path] = ca.files().map(|name| dir.join(name));
+        let certificate_pem = read_if_present(&certificate_path)?;
+        let key = KeyPair::from_pem(&read_if_present(&key_path)?);
+        let key = key.with_context(|| format!("parse {}", key_path.display()))?;
         let issuer = Issuer::from_ca_cert_pem(&certificate_pem, key)
             .with_context(|| format!("parse {}", certificate_path.display()))?;
-        Ok(Authority { certificate_pem, issuer })
+        let bundle_pem = format!("{}\n{other_pem}", certificate_pem.trim_end());
+        Ok(Self {
+            issuer,
+            servers: server_verifier(&bundle_pem)?,
+            bundle_pem,
+            chain_pem: read_if_present(&chain_path)?,
+        })
     }
 
-    fn create(name: &str, key: &KeyPair, certificate_path: &Path, key_path: &Path) -> Result<()> {
-        let mut params = params(AUTHORITY_VALID);
-        params.distinguished_name.push(DnType::CommonName, format!("skep-{name}"));
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.key_usages =
-            vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(key).context("sign the authority")?;
-        write_private(key_path, &key.serialize_pem())?;
-        write_private(certificate_path, &certificate.pem())
+    fn certify(&self, mut params: CertificateParams, subject: Subject<'_>, key: &impl PublicKeyData) -> Result<String> {
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages.push(KeyUsagePurpose::DigitalSignature);
+        let is_serving = params.extended_key_usages.contains(&ExtendedKeyUsagePurpose::ServerAuth);
+        let pem = subject.certificate_pem(self.sign(params, key)?.der(), self.issuer.key());
+        Ok(pem.context("set the subject of a certificate")? + if is_serving { &self.chain_pem } else { "" })
     }
 
-    /// The CA certificate, PEM. Clients trust it.
-    #[must_use]
-    pub fn certificate_pem(&self) -> &str {
-        &self.certificate_pem
+    fn sign(&self, mut params: CertificateParams, key: &impl PublicKeyData) -> Result<rcgen::Certificate> {
+        params.use_authority_key_identifier_extension = true;
+        params.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
+        params.signed_by(key, &self.issuer).context("sign a certificate")
+    }
+}
+
+impl Authority {
+    /// Reads a CA from `dir`, or creates it there. `other_pem` is trusted besides.
+    fn open(
+        dir: &Path,
+        ca: Ca,
+        new_key: impl FnOnce() -> Result<KeyPair, rcgen::Error>,
+        other_pem: &str,
+    ) -> Result<Authority> {
+        let (certificate_path, key_path) = (dir.join(ca.certificate_file()), dir.join(ca.key_file()));
+        if !certificate_path.exists() || !key_path.exists() {
+            create_private_dir(dir)?;
+            let key = new_key().context("generate the CA's key")?;
+            let certificate = ca_params(format!("skep-{}", ca.name())).self_signed(&key).context("sign the CA")?;
+            write_private(&key_path, &key.serialize_pem())?;
+            write_private(&certificate_path, &certificate.pem())?;
+        }
+        let keys = Keys::read(dir, ca, other_pem)?;
+        let clients = watch::Sender::new(ClientCas::new(&keys.bundle_pem, HashSet::new())?);
+        Ok(Authority { keys: RwLock::new(Arc::new(keys)), pinned: Mutex::default(), clients })
+    }
+
+    fn reload(&self, dir: &Path, ca: Ca, other_pem: &str) -> Result<()> {
+        let keys = Keys::read(dir, ca, other_pem)?;
+        if keys.bundle_pem == self.keys().bundle_pem {
+            return Ok(());
+        }
+        let pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
+        self.clients.send_replace(ClientCas::new(&keys.bundle_pem, pinned.clone())?);
+        *self.keys.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
+        Ok(())
+    }
+
+    fn pin(&self, fingerprints: HashSet<String>) -> Result<()> {
+        let mut pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
+        if *pinned != fingerprints {
+            self.clients.send_replace(ClientCas::new(&self.keys().bundle_pem, fingerprints.clone())?);
+            *pinned = fingerprints;
+        }
+        Ok(())
+    }
+
+    /// The files of a new CA, which this one certifies. Clients that trust only this CA or an
+    /// earlier one then accept the new one's certificates, which carry that chain.
+    fn successor(&self, ca: Ca, id: i64) -> Result<Files> {
+        let (keys, key) = (self.keys(), KeyPair::generate().context("generate the CA's key")?);
+        let params = ca_params(format!("skep-{}@{id}", ca.name()));
+        let certificate = params.self_signed(&key).context("sign the CA")?;
+        let earlier = certificates(&keys.chain_pem).take(CHAIN_LEN_MAX - 1).map(|block| encode(&block));
+        let chain = std::iter::once(keys.sign(params, &key)?.pem()).chain(earlier).collect();
+        Ok(ca.files().into_iter().zip([certificate.pem(), key.serialize_pem(), chain]).collect())
+    }
+
+    fn keys(&self) -> Arc<Keys> {
+        Arc::clone(&self.keys.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// The private key that signs, PKCS#8.
+    pub(crate) fn key_der(&self) -> Vec<u8> {
+        self.keys().issuer.key().serialize_der()
+    }
+
+    /// The certificates that clients should trust, in PEM. The first one signs.
+    pub(crate) fn bundle_pem(&self) -> String {
+        self.keys().bundle_pem.clone()
+    }
+
+    /// When the certificate of the key that signs expires.
+    pub(crate) fn expiry(&self) -> Result<jiff::Timestamp> {
+        let block = certificates(&self.bundle_pem()).next().context("the CA has no certificate")?;
+        let (_, certificate) = x509_parser::parse_x509_certificate(block.contents()).context("parse the CA")?;
+        Ok(jiff::Timestamp::from_second(certificate.validity().not_after.timestamp())?)
     }
 
     /// Issues a certificate for a server with these `names` and `addresses`.
     ///
     /// # Errors
     /// A name is not a DNS name.
-    pub fn issue_server(
+    pub(crate) fn issue_server(
         &self,
         common_name: &str,
         organizations: &[&str],
@@ -180,7 +272,7 @@ impl Authority {
     ///
     /// # Errors
     /// Signing failed.
-    pub fn issue_client(&self, common_name: &str, organizations: &[&str]) -> Result<Identity> {
+    pub(crate) fn issue_client(&self, common_name: &str, organizations: &[&str]) -> Result<Identity> {
         self.issue_user(Subject { user: common_name, groups: organizations, uid: "" })
     }
 
@@ -195,87 +287,23 @@ impl Authority {
         Ok(Identity { certificate_pem: self.certify(params, subject, &key)?, key_pem: key.serialize_pem() })
     }
 
-    /// Signs an end-entity certificate for a key. Returns PEM.
+    /// Signs an end-entity certificate for a key. Returns PEM; for a server, with the chain to
+    /// earlier CAs.
     pub(crate) fn certify(
         &self,
-        mut params: CertificateParams,
+        params: CertificateParams,
         subject: Subject<'_>,
         key: &impl PublicKeyData,
     ) -> Result<String> {
-        params.is_ca = IsCa::ExplicitNoCa;
-        params.use_authority_key_identifier_extension = true;
-        params.key_usages.push(KeyUsagePurpose::DigitalSignature);
-        params.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
-        let certificate = params.signed_by(key, &self.issuer).context("sign a certificate")?;
-        subject.certificate_pem(certificate.der(), self.issuer.key()).context("set the subject of a certificate")
-    }
-
-    /// TLS settings for a server with the certificates that `issue` makes. Clients may have a
-    /// certificate of this CA.
-    ///
-    /// # Errors
-    /// The first certificate cannot be issued.
-    pub fn server_config(
-        &self,
-        issue: impl Fn() -> Result<Identity> + Send + Sync + 'static,
-    ) -> Result<Arc<ServerConfig>> {
-        self.server_config_with(ClientCertVerifierBuilder::allow_unauthenticated, issue)
-    }
-
-    /// TLS settings for a member of the store, as a server and as a client. Both sides need a
-    /// certificate of this CA.
-    pub(crate) fn member_tls(self: &Arc<Self>) -> Result<(Arc<ServerConfig>, Arc<ClientConfig>)> {
-        let (servers, clients) = (Arc::clone(self), Arc::clone(self));
-        let serving = move || servers.issue_server(skep_raft::SERVER_NAME, &[], &[skep_raft::SERVER_NAME], &[]);
-        let client = move || clients.issue_client(skep_raft::SERVER_NAME, &[]);
-        Ok((self.server_config_with(|verifier| verifier, serving)?, self.client_config(client)?))
-    }
-
-    /// The same, if `clients` changes who may connect.
-    pub(crate) fn server_config_with(
-        &self,
-        clients: impl FnOnce(ClientCertVerifierBuilder) -> ClientCertVerifierBuilder,
-        issue: impl Fn() -> Result<Identity> + Send + Sync + 'static,
-    ) -> Result<Arc<ServerConfig>> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(self.roots()?), Arc::clone(&provider));
-        let config = ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_client_cert_verifier(clients(verifier).build().context("client verifier")?)
-            .with_cert_resolver(Arc::new(RenewableCertificate::new(LEAF_VALID, issue)?));
-        Ok(Arc::new(config))
-    }
-
-    /// TLS settings for a client with the certificates that `issue` makes. It trusts servers with
-    /// certificates of this CA.
-    ///
-    /// # Errors
-    /// The first certificate cannot be issued.
-    pub fn client_config(
-        &self,
-        issue: impl Fn() -> Result<Identity> + Send + Sync + 'static,
-    ) -> Result<Arc<ClientConfig>> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(self.roots()?)
-            .with_client_cert_resolver(Arc::new(RenewableCertificate::new(LEAF_VALID, issue)?));
-        Ok(Arc::new(config))
-    }
-
-    fn roots(&self) -> Result<RootCertStore> {
-        let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(self.certificate_pem.as_bytes()).context("parse the authority")?)?;
-        Ok(roots)
+        self.keys().certify(params, subject, key)
     }
 }
 
 impl Identity {
     pub(crate) fn parse(&self) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)> {
-        let certificate =
-            CertificateDer::from_pem_slice(self.certificate_pem.as_bytes()).context("parse a certificate")?;
+        let chain = CertificateDer::pem_slice_iter(self.certificate_pem.as_bytes()).collect::<Result<_, _>>();
         let key = PrivateKeyDer::from_pem_slice(self.key_pem.as_bytes()).context("parse a key")?;
-        Ok((vec![certificate], key))
+        Ok((chain.context("parse a certificate")?, key))
     }
 }
 
@@ -286,12 +314,37 @@ pub(crate) fn request(user: &str, groups: &[&str]) -> Result<(String, String)> {
     Ok((Subject { user, groups, uid: "" }.request_pem(request.der(), &key)?, key.serialize_pem()))
 }
 
+fn ca_params(common_name: String) -> CertificateParams {
+    let mut params = params(AUTHORITY_VALID);
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
+}
+
 fn params(valid: Duration) -> CertificateParams {
     let mut params = CertificateParams::default();
     let now = OffsetDateTime::now_utc();
     params.not_before = now.saturating_sub(BACKDATE);
     params.not_after = now.saturating_add(valid);
     params
+}
+
+/// The blocks of a PEM text.
+pub(crate) fn certificates(pem: &str) -> impl Iterator<Item = pem::Pem> + use<> {
+    pem::parse_many(pem).unwrap_or_default().into_iter()
+}
+
+pub(crate) fn encode(block: &pem::Pem) -> String {
+    pem::encode_config(block, pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF))
+}
+
+/// The text of a file, or nothing if it is missing.
+pub(crate) fn read_if_present(path: &Path) -> Result<String> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
+        read => read.with_context(|| format!("read {}", path.display())),
+    }
 }
 
 /// Creates a directory that only its owner can enter. Missing parents get the usual mode, because
@@ -302,8 +355,12 @@ pub(crate) fn create_private_dir(dir: &Path) -> Result<()> {
     created.with_context(|| format!("create {}", dir.display()))
 }
 
-/// Writes a file atomically. Only its owner can read it.
+/// Writes a file atomically and durably. Only its owner can read it.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
+    // An unchanged file is not written, so that a server can restart on a full disk.
+    if fs::read_to_string(path).is_ok_and(|held| held == text) {
+        return Ok(());
+    }
     let temporary = path.with_extension("new");
     let write = || -> std::io::Result<()> {
         // An existing file would keep its mode and owner, and a symbolic link would be followed.
@@ -311,7 +368,8 @@ pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
         let mut file = fs::OpenOptions::new().create_new(true).write(true).mode(0o600).open(&temporary)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        fs::rename(&temporary, path)
+        fs::rename(&temporary, path)?;
+        fs::File::open(std::path::absolute(path)?.parent().unwrap_or(path))?.sync_all()
     };
     write().with_context(|| format!("write {}", path.display()))
 }
@@ -333,16 +391,5 @@ mod tests {
         assert_eq!(fs::read_to_string(encryption_config(dir.path()).unwrap()).unwrap(), text, "the next one keeps it");
         let other = tempfile::tempdir().unwrap();
         assert_ne!(fs::read_to_string(encryption_config(other.path()).unwrap()).unwrap(), text);
-    }
-
-    #[test]
-    fn all_servers_derive_the_same_ca_for_nodes() {
-        let [first, second, stranger] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-        let hash = |cluster: &Path, own: &Path| {
-            let nodes = Authority::open(cluster).unwrap().open_for_nodes(own).unwrap();
-            crate::authority_hash(nodes.certificate_pem()).unwrap()
-        };
-        assert_eq!(hash(first.path(), first.path()), hash(first.path(), second.path()));
-        assert_ne!(hash(first.path(), first.path()), hash(stranger.path(), stranger.path()));
     }
 }

@@ -93,10 +93,11 @@ mod tests {
     use x509_parser::pem::{Pem, parse_x509_pem};
 
     use super::*;
+    use crate::pki::{Ca, Pki};
 
     fn signer(dir: &std::path::Path) -> RequestSigner {
-        let clients = Arc::new(Authority::open(dir).unwrap());
-        let nodes = Arc::new(clients.open_for_nodes(dir).unwrap());
+        let pki = Pki::open(dir.to_owned()).unwrap();
+        let [clients, nodes] = [Ca::Cluster, Ca::Nodes].map(|ca| pki.authority(ca).unwrap());
         RequestSigner { clients, nodes, lifetime_max: Duration::from_secs(1000) }
     }
 
@@ -153,7 +154,7 @@ mod tests {
         let order = CertificateOrder { is_serving: true, ..order(&crate::pki::request("a", &[]).unwrap().0) };
         let issued = block(&signer.sign(&order).unwrap());
         let is_signed_by = |authority: &Authority| {
-            let authority = block(authority.certificate_pem());
+            let authority = block(&authority.bundle_pem());
             issued.parse_x509().unwrap().verify_signature(Some(authority.parse_x509().unwrap().public_key())).is_ok()
         };
         assert!(is_signed_by(&signer.nodes) && !is_signed_by(&signer.clients));

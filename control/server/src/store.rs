@@ -11,13 +11,14 @@ use skep_backup::Schedule;
 use skep_etcd::etcdserverpb::MemberAddRequest;
 use skep_etcd::etcdserverpb::cluster_client::ClusterClient;
 use skep_etcd::{Client, ClientOptions, Credentials};
+use skep_https::{ClientAuth, ServerTls};
 use skep_raft::{Compactor, Retention, Store};
 use skep_store::{Compare, CompareOp, CompareTarget, Op, Storage, Txn};
 use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::pki::{self, Authority};
+use crate::pki::{self, Ca, Phase, Pki};
 use crate::{FOUNDER, discovery, membership, startup};
 
 /// Added to the revision of a restored store. More than any cluster has written since the snapshot.
@@ -73,7 +74,7 @@ impl ClusterStore {
     pub(crate) async fn open(
         options: StoreOptions,
         peer: Option<SocketAddr>,
-        state_dir: &Path,
+        (state_dir, pki): (&Path, &Pki),
         tasks: &mut JoinSet<Result<()>>,
         stop: &CancellationToken,
     ) -> Result<ClusterStore> {
@@ -85,15 +86,15 @@ impl ClusterStore {
                     "this cluster's state is in an etcd: give --store at each start, or remove {} to start empty",
                     outside.display()
                 );
-                let store = open(&options, peer, state_dir).await?;
-                serve(&store, options, state_dir, tasks, stop).await?;
+                let store = open(&options, peer, state_dir, pki).await?;
+                serve(&store, options, (state_dir, pki), tasks, stop).await?;
                 tasks.spawn(compact(store.clone(), Retention::default(), stop.clone()));
                 Ok(ClusterStore::Embedded(store))
             }
             StoreOptions::Etcd { client, compact: compacts } => {
                 let store = Client::new(&client)?;
                 store.ready().await;
-                claim(&store, state_dir).await?;
+                claim(&store, state_dir, pki).await?;
                 if compacts {
                     tasks.spawn(compact(store.clone(), Retention::default(), stop.clone()));
                 }
@@ -109,6 +110,13 @@ impl ClusterStore {
         }
     }
 
+    pub(crate) fn embedded(&self) -> Option<Store> {
+        match self {
+            ClusterStore::Embedded(store) => Some(store.clone()),
+            ClusterStore::Etcd(_) => None,
+        }
+    }
+
     pub(crate) async fn shutdown(&self) -> Result<()> {
         match self {
             ClusterStore::Embedded(store) => store.shutdown().await.context("close the store"),
@@ -118,17 +126,19 @@ impl ClusterStore {
 }
 
 /// Makes sure that only servers with the same keys use an etcd. Others could not read its Secrets.
-async fn claim(store: &impl Storage, state_dir: &Path) -> Result<()> {
-    let own = discovery::authority_hash(Authority::open(&state_dir.join("pki"))?.certificate_pem())?;
+async fn claim(store: &impl Storage, state_dir: &Path, pki: &Pki) -> Result<()> {
+    let bundle = pki.authority(Ca::Cluster)?.bundle_pem();
     let when = |target, success| Txn {
         compare: vec![Compare { key: OWNER_KEY.into(), target, op: CompareOp::Equal }],
         success,
         failure: Vec::new(),
     };
-    let put = Op::Put { key: OWNER_KEY.into(), value: own.clone().into(), lease: 0 };
-    let is_own = when(CompareTarget::Value(own.into()), Vec::new());
-    // The last one is for a server with the same keys that was faster.
-    for attempt in [is_own.clone(), when(CompareTarget::Version(0), vec![put]), is_own] {
+    let put = owner_update(discovery::authority_hash(&bundle)?);
+    let hashes = discovery::authority_hashes(&bundle)?;
+    let is_own = hashes.into_iter().map(|own| when(CompareTarget::Value(own.into()), Vec::new()));
+    // The last ones are for a server with the same keys that was faster.
+    for attempt in is_own.clone().chain([when(CompareTarget::Version(0), vec![put])]).chain(is_own).collect::<Vec<_>>()
+    {
         if store.txn(attempt).await.context("ask the etcd whose it is")?.succeeded {
             return std::fs::write(state_dir.join(OUTSIDE_FILE), "").context("record that the store is outside");
         }
@@ -137,6 +147,11 @@ async fn claim(store: &impl Storage, state_dir: &Path) -> Result<()> {
         "the etcd belongs to a cluster with other keys: remove {} and use --join, or copy that cluster's pki/ there",
         state_dir.display()
     )
+}
+
+/// Gives an etcd outside to the cluster whose CA has this hash.
+pub(crate) fn owner_update(hash: String) -> Op {
+    Op::Put { key: OWNER_KEY.into(), value: hash.into(), lease: 0 }
 }
 
 /// Settings of a store without a control plane.
@@ -163,8 +178,9 @@ pub async fn serve_store(options: StoreServerOptions, stop: CancellationToken) -
     if let Some(member) = &options.join {
         join(member, options.peer, &options.state_dir).await.context("join the store's cluster")?;
     }
-    let store = open(&options.store, options.peer, &options.state_dir).await?;
-    serve(&store, options.store, &options.state_dir, &mut tasks, &stop).await?;
+    let pki = Pki::open(options.state_dir.join("pki"))?;
+    let store = open(&options.store, options.peer, &options.state_dir, &pki).await?;
+    serve(&store, options.store, (&options.state_dir, &pki), &mut tasks, &stop).await?;
     if let Some(age_max) = options.history {
         let retention = Retention { age_max, revisions_max: u64::MAX };
         tasks.spawn(compact(store.clone(), retention, stop.clone()));
@@ -198,15 +214,17 @@ async fn join(member: &str, peer: Option<SocketAddr>, state_dir: &Path) -> Resul
 }
 
 /// Opens the store, and waits until most of its members are there.
-async fn open(options: &Embedded, peer: Option<SocketAddr>, state_dir: &Path) -> Result<Store> {
+async fn open(options: &Embedded, peer: Option<SocketAddr>, state_dir: &Path, pki: &Pki) -> Result<Store> {
     let joined = membership::member_id(state_dir)?;
     let mut raft = skep_raft::Options::new(state_dir.join("store"), joined.unwrap_or(FOUNDER));
     raft.quota_bytes = options.quota_bytes;
     if let Some(address) = peer {
         // Servers that join get it, too, whether or not this one has clients.
-        Authority::open_named(&state_dir.join("pki"), "etcd-ca")?;
-        let authority = Arc::new(Authority::open_store(&state_dir.join("pki"))?);
-        let (server, client) = authority.member_tls()?;
+        pki.authority(Ca::Etcd)?;
+        let (authority, name) = (pki.authority(Ca::Store)?, skep_raft::SERVER_NAME);
+        let server = authority
+            .server_tls(&authority, ClientAuth::Required, move |ca| ca.issue_server(name, &[], &[name], &[]))?;
+        let client = authority.client_tls(&authority, move |ca| ca.issue_client(name, &[]))?;
         let listener = TcpListener::bind(address)
             .with_context(|| format!("listen on {address} for other members of the store: see --peer-port"))?;
         let transport =
@@ -250,7 +268,7 @@ pub fn store_socket(state_dir: &Path) -> PathBuf {
 async fn serve(
     store: &Store,
     options: Embedded,
-    state_dir: &Path,
+    (state_dir, pki): (&Path, &Pki),
     tasks: &mut JoinSet<Result<()>>,
     stop: &CancellationToken,
 ) -> Result<()> {
@@ -273,12 +291,12 @@ async fn serve(
         }
     }
     if let (Some(listener), Some(address)) = (options.listener, address) {
-        let tls = tls(&state_dir.join("pki"), address, &options.names)?;
+        let tls = tls(pki, address, &options.names)?;
         listener.set_nonblocking(true)?;
         let (listener, stop) = (tokio::net::TcpListener::from_std(listener)?, stop.clone());
         tracing::info!(url, "the store serves etcd's API");
         tasks.spawn(async move {
-            server.serve(listener, &tls, stop).await;
+            server.serve(listener, tls, stop).await;
             Ok(())
         });
     }
@@ -310,11 +328,8 @@ fn bind(socket: &Path) -> std::io::Result<UnixListener> {
 
 /// TLS for etcd's API. Clients need a certificate of `etcd-ca`, a CA of its own, because they may
 /// do everything. There is one in `etcd-client.crt` and `etcd-client.key`.
-fn tls(pki: &Path, address: SocketAddr, names: &[String]) -> Result<Arc<rustls::ServerConfig>> {
-    let authority = Arc::new(Authority::open_named(pki, "etcd-ca")?);
-    let client = authority.issue_client("skep-etcd-client", &[])?;
-    pki::write_private(&pki.join("etcd-client.crt"), &client.certificate_pem)?;
-    pki::write_private(&pki.join("etcd-client.key"), &client.key_pem)?;
+fn tls(pki: &Pki, address: SocketAddr, names: &[String]) -> Result<ServerTls> {
+    write_client_files(pki)?;
     let (mut addresses, mut hosts) = (vec![IpAddr::from([127, 0, 0, 1])], vec!["localhost"]);
     addresses.extend(Some(address.ip()).filter(|ip| !ip.is_unspecified() && !ip.is_loopback()));
     for name in names {
@@ -324,14 +339,23 @@ fn tls(pki: &Path, address: SocketAddr, names: &[String]) -> Result<Arc<rustls::
         }
     }
     let hosts: Vec<String> = hosts.into_iter().map(str::to_owned).collect();
-    let issuer = Arc::clone(&authority);
-    authority.server_config_with(
-        |verifier| verifier,
-        move || {
-            let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
-            issuer.issue_server("skep-etcd", &[], &hosts, &addresses)
-        },
-    )
+    let authority = pki.authority(Ca::Etcd)?;
+    authority.server_tls(&authority, ClientAuth::Required, move |ca| {
+        let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
+        ca.issue_server("skep-etcd", &[], &hosts, &addresses)
+    })
+}
+
+fn write_client_files(pki: &Pki) -> Result<()> {
+    let client = pki.authority(Ca::Etcd)?.issue_client("skep-etcd-client", &[])?;
+    pki::write_private(&pki.dir().join("etcd-client.crt"), &client.certificate_pem)?;
+    pki::write_private(&pki.dir().join("etcd-client.key"), &client.key_pem)
+}
+
+/// Replaces the certificate for etcd's clients, if there is one, while new keys are being issued.
+pub(crate) fn renew_client_files(pki: &Pki) -> Result<()> {
+    let is_due = pki.version().is_some_and(|version| version.phase == Phase::Issue);
+    if is_due && pki.dir().join("etcd-client.crt").exists() { write_client_files(pki) } else { Ok(()) }
 }
 
 /// Ends the process when the store fails, because only a restart can reopen it.
@@ -388,11 +412,14 @@ mod tests {
     async fn an_etcd_and_its_servers_stay_together() {
         let [etcd, first, stranger] = [(); 3].map(|()| tempfile::tempdir().unwrap());
         let (client, stop) = serve(etcd.path(), None).await;
-        claim(&client, first.path()).await.unwrap();
-        assert!(claim(&client, stranger.path()).await.unwrap_err().to_string().contains("--join"));
-        claim(&client, first.path()).await.unwrap();
+        let [own, other] = [&first, &stranger].map(|dir| Pki::open(dir.path().join("pki")).unwrap());
+        claim(&client, first.path(), &own).await.unwrap();
+        assert!(claim(&client, stranger.path(), &other).await.unwrap_err().to_string().contains("--join"));
+        own.begin(1, own.successors(1).unwrap()).unwrap();
+        own.advance(Phase::Issue).unwrap();
+        claim(&client, first.path(), &own).await.unwrap();
         let (mut tasks, never) = (JoinSet::new(), CancellationToken::new());
-        let empty = ClusterStore::open(StoreOptions::default(), None, first.path(), &mut tasks, &never).await;
+        let empty = ClusterStore::open(StoreOptions::default(), None, (first.path(), &own), &mut tasks, &never).await;
         assert!(empty.is_err_and(|error| error.to_string().contains("--store")));
         stop().await;
     }

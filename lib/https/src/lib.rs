@@ -13,15 +13,17 @@
 //! * A connection is closed if the client does not finish its handshake, its first request or the
 //!   headers of a later request in time, or if it does not authenticate in time.
 //! * A connection with a [`Revoked`] certificate is closed, and never reaches a service again.
+//! * So is one whose certificate is no longer accepted by the [`ClientCas`], after a short drain.
 //! * A panic in a service fails one request.
 //!
-//! Tasks: one for each connection, which ends with [`serve`], and one that waits for the revocation
-//! of its certificate. Upgraded connections belong to their service.
+//! Tasks: one for each connection, which ends with [`serve`], and two that wait for the revocation
+//! of its certificate and the removal of its CA. Upgraded connections belong to their service.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 
 mod account;
+mod cluster_trust;
 mod connection;
 mod holding;
 mod insecure;
@@ -33,14 +35,17 @@ mod subject;
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests;
+mod tls;
 mod trust;
 
 pub use account::{Account, Source};
+pub use cluster_trust::{ClusterTrust, PREVIOUS_TOKEN_ANNOTATION, TRUST_ANNOTATION, TRUST_PATH};
 pub use connection::{Busy, Connection, Connections, Socket};
 pub use holding::Holding;
 pub use insecure::insecure_client;
 pub use quota::{Permit, Quota, Refusal, count_refusal, within_file_limit};
 pub use revocation::{ISSUED_CERTIFICATES_PATH, REVOKED_SELECTOR, Revoked};
 pub use server::{Limits, serve, serve_health};
-pub use subject::{Credential, Subject, UID_ATTRIBUTE};
+pub use subject::{Credential, Subject, UID_ATTRIBUTE, sha256_hex};
+pub use tls::{ClientAuth, ClientCas, ServerTls};
 pub use trust::{BundleError, client};

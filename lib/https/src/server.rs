@@ -12,13 +12,11 @@ use hyper::body::Incoming;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use rustls::ServerConfig;
 use rustls_pki_types::CertificateDer;
 use skep_supervisor::catch_future;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -27,6 +25,7 @@ use crate::connection::{Connection, Connections, Socket};
 use crate::quota::within_file_limit;
 use crate::revocation::{Revoked, is_revoked_or_watch, refusal};
 use crate::subject::Credential;
+use crate::tls::{Acceptor, ServerTls};
 
 /// The time for a TLS handshake. Then the connection is closed.
 #[doc(alias = "limit")]
@@ -59,6 +58,11 @@ const HTTP1_HEAD_BYTES_MAX: usize = 256 << 10;
 /// the limit of open files. A new one beyond this closes an older one.
 #[doc(alias = "limit")]
 const HEALTH_CONNECTIONS_MAX: usize = 1_024;
+
+/// How long requests in progress may continue after the CA of their client certificate was dropped.
+/// Then the connection is closed.
+#[doc(alias = "limit")]
+const UNTRUSTED_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The interval of HTTP/2 pings, and the time limit for their answers.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
@@ -110,7 +114,7 @@ impl Default for Limits {
 /// [`Connection::authenticate`] for each authenticated request, and answer its refusal.
 pub async fn serve<F, S, B>(
     listener: TcpListener,
-    tls: &ServerConfig,
+    tls: impl Into<ServerTls>,
     limits: Limits,
     stop: CancellationToken,
     service: F,
@@ -122,19 +126,22 @@ pub async fn serve<F, S, B>(
     B::Data: Send,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let mut tls = tls.clone();
-    tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    let acceptor = TlsAcceptor::from(Arc::new(tls));
+    let acceptor = Acceptor::new(tls.into());
     accept(listener, limits.clone(), stop.clone(), move |socket| {
-        let (connection, limits, stop) = (socket.connection().clone(), limits.clone(), stop.clone());
-        let (handshake, service, peer) = (acceptor.accept(socket), service.clone(), connection.peer());
+        let (connection, limits, stop) = (socket.connection().clone(), limits.clone(), stop.child_token());
+        let handshakes = acceptor.current();
+        let (handshake, service, peer) = (handshakes.acceptor.accept(socket), service.clone(), connection.peer());
         async move {
             let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
                 Ok(Ok(stream)) => stream,
                 Ok(Err(error)) => return tracing::debug!(%peer, %error, "TLS handshake failed"),
                 Err(_) => return tracing::debug!(%peer, "TLS handshake timed out"),
             };
-            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+            if let Some(distrust) = handshakes.distrust(chain) {
+                drain_after(distrust, &connection, stop.clone());
+            }
+            let certificate = chain.first();
             let credential = certificate.and_then(Credential::of);
             let is_revoked = (limits.revoked.as_ref().zip(credential.as_ref()))
                 .is_some_and(|(revoked, credential)| is_revoked_or_watch(revoked, credential.id.clone(), &connection));
@@ -149,6 +156,19 @@ pub async fn serve<F, S, B>(
         }
     })
     .await;
+}
+
+/// After `event`, stops a connection from taking requests, and then closes it, also if it was
+/// upgraded.
+fn drain_after(event: impl Future<Output = ()> + Send + 'static, connection: &Connection, stop: CancellationToken) {
+    let connection = connection.clone();
+    tokio::spawn(connection.closed().run_until_cancelled_owned(async move {
+        event.await;
+        connection.count_close("untrusted");
+        stop.cancel();
+        tokio::time::sleep(UNTRUSTED_DRAIN_TIMEOUT).await;
+        connection.close();
+    }));
 }
 
 /// Like [`serve`], for health checks and metrics: without TLS and without authentication. All such

@@ -30,6 +30,8 @@ pub struct Credential {
     pub uid: String,
     /// The expiry, in seconds since the Unix epoch.
     pub not_after_s: i64,
+    /// The SHA-256 hash of this one certificate in DER, in hexadecimal.
+    pub fingerprint: String,
 }
 
 impl Subject {
@@ -58,7 +60,8 @@ impl Credential {
             uid => Self::id_of(user, uid),
         };
         let subject = Subject { user: user.to_owned(), groups: groups.collect() };
-        Some(Self { id, subject, uid: uid.to_owned(), not_after_s: parsed.validity().not_after.timestamp() })
+        let (uid, not_after_s) = (uid.to_owned(), parsed.validity().not_after.timestamp());
+        Some(Self { id, subject, uid, not_after_s, fingerprint: sha256_hex(certificate) })
     }
 
     /// The ID of the certificates with this user and UID.
@@ -72,6 +75,12 @@ impl Credential {
     pub fn of_pem(pem: &[u8]) -> Option<Self> {
         Self::of(&CertificateDer::from_pem_slice(pem).ok()?)
     }
+}
+
+/// A SHA-256 hash as 64 lower-case hexadecimal digits.
+#[must_use]
+pub fn sha256_hex(bytes: &[u8]) -> String {
+    hex(digest(&SHA256, bytes).as_ref().iter())
 }
 
 fn hex<'a>(bytes: impl Iterator<Item = &'a u8>) -> String {

@@ -69,7 +69,7 @@ impl Server {
         let (address, stop) = (listener.local_addr().unwrap(), CancellationToken::new());
         let stopped = stop.clone();
         let serving = tokio::spawn(async move {
-            serve(listener, &tls, limits, stopped, move |_| service_fn(hello)).await;
+            serve(listener, tls, limits, stopped, move |_| service_fn(hello)).await;
         });
         Self { address, client, stop, serving }
     }

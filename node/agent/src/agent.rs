@@ -33,7 +33,7 @@ use crate::probe::ProbeCounts;
 use crate::userns::IdRanges;
 use crate::volume::Questions;
 use crate::watches::{Feed, Watches};
-use crate::{log, plugins, server, shutdown, volume};
+use crate::{log, plugins, rotation, server, shutdown, volume};
 
 /// Runs the agent until `stop`, with watches of its own. Containers keep running when it ends, and
 /// the next agent adopts them.
@@ -181,7 +181,10 @@ impl Tasks {
         self.spawn("node-lease", |context, stop| keep_lease(context.clone(), context.node_uid.clone(), stop));
         self.spawn("plugin-registration", plugins::run);
         self.spawn("volume-release", volume::release_volumes);
-        let (rotated, evicted) = (pods.clone(), pods.clone());
+        let [rotated, evicted, with_tokens] = [(); 3].map(|()| pods.clone());
+        self.spawn("ca-rotation", move |context, stop| {
+            stop.run_until_cancelled_owned(rotation::report(context, with_tokens.clone()))
+        });
         self.spawn("log-rotation", move |context, stop| log::rotate(context, rotated.clone(), stop));
         self.spawn("eviction", move |context, stop| eviction::run(context, evicted.clone(), stop));
     }

@@ -17,9 +17,9 @@
 //! containers and probes. One each for the node's status, its lease, evictions, the watch of
 //! Services, events, log rotation, the registration of drivers and that of device plugins, the
 //! devices of each such plugin, the health of each DRA driver's, the shared processors, CSI volumes
-//! that no pod uses any more, the node's shutdown, and the HTTPS server. Channels: a bounded queue
-//! of events, which drops what does not fit; a watch channel with the desired state of each pod; a
-//! [`tokio::sync::Notify`] that wakes each worker.
+//! that no pod uses any more, the rotation of the cluster's keys, the node's shutdown, and the
+//! HTTPS server. Channels: a bounded queue of events, which drops what does not fit; a watch
+//! channel with the desired state of each pod; a [`tokio::sync::Notify`] that wakes each worker.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
@@ -47,6 +47,7 @@ mod pod;
 mod pod_records;
 mod probe;
 mod quantity;
+mod rotation;
 mod server;
 mod shutdown;
 mod state_file;

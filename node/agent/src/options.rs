@@ -1,11 +1,12 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use axum::Router;
 use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use skep_https::{ClusterTrust, ServerTls};
+use tokio::sync::watch;
 
 use crate::{EvictionOptions, Shutdown, quantity};
 
@@ -119,7 +120,10 @@ pub struct Options {
     pub pods_max: u32,
     /// TLS settings of the HTTPS server, which must require client certificates. Without them there
     /// is no server.
-    pub tls: Option<Arc<rustls::ServerConfig>>,
+    pub tls: Option<ServerTls>,
+    /// The rotation of the cluster's keys. Its version is set once the node's own certificates
+    /// follow it.
+    pub trust: watch::Receiver<ClusterTrust>,
     /// The HTTPS server's port on `node_ip`. With 0 the kernel chooses one, which the Node's status
     /// shows.
     pub kubelet_port: u16,
@@ -173,6 +177,7 @@ impl Options {
             cloud: None,
             pods_max: 110,
             tls: None,
+            trust: watch::channel(ClusterTrust::default()).1,
             kubelet_port: 0,
             routes: Router::new(),
             cluster_dns: Vec::new(),

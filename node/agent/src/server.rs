@@ -79,7 +79,7 @@ fn internal(text: &str) -> Rejection {
 /// Serves until `stop`.
 pub(crate) async fn run(
     listener: TcpListener,
-    tls: Arc<rustls::ServerConfig>,
+    tls: skep_https::ServerTls,
     context: SharedContext,
     pods: PodWorkers,
     stop: CancellationToken,
@@ -97,7 +97,7 @@ pub(crate) async fn run(
     let limits = Limits::new("kubelet connections", within_file_limit(CONNECTIONS_MAX, 16));
     let limits = Limits { drain_timeout: Duration::ZERO, revoked: Some(revoked), ..limits };
     tokio::select! {
-        () = skep_https::serve(listener, &tls, limits, stop, service) => {}
+        () = skep_https::serve(listener, tls, limits, stop, service) => {}
         () = skep_informer::follow_names(client, (ISSUED_CERTIFICATES_PATH, REVOKED_SELECTOR), &sender) => {}
     }
 }

@@ -3,6 +3,7 @@
 
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 
+use std::collections::HashSet;
 use std::fmt;
 use std::fs;
 use std::path::Path;
@@ -14,6 +15,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::Api;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
+use skep_https::ClientCas;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::error::Error;
@@ -23,6 +25,8 @@ use crate::{client, join};
 
 /// The file name of the authority's certificate in the node's directory.
 const FILE: &str = "ca.crt";
+/// The file with the CAs that rotations have replaced. The node's settings may still name them.
+const FORMER_FILE: &str = "ca-former.crt";
 
 /// The SHA-256 hash of an authority's public key with its algorithm (SubjectPublicKeyInfo, DER), as
 /// `kubeadm` pins it.
@@ -35,13 +39,17 @@ pub struct AuthorityHash([u8; 32]);
 pub struct AuthorityHashError;
 
 impl AuthorityHash {
-    /// The hash of the first certificate's public key, and that certificate alone in PEM.
-    fn of_first(pem: &str) -> Result<(Self, String), String> {
-        let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).map_err(|error| error.to_string())?;
-        let (rest, certificate) = X509Certificate::from_der(&block.contents).map_err(|error| error.to_string())?;
-        let der = block.contents.strip_suffix(rest).unwrap_or_default();
-        let pem = pem::encode(&pem::Pem::new("CERTIFICATE", der));
-        Ok((Self(Sha256::digest(certificate.public_key().raw).into()), pem))
+    /// The certificates in a PEM text, each alone in PEM and with the hash of its public key.
+    fn of_each(pem: &str) -> Result<Vec<(Self, String)>, Error> {
+        let bad = |why: &dyn fmt::Display| Error::malformed("the CA certificate", why);
+        let blocks = pem::parse_many(pem).map_err(|error| bad(&error))?;
+        let each = blocks.iter().filter(|block| block.tag() == "CERTIFICATE").map(|block| {
+            let (rest, certificate) = X509Certificate::from_der(block.contents()).map_err(|error| bad(&error))?;
+            let der = block.contents().strip_suffix(rest).unwrap_or_default();
+            let hash = Self(Sha256::digest(certificate.public_key().raw).into());
+            Ok((hash, pem::encode(&pem::Pem::new("CERTIFICATE", der))))
+        });
+        each.collect()
     }
 }
 
@@ -72,32 +80,61 @@ impl fmt::Debug for AuthorityHash {
     }
 }
 
-/// Returns the authority's certificate (PEM), and keeps it on disk. A given hash is always checked.
+/// Returns the cluster's CAs (PEM), and keeps them on disk. Those on disk are used if the options
+/// name one of them, or one that they have replaced.
 pub(crate) async fn find(options: &Options) -> Result<String, Error> {
     let path = options.dir.join(FILE);
-    let known = match fs::read_to_string(&path) {
-        Ok(pem) => Some(pem),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-        Err(source) => return Err(Error::File { verb: "read", path, source }),
-    };
-    let pem = match (&options.trust, known) {
-        (Some(Trust::File(file)), _) => read(file)?,
-        (Some(Trust::Pinned(_)) | None, Some(pem)) => pem,
-        (Some(Trust::Pinned(_)), None) => join::retried(options, fetch).await?,
-        (None, None) => return Err(Error::NoTrust),
-    };
-    let (found, first) =
-        AuthorityHash::of_first(&pem).map_err(|why| Error::malformed("the authority's certificate", why))?;
+    let (known, former) = (read_if_present(&path)?, read_if_present(&options.dir.join(FORMER_FILE))?);
     let pem = match &options.trust {
-        Some(Trust::Pinned(hashes)) if !hashes.contains(&found) => {
-            return Err(Error::WrongAuthority { server: options.servers.join(" or "), found: found.to_string() });
+        None if known.is_empty() => return Err(Error::NoTrust),
+        None => known,
+        Some(Trust::File(file)) => {
+            let given = read(file)?;
+            let hashes: Vec<_> = AuthorityHash::of_each(&given)?.into_iter().map(|(hash, _)| hash).collect();
+            if known.is_empty() || pinned(&former, &hashes)?.is_empty() { given } else { known }
         }
-        // The hash vouches for nothing else that the server sent.
-        Some(Trust::Pinned(_)) => first,
-        Some(Trust::File(_)) | None => pem,
+        Some(Trust::Pinned(hashes)) if !known.is_empty() && !pinned(&(former + &known), hashes)?.is_empty() => known,
+        Some(Trust::Pinned(hashes)) => {
+            // With a token, a node may join again after rotations that it has missed.
+            let is_joining = known.is_empty() || options.token.is_some();
+            let found = if is_joining { join::retried(options, fetch).await? } else { known };
+            let trusted = pinned(&found, hashes)?;
+            if trusted.is_empty() {
+                let found = AuthorityHash::of_each(&found)?.first().map(|(hash, _)| hash.to_string());
+                let server = options.servers.join(" or ");
+                return Err(Error::WrongAuthority { server, found: found.unwrap_or_default() });
+            }
+            trusted
+        }
     };
+    client_cas(&pem)?;
     write_private(&path, &pem)?;
     Ok(pem)
+}
+
+/// The certificates that have one of the hashes. A hash vouches for nothing else in the text.
+fn pinned(pem: &str, hashes: &[AuthorityHash]) -> Result<String, Error> {
+    Ok(AuthorityHash::of_each(pem)?.into_iter().filter(|(hash, _)| hashes.contains(hash)).map(|(_, pem)| pem).collect())
+}
+
+/// Replaces the CAs on disk with those that an authenticated server announced.
+pub(crate) fn replace(dir: &Path, bundle_pem: &str) -> Result<(), Error> {
+    let (path, former_path) = (dir.join(FILE), dir.join(FORMER_FILE));
+    let mut former = AuthorityHash::of_each(&read_if_present(&former_path)?)?;
+    let known = AuthorityHash::of_each(&read_if_present(&path)?)?;
+    let new: Vec<_> = known.into_iter().filter(|known| !former.contains(known)).collect();
+    former.extend(new);
+    write_private(&former_path, &former.into_iter().map(|(_, pem)| pem).collect::<String>())?;
+    write_private(&path, bundle_pem)
+}
+
+pub(crate) fn client_cas(bundle_pem: &str) -> Result<ClientCas, Error> {
+    ClientCas::new(bundle_pem, HashSet::new()).map_err(|error| Error::malformed("the CA certificate", error))
+}
+
+/// The text of a file, or nothing if it is missing.
+fn read_if_present(path: &Path) -> Result<String, Error> {
+    if path.exists() { read(path) } else { Ok(String::new()) }
 }
 
 fn read(path: &Path) -> Result<String, Error> {
@@ -135,10 +172,29 @@ mod tests {
 
     #[test]
     fn a_hash_covers_one_certificate() {
-        let [pinned, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed([]).unwrap().cert);
-        let (hash, trusted) = AuthorityHash::of_first(&[pinned.pem(), other.pem()].concat()).unwrap();
-        assert_eq!(hash, AuthorityHash::of_first(&pinned.pem()).unwrap().0);
-        let blocks = pem::parse_many(trusted).unwrap();
-        assert_eq!(blocks.iter().map(pem::Pem::contents).collect::<Vec<_>>(), [&pinned.der()[..]]);
+        let [other, wanted] = [(); 2].map(|()| rcgen::generate_simple_self_signed([]).unwrap().cert);
+        let hash = AuthorityHash::of_each(&wanted.pem()).unwrap()[0].0;
+        let blocks = pem::parse_many(pinned(&[other.pem(), wanted.pem()].concat(), &[hash]).unwrap()).unwrap();
+        assert_eq!(blocks.iter().map(pem::Pem::contents).collect::<Vec<_>>(), [&wanted.der()[..]]);
+    }
+
+    #[tokio::test]
+    async fn settings_that_name_a_replaced_ca_still_work() {
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new, stranger] = [(); 3].map(|()| rcgen::generate_simple_self_signed([]).unwrap().cert.pem());
+        let file = dir.path().join("given.crt");
+        fs::write(&file, &old).unwrap();
+        let find = async |trust| {
+            let (servers, addresses, dir) = (Vec::new(), Vec::new(), dir.path().to_owned());
+            find(&Options { servers, node: String::new(), addresses, dir, token: None, trust: Some(trust) }).await
+        };
+        let hash = |pem: &str| Trust::Pinned(vec![AuthorityHash::of_each(pem).unwrap()[0].0]);
+        assert_eq!(find(Trust::File(file.clone())).await.unwrap(), old);
+        replace(dir.path(), &format!("{old}{new}")).unwrap();
+        replace(dir.path(), &new).unwrap();
+        for trust in [Trust::File(file), hash(&old), hash(&new)] {
+            assert_eq!(find(trust).await.unwrap(), new);
+        }
+        assert!(matches!(find(hash(&stranger)).await, Err(Error::WrongAuthority { .. })));
     }
 }

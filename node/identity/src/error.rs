@@ -91,6 +91,9 @@ pub enum Error {
         /// The request's name.
         name: String,
     },
+    /// The signer has not been given the CA that replaces its own.
+    #[error("the certificate is from a retired CA: restart the cluster's signer with the new keys")]
+    RetiredSigner,
     /// A key or a certificate request could not be created.
     #[error("create a certificate request")]
     Key(#[from] rcgen::Error),
@@ -103,7 +106,7 @@ impl Error {
     /// Turns the error of an API call into one of these.
     pub(crate) fn api(server: &str, verb: &'static str, source: kube::Error) -> Self {
         let source = Box::new(source);
-        if is_untrusted(&*source) {
+        if matches!(tls_error(&*source), Some(rustls::Error::InvalidCertificate(_))) {
             Self::Untrusted { server: server.to_owned(), source }
         } else {
             Self::Api { verb, source }
@@ -124,18 +127,12 @@ impl Error {
     }
 }
 
-/// Whether TLS found that another authority signed the server's certificate.
-fn is_untrusted(error: &(dyn std::error::Error + 'static)) -> bool {
-    let mut next = Some(error);
-    while let Some(cause) = next {
-        let tls = cause.downcast_ref::<rustls::Error>().or_else(|| {
-            let io = cause.downcast_ref::<std::io::Error>()?;
-            io.get_ref()?.downcast_ref::<rustls::Error>()
-        });
-        if matches!(tls, Some(rustls::Error::InvalidCertificate(_))) {
-            return true;
-        }
-        next = cause.source();
-    }
-    false
+/// The TLS error among the causes of an error.
+pub(crate) fn tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
+    let inner = |cause: &&'a (dyn std::error::Error + 'static)| match cause.downcast_ref::<std::io::Error>() {
+        // Its `source` would skip the error that it wraps.
+        Some(io) => io.get_ref().map(|inner| inner as _),
+        None => cause.source(),
+    };
+    std::iter::successors(Some(error), inner).find_map(|cause| cause.downcast_ref())
 }

@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use kube::Client;
-use rustls::ServerConfig;
 use skep_clock::InstantExt as _;
+use skep_https::{ClientAuth, ClientCas, ClusterTrust, ServerTls};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::error::Error;
+use crate::error::{Error, tls_error};
 use crate::keypair::KeyPair;
 use crate::options::Options;
 use crate::request::{Purpose, obtain};
 use crate::servers::ClusterClient;
-use crate::serving::{self, ServingCertificate};
+use crate::serving::ServingCertificate;
 use crate::{authority, client};
 
 /// How long to wait until the server answers.
@@ -30,7 +31,12 @@ pub struct Identity {
     pub(crate) options: Options,
     pub(crate) client: ClusterClient,
     pub(crate) serving: Arc<ServingCertificate>,
-    tls: Arc<ServerConfig>,
+    /// The CAs of the clients of the node's own server.
+    pub(crate) cas: watch::Sender<ClientCas>,
+    /// What the API server last said about its keys.
+    pub(crate) announced: watch::Sender<ClusterTrust>,
+    /// The same, without a version while a certificate of the node is from a retired CA.
+    pub(crate) followed: watch::Sender<ClusterTrust>,
 }
 
 impl Identity {
@@ -59,8 +65,9 @@ impl Identity {
         };
         let client = ClusterClient::new(&options, &authority_pem, pair).await?;
         let serving = Arc::new(ServingCertificate::default());
-        let tls = serving::tls(Arc::clone(&serving), &authority_pem)?;
-        Ok(Self { options, client, serving, tls })
+        let cas = watch::Sender::new(authority::client_cas(&authority_pem)?);
+        let [announced, followed] = [(); 2].map(|()| watch::Sender::default());
+        Ok(Self { options, client, serving, cas, announced, followed })
     }
 
     /// A client that always uses the node's current certificate, and an API server that answers.
@@ -69,10 +76,12 @@ impl Identity {
         self.client.client()
     }
 
-    /// The TLS configuration for the node's own server. It accepts only clients of the cluster.
+    /// The TLS settings of the node's own server, which accepts client certificates of the cluster,
+    /// and the rotation of keys that the node follows.
     #[must_use]
-    pub fn serving(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.tls)
+    pub fn credentials(&self) -> (ServerTls, watch::Receiver<ClusterTrust>) {
+        let certificate = Arc::clone(&self.serving);
+        (ServerTls::new(certificate, self.cas.subscribe(), ClientAuth::Optional), self.followed.subscribe())
     }
 }
 
@@ -102,14 +111,18 @@ pub(crate) fn serving_path(options: &Options) -> PathBuf {
     options.dir.join("serving.pem")
 }
 
-/// Whether the first server refuses the certificate, as after the deletion of the Node.
+/// Whether the first server refuses the certificate, as after the deletion of the Node, or a
+/// rotation of the CA that the node has missed.
 async fn is_refused(options: &Options, authority_pem: &str, pair: &KeyPair) -> bool {
     let ask = async {
         let client = client::with_certificate(options.servers.first()?, authority_pem, pair).await.ok()?;
         client.apiserver_version().await.err()
     };
-    let error = tokio::time::timeout(CHECK_TIMEOUT, ask).await;
-    matches!(error, Ok(Some(kube::Error::Api(status))) if status.code == 401)
+    match tokio::time::timeout(CHECK_TIMEOUT, ask).await {
+        Ok(Some(kube::Error::Api(status))) => status.code == 401,
+        Ok(Some(error)) => matches!(tls_error(&error), Some(rustls::Error::AlertReceived(_))),
+        Ok(None) | Err(_) => false,
+    }
 }
 
 async fn bootstrap(options: &Options, server: &str, authority_pem: &str) -> Result<KeyPair, Error> {

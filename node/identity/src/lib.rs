@@ -4,9 +4,10 @@
 //! authority: in a file, or published by the server and checked against a pinned hash. Then it
 //! requests a client certificate with a bootstrap token, and stores the key and the certificate.
 //! With a certificate on disk it needs no token. [`Identity::client`] is an API client with the
-//! current certificate. It moves to another API server if its own fails. [`Identity::serving`] is
-//! the TLS configuration of the node's own server. [`Identity::rotate`] requests the serving
-//! certificate, renews both certificates before they expire, and learns the cluster's API servers.
+//! current certificate. It moves to another API server if its own fails. [`Identity::credentials`]
+//! has the TLS settings of the node's own server. [`Identity::rotate`] requests the serving
+//! certificate, renews both certificates before they expire or when their CA is replaced, and
+//! learns the cluster's API servers.
 //!
 //! [`connect`] trusts the cluster in the same way, for servers that join it.
 //!

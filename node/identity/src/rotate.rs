@@ -1,12 +1,14 @@
-//! Requests the serving certificate, and renews both certificates before they expire. Meanwhile,
-//! follows the API servers.
+//! Requests the serving certificate, and renews both certificates before they expire or when their
+//! CA is retired. Meanwhile, follows the API servers and their CAs.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use skep_https::{ClusterTrust, TRUST_PATH};
 use tokio_util::sync::CancellationToken;
 
+use crate::authority;
 use crate::error::Error;
 use crate::join::{Identity, client_path, serving_path};
 use crate::keypair::KeyPair;
@@ -19,24 +21,80 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 /// The clock is checked at least this often, because a timer does not notice that the clock was
 /// changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the node asks whether the cluster's keys are being rotated.
+const TRUST_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Identity {
     /// Renews both certificates and follows the API servers, until `stop`. The Node must be
     /// registered, or the serving certificate is not granted.
     pub async fn rotate(self, stop: CancellationToken) {
         let work = async {
-            tokio::join!(self.keep_valid(Purpose::Client), self.keep_valid(Purpose::Serving), self.client.follow())
+            tokio::join!(
+                self.keep_valid(Purpose::Client),
+                self.keep_valid(Purpose::Serving),
+                self.client.follow(),
+                self.follow_trust()
+            )
         };
         stop.run_until_cancelled(work).await;
+    }
+
+    async fn follow_trust(&self) {
+        loop {
+            match tokio::time::timeout(TRUST_INTERVAL, self.ask_for_trust()).await {
+                // Until the first rotation, the node keeps the CAs that it was given.
+                Ok(Ok(trust)) if !trust.version.is_empty() && trust != *self.announced.borrow() => {
+                    if let Err(error) = self.apply_trust(trust).await {
+                        let error = &error as &dyn std::error::Error;
+                        tracing::warn!(error, "failed to store the cluster's CAs; their rotation waits for this node");
+                    }
+                }
+                Ok(Err(error)) => tracing::debug!(%error, "failed to read the cluster's CAs"),
+                Ok(Ok(_)) | Err(_) => {}
+            }
+            tokio::time::sleep(TRUST_INTERVAL).await;
+        }
+    }
+
+    async fn ask_for_trust(&self) -> kube::Result<ClusterTrust> {
+        let request = http::Request::get(TRUST_PATH).body(Vec::new()).map_err(kube::Error::HttpError)?;
+        self.client().request(request).await
+    }
+
+    async fn apply_trust(&self, trust: ClusterTrust) -> Result<(), Error> {
+        let cas = authority::client_cas(&trust.ca_bundle)?;
+        authority::replace(&self.options.dir, &trust.ca_bundle)?;
+        self.client.trust(&trust.ca_bundle).await?;
+        self.cas.send_replace(cas);
+        tracing::info!(rotation = trust.version, "following the rotation of the cluster's CAs");
+        self.announced.send_replace(trust);
+        self.publish_trust();
+        Ok(())
+    }
+
+    fn publish_trust(&self) {
+        let mut trust = self.announced.borrow().clone();
+        if self.is_stale(Purpose::Client) || self.is_stale(Purpose::Serving) {
+            trust.version.clear();
+        }
+        self.followed.send_if_modified(|followed| std::mem::replace(followed, trust.clone()) != trust);
+    }
+
+    /// Whether the certificate on disk is from a retired CA.
+    fn is_stale(&self, purpose: Purpose) -> bool {
+        let trust = self.announced.borrow().clone();
+        !trust.retired_issuers.is_empty()
+            && std::fs::read(self.path(purpose)).is_ok_and(|pem| trust.is_stale_certificate(&pem))
     }
 
     async fn keep_valid(&self, purpose: Purpose) {
         let mut retry = RETRY_MIN;
         let mut renew_at = self.load_current(purpose);
+        let mut announcements = self.announced.subscribe();
         loop {
             let left = Duration::try_from(renew_at.duration_since(Timestamp::now())).unwrap_or(Duration::ZERO);
-            if !left.is_zero() {
-                tokio::time::sleep(left.min(CHECK_INTERVAL)).await;
+            if !left.is_zero() && !self.is_stale(purpose) {
+                let _woken = tokio::time::timeout(left.min(CHECK_INTERVAL), announcements.changed()).await;
                 continue;
             }
             match self.renew(purpose).await {
@@ -80,7 +138,8 @@ impl Identity {
             Purpose::Serving => self.put_in_use(purpose, &pair)?,
         };
         tracing::info!(node = self.options.node, ?purpose, %renew_at, "certificate in use");
-        Ok(renew_at)
+        self.publish_trust();
+        if self.is_stale(purpose) { Err(Error::RetiredSigner) } else { Ok(renew_at) }
     }
 
     fn warn(&self, purpose: Purpose, error: &Error, what: &str) {

@@ -7,7 +7,7 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -42,14 +42,15 @@ const FAILURES_MAX: u32 = 2;
 pub(crate) struct ClusterClient(Arc<Shared>);
 
 struct Shared {
-    authority_pem: String,
     file: PathBuf,
     /// Servers that the operator named.
     given: Vec<String>,
     state: RwLock<State>,
+    reconnecting: tokio::sync::Mutex<()>,
 }
 
 struct State {
+    authority_pem: String,
     pair: KeyPair,
     /// The servers, in the order in which they are tried.
     known: Vec<String>,
@@ -72,20 +73,40 @@ impl ClusterClient {
         let first = known.first().ok_or(Error::NoServer)?;
         let client = with_certificate(first, authority_pem, &pair).await?;
         let current = Arc::new(Connected { server: first.clone(), client, left: CancellationToken::new() });
-        let state = RwLock::new(State { pair, known, current });
-        let (authority_pem, given) = (authority_pem.to_owned(), options.servers.clone());
-        Ok(Self(Arc::new(Shared { authority_pem, file, given, state })))
+        let state = RwLock::new(State { authority_pem: authority_pem.to_owned(), pair, known, current });
+        Ok(Self(Arc::new(Shared { file, given: options.servers.clone(), state, reconnecting: Default::default() })))
     }
 
     /// Uses another certificate from now on.
     pub(crate) async fn replace(&self, pair: KeyPair) -> Result<(), Error> {
-        let current = self.current();
-        let client = with_certificate(&current.server, &self.0.authority_pem, &pair).await?;
-        let mut state = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
-        state.pair = pair;
-        if Arc::ptr_eq(&state.current, &current) {
-            let (server, left) = (current.server.clone(), current.left.clone());
-            state.current = Arc::new(Connected { server, client, left });
+        self.write().pair = pair;
+        self.reconnect(None).await
+    }
+
+    /// Trusts other CAs from now on.
+    pub(crate) async fn trust(&self, authority_pem: &str) -> Result<(), Error> {
+        authority_pem.clone_into(&mut self.write().authority_pem);
+        self.reconnect(None).await
+    }
+
+    /// Makes a client with the current credentials: for the same server, or for the second one of
+    /// `moving` if the node is still at the first.
+    async fn reconnect(&self, moving: Option<(&str, &str)>) -> Result<(), Error> {
+        let _one_at_a_time = self.0.reconnecting.lock().await;
+        let (current, authority_pem, pair) = {
+            let state = self.read();
+            (Arc::clone(&state.current), state.authority_pem.clone(), state.pair.clone())
+        };
+        let (server, left) = match moving {
+            None => (current.server.as_str(), current.left.clone()),
+            Some((failed, next)) if failed == current.server => (next, CancellationToken::new()),
+            Some(_) => return Ok(()),
+        };
+        let client = with_certificate(server, &authority_pem, &pair).await?;
+        self.write().current = Arc::new(Connected { server: server.to_owned(), client, left });
+        if moving.is_some() {
+            tracing::warn!(failed = current.server, server, "the API server does not answer, using another one");
+            current.left.cancel();
         }
         Ok(())
     }
@@ -103,27 +124,24 @@ impl ClusterClient {
         self.0.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn write(&self) -> RwLockWriteGuard<'_, State> {
+        self.0.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn current(&self) -> Arc<Connected> {
         Arc::clone(&self.read().current)
     }
 
     /// Turns to the next server, unless the node has already left `failed`.
     async fn leave(&self, failed: &Arc<Connected>) {
-        let (next, pair) = {
+        let next = {
             let state = self.read();
             let at = state.known.iter().position(|server| *server == failed.server).map_or(0, |at| at + 1);
-            (state.known.get(at).or(state.known.first()).cloned(), state.pair.clone())
+            state.known.get(at).or(state.known.first()).cloned()
         };
         let Some(server) = next.filter(|next| *next != failed.server) else { return };
-        let client = match with_certificate(&server, &self.0.authority_pem, &pair).await {
-            Ok(client) => client,
-            Err(error) => return tracing::warn!(server, %error, "cannot use an API server"),
-        };
-        let mut state = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
-        if state.current.server == failed.server {
-            tracing::warn!(failed = failed.server, server, "the API server does not answer, using another one");
-            failed.left.cancel();
-            state.current = Arc::new(Connected { server, client, left: CancellationToken::new() });
+        if let Err(error) = self.reconnect(Some((&failed.server, &server))).await {
+            tracing::warn!(server, %error, "cannot use an API server");
         }
     }
 
@@ -165,7 +183,7 @@ impl ClusterClient {
             return;
         }
         let known = merged(&self.0.given, learned.iter().map(String::as_str));
-        let mut state = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.write();
         if state.known == known {
             return;
         }

@@ -57,9 +57,10 @@ mod watches;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
+use skep_https::{ClusterTrust, ServerTls};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::inhibitor::Inhibitor;
@@ -92,8 +93,8 @@ pub fn check_host(has_own_runtime: bool) -> Result<()> {
     preflight::check(has_own_runtime).map(|_| ())
 }
 
-/// Runs the node until `stop`. The process must be in the node's network namespace. `serving_tls`
-/// is for the kubelet's API.
+/// Runs the node until `stop`. The process must be in the node's network namespace. `credentials`
+/// are the TLS settings of the kubelet's API, and the rotation of keys that they follow.
 ///
 /// # Errors
 /// The host misses a requirement, another daemon runs the node, a part does not start, or a part
@@ -101,14 +102,14 @@ pub fn check_host(has_own_runtime: bool) -> Result<()> {
 pub async fn run(
     mut options: Options,
     client: kube::Client,
-    serving_tls: Arc<rustls::ServerConfig>,
+    credentials: (ServerTls, watch::Receiver<ClusterTrust>),
     stop: CancellationToken,
 ) -> Result<()> {
     options.validate()?;
     let cgroups = preflight::check(options.outside_runtime.is_none())?;
     let _lock = Lock::acquire(&options.state_dir)?;
     if options.pod_cidrs.is_empty() {
-        let agent = agent_options(&options, PathBuf::new(), None);
+        let agent = agent_options(&options, PathBuf::new());
         let file = options.state_dir.join("cni/ranges");
         options.pod_cidrs = tokio::select! {
             () = stop.cancelled() => return Ok(()),
@@ -134,7 +135,7 @@ pub async fn run(
     };
     let served = match started {
         Ok(true) => tokio::select! {
-            served = serve(&node, &options, client, serving_tls, shutdown.clone(), &parts) => served,
+            served = serve(&node, &options, client, credentials, shutdown.clone(), &parts) => served,
             never = begin_end(&mut inhibitor) => never,
         },
         Ok(false) => Ok(()),
@@ -159,13 +160,13 @@ async fn serve(
     node: &Node,
     options: &Options,
     client: kube::Client,
-    serving_tls: Arc<rustls::ServerConfig>,
+    (tls, trust): (ServerTls, watch::Receiver<ClusterTrust>),
     shutdown: CancellationToken,
     stop: &CancellationToken,
 ) -> Result<()> {
     let (mut watches, mut tasks) = (Watches::default(), Tasks::new(stop));
     let dns = Loops { node, options, client: &client, watches: &mut watches, tasks: &mut tasks }.start(stop)?;
-    let mut agent = agent_options(options, node.cri_socket(), Some(serving_tls));
+    let mut agent = skep_agent::Options { tls: Some(tls), trust, ..agent_options(options, node.cri_socket()) };
     agent.eviction.kept_images.clone_from(&node.kept_images);
     agent.shutdown = skep_agent::Shutdown { begin: shutdown, stages: options.shutdown_stages.clone() };
     agent.routes = node.inspect.clone().map(skep_observe::routes).unwrap_or_default();
@@ -203,11 +204,7 @@ async fn serve_local_volumes(options: Options, stop: CancellationToken) {
     }
 }
 
-fn agent_options(
-    options: &Options,
-    cri_socket: PathBuf,
-    tls: Option<Arc<rustls::ServerConfig>>,
-) -> skep_agent::Options {
+fn agent_options(options: &Options, cri_socket: PathBuf) -> skep_agent::Options {
     skep_agent::Options {
         pod_cidrs: options.pod_cidrs.iter().map(ToString::to_string).collect(),
         second_node_ip: options.node_ips.get(1).copied(),
@@ -216,7 +213,6 @@ fn agent_options(
         kept_logs_bytes: options.kept_logs_bytes,
         pods_max: options.pods_max,
         version: concat!("v1.37.0+skep.", env!("CARGO_PKG_VERSION")).to_owned(),
-        tls,
         kubelet_port: options.kubelet_port,
         cluster_dns: options.cluster_dns.clone(),
         cluster_domain: options.cluster_domain.clone(),

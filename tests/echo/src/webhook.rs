@@ -86,7 +86,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
             }
         })
     };
-    skep_https::serve(listener, &tls, skep_https::Limits::default(), stop, service).await;
+    skep_https::serve(listener, tls, skep_https::Limits::default(), stop, service).await;
     Ok(())
 }
 

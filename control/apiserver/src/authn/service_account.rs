@@ -4,9 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use arc_swap::ArcSwap;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use skep_https::PREVIOUS_TOKEN_ANNOTATION;
 use skep_registry::Registry;
 
 use super::token_cache::TokenCache;
@@ -71,16 +73,35 @@ struct LegacyClaims {
     sub: String,
 }
 
-/// The claims of a token that this key signed.
+/// The claims of a token that one of the keys signed.
 enum TokenClaims {
     Bound(Box<Claims>),
     Legacy(LegacyClaims),
 }
 
+/// The keys in use, and the tokens that they have verified.
+struct Keys {
+    signing: SigningKey,
+    /// During a rotation, the next key or the previous one.
+    others: Vec<SigningKey>,
+    token_cache: TokenCache<TokenClaims>,
+}
+
+impl Keys {
+    fn new(pem: Option<&str>) -> Result<Self, KeyError> {
+        let mut keys = pem.map_or_else(|| Ok(vec![SigningKey::generate()?]), SigningKey::all_from_pem)?.into_iter();
+        let signing = keys.next().ok_or(KeyError::Pem(rustls_pki_types::pem::Error::NoItemsFound))?;
+        Ok(Self { signing, others: keys.collect(), token_cache: TokenCache::default() })
+    }
+
+    fn all(&self) -> impl Iterator<Item = &SigningKey> {
+        std::iter::once(&self.signing).chain(&self.others)
+    }
+}
+
 /// Issues and authenticates tokens.
 pub(crate) struct ServiceAccountTokens {
-    key: SigningKey,
-    token_cache: TokenCache<TokenClaims>,
+    keys: ArcSwap<Keys>,
     issuer: String,
     audiences: Vec<String>,
     accounts: Option<Served>,
@@ -95,8 +116,7 @@ impl ServiceAccountTokens {
     pub(crate) fn new(registry: &Arc<Registry>, key: Option<&str>, issuer: &str) -> Result<Self, KeyError> {
         let find = |plural| Served::find(registry, "", "v1", plural);
         Ok(Self {
-            key: key.map_or_else(SigningKey::generate, SigningKey::from_pem)?,
-            token_cache: TokenCache::default(),
+            keys: ArcSwap::from_pointee(Keys::new(key)?),
             issuer: issuer.to_owned(),
             audiences: vec![issuer.to_owned()],
             accounts: find("serviceaccounts"),
@@ -104,6 +124,14 @@ impl ServiceAccountTokens {
             pods: find("pods"),
             nodes: find("nodes"),
         })
+    }
+
+    /// Signs with the first key in a PEM text from now on, and accepts the tokens of all of them.
+    /// Returns the ID of the first.
+    pub(crate) fn replace_keys(&self, pem: &str) -> Result<String, KeyError> {
+        let keys = Arc::new(Keys::new(Some(pem))?);
+        self.keys.store(Arc::clone(&keys));
+        Ok(keys.signing.id().to_owned())
     }
 
     /// A reference to an object that a token may be bound to.
@@ -131,7 +159,7 @@ impl ServiceAccountTokens {
         now: Timestamp,
         expires: Timestamp,
     ) -> Result<String, jsonwebtoken::errors::Error> {
-        self.key.sign(&Claims {
+        self.keys.load().signing.sign(&Claims {
             aud: audiences.to_vec(),
             exp: expires.as_second(),
             iat: now.as_second(),
@@ -150,7 +178,7 @@ impl ServiceAccountTokens {
         account: &ObjectRef,
         secret: &str,
     ) -> Result<String, jsonwebtoken::errors::Error> {
-        self.key.sign(&LegacyClaims {
+        self.keys.load().signing.sign(&LegacyClaims {
             iss: LEGACY_ISSUER.to_owned(),
             namespace: namespace.to_owned(),
             secret: secret.to_owned(),
@@ -169,7 +197,8 @@ impl ServiceAccountTokens {
         audiences: &[String],
         now: Timestamp,
     ) -> Result<(UserInfo, Vec<String>), String> {
-        match &*self.token_cache.get(token, || self.read(token))? {
+        let keys = self.keys.load();
+        match &*keys.token_cache.get(token, || self.read(&keys, token))? {
             TokenClaims::Legacy(claims) => {
                 self.check_legacy(cache, claims, token, now)?;
                 let good = accepted(&self.audiences, audiences)?;
@@ -186,8 +215,8 @@ impl ServiceAccountTokens {
 
     /// Verifies a token and returns its claims. The error is empty if another issuer made the
     /// token.
-    fn read(&self, token: &str) -> Result<TokenClaims, String> {
-        let claims: Value = self.key.verify(token).map_err(|_| String::new())?;
+    fn read(&self, keys: &Keys, token: &str) -> Result<TokenClaims, String> {
+        let claims: Value = keys.all().find_map(|key| key.verify(token).ok()).ok_or_else(String::new)?;
         let read = |error: serde_json::Error| error.to_string();
         if claims.get("iss").is_some_and(|issuer| issuer == LEGACY_ISSUER) {
             return serde_json::from_value(claims).map(TokenClaims::Legacy).map_err(read);
@@ -224,7 +253,9 @@ impl ServiceAccountTokens {
         let secret = secret.and_then(|found| serde_json::from_slice(found.bytes()).ok());
         let secret: k8s_openapi::api::core::v1::Secret = secret.ok_or_else(invalidated)?;
         let held = secret.data.as_ref().and_then(|data| data.get("token"));
-        if held.is_some_and(|held| held.0 == token.as_bytes()) { Ok(()) } else { Err(invalidated()) }
+        let previous = secret.metadata.annotations.as_ref().and_then(|held| held.get(PREVIOUS_TOKEN_ANNOTATION));
+        let is_previous = || previous.is_some_and(|hash| *hash == skep_https::sha256_hex(token.as_bytes()));
+        if held.is_some_and(|held| held.0 == token.as_bytes()) || is_previous() { Ok(()) } else { Err(invalidated()) }
     }
 
     /// The OpenID discovery document or the key set at a path, with its media type. Others verify
@@ -242,7 +273,10 @@ impl ServiceAccountTokens {
                     "id_token_signing_alg_values_supported": ["ES256"],
                 }),
             )),
-            ["openid", "v1", "jwks"] => Some(("application/jwk-set+json", self.key.public())),
+            ["openid", "v1", "jwks"] => {
+                let keys: Vec<Value> = self.keys.load().all().map(SigningKey::public).collect();
+                Some(("application/jwk-set+json", json!({"keys": keys})))
+            }
             _ => None,
         }
     }

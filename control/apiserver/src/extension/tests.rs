@@ -45,7 +45,7 @@ impl Webhook {
         let (stopped, count) = (stop.clone(), Arc::<AtomicUsize>::clone(&connections));
         tokio::spawn(async move {
             let limits = skep_https::Limits::default();
-            skep_https::serve(listener, &tls, limits, stopped, move |_| {
+            skep_https::serve(listener, tls, limits, stopped, move |_| {
                 count.fetch_add(1, Ordering::Relaxed);
                 service_fn(answer)
             })

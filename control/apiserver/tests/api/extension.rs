@@ -74,7 +74,7 @@ impl Extension {
                     async move { Ok::<_, Infallible>(answer.await) }
                 })
             };
-            skep_https::serve(listener, &tls, skep_https::Limits::default(), stopped, service).await;
+            skep_https::serve(listener, tls, skep_https::Limits::default(), stopped, service).await;
         });
         Self { address, ca_bundle: cert.pem(), stop }
     }

@@ -32,7 +32,7 @@ impl Outside {
         let stopped = stop.clone();
         let answer: Arc<Answer> = Arc::new(move |path, document| answer(&own, path, document));
         tokio::spawn(async move {
-            skep_https::serve(listener, &tls, skep_https::Limits::default(), stopped, move |_| {
+            skep_https::serve(listener, tls, skep_https::Limits::default(), stopped, move |_| {
                 let answer = Arc::clone(&answer);
                 service_fn(move |request: Request<Incoming>| reply(request, Arc::clone(&answer)))
             })

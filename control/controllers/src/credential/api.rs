@@ -31,6 +31,10 @@ pub struct IssuedCertificateSpec {
     pub groups: Vec<String>,
     /// When the last renewal expires. The object is deleted a day later.
     pub not_after: Time,
+    /// The [`Credential::fingerprint`]s of the last two renewals, the latest first. A node that is
+    /// offline during a rotation of the CA is recognized by them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fingerprints: Vec<String>,
     /// For a node's certificate, the Node that it registered.
     #[serde(default, rename = "nodeUID", skip_serializing_if = "Option::is_none")]
     pub node_uid: Option<String>,
@@ -64,7 +68,7 @@ impl IssuedCertificate {
     /// The record of the first certificate in PEM. `None` if that identifies no user.
     #[must_use]
     pub fn of_pem(pem: &[u8]) -> Option<Self> {
-        let Credential { id, subject, not_after_s, .. } = Credential::of_pem(pem)?;
+        let Credential { id, subject, not_after_s, fingerprint, .. } = Credential::of_pem(pem)?;
         let not_after = Time(Timestamp::from_second(not_after_s).unwrap_or(Timestamp::MAX));
         Some(Self {
             api_version: <Self as k8s_openapi::Resource>::API_VERSION.to_owned(),
@@ -74,6 +78,7 @@ impl IssuedCertificate {
                 user: subject.user,
                 groups: subject.groups,
                 not_after,
+                fingerprints: vec![fingerprint],
                 node_uid: None,
                 revoked: false,
             },
@@ -89,6 +94,7 @@ impl IssuedCertificate {
             "user": {"description": "The common name.", "type": "string"},
             "groups": {"description": "The organizations.", "type": "array", "items": {"type": "string"}},
             "notAfter": {"description": "When the last renewal expires.", "type": "string", "format": "date-time"},
+            "fingerprints": {"description": "SHA-256 of the last renewals.", "type": "array", "items": {"type": "string"}},
             "nodeUID": {"description": "For a node's certificate, the Node that it registered.", "type": "string"},
             "revoked": {"description": "Whether servers and nodes refuse it.", "type": "boolean", "default": false},
         }});

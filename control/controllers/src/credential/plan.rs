@@ -50,7 +50,11 @@ pub(super) fn plan_request(record: &IssuedCertificate, origin: &Origin, held: &[
     if let Some(same) = held.iter().find(|held| held.metadata.name == record.metadata.name) {
         let mut renewed = IssuedCertificate::clone(same);
         renewed.spec.not_after = record.spec.not_after.clone();
-        return Vec::from_iter((renewed.spec.not_after > same.spec.not_after).then_some(Write::Replace(renewed)));
+        // The holder may have stopped before it stored the latest one.
+        let new = record.spec.fingerprints.iter().filter(|new| !same.spec.fingerprints.contains(new));
+        renewed.spec.fingerprints = new.chain(&same.spec.fingerprints).take(2).cloned().collect();
+        let is_later = renewed.spec.not_after >= same.spec.not_after && renewed != **same;
+        return Vec::from_iter(is_later.then_some(Write::Replace(renewed)));
     }
     let mut new = record.clone();
     let Origin::Join(node_uid) = origin else { return vec![Write::Create(new)] };
@@ -124,5 +128,18 @@ mod tests {
         }
         assert_eq!(plan_record(&record("1", 2029, None, true), None, now), None);
         assert!(matches!(plan_record(&record("1", 2028, None, true), None, now), Some(Write::Delete(_))));
+    }
+
+    #[test]
+    fn a_record_keeps_the_fingerprints_of_the_last_two_renewals() {
+        let with = |year, fingerprints: &[&str]| {
+            let mut record = record("1", year, None, false);
+            record.spec.fingerprints = fingerprints.iter().map(|text| (*text).to_owned()).collect();
+            record
+        };
+        let plan = |new| plan_request(&new, &Origin::Renewal, &[Arc::new(with(2030, &["b", "a"]))]);
+        assert_eq!(plan(with(2031, &["c"])), [Write::Replace(with(2031, &["c", "b"]))]);
+        assert_eq!(plan(with(2030, &["b"])), []);
+        assert_eq!(plan(with(2029, &["older"])), []);
     }
 }

@@ -120,7 +120,13 @@ impl Control {
         let mut tasks = JoinSet::new();
         let range = skep_controllers::PodRange::new("10.42.0.0/22".parse().unwrap(), 24).unwrap();
         let options = skep_controllers::Options {
-            ca_pem: Some("a certificate".to_owned()),
+            trust: Some(
+                tokio::sync::watch::channel(skep_https::ClusterTrust {
+                    ca_bundle: "a certificate".to_owned(),
+                    ..Default::default()
+                })
+                .1,
+            ),
             pod_ranges: vec![range],
             // These nodes send no heartbeats. In a test, only one node of a zone has its turn.
             node_health: skep_controllers::NodeHealth {

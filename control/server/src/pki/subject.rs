@@ -44,8 +44,7 @@ impl Subject<'_> {
         let content = sequence(&fields);
         let signature = key.sign(&content)?;
         let signature = yasna::construct_der(|writer| writer.write_bitvec_bytes(&signature, 8 * signature.len()));
-        let block = pem::Pem::new(label, sequence(&[content, algorithm, signature]));
-        Ok(pem::encode_config(&block, pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF)))
+        Ok(super::encode(&pem::Pem::new(label, sequence(&[content, algorithm, signature]))))
     }
 
     fn to_der(self) -> Vec<u8> {

@@ -2,19 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
+use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec, TokenRequestStatus};
-use k8s_openapi::api::core::v1::{ConfigMap, Secret, ServiceAccount, Volume};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, ServiceAccount, Volume};
 use kube::Resource;
 use kube::api::{Api, ObjectMeta, PostParams};
 use serde::de::DeserializeOwned;
+use skep_https::ClusterTrust;
 
 use super::Error;
 use super::payload::Token;
-use super::plugin::MountRequest;
+use super::plugin::{self, MountRequest};
 use crate::budget::Budget;
 use crate::env::Sources;
 
@@ -96,7 +98,8 @@ pub(super) async fn tokens(request: &MountRequest<'_>) -> Result<Vec<Token>, Err
     }
     for wanted in wanted {
         let expiration_s = wanted.expiration_seconds.unwrap_or(EXPIRATION_S);
-        let token = match read_fresh_token(&request.record.join(&wanted.path), expiration_s, Timestamp::now()) {
+        let held = read_fresh_token(&request.record.join(&wanted.path), expiration_s, Timestamp::now());
+        let token = match held.filter(|held| !request.context.options.trust.borrow().is_stale_token(held.as_bytes())) {
             Some(token) => token,
             None => {
                 let created = create_token(request, wanted.audience.as_deref(), expiration_s).await;
@@ -110,8 +113,18 @@ pub(super) async fn tokens(request: &MountRequest<'_>) -> Result<Vec<Token>, Err
     Ok(tokens)
 }
 
+/// Whether a volume of the pod holds a token of a retired key. Blocks the thread.
+pub(crate) fn has_stale_token(pod: &Pod, pod_dir: &Path, trust: &ClusterTrust) -> bool {
+    pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|volume| {
+        let projections = volume.projected.iter().flat_map(|source| source.sources.iter().flatten());
+        let wanted = projections.filter_map(|projection| projection.service_account_token.as_ref());
+        let files = wanted.filter_map(|wanted| Some(plugin::find(pod_dir, &volume.name)?.1.join(&wanted.path)));
+        files.filter_map(|file| std::fs::read(file).ok()).any(|token| trust.is_stale_token(&token))
+    })
+}
+
 /// The token in a file, if it is fresh.
-fn read_fresh_token(path: &std::path::Path, expiration_s: i64, now: Timestamp) -> Option<String> {
+fn read_fresh_token(path: &Path, expiration_s: i64, now: Timestamp) -> Option<String> {
     let token = std::fs::read_to_string(path).ok()?;
     is_fresh(&token, expiration_s, now).then_some(token)
 }

@@ -44,7 +44,7 @@ async fn healthz(port: u16, client: ClientConfig) -> String {
 #[tokio::test]
 async fn unauthenticated_connections_do_not_keep_the_api_server_out() {
     let (site, api, (server, [administrator, stranger])) = (Site::start().await, Api::new(), tls());
-    let agent = site.agent_with(&api, |options| (options.tls, options.kubelet_port) = (Some(Arc::new(server)), 0));
+    let agent = site.agent_with(&api, |options| (options.tls, options.kubelet_port) = (Some(server.into()), 0));
     let port =
         |api: &Api| api.get("nodes", "", "node")?["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64();
     let port = u16::try_from(api.wait("the node's port", port).await).unwrap();

@@ -115,7 +115,12 @@ impl Running {
         let client = api::client(CLUSTER_IP, Ipv4Addr::new(10, 42, 0, 1));
         let resolver = Arc::new(rustls::server::ResolvesServerCertUsingSni::new());
         let tls = rustls::ServerConfig::builder().with_no_client_auth().with_cert_resolver(resolver);
-        let mut task = tokio::spawn(skep_noded::run(place.options(teardown), client, Arc::new(tls), stop.clone()));
+        let mut task = tokio::spawn(skep_noded::run(
+            place.options(teardown),
+            client,
+            (tls.into(), tokio::sync::watch::channel(Default::default()).1),
+            stop.clone(),
+        ));
         for _ in 0..1500 {
             if place.dir.path().join("cni/net.d/10-skep.conflist").exists() && services(place).await.len() == 1 {
                 return Running { stop, task };

@@ -31,6 +31,7 @@ mod operators;
 mod pods;
 mod proxy;
 mod room;
+mod rotation;
 mod runtime;
 mod scheduling;
 mod schema;

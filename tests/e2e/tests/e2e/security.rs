@@ -22,10 +22,10 @@ const READER: &str = "apiVersion: v1\nkind: Secret\nmetadata: {name: key}\nstrin
 const READER_IS_READY: &[&str] = &["wait", "--for=condition=Ready", "pod/reader", "--timeout=120s"];
 
 /// A long request, from its first output on.
-struct Stream(Child);
+pub(crate) struct Stream(pub(crate) Child);
 
 impl Stream {
-    fn open(command: &mut Command) -> Result<Self> {
+    pub(crate) fn open(command: &mut Command) -> Result<Self> {
         let mut stream = Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?);
         std::io::Read::read_exact(stream.0.stdout.as_mut().context("the output")?, &mut [0])?;
         Ok(stream)
