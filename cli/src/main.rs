@@ -94,8 +94,8 @@ enum Verb {
 
 fn main() -> ExitCode {
     let called_as = std::env::args_os().next().unwrap_or_default();
-    if skep_network::is_plugin(&called_as) {
-        return skep_network::plugin_main();
+    if skep_cni::is_plugin(&called_as) {
+        return skep_cni::plugin_main();
     }
     let outcome = config::expand(std::env::args_os().collect()).and_then(|words| run(Args::parse_from(words).verb));
     outcome.unwrap_or_else(|error| {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
-use skep_identity::{AuthorityHash, Identity, Trust};
+use skep_join::{AuthorityHash, Identity, Trust};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -135,13 +135,13 @@ impl Args {
     }
 
     /// How that node joins its cluster.
-    pub(crate) fn identity(&self, node: &skep_noded::Options) -> skep_identity::Options {
+    pub(crate) fn identity(&self, node: &skep_noded::Options) -> skep_join::Options {
         let trust = match (&self.ca_file, self.ca_cert_hashes.as_slice()) {
             (Some(file), _) => Some(Trust::File(file.clone())),
             (None, []) => None,
             (None, hashes) => Some(Trust::Pinned(hashes.to_vec())),
         };
-        skep_identity::Options {
+        skep_join::Options {
             servers: self.servers.iter().map(|server| server.trim_end_matches('/').to_owned()).collect(),
             node: node.name.clone(),
             addresses: node.node_ips.clone(),

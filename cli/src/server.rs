@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use skep_identity::{AuthorityHash, Trust};
+use skep_join::{AuthorityHash, Trust};
 use skep_server::{ClusterTrust, ControlPlane, Without};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -142,7 +142,7 @@ pub(crate) async fn join(args: &Args, options: &skep_server::Options) -> Result<
     std::fs::create_dir_all(&options.state_dir).with_context(|| format!("create {}", options.state_dir.display()))?;
     // Where the authority's certificate is kept until the server has its own files.
     let dir = options.state_dir.join("join");
-    let trusted = skep_identity::Options {
+    let trusted = skep_join::Options {
         servers: args.join.iter().map(|server| server.trim_end_matches('/').to_owned()).collect(),
         node: String::new(),
         addresses: Vec::new(),
@@ -150,7 +150,7 @@ pub(crate) async fn join(args: &Args, options: &skep_server::Options) -> Result<
         token: args.token.clone(),
         trust: Some(args.ca_cert_hashes.clone()).filter(|hashes| !hashes.is_empty()).map(Trust::Pinned),
     };
-    let client = skep_identity::connect(&trusted).await?;
+    let client = skep_join::connect(&trusted).await?;
     skep_server::join(&client, options).await?;
     std::fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;
     tracing::info!("this server has joined the cluster");

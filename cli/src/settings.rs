@@ -20,7 +20,7 @@ use crate::uplink;
 /// The options for logging.
 #[derive(clap::Args)]
 pub(crate) struct Log {
-    /// The log filter, e.g. info or skep_agent=debug,info.
+    /// The log filter, e.g. info or skep_kubelet=debug,info.
     #[arg(long, env = "SKEP_LOG", default_value = "info,openraft=off,kube_client::client::tls=error")]
     log: String,
     /// Log as JSON lines.

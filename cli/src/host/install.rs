@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use skep_identity::{AuthorityHash, Identity, Trust};
+use skep_join::{AuthorityHash, Identity, Trust};
 use skep_server::{Token, TokenUse};
 
 use super::daemon::{Daemon, has_systemd};
@@ -291,7 +291,7 @@ impl Args {
 
 const NO_TOKEN: &str = "joining needs --token and --ca-cert-hash: see `skep token create --print-install-command`";
 
-async fn join_own_server(mut options: skep_identity::Options, server: &Server) -> Result<()> {
+async fn join_own_server(mut options: skep_join::Options, server: &Server) -> Result<()> {
     let (client, token) = (server.client().await?, Token::generate());
     skep_server::create_token(&client, &token, TokenUse::Node, Some(OWN_TOKEN_TTL), "for a server's own node").await?;
     options.token = Some(token.to_string());

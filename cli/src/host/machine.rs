@@ -48,7 +48,7 @@ pub(super) struct Server {
 
 pub(super) struct Node {
     pub(super) options: skep_noded::Options,
-    pub(super) identity: skep_identity::Options,
+    pub(super) identity: skep_join::Options,
 }
 
 impl Machine {

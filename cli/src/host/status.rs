@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1 as core;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 use serde::Serialize;
-use skep_identity::Lifetime;
+use skep_join::Lifetime;
 use skep_server::{ServerEntry, StoreOptions};
 
 use super::daemon::{Daemon, has_systemd};

@@ -99,17 +99,15 @@ async fn clean(node: &Node, record: &Record) -> Result<()> {
     let options = &node.options;
     skep_noded::clean(&options.state_dir, &options.name)?;
     remove_cni_results(Path::new(CNI_RESULTS))?;
-    skep_network::remove_routes().await.context("remove routes")?;
-    skep_network::remove_overlay(None).await.context("remove the tunnel device")?;
+    skep_cni::remove_routes().await.context("remove routes")?;
+    skep_cni::remove_overlay(None).await.context("remove the tunnel device")?;
     for address in options.cluster_dns.iter().filter(|_| options.serve_dns) {
-        skep_network::remove_loopback_address(*address)
-            .await
-            .with_context(|| format!("remove the address {address}"))?;
+        skep_cni::remove_loopback_address(*address).await.with_context(|| format!("remove the address {address}"))?;
     }
     if let Some(runtime) = options.outside_runtime.clone() {
-        remove(runtime.cni_bin_dir.join(skep_network::PLUGIN))?;
+        remove(runtime.cni_bin_dir.join(skep_cni::PLUGIN))?;
         let (bin_dir, conf_dir) = (runtime.cni_bin_dir, runtime.cni_conf_dir);
-        skep_network::Install { bin_dir, conf_dir, socket: runtime.socket }.withdraw()?;
+        skep_cni::Install { bin_dir, conf_dir, socket: runtime.socket }.withdraw()?;
     }
     for (path, value) in &record.sysctls {
         if fs::read_to_string(path).is_ok_and(|held| held != *value) {

@@ -33,7 +33,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use ipnet::IpNet;
-use skep_policy::Reinvocation;
+use skep_admission_policy::Reinvocation;
 use skep_registry::{Object, Registry};
 use skep_store::Revision;
 

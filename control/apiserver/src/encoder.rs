@@ -233,7 +233,7 @@ impl ResponseEncoder {
     fn protobuf_event(&self, event: &str, object: &[u8]) -> Bytes {
         let (version, kind) = self.type_meta();
         match protobuf::document(&version, kind, object) {
-            Ok(document) => skep_wire::event(event, &document).into(),
+            Ok(document) => skep_protobuf::event(event, &document).into(),
             Err(error) => protobuf::error(&error),
         }
     }

@@ -62,7 +62,7 @@ pub(crate) fn parse(headers: &HeaderMap, body: &[u8]) -> Result<Parsed, ApiError
         Encoding::Json => from_json(body),
         Encoding::Yaml => from_yaml(body),
         Encoding::Protobuf => {
-            let value = skep_wire::decode(body).map_err(|error| ApiError::bad_request(error.to_string()))?;
+            let value = skep_protobuf::decode(body).map_err(|error| ApiError::bad_request(error.to_string()))?;
             return Ok(Parsed { value, duplicates: Vec::new() });
         }
     };

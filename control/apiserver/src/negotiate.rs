@@ -93,7 +93,7 @@ impl Output {
             (Form::Discovery, _) => "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList",
             (_, Encoding::Json) => "application/json",
             (_, Encoding::Yaml) => "application/yaml",
-            (_, Encoding::Protobuf) => skep_wire::MEDIA_TYPE,
+            (_, Encoding::Protobuf) => skep_protobuf::MEDIA_TYPE,
         }
     }
 
@@ -120,7 +120,7 @@ fn clause(text: &str) -> Option<(Form, Encoding)> {
     let encoding = match parts.next()? {
         "application/json" | "*/*" | "application/*" => Encoding::Json,
         "application/yaml" => Encoding::Yaml,
-        skep_wire::MEDIA_TYPE => Encoding::Protobuf,
+        skep_protobuf::MEDIA_TYPE => Encoding::Protobuf,
         _ => return None,
     };
     let (mut kind, mut group, mut version) = ("", "", "");
@@ -158,7 +158,7 @@ pub(crate) fn input(headers: &HeaderMap) -> Result<Encoding, ApiError> {
     match media_type(headers) {
         "" | "application/json" => Ok(Encoding::Json),
         "application/yaml" => Ok(Encoding::Yaml),
-        skep_wire::MEDIA_TYPE => Ok(Encoding::Protobuf),
+        skep_protobuf::MEDIA_TYPE => Ok(Encoding::Protobuf),
         _ => Err(ApiError::unsupported_media_type(BUILTIN)),
     }
 }

@@ -63,7 +63,7 @@ impl ApiError {
     }
 
     /// The refusal of a validating policy, which can choose the reason.
-    pub(crate) fn by_policy(mut self, refusal: skep_policy::Refusal) -> Self {
+    pub(crate) fn by_policy(mut self, refusal: skep_admission_policy::Refusal) -> Self {
         let code = match refusal.reason.as_str() {
             "Unauthorized" => StatusCode::UNAUTHORIZED,
             "Forbidden" => StatusCode::FORBIDDEN,
@@ -76,7 +76,7 @@ impl ApiError {
     }
 
     /// The refusal of a mutating policy. Upstream has another code and message there.
-    pub(crate) fn by_mutating_policy(mut self, refusal: skep_policy::Refusal) -> Self {
+    pub(crate) fn by_mutating_policy(mut self, refusal: skep_admission_policy::Refusal) -> Self {
         self.0.message = Some(refusal.message.clone());
         self.0.reason = Some(refusal.reason);
         self.causes(vec![StatusCause { message: Some(refusal.message), ..StatusCause::default() }])

@@ -12,7 +12,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::api::ListParams;
 use kube::{Api, Client};
 use serde_json::{Value, json};
-use skep_policy::{Schema, Version};
+use skep_admission_policy::{Schema, Version};
 use skep_reconcile::Reconciler;
 use skep_registry::{Registry, Resource};
 use skep_schema::Definitions;
@@ -179,7 +179,7 @@ impl Reconciler for Controller {
     }
 
     fn plan(observed: &Observed) -> Vec<ExpressionWarning> {
-        skep_policy::type_warnings(&observed.policy, &observed.kinds, observed.params.as_ref())
+        skep_admission_policy::type_warnings(&observed.policy, &observed.kinds, observed.params.as_ref())
     }
 
     async fn apply(&self, _: &ObjectKey, observed: &Observed, plan: &Vec<ExpressionWarning>) -> Result<(), Error> {
@@ -224,7 +224,7 @@ mod tests {
                 Wanted::Params { .. } => params = Some(schema(&found)),
             }
         }
-        skep_policy::type_warnings(&policy, &kinds, params.as_ref())
+        skep_admission_policy::type_warnings(&policy, &kinds, params.as_ref())
     }
 
     #[test]

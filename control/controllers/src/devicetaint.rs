@@ -6,7 +6,7 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, DeviceTaint, ResourceClaim, ResourceSlice};
-use skep_allocator::tolerates;
+use skep_dra::tolerates;
 use skep_informer::{Index, Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
 use skep_resourceclaim::{allocation, consumers, results};

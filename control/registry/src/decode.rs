@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde::de::{DeserializeOwned, DeserializeSeed};
 use serde_json::Value;
-use skep_wire::Place;
+use skep_protobuf::Place;
 
 use crate::strategy::DecodeError;
 

@@ -137,7 +137,7 @@ fn holds<K: Kind>(seed: u64) {
     let mut back = decoded.object.to_value();
     without_fractions(&mut back);
     let text = |field: &str| back[field].as_str().unwrap();
-    let place = skep_wire::Place::root(text("apiVersion"), text("kind")).unwrap();
+    let place = skep_protobuf::Place::root(text("apiVersion"), text("kind")).unwrap();
     // The types themselves write the zeros of fields that they demand.
     place.prune(&mut made);
     place.prune(&mut back);
@@ -161,11 +161,11 @@ fn holds<K: Kind>(seed: u64) {
         drop((claim.shift_remove("apiVersion"), claim.shift_remove("kind")));
     }
     let text = |field: &str| encoded[field].as_str().unwrap();
-    let message = skep_wire::encode(text("apiVersion"), text("kind"), encoded.to_string().as_bytes());
+    let message = skep_protobuf::encode(text("apiVersion"), text("kind"), encoded.to_string().as_bytes());
     let message = message.unwrap().unwrap();
     let mut differences = Vec::new();
     compare(
-        &without_zeros(skep_wire::decode(&message).unwrap()),
+        &without_zeros(skep_protobuf::decode(&message).unwrap()),
         &without_zeros(encoded),
         String::new(),
         &mut differences,

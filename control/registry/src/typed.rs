@@ -10,8 +10,8 @@ use jiff::Timestamp;
 use k8s_openapi::Resource as _;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Map, Value};
+use skep_protobuf::Place;
 use skep_schema::{Definitions, ObjectShape};
-use skep_wire::Place;
 
 use crate::decode::decode_at;
 use crate::encode::encode;

@@ -14,8 +14,8 @@ use skep_abi::{
     ABI_VERSION, BACKENDS, Backend, CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_FOREIGN, CONFIG_MASQUERADE, Config, EP_EGRESS,
     EP_INGRESS, Ip, MAGLEV, MaglevRow, NAME_SERVICE, Name, NameKey, OVERLAY_VNI,
 };
-use skep_datapath::{Difference, Full, Limits, Plan, Tables};
 use skep_netmodel::{Change, RemoteSpec, ServiceSpec};
+use skep_tables::{Difference, Full, Limits, Plan, Tables};
 
 use crate::error::Context as _;
 use crate::inspect::Inspector;

@@ -6,7 +6,7 @@ use skep_abi::{
     FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MaglevRow, MapSpec, NAMES, NAT,
     NODE_ADDRS, POLICY, POLICY_STATE, SOURCES, SVC, UDP_ORIGIN,
 };
-use skep_datapath::{MapEntry, Show};
+use skep_tables::{MapEntry, Show};
 
 use crate::mapped::MappedRows;
 use crate::table::Table;

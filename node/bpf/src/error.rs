@@ -71,7 +71,7 @@ pub enum Error {
     },
     /// A table is full and cannot grow.
     #[error("a table is too small")]
-    Full(#[from] skep_datapath::Full),
+    Full(#[from] skep_tables::Full),
     /// Another reader follows the debug lines.
     #[error("another reader follows the debug lines")]
     DebugBusy,

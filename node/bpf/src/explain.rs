@@ -18,7 +18,7 @@ use skep_abi::{
     BACKENDS, Backend, Config, ENDPOINTS, Endpoint, Ip, NAME_ENDPOINT, NODE_ADDRS, NODE_OWN, NameKey, PROTO_TCP,
     PROTO_UDP,
 };
-use skep_datapath::{MapEntry, Show};
+use skep_tables::{MapEntry, Show};
 
 use crate::mapped::MappedRows;
 use crate::stack::{in_netns, is_listening, route};

@@ -9,7 +9,7 @@ use aya::Pod;
 use skep_abi::{
     BACKENDS, BLOCKS, Backend, IDENTITIES, IPCACHE, MAGLEV, MAPS, MaglevRow, MapSpec, NAMES, POLICY, SOURCES, SVC,
 };
-use skep_datapath::Full;
+use skep_tables::Full;
 
 use crate::error::Context as _;
 use crate::inspect::Inspector;

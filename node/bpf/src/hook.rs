@@ -7,7 +7,7 @@ use std::os::fd::AsFd as _;
 use std::path::Path;
 
 use skep_abi::CONFIG_FOREIGN;
-use skep_datapath::Difference;
+use skep_tables::Difference;
 
 use crate::attach::{AT_CGROUP, AT_POD, AT_UPLINK, AtLink, TCX_EGRESS, TCX_INGRESS};
 use crate::error::Context as _;

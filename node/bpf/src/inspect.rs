@@ -15,7 +15,7 @@ use skep_abi::{
     POLICY_HITS, POLICY_STATE, Peer, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote, RuleKey, SOURCES, SVC,
     ServiceFigures, SourcePrefix, Svc, SvcKey, UDP_ORIGIN, UdpOriginKey, WATCHES,
 };
-use skep_datapath::{Dump, ServiceRow, decode_services};
+use skep_tables::{Dump, ServiceRow, decode_services};
 
 use crate::attach::{LINK_CGROUP, LINK_TCX, LINK_XDP, TCX_EGRESS, TCX_INGRESS};
 use crate::error::Context as _;

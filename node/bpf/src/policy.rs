@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use skep_abi::{EP_EGRESS, EP_INGRESS, Endpoint, Ip, NAME_POLICY, Name, NameKey, PolicyEpoch};
-use skep_datapath::{
+use skep_netmodel::{PolicyDelta, PolicyState, ServiceSpec};
+use skep_tables::{
     Difference, FlowEntry, IdentityEntry, PolicyDump, PolicyEntry, PolicyPlan, decode_flow, decode_identities,
     decode_policy, fits, verify_node_addresses, verify_policy, verify_services,
 };
-use skep_netmodel::{PolicyDelta, PolicyState, ServiceSpec};
 
 use crate::datapath::State;
 use crate::flows::now_s;

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use skep_abi::{IPCACHE, Ip, NAME_NODE, Name, NameKey, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, Remote};
-use skep_datapath::{Difference, RemoteDump, Show as _, plan_remotes};
 use skep_netmodel::RemoteSpec;
+use skep_tables::{Difference, RemoteDump, Show as _, plan_remotes};
 
 use crate::Error;
 use crate::inspect::{Inspector, Maps};

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 
 use aya::Pod;
 use skep_abi::MapSpec;
-use skep_datapath::Full;
+use skep_tables::Full;
 
 use crate::error::Context as _;
 use crate::{Error, sys};

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use skep_abi::{Be16, Ip, NAME_SERVICE, NAT_ENDED, NAT_FORWARD, NAT_REVERSE, NatFlow, NatKey};
-use skep_datapath::client;
+use skep_tables::client;
 
 use crate::explain::now_ns;
 use crate::{Error, Inspector};

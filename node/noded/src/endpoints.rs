@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context as _, Result};
 use skep_bpf::{Datapath, EndpointSpec};
-use skep_network::{Attachment, Endpoints};
+use skep_cni::{Attachment, Endpoints};
 use skep_observe::{Difference, Inspector, Verify};
 
 use crate::policy::PolicyTables;

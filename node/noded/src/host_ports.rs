@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _};
+use skep_cni::{Attachment, PortMapping};
 use skep_netmodel::{HostPort, HostPorts, ObjectName};
-use skep_network::{Attachment, PortMapping};
 use tokio::sync::watch;
 
 use crate::services::Input;

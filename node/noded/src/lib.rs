@@ -74,12 +74,12 @@ pub use dns::StubDomain;
 pub use kube_proxy::remove_kube_proxy;
 pub use options::{Options, OutsideRuntime};
 pub use proxy::{ProxyOptions, run_service_proxy};
-pub use skep_agent::{
+pub use skep_bpf::Xdp;
+pub use skep_cri::CgroupDriver;
+pub use skep_kubelet::{
     CredentialProviders, EvictionOptions, ExternalCloud, Reserved, ResourceOptions, SecurityOptions, Signal, Threshold,
     ThresholdError,
 };
-pub use skep_bpf::Xdp;
-pub use skep_cri::CgroupDriver;
 pub use skep_netmodel::RoutingMode;
 
 /// The label that holds a node's zone.
@@ -166,11 +166,11 @@ async fn serve(
 ) -> Result<()> {
     let (mut watches, mut tasks) = (Watches::default(), Tasks::new(stop));
     let dns = Loops { node, options, client: &client, watches: &mut watches, tasks: &mut tasks }.start(stop)?;
-    let mut agent = skep_agent::Options { tls: Some(tls), trust, ..agent_options(options, node.cri_socket()) };
+    let mut agent = skep_kubelet::Options { tls: Some(tls), trust, ..agent_options(options, node.cri_socket()) };
     agent.eviction.kept_images.clone_from(&node.kept_images);
-    agent.shutdown = skep_agent::Shutdown { begin: shutdown, stages: options.shutdown_stages.clone() };
+    agent.shutdown = skep_kubelet::Shutdown { begin: shutdown, stages: options.shutdown_stages.clone() };
     agent.routes = node.inspect.clone().map(skep_observe::routes).unwrap_or_default();
-    let own = skep_agent::Watches::share(
+    let own = skep_kubelet::Watches::share(
         &client,
         &options.name,
         &mut watches.pods,
@@ -178,7 +178,7 @@ async fn serve(
         &mut watches.nodes,
     );
     let mut watching = watches.start(&client);
-    let ended = skep_agent::run_with(agent, client, own, stop.clone()).await.context("node agent");
+    let ended = skep_kubelet::run_with(agent, client, own, stop.clone()).await.context("node agent");
     tasks.stop().await;
     watching.shutdown().await;
     if let Some(dns) = dns {
@@ -204,8 +204,8 @@ async fn serve_local_volumes(options: Options, stop: CancellationToken) {
     }
 }
 
-fn agent_options(options: &Options, cri_socket: PathBuf) -> skep_agent::Options {
-    skep_agent::Options {
+fn agent_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Options {
+    skep_kubelet::Options {
         pod_cidrs: options.pod_cidrs.iter().map(ToString::to_string).collect(),
         second_node_ip: options.node_ips.get(1).copied(),
         cgroup_parent: options.cgroup(),
@@ -225,7 +225,7 @@ fn agent_options(options: &Options, cri_socket: PathBuf) -> skep_agent::Options 
         credential_providers: options.credential_providers.clone(),
         manifests_dir: options.manifests_dir.clone().unwrap_or_else(|| options.state_dir.join("manifests")),
         check_pod: options.check_pod,
-        ..skep_agent::Options::new(
+        ..skep_kubelet::Options::new(
             options.name.clone(),
             options.node_ips.first().copied().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
             options.state_dir.clone(),

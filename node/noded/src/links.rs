@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use skep_bpf::{Datapath, LinkSpec};
-use skep_network::{Uplink, Uplinks, accept_router_advertisements};
+use skep_cni::{Uplink, Uplinks, accept_router_advertisements};
 use skep_observe::{Difference, Inspector, Verify};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::EventSource;
-use skep_agent::Feed;
 use skep_bpf::Datapath;
+use skep_cni::Network;
 use skep_informer::Recorder;
+use skep_kubelet::Feed;
 use skep_netmodel::NodeIdentity;
-use skep_network::Network;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use skep_bpf::Datapath;
+use skep_cni::{Install, Network};
 use skep_cri::{CgroupDriver, Cgroups, Client, Containerd, v1};
-use skep_network::{Install, Network};
 use skep_observe::{InspectService, Timing};
 
 use crate::Options;
@@ -96,7 +96,7 @@ impl Node {
         let policy_tables = Arc::new(PolicyTables::open(Arc::clone(&datapath), dns::as_pod(&self.options))?);
         self.policy_tables = Some(Arc::clone(&policy_tables));
         let links = Arc::new(PodEndpoints::new(Arc::clone(&datapath), Arc::clone(&policy_tables)));
-        let network = skep_network::Options {
+        let network = skep_cni::Options {
             pod_cidrs: self.options.pod_cidrs.clone(),
             node_ips: self.options.node_ips.clone(),
             link: self.options.links.first().cloned(),

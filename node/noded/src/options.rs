@@ -8,9 +8,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Taint;
-use skep_agent::{CredentialProviders, EvictionOptions, ResourceOptions, SecurityOptions};
 use skep_bpf::Xdp;
 use skep_cri::CgroupDriver;
+use skep_kubelet::{CredentialProviders, EvictionOptions, ResourceOptions, SecurityOptions};
 use skep_netmodel::RoutingMode;
 
 use crate::dns::{self, StubDomain};
@@ -91,7 +91,7 @@ pub struct Options {
     /// directory.
     pub manifests_dir: Option<PathBuf>,
     /// For these manifests.
-    pub check_pod: skep_agent::CheckPod,
+    pub check_pod: skep_kubelet::CheckPod,
     /// Plugins that know credentials of registries.
     pub credential_providers: Option<CredentialProviders>,
     /// Whether pods, network and containerd stop with the daemon. Otherwise the next daemon adopts
@@ -111,7 +111,7 @@ pub struct Options {
     /// Taints of a newly created Node.
     pub register_taints: Vec<Taint>,
     /// Set if a cloud initializes the Node and keeps its addresses.
-    pub cloud: Option<skep_agent::ExternalCloud>,
+    pub cloud: Option<skep_kubelet::ExternalCloud>,
     /// How the machine is divided.
     pub resources: ResourceOptions,
     /// What pods may do.

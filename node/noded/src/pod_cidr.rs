@@ -22,13 +22,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// The file cannot be written.
-pub(crate) async fn allocated(mut agent: skep_agent::Options, client: &Client, file: &Path) -> Result<Vec<IpNet>> {
+pub(crate) async fn allocated(mut agent: skep_kubelet::Options, client: &Client, file: &Path) -> Result<Vec<IpNet>> {
     agent.pod_cidrs = load(file);
     let api = Api::<Node>::all(client.clone());
     let held: Vec<IpNet> = agent.pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect();
     loop {
         let registered = tokio::select! {
-            registered = skep_agent::register(&agent, client) => registered,
+            registered = skep_kubelet::register(&agent, client) => registered,
             () = tokio::time::sleep(API_WAIT), if !agent.pod_cidrs.is_empty() => {
                 tracing::warn!(node = agent.node_name, "the API does not answer; starting with the pod CIDR of the last run");
                 return Ok(held);

@@ -7,9 +7,9 @@ use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
 use skep_bpf::Datapath;
+use skep_cni::{Network, OVERHEAD_V4, OVERLAY, ensure_overlay, remove_overlay};
 use skep_informer::Events;
 use skep_netmodel::{Nodes, RoutingMode, RoutingSpec, plan_routing};
-use skep_network::{Network, OVERHEAD_V4, OVERLAY, ensure_overlay, remove_overlay};
 use tokio_util::sync::CancellationToken;
 
 use crate::Options;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use skep_network::{CniService, Network};
+use skep_cni::{CniService, Network};
 use skep_observe::InspectService;
 use skep_observe::v1::inspect_server::InspectServer;
 use tokio::net::UnixListener;

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
 use skep_bpf::{Datapath, RemovedBackend};
-use skep_network::Network;
+use skep_cni::Network;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 

@@ -10,7 +10,7 @@ use skep_bpf::{
     Datapath, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowEvents, FlowWatch, Inspector,
     WATCHED_SERVICES_MAX, WATCHES_MAX, event_time, reason_name,
 };
-use skep_network::Network;
+use skep_cni::Network;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tonic::Status;

@@ -34,7 +34,7 @@ pub use explain::{ExplainError, FindPod, explain, full_name, port_name};
 pub use nouns::{Query, get};
 pub use service::{Bgp, InspectService};
 pub use skep_bpf::{Inspector, Surroundings, pin_dir};
-pub use skep_datapath::Difference;
+pub use skep_tables::Difference;
 pub use timing::Timing;
 pub use verify::Verify;
 pub use web::routes;

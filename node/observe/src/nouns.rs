@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::Serialize;
 use skep_abi::{CONFIG_DEBUG, CONFIG_FOREIGN, CONFIG_MASQUERADE, Ip, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
 use skep_bpf::{AffinityRow, Error, Inspector, NeighbourRow, TranslationRow};
-use skep_datapath::{MapEntry, ServiceRow};
+use skep_tables::{MapEntry, ServiceRow};
 
 use crate::read::{link_name, mac, program_rows};
 use crate::{read, v1};
@@ -145,7 +145,7 @@ fn neighbours(kernel: &Inspector) -> Result<Vec<v1::Neighbour>, Error> {
 
 fn maglev(kernel: &Inspector) -> Result<Vec<v1::Maglev>, Error> {
     let row = |(row, slots): (ServiceRow, Vec<u32>)| {
-        let share = |(backend, slots): (&skep_datapath::BackendRow, u32)| v1::Share {
+        let share = |(backend, slots): (&skep_tables::BackendRow, u32)| v1::Share {
             address: backend.address.to_string(),
             port: u32::from(backend.port),
             slots,

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use skep_bpf::{EndpointRow, Error, Inspector, MapRow, ProgramRow, RemoteRow};
-use skep_datapath::{BackendRow, FlowEntry, IdentityEntry, PolicyEntry, ServiceRow};
 use skep_netmodel::{Hop, RouteSpec};
+use skep_tables::{BackendRow, FlowEntry, IdentityEntry, PolicyEntry, ServiceRow};
 
 use crate::{stats, v1};
 

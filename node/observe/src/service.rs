@@ -7,7 +7,7 @@ use std::time::Instant;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use skep_bpf::{Datapath, DebugLines, Error, Inspector, Surroundings};
-use skep_network::Network;
+use skep_cni::Network;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};

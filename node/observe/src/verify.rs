@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use skep_bpf::{Error, Inspector};
-use skep_datapath::Difference;
+use skep_tables::Difference;
 
 /// A component that keeps a table up to date.
 pub trait Verify: Send + Sync {

@@ -57,13 +57,13 @@ fn admit(resource: &Resource, value: Value) -> Option<Box<dyn Object>> {
 }
 
 pub fn protobuf(body: &[u8]) {
-    let Ok(value) = skep_wire::decode(body) else { return };
+    let Ok(value) = skep_protobuf::decode(body) else { return };
     let Some(resource) = resource_of(&value) else { return };
     let text = |key: &str| value[key].as_str().unwrap().to_owned();
     let (api_version, kind) = (text("apiVersion"), text("kind"));
     let Some(object) = admit(resource, value) else { return };
-    let encoded = skep_wire::encode(&api_version, &kind, &object.to_json()).expect("the kind has a message");
-    skep_wire::decode(&encoded.expect("a stored object encodes")).expect("its encoding decodes");
+    let encoded = skep_protobuf::encode(&api_version, &kind, &object.to_json()).expect("the kind has a message");
+    skep_protobuf::decode(&encoded.expect("a stored object encodes")).expect("its encoding decodes");
 }
 
 pub fn protobuf_seeds() -> Vec<Vec<u8>> {
@@ -73,7 +73,7 @@ pub fn protobuf_seeds() -> Vec<Vec<u8>> {
     });
     let revision = json!({"apiVersion": "apps/v1", "kind": "ControllerRevision", "revision": 1, "data": {"a": [1]}});
     let encode = |object: Value| {
-        skep_wire::encode(object["apiVersion"].as_str()?, object["kind"].as_str()?, object.to_string().as_bytes())?.ok()
+        skep_protobuf::encode(object["apiVersion"].as_str()?, object["kind"].as_str()?, object.to_string().as_bytes())?.ok()
     };
     empty.chain([deployment(), revision, definition(&schema(), ".spec.a")]).filter_map(encode).collect()
 }

@@ -5,7 +5,7 @@
 mod duration;
 #[allow(dead_code)]
 #[rustfmt::skip]
-#[path = "../../../node/agent/src/quantity.rs"]
+#[path = "../../../node/kubelet/src/quantity.rs"]
 mod node_quantity;
 
 use std::collections::BTreeMap;

@@ -14,10 +14,10 @@ use nix::sys::socket::sockopt::{Linger, ReuseAddr};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket};
 use skep_abi::Metric;
 use skep_bpf::{Datapath, EndpointSpec, LinkSpec, OVERLAY_VNI, Options, TUNNEL_PORT, Xdp};
-use skep_netmodel::{NodeSpec, RoutingMode, plan_routing};
-use skep_network::{
+use skep_cni::{
     Attachment, CniRequest, Endpoints, Network, OVERHEAD_V4, OVERHEAD_V6, OVERLAY, Uplink, Uplinks, ensure_overlay,
 };
+use skep_netmodel::{NodeSpec, RoutingMode, plan_routing};
 use skep_testkit::{Cgroup, Netns};
 use tokio::runtime::Runtime;
 
@@ -241,7 +241,7 @@ impl Member {
         serve_links(&datapath, &netns, &links)?;
         let shared =
             Arc::new(Shared { netns: Arc::clone(&netns), datapath: std::sync::Mutex::new(Some(Arc::new(datapath))) });
-        let network = skep_network::Options {
+        let network = skep_cni::Options {
             pod_cidrs: spec.pod_cidrs.clone(),
             node_ips: spec.addresses.clone(),
             link: Some(LINK.to_owned()),
@@ -268,8 +268,8 @@ impl Member {
             args: format!("K8S_POD_NAMESPACE=test;K8S_POD_NAME={name}"),
             config: br#"{"cniVersion":"1.1.0"}"#.to_vec(),
         };
-        let answer = runtime.block_on(skep_network::handle_cni(&self.network, &request))?;
-        let again = runtime.block_on(skep_network::handle_cni(&self.network, &request))?;
+        let answer = runtime.block_on(skep_cni::handle_cni(&self.network, &request))?;
+        let again = runtime.block_on(skep_cni::handle_cni(&self.network, &request))?;
         anyhow::ensure!(answer == again, "a second ADD answers something else");
         let answer: serde_json::Value = serde_json::from_str(&answer)?;
         let address = |at: usize| -> Result<IpAddr> {

@@ -13,13 +13,13 @@ const SECTIONS: [(&str, &[&str]); 6] = [
     ("Connections", &["lib/https", "lib/upgrade", "lib/spdy"]),
     (
         "Controllers and scheduler",
-        &["control/controllers", "control/scheduler", "control/allocator", "lib/reconcile", "lib/informer"],
+        &["control/controllers", "control/scheduler", "control/dra", "lib/reconcile", "lib/informer"],
     ),
     ("Store", &["control/raft", "control/store", "control/etcd"]),
     ("API requests and objects", &["control", "lib/clock", "lib/json"]),
     (
         "Network",
-        &["lib/netmodel", "lib/httproute", "node/bpf", "node/datapath", "node/dns", "node/ingress", "node/noded"],
+        &["lib/netmodel", "lib/httproute", "node/bpf", "node/tables", "node/dns", "node/ingress", "node/noded"],
     ),
     ("Pods and volumes", &["lib", "node"]),
 ];

@@ -13,7 +13,7 @@ const OWNED: &[(&str, &[&str])] = &[
     ("aya-log", &["skep-bpf"]),
     ("openraft", &["skep-raft"]),
     ("rocksdb", &["skep-raft"]),
-    ("rtnetlink", &["skep-network"]),
+    ("rtnetlink", &["skep-cni"]),
 ];
 
 /// What a pure crate has no use for: a clock, randomness, files, sockets, tasks.
@@ -126,8 +126,8 @@ mod tests {
     fn each_rule_is_enforced() {
         let packages = [
             package("control", "skep-store", "pure", &["tokio", "skep-raft"]),
-            package("control", "skep-raft", "shell", &["openraft", "skep-agent"]),
-            package("node", "skep-agent", "shell", &["aya"]),
+            package("control", "skep-raft", "shell", &["openraft", "skep-kubelet"]),
+            package("node", "skep-kubelet", "shell", &["aya"]),
             package("lib", "skep-odd", "whatever", &[]),
         ];
         let faults = faults(&packages);

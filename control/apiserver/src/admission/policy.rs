@@ -1,6 +1,6 @@
 //! Admission policies in CEL: ValidatingAdmissionPolicy and MutatingAdmissionPolicy.
 //!
-//! `control/policy` decides. Here are the index of all policies, which the watch cache keeps up to
+//! `control/admission-policy` decides. Here are the index of all policies, which the watch cache keeps up to
 //! date, and what policies read: the objects of the request, its namespace, and parameters.
 //!
 //! A request for a resource that no policy names costs one look-up. Policies never match policies,
@@ -16,7 +16,7 @@ use k8s_openapi::api::admissionregistration::v1::{
     ValidatingAdmissionPolicyBinding,
 };
 use serde::de::DeserializeOwned;
-use skep_policy::{Binding, Bound, MutatingPolicy, Policy, Reinvocation, Set, ValidatingPolicy};
+use skep_admission_policy::{Binding, Bound, MutatingPolicy, Policy, Reinvocation, Set, ValidatingPolicy};
 use skep_registry::{Object, Registry};
 
 use self::context::{Context, Subject};
@@ -129,7 +129,7 @@ impl Policies {
         let mut context = Context::new(admission, attributes, Subject::New(object));
         let selected = context.select(&bound);
         let Some(requested) = context.requested() else { return Ok(()) };
-        let result = skep_policy::mutate(selected, &requested, &mut context, reinvocation);
+        let result = skep_admission_policy::mutate(selected, &requested, &mut context, reinvocation);
         result.map_err(|refusal| attributes.forbidden("").by_mutating_policy(refusal))
     }
 
@@ -146,7 +146,7 @@ impl Policies {
         }
         let mut context = Context::new(admission, attributes, Subject::Final(object));
         let selected = context.select(&bound);
-        let verdict = skep_policy::validate(selected, &mut context);
+        let verdict = skep_admission_policy::validate(selected, &mut context);
         attributes.request.warnings.extend(verdict.warnings);
         for (key, value) in verdict.annotations {
             attributes.request.annotations.add(key, value);

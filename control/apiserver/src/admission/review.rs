@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Namespace;
 use serde_json::{Value, json};
-use skep_policy::{Access, AccessTarget, Conditions, Decision, Document, Input, Labels, Matcher, Request, Version};
+use skep_admission_policy::{
+    Access, AccessTarget, Conditions, Decision, Document, Input, Labels, Matcher, Request, Version,
+};
 use skep_registry::{Object, Scale};
 
 use super::untyped::Untyped;
@@ -313,7 +315,7 @@ pub(super) struct UserAccess<'a> {
     user: &'a UserInfo,
 }
 
-impl skep_policy::Authorizer for UserAccess<'_> {
+impl skep_admission_policy::Authorizer for UserAccess<'_> {
     fn decide(&self, access: &Access, verb: &str) -> Decision {
         let account = access.service_account.as_ref().map(|(namespace, name)| {
             let own = format!("system:serviceaccounts:{namespace}");

@@ -136,7 +136,7 @@ impl Recorded {
     /// The body as JSON. `None` if it has another form.
     fn value(&self, omit_managed_fields: bool) -> Option<Value> {
         let mut value: Value = match self.media_type.split(';').next().unwrap_or_default().trim() {
-            "application/vnd.kubernetes.protobuf" => skep_wire::decode(&self.bytes).ok()?,
+            "application/vnd.kubernetes.protobuf" => skep_protobuf::decode(&self.bytes).ok()?,
             "application/yaml" | "application/apply-patch+yaml" => crate::input::yaml::parse(&self.bytes).ok()?.0,
             _ => skep_json::parse(&self.bytes).ok()?,
         };

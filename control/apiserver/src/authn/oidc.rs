@@ -69,7 +69,7 @@ const TEXTS: &[&str] = &["string", "list(string)", "list(dyn)", "dyn"];
 
 fn compile(expression: &str, field: &str, types: &[&str]) -> Result<Program, String> {
     let declarations = Declarations::new(&[("claims", None), ("user", Some(&*USER))]);
-    skep_policy::compile(expression, &declarations, types).map_err(|why| format!("{field}: {why}"))
+    skep_admission_policy::compile(expression, &declarations, types).map_err(|why| format!("{field}: {why}"))
 }
 
 impl Mapping {

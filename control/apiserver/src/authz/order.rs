@@ -10,8 +10,8 @@ use jiff::SignedDuration;
 use k8s_openapi::api::admissionregistration::v1::MatchCondition;
 use serde::Deserialize;
 use serde_json::json;
+use skep_admission_policy::Conditions;
 use skep_custom::{Declarations, Schema};
-use skep_policy::Conditions;
 
 use super::webhook::WebhookAuthorizer;
 use crate::cache::Cache;
@@ -114,7 +114,7 @@ fn ensure(holds: bool, at: &str, field: &str, why: &str) -> Result<(), String> {
 
 fn check_condition(expression: &str) -> Result<(), String> {
     let declarations = Declarations::new(&[("request", Some(&*REVIEW_SPEC))]);
-    skep_policy::compile(expression, &declarations, &["bool"]).map(drop)
+    skep_admission_policy::compile(expression, &declarations, &["bool"]).map(drop)
 }
 
 impl Order {

@@ -8,8 +8,8 @@ use k8s_openapi::api::authorization::v1::{
     NonResourceAttributes, ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec,
 };
 use serde_json::Value;
+use skep_admission_policy::{Access, Conditions, Input};
 use skep_clock::InstantExt as _;
-use skep_policy::{Access, Conditions, Input};
 use skep_rbac::Action;
 use tokio::time::Instant;
 
@@ -47,9 +47,9 @@ pub(super) struct WebhookAuthorizer {
 /// Match conditions of authorizers cannot ask authorizers.
 struct Nobody;
 
-impl skep_policy::Authorizer for Nobody {
-    fn decide(&self, _: &Access, _: &str) -> skep_policy::Decision {
-        skep_policy::Decision { allowed: false, reason: String::new() }
+impl skep_admission_policy::Authorizer for Nobody {
+    fn decide(&self, _: &Access, _: &str) -> skep_admission_policy::Decision {
+        skep_admission_policy::Decision { allowed: false, reason: String::new() }
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::json;
-use skep_wire::Kind;
+use skep_protobuf::Kind;
 
 use super::{ListMeta, ResponseEncoder, chunks, encoded};
 use crate::negotiate::Form;
@@ -15,7 +15,7 @@ use crate::status::ApiError;
 
 /// Encodes an object with its envelope.
 pub(super) fn document(version: &str, kind: &str, json: &[u8]) -> Result<Vec<u8>, ApiError> {
-    let encoded = skep_wire::encode(version, kind, json).ok_or_else(|| no_form(version, kind))?;
+    let encoded = skep_protobuf::encode(version, kind, json).ok_or_else(|| no_form(version, kind))?;
     encoded.map_err(|error| ApiError::internal(&error))
 }
 
@@ -33,7 +33,7 @@ pub(super) fn of_json(json: &[u8]) -> Option<Vec<u8>> {
 
 /// The last event of a watch that failed.
 pub(super) fn error(error: &ApiError) -> Bytes {
-    skep_wire::event("ERROR", &of_json(&encoded(error.status())).unwrap_or_default()).into()
+    skep_protobuf::event("ERROR", &of_json(&encoded(error.status())).unwrap_or_default()).into()
 }
 
 fn no_form(version: &str, kind: &str) -> ApiError {
@@ -70,7 +70,7 @@ pub(super) fn list(
             len => len as usize,
         };
     }
-    let open = [skep_wire::head(&version, &list_name, len), head].concat();
+    let open = [skep_protobuf::head(&version, &list_name, len), head].concat();
     Ok(chunks(open, items, b"", move |item, chunk| {
         // This worked while the length was determined.
         let _ = kind.write_item(item.bytes(), chunk);

@@ -34,8 +34,8 @@ fn namespace(name: &str) -> String {
 
 async fn send(server: &Server, method: &str, path: &str, body: &str) -> (u16, Value) {
     let (parts, body) = server.bytes(method, path, HEADERS, body).await;
-    assert_eq!(parts.headers["content-type"], skep_wire::MEDIA_TYPE);
-    (parts.status.as_u16(), skep_wire::decode(&body).unwrap())
+    assert_eq!(parts.headers["content-type"], skep_protobuf::MEDIA_TYPE);
+    (parts.status.as_u16(), skep_protobuf::decode(&body).unwrap())
 }
 
 #[tokio::test]
@@ -108,16 +108,16 @@ async fn answers_in_protobuf_say_the_same_as_json() {
         // Lists have the store's revision, which the server's own writes increase.
         let ((json_parts, json), (parts, protobuf)) = loop {
             let before = get("application/json").await;
-            let answer = get(skep_wire::MEDIA_TYPE).await;
+            let answer = get(skep_protobuf::MEDIA_TYPE).await;
             if get("application/json").await.1 == before.1 {
                 break (before, answer);
             }
         };
         assert_eq!(parts.status, json_parts.status, "{path}");
-        assert_eq!(parts.headers["content-type"], skep_wire::MEDIA_TYPE, "{path}");
+        assert_eq!(parts.headers["content-type"], skep_protobuf::MEDIA_TYPE, "{path}");
         let value: Value = serde_json::from_slice(&json).unwrap();
         let text = |field: &str| value[field].as_str().unwrap();
-        let encoded = skep_wire::encode(text("apiVersion"), text("kind"), &json).unwrap().unwrap();
+        let encoded = skep_protobuf::encode(text("apiVersion"), text("kind"), &json).unwrap().unwrap();
         assert_eq!(protobuf, encoded, "{path}");
     }
 }
@@ -135,7 +135,7 @@ async fn watches_are_streams_of_messages() {
     while let Some((len, after)) = rest.split_first_chunk() {
         let (event, after) = after.split_at(u32::from_be_bytes(*len) as usize);
         let object = event.windows(4).position(|window| window == b"k8s\0").unwrap();
-        let object = skep_wire::decode(&event[object..]).unwrap();
+        let object = skep_protobuf::decode(&event[object..]).unwrap();
         seen.push((String::from_utf8(event[2..2 + usize::from(event[1])].to_vec()).unwrap(), object));
         rest = after;
     }

@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde::Deserialize;
 use serde::de::value::StrDeserializer;
 use serde::de::{DeserializeSeed, Deserializer, Error, IntoDeserializer, MapAccess, SeqAccess, Visitor};
-use skep_wire::Place;
+use skep_protobuf::Place;
 
 use super::{StrictErrors, ZERO_TIME};
 use crate::quantity::canonical;

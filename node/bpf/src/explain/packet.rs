@@ -7,7 +7,7 @@ use skep_abi::{
     AffinityKey, BACKENDS, Be16, CONFIG_FOREIGN, Endpoint, IPCACHE, Ip, Metric, NAME_NODE, NAT, NAT_FORWARD, NODE_OWN,
     NatKey, PROTO_UDP, PrefixKey, Remote, Svc,
 };
-use skep_datapath::MapEntry;
+use skep_tables::MapEntry;
 
 use super::frame::{Ends, ends};
 use super::{Explainer, FIRST_PORT, Origin, Outcome, Question, Step, Verdict, entry, forwarded, step, stopped};

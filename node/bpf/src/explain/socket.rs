@@ -7,8 +7,8 @@ use skep_abi::{
     AFFINITY, Affinity, AffinityKey, BACKENDS, Backend, Config, Ip, MaglevRow, Metric, NAME_SERVICE, NODE_OWN,
     SCOPE_EXTERNAL, SVC, Svc, SvcKey,
 };
-use skep_datapath::MapEntry;
 use skep_logic::{Previous, Selected, Selection, Tables, find, is_service_address, pick};
+use skep_tables::MapEntry;
 
 use super::{Explainer, Origin, Outcome, Question, Step, Verdict, entry, step, stopped};
 use crate::inspect::Maps;

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod api;
-#[path = "../../../network/tests/pods/image.rs"]
+#[path = "../../../cni/tests/pods/image.rs"]
 mod image;
 mod pod;
 
@@ -27,8 +27,8 @@ const CLUSTER_IP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 5);
 
 fn main() -> ExitCode {
     let argv0 = std::env::args_os().next().unwrap_or_default();
-    if skep_network::is_plugin(&argv0) {
-        return skep_network::plugin_main();
+    if skep_cni::is_plugin(&argv0) {
+        return skep_cni::plugin_main();
     }
     let journey = Trial::test("journey", || missing().map_or_else(in_netns, |missing| Err(missing.into())));
     // Machines without the requirements skip the test, except in CI.

@@ -40,7 +40,7 @@ fn no_packet_breaks_a_program_and_no_spoofed_one_leaves_a_pod() {
         (format!("podin_{link}"), attachment.host_ifname.as_str(), &to_pod),
         (format!("host_ingress_{uplink}"), "uplink", &to_pod),
         (format!("host_egress_{uplink}"), "uplink", &from_pod),
-        ("overlay_ingress".to_owned(), skep_network::OVERLAY, &to_pod),
+        ("overlay_ingress".to_owned(), skep_cni::OVERLAY, &to_pod),
     ];
     let count = std::env::var(PACKETS_VARIABLE).map_or(PACKETS, |text| text.parse().unwrap());
     for (seed, (program, device, ends)) in programs.into_iter().enumerate() {

@@ -3,12 +3,12 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use skep_cni::{Uplink, Uplinks};
 use skep_netmodel::{Backend, Protocol};
 use skep_netns::{
     Cluster, LINK, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call, call_at, datagrams, datagrams_at,
     node_port, service, there_and_back,
 };
-use skep_network::{Uplink, Uplinks};
 use skep_testkit::Netns;
 
 const PORT: u16 = 30_080;

@@ -4,12 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::Metric;
 use skep_bpf::Xdp;
+use skep_cni::Uplink;
 use skep_netmodel::{Backend, Protocol};
 use skep_netns::{
     Cluster, LINK, Member, Offload, POD_PORT, Setup, ask, backend, call_at, datagrams_at, moved, node_port, service,
     set_offload, there_and_back,
 };
-use skep_network::Uplink;
 use skep_testkit::packet::{Ends, Packets};
 
 const PORT: u16 = 30_080;

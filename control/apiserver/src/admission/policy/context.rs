@@ -5,7 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::admissionregistration::v1::ParamKind;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use serde_json::Value;
-use skep_policy::{Authorizer, Bound, Cluster, Document, Policy, Selected, Version};
+use skep_admission_policy::{Authorizer, Bound, Cluster, Document, Policy, Selected, Version};
 use skep_registry::{LabelSelector, Object, Scope};
 use skep_schema::ObjectShape;
 
@@ -50,7 +50,7 @@ impl<'a> Context<'a> {
     }
 
     pub(super) fn select<'b, P: AsRef<Policy>>(&self, bound: &'b [Bound<P>]) -> Vec<Selected<'b, P>> {
-        skep_policy::select(bound, self.review.request(), self.review.labels(self.subject.get()), self)
+        skep_admission_policy::select(bound, self.review.request(), self.review.labels(self.subject.get()), self)
     }
 
     /// The version of the request.

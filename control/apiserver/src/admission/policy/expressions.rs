@@ -34,10 +34,10 @@ pub(in crate::admission) fn check(
 
 fn faults(object: &dyn Object) -> Vec<FieldError> {
     if let Some(policy) = typed_ref::<ValidatingAdmissionPolicy>(object) {
-        return skep_policy::check_validating(policy);
+        return skep_admission_policy::check_validating(policy);
     }
     if let Some(policy) = typed_ref::<MutatingAdmissionPolicy>(object) {
-        return skep_policy::check_mutating(policy);
+        return skep_admission_policy::check_mutating(policy);
     }
     let all: Vec<Option<&[MatchCondition]>> = if let Some(found) = typed_ref::<MutatingWebhookConfiguration>(object) {
         found.webhooks.iter().flatten().map(|hook| hook.match_conditions.as_deref()).collect()
@@ -48,7 +48,12 @@ fn faults(object: &dyn Object) -> Vec<FieldError> {
     };
     let (mut errors, path) = (Errors::new(), Path::root("webhooks"));
     for (i, conditions) in all.into_iter().enumerate() {
-        skep_policy::check_conditions(&mut errors, &path.index(i).child("matchConditions"), conditions, false);
+        skep_admission_policy::check_conditions(
+            &mut errors,
+            &path.index(i).child("matchConditions"),
+            conditions,
+            false,
+        );
     }
     errors.into_vec()
 }

@@ -8,7 +8,7 @@ use crate::admission::Attributes;
 use crate::extension::ExtensionClients;
 use crate::metrics;
 use crate::status::ApiError;
-use skep_policy::Document;
+use skep_admission_policy::Document;
 
 pub(super) struct Call<'a> {
     pub attributes: &'a Attributes<'a>,

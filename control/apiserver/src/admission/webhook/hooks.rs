@@ -7,7 +7,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhook;
 use serde::Deserialize;
-use skep_policy::{Conditions, Matcher};
+use skep_admission_policy::{Conditions, Matcher};
 
 use crate::cache::EventHandler;
 use crate::extension::ExtensionServer;

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::hooks::Hook;
 use crate::extension::ExtensionClients;
 use crate::status::ApiError;
-use skep_policy::Document;
+use skep_admission_policy::Document;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]

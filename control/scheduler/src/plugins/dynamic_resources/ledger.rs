@@ -7,7 +7,7 @@ use std::sync::{Arc, Once, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuar
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceClaim, ResourceSlice};
 use kube::ResourceExt as _;
-use skep_allocator::{Allocator, Error, Inventory};
+use skep_dra::{Allocator, Error, Inventory};
 use skep_informer::{Informer, Watchable};
 use skep_resourceclaim::allocation;
 use tokio::sync::watch;

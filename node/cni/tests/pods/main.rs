@@ -11,16 +11,16 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use libtest_mimic::{Arguments, Failed, Trial};
+use skep_cni::CniRequest;
 use skep_cri::{Cgroups, Containerd};
-use skep_network::CniRequest;
 use skep_testkit::{Netns, wait_until};
 
 use crate::node::{Daemon, NODE_IP, Place};
 
 fn main() -> ExitCode {
     let argv0 = std::env::args_os().next().unwrap_or_default();
-    if skep_network::is_plugin(&argv0) {
-        return skep_network::plugin_main();
+    if skep_cni::is_plugin(&argv0) {
+        return skep_cni::plugin_main();
     }
     let pods = Trial::test("pods", || missing().map_or_else(in_netns, |missing| Err(missing.into())));
     // Machines without the requirements skip the test, except in CI.
@@ -44,7 +44,7 @@ fn in_netns() -> Result<(), Failed> {
 
 /// While the kernel checks an IPv6 address for duplicates, no socket can be bound to it.
 async fn addresses_can_be_used_at_once() {
-    skep_network::add_loopback_address("fd00::1".parse().unwrap()).await.unwrap();
+    skep_cni::add_loopback_address("fd00::1".parse().unwrap()).await.unwrap();
     let shown = Command::new("ip").args(["-6", "address", "show", "dev", "lo"]).output().unwrap();
     let shown = String::from_utf8(shown.stdout).unwrap();
     assert!(shown.contains("fd00::1/128 scope global nodad"), "{shown}");
@@ -165,7 +165,7 @@ async fn leftovers(place: &Place, daemon: Daemon) {
     let valid = serde_json::json!([{ "containerID": keep.container_id, "ifname": keep.ifname }]);
     let config = serde_json::json!({ "cniVersion": "1.1.0", "cni.dev/valid-attachments": valid }).to_string();
     let gc = CniRequest { command: "GC".to_owned(), config: config.into_bytes(), ..CniRequest::default() };
-    assert_eq!(skep_network::handle_cni(&daemon.network, &gc).await.unwrap(), "");
+    assert_eq!(skep_cni::handle_cni(&daemon.network, &gc).await.unwrap(), "");
     assert_eq!(daemon.network.attachments().await, std::slice::from_ref(&keep));
     assert_eq!(host_links(), 1);
 
@@ -178,16 +178,16 @@ async fn leftovers(place: &Place, daemon: Daemon) {
         config: config.to_string().into_bytes(),
         ..CniRequest::default()
     };
-    assert_eq!(skep_network::handle_cni(&daemon.network, &check).await.unwrap_err().code, 101);
+    assert_eq!(skep_cni::handle_cni(&daemon.network, &check).await.unwrap_err().code, 101);
     check.config = br#"{"cniVersion":"1.1.0"}"#.to_vec();
-    skep_network::handle_cni(&daemon.network, &check).await.unwrap();
+    skep_cni::handle_cni(&daemon.network, &check).await.unwrap();
     let (netns, address) = (format!("--net={}", keep.netns.display()), keep.addresses[0].to_string());
     let delete = ["ip", "addr", "del", &format!("{address}/32"), "dev", &keep.ifname];
     assert!(std::process::Command::new("nsenter").arg(netns).args(delete).status().unwrap().success());
-    let error = skep_network::handle_cni(&daemon.network, &check).await.unwrap_err();
+    let error = skep_cni::handle_cni(&daemon.network, &check).await.unwrap_err();
     assert!(error.code == 101 && error.details.contains(&address), "{error}");
     ip(&["link", "del", &keep.host_ifname]);
-    assert_eq!(skep_network::handle_cni(&daemon.network, &check).await.unwrap_err().code, 101);
+    assert_eq!(skep_cni::handle_cni(&daemon.network, &check).await.unwrap_err().code, 101);
     daemon.network.remove_all().await.unwrap();
     assert!(daemon.network.attachments().await.is_empty());
 }
@@ -213,11 +213,11 @@ async fn errors_are_cni_errors() {
         (call("GC", "", current), 7),
         (call("CHECK", "/run/netns/x", current), 101),
     ] {
-        let error = skep_network::handle_cni(&daemon.network, &request).await.unwrap_err();
+        let error = skep_cni::handle_cni(&daemon.network, &request).await.unwrap_err();
         assert_eq!(error.code, code, "{error}");
     }
-    assert_eq!(skep_network::handle_cni(&daemon.network, &call("DEL", "", current)).await.unwrap(), "");
-    assert_eq!(skep_network::handle_cni(&daemon.network, &call("STATUS", "", current)).await.unwrap(), "");
+    assert_eq!(skep_cni::handle_cni(&daemon.network, &call("DEL", "", current)).await.unwrap(), "");
+    assert_eq!(skep_cni::handle_cni(&daemon.network, &call("STATUS", "", current)).await.unwrap(), "");
     assert!(daemon.network.attachments().await.is_empty());
 }
 

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use skep_cni::{Attachment, CniService, Endpoints, Install, Network, Options};
 use skep_cri::{Client, Containerd, v1};
-use skep_network::{Attachment, CniService, Endpoints, Install, Network, Options};
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
 

@@ -12,8 +12,8 @@ mod volumes;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
-use skep_agent::Options;
 use skep_cri::{Cgroups, Containerd};
+use skep_kubelet::Options;
 use tokio_util::sync::CancellationToken;
 
 use api::Api;
@@ -58,7 +58,7 @@ impl Site {
         (options.eviction.thresholds, options.eviction.image_gc_high_percent) = (Vec::new(), 100);
         change(&mut options);
         let stop = CancellationToken::new();
-        let task = tokio::spawn(skep_agent::run(options, api.client(), stop.clone()));
+        let task = tokio::spawn(skep_kubelet::run(options, api.client(), stop.clone()));
         Agent { stop, task }
     }
 
