@@ -60,7 +60,7 @@ impl Call {
         warnings: Warnings,
         stop: CancellationToken,
     ) -> Result<Self, ApiError> {
-        let upgrade = skep_upgrade::take_upgrade(&mut request);
+        let upgrade = skep_streaming::take_upgrade(&mut request);
         let (mut parts, body) = request.into_parts();
         let connection: Option<Connection> = parts.extensions.remove();
         let query = Query::parse(parts.uri.query());

@@ -8,7 +8,7 @@ use futures::{SinkExt, StreamExt};
 use http::{Response, StatusCode};
 use http_body_util::BodyDataStream;
 use hyper::upgrade::OnUpgrade;
-use skep_upgrade::{Message, WebSocketOffer};
+use skep_streaming::{Message, WebSocketOffer};
 use tokio_util::sync::CancellationToken;
 
 use crate::response::{self, Body, BoxError};
@@ -92,7 +92,7 @@ async fn send(client: Client, mut stream: BodyDataStream<Body>, framing: Framing
             })
             .await?;
         }
-        skep_upgrade::close(&mut sink).await;
+        skep_streaming::close(&mut sink).await;
         Ok::<_, BoxError>(())
     };
     tokio::select! {

@@ -143,7 +143,7 @@ impl Connections {
 
     fn admit(&self, stream: TcpStream, peer: SocketAddr) -> Option<Socket> {
         let source = Source::from(peer.ip());
-        skep_upgrade::prepare(&stream);
+        skep_streaming::prepare(&stream);
         let mut table = self.table();
         if table.unauthenticated.is_full() && !self.evict(&mut table, Some(source)) {
             return None;

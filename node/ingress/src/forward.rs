@@ -127,7 +127,7 @@ impl Proxy {
         if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
             let client = upgrade.ok_or(StatusCode::BAD_GATEWAY)?;
             let (stop, guard) = (connection.handle.closing(), (connection.handle.busy(), permit));
-            return Ok(skep_upgrade::relay(client, answer, stop, guard).map(|()| Body::text("")));
+            return Ok(skep_streaming::relay(client, answer, stop, guard).map(|()| Body::text("")));
         }
         remove_hop_by_hop(answer.headers_mut());
         *answer.version_mut() = Version::default();
@@ -159,7 +159,7 @@ fn prepare_headers(head: &mut Parts, authority: &Authority, origin: Origin<'_>, 
         headers.get(name).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(word.as_bytes()))
     };
     // With another protocol, such as h2c, a client could send requests that no rule has seen.
-    let is_websocket = skep_upgrade::is_upgrade(headers) && is(header::UPGRADE, "websocket");
+    let is_websocket = skep_streaming::is_upgrade(headers) && is(header::UPGRADE, "websocket");
     let takes_trailers = is(header::TE, "trailers");
     remove_hop_by_hop(headers);
     headers.remove(header::FORWARDED);

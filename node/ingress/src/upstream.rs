@@ -87,7 +87,7 @@ impl Upstream {
             return Ok(sender);
         }
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(to)).await??;
-        skep_upgrade::prepare(&stream);
+        skep_streaming::prepare(&stream);
         let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
         // It ends when the backend is gone, or when nobody has its sender.
         tokio::spawn(connection);

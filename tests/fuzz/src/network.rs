@@ -18,18 +18,18 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use hyper_util::rt::TokioIo;
 use netgauze_bgp_pkt::BgpMessage;
 use netgauze_bgp_pkt::codec::BgpCodec;
-use skep_spdy::Frame;
-use skep_upgrade::WebSocketOffer;
+use skep_streaming::WebSocketOffer;
+use skep_streaming::spdy::{self, Frame};
 use tokio_util::codec::{Decoder as _, Encoder as _};
 
 use crate::Settings;
 
 pub fn spdy(input: &[u8]) {
-    let (mut decoder, mut bytes) = (skep_spdy::Decoder::default(), BytesMut::from(input));
+    let (mut decoder, mut bytes) = (spdy::Decoder::default(), BytesMut::from(input));
     while let Ok(Some(frame)) = decoder.decode(&mut bytes) {
         if let Frame::Data { .. } | Frame::Reset { .. } | Frame::Ping { .. } | Frame::GoAway { .. } = frame {
             let mut encoded = BytesMut::new();
-            skep_spdy::Encoder::default().encode(&frame, &mut encoded);
+            spdy::Encoder::default().encode(&frame, &mut encoded);
             assert_eq!(decoder.decode(&mut encoded), Ok(Some(frame)));
         }
     }
@@ -44,7 +44,7 @@ pub fn spdy_seeds() -> Vec<Vec<u8>> {
         Frame::Ping { id: 1 },
         Frame::GoAway { last: 1, status: 0 },
     ];
-    let (mut encoder, mut bytes) = (skep_spdy::Encoder::default(), BytesMut::new());
+    let (mut encoder, mut bytes) = (spdy::Encoder::default(), BytesMut::new());
     frames.iter().for_each(|frame| encoder.encode(frame, &mut bytes));
     // A reply whose header block is not compressed, so that mutations reach its parser.
     let block = b"\0\0\0\x01\0\0\0\x01a\0\0\0\x01b";

@@ -73,7 +73,8 @@ pub fn protobuf_seeds() -> Vec<Vec<u8>> {
     });
     let revision = json!({"apiVersion": "apps/v1", "kind": "ControllerRevision", "revision": 1, "data": {"a": [1]}});
     let encode = |object: Value| {
-        skep_protobuf::encode(object["apiVersion"].as_str()?, object["kind"].as_str()?, object.to_string().as_bytes())?.ok()
+        skep_protobuf::encode(object["apiVersion"].as_str()?, object["kind"].as_str()?, object.to_string().as_bytes())?
+            .ok()
     };
     empty.chain([deployment(), revision, definition(&schema(), ".spec.a")]).filter_map(encode).collect()
 }

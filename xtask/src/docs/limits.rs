@@ -10,7 +10,7 @@ const MARKER: &str = r#"#[doc(alias = "limit")]"#;
 
 /// The page's sections, and the source directories of each. The first match counts.
 const SECTIONS: [(&str, &[&str]); 6] = [
-    ("Connections", &["lib/https", "lib/upgrade", "lib/spdy"]),
+    ("Connections", &["lib/https", "lib/streaming"]),
     (
         "Controllers and scheduler",
         &["control/controllers", "control/scheduler", "control/dra", "lib/reconcile", "lib/informer"],

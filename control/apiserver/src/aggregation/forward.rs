@@ -40,7 +40,7 @@ pub(crate) async fn forward(
         return Ok(unavailable("service unavailable"));
     }
     let long = matches!(&*call.info, Path::Resource(info) if info.is_long_running());
-    let upgrade = call.upgrade.take().filter(|_| skep_upgrade::is_upgrade(&call.headers));
+    let upgrade = call.upgrade.take().filter(|_| skep_streaming::is_upgrade(&call.headers));
     let query = call.raw_query.as_deref().map(|query| format!("?{query}")).unwrap_or_default();
     let mut request = Request::new(call.body);
     *request.method_mut() = call.method;
@@ -50,7 +50,7 @@ pub(crate) async fn forward(
     *request.headers_mut() = headers(&call.headers);
     identify(request.headers_mut(), &call.user);
     if let Some(client) = upgrade {
-        request.headers_mut().extend(skep_upgrade::headers_to_pass(&call.headers));
+        request.headers_mut().extend(skep_streaming::headers_to_pass(&call.headers));
         let answer = aggregator.clients.send(&remote.server, request, Http::V1).await;
         return relay_upgrade(client, answer.map_err(BoxError::from), call.stop);
     }

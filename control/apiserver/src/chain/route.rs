@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::{Response, StatusCode};
-use skep_upgrade::WebSocketOffer;
+use skep_streaming::WebSocketOffer;
 
 use super::{Answer, Next};
 use crate::aggregation;

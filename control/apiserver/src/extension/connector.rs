@@ -60,7 +60,7 @@ async fn connect(tls: (Arc<ClientConfig>, ServerName<'static>), to: &Uri) -> Res
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&authority)).await;
     let stream = connected.map_err(|_| DialError::Timeout(authority.clone()))?;
     let stream = stream.map_err(|error| DialError::Connect(authority, error))?;
-    skep_upgrade::prepare(&stream);
+    skep_streaming::prepare(&stream);
     let (config, name) = tls;
     let handshake = TlsConnector::from(config).connect(name, stream);
     let stream = tokio::time::timeout(CONNECT_TIMEOUT, handshake).await;

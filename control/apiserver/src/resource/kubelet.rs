@@ -78,7 +78,7 @@ impl KubeletClient {
         skep_telemetry::send_span(&span, request.headers_mut());
         let connect = async {
             let stream = TcpStream::connect(address).await?;
-            skep_upgrade::prepare(&stream);
+            skep_streaming::prepare(&stream);
             self.connector.connect(ServerName::from(address.ip()), stream).await
         };
         let answer = async {
@@ -89,7 +89,7 @@ impl KubeletClient {
             if user.strip_prefix("system:node:") != Some(name) {
                 return Err(format!("the server at {address} is {user:?}, not the node {name:?}").into());
             }
-            Ok::<_, BoxError>(skep_upgrade::send(stream, request).await?)
+            Ok::<_, BoxError>(skep_streaming::send(stream, request).await?)
         };
         answer.instrument(span).await
     }

@@ -54,7 +54,7 @@ pub(super) async fn forward(
     mut call: Call,
 ) -> Result<Response<Body>, ApiError> {
     let location = Location::of(context, target).await?;
-    let upgrade = call.upgrade.take().filter(|_| skep_upgrade::is_upgrade(&call.headers));
+    let upgrade = call.upgrade.take().filter(|_| skep_streaming::is_upgrade(&call.headers));
     if tail.is_empty() && upgrade.is_none() && matches!(call.method, Method::GET | Method::HEAD) {
         return Ok(with_slash(&call));
     }
@@ -89,7 +89,7 @@ pub(super) async fn forward(
         }
         return Ok(answer.map(response::boxed));
     };
-    request.headers_mut().extend(skep_upgrade::headers_to_pass(&call.headers));
+    request.headers_mut().extend(skep_streaming::headers_to_pass(&call.headers));
     relay_upgrade(client, location.send(request).await, call.stop)
 }
 

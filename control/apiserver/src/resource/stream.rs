@@ -42,9 +42,9 @@ pub(super) async fn connect(
         }
     };
     let node = Kubelet::of_pod(context, name, &pod).await?;
-    let upgrade = call.upgrade.take().filter(|_| skep_upgrade::is_upgrade(&call.headers));
+    let upgrade = call.upgrade.take().filter(|_| skep_streaming::is_upgrade(&call.headers));
     let Some(client) = upgrade else { return Err(ApiError::bad_request("Upgrade request required")) };
-    let headers = skep_upgrade::headers_to_pass(&call.headers);
+    let headers = skep_streaming::headers_to_pass(&call.headers);
     let answer = node.request(call.method, &path, headers, response::full("")).await;
     relay_upgrade(client, answer, call.stop)
 }
@@ -60,7 +60,7 @@ pub(crate) fn relay_upgrade(
     super::proxy::confine(answer.headers_mut());
     match answer.status() {
         StatusCode::SWITCHING_PROTOCOLS => {
-            Ok(skep_upgrade::relay(client, answer, stop, ()).map(|()| response::full("")))
+            Ok(skep_streaming::relay(client, answer, stop, ()).map(|()| response::full("")))
         }
         code if code.as_u16() < 400 => {
             Err(ApiError::unnamed(&format!("invalid upgrade response: status code {}", code.as_u16())))

@@ -106,7 +106,7 @@ impl Cluster {
             request = request.header(*name, *value);
         }
         let request = request.body(Body::default()).unwrap();
-        tokio::time::timeout(SOON, skep_upgrade::send(self.connect().await, request)).await.unwrap().unwrap()
+        tokio::time::timeout(SOON, skep_streaming::send(self.connect().await, request)).await.unwrap().unwrap()
     }
 
     /// The status, headers and body of a response without an upgrade.
@@ -166,7 +166,7 @@ fn answer(mut request: Request<Incoming>) -> Response<Body> {
         return Response::new(Body::from(crate::resource_metrics::exposition()));
     }
     let Some(upgrade) =
-        skep_upgrade::take_upgrade(&mut request).filter(|_| skep_upgrade::is_upgrade(request.headers()))
+        skep_streaming::take_upgrade(&mut request).filter(|_| skep_streaming::is_upgrade(request.headers()))
     else {
         let headers: serde_json::Map<String, Value> = request
             .headers()

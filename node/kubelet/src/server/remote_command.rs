@@ -6,8 +6,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::{Sink, SinkExt, Stream, StreamExt};
-use skep_spdy::{Decoder, Encoder, Frame};
-use skep_upgrade::Message;
+use skep_streaming::Message;
+use skep_streaming::spdy::{Decoder, Encoder, Frame};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 
@@ -76,10 +76,10 @@ where
     let (pings, pinged) = mpsc::channel(PINGS_MAX);
     let runtime_to_client = async {
         let ended = runtime_to_client(&mut sink, read, &streams, &pings).await;
-        skep_upgrade::close(&mut sink).await;
+        skep_streaming::close(&mut sink).await;
         ended
     };
-    skep_upgrade::join_directions(client_to_runtime(messages, write, &streams, pinged), runtime_to_client).await
+    skep_streaming::join_directions(client_to_runtime(messages, write, &streams, pinged), runtime_to_client).await
 }
 
 async fn client_to_runtime<E: std::error::Error + Send + Sync + 'static>(

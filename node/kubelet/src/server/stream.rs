@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 use k8s_openapi::api::core::v1::Pod;
 use skep_cri::v1;
-use skep_upgrade::WebSocketOffer;
+use skep_streaming::WebSocketOffer;
 
 use super::remote_command::Streams;
 use super::{Rejection, Server, bad, internal, tunnel};
@@ -111,7 +111,7 @@ async fn connect(
     streams: Option<Streams>,
     mut request: Request,
 ) -> Result<Response, Rejection> {
-    let upgrade = skep_upgrade::take_upgrade(&mut request).filter(|_| skep_upgrade::is_upgrade(request.headers()));
+    let upgrade = skep_streaming::take_upgrade(&mut request).filter(|_| skep_streaming::is_upgrade(request.headers()));
     let client = upgrade.ok_or_else(|| bad("Upgrade request required".to_owned()))?;
     let url: http::Uri =
         url.parse().map_err(|error| internal(&format!("the runtime gave the URL {url:?}: {error}")))?;
@@ -120,12 +120,12 @@ async fn connect(
     if let Some((kind, offer)) = tunnelled {
         return tunnel::open(&url, kind, offer, client, server.stop.clone()).await;
     }
-    let headers = skep_upgrade::headers_to_pass(request.headers());
+    let headers = skep_streaming::headers_to_pass(request.headers());
     let answer = tunnel::request_upgrade(&url, request.method().clone(), headers).await?;
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Ok(answer.map(Body::new));
     }
-    Ok(skep_upgrade::relay(client, answer, server.stop.clone(), ()).map(|()| Body::empty()))
+    Ok(skep_streaming::relay(client, answer, server.stop.clone(), ()).map(|()| Body::empty()))
 }
 
 fn name<'a>(names: &'a Names, key: &str) -> &'a str {

@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri,
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use skep_upgrade::{Message, WebSocket, WebSocketOffer};
+use skep_streaming::{Message, WebSocket, WebSocketOffer};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
@@ -108,7 +108,7 @@ pub(super) async fn request_upgrade(
     let address = format!("{}:{}", authority.host(), authority.port_u16().unwrap_or(80));
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
     let stream = connected.map_err(|_| failed(&"time-out"))?.map_err(|error| failed(&error))?;
-    skep_upgrade::prepare(&stream);
+    skep_streaming::prepare(&stream);
     let mut request = Request::new(Body::empty());
     *request.method_mut() = method;
     *request.headers_mut() = headers;
@@ -116,7 +116,7 @@ pub(super) async fn request_upgrade(
     request.headers_mut().insert(header::HOST, host);
     let path = url.path_and_query().map_or("/", |path| path.as_str());
     *request.uri_mut() = path.parse().map_err(|error| failed(&error))?;
-    skep_upgrade::send(stream, request).await.map_err(|error| failed(&error))
+    skep_streaming::send(stream, request).await.map_err(|error| failed(&error))
 }
 
 /// Copies the content of messages to the runtime, and its output into messages, until either end
@@ -142,8 +142,8 @@ async fn bridge(client: WebSocket, runtime: impl AsyncRead + AsyncWrite) -> anyh
             sink.send(Message::Binary(bytes.split().freeze())).await?;
             bytes.reserve(CHUNK);
         }
-        skep_upgrade::close(&mut sink).await;
+        skep_streaming::close(&mut sink).await;
         Ok(())
     };
-    skep_upgrade::join_directions(client_to_runtime, runtime_to_client).await
+    skep_streaming::join_directions(client_to_runtime, runtime_to_client).await
 }

@@ -70,12 +70,12 @@ impl<'a> Location<'a> {
         let stream = connected
             .map_err(|_| format!("dial tcp {address}: i/o timeout"))?
             .map_err(|error| format!("dial tcp {address}: connect: {}", system_text(&error)))?;
-        skep_upgrade::prepare(&stream);
+        skep_streaming::prepare(&stream);
         if !tls {
-            return Ok(skep_upgrade::send(stream, request).await?);
+            return Ok(skep_streaming::send(stream, request).await?);
         }
         let stream = connector().connect(ServerName::from(address.ip()), stream).await?;
-        Ok(skep_upgrade::send(stream, request).await?)
+        Ok(skep_streaming::send(stream, request).await?)
     }
 }
 

@@ -2,8 +2,8 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::header::{HeaderCompressor, HeaderDecompressor};
-use crate::{Error, Headers};
+use super::header::{HeaderCompressor, HeaderDecompressor};
+use super::{Error, Headers};
 
 const VERSION: u16 = 3;
 const HEAD_LEN: usize = 8;

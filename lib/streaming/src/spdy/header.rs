@@ -6,7 +6,7 @@
 
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 
-use crate::{Error, Headers, dictionary};
+use super::{Error, Headers, dictionary};
 
 /// The largest accepted size of a decompressed block.
 const BLOCK_LEN_MAX: usize = 64 * 1024;

@@ -2,7 +2,7 @@
 //!
 //! [`relay`] forwards such a connection to another server without reading its bytes.
 //! [`WebSocketOffer`] is for connections that end here: it selects a subprotocol and returns a
-//! [`WebSocket`].
+//! [`WebSocket`]. [`spdy`] has the frames that container runtimes use.
 //!
 //! Invariant: when one side of a relayed connection closes, the other side is closed too.
 //!
@@ -16,6 +16,7 @@
 mod keepalive;
 mod relay;
 mod request;
+pub mod spdy;
 mod websocket;
 
 pub use keepalive::prepare;

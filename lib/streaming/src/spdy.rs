@@ -9,9 +9,6 @@
 //! Invariants: no input causes a panic. A [`Decoder`] restores exactly what an [`Encoder`] wrote. A
 //! decoder buffers at most one frame, and refuses headers that decompress to more than 64 KiB.
 
-#![forbid(unsafe_code)]
-#![deny(clippy::indexing_slicing, clippy::string_slice)]
-
 mod dictionary;
 mod frame;
 mod header;
