@@ -1,6 +1,7 @@
 //! The role of a cloud-controller-manager (ADR 281): a [`Provider`] knows machines, routes and load
 //! balancers. The controllers for nodes and routes are here, that for Services in `loadbalancer`.
 
+pub(crate) mod client;
 pub(crate) mod node;
 mod plugin;
 pub(crate) mod route;
@@ -8,9 +9,9 @@ pub(crate) mod route;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service};
-use skep_cloud::v1::{Capabilities, Instance, Route};
 use skep_reconcile::WorkQueue;
 
+use self::client::v1::{Capabilities, Instance, Route};
 pub(crate) use self::plugin::{Cloud, describe};
 use crate::context::Context;
 use crate::error::Error;

@@ -24,7 +24,7 @@ pub(crate) enum Error {
     },
     /// A call of the cloud failed.
     #[error(transparent)]
-    Cloud(#[from] skep_cloud::Error),
+    Cloud(#[from] crate::cloud::client::Error),
     /// Another object has the name. The name contains a hash, so the next `collisionCount` gives
     /// another one.
     #[error("the name of {object} is taken")]

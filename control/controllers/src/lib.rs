@@ -69,11 +69,11 @@ mod statefulset;
 mod ttlafterfinished;
 mod watches;
 
-pub use skep_cloud::Plugin as CloudPlugin;
 use skep_informer::Informers;
 pub use skep_reconcile::CancellationToken;
 use tokio::task::JoinSet;
 
+pub use crate::cloud::client::Plugin as CloudPlugin;
 use crate::context::Context;
 pub use crate::controller::{Controller, UnknownController};
 pub use crate::credential::{IssuedCertificate, IssuedCertificateSpec};

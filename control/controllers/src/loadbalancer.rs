@@ -15,11 +15,11 @@ use k8s_openapi::api::core::v1::{LoadBalancerIngress, ObjectReference, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt as _;
 use serde_json::json;
-use skep_cloud::Plugin;
 use skep_informer::{Recorder, reference};
 use skep_reconcile::{Options, Reconciler, Requeue, WorkQueue};
 
 use self::bare_metal::BareMetal;
+use crate::cloud::client::Plugin;
 use crate::cloud::{Balancer, Cloud, Provider, capabilities};
 use crate::context::{Context, normal, now, report, warning};
 use crate::error::Error;

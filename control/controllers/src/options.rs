@@ -175,5 +175,5 @@ pub struct Options {
     /// Whether Gateways and Ingresses are served. It needs the definitions of the Gateway API.
     pub ingress: bool,
     /// The plugin of the cloud. Without it, the cluster is on bare metal.
-    pub cloud: Option<skep_cloud::Plugin>,
+    pub cloud: Option<crate::cloud::client::Plugin>,
 }

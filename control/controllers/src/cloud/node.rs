@@ -6,10 +6,10 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, NodeAddress, ObjectReference, Taint};
 use kube::ResourceExt as _;
 use kube::api::DeleteParams;
-use skep_cloud::v1::Instance;
 use skep_informer::{Recorder, reference};
 use skep_reconcile::{Options, Reconciler, Requeue};
 
+use super::client::v1::Instance;
 use super::{Provider, capabilities};
 use crate::context::{Context, normal, report, warning};
 use crate::error::Error;

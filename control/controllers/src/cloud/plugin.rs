@@ -1,10 +1,10 @@
 //! The provider that calls a plugin.
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service};
-use skep_cloud::Plugin;
-use skep_cloud::v1::{self, Capabilities, Empty, Instance, Route};
 use skep_reconcile::WorkQueue;
 
+use super::client::v1::{self, Capabilities, Empty, Instance, Route};
+use super::client::{self, Plugin};
 use super::{Balancer, Provider};
 use crate::context::Context;
 use crate::error::Error;
@@ -76,7 +76,7 @@ impl Provider for Cloud {
         let instance: Instance = self.plugin.call("GetInstance", describe(node)).await?;
         if instance.provider_id.is_empty() && !instance.gone {
             let message = "the answer has no providerId".to_owned();
-            return Err(skep_cloud::Error { method: "GetInstance", message }.into());
+            return Err(client::Error { method: "GetInstance", message }.into());
         }
         Ok(instance)
     }
@@ -111,7 +111,7 @@ impl Provider for Cloud {
             self.plugin.call("EnsureLoadBalancer", self.load_balancer(service)).await?;
         if status.ingress.is_empty() {
             let message = "the answer has no ingress yet".to_owned();
-            return Err(skep_cloud::Error { method: "EnsureLoadBalancer", message }.into());
+            return Err(client::Error { method: "EnsureLoadBalancer", message }.into());
         }
         let ingress = status.ingress.into_iter().map(|one| LoadBalancerIngress {
             ip_mode: (!one.ip.is_empty()).then(|| if one.proxy { "Proxy" } else { "VIP" }.to_owned()),

@@ -7,10 +7,10 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use skep_cloud::v1::Route;
 use skep_informer::{Recorder, reference};
 use skep_reconcile::{Options, Reconciler};
 
+use super::client::v1::Route;
 use super::{Provider, capabilities, describe};
 use crate::context::{Context, now, warning};
 use crate::error::Error;

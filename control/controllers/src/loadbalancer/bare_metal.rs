@@ -4,13 +4,13 @@
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Node, Service};
-use skep_cloud::v1::Capabilities;
 use skep_informer::{Index, Informers};
 use skep_reconcile::WorkQueue;
 
 use super::choose::{Choice, Holder, addresses, choose};
 use super::pool::LoadBalancerIPPool;
 use super::{enqueue_all, is_balanced};
+use crate::cloud::client::v1::Capabilities;
 use crate::cloud::{Balancer, Provider};
 use crate::context::Context;
 use crate::error::Error;

@@ -4,8 +4,6 @@
 //!
 //! Invariant: every call has a time limit. A program that exceeds it is killed.
 
-#![forbid(unsafe_code)]
-
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::str::FromStr;
@@ -20,8 +18,8 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 
 /// The messages and the service.
-#[allow(missing_docs, clippy::all)]
-pub mod v1 {
+#[allow(missing_docs, unreachable_pub, clippy::all)]
+pub(crate) mod v1 {
     tonic::include_proto!("skep.cloud.v1");
 }
 
@@ -41,11 +39,11 @@ enum Transport {
 /// A call failed.
 #[derive(Debug, thiserror::Error)]
 #[error("cloud plugin: {method}: {message}")]
-pub struct Error {
+pub(crate) struct Error {
     /// The method.
-    pub method: &'static str,
+    pub(crate) method: &'static str,
     /// What the plugin said, or what is wrong with its answer.
-    pub message: String,
+    pub(crate) message: String,
 }
 
 impl FromStr for Plugin {
@@ -70,7 +68,7 @@ impl Plugin {
     ///
     /// # Errors
     /// The plugin cannot be reached, fails, takes too long, or gives an answer that is not valid.
-    pub async fn call<Q, A>(&self, method: &'static str, request: Q) -> Result<A, Error>
+    pub(crate) async fn call<Q, A>(&self, method: &'static str, request: Q) -> Result<A, Error>
     where
         Q: prost::Message + Serialize + 'static,
         A: prost::Message + DeserializeOwned + Default + 'static,
