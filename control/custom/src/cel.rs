@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 
 use cel::common::ast::{Expr, IdedExpr};
 use serde_json::Value;
+use skep_schema::Structural;
 
-use crate::structural::Structural;
 use crate::work::{self, EXPRESSION_WORK_BYTES_MAX, Meter};
 
 mod access;

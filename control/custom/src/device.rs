@@ -4,9 +4,9 @@ use std::sync::LazyLock;
 
 use k8s_openapi::api::resource::v1::Device;
 use serde_json::json;
+use skep_schema::Structural;
 
 use crate::cel::{Outcome, Program, ResultValue};
-use crate::structural::Structural;
 
 /// The limit for the estimated cost of a selector.
 const COST_MAX: u64 = 1_000_000;

@@ -3,8 +3,8 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Map, Value};
 use skep_registry::{FieldError, FieldErrorKind};
+use skep_schema::Structural;
 
-use crate::structural::Structural;
 use crate::validate::join;
 
 /// Removes unknown fields from the metadata of embedded objects. Returns their paths.

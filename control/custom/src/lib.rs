@@ -14,7 +14,6 @@
 mod cel;
 mod column;
 mod conversion;
-mod default;
 mod definition;
 mod device;
 mod embedded;
@@ -27,7 +26,6 @@ mod prune;
 mod rule;
 mod scale;
 mod strategy;
-mod structural;
 mod url;
 mod validate;
 mod work;

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use serde_json::{Map, Value};
 use skep_registry::{Errors, FieldError, FieldErrorKind};
+use skep_schema::Structural;
 
-use crate::structural::Structural;
 use crate::validate::join;
 
 /// Finds duplicate items in sets and keyed lists.

@@ -4,8 +4,7 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value};
 use skep_registry::FIELD_ERRORS_MAX;
-
-use crate::structural::{Additional, Structural};
+use skep_schema::{Additional, Structural};
 
 /// The schema does not specify these fields of an object.
 const META: [&str; 3] = ["apiVersion", "kind", "metadata"];

@@ -1,23 +1,33 @@
 //! Rules in schemas (`x-kubernetes-validations`): checks them in definitions, and evaluates them
 //! for objects.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value;
 use skep_registry::{Errors, FieldError, FieldErrorKind, Path};
+use skep_schema::{Additional, Structural};
 
 use crate::cel::{self, Budget, Outcome, Program};
 use crate::object::CustomObject;
-use crate::structural::{Additional, Structural};
 use crate::validate::{OldItems, join};
 
 /// The supported reasons of a rule.
 pub(crate) const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
-#[derive(Debug)]
-pub(crate) struct Rule {
-    pub text: String,
+/// The parsed rules of a schema and of those inside it.
+pub(crate) struct Rules {
+    own: Vec<Rule>,
+    properties: BTreeMap<String, Rules>,
+    /// Those of `additionalProperties`.
+    values: Option<Box<Rules>>,
+    items: Option<Box<Rules>>,
+}
+
+struct Rule {
+    text: String,
     /// The parsed rule, or why it is malformed.
-    pub program: Result<Program, String>,
+    program: Result<Program, String>,
     message: String,
     message_expression: Option<Result<Program, String>>,
     reason: FieldErrorKind,
@@ -26,11 +36,21 @@ pub(crate) struct Rule {
     uses_old: bool,
 }
 
-impl Rule {
-    pub(crate) fn read_all(rules: Option<&Value>) -> Vec<Self> {
-        rules.and_then(Value::as_array).into_iter().flatten().map(Self::read).collect()
+impl Rules {
+    pub(crate) fn read(schema: &Structural) -> Self {
+        Self {
+            own: schema.rules.iter().map(Rule::read).collect(),
+            properties: schema.properties.iter().map(|(key, child)| (key.clone(), Self::read(child))).collect(),
+            values: match &schema.additional {
+                Some(Additional::Fit(child)) => Some(Box::new(Self::read(child))),
+                _ => None,
+            },
+            items: schema.items.as_deref().map(Self::read).map(Box::new),
+        }
     }
+}
 
+impl Rule {
     fn read(rule: &Value) -> Self {
         let text = |key: &str| rule.get(key).and_then(Value::as_str).unwrap_or_default();
         let expression = text("messageExpression").trim();
@@ -97,7 +117,7 @@ fn check_rules(
     total: &mut u64,
 ) {
     let list = path.child("x-kubernetes-validations");
-    for (i, rule) in schema.rules.iter().enumerate() {
+    for (i, rule) in schema.rules.iter().map(Rule::read).enumerate() {
         let at = list.index(i);
         let value = || Value::from(rule.text.as_str());
         let check = |program: &Program| program.check(schema, root || schema.embedded, rule.optional_old == Some(true));
@@ -164,9 +184,9 @@ pub(crate) fn with_meta(value: &Value, object: &CustomObject) -> Value {
 }
 
 /// Evaluates the rules for an object, which replaces `old` in an update.
-pub(crate) fn validate(new: &Value, old: Option<&Value>, schema: &Structural) -> Vec<FieldError> {
+pub(crate) fn validate(new: &Value, old: Option<&Value>, rules: &Rules, schema: &Structural) -> Vec<FieldError> {
     let mut walk = Walk { found: Errors::new(), budget: Budget::of_request(), spent: false };
-    walk.node(new, old, schema, schema, "", Unchanged::No);
+    walk.node(new, old, rules, schema, "", Unchanged::No);
     walk.found.into_vec()
 }
 
@@ -185,13 +205,12 @@ struct Walk {
 }
 
 impl Walk {
-    /// `rules` has the rules, and `schema` the types. They differ inside `allOf`.
     #[allow(clippy::too_many_arguments)]
     fn node(
         &mut self,
         value: &Value,
         old: Option<&Value>,
-        rules: &Structural,
+        rules: &Rules,
         schema: &Structural,
         path: &str,
         above: Unchanged,
@@ -200,7 +219,7 @@ impl Walk {
             return;
         }
         let same = if old == Some(value) { Unchanged::Yes } else { above };
-        for rule in &rules.rules {
+        for rule in &rules.own {
             self.rule(rule, value, old.filter(|old| !old.is_null()), schema, path, same);
             if self.spent || self.found.is_full() {
                 return;
@@ -209,23 +228,24 @@ impl Walk {
         match value {
             Value::Object(fields) => {
                 for (key, child) in fields {
-                    let Some(child_schema) = schema.child(key).0 else { continue };
+                    let child_rules = rules.properties.get(key).or(rules.values.as_deref());
+                    let (Some(child_rules), Some(child_schema)) = (child_rules, schema.child(key).0) else { continue };
                     let place = match schema.properties.contains_key(key) {
                         true => join(path, key),
                         false => skep_json::cut_path(format!("{path}[{key}]")),
                     };
                     let atomic = schema.map_type.as_deref() == Some("atomic");
                     let before = old.and_then(|old| old.get(key)).filter(|_| !atomic);
-                    self.node(child, before, child_schema, child_schema, &place, same);
+                    self.node(child, before, child_rules, child_schema, &place, same);
                 }
             }
             Value::Array(items) => {
-                let Some(item_schema) = schema.items.as_deref() else { return };
+                let (Some(item_rules), Some(item_schema)) = (&rules.items, &schema.items) else { return };
                 let old = OldItems::new(old, schema);
                 for (i, item) in items.iter().enumerate() {
                     let before = old.correlated(item);
                     let place = format!("{path}[{i}]");
-                    self.node(item, before, item_schema, item_schema, &place, same);
+                    self.node(item, before, item_rules, item_schema, &place, same);
                 }
             }
             _ => {}

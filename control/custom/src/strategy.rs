@@ -13,16 +13,15 @@ use skep_registry::{
     Allocated, Cell, Claim, Column, ColumnType, DecodeError, Decoded, FieldError, FieldErrorKind, MetadataField,
     Object, Pools, Requester, Scale, Strategy, StrictErrors, Subresource,
 };
-use skep_schema::{Definitions, Gvk, ObjectShape};
+use skep_schema::{DEFAULTED_BYTES_MAX, Definitions, Gvk, ObjectShape, Structural, defaults_fit, set_defaults};
 
 use crate::column;
 use crate::embedded;
 use crate::jsonpath::JsonPath;
 use crate::object::{CustomObject, TypeMeta};
-use crate::rule;
+use crate::rule::{self, Rules};
 use crate::scale::ScalePaths;
-use crate::structural::Structural;
-use crate::{default, lists, prune, validate};
+use crate::{lists, prune, validate};
 
 /// One version of a custom resource.
 pub(crate) struct CustomResourceStrategy {
@@ -30,6 +29,8 @@ pub(crate) struct CustomResourceStrategy {
     /// `apiVersion` of the stored objects.
     stored_api_version: Arc<str>,
     schema: Structural,
+    /// `None` if the schema has none.
+    rules: Option<Rules>,
     /// The definition's schema, for OpenAPI documents.
     raw: Value,
     shape: OnceLock<ObjectShape>,
@@ -68,6 +69,7 @@ impl CustomResourceStrategy {
         Self {
             types: Arc::new(TypeMeta { api_version: api_version(&version.name), kind: spec.names.kind.clone() }),
             stored_api_version: api_version(&stored.name).into(),
+            rules: structural.has_rules().then(|| Rules::read(&structural)),
             schema: structural,
             raw,
             shape: OnceLock::new(),
@@ -114,9 +116,9 @@ impl CustomResourceStrategy {
         old: Option<&CustomObject>,
         before: Option<&Value>,
     ) {
-        if !default::fit(&new.fields, &self.schema) && old.is_none_or(|old| default::fit(&old.fields, &self.schema)) {
-            let max = default::DEFAULTED_BYTES_MAX;
-            let message = format!("Too long: with the defaults of its schema, may not be more than {max} bytes");
+        if !defaults_fit(&new.fields, &self.schema) && old.is_none_or(|old| defaults_fit(&old.fields, &self.schema)) {
+            let message =
+                format!("Too long: with the defaults of its schema, may not be more than {DEFAULTED_BYTES_MAX} bytes");
             found.push(FieldError { kind: FieldErrorKind::TooLong, field: "<nil>".to_owned(), message });
         }
         found.extend(embedded::validate(value, &self.schema));
@@ -124,9 +126,7 @@ impl CustomResourceStrategy {
         if old.is_none_or(|old| lists::validate(&old.fields, &self.schema).is_empty()) {
             found.extend(lists::validate(&new.fields, &self.schema));
         }
-        if !self.schema.has_rules() {
-            return;
-        }
+        let Some(rules) = &self.rules else { return };
         if found.iter().any(blocks_rules) {
             let message = "Invalid value: null: some validation rules were not checked because the object was invalid; \
                            correct the existing errors to complete validation";
@@ -135,7 +135,7 @@ impl CustomResourceStrategy {
             return;
         }
         let (new, old) = (rule::with_meta(value, new), old.zip(before).map(|(old, value)| rule::with_meta(value, old)));
-        found.extend(rule::validate(&new, old.as_ref(), &self.schema));
+        found.extend(rule::validate(&new, old.as_ref(), rules, &self.schema));
     }
 }
 
@@ -167,7 +167,7 @@ impl Strategy for CustomResourceStrategy {
 
     fn default(&self, object: &mut dyn Object) {
         if let Some(object) = CustomObject::of_mut(object) {
-            default::default(&mut object.fields, &self.schema);
+            set_defaults(&mut object.fields, &self.schema);
         }
     }
 

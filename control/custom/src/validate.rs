@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use serde_json::{Map, Value};
 use skep_json::cut_path;
 use skep_registry::{Errors, FieldError, FieldErrorKind};
+use skep_schema::{Checks, Structural};
 
-use crate::structural::{Checks, Structural};
 use crate::work::{self, Meter, VALIDATION_WORK_BYTES_MAX, VALUE_BYTES};
 use crate::{format, pattern};
 

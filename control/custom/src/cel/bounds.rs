@@ -1,7 +1,7 @@
 //! Estimates how large and how many the values of a schema can be, as upstream does. The size of a
 //! request limits both.
 
-use crate::structural::{Additional, Structural};
+use skep_schema::{Additional, Structural};
 
 /// The largest request body.
 const REQUEST_BYTES_MAX: u64 = 3 * 1024 * 1024;

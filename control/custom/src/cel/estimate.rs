@@ -1,12 +1,12 @@
 //! Estimates the cost of a rule, given the sizes that its schema allows.
 
 use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, IdedExpr, LiteralValue};
+use skep_schema::{Additional, Structural};
 
 use super::bounds::size_max;
 use super::call::{NAMESPACES, named_type};
 use super::cost;
 use super::value::unescape;
-use crate::structural::{Additional, Structural};
 
 /// The cost of each iteration beside its expressions.
 const STEP_COST: u64 = 3;

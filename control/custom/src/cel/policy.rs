@@ -1,6 +1,7 @@
 //! Expressions of admission policies: the types of their variables, and their evaluation.
 
 use serde_json::Value;
+use skep_schema::Structural;
 
 use super::access::Authorizer;
 use super::eval::Evaluation;
@@ -8,7 +9,6 @@ use super::infer::{self, Scope};
 use super::types::Type;
 use super::value::Val;
 use super::{ANY, Outcome, Program, ResultValue, object};
-use crate::structural::Structural;
 
 /// A schema for the type of a variable.
 pub struct Schema {

@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 
+use skep_schema::{Additional, Structural};
+
 use super::value::unescape;
-use crate::structural::{Additional, Structural};
 
 /// The type of an expression.
 #[derive(Clone, Debug)]

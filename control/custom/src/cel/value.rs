@@ -12,12 +12,12 @@ use jiff::civil::DateTime;
 use semver::Version;
 use serde_json::Value;
 use skep_registry::Quantity;
+use skep_schema::Structural;
 
 use super::ANY;
 use super::access::{Access, Decision};
 use super::object::{OBJECT, PATCH};
 use crate::format;
-use crate::structural::Structural;
 use crate::url::Url;
 use crate::work::{self, VALUE_BYTES};
 

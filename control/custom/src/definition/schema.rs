@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as api;
 use serde_json::{Map, Value};
 use skep_registry::{Errors, Path};
+use skep_schema::{Additional, Structural, set_defaults};
 
 use super::structure;
-use crate::rule;
-use crate::structural::Structural;
-use crate::{default, lists, prune, validate};
+use crate::{lists, prune, rule, validate};
 
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 const META: [&str; 3] = ["metadata", "kind", "apiVersion"];
@@ -364,7 +363,7 @@ fn defaults(errors: &mut Errors, path: &Path<'_>, schema: &Structural, root: boo
         } else {
             let mut full = value.clone();
             if let Some(fields) = full.as_object_mut() {
-                default::default(fields, schema);
+                set_defaults(fields, schema);
             }
             let place = at.to_string();
             errors.extend(validate::validate(&full, schema, &place));
@@ -383,7 +382,7 @@ fn defaults(errors: &mut Errors, path: &Path<'_>, schema: &Structural, root: boo
     if let Some(items) = &schema.items {
         defaults(errors, &path.child("items"), items, false);
     }
-    if let Some(crate::structural::Additional::Fit(child)) = &schema.additional {
+    if let Some(Additional::Fit(child)) = &schema.additional {
         defaults(errors, &path.child("additionalProperties"), child, false);
     }
 }

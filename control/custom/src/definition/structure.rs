@@ -3,8 +3,7 @@
 
 use serde_json::{Value, json};
 use skep_registry::{Errors, Path};
-
-use crate::structural::{Additional, Structural};
+use skep_schema::{Additional, Structural};
 
 #[derive(Clone, Copy, PartialEq)]
 enum Level {

@@ -7,9 +7,9 @@ use k8s_openapi::api::admissionregistration::v1::{ServiceReference, WebhookClien
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as api;
 use serde_json::Value;
 use skep_registry::{Errors, FieldError, Path, dns1035_label, dns1123_subdomain};
+use skep_schema::Structural;
 
 use super::schema;
-use crate::structural::Structural;
 
 const APPROVAL: &str = "api-approved.kubernetes.io";
 const COLUMN_TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];

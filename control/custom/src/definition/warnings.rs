@@ -1,8 +1,7 @@
 //! Warnings for schemas that are valid but doubtful.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as api;
-
-use crate::structural::{Additional, Structural};
+use skep_schema::{Additional, Structural};
 
 /// Warns of unknown formats, and of sets whose items are no scalars.
 pub(super) fn of_definition(definition: &api::CustomResourceDefinition) -> Vec<String> {

@@ -5,19 +5,20 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 
 use crate::default;
-use crate::rule::Rule;
 
 /// `additionalProperties`.
 #[derive(Debug)]
-pub(crate) enum Additional {
+pub enum Additional {
     /// All keys are allowed, or none.
     Any(bool),
     /// The schema of the values.
     Fit(Box<Structural>),
 }
 
+/// The schema of one value.
 #[derive(Debug, Default)]
-pub(crate) struct Structural {
+#[allow(missing_docs, reason = "the fields are the keywords of OpenAPI and its extensions")]
+pub struct Structural {
     /// `object`, `array`, `string`, `integer`, `number`, `boolean`; empty for any.
     pub kind: String,
     pub nullable: bool,
@@ -36,12 +37,14 @@ pub(crate) struct Structural {
     pub list_keys: Vec<String>,
     pub map_type: Option<String>,
     pub checks: Checks,
-    pub rules: Vec<Rule>,
+    /// `x-kubernetes-validations`.
+    pub rules: Vec<Value>,
 }
 
 /// The restrictions of a value beside its type.
 #[derive(Debug, Default)]
-pub(crate) struct Checks {
+#[allow(missing_docs, reason = "the fields are the keywords of OpenAPI and its extensions")]
+pub struct Checks {
     pub format: String,
     pub maximum: Option<f64>,
     pub exclusive_maximum: bool,
@@ -65,7 +68,8 @@ pub(crate) struct Checks {
 
 impl Structural {
     /// Reads a schema from a definition. What is no schema allows everything.
-    pub(crate) fn read(schema: &Value) -> Self {
+    #[must_use]
+    pub fn read(schema: &Value) -> Self {
         let Some(fields) = schema.as_object() else { return Self::default() };
         let flag = |key: &str| fields.get(key).and_then(Value::as_bool).unwrap_or(false);
         let text = |key: &str| fields.get(key).and_then(Value::as_str).map(str::to_owned);
@@ -91,7 +95,7 @@ impl Structural {
             list_keys: strings(fields, "x-kubernetes-list-map-keys"),
             map_type: text("x-kubernetes-map-type"),
             checks: Checks::read(fields),
-            rules: Rule::read_all(fields.get("x-kubernetes-validations")),
+            rules: fields.get("x-kubernetes-validations").and_then(Value::as_array).cloned().unwrap_or_default(),
         };
         let defaulted = read.properties.iter().filter(|(_, property)| property.default.is_some());
         read.defaulted = defaulted.map(|(key, _)| key.clone()).collect();
@@ -100,7 +104,8 @@ impl Structural {
     }
 
     /// The schema for the value of a key, and whether the key is allowed.
-    pub(crate) fn child(&self, key: &str) -> (Option<&Self>, bool) {
+    #[must_use]
+    pub fn child(&self, key: &str) -> (Option<&Self>, bool) {
         match (self.properties.get(key), &self.additional) {
             (Some(property), _) => (Some(property), true),
             (None, Some(Additional::Fit(schema))) => (Some(schema), true),
@@ -110,12 +115,16 @@ impl Structural {
     }
 
     /// Whether the schema or one inside it has rules.
-    pub(crate) fn has_rules(&self) -> bool {
+    #[must_use]
+    pub fn has_rules(&self) -> bool {
         self.any(&|schema| !schema.rules.is_empty() || schema.checks.all_of.iter().any(|s| !s.rules.is_empty()))
     }
 
     /// The schema of the field at a path like `.spec.size` or `.labels['a']`.
-    pub(crate) fn at(&self, path: &str) -> Result<&Self, String> {
+    ///
+    /// # Errors
+    /// The path is malformed, or names no field.
+    pub fn at(&self, path: &str) -> Result<&Self, String> {
         let mut schema = self;
         let mut rest = path;
         while !rest.is_empty() {
@@ -139,7 +148,7 @@ impl Structural {
     }
 
     /// Whether the test is true for the schema or one inside it.
-    pub(crate) fn any(&self, test: &dyn Fn(&Self) -> bool) -> bool {
+    fn any(&self, test: &dyn Fn(&Self) -> bool) -> bool {
         test(self)
             || self.properties.values().any(|s| s.any(test))
             || self.items.as_ref().is_some_and(|s| s.any(test))

@@ -7,22 +7,23 @@ use crate::structural::Structural;
 /// The size to which defaults can grow a custom resource, without its metadata. An object that
 /// would grow beyond it is refused. If it is already stored, it is served without defaults.
 #[doc(alias = "limit")]
-pub(crate) const DEFAULTED_BYTES_MAX: usize = 3 << 19;
+pub const DEFAULTED_BYTES_MAX: usize = 3 << 19;
 
 /// Defaults of this size are set whatever the size of the object.
 const SMALL_BYTES: usize = 16 << 10;
 
 /// Removes nulls that are neither allowed nor replaced by a default, then sets the defaults if they
-/// [`fit`].
-pub(crate) fn default(object: &mut Map<String, Value>, schema: &Structural) {
+/// fit ([`defaults_fit`]).
+pub fn set_defaults(object: &mut Map<String, Value>, schema: &Structural) {
     prune_nulls(object, schema);
-    if fit(object, schema) {
+    if defaults_fit(object, schema) {
         fill(object, schema);
     }
 }
 
 /// Whether the object is within its limit once it has all its defaults.
-pub(crate) fn fit(object: &Map<String, Value>, schema: &Structural) -> bool {
+#[must_use]
+pub fn defaults_fit(object: &Map<String, Value>, schema: &Structural) -> bool {
     let mut added = 0;
     count_fields(object, schema, &mut added);
     added <= SMALL_BYTES || added + object.values().map(size).sum::<usize>() <= DEFAULTED_BYTES_MAX
@@ -141,7 +142,7 @@ mod tests {
         );
         let filled = |value: Value| {
             let Value::Object(mut fields) = value else { panic!("no object") };
-            default(&mut fields, &schema);
+            set_defaults(&mut fields, &schema);
             Value::Object(fields)
         };
         assert_eq!(filled(json!({})), json!({"spec": {"a": "A", "b": "B"}}));
