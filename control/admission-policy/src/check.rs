@@ -6,7 +6,7 @@ use k8s_openapi::api::admissionregistration::v1::{
     ExpressionWarning, MatchCondition, MutatingAdmissionPolicy, ValidatingAdmissionPolicy, Variable,
 };
 use serde_json::json;
-use skep_custom::{Declarations, Program, Schema};
+use skep_cel::{Declarations, Program, Schema};
 use skep_registry::{Errors, FieldError, Path};
 
 use crate::request::Version;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::admissionregistration::v1::{ParamKind, ParamRef};
 use serde_json::Value;
-use skep_custom::Authorizer;
+use skep_cel::Authorizer;
 use skep_registry::{LabelSelector, Scope};
 use skep_schema::ObjectShape;
 

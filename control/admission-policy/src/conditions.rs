@@ -1,7 +1,7 @@
 //! Match conditions: expressions that decide whether a webhook or a policy applies.
 
 use k8s_openapi::api::admissionregistration::v1::MatchCondition;
-use skep_custom::{Outcome, Program, ResultValue, Variable};
+use skep_cel::{Outcome, Program, ResultValue, Variable};
 
 use crate::request::Input;
 
@@ -88,7 +88,7 @@ pub(crate) fn malformed(why: &str) -> String {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
-    use skep_custom::{Access, AccessTarget, Authorizer, Decision};
+    use skep_cel::{Access, AccessTarget, Authorizer, Decision};
 
     use super::*;
 

@@ -6,7 +6,7 @@ use k8s_openapi::api::admissionregistration::v1::{
     MatchCondition, MatchResources, MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, ParamKind, ParamRef,
     ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding, Variable as ApiVariable,
 };
-use skep_custom::{Program, Variable};
+use skep_cel::{Program, Variable};
 
 use crate::conditions::{Conditions, expression};
 use crate::matching::Matcher;

@@ -34,7 +34,7 @@ pub use mutate::{Reinvocation, mutate};
 pub use request::{Document, Input, Request, Version};
 pub use select::{Selected, select};
 pub use set::{Bound, Set};
-pub use skep_custom::{Access, AccessTarget, Authorizer, Decision, Schema};
+pub use skep_cel::{Access, AccessTarget, Authorizer, Decision, Schema};
 pub use validate::{Refusal, Verdict, validate};
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::Value;
-use skep_custom::{Outcome, ResultValue};
+use skep_cel::{Outcome, ResultValue};
 use skep_registry::JsonPatchError;
 
 use crate::cluster::Cluster;

@@ -1,7 +1,7 @@
 //! A request, as webhooks and policies see it.
 
 use serde_json::{Value, json};
-use skep_custom::{Authorizer, Session, Variable};
+use skep_cel::{Authorizer, Session, Variable};
 
 use crate::cluster::Cluster;
 

@@ -10,7 +10,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 use k8s_openapi::api::apps::v1::Deployment;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use skep_custom::{Access, Authorizer, Decision};
+use skep_cel::{Access, Authorizer, Decision};
 use skep_registry::{LabelSelector, Scope};
 use skep_schema::ObjectShape;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use skep_custom::{Outcome, Program, ResultValue, Session};
+use skep_cel::{Outcome, Program, ResultValue, Session};
 
 use crate::cluster::Cluster;
 use crate::conditions::{SPENT, failed, malformed};

@@ -13,7 +13,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::Value;
-use skep_custom::Conversion;
+use skep_crd::Conversion;
 
 use crate::cache::Cache;
 use crate::extension::{ExtensionClients, ExtensionServer};

@@ -121,11 +121,11 @@ impl DefinitionController {
             return self.start_finalizing(name);
         }
         let others: Vec<&CustomResourceDefinition> = all.values().collect();
-        if !catch(|| skep_custom::status(definition, &others, &now())).is_ok_and(|status| status.is_some()) {
+        if !catch(|| skep_crd::status(definition, &others, &now())).is_ok_and(|status| status.is_some()) {
             return;
         }
         let change = |definition: &mut CustomResourceDefinition| {
-            if let Some(status) = skep_custom::status(definition, &others, &now()) {
+            if let Some(status) = skep_crd::status(definition, &others, &now()) {
                 definition.status = Some(status);
             }
         };
@@ -190,14 +190,14 @@ impl DefinitionController {
         let decoded = current.decode(&self.served).ok_or_else(|| target.not_found())?;
         let Some(definition) = typed_ref::<CustomResourceDefinition>(&*decoded) else { return Ok(()) };
         let finalizers = definition.metadata.finalizers.as_deref().unwrap_or_default();
-        if !finalizers.iter().any(|finalizer| finalizer == skep_custom::FINALIZER) {
+        if !finalizers.iter().any(|finalizer| finalizer == skep_crd::FINALIZER) {
             return Ok(());
         }
         let registry = self.writer.storage.cache.registry();
         let mut namesakes = registry.versions(&definition.spec.group, &definition.spec.names.plural);
         let (reason, message) = if namesakes.any(|resource| resource.definition.is_none()) {
             ("OverlappingBuiltInResource", "instances overlap with built-in resources in storage")
-        } else if skep_custom::is_established(definition) {
+        } else if skep_crd::is_established(definition) {
             let message = "CustomResource deletion is in progress";
             self.set_terminating(name, true, "InstanceDeletionInProgress", message).await?;
             self.delete_objects(definition).await?;
@@ -206,9 +206,9 @@ impl DefinitionController {
             ("NeverEstablished", "resource was never established")
         };
         let change = |definition: &mut CustomResourceDefinition| {
-            skep_custom::set_terminating(definition, false, reason, message, now());
+            skep_crd::set_terminating(definition, false, reason, message, now());
             if let Some(finalizers) = &mut definition.metadata.finalizers {
-                finalizers.retain(|finalizer| finalizer != skep_custom::FINALIZER);
+                finalizers.retain(|finalizer| finalizer != skep_crd::FINALIZER);
             }
         };
         self.update(name, &change).await.map(|_| ())
@@ -216,7 +216,7 @@ impl DefinitionController {
 
     async fn set_terminating(&self, name: &str, going_on: bool, reason: &str, message: &str) -> Result<(), ApiError> {
         let change = |definition: &mut CustomResourceDefinition| {
-            skep_custom::set_terminating(definition, going_on, reason, message, now());
+            skep_crd::set_terminating(definition, going_on, reason, message, now());
         };
         self.update(name, &change).await.map(|_| ())
     }

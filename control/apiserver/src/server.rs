@@ -94,7 +94,7 @@ impl ApiServer {
         // A failed start leaves no tasks behind, so the caller can try again.
         let stop_on_error = stop.clone().drop_guard();
         let store = open_encrypted(store, options.encryption_config.as_deref(), &stop).await?;
-        let registry = Arc::new(Registry::clone(&registry).with(vec![skep_custom::definitions()]));
+        let registry = Arc::new(Registry::clone(&registry).with(vec![skep_crd::definitions()]));
         let authorizers = Arc::new(Authorizers::default());
         let (policies, webhooks, remotes) = (Policies::default(), Webhooks::default(), Arc::new(Remotes::default()));
         let fairness = Arc::new(Fairness::new(options.requests_max));

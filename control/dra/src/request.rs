@@ -7,7 +7,7 @@ use k8s_openapi::api::resource::v1::{
     Device, DeviceClass, DeviceRequest, DeviceSubRequest, DeviceToleration, ExactDeviceRequest, ResourceClaim,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use skep_custom::DeviceSelector;
+use skep_cel::DeviceSelector;
 
 use crate::allocator::Error;
 use crate::inventory::Inventory;

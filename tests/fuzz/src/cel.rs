@@ -1,6 +1,6 @@
 //! CEL: parsing, checking, estimating and evaluating, for policies and for device selectors.
 
-use skep_custom::{Access, Authorizer, Decision, Declarations, DeviceSelector, Program, Session};
+use skep_cel::{Access, Authorizer, Decision, Declarations, DeviceSelector, Program, Session};
 
 /// Less than the server allows, so that inputs stay fast.
 const COST_MAX: u64 = 20_000;
@@ -16,7 +16,7 @@ impl Authorizer for Everybody {
 pub fn expression(input: &[u8]) {
     let Ok(text) = str::from_utf8(input) else { return };
     let Ok(program) = Program::read(text) else { return };
-    if text.contains("device") && skep_custom::check_device_selector(text).is_ok() {
+    if text.contains("device") && skep_cel::check_device_selector(text).is_ok() {
         let _ = DeviceSelector::read(text).expect("a checked selector parses").matches("a.io", &Default::default());
     }
     let _ = Declarations::new(&[("object", None)]).with_authorizer().with_patches().check(&program);

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use skep_apply::{Kind, Managers, Set, Writer};
 use skep_registry::{Object, Registry, Resource};
 
-static REGISTRY: LazyLock<Registry> = LazyLock::new(|| Registry::builtin().with(vec![skep_custom::definitions()]));
+static REGISTRY: LazyLock<Registry> = LazyLock::new(|| Registry::builtin().with(vec![skep_crd::definitions()]));
 
 const NOW: Timestamp = Timestamp::constant(1_800_000_000, 0);
 
@@ -163,7 +163,7 @@ fn definition(schema: &Value, column: &str) -> Value {
 pub fn admit_custom(schema: &Value, column: &str, object: Value) -> Option<()> {
     let definition = definition(schema, column);
     let definition = admit(resource_of(&definition)?, definition)?;
-    let resource = skep_custom::resources(&serde_json::from_slice(&definition.to_json()).ok()?).pop()?;
+    let resource = skep_crd::resources(&serde_json::from_slice(&definition.to_json()).ok()?).pop()?;
     apply(&resource, &json!({}), &object);
     admit(&resource, object).map(drop)
 }

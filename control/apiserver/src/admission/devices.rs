@@ -53,7 +53,7 @@ pub(super) fn check(
 fn check_selectors(errors: &mut Errors, path: &Path<'_>, selectors: Option<&[DeviceSelector]>) {
     for (i, selector) in selectors.into_iter().flatten().enumerate() {
         let Some(cel) = &selector.cel else { continue };
-        if let Err(why) = skep_custom::check_device_selector(&cel.expression) {
+        if let Err(why) = skep_cel::check_device_selector(&cel.expression) {
             let at = path.child("selectors");
             errors.invalid(&at.index(i).child("cel.expression"), cel.expression.as_str(), &why);
         }

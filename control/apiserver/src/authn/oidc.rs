@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use skep_custom::{Access, Authorizer, Decision, Declarations, Outcome, Program, ResultValue, Schema, Session};
+use skep_cel::{Access, Authorizer, Decision, Declarations, Outcome, Program, ResultValue, Schema, Session};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::configuration::{ClaimMappings, ClaimOrExpression, Jwt};

@@ -11,7 +11,7 @@ use k8s_openapi::api::admissionregistration::v1::MatchCondition;
 use serde::Deserialize;
 use serde_json::json;
 use skep_admission_policy::Conditions;
-use skep_custom::{Declarations, Schema};
+use skep_cel::{Declarations, Schema};
 
 use super::webhook::WebhookAuthorizer;
 use crate::cache::Cache;

@@ -28,7 +28,7 @@ fn read(kv: &KeyValue) -> Option<CustomResourceDefinition> {
 /// A definition that causes a panic has no resources. It is still served itself, and can be
 /// deleted.
 fn resources_of(definition: &CustomResourceDefinition) -> Vec<Resource> {
-    catch(|| skep_custom::resources(definition)).unwrap_or_else(|error| {
+    catch(|| skep_crd::resources(definition)).unwrap_or_else(|error| {
         tracing::error!(definition = definition.metadata.name, %error, "cannot install a custom resource");
         Vec::new()
     })
@@ -78,7 +78,7 @@ impl Installed {
             };
             let Some(name) = name(key) else { continue };
             let alike = match (self.0.get(&name), &now) {
-                (Some(before), Some(now)) => catch(|| skep_custom::serves_alike(before, now)).unwrap_or(false),
+                (Some(before), Some(now)) => catch(|| skep_crd::serves_alike(before, now)).unwrap_or(false),
                 (None, None) => true,
                 _ => false,
             };

@@ -63,7 +63,7 @@ const OTHERS: &[&str] = &[
 
 /// All paths of the built-in resources, in the namespace `b` and with the name `x`.
 fn resource_paths() -> Vec<String> {
-    let registry = Registry::builtin().with(vec![skep_custom::definitions()]);
+    let registry = Registry::builtin().with(vec![skep_crd::definitions()]);
     let mut paths = Vec::new();
     for resource in registry.resources() {
         let (group, version, plural) = (&resource.group, &resource.version, &resource.plural);
