@@ -1,4 +1,4 @@
-//! Connection tracking for policed endpoints. One entry stands for both directions.
+//! Connection tracking for policy-enforced endpoints. One entry stands for both directions.
 
 use crate::{Be16, Ip};
 

@@ -175,10 +175,10 @@ pub const BLOCKS: MapSpec = map::<BlockPrefix, u32>("BLOCKS", MapKind::LpmTrie, 
 pub const POLICY: MapSpec = map::<PolicyPrefix, PolicyRow>("POLICY", MapKind::LpmTrie, F_NO_PREALLOC, size::POLICY);
 /// Generation of the policy.
 pub const POLICY_STATE: MapSpec = map::<u32, PolicyEpoch>("POLICY_STATE", MapKind::Array, 0, 1);
-/// Established flows of policed endpoints that were evicted from `CT_CACHE`. Nothing is evicted
-/// from here.
+/// Established flows of policy-enforced endpoints that were evicted from `CT_CACHE`. Nothing is
+/// evicted from here.
 pub const CT: MapSpec = map::<CtKey, Ct>("CT", MapKind::Hash, F_NO_PREALLOC, size::CT);
-/// Flows of policed endpoints. A new flow takes the place of the one that was silent for longest.
+/// Flows of policy-enforced endpoints. A new flow replaces the one that was silent for longest.
 pub const CT_CACHE: MapSpec = map::<u32, CtBucket>("CT_CACHE", MapKind::Array, 0, size::CT_CACHE);
 /// Number of entries in `CT` by the endpoint that opened them.
 pub const CT_SHARE: MapSpec = map::<u32, u32>("CT_SHARE", MapKind::Array, 0, size::CT_SHARE);

@@ -42,7 +42,7 @@ pub enum Metric {
     DropIngressPolicy = 16,
     /// No policy of the source allows it.
     DropEgressPolicy = 17,
-    /// A later fragment for a policed pod came before the first one, which has the ports.
+    /// A later fragment for a policy-enforced pod came before the first one, which has the ports.
     DropFragment = 18,
     /// A process of the node was refused a port that a Service has.
     BindRefused = 32,

@@ -102,7 +102,7 @@ pub struct PolicyEpoch {
 }
 
 /// Value of [`FragmentKey::by`]: for policy, which sees the packet before translation.
-pub const FRAGMENT_POLICED: u8 = 0;
+pub const FRAGMENT_POLICY: u8 = 0;
 /// Value of [`FragmentKey::by`]: for translation, where an echo has one port only.
 pub const FRAGMENT_TRANSLATED: u8 = 1;
 

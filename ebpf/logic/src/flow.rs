@@ -1,7 +1,7 @@
 //! The flow that a packet belongs to.
 
 use skep_abi::{
-    Be16, CtKey, FRAGMENT_POLICED, FragmentKey, Ip, Ip4, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
+    Be16, CtKey, FRAGMENT_POLICY, FragmentKey, Ip, Ip4, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
 };
 
 use crate::packet::{Chain, Frame, Malformed, Packet, Part, TCP_ACK, TCP_SYN, follow};
@@ -178,7 +178,7 @@ impl Flow {
     /// The key of its fragments.
     #[inline(always)]
     pub fn fragment_key(&self) -> FragmentKey {
-        FragmentKey { src: self.src, dst: self.dst, id: self.id, proto: self.proto, by: FRAGMENT_POLICED, pad: [0; 2] }
+        FragmentKey { src: self.src, dst: self.dst, id: self.id, proto: self.proto, by: FRAGMENT_POLICY, pad: [0; 2] }
     }
 
     /// Whether it opens a TCP connection.

@@ -18,10 +18,7 @@ mod maglev;
 mod nat;
 mod neighbour;
 mod packet;
-mod police;
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod police_tests;
+mod policy;
 mod relay;
 mod reply;
 mod verdict_cache;
@@ -49,8 +46,8 @@ pub use neighbour::{ON_LINK_HOPS, Solicitation};
 pub use packet::{
     ETH_LEN, Frame, HEADERS_LEN, HOP_LEN, IpHeader, Malformed, Packet, Part, Ports, TCP_ACK, TCP_SYN, opens_flow,
 };
-pub use police::{
-    End, NAMES_MAX, Policies, Verdict, allows, evaluate, is_policed, is_related, passes_by_cache, police,
+pub use policy::{
+    End, NAMES_MAX, Policies, Verdict, allows, enforce, evaluate, is_enforced, is_related, passes_by_cache,
 };
 pub use relay::{RELAY_V4_LEN, RELAY_V6_LEN, Relayed};
 pub use reply::{Cause, REPLY_MAX, REPLY_MIN, Reply, refusal};

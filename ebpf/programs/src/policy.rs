@@ -1,4 +1,6 @@
-//! The policy tables in the kernel.
+//! Network policy: the tables in the kernel, and their enforcement.
+
+mod enforce;
 
 use aya_ebpf::{
     bindings::BPF_NOEXIST,
@@ -9,6 +11,7 @@ use aya_ebpf::{
 use skep_abi::{Ip, POLICY_BITS, Peer, PolicyKey, PolicyRow, RuleKey};
 use skep_logic::{CachedVerdict, End, Flow, NAMES_MAX, Policies, Tables as _, Verdict, allows, evaluate};
 
+pub use self::enforce::{may_enter, may_pass};
 use crate::Kernel;
 use crate::checked::arguments;
 use crate::maps::{BLOCKS, IDENTITIES, POLICY, POLICY_HITS, VERDICT_CACHE};

@@ -41,7 +41,7 @@ pub use maglev::{maglev_size, maglev_table};
 pub use model::{Change, Model, Outcome};
 pub use name::{ObjectName, PortName};
 pub use node::{NodeSpec, Nodes};
-pub use policy::{Direction, PeerIds, Policed, PolicyDelta, PolicyModel, PolicyState, Ports, RowKey, Rule};
+pub use policy::{Direction, Enforcement, PeerIds, PolicyDelta, PolicyModel, PolicyState, Ports, RowKey, Rule};
 pub use problem::{Cause, Problem};
 pub use quota::{Quota, Refusal};
 pub use routing::{Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSpec, plan_routing};

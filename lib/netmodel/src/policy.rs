@@ -8,7 +8,7 @@ mod row;
 mod state;
 
 pub use model::PolicyModel;
-pub use row::{Direction, Policed, Ports, RowKey, Rule};
+pub use row::{Direction, Enforcement, Ports, RowKey, Rule};
 pub use state::{PeerIds, PolicyDelta, PolicyState};
 
 #[cfg(test)]

@@ -61,7 +61,7 @@ pub(crate) struct State {
     /// The current links to the outside.
     pub(crate) links: Vec<LinkSpec>,
     /// `EP_*` flags by address. Endpoints may get them before they exist.
-    pub(crate) policed: HashMap<IpAddr, u32>,
+    pub(crate) enforced: HashMap<IpAddr, u32>,
     /// The prefixes of the last [`Datapath::sync_remotes`].
     remotes: Option<Vec<RemoteSpec>>,
     /// Backends that were removed since the last call of [`Datapath::take_removed_backends`].
@@ -211,8 +211,8 @@ impl Datapath {
     /// Its link is gone, or a map cannot be written.
     pub fn upsert_endpoint(&self, spec: &EndpointSpec) -> Result<u32, Error> {
         let state = self.state();
-        let policed = spec.addresses.iter().filter_map(|address| state.policed.get(address));
-        let flags = policed.fold(0, |all, flags| all | flags);
+        let enforced = spec.addresses.iter().filter_map(|address| state.enforced.get(address));
+        let flags = enforced.fold(0, |all, flags| all | flags);
         endpoint::upsert(&self.inspect().maps, spec, flags)
     }
 
@@ -398,11 +398,11 @@ impl State {
             sources: maps.sources.info()?.max_entries,
         };
         let endpoints = maps.endpoints.dump()?.into_iter();
-        let policed =
+        let enforced =
             endpoints.map(|(address, endpoint)| (address.into(), endpoint.flags & (EP_INGRESS | EP_EGRESS))).collect();
         let tables = Tables::restore(limits, &inspector.dump()?);
         let (links, remotes, removed_backends) = Default::default();
-        Ok(Self { programs, migration: None, tables, rows, maglev, config, links, policed, remotes, removed_backends })
+        Ok(Self { programs, migration: None, tables, rows, maglev, config, links, enforced, remotes, removed_backends })
     }
 
     /// Reads the tables from the kernel again. All else stays.

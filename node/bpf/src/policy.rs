@@ -19,7 +19,7 @@ use crate::migrate::TableSet;
 use crate::{Applied, Datapath, Error, Inspector};
 
 /// The flags that policies set. Programs set others.
-const POLICED: u32 = EP_INGRESS | EP_EGRESS;
+const ENFORCED: u32 = EP_INGRESS | EP_EGRESS;
 
 impl Datapath {
     /// Applies a change of policy. `state` is the result.
@@ -49,7 +49,7 @@ impl Datapath {
             write(held, &inspector.maps, &plan)?;
             // Endpoints that come later get their flags from here.
             let flags = PolicyPlan::of_state(state, &PolicyDump::default()).endpoints;
-            held.policed = flags.into_iter().collect();
+            held.enforced = flags.into_iter().collect();
             Ok(plan)
         })?;
         self.complete(TableSet::Policy)?;
@@ -134,7 +134,9 @@ impl Inspector {
             rows: maps.policy.dump()?.into_iter().collect(),
             peers: peers.map(|(address, peer)| (address, (peer.identity, peer.namespace))).collect(),
             blocks: maps.blocks.dump()?.into_iter().collect(),
-            endpoints: endpoints.map(|(address, endpoint)| (IpAddr::from(address), endpoint.flags & POLICED)).collect(),
+            endpoints: endpoints
+                .map(|(address, endpoint)| (IpAddr::from(address), endpoint.flags & ENFORCED))
+                .collect(),
         })
     }
 
@@ -163,15 +165,15 @@ fn write(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<(), Error>
         maps.identities.delete(address)?;
     }
     for &(address, flags) in &plan.endpoints {
-        state.policed.insert(address, flags);
+        state.enforced.insert(address, flags);
         let slot = Ip::from(address);
         if let Some(held) = maps.endpoints.get(&slot)? {
-            let flags = flags | held.flags & !POLICED;
+            let flags = flags | held.flags & !ENFORCED;
             maps.endpoints.put(&slot, &Endpoint { flags, ..held })?;
         }
     }
     for address in &plan.removed_endpoints {
-        state.policed.remove(address);
+        state.enforced.remove(address);
     }
     for block in &plan.removed_blocks {
         maps.blocks.delete(block)?;

@@ -319,8 +319,8 @@ impl Reader {
             source = self.address_in(kernel, event.netns, destination.is_ipv4());
         }
         let ingress = reason_name(event.reason) == "ingress_policy";
-        let policed = if ingress { Some(destination) } else { source };
-        let policy = policed.filter(|_| ingress || reason_name(event.reason) == "egress_policy").and_then(|address| {
+        let enforced = if ingress { Some(destination) } else { source };
+        let policy = enforced.filter(|_| ingress || reason_name(event.reason) == "egress_policy").and_then(|address| {
             let policies = self.sources.known().find_map(|one| one.policies_of(address, ingress))?;
             (!policies.is_empty()).then(|| policies.join(","))
         });

@@ -91,7 +91,7 @@ pub fn identities(kernel: &Inspector) -> Result<Vec<v1::Identity>, Error> {
     Ok(kernel.identities()?.into_iter().map(row).collect())
 }
 
-/// Tracked flows of policed pods.
+/// Tracked flows of policy-enforced pods.
 ///
 /// # Errors
 /// A map cannot be read.

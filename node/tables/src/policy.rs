@@ -8,7 +8,7 @@ use skep_abi::{
     BLOCKS, Be16, BlockPrefix, EP_EGRESS, EP_INGRESS, IDENTITIES, Ip, POLICY, POLICY_ALLOW, POLICY_BITS_PEER,
     POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyKey, PolicyPrefix, PolicyRow,
 };
-use skep_netmodel::{Direction, PeerIds, Policed, PolicyDelta, PolicyState, RowKey, Rule};
+use skep_netmodel::{Direction, Enforcement, PeerIds, PolicyDelta, PolicyState, RowKey, Rule};
 
 use crate::Full;
 
@@ -81,9 +81,9 @@ impl PolicyPlan {
                 None => plan.removed_peers.push(address.into()),
             }
         }
-        for (&address, policed) in &delta.endpoints {
-            match policed {
-                Some(policed) => plan.endpoints.push((address, encode_policed(*policed))),
+        for (&address, enforced) in &delta.endpoints {
+            match enforced {
+                Some(enforced) => plan.endpoints.push((address, encode_enforcement(*enforced))),
                 None => plan.removed_endpoints.push(address),
             }
         }
@@ -142,7 +142,11 @@ pub fn encode(state: &PolicyState) -> PolicyDump {
         rows: state.rows.iter().map(|(key, rule)| (encode_key(key), encode_rule(rule))).collect(),
         peers: state.peers.iter().map(|(&address, ids)| (address.into(), (ids.identity, ids.namespace))).collect(),
         blocks: state.blocks.iter().map(|(net, &id)| (encode_block(net), id)).collect(),
-        endpoints: state.endpoints.iter().map(|(&address, policed)| (address, encode_policed(*policed))).collect(),
+        endpoints: state
+            .endpoints
+            .iter()
+            .map(|(&address, enforced)| (address, encode_enforcement(*enforced)))
+            .collect(),
     }
 }
 
@@ -183,6 +187,6 @@ fn encode_block(net: &IpNet) -> BlockPrefix {
     BlockPrefix { bits: family_bits + u32::from(net.prefix_len()), addr: Ip::from(net.network()).0 }
 }
 
-fn encode_policed(policed: Policed) -> u32 {
-    (if policed.ingress { EP_INGRESS } else { 0 }) | (if policed.egress { EP_EGRESS } else { 0 })
+fn encode_enforcement(enforced: Enforcement) -> u32 {
+    (if enforced.ingress { EP_INGRESS } else { 0 }) | (if enforced.egress { EP_EGRESS } else { 0 })
 }

@@ -8,7 +8,7 @@ use skep_abi::{
     BlockPrefix, CT_ANSWERED, CT_DENIED, CT_ORIGIN_LOW, Ct, CtKey, EP_EGRESS, EP_INGRESS, Ip, PEER_ANY_POD,
     PEER_ANYONE, POLICY_ALLOW, POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_INGRESS, PolicyPrefix, PolicyRow, RuleKey,
 };
-use skep_netmodel::{Policed, Ports};
+use skep_netmodel::{Enforcement, Ports};
 
 use crate::PolicyDump;
 use crate::policy::encode;
@@ -154,7 +154,7 @@ pub fn decode_identities(dump: &PolicyDump) -> Vec<IdentityEntry> {
         policed: dump
             .endpoints
             .get(&IpAddr::from(*address))
-            .map(|&flags| decode_policed(flags).to_string())
+            .map(|&flags| decode_enforcement(flags).to_string())
             .unwrap_or_default(),
     });
     let blocks = dump.blocks.iter().map(|(block, &id)| IdentityEntry {
@@ -167,8 +167,8 @@ pub fn decode_identities(dump: &PolicyDump) -> Vec<IdentityEntry> {
     pods.chain(blocks).collect()
 }
 
-fn decode_policed(flags: u32) -> Policed {
-    Policed { ingress: flags & EP_INGRESS != 0, egress: flags & EP_EGRESS != 0 }
+fn decode_enforcement(flags: u32) -> Enforcement {
+    Enforcement { ingress: flags & EP_INGRESS != 0, egress: flags & EP_EGRESS != 0 }
 }
 
 fn block_text(block: &BlockPrefix) -> String {
@@ -224,7 +224,8 @@ pub fn verify_policy(state: &skep_netmodel::PolicyState, held: &PolicyDump) -> V
     compare("IDENTITIES", &wanted.peers, &held.peers, peer, &mut found);
     let block = |block: &BlockPrefix, id: &u32| (block_text(block), text(&names, *id));
     compare("BLOCKS", &wanted.blocks, &held.blocks, block, &mut found);
-    let endpoint = |address: &IpAddr, flags: &u32| (address.to_string(), format!("policed {}", decode_policed(*flags)));
+    let endpoint =
+        |address: &IpAddr, flags: &u32| (address.to_string(), format!("policed {}", decode_enforcement(*flags)));
     compare("ENDPOINTS", &wanted.endpoints, &held.endpoints, endpoint, &mut found);
     compare("NAMES", &wanted.names, &held.names, |id, name| (id.to_string(), name.clone()), &mut found);
     found
@@ -269,7 +270,7 @@ mod tests {
         state.rows.insert(RowKey { subject: 20, direction: Direction::Ingress, peer: 22, ports }, rule);
         state.rows.insert(RowKey { subject: 20, direction: Direction::Egress, peer: 0, ports: Ports::ANY }, rule);
         state.blocks.insert("10.0.0.0/8".parse().unwrap(), 22);
-        state.endpoints.insert([10, 42, 0, 2].into(), Policed::BOTH);
+        state.endpoints.insert([10, 42, 0, 2].into(), Enforcement::BOTH);
         state
     }
 

@@ -73,11 +73,11 @@ fn main() -> Result<()> {
         let mut turns = [Figures::new(), Figures::new()];
         for turn in 0..TURNS {
             // The first part of a turn is the same as the last one of the turn before.
-            for policed in [turn % 2, 1 - turn % 2] {
-                for (node, model) in cluster.nodes.iter().zip(&states[policed]) {
+            for enforced in [turn % 2, 1 - turn % 2] {
+                for (node, model) in cluster.nodes.iter().zip(&states[enforced]) {
                     node.datapath().sync_policy(model.state())?;
                 }
-                let mut note = |name, place, took| turns[policed].entry((name, place)).or_default().push(took);
+                let mut note = |name, place, took| turns[enforced].entry((name, place)).or_default().push(took);
                 for (place, pod) in servers {
                     for (name, kind) in KINDS {
                         let to = SocketAddr::new(pod.addresses[0], PORT);

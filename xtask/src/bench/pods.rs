@@ -105,9 +105,9 @@ fn aims(results: &Results) -> Vec<Aim> {
         Aim::new(NATIVE, "policy_change_p99").at_most(20.0),
         Aim::new(NATIVE, "pod_labels_change_p99").at_most(20.0),
     ];
-    let policed: BTreeSet<&str> = results.rows.iter().map(|row| row.metric.as_str()).collect();
-    let policed = policed.into_iter().filter(|metric| metric.ends_with("_over_unpoliced"));
-    aims.extend(policed.map(|metric| Aim::new(NATIVE, metric).at_least(0.97)));
+    let enforced: BTreeSet<&str> = results.rows.iter().map(|row| row.metric.as_str()).collect();
+    let enforced = enforced.into_iter().filter(|metric| metric.ends_with("_over_unpoliced"));
+    aims.extend(enforced.map(|metric| Aim::new(NATIVE, metric).at_least(0.97)));
     aims
 }
 

@@ -18,7 +18,7 @@ use crate::identity::{Identity, Ids, Labels, shorten};
 use crate::policy::group::{Group, GroupKey};
 use crate::policy::parse::{Policy, parse};
 use crate::policy::state::Tables;
-use crate::policy::{Direction, Policed, PolicyDelta, PolicyState};
+use crate::policy::{Direction, Enforcement, PolicyDelta, PolicyState};
 use crate::{ObjectName, Problem, Quota};
 
 /// The label that every namespace has.
@@ -94,7 +94,7 @@ struct BlockEntry {
 struct Subject {
     attached: usize,
     policies: BTreeSet<ObjectName>,
-    policed: Policed,
+    enforced: Enforcement,
 }
 
 #[derive(Debug)]
@@ -150,8 +150,8 @@ impl PolicyModel {
         let Some(subject) = entry.and_then(|entry| self.subjects.get(&entry.identity)) else { return Vec::new() };
         let selects = |name: &&ObjectName| {
             self.policies.get(name).is_some_and(|entry| match direction {
-                Direction::Ingress => entry.policy.policed.ingress,
-                Direction::Egress => entry.policy.policed.egress,
+                Direction::Ingress => entry.policy.enforced.ingress,
+                Direction::Egress => entry.policy.enforced.egress,
             })
         };
         subject.policies.iter().filter(selects).map(ToString::to_string).collect()

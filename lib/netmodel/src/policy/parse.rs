@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::identity::proto_number;
 use crate::policy::group::{GroupKey, Peer, Scope};
-use crate::policy::{Policed, Ports};
+use crate::policy::{Enforcement, Ports};
 use crate::selector::Selector;
 use crate::{ObjectName, Problem};
 
@@ -14,7 +14,7 @@ use crate::{ObjectName, Problem};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Policy {
     pub(crate) pods: Selector,
-    pub(crate) policed: Policed,
+    pub(crate) enforced: Enforcement,
     pub(crate) ingress: Vec<PolicyRule>,
     pub(crate) egress: Vec<PolicyRule>,
 }
@@ -50,15 +50,15 @@ pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Ve
     let spec = policy.spec.as_ref()?;
     let pods = selector(spec.pod_selector.as_ref(), "spec.podSelector", &mut faults)?.unwrap_or_default();
     let (ingress, egress) = (spec.ingress.as_deref().unwrap_or_default(), spec.egress.as_deref().unwrap_or_default());
-    let policed = match spec.policy_types.as_deref() {
-        None | Some([]) => Policed { ingress: true, egress: !egress.is_empty() },
+    let enforced = match spec.policy_types.as_deref() {
+        None | Some([]) => Enforcement { ingress: true, egress: !egress.is_empty() },
         Some(types) => {
             let has = |wanted: &str| types.iter().any(|one| one == wanted);
-            Policed { ingress: has("Ingress"), egress: has("Egress") }
+            Enforcement { ingress: has("Ingress"), egress: has("Egress") }
         }
     };
-    let mut parsed = Policy { pods, policed, ingress: Vec::new(), egress: Vec::new() };
-    for (index, rule) in ingress.iter().enumerate().filter(|_| policed.ingress) {
+    let mut parsed = Policy { pods, enforced, ingress: Vec::new(), egress: Vec::new() };
+    for (index, rule) in ingress.iter().enumerate().filter(|_| enforced.ingress) {
         let at = format!("spec.ingress[{index}]");
         let peers = peers(rule.from.as_deref(), &format!("{at}.from"), &mut faults);
         let mut rule = ports(rule.ports.as_deref(), &at, &mut faults);
@@ -66,7 +66,7 @@ pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Ve
         rule.peers = peers;
         parsed.ingress.push(rule);
     }
-    for (index, rule) in egress.iter().enumerate().filter(|_| policed.egress) {
+    for (index, rule) in egress.iter().enumerate().filter(|_| enforced.egress) {
         let at = format!("spec.egress[{index}]");
         let peers = peers(rule.to.as_deref(), &format!("{at}.to"), &mut faults);
         let mut rule = ports(rule.ports.as_deref(), &at, &mut faults);

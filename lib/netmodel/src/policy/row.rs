@@ -16,7 +16,7 @@ pub enum Direction {
 
 /// Directions in which policies select a pod. There, only traffic with a row is allowed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-pub struct Policed {
+pub struct Enforcement {
     /// Connections to the pod.
     pub ingress: bool,
     /// Connections by the pod.
@@ -96,7 +96,7 @@ impl Ports {
     }
 }
 
-impl Policed {
+impl Enforcement {
     /// Both directions.
     pub const BOTH: Self = Self { ingress: true, egress: true };
 
@@ -140,7 +140,7 @@ impl fmt::Display for Ports {
     }
 }
 
-impl fmt::Display for Policed {
+impl fmt::Display for Enforcement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match (self.ingress, self.egress) {
             (false, false) => "none",

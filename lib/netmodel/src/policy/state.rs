@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use serde::Serialize;
 
 use crate::Problem;
-use crate::policy::{Policed, RowKey, Rule};
+use crate::policy::{Enforcement, RowKey, Rule};
 
 /// Ids of a pod's address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -30,7 +30,7 @@ pub struct PolicyState {
     /// Address blocks of policies.
     pub blocks: BTreeMap<IpNet, u32>,
     /// Pods of this node.
-    pub endpoints: BTreeMap<IpAddr, Policed>,
+    pub endpoints: BTreeMap<IpAddr, Enforcement>,
 }
 
 /// Changes of the policy tables; `None` means removed.
@@ -45,7 +45,7 @@ pub struct PolicyDelta {
     /// Address blocks.
     pub blocks: BTreeMap<IpNet, Option<u32>>,
     /// Pods of this node.
-    pub endpoints: BTreeMap<IpAddr, Option<Policed>>,
+    pub endpoints: BTreeMap<IpAddr, Option<Enforcement>>,
     /// Fields that are not valid, or exceed a limit.
     pub problems: Vec<Problem>,
 }
@@ -86,8 +86,8 @@ impl Tables {
         set(&mut self.state.blocks, &mut self.delta.blocks, net, id);
     }
 
-    pub(crate) fn set_endpoint(&mut self, address: IpAddr, policed: Option<Policed>) {
-        set(&mut self.state.endpoints, &mut self.delta.endpoints, address, policed);
+    pub(crate) fn set_endpoint(&mut self, address: IpAddr, enforced: Option<Enforcement>) {
+        set(&mut self.state.endpoints, &mut self.delta.endpoints, address, enforced);
     }
 }
 

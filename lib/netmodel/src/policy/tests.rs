@@ -16,7 +16,7 @@ use crate::{ANY_POD, ANYONE};
 /// Reads the tables as the programs do.
 fn verdict(state: &PolicyState, from: IpAddr, to: IpAddr, proto: u8, port: u16) -> bool {
     let one = |own: IpAddr, other: IpAddr, direction: Direction| {
-        if !state.endpoints.get(&own).is_some_and(|policed| policed.is(direction)) {
+        if !state.endpoints.get(&own).is_some_and(|enforced| enforced.is(direction)) {
             return true;
         }
         let subject = state.peers.get(&own).map_or(0, |ids| ids.identity);
@@ -269,16 +269,16 @@ proptest! {
 fn a_pod_that_is_not_known_yet_is_shut_off_where_a_policy_may_select_it() {
     let mut model = PolicyModel::new([]);
     model.attach(address(1), "x", "p1");
-    assert_eq!(model.state().endpoints[&address(1)], Policed::BOTH);
+    assert_eq!(model.state().endpoints[&address(1)], Enforcement::BOTH);
     model.set_complete();
-    assert_eq!(model.state().endpoints[&address(1)], Policed::default());
+    assert_eq!(model.state().endpoints[&address(1)], Enforcement::default());
     let deny = json!({"metadata": {"namespace": "x", "name": "deny"}, "spec": {"podSelector": {}}});
     model.upsert_policy(&serde_json::from_value(deny).unwrap());
-    assert_eq!(model.state().endpoints[&address(1)], Policed::BOTH);
+    assert_eq!(model.state().endpoints[&address(1)], Enforcement::BOTH);
     model.upsert_pod(&pod(1, "x", "a", 80));
-    assert_eq!(model.state().endpoints[&address(1)], Policed { ingress: true, egress: false });
+    assert_eq!(model.state().endpoints[&address(1)], Enforcement { ingress: true, egress: false });
     model.remove_policy("x", "deny");
-    assert_eq!(model.state().endpoints[&address(1)], Policed::default());
+    assert_eq!(model.state().endpoints[&address(1)], Enforcement::default());
 }
 
 #[test]

@@ -72,7 +72,7 @@ impl PolicyTables {
         if known {
             return Ok(());
         }
-        let own = delta.endpoints.get(&address).map(|policed| (address, *policed));
+        let own = delta.endpoints.get(&address).map(|enforced| (address, *enforced));
         let delta = PolicyDelta { endpoints: own.into_iter().collect(), ..PolicyDelta::default() };
         self.datapath.apply_policy(&delta, state.model.state())?;
         Ok(())
@@ -254,6 +254,6 @@ mod tests {
         let fresh = State::lock(&state, Vec::new);
         assert!(panicked.is_err() && discarded.is_cancelled() && !state.is_poisoned());
         assert!(!fresh.synced && !fresh.discarded.is_cancelled());
-        assert_eq!(fresh.model.state().endpoints[&address], skep_netmodel::Policed::BOTH);
+        assert_eq!(fresh.model.state().endpoints[&address], skep_netmodel::Enforcement::BOTH);
     }
 }

@@ -314,7 +314,7 @@ fn network_policy_denies_then_allows_and_survives_the_daemon() -> anyhow::Result
     // The policy also applies to the first packet of a new pod.
     test.cluster.kubectl(&["rollout", "restart", "deployment/echo"])?;
     test.cluster.kubectl(ROLLOUT)?;
-    assert!(reaches(&test, "friend") && !reaches(&test, "stranger"), "new pods are policed");
+    assert!(reaches(&test, "friend") && !reaches(&test, "stranger"), "policies are enforced on new pods");
     test.cluster.kubectl(&["delete", "networkpolicy", "--all"])?;
     wait_until("the end of policy", WITHIN, || Ok(reaches(&test, "stranger")))?;
     wait_for_agreement(&test)?;

@@ -47,7 +47,7 @@ fn fragments_go_with_the_first_of_them() {
 }
 
 #[test]
-fn sctp_is_policed_by_its_ports() {
+fn policy_is_enforced_on_sctp_by_its_ports() {
     let cluster = stage();
     let (node, asks, answers) = (&cluster.nodes[0], cluster.pod(0, 0), cluster.pod(0, 1));
     for family in 0..2 {

@@ -43,8 +43,8 @@ impl PolicyModel {
         match (policy, self.peer_quota.refusal(name)) {
             (Some(policy), Some(refusal)) => {
                 self.refuse(name, Cause::Limit, "peers and ipBlock exceptions", refusal);
-                let (pods, policed) = (policy.pods.clone(), policy.policed);
-                self.set_policy(name, Some(Policy { pods, policed, ingress: Vec::new(), egress: Vec::new() }));
+                let (pods, enforced) = (policy.pods.clone(), policy.enforced);
+                self.set_policy(name, Some(Policy { pods, enforced, ingress: Vec::new(), egress: Vec::new() }));
                 self.parked.insert(name.clone(), policy);
             }
             (policy, _) => self.set_policy(name, policy),

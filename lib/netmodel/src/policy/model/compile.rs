@@ -6,7 +6,7 @@ use std::ops::Bound;
 use super::{Dirty, PolicyModel, Subject};
 use crate::policy::group::Peer;
 use crate::policy::parse::PolicyRule;
-use crate::policy::{Direction, Policed, Ports, RowKey, Rule};
+use crate::policy::{Direction, Enforcement, Ports, RowKey, Rule};
 use crate::{ANY_POD, ANYONE, ObjectName};
 
 /// Each changed peer costs a pass over all rules. With more of them, one full pass is cheaper.
@@ -23,7 +23,7 @@ impl PolicyModel {
                 }
                 Dirty::All | Dirty::Peers(_) => self.compile_rows(subject, None),
             }
-            self.compile_policed(subject);
+            self.compile_enforcement(subject);
         }
     }
 
@@ -122,19 +122,20 @@ impl PolicyModel {
     }
 
     /// The directions in which policies select an identity, for all its endpoints.
-    fn compile_policed(&mut self, subject: u32) {
-        let policed = self.subjects.get(&subject).map(|held| self.policed_by(held)).unwrap_or_default();
+    fn compile_enforcement(&mut self, subject: u32) {
+        let enforced = self.subjects.get(&subject).map(|held| self.enforcement_of(held)).unwrap_or_default();
         if let Some(held) = self.subjects.get_mut(&subject)
-            && held.policed != policed
+            && held.enforced != enforced
         {
-            held.policed = policed;
+            held.enforced = enforced;
             self.refresh_endpoints_of(subject);
         }
     }
 
-    fn policed_by(&self, subject: &Subject) -> Policed {
-        let each = subject.policies.iter().filter_map(|name| self.policies.get(name)).map(|entry| entry.policy.policed);
-        each.fold(Policed::default(), |all, one| Policed {
+    fn enforcement_of(&self, subject: &Subject) -> Enforcement {
+        let each =
+            subject.policies.iter().filter_map(|name| self.policies.get(name)).map(|entry| entry.policy.enforced);
+        each.fold(Enforcement::default(), |all, one| Enforcement {
             ingress: all.ingress || one.ingress,
             egress: all.egress || one.egress,
         })

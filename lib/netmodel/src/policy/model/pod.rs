@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::{Dirty, IdentityEntry, PodEntry, PolicyModel, Subject, default_labels};
 use crate::identity::{Identity, shorten};
-use crate::policy::{PeerIds, Policed};
+use crate::policy::{Enforcement, PeerIds};
 use crate::{ObjectName, Problem};
 
 impl PolicyModel {
@@ -228,15 +228,15 @@ impl PolicyModel {
         let Some(pod) = self.attached.get(&address) else { return };
         let subject = self.pods.get(pod).and_then(|entry| self.subjects.get(&entry.identity));
         let first = ObjectName::new(&pod.namespace, "");
-        let policed = match subject {
-            Some(subject) => subject.policed,
-            None if !self.complete => Policed::BOTH,
+        let enforced = match subject {
+            Some(subject) => subject.enforced,
+            None if !self.complete => Enforcement::BOTH,
             None if self.policies.range(first..).next().is_some_and(|(name, _)| name.namespace == pod.namespace) => {
-                Policed::BOTH
+                Enforcement::BOTH
             }
-            None => Policed::default(),
+            None => Enforcement::default(),
         };
-        self.tables.set_endpoint(address, Some(policed));
+        self.tables.set_endpoint(address, Some(enforced));
     }
 
     pub(super) fn refresh_endpoints(&mut self, of: impl Fn(&ObjectName) -> bool) {

@@ -12,7 +12,7 @@ use skep_abi::{
 use crate::conntrack::{CtLookup, Flows, is_expired, lookup_cache};
 use crate::flow::Flow;
 use crate::packet::{Frame, Part, TCP_ACK, TCP_SYN};
-use crate::police::{End, Policies, Verdict, is_related, passes_by_cache, police};
+use crate::policy::{End, Policies, Verdict, enforce, is_related, passes_by_cache};
 use crate::verdict_cache::{CachedVerdict, VERDICT_CACHE_ROWS};
 
 const FIN: u8 = 0x01;
@@ -145,7 +145,7 @@ impl Node {
         if !self.forgetful && passes_by_cache(self, &flow) {
             return Verdict::Pass;
         }
-        police(self, &flow, &end(flow.src), &end(flow.dst))
+        enforce(self, &flow, &end(flow.src), &end(flow.dst))
     }
 
     /// Number of flows in `CT`, and of those that A has opened.

@@ -1,8 +1,8 @@
-//! Checks packets of policed pods against the network policies.
+//! Checks packets of policy-enforced pods against the network policies.
 
 use aya_ebpf::bindings::__sk_buff;
 use skep_abi::{Endpoint, FLOW_DECIDED, FLOW_DROPPED, FragmentPorts, Metric, REASON_ALLOWED};
-use skep_logic::{End, Flow, Frame, Malformed, Part, Verdict, is_policed, is_related, passes_by_cache, police};
+use skep_logic::{End, Flow, Frame, Malformed, Part, Verdict, enforce, is_enforced, is_related, passes_by_cache};
 
 use crate::checked::{MALFORMED, arguments, verdict};
 use crate::event::report_policy;
@@ -31,7 +31,7 @@ pub fn may_enter(skb: &Skb, frame: &Frame, src: Option<&Endpoint>, dst: Option<&
 
 #[inline(always)]
 fn check_policy(skb: &Skb, frame: &Frame, src: &End, dst: &End, from_stack: bool) -> Result<bool, Malformed> {
-    if !is_policed(src, dst) {
+    if !is_enforced(src, dst) {
         return Ok(true);
     }
     let Some(check) = POLICY_CHECK.get_ptr_mut(0) else { return Ok(false) };
@@ -108,7 +108,7 @@ fn passes(skb: &Skb, check: &mut PolicyCheck) -> bool {
         *denied_by = Metric::DropFragment as u32;
         return false;
     }
-    let reason = match police(&kernel, flow, src, dst) {
+    let reason = match enforce(&kernel, flow, src, dst) {
         Verdict::Pass => {
             if flow.part == Part::First {
                 store_ports(flow);

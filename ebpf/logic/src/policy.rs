@@ -1,5 +1,5 @@
-//! Network policy: whether a packet of a policed endpoint may pass, by its flow or by the policy
-//! tables.
+//! Network policy: whether a packet of a policy-enforced endpoint may pass, by its flow or by the
+//! policy tables.
 //!
 //! Some functions are not inlined, because a program and all functions that it calls share 512
 //! bytes of stack.
@@ -84,7 +84,7 @@ pub enum Verdict {
 
 /// Whether a policy selects one of the ends. If not, no table is read.
 #[inline(always)]
-pub const fn is_policed(src: &End, dst: &End) -> bool {
+pub const fn is_enforced(src: &End, dst: &End) -> bool {
     (src.flags | dst.flags) & (EP_INGRESS | EP_EGRESS) != 0
 }
 
@@ -120,7 +120,7 @@ pub fn passes_by_cache<T: Policies>(tables: &T, flow: &Flow) -> bool {
 
 /// The verdict on a packet, by all tables.
 #[inline(always)]
-pub fn police<T: Policies>(tables: &T, flow: &Flow, src: &End, dst: &End) -> Verdict {
+pub fn enforce<T: Policies>(tables: &T, flow: &Flow, src: &End, dst: &End) -> Verdict {
     if flow.src == flow.dst {
         return Verdict::Pass;
     }
@@ -259,3 +259,7 @@ pub fn allows<T: Policies>(tables: &T, key: &PolicyKey, own: &Ip, other: &Ip) ->
 const fn denied(dst: &End) -> Verdict {
     if dst.flags & EP_INGRESS != 0 { Verdict::Ingress } else { Verdict::Egress }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;
