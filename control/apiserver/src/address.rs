@@ -1,19 +1,14 @@
-//! Cluster IPs are claimed by IPAddress objects: a Service and the IPAddress of each of its cluster
-//! IPs are written and deleted in one transaction. Whoever creates an IPAddress reserves it.
-//!
 //! An IPAddress can be missing, since clients can delete it, and clusters of older versions have
 //! none. Any update of the Service adds it. This module makes such updates.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::StreamExt;
-use k8s_openapi::api::networking::v1::{IPAddress, IPAddressSpec, ParentReference};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use skep_registry::{CLUSTER_IPS, Claim, Registry, TypedObject};
+use skep_registry::{CLUSTER_IPS, Registry};
 use skep_store::{Op, Txn};
 use tokio_util::sync::CancellationToken;
 
+use crate::cache::address::{served, service_of};
 use crate::cache::{CLAIMS_PREFIX, Cache};
 use crate::object::{self, Cached};
 use crate::served::Served;
@@ -22,46 +17,8 @@ use crate::storage::{Target, store_error};
 use crate::watch_event::EventKind;
 use crate::write::{self, Part, WriteOptions, Writer};
 
-const GROUP: &str = "networking.k8s.io";
-const PLURAL: &str = "ipaddresses";
-
 /// Concurrent updates of Services. They share the store's syncs.
 const WRITES_MAX: usize = 64;
-
-/// The key of an IPAddress in the store.
-pub(crate) fn key(address: &str) -> String {
-    format!("/registry/{GROUP}/{PLURAL}/{address}")
-}
-
-/// The resource, if it is served.
-pub(crate) fn served(registry: &Registry) -> Option<Served> {
-    Served::find(registry, GROUP, "v1", PLURAL)
-}
-
-/// The encoded IPAddress of a Service's address.
-pub(crate) fn encoded(address: &str, service: &Target) -> Bytes {
-    let family = if address.contains(':') { "IPv6" } else { "IPv4" };
-    let labels = [("ip-family", family), ("managed-by", "ipallocator.k8s.io")];
-    let labels = labels.map(|(name, value)| (format!("ipaddress.kubernetes.io/{name}"), value.to_owned()));
-    let object = IPAddress {
-        metadata: ObjectMeta {
-            name: Some(address.to_owned()),
-            uid: Some(uuid::Uuid::new_v4().to_string()),
-            creation_timestamp: Some(Time(jiff::Timestamp::now())),
-            labels: Some(labels.into()),
-            ..ObjectMeta::default()
-        },
-        spec: IPAddressSpec {
-            parent_ref: ParentReference {
-                group: None,
-                resource: service.served.plural.to_string(),
-                namespace: service.namespace.clone(),
-                name: service.name.clone(),
-            },
-        },
-    };
-    object::encode(&TypedObject(object))
-}
 
 /// Restores the IPAddress objects that Services lack.
 pub(crate) async fn restore_all(writer: &Writer, registry: &Registry) -> Result<(), ApiError> {
@@ -131,21 +88,4 @@ pub(crate) fn start(writer: &Arc<Writer>, registry: &Arc<Registry>, stop: &Cance
             }
         }
     });
-}
-
-/// The key of the Service that an IPAddress refers to: `namespace/name`.
-fn service_of(address: &Cached) -> Option<String> {
-    let parent = &address.typed::<IPAddress>()?.spec.parent_ref;
-    let is_service = parent.resource == "services" && parent.group.as_deref().unwrap_or_default().is_empty();
-    is_service.then(|| format!("{}/{}", parent.namespace.as_deref().unwrap_or_default(), parent.name))
-}
-
-/// The key of the object for which an address is reserved: a Service, or the IPAddress itself.
-pub(crate) fn holder(address: &Cached) -> Bytes {
-    service_of(address).map_or_else(|| key(&address.key), |service| format!("/registry/core/services/{service}")).into()
-}
-
-/// The address, if a claim is one for an address.
-pub(crate) fn of_claim(claim: &Claim) -> Option<&str> {
-    (claim.pool == CLUSTER_IPS).then_some(claim.value.as_str())
 }

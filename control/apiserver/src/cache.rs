@@ -15,12 +15,12 @@ use skep_store::Revision;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::address;
 use crate::object::{self, Cached};
 use crate::served::Served;
 use crate::status::ApiError;
 use crate::watch_event::EventKind;
 
+pub(crate) mod address;
 mod definitions;
 mod event;
 mod pending;

@@ -1,5 +1,7 @@
 //! Paths that are not resources: discovery, OpenAPI, version, health.
 
+mod metrics;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +13,6 @@ use crate::aggregation::{self, Aggregator, Remote};
 use crate::call::Call;
 use crate::discovery;
 use crate::encoder;
-use crate::metrics;
 use crate::negotiate::{Form, Output};
 use crate::openapi;
 use crate::response::{self, Body};

@@ -2,8 +2,7 @@
 
 use http::Method;
 use percent_encoding::percent_decode_str;
-
-use crate::authz::Action;
+use skep_rbac::Action;
 
 /// A request for a resource. The resource may not exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use k8s_openapi::api::networking::v1::{IPAddress, IPAddressSpec, ParentReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde::de::DeserializeOwned;
 use skep_encryption::Store;
-use skep_registry::{Claim, Object};
+use skep_registry::{Claim, Object, TypedObject};
 use skep_store::{Compare, CompareOp, CompareTarget, Op, OpResult, Range, Revision, Txn};
 use tracing::{Instrument as _, trace_span};
 
-use crate::address;
-use crate::cache::{Cache, claim_key};
+use crate::cache::{Cache, address, claim_key};
 use crate::conversion::Converter;
 use crate::metrics;
 use crate::object::{self, Cached, EncodedObject};
@@ -199,7 +200,7 @@ impl Storage {
             None => Op::Delete { start: key.clone(), end: None },
         });
         for claim in &claims.add {
-            let address = address::of_claim(claim).map(|address| address::encoded(address, target));
+            let address = address::of_claim(claim).map(|address| encode_address(address, target));
             let (claim, value) = (claim_key(claim), address.unwrap_or_else(|| key.clone()));
             txn.compare.push(compare(claim.clone(), CompareTarget::ModRevision(0)));
             txn.failure.push(look(claim.clone()));
@@ -239,6 +240,31 @@ impl Storage {
         }
         Ok(Outcome::ClaimConflict(taken))
     }
+}
+
+/// The encoded IPAddress of a Service's address.
+fn encode_address(address: &str, service: &Target) -> Bytes {
+    let family = if address.contains(':') { "IPv6" } else { "IPv4" };
+    let labels = [("ip-family", family), ("managed-by", "ipallocator.k8s.io")];
+    let labels = labels.map(|(name, value)| (format!("ipaddress.kubernetes.io/{name}"), value.to_owned()));
+    let object = IPAddress {
+        metadata: ObjectMeta {
+            name: Some(address.to_owned()),
+            uid: Some(uuid::Uuid::new_v4().to_string()),
+            creation_timestamp: Some(Time(jiff::Timestamp::now())),
+            labels: Some(labels.into()),
+            ..ObjectMeta::default()
+        },
+        spec: IPAddressSpec {
+            parent_ref: ParentReference {
+                group: None,
+                resource: service.served.plural.to_string(),
+                namespace: service.namespace.clone(),
+                name: service.name.clone(),
+            },
+        },
+    };
+    object::encode(&TypedObject(object))
 }
 
 /// The error for a request that started before its resource's definition changed.
