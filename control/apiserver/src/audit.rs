@@ -13,7 +13,6 @@ mod webhook;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -28,9 +27,9 @@ use self::webhook::Webhook;
 use crate::cache::Cache;
 use crate::call::Call;
 use crate::config_file;
-use crate::options::Error;
+use crate::options::{AuditOptions, Error};
 
-pub(crate) use self::record::{Annotations, Record};
+pub(crate) use self::record::Record;
 
 /// Events that wait to be written.
 const QUEUE_LEN_MAX: usize = 10_000;
@@ -48,32 +47,6 @@ static ERRORS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
 /// Counts events that are not in the log.
 fn dropped(plugin: &str, count: usize) {
     ERRORS.get_or_create(&vec![("plugin", plugin.to_owned())]).inc_by(u64::try_from(count).unwrap_or(u64::MAX));
-}
-
-/// Where audit events go.
-#[derive(Clone, Debug)]
-pub struct AuditOptions {
-    /// The rules: a `Policy` of `audit.k8s.io/v1`. It is read again when it changes.
-    pub policy: PathBuf,
-    /// A file with a line of JSON for each event.
-    pub log: Option<AuditLogFile>,
-    /// A kubeconfig with the URL that gets the events.
-    pub webhook: Option<PathBuf>,
-    /// How long events for the webhook are collected.
-    pub webhook_wait: Duration,
-}
-
-/// A log file that is rotated.
-#[derive(Clone, Debug)]
-pub struct AuditLogFile {
-    /// The file. `-` means standard output.
-    pub path: PathBuf,
-    /// The size at which a new file is started, in megabytes.
-    pub size_max_mb: u64,
-    /// How many old files are kept. 0 means all.
-    pub backups_max: usize,
-    /// How long old files are kept, in days. 0 means forever.
-    pub age_max_days: u64,
 }
 
 /// Decides which requests are recorded, and takes their events.

@@ -10,8 +10,7 @@ use skep_https::Connection;
 use skep_registry::Resource;
 use tokio_util::sync::CancellationToken;
 
-use crate::admission::{self, Options};
-use crate::audit::Annotations;
+use crate::annotations::Annotations;
 use crate::limits::Meter;
 use crate::negotiate::{self, Output};
 use crate::query::{self, Query};
@@ -20,7 +19,6 @@ use crate::response::{self, Body};
 use crate::status::ApiError;
 use crate::user_info::UserInfo;
 use crate::warning::Warnings;
-use crate::write::{FieldManager, WriteOptions};
 
 /// What every step and every handler gets.
 pub(crate) struct Call {
@@ -116,7 +114,7 @@ impl Call {
     }
 
     /// The field manager: the one that the client names, or the program's name from `User-Agent`.
-    fn field_manager(&self) -> String {
+    pub(crate) fn field_manager(&self) -> String {
         if let Some(name) = self.query.get("fieldManager") {
             return name.to_owned();
         }
@@ -135,25 +133,5 @@ impl Call {
         };
         let faults = self.query.manager_faults(verb == Verb::Patch, negotiate::is_apply(&self.headers));
         if faults.is_empty() { Ok(()) } else { Err(ApiError::invalid(options, "meta.k8s.io", "", &faults)) }
-    }
-
-    /// Options for a write by the caller. `subresource` is empty for the object itself.
-    pub(crate) fn write_options(&self, subresource: &'static str, dry_run: bool) -> WriteOptions {
-        let given = |name| self.query.get(name).map(str::to_owned);
-        WriteOptions {
-            request: admission::Request {
-                user: Arc::clone(&self.user),
-                subresource,
-                dry_run,
-                options: Options::Write {
-                    field_manager: given("fieldManager"),
-                    field_validation: given("fieldValidation"),
-                },
-                warnings: self.warnings.clone(),
-                annotations: self.annotations.clone(),
-                internal: false,
-            },
-            field_manager: FieldManager::Named(self.field_manager()),
-        }
     }
 }

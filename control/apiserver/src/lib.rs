@@ -37,6 +37,7 @@
 mod address;
 mod admission;
 mod aggregation;
+mod annotations;
 mod audit;
 mod authn;
 mod authz;
@@ -91,11 +92,10 @@ mod webhook_server;
 mod websocket;
 mod write;
 
-pub use audit::{AuditLogFile, AuditOptions};
 pub use authz::{Action, Authorizer, Decision, Reason};
 pub use bootstrap::{dns_address, own_address};
 pub use jwt::KeyError;
-pub use options::{AccessOptions, Error, Options};
+pub use options::{AccessOptions, AuditLogFile, AuditOptions, Error, Options};
 pub use response::{Body, BoxError};
 pub use server::ApiServer;
 pub use site::{Caller, Site};

@@ -8,8 +8,6 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use crate::audit::AuditOptions;
-
 /// Settings of an [`ApiServer`](crate::ApiServer).
 #[derive(Clone)]
 pub struct Options {
@@ -86,6 +84,32 @@ impl Default for AccessOptions {
             authorization_config: None,
         }
     }
+}
+
+/// Where audit events go.
+#[derive(Clone, Debug)]
+pub struct AuditOptions {
+    /// The rules: a `Policy` of `audit.k8s.io/v1`. It is read again when it changes.
+    pub policy: PathBuf,
+    /// A file with a line of JSON for each event.
+    pub log: Option<AuditLogFile>,
+    /// A kubeconfig with the URL that gets the events.
+    pub webhook: Option<PathBuf>,
+    /// How long events for the webhook are collected.
+    pub webhook_wait: Duration,
+}
+
+/// A log file that is rotated.
+#[derive(Clone, Debug)]
+pub struct AuditLogFile {
+    /// The file. `-` means standard output.
+    pub path: PathBuf,
+    /// The size at which a new file is started, in megabytes.
+    pub size_max_mb: u64,
+    /// How many old files are kept. 0 means all.
+    pub backups_max: usize,
+    /// How long old files are kept, in days. 0 means forever.
+    pub age_max_days: u64,
 }
 
 impl Options {

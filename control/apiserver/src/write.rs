@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use skep_registry::Object;
 
-use crate::admission::{self, Admission};
+use crate::admission::{self, Admission, Options};
+use crate::call::Call;
 use crate::object::Cached;
 use crate::status::ApiError;
 use crate::storage::{Storage, Target};
@@ -51,6 +52,28 @@ impl WriteOptions {
     pub(crate) fn with_subresource(mut self, subresource: &'static str) -> Self {
         self.request.subresource = subresource;
         self
+    }
+}
+
+impl Call {
+    /// Options for a write by the caller. `subresource` is empty for the object itself.
+    pub(crate) fn write_options(&self, subresource: &'static str, dry_run: bool) -> WriteOptions {
+        let given = |name| self.query.get(name).map(str::to_owned);
+        WriteOptions {
+            request: admission::Request {
+                user: Arc::clone(&self.user),
+                subresource,
+                dry_run,
+                options: Options::Write {
+                    field_manager: given("fieldManager"),
+                    field_validation: given("fieldValidation"),
+                },
+                warnings: self.warnings.clone(),
+                annotations: self.annotations.clone(),
+                internal: false,
+            },
+            field_manager: FieldManager::Named(self.field_manager()),
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::DeleteOptions;
 use serde_json::{Value, json};
 
 use super::Operation;
-use crate::audit::Annotations;
+use crate::annotations::Annotations;
 use crate::user_info::UserInfo;
 use crate::warning::Warnings;
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
 
-use super::AuditLogFile;
+use crate::options::AuditLogFile;
 
 /// Files are never older.
 const DAYS_MAX: u64 = 100_000;

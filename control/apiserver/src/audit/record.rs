@@ -14,56 +14,15 @@ use serde_json::json;
 use super::Queue;
 use super::event::{Event, ObjectReference, Recorded, User};
 use super::policy::{Level, Rule, Stage};
+use crate::annotations::Annotations;
 use crate::call::Call;
 use crate::request_info::{Path, Verb};
 use crate::response::{self, Body};
-use crate::user_info::UserInfo;
 
 const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
 const USER_AGENT_LEN_MAX: usize = 1024;
 /// Longer bodies are left out.
 const OBJECT_LEN_MAX: usize = 10 << 20;
-
-/// What the steps of a request add to its events. Clones share it. It is empty, and costs nothing,
-/// if the request is not recorded.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Annotations(Option<Arc<Mutex<Noted>>>);
-
-#[derive(Debug, Default)]
-struct Noted {
-    annotations: BTreeMap<String, String>,
-    /// Whether the event has the request's object.
-    has_request: bool,
-    impersonated: Option<Arc<UserInfo>>,
-}
-
-impl Annotations {
-    /// Whether the request is recorded.
-    pub(crate) fn are_kept(&self) -> bool {
-        self.0.is_some()
-    }
-
-    /// Adds an annotation. The first value of a key stays.
-    pub(crate) fn add(&self, key: impl Into<String>, value: impl Into<String>) {
-        self.with(|noted| noted.annotations.entry(key.into()).or_insert_with(|| value.into()).len());
-    }
-
-    /// Adds an annotation with contents of the request, if the event may have them.
-    pub(crate) fn add_contents(&self, key: impl Into<String>, value: impl FnOnce() -> String) {
-        if self.with(|noted| noted.has_request) == Some(true) {
-            self.add(key, value());
-        }
-    }
-
-    /// The request continues as another user.
-    pub(crate) fn impersonate(&self, user: &Arc<UserInfo>) {
-        self.with(|noted| noted.impersonated = Some(Arc::clone(user)));
-    }
-
-    fn with<T>(&self, note: impl FnOnce(&mut Noted) -> T) -> Option<T> {
-        self.0.as_ref().map(|noted| note(&mut noted.lock().unwrap_or_else(PoisonError::into_inner)))
-    }
-}
 
 /// A body that is being read, up to [`OBJECT_LEN_MAX`].
 #[derive(Clone, Default)]
@@ -140,8 +99,7 @@ impl Record {
             response: None,
             omit_managed_fields: rule.omit_managed_fields,
         };
-        let noted = Noted { has_request: rule.level >= Level::Request, ..Noted::default() };
-        let annotations = Annotations(Some(Arc::new(Mutex::new(noted))));
+        let annotations = Annotations::kept(rule.level >= Level::Request);
         call.annotations = annotations.clone();
         // A new object's name is in the body.
         let request = (!long_running && event.object_ref.is_some() && (creates || rule.level >= Level::Request))

@@ -1,7 +1,7 @@
 //! Whether the user may do what the request asks for.
 
 use super::{Answer, Next};
-use crate::audit::Annotations;
+use crate::annotations::Annotations;
 use crate::authz::{Action, Decision, refusal};
 use crate::call::Call;
 use crate::negotiate;
