@@ -10,6 +10,7 @@ mod addresses;
 mod certificates;
 mod devices;
 mod grants;
+mod holders;
 mod ingress;
 mod lifecycle;
 mod limits;
@@ -37,6 +38,7 @@ use skep_admission_policy::Reinvocation;
 use skep_registry::{Object, Registry};
 use skep_store::Revision;
 
+pub(crate) use self::holders::Holders;
 pub(crate) use self::policy::Policies;
 pub(crate) use self::quota::Charges;
 pub(crate) use self::request::{Options, Request};
@@ -45,9 +47,8 @@ pub(crate) use self::webhook::Webhooks;
 
 use crate::authz::Authorizers;
 use crate::extension::ExtensionClients;
-use crate::holders::Holders;
-use crate::served::Served;
-use crate::status::ApiError;
+use crate::object::Served;
+use crate::response::status::ApiError;
 use crate::storage::{Storage, Target};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,9 +18,8 @@ use skep_registry::Registry;
 
 use crate::cache::EventHandler;
 use crate::extension::{Address, ExtensionClients, ExtensionServer, Trust};
-use crate::object::Cached;
-use crate::request_info::Path;
-use crate::served::Served;
+use crate::object::{Cached, Served};
+use crate::request::info::Path;
 
 pub(crate) use self::availability::start;
 pub(crate) use self::document::{Document, OpenApi};

@@ -25,9 +25,8 @@ use self::file::LogFile;
 use self::policy::Policy;
 use self::webhook::Webhook;
 use crate::cache::Cache;
-use crate::call::Call;
-use crate::config_file;
-use crate::options::{AuditOptions, Error};
+use crate::options::{AuditOptions, Error, config_file};
+use crate::request::Call;
 
 pub(crate) use self::record::Record;
 

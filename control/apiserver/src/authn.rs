@@ -6,6 +6,7 @@ mod configuration;
 mod configured;
 mod impersonation;
 mod issuer_keys;
+pub(crate) mod jwt;
 mod oidc;
 mod service_account;
 mod token;

@@ -25,10 +25,10 @@ pub(crate) use self::order::Order;
 use self::roles::Roles;
 use self::webhook::Verdict;
 use crate::cache::EventHandler;
-use crate::served::Served;
-use crate::status::ApiError;
+use crate::object::Served;
+use crate::request::UserInfo;
+use crate::response::status::ApiError;
 use crate::storage::Storage;
-use crate::user_info::UserInfo;
 
 /// Members of this group may do everything.
 const MASTERS: &str = "system:masters";

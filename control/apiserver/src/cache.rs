@@ -15,10 +15,9 @@ use skep_store::Revision;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::object::{self, Cached};
-use crate::served::Served;
-use crate::status::ApiError;
-use crate::watch_event::EventKind;
+use crate::object::watch_event::EventKind;
+use crate::object::{self, Cached, Served};
+use crate::response::status::ApiError;
 
 pub(crate) mod address;
 mod definitions;

@@ -1,4 +1,4 @@
-//! Discovery: groups, versions, resources and their verbs.
+//! Discovery: groups, versions, resources and their verbs; OpenAPI; the server's version.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -13,7 +13,9 @@ use crate::aggregation::Remote;
 use crate::object;
 
 mod aggregated;
+pub(crate) mod openapi;
 mod priority;
+pub(crate) mod version;
 
 pub(crate) use aggregated::aggregated;
 pub(crate) use priority::priorities;

@@ -6,6 +6,7 @@
 mod connector;
 mod endpoint;
 mod error;
+mod webhook_server;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -30,6 +31,7 @@ use crate::response::{self, Body, JSON};
 
 pub(crate) use self::endpoint::Missing;
 pub(crate) use self::error::{CallError, system_text};
+pub(crate) use self::webhook_server::WebhookServer;
 
 /// The number of servers to which connections are kept.
 const SERVERS_MAX: usize = 500;

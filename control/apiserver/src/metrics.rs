@@ -8,7 +8,7 @@ use skep_fairness::Flow;
 use skep_registry::Resource;
 use skep_telemetry::{Counter, Family, Gauge, Histogram, Labels, Registry};
 
-use crate::request_info::{RequestInfo, Verb};
+use crate::request::info::{RequestInfo, Verb};
 
 static REQUESTS: LazyLock<Family<Labels, Counter>> =
     LazyLock::new(|| Registry::global().counters("apiserver_request", "Requests by verb, resource and response code"));

@@ -1,6 +1,10 @@
 //! Stored objects: their encoded bytes, with the revision inserted.
 
+mod generated_name;
 mod pairs;
+pub(crate) mod pod_references;
+mod served;
+pub(crate) mod watch_event;
 
 use std::any::Any;
 use std::borrow::Cow;
@@ -13,8 +17,10 @@ use serde_json::Value;
 use skep_registry::{Object, Resource};
 use skep_store::Revision;
 
+pub(crate) use self::generated_name::generate_name;
 use self::pairs::Pairs;
-use crate::watch_event::{EventKind, line, object_in};
+pub(crate) use self::served::Served;
+use self::watch_event::{EventKind, line, object_in};
 
 /// What precedes the revision in every encoded object.
 const BEFORE_VERSION: &[u8] = br#""metadata":{"resourceVersion":""#;

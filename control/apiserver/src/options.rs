@@ -1,5 +1,7 @@
 //! Settings and start-up errors.
 
+pub(crate) mod config_file;
+
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -167,7 +169,7 @@ pub enum Error {
     },
     /// The key for service account tokens cannot be used.
     #[error(transparent)]
-    Key(#[from] crate::jwt::KeyError),
+    Key(#[from] crate::authn::jwt::KeyError),
     /// A configuration file cannot be read or has faults.
     #[error("{}: {reason}", path.display())]
     ConfigFile {

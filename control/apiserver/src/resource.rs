@@ -1,35 +1,35 @@
-//! Dispatches requests for resources to reads and writes. It has no code for specific kinds.
+//! Handlers: dispatches requests for resources to reads and writes, whatever their kind.
 
 use std::sync::Arc;
 
 use http::{Response, StatusCode};
 use skep_registry::{Errors, Object, Path as FieldPath, Scope, Subresource};
 
+use self::encoder::{Include, ResponseEncoder};
 use crate::admission::{Attributes, Operation, Request, Untyped};
 use crate::authn::TokenAuthenticator;
 use crate::authz::Authorizers;
-use crate::call::Call;
-use crate::encoder::{Include, ResponseEncoder};
-use crate::input;
-use crate::object::Cached;
-use crate::query;
-use crate::read;
-use crate::request_info::{RequestInfo, Verb};
+use crate::object::{Cached, Served};
+use crate::request::info::{RequestInfo, Verb};
+use crate::request::{Call, Selection, input, query};
 use crate::response::Body;
-use crate::selection::Selection;
-use crate::served::Served;
-use crate::status::{ApiError, reject_invalid};
+use crate::response::status::{ApiError, reject_invalid};
 use crate::storage::Target;
 use crate::write::{self, Part, WriteOptions, Writer};
 
 mod apply;
+pub(crate) mod component_status;
 mod delete;
+pub(crate) mod encoder;
 mod eviction;
 mod kubelet;
 mod log;
 mod merged_log;
 mod patch;
 mod proxy;
+mod read;
+pub(crate) mod resource_metrics;
+pub(crate) mod review;
 mod stream;
 mod subresource;
 mod token;

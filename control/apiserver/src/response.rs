@@ -1,4 +1,8 @@
-//! Response bodies and headers.
+//! Response bodies and headers, and the `Status` of errors.
+
+pub(crate) mod status;
+mod warning;
+pub(crate) mod websocket;
 
 use std::io::Write as _;
 
@@ -8,6 +12,8 @@ use flate2::write::GzEncoder;
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
+
+pub(crate) use self::warning::Warnings;
 
 /// An error while streaming a body, such as a closed connection.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -1,5 +1,11 @@
 //! The server: its parts, its start, and clients in the same process.
 
+mod chain;
+mod fairness;
+mod listen;
+mod non_resource;
+mod site;
+
 use std::convert::Infallible;
 use std::future::Future;
 use std::path::Path;
@@ -14,32 +20,30 @@ use skep_registry::Registry;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::admission::{Admission, Policies, Webhooks};
+use self::fairness::Fairness;
+pub use self::site::{Caller, Site};
+use crate::admission::{Admission, Holders, Policies, Webhooks};
 use crate::aggregation::{self, Aggregator, Remotes};
 use crate::audit::AuditLog;
 use crate::authn::{Configured, ObjectRef, ServiceAccountTokens, TokenAuthenticator, TokenWebhook};
 use crate::authz::{Authorizers, Order};
 use crate::cache::{Cache, reflector};
-use crate::config_file::{self, ConfigFile};
-use crate::conversion::Converter;
-use crate::extension::ExtensionClients;
-use crate::fairness::{self, Fairness};
-use crate::holders::Holders;
+use crate::controller::peers::Peers;
+use crate::controller::{address, bootstrap, definitions, expiry};
+use crate::discovery::openapi::Documents;
+use crate::extension::{ExtensionClients, WebhookServer};
 use crate::limits::Limits;
-use crate::openapi::Documents;
+use crate::object::Served;
+use crate::options::config_file::{self, ConfigFile};
 use crate::options::{Error, Options};
-use crate::peers::Peers;
-use crate::pools::Ranges;
+use crate::request::UserInfo;
 use crate::resource::KubeletClient;
-use crate::resource_metrics::Sampler;
+use crate::resource::resource_metrics::Sampler;
 use crate::response::{self, Body};
-use crate::served::Served;
-use crate::site::Site;
-use crate::storage::Storage;
-use crate::user_info::UserInfo;
-use crate::webhook_server::WebhookServer;
+use crate::storage::pools::Ranges;
+use crate::storage::{Converter, Storage};
+use crate::task;
 use crate::write::Writer;
-use crate::{address, bootstrap, chain, definitions, expiry, task};
 
 /// The Kubernetes API. Clones share one server.
 #[derive(Clone)]

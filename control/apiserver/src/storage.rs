@@ -1,6 +1,9 @@
 //! Stored objects: the store, the watch cache that follows it, and the transaction that changes an
 //! object.
 
+mod conversion;
+pub(crate) mod pools;
+
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -13,13 +16,12 @@ use skep_registry::{Claim, Object, TypedObject};
 use skep_store::{Compare, CompareOp, CompareTarget, Op, OpResult, Range, Revision, Txn};
 use tracing::{Instrument as _, trace_span};
 
+pub(crate) use self::conversion::Converter;
+use self::pools::{AllocationPools, Ranges};
 use crate::cache::{Cache, address, claim_key};
-use crate::conversion::Converter;
 use crate::metrics;
-use crate::object::{self, Cached, EncodedObject};
-use crate::pools::{AllocationPools, Ranges};
-use crate::served::Served;
-use crate::status::ApiError;
+use crate::object::{self, Cached, EncodedObject, Served};
+use crate::response::status::ApiError;
 
 /// The store and its watch cache.
 pub(crate) struct Storage {

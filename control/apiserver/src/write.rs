@@ -7,9 +7,9 @@ use std::sync::Arc;
 use skep_registry::Object;
 
 use crate::admission::{self, Admission, Options};
-use crate::call::Call;
 use crate::object::Cached;
-use crate::status::ApiError;
+use crate::request::Call;
+use crate::response::status::ApiError;
 use crate::storage::{Storage, Target};
 
 mod attempt;

@@ -1,7 +1,7 @@
 //! Request bodies: protobuf, JSON and YAML; patches; custom resources and their schemas.
 
 #[rustfmt::skip]
-#[path = "../../../control/apiserver/src/input/yaml.rs"]
+#[path = "../../../control/apiserver/src/request/input/yaml.rs"]
 mod yaml;
 
 use std::sync::{Arc, LazyLock};

@@ -12,7 +12,7 @@ use kube::core::{Selector, SelectorExt as _};
 use serde::Deserialize;
 
 use crate::cache::Cache;
-use crate::served::Served;
+use crate::object::Served;
 
 /// The start of the name of an address's Lease. IPv6 addresses have dashes for colons.
 const ADDRESS: &str = "address.skep.io.";

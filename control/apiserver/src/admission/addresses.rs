@@ -15,12 +15,11 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use skep_registry::{FieldError, FieldErrorKind, Object, typed_ref};
 
+use super::holders::{Claims, parse_ip};
 use super::{Admission, Attributes};
 use crate::authz::Action;
-use crate::holders::{Claims, parse_ip};
-use crate::object::Cached;
-use crate::served::Served;
-use crate::status::ApiError;
+use crate::object::{Cached, Served};
+use crate::response::status::ApiError;
 
 pub(super) const NAME: &str = "AddressOwnership";
 pub(super) const DENY_EXTERNAL_IPS: &str = "DenyServiceExternalIPs";

@@ -7,7 +7,7 @@ use skep_registry::{CertificateRequest, Object, typed_ref};
 
 use super::{Admission, Attributes, Operation};
 use crate::authz::Action;
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
 const MASTERS: &str = "system:masters";

@@ -12,8 +12,8 @@ use skep_registry::{Errors, Object, Path, typed_ref};
 
 use super::{Admission, Attributes, Operation};
 use crate::authz::{Action, refusal};
-use crate::status::{ApiError, reject_invalid};
-use crate::user_info::UserInfo;
+use crate::request::UserInfo;
+use crate::response::status::{ApiError, reject_invalid};
 
 pub(super) const NAME: &str = "DeviceAccess";
 

@@ -5,7 +5,7 @@ use skep_registry::Object;
 
 use super::{Admission, Attributes};
 use crate::authz::check_grant;
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 
 pub(super) const NAME: &str = "RBACEscalation";
 

@@ -6,7 +6,7 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use skep_registry::{Object, typed_mut};
 
 use super::{Admission, Attributes, Operation};
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 
 const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 /// The annotation that came before `spec.ingressClassName`.

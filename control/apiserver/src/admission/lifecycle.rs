@@ -8,9 +8,8 @@ use skep_registry::Object;
 use skep_store::Revision;
 
 use super::{Admission, Attributes, Operation};
-use crate::object::Cached;
-use crate::served::Served;
-use crate::status::ApiError;
+use crate::object::{Cached, Served};
+use crate::response::status::ApiError;
 use crate::storage::Target;
 
 /// A cluster does not work without these.

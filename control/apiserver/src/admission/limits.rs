@@ -7,7 +7,7 @@ use skep_admission::limits;
 use skep_registry::{Object, typed_mut, typed_ref};
 
 use super::{Admission, Attributes, Operation};
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 
 /// How many violations a refusal lists.
 const TOLD_MAX: usize = 100;

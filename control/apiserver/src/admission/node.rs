@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Node, Taint};
 use skep_registry::{Object, typed_mut};
 
 use super::{Admission, Attributes, Operation};
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const NO_SCHEDULE: &str = "NoSchedule";

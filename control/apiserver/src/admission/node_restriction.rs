@@ -10,9 +10,9 @@ use skep_https::Credential;
 use skep_registry::{CertificateRequest, Object, typed_ref};
 
 use super::{Admission, Attributes, Operation, address_lease};
-use crate::pod_references::{MIRROR, is_mirror, references};
-use crate::served::Served;
-use crate::status::ApiError;
+use crate::object::Served;
+use crate::object::pod_references::{MIRROR, is_mirror, references};
+use crate::response::status::ApiError;
 
 /// The namespace of the nodes' Leases.
 const LEASES: &str = "kube-node-lease";

@@ -11,7 +11,7 @@ use skep_admission::podsecurity::{self, Level, LevelVersion, Policy};
 use skep_registry::{Object, typed_ref};
 
 use super::{Admission, Attributes, Operation};
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 
 /// How many pods of a namespace are checked when its level changes.
 const PODS_MAX: usize = 3_000;

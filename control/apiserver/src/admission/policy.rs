@@ -22,9 +22,8 @@ use skep_registry::{Object, Registry};
 use self::context::{Context, Subject};
 use super::{Admission, Attributes};
 use crate::cache::EventHandler;
-use crate::object::Cached;
-use crate::served::Served;
-use crate::status::ApiError;
+use crate::object::{Cached, Served};
+use crate::response::status::ApiError;
 
 const GROUP: &str = "admissionregistration.k8s.io";
 /// The names of the plugins.

@@ -5,7 +5,7 @@ use k8s_openapi::api::scheduling::v1::PriorityClass;
 use skep_registry::{Object, typed_mut, typed_ref};
 
 use super::{Admission, Attributes, Operation};
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 
 const PREEMPTS: &str = "PreemptLowerPriority";
 

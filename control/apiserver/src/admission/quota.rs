@@ -20,7 +20,7 @@ use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 use self::ledger::{Ledger, PendingCharge};
 use super::{Admission, Attributes, Operation};
 use crate::object;
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 use crate::storage::{ConditionalPut, Storage, Target};
 
 /// What a write is charged. Unless committed, dropping it removes the charges.

@@ -6,9 +6,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::DeleteOptions;
 use serde_json::{Value, json};
 
 use super::Operation;
-use crate::annotations::Annotations;
-use crate::user_info::UserInfo;
-use crate::warning::Warnings;
+use crate::request::{Annotations, UserInfo};
+use crate::response::Warnings;
 
 /// The user and the options of a request.
 #[derive(Clone)]

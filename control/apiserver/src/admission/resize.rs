@@ -5,7 +5,7 @@ use skep_admission::resize;
 use skep_registry::{Object, typed_ref};
 
 use super::{Admission, Attributes};
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 
 pub(super) fn check(
     admission: &Admission,

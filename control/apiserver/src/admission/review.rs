@@ -14,11 +14,10 @@ use skep_registry::{Object, Scale};
 use super::untyped::Untyped;
 use super::{Admission, Attributes, Operation};
 use crate::authz::{self, Action, Authorizer as _, Authorizers};
-use crate::object::{self, Cached};
-use crate::served::Served;
-use crate::status::ApiError;
+use crate::object::{self, Cached, Served};
+use crate::request::UserInfo;
+use crate::response::status::ApiError;
 use crate::storage::Storage;
-use crate::user_info::UserInfo;
 
 type LabelMap = BTreeMap<String, String>;
 

@@ -7,7 +7,7 @@ use skep_admission::Amounts;
 use skep_registry::{Object, typed_mut, typed_ref};
 
 use super::{Admission, Attributes, Operation};
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 
 const OTHER_OVERHEAD: &str = "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
 const OWN_OVERHEAD: &str = "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";

@@ -11,10 +11,9 @@ use k8s_openapi::api::core::v1::{
 use skep_registry::{Object, typed_mut, typed_ref};
 
 use super::{Admission, Attributes, Operation};
-use crate::generated_name::generate_name;
-use crate::object::Cached;
-use crate::pod_references::{account_of, is_mirror, references, token_audiences};
-use crate::status::ApiError;
+use crate::object::pod_references::{account_of, is_mirror, references, token_audiences};
+use crate::object::{Cached, generate_name};
+use crate::response::status::ApiError;
 
 /// How long a pod's creation waits for its service account. A controller creates one in each new
 /// namespace.
@@ -165,7 +164,7 @@ mod tests {
     use serde_json::{Value, from_value, json, to_value};
 
     use super::*;
-    use crate::pod_references::MIRROR;
+    use crate::object::pod_references::MIRROR;
 
     fn filled(pod: Value, account: Value) -> Pod {
         let mut pod: Pod = from_value(json!({"metadata": {"name": "p"}, "spec": pod})).unwrap();

@@ -7,7 +7,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use skep_registry::{Object, Quantity, claim_class, default_class, typed_mut, typed_ref};
 
 use super::{Admission, Attributes, Operation};
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 
 /// Sets the newest default class on claims that leave the class open.
 pub(super) fn fill_class(

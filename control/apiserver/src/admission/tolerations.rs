@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{Pod, Toleration};
 use skep_registry::{Object, typed_mut};
 
 use super::{Admission, Attributes};
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 
 const SECONDS: i64 = 300;
 

@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 use skep_registry::{Object, Subresource};
 
-use crate::query::Query;
+use crate::request::query::Query;
 use crate::storage::Target;
 
 /// An object as JSON, with `apiVersion` and `kind`.

@@ -22,8 +22,8 @@ use self::hooks::{Hook, Hooks, Index};
 use super::review::Review;
 use super::{Admission, Attributes};
 use crate::cache::EventHandler;
-use crate::served::Served;
-use crate::status::ApiError;
+use crate::object::Served;
+use crate::response::status::ApiError;
 
 /// The group whose objects configure admission.
 const GROUP: &str = "admissionregistration.k8s.io";

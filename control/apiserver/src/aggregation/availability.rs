@@ -22,9 +22,8 @@ use super::forward::read;
 use super::{Aggregator, Document, Remote};
 use crate::cache::Event;
 use crate::extension::{Address, Missing};
-use crate::object::Cached;
-use crate::served::Served;
-use crate::status::ApiError;
+use crate::object::{Cached, Served};
+use crate::response::status::ApiError;
 use crate::storage::Target;
 use crate::write::{self, Part, WriteOptions, Writer};
 

@@ -11,13 +11,12 @@ use http_body_util::{BodyDataStream, BodyExt};
 use hyper::body::Incoming;
 
 use super::{AGGREGATOR, Aggregator, Remote};
-use crate::call::Call;
 use crate::extension::Http;
-use crate::request_info::Path;
+use crate::request::info::Path;
+use crate::request::{Call, UserInfo};
 use crate::resource::{HOP_BY_HOP, relay_upgrade};
+use crate::response::status::ApiError;
 use crate::response::{self, Body, BoxError};
-use crate::status::ApiError;
-use crate::user_info::UserInfo;
 
 /// The time limit of requests other than watches and streams.
 const TIMEOUT: Duration = Duration::from_secs(60);

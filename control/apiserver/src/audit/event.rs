@@ -9,8 +9,8 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use super::policy::{Level, Stage};
-use crate::request_info::RequestInfo;
-use crate::user_info::UserInfo;
+use crate::request::UserInfo;
+use crate::request::info::RequestInfo;
 
 const TRUNCATED: &str = "audit.k8s.io/truncated";
 
@@ -137,7 +137,9 @@ impl Recorded {
     fn value(&self, omit_managed_fields: bool) -> Option<Value> {
         let mut value: Value = match self.media_type.split(';').next().unwrap_or_default().trim() {
             "application/vnd.kubernetes.protobuf" => skep_protobuf::decode(&self.bytes).ok()?,
-            "application/yaml" | "application/apply-patch+yaml" => crate::input::yaml::parse(&self.bytes).ok()?.0,
+            "application/yaml" | "application/apply-patch+yaml" => {
+                crate::request::input::yaml::parse(&self.bytes).ok()?.0
+            }
             _ => skep_json::parse(&self.bytes).ok()?,
         };
         if omit_managed_fields {

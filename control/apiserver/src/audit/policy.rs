@@ -2,9 +2,8 @@
 
 use serde::Deserialize;
 
-use crate::call::Call;
-use crate::request_info::{Path, RequestInfo};
-use crate::user_info::UserInfo;
+use crate::request::info::{Path, RequestInfo};
+use crate::request::{Call, UserInfo};
 
 /// How much of a request is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, serde::Serialize)]
@@ -192,7 +191,7 @@ mod tests {
     use http::Method;
 
     use super::*;
-    use crate::request_info;
+    use crate::request::info;
 
     const POLICY: &str = r#"
 apiVersion: audit.k8s.io/v1
@@ -228,7 +227,7 @@ rules:
         ] {
             let (path, query) = path.split_once('?').unwrap_or((path, ""));
             let method = Method::from_bytes(method.as_bytes()).unwrap();
-            let info = request_info::parse(&method, path, query == "watch").unwrap();
+            let info = info::parse(&method, path, query == "watch").unwrap();
             let rule = policy.find(&info, method.as_str(), path, user);
             assert_eq!(rule.as_ref().map(|rule| rule.level), expected, "{method} {path}");
             if let Some(rule) = rule {

@@ -14,9 +14,8 @@ use serde_json::json;
 use super::Queue;
 use super::event::{Event, ObjectReference, Recorded, User};
 use super::policy::{Level, Rule, Stage};
-use crate::annotations::Annotations;
-use crate::call::Call;
-use crate::request_info::{Path, Verb};
+use crate::request::info::{Path, Verb};
+use crate::request::{Annotations, Call};
 use crate::response::{self, Body};
 
 const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");

@@ -15,8 +15,7 @@ use tokio::time::Instant;
 use super::event::Event;
 use super::{BATCH_LEN_MAX, QUEUE_LEN_MAX, dropped};
 use crate::cache::Cache;
-use crate::extension::CallError;
-use crate::webhook_server::WebhookServer;
+use crate::extension::{CallError, WebhookServer};
 
 /// Longer events are sent without their objects, as with upstream's truncation.
 const EVENT_LEN_MAX: usize = 100 << 10;

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use super::configuration::{Anonymous, Configuration};
 use super::oidc::JwtAuthenticator;
 use crate::cache::Cache;
-use crate::user_info::UserInfo;
+use crate::request::UserInfo;
 
 pub(crate) struct Configured {
     issuers: Vec<JwtAuthenticator>,

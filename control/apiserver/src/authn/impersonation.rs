@@ -7,7 +7,7 @@ use http::HeaderMap;
 use percent_encoding::percent_decode_str;
 use skep_rbac::Action;
 
-use crate::user_info::UserInfo;
+use crate::request::UserInfo;
 
 const USER: &str = "impersonate-user";
 const GROUP: &str = "impersonate-group";

@@ -12,7 +12,7 @@ use super::configuration::{ClaimMappings, ClaimOrExpression, Jwt};
 use super::issuer_keys::{IssuerKeys, unverified_claims};
 use super::token_cache::TokenCache;
 use crate::cache::Cache;
-use crate::user_info::UserInfo;
+use crate::request::UserInfo;
 
 /// The limit for the cost of a token's expressions.
 const COST_MAX: u64 = 2_500_000;

@@ -11,12 +11,11 @@ use serde_json::{Value, json};
 use skep_https::PREVIOUS_TOKEN_ANNOTATION;
 use skep_registry::Registry;
 
+use super::jwt::{KeyError, SigningKey};
 use super::token_cache::TokenCache;
 use crate::cache::Cache;
-use crate::jwt::{KeyError, SigningKey};
-use crate::object::{self, Cached};
-use crate::served::Served;
-use crate::user_info::UserInfo;
+use crate::object::{self, Cached, Served};
+use crate::request::UserInfo;
 
 /// The issuer of tokens that are stored in Secrets and never expire.
 const LEGACY_ISSUER: &str = "kubernetes/serviceaccount";

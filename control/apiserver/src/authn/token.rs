@@ -12,10 +12,10 @@ use skep_registry::Registry;
 use super::configured::Configured;
 use super::service_account::ServiceAccountTokens;
 use super::webhook::TokenWebhook;
-use crate::served::Served;
-use crate::status::ApiError;
+use crate::object::Served;
+use crate::request::UserInfo;
+use crate::response::status::ApiError;
 use crate::storage::Storage;
-use crate::user_info::UserInfo;
 
 const TYPE: &str = "bootstrap.kubernetes.io/token";
 const GROUP: &str = "system:bootstrappers";

@@ -9,8 +9,8 @@ use ring::digest::{SHA256, digest};
 use skep_clock::InstantExt as _;
 use tokio::time::Instant;
 
-use crate::user_info::UserInfo;
-use crate::webhook_server::WebhookServer;
+use crate::extension::WebhookServer;
+use crate::request::UserInfo;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Answers that are kept.

@@ -6,7 +6,7 @@ use skep_rbac::{Action, RoleKey};
 use skep_registry::{Object, typed_ref};
 
 use super::{Authorizers, MASTERS};
-use crate::user_info::UserInfo;
+use crate::request::UserInfo;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 

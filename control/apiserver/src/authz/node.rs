@@ -12,7 +12,7 @@ use skep_registry::claim_ref;
 
 use crate::cache::EventHandler;
 use crate::object::Cached;
-use crate::pod_references::{Reference, granted};
+use crate::object::pod_references::{Reference, granted};
 
 const LEASES: &str = "kube-node-lease";
 const HEARTBEAT: &str = "heartbeat.skep.io.";

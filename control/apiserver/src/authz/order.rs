@@ -15,7 +15,7 @@ use skep_cel::{Declarations, Schema};
 
 use super::webhook::WebhookAuthorizer;
 use crate::cache::Cache;
-use crate::webhook_server::WebhookServer;
+use crate::extension::WebhookServer;
 
 const API_VERSION: &str = "apiserver.config.k8s.io/v1";
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);

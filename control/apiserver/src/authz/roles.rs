@@ -8,7 +8,7 @@ use skep_rbac::{Action, Binding, Grant, Index, RoleKey, RoleNotFound};
 
 use crate::cache::EventHandler;
 use crate::object::Cached;
-use crate::user_info::UserInfo;
+use crate::request::UserInfo;
 
 /// Shared by the event handlers and the authorizer.
 #[derive(Default)]

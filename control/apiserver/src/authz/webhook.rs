@@ -13,8 +13,8 @@ use skep_clock::InstantExt as _;
 use skep_rbac::Action;
 use tokio::time::Instant;
 
-use crate::user_info::UserInfo;
-use crate::webhook_server::WebhookServer;
+use crate::extension::WebhookServer;
+use crate::request::UserInfo;
 
 /// Answers that are kept.
 const CACHE_LEN_MAX: usize = 8_192;

@@ -5,8 +5,7 @@ use bytes::Bytes;
 use k8s_openapi::api::networking::v1::IPAddress;
 use skep_registry::{CLUSTER_IPS, Claim, Registry};
 
-use crate::object::Cached;
-use crate::served::Served;
+use crate::object::{Cached, Served};
 
 const GROUP: &str = "networking.k8s.io";
 const PLURAL: &str = "ipaddresses";

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use super::Change;
-use crate::watch_event::EventKind;
+use crate::object::watch_event::EventKind;
 
 /// The number of forms whose bytes are the same for all watchers: whole objects and metadata, each
 /// in JSON and in protobuf.

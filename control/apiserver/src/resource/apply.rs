@@ -9,13 +9,13 @@ use skep_apply::{Fault, Managers, Refusal, conflicts_text, faults_text};
 use skep_registry::{DecodeError, MetadataField, Object, Subresource};
 
 use super::Context;
-use crate::call::Call;
-use crate::encoder::ResponseEncoder;
-use crate::input::{self, Parsed};
+use super::encoder::ResponseEncoder;
 use crate::object::{self, Cached};
-use crate::query::FieldValidation;
+use crate::request::Call;
+use crate::request::input::{self, Parsed};
+use crate::request::query::FieldValidation;
+use crate::response::status::ApiError;
 use crate::response::{self, Body};
-use crate::status::ApiError;
 use crate::storage::Target;
 use crate::write::{self, FieldManager, Part, WriteOptions, Writer};
 

@@ -4,15 +4,13 @@ use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 
+use super::encoder::{self, ListMeta, ResponseEncoder};
+use super::read;
 use crate::admission::Options;
-use crate::call::Call;
-use crate::encoder::{self, ListMeta, ResponseEncoder};
-use crate::input;
-use crate::query::{self, Query};
-use crate::read;
+use crate::request::query::{self, Query};
+use crate::request::{Call, Selection, input};
+use crate::response::status::{self, ApiError};
 use crate::response::{self, Body};
-use crate::selection::Selection;
-use crate::status::{self, ApiError};
 use crate::storage::Target;
 use crate::write::{self, DeleteOptions, Deletion, WriteOptions, Writer};
 

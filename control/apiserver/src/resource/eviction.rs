@@ -9,17 +9,13 @@ use skep_registry::{
     DisruptionError, Object, can_evict_unhealthy, can_ignore_pdb, check_and_decrement, covers_pod, typed_mut, typed_ref,
 };
 
-use super::delete;
 use super::subresource::admit_posted;
-use crate::call::Call;
-use crate::encoder;
-use crate::input;
-use crate::negotiate::Output;
-use crate::object::Cached;
-use crate::query;
+use super::{delete, encoder};
+use crate::object::{Cached, Served};
+use crate::request::negotiate::Output;
+use crate::request::{Call, input, query};
+use crate::response::status::{self, ApiError};
 use crate::response::{self, Body};
-use crate::served::Served;
-use crate::status::{self, ApiError};
 use crate::storage::Target;
 use crate::write::{self, DeleteOptions, Part, WriteOptions, Writer};
 

@@ -16,10 +16,9 @@ use tokio_rustls::TlsConnector;
 use tracing::{Instrument as _, trace_span};
 
 use super::Context;
-use crate::object::Cached;
+use crate::object::{Cached, Served};
+use crate::response::status::ApiError;
 use crate::response::{self, Body, BoxError};
-use crate::served::Served;
-use crate::status::ApiError;
 use crate::storage::Target;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

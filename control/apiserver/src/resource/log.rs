@@ -10,10 +10,10 @@ use skep_registry::{FieldError, FieldErrorKind};
 
 use super::Context;
 use super::kubelet::{Kubelet, container};
-use crate::call::Call;
-use crate::query::encode;
+use crate::request::Call;
+use crate::request::query::encode;
+use crate::response::status::ApiError;
 use crate::response::{self, Body, BoxError};
-use crate::status::ApiError;
 use crate::storage::Target;
 
 /// The `PodLogOptions` that are forwarded to the node.

@@ -20,12 +20,12 @@ use tokio_util::io::StreamReader;
 
 use super::Context;
 use super::kubelet::Kubelet;
-use crate::call::Call;
-use crate::query::encode;
-use crate::request_info::{RequestInfo, Verb};
+use crate::object::Served;
+use crate::request::Call;
+use crate::request::info::{RequestInfo, Verb};
+use crate::request::query::encode;
+use crate::response::status::ApiError;
 use crate::response::{self, Body};
-use crate::served::Served;
-use crate::status::ApiError;
 
 /// The name that stands for many pods.
 const MANY: &str = "-";

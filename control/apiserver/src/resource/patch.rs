@@ -8,15 +8,14 @@ use serde_json::Value;
 use skep_registry::JsonPatchError;
 use skep_schema::ObjectShape;
 
+use super::encoder::ResponseEncoder;
 use super::{Context, apply};
-use crate::call::Call;
-use crate::encoder::ResponseEncoder;
-use crate::input::{self, Parsed};
-use crate::negotiate;
 use crate::object::Cached;
-use crate::query::FieldValidation;
+use crate::request::input::{self, Parsed};
+use crate::request::query::FieldValidation;
+use crate::request::{Call, negotiate};
 use crate::response::Body;
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 use crate::storage::Target;
 use crate::write::{self, Part};
 

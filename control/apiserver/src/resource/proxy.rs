@@ -10,9 +10,9 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use self::location::Location;
 use super::Context;
 use super::stream::relay_upgrade;
-use crate::call::Call;
+use crate::request::Call;
+use crate::response::status::ApiError;
 use crate::response::{self, Body};
-use crate::status::ApiError;
 use crate::storage::Target;
 
 /// Headers that belong to one connection (RFC 9110, 7.6.1), or to this server.

@@ -11,10 +11,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::Context;
 use super::kubelet::{Kubelet, container};
-use crate::call::Call;
-use crate::query::{Query, encode};
+use crate::request::Call;
+use crate::request::query::{Query, encode};
+use crate::response::status::ApiError;
 use crate::response::{self, Body, BoxError};
-use crate::status::ApiError;
 use crate::storage::Target;
 
 pub(super) async fn connect(

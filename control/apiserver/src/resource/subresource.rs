@@ -11,19 +11,17 @@ use serde_json::{Value, json};
 use skep_registry::{FieldError, FieldErrorKind, Object, SCALE_COLUMNS, Subresource, scale_row, typed_ref};
 
 use super::apply::{self, ApplyRequest};
-use super::patch::Patch;
-use super::{Context, eviction, patch, replace, token};
+use super::encoder::{self, ResponseEncoder};
+use super::patch::{self, Patch};
+use super::{Context, eviction, read, replace, token};
 use crate::admission::{Attributes, Operation, Untyped};
-use crate::call::Call;
-use crate::encoder::{self, ResponseEncoder};
-use crate::input;
-use crate::negotiate::{self, Form, Output};
 use crate::object::{self, Cached};
-use crate::query::FieldValidation;
-use crate::read;
-use crate::request_info::Verb;
+use crate::request::info::Verb;
+use crate::request::negotiate::{self, Form, Output};
+use crate::request::query::FieldValidation;
+use crate::request::{Call, input};
+use crate::response::status::{self, ApiError, reject_invalid};
 use crate::response::{self, Body};
-use crate::status::{self, ApiError, reject_invalid};
 use crate::storage::Target;
 use crate::write::{self, FieldManager, Part, WriteOptions, Writer};
 

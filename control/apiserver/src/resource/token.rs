@@ -10,21 +10,18 @@ use serde::Deserialize;
 use serde_json::Value;
 use skep_registry::{FieldError, FieldErrorKind};
 
-use super::Context;
 use super::subresource::admit_posted;
+use super::{Context, encoder};
 use crate::authn::{ObjectRef, PrivateClaims};
 use crate::authz::Action;
 use crate::cache::Cache;
-use crate::call::Call;
-use crate::encoder;
-use crate::input;
-use crate::negotiate::Output;
-use crate::pod_references::{account_of, references, token_audiences};
+use crate::object::Served;
+use crate::object::pod_references::{account_of, references, token_audiences};
+use crate::request::negotiate::Output;
+use crate::request::{Call, UserInfo, input};
+use crate::response::status::ApiError;
 use crate::response::{self, Body};
-use crate::served::Served;
-use crate::status::ApiError;
 use crate::storage::Target;
-use crate::user_info::UserInfo;
 
 const EXPIRATION_S: i64 = 3_600;
 const EXPIRATION_S_MIN: i64 = 600;

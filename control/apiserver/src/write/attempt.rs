@@ -7,12 +7,11 @@ use std::sync::Arc;
 use skep_registry::{Claim, FieldError, Object};
 use skep_supervisor::catch_future;
 
-use super::bounds;
 use super::create::ensure_namespace;
-use super::{ATTEMPTS_MAX, Part, WriteOptions, Writer};
+use super::{ATTEMPTS_MAX, Part, WriteOptions, Writer, bounds};
 use crate::admission::{Attributes, Charges, Operation};
 use crate::object::Cached;
-use crate::status::{ApiError, reject_invalid};
+use crate::response::status::{ApiError, reject_invalid};
 use crate::storage::{ClaimChange, Commit, Outcome, Storage, Target, store_error};
 
 /// An object that is about to be written.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skep_registry::{FieldError, FieldErrorKind, Object};
 
 use crate::object::{Cached, EncodedObject};
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 use crate::storage::Target;
 
 /// The size of a stored object as JSON. It is below the limits of request bodies and of the store,

@@ -9,10 +9,8 @@ use skep_registry::Object;
 use super::attempt::{self, Change, Draft};
 use super::managed_fields::{self, ManagedFields};
 use super::{Part, WriteOptions, Writer};
-use crate::generated_name::generate_name;
-use crate::object::Cached;
-use crate::served::Served;
-use crate::status::ApiError;
+use crate::object::{Cached, Served, generate_name};
+use crate::response::status::ApiError;
 use crate::storage::Target;
 
 /// How many names are tried for a `generateName`.

@@ -9,7 +9,7 @@ use skep_registry::Object;
 use super::{ATTEMPTS_MAX, WriteOptions, Writer, decoded};
 use crate::admission::{Attributes, Operation};
 use crate::object::{self, Cached};
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 use crate::storage::{ClaimChange, Commit, Outcome, Target};
 
 const ORPHAN: &str = "orphan";

@@ -10,7 +10,7 @@ use super::create::ensure_namespace;
 use super::managed_fields::{self, ManagedFields};
 use super::{WriteOptions, Writer, decoded};
 use crate::object::{self, Cached};
-use crate::status::{ApiError, reject_invalid};
+use crate::response::status::{ApiError, reject_invalid};
 use crate::storage::Target;
 
 /// The part of an object that a write may change.

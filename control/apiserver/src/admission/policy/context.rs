@@ -11,8 +11,7 @@ use skep_schema::ObjectShape;
 
 use crate::admission::review::{Review, UserAccess};
 use crate::admission::{Admission, Attributes};
-use crate::object::{self, Cached};
-use crate::served::Served;
+use crate::object::{self, Cached, Served};
 
 /// The new object of a request.
 pub(super) enum Subject<'a> {

@@ -8,7 +8,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 use skep_registry::{Errors, FieldError, Object, Path, typed_ref};
 
 use crate::admission::{Admission, Attributes};
-use crate::status::{ApiError, reject_invalid};
+use crate::response::status::{ApiError, reject_invalid};
 
 pub(in crate::admission) const NAME: &str = "AdmissionExpressions";
 

@@ -7,7 +7,7 @@ use super::protocol::{self, Failure, Refusal};
 use crate::admission::Attributes;
 use crate::extension::ExtensionClients;
 use crate::metrics;
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 use skep_admission_policy::Document;
 
 pub(super) struct Call<'a> {

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::hooks::Hook;
 use crate::extension::ExtensionClients;
-use crate::status::ApiError;
+use crate::response::status::ApiError;
 use skep_admission_policy::Document;
 
 #[derive(Serialize)]

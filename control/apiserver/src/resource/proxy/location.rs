@@ -14,8 +14,8 @@ use tokio_rustls::TlsConnector;
 use crate::extension::system_text;
 use crate::resource::Context;
 use crate::resource::kubelet::Kubelet;
+use crate::response::status::ApiError;
 use crate::response::{Body, BoxError};
-use crate::status::ApiError;
 use crate::storage::Target;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -188,7 +188,7 @@ async fn service<'a>(
 
 /// The endpoint's address, if its pod really has it. Users can write endpoints, and those must not
 /// give access to other addresses.
-async fn verified(context: &Context<'_>, pods: &crate::served::Served, endpoint: &Value) -> Option<IpAddr> {
+async fn verified(context: &Context<'_>, pods: &crate::object::Served, endpoint: &Value) -> Option<IpAddr> {
     let address = endpoint.get("ip")?.as_str()?.parse().ok()?;
     let text = |field: &str| endpoint.pointer(field).and_then(Value::as_str);
     if text("/targetRef/kind") != Some("Pod") {

@@ -1,0 +1,24 @@
+//! The user: of the client certificate, or of a bearer token, or the anonymous one if allowed.
+
+use std::sync::Arc;
+
+use super::{Answer, Next};
+use crate::request::Call;
+use crate::response::status::ApiError;
+use crate::server::{Inner, non_resource};
+
+pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
+    Box::pin(async move {
+        if call.user.is_anonymous() {
+            match server.tokens.authenticate(&server.writer.storage, &call.headers).await? {
+                Some(user) => call.user = Arc::new(user),
+                None if server.tokens.allows_anonymous(&call.path) || non_resource::is_health(&call.path) => {}
+                None => return Err(ApiError::unauthorized()),
+            }
+        }
+        if let Some(connection) = call.connection.as_ref().filter(|_| !call.user.is_anonymous()) {
+            connection.authenticate(|| call.user.account())?;
+        }
+        next.run(server, call).await
+    })
+}

@@ -1,0 +1,75 @@
+//! Whether the user may do what the request asks for.
+
+use super::{Answer, Next};
+use crate::authz::{Action, Decision, refusal};
+use crate::request::info::{Path, RequestInfo};
+use crate::request::{Annotations, Call, UserInfo, negotiate};
+use crate::response::status::ApiError;
+use crate::server::Inner;
+
+pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
+    Box::pin(async move {
+        let info = std::sync::Arc::clone(&call.info);
+        match &*info {
+            Path::Resource(info) => resource(server, info, &mut call).await?,
+            Path::NonResource(_) => {
+                let verb = call.method.as_str().to_lowercase();
+                let action = Action::Path { verb: &verb, path: &call.path };
+                let decision = decide(server, &call.user, &action).await?;
+                note(&call.annotations, &decision);
+                check(&call.user, &action, decision)?;
+            }
+        }
+        next.run(server, call).await
+    })
+}
+
+async fn resource(server: &Inner, info: &RequestInfo, call: &mut Call) -> Result<(), ApiError> {
+    // A list that selects a name is a request for that object.
+    let selected = info.verb.is_read().then(|| call.query.selected_name()).flatten();
+    let action = info.action(selected.as_deref());
+    let decision = decide(server, &call.user, &action).await?;
+    note(&call.annotations, &decision);
+    check(&call.user, &action, decision)?;
+    // A WebSocket starts with a GET. The permission to read must not be enough to run commands.
+    if let Action::Resource { resource: "pods", subresource: "exec" | "attach" | "portforward", .. } = action {
+        authorize(server, &call.user, &action.with_verb("create")).await?;
+    }
+    // Server-side apply may create the object.
+    if negotiate::is_apply(&call.headers) && info.subresource.is_none() {
+        call.create_refusal = authorize(server, &call.user, &action.with_verb("create")).await.err();
+    }
+    Ok(())
+}
+
+/// Refuses an action that the user may not perform.
+pub(super) async fn authorize(server: &Inner, user: &UserInfo, action: &Action<'_>) -> Result<(), ApiError> {
+    check(user, action, decide(server, user, action).await?)
+}
+
+async fn decide(server: &Inner, user: &UserInfo, action: &Action<'_>) -> Result<Decision, ApiError> {
+    server.authorizers.authorize(&server.writer.storage, user, action).await
+}
+
+/// Adds the decision to the audit log, with upstream's keys.
+fn note(annotations: &Annotations, decision: &Decision) {
+    if annotations.are_kept() {
+        let (decision, reason) = match decision {
+            Decision::Allowed(reason) => ("allow", reason.to_string()),
+            Decision::NoOpinion(why) => ("forbid", why.clone()),
+        };
+        annotations.add("authorization.k8s.io/decision", decision);
+        annotations.add("authorization.k8s.io/reason", reason);
+    }
+}
+
+fn check(user: &UserInfo, action: &Action<'_>, decision: Decision) -> Result<(), ApiError> {
+    let Decision::NoOpinion(why) = decision else { return Ok(()) };
+    let why = refusal(user, action, &why);
+    Err(match action {
+        Action::Resource { group, resource, name, .. } => {
+            ApiError::forbidden(resource, group, name.unwrap_or_default(), &why)
+        }
+        Action::Path { .. } => ApiError::forbidden_path(&why),
+    })
+}

@@ -1,0 +1,68 @@
+//! `/metrics`
+
+use http::{Response, StatusCode};
+use skep_registry::Resource;
+use skep_store::Statistics;
+use skep_telemetry::{CONTENT_TYPE, Registry, Sample, labels, write_metric};
+
+use crate::cache::{self, Cache};
+use crate::discovery::version;
+use crate::response::status::qualified;
+use crate::response::{self, Body};
+use crate::storage::Storage;
+
+/// All metrics of this process, and those of the server's objects and its store.
+pub(super) async fn exposition(storage: &Storage) -> Response<Body> {
+    // Metrics of a node in the same process come from its kernel.
+    let mut text = tokio::task::spawn_blocking(|| Registry::global().encode()).await.unwrap_or_default();
+    objects(&mut text, &storage.cache);
+    if let Some(statistics) = storage.store.statistics() {
+        store(&mut text, &statistics);
+    }
+    let version = labels([("git_version", version::GIT_VERSION), ("major", "1"), ("minor", version::MINOR)]);
+    write_metric(&mut text, "kubernetes_build_info", "gauge", "The version, as labels", [Sample::new(version, 1.0)]);
+    response::with_type(StatusCode::OK, CONTENT_TYPE, response::full(text))
+}
+
+fn objects(text: &mut String, cache: &Cache) {
+    let all = cache.statistics();
+    // Versions of a built-in resource share their objects.
+    let counted = || all.iter().filter(|one| one.served.strategy.stored_api_version().is_none());
+    let counts = counted().map(|one| {
+        let labels = labels([("group", &*one.served.group), ("resource", &*one.served.plural)]);
+        Sample::new(labels, one.objects as f64)
+    });
+    write_metric(text, "apiserver_resource_objects", "gauge", "Stored objects", counts);
+    let counts = counted().map(|one| Sample::new(labels([("resource", &*qualified(&one.served))]), one.objects as f64));
+    write_metric(text, "apiserver_storage_objects", "gauge", "Stored objects, by the older name", counts);
+    let version = |one: &cache::Statistics| {
+        let Resource { group, version, plural, .. } = &*one.served;
+        labels([("group", &**group), ("version", &**version), ("resource", &**plural)])
+    };
+    let lag = all.iter().map(|one| Sample::new(version(one), one.lag as f64));
+    write_metric(text, "skep_watch_lag_events", "gauge", "The most events that a watch has yet to send", lag);
+    let slow = all.iter().map(|one| Sample::new(version(one), one.slow_watches as f64));
+    let help = "Watches that were ended because they were too slow";
+    write_metric(text, "apiserver_terminated_watchers_total", "counter", help, slow);
+}
+
+fn store(text: &mut String, statistics: &Statistics) {
+    let mut gauge = |name: &str, labels: String, help: &str, value: f64| {
+        write_metric(text, name, "gauge", help, [Sample::new(labels, value)]);
+    };
+    let size = statistics.size_bytes as f64;
+    let member = labels([("storage_cluster_id", "etcd-0")]);
+    gauge("apiserver_storage_size_bytes", member, "The size of the store's files", size);
+    let help = "Whether this member of the store knows a leader";
+    gauge("etcd_server_has_leader", String::new(), help, statistics.has_leader.into());
+    gauge(
+        "etcd_server_is_leader",
+        String::new(),
+        "Whether this member of the store leads",
+        statistics.is_leader.into(),
+    );
+    gauge("skep_store_revision", String::new(), "The newest revision of the store", statistics.revision as f64);
+    let help = "The oldest revision of the store that can be read";
+    gauge("skep_store_compacted_revision", String::new(), help, statistics.compacted as f64);
+    gauge("skep_store_keys", String::new(), "Keys in the store", statistics.keys as f64);
+}
