@@ -10,7 +10,7 @@ use skep_supervisor::catch_future;
 use super::create::ensure_namespace;
 use super::{ATTEMPTS_MAX, Part, WriteOptions, Writer, bounds};
 use crate::admission::{Attributes, Charges, Operation};
-use crate::object::Cached;
+use crate::object::{Cached, EncodedObject};
 use crate::response::status::{ApiError, reject_invalid};
 use crate::storage::{ClaimChange, Commit, Outcome, Storage, Target, store_error};
 
@@ -124,8 +124,8 @@ async fn mutate(
     Ok(())
 }
 
-/// Allocates values, validates the object, charges quotas, and stores everything in one
-/// transaction.
+/// Checks the object, passes it through the validating phase of admission, and commits it unless it
+/// is unchanged.
 async fn store(
     writer: &Writer,
     options: &WriteOptions,
@@ -136,18 +136,46 @@ async fn store(
     let Draft { target, stored, new } = draft;
     let (storage, strategy) = (&*writer.storage, &target.served.strategy);
     let attributes = attributes(options, target, stored.as_ref());
-    let old = attributes.old;
+    let current = stored.as_ref().map(|stored| &*stored.cached);
+    let encoded = check(storage, &attributes, part, current, &mut **new, refused)?;
+    let new = &**new;
+    writer.admission.validate(&attributes, Some(new)).await?;
+
+    let mut held = attributes.old.map(|old| strategy.claims(old)).unwrap_or_default();
+    let count = held.len();
+    // Clients can delete an IPAddress while its Service lives.
+    held.retain(|claim| storage.cache.holder(claim).is_some());
+    if let Some(Stored { cached, .. }) = stored.as_ref()
+        && cached.is_same(&encoded.encoded)
+        && !cached.stale
+        && !storage.store.has_old_key(&target.store_key()).await.map_err(|error| store_error(&error))?
+        && !deletes_during_update(target, new)
+        && held.len() == count
+    {
+        return Ok(Attempt::Written(Arc::clone(cached)));
+    }
+    commit(writer, &attributes, current, new, &encoded, &held).await
+}
+
+/// Allocates values, then encodes and validates the object.
+fn check(
+    storage: &Storage,
+    attributes: &Attributes<'_>,
+    part: Part,
+    current: Option<&Cached>,
+    new: &mut dyn Object,
+    refused: &[Claim],
+) -> Result<Arc<EncodedObject>, ApiError> {
+    let (target, old) = (attributes.target, attributes.old);
+    let strategy = &target.served.strategy;
     let allocated = match part {
-        Part::Main => strategy.allocate(&mut **new, old, &storage.pools(&target.store_key(), refused)),
+        Part::Main => strategy.allocate(new, old, &storage.pools(&target.store_key(), refused)),
         _ => Ok(()),
     };
-    let current = stored.as_ref().map(|stored| &stored.cached);
-    let removes = deletes_during_update(target, &**new);
-    let encoded = match removes {
-        true => target.encode(false, &**new),
-        false => bounds::encode(target, current.map(|current| &**current), &mut **new)?,
+    let encoded = match deletes_during_update(target, new) {
+        true => target.encode(false, new),
+        false => bounds::encode(target, current, new)?,
     };
-    let new = &**new;
     let mut errors = validate(target, part, new, old);
     for error in allocated.err().into_iter().flatten() {
         if !errors.contains(&error) {
@@ -156,32 +184,31 @@ async fn store(
     }
     reject_invalid(&target.served, &target.name, &errors)?;
     if part == Part::Main {
-        options.request.warnings.extend(strategy.warnings(new, old));
+        attributes.request.warnings.extend(strategy.warnings(new, old));
     }
-    writer.admission.validate(&attributes, Some(new)).await?;
+    Ok(encoded)
+}
 
-    let mut held = old.map(|old| strategy.claims(old)).unwrap_or_default();
-    let count = held.len();
-    // Clients can delete an IPAddress while its Service lives.
-    held.retain(|claim| storage.cache.holder(claim).is_some());
-    if let Some(current) = current
-        && current.is_same(&encoded.encoded)
-        && !current.stale
-        && !storage.store.has_old_key(&target.store_key()).await.map_err(|error| store_error(&error))?
-        && !removes
-        && held.len() == count
-    {
-        return Ok(Attempt::Written(Arc::clone(current)));
-    }
-    let claims = if removes { Vec::new() } else { strategy.claims(new) };
-    let value = match removes || options.request.dry_run {
+/// Charges quotas, and stores everything in one transaction. `held` has the old object's claims.
+async fn commit(
+    writer: &Writer,
+    attributes: &Attributes<'_>,
+    current: Option<&Cached>,
+    new: &dyn Object,
+    encoded: &Arc<EncodedObject>,
+    held: &[Claim],
+) -> Result<Attempt, ApiError> {
+    let (storage, target) = (&*writer.storage, attributes.target);
+    let removes = deletes_during_update(target, new);
+    let claims = if removes { Vec::new() } else { target.served.strategy.claims(new) };
+    let value = match removes || attributes.request.dry_run {
         true => None,
         false => Some(storage.converter.to_stored(&target.served, &encoded.encoded).await?),
     };
-    let mut quotas = writer.admission.lock_quotas(&attributes).await;
+    let mut quotas = writer.admission.lock_quotas(attributes).await;
     for _ in 0..ATTEMPTS_MAX {
-        let charges = if removes { Charges::default() } else { quotas.charge(&attributes, new).await? };
-        if options.request.dry_run {
+        let charges = if removes { Charges::default() } else { quotas.charge(attributes, new).await? };
+        if attributes.request.dry_run {
             let shown = match current {
                 Some(current) => Some(encoded.at(current.revision)),
                 None => dry_run_create(storage, target, new),
@@ -191,15 +218,15 @@ async fn store(
         let commit = Commit {
             target,
             expected: current.map_or(0, |current| current.revision),
-            object: value.clone().map(|value| (&encoded, value)),
-            claims: ClaimChange::between(&held, &claims),
+            object: value.clone().map(|value| (encoded, value)),
+            claims: ClaimChange::between(held, &claims),
             also: charges.puts(),
-            namespace: writer.admission.namespace(&attributes)?,
+            namespace: writer.admission.namespace(attributes)?,
         };
         match storage.commit(commit).await? {
             Outcome::Committed(revision) => {
                 charges.commit(storage, revision).await;
-                return Ok(Attempt::Written(storage.written(target, &encoded, revision).await));
+                return Ok(Attempt::Written(storage.written(target, encoded, revision).await));
             }
             Outcome::Conflict => return Ok(Attempt::Conflict),
             Outcome::ClaimConflict(claims) => return Ok(Attempt::ClaimConflict(claims)),
