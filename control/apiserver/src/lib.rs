@@ -1,13 +1,22 @@
 //! The Kubernetes API over HTTPS.
 //!
-//! [`ApiServer`] is the entry type. All resources share one generic path, which the registry
-//! drives; no resource has code of its own here. `chain` lists the steps that every request passes.
-//! The last one hands it to a handler, which answers a review (`review`), reads from the watch
-//! cache (`read`), or writes (`write`).
+//! [`ApiServer`] is the entry type. All resources share one generic path; what differs between
+//! kinds is their strategy in `skep_registry`.
 //!
-//! A write decodes and defaults the object, passes the mutating phase of `admission`, prepares the
-//! object, allocates addresses and ports, validates, passes the validating phase, and commits one
-//! transaction (`storage`).
+//! Layers, from the top. A module imports only those that follow it:
+//! * `server` with the handler chain, and `controller`, the server's own control loops;
+//! * handlers: `discovery`, `aggregation`, `resource`;
+//! * `write`, `admission`, `audit`, `options`, `authn`, `authz`;
+//! * `storage`, `extension` (connections to webhooks and aggregated servers), the watch `cache`;
+//! * `metrics`, `request`, `limits`, `response`, `object`, `task`.
+//!
+//! A request passes the steps of `server::chain` (ADR 202). The last one forwards it to an
+//! aggregated server, or hands it to `resource`. Gets, lists and watches read the cache (ADR 2,
+//! 131), which also installs the resources of CustomResourceDefinitions (ADR 102);
+//! `storage::conversion` asks webhooks for other versions (ADR 204). A create or update
+//! (`write::attempt`) passes defaults, mutating admission, allocation of cluster IPs and node ports
+//! (ADR 1, 189), validation, validating admission and quotas (ADR 98, 130), and commits one
+//! transaction. Each phase of admission runs plugins, then policies, then webhooks.
 //!
 //! Invariants:
 //! * An object is encoded once, when it is written. Its revision is inserted once, when its event
