@@ -1,7 +1,7 @@
 //! Admission policies in CEL: ValidatingAdmissionPolicy and MutatingAdmissionPolicy.
 //!
-//! `control/admission-policy` decides. Here are the index of all policies, which the watch cache keeps up to
-//! date, and what policies read: the objects of the request, its namespace, and parameters.
+//! `control/admission-policy` decides. Here are the index of all policies, which the watch cache
+//! keeps up to date, and what policies read: the request's objects, its namespace, and parameters.
 //!
 //! A request for a resource that no policy names costs one look-up. Policies never match policies,
 //! so that a wrong one can be removed.
