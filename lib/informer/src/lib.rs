@@ -43,4 +43,4 @@ pub use informers::Informers;
 pub use list_watch::{ListWatch, RawObject, Representation, WatchEvent, list_and_watch};
 pub use names::follow_names;
 pub use recorder::{EventType, Recorder, reference};
-pub use shared_watch::{Events, SharedWatch, watch};
+pub use shared_watch::{Events, Feed, SharedWatch, watch};

@@ -1,7 +1,7 @@
 //! One watch of a resource for several parts of a process, without a cache.
 
 use std::fmt::Debug;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, future};
@@ -95,6 +95,38 @@ impl<K> Reader<K> {
             Event::Apply(object) | Event::Delete(object) | Event::InitApply(object) => (self.wants)(object),
             Event::Init | Event::InitDone => true,
         }
+    }
+}
+
+/// The events for a loop that may be restarted. A shared watch keeps no objects, so it serves only
+/// the first run. Each later run gets a watch of its own, which begins with a list.
+pub struct Feed<K> {
+    shared: Mutex<Option<Events<K>>>,
+    client: Client,
+    config: Config,
+}
+
+impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static> Feed<K> {
+    /// All objects.
+    pub fn all(client: &Client, shared: &mut SharedWatch<K>) -> Self {
+        Self::new(client, Some(shared.subscribe()), Config::default())
+    }
+
+    /// The object with a name.
+    pub fn named(client: &Client, shared: &mut SharedWatch<K>, name: &str) -> Self {
+        let (config, name) = (Config::default().fields(&format!("metadata.name={name}")), Some(name.to_owned()));
+        Self::new(client, Some(shared.subscribe_to(move |object| object.meta().name == name)), config)
+    }
+
+    /// The objects that `config` selects. `shared` must have the same ones.
+    pub fn new(client: &Client, shared: Option<Events<K>>, config: Config) -> Self {
+        Self { shared: Mutex::new(shared), client: client.clone(), config }
+    }
+
+    /// The events for one run. They never end: if the shared watch does, an own one takes over.
+    pub fn events(&self) -> Events<K> {
+        let shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner).take();
+        futures::stream::iter(shared).flatten().chain(watch(&self.client, self.config.clone())).boxed()
     }
 }
 

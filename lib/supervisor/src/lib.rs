@@ -5,12 +5,14 @@
 //! [`supervise`]. A daemon calls [`install_panic_hook`] once. Code whose state must not be used
 //! after a panic runs in [`fail_stop`].
 //!
-//! This crate spawns no tasks.
+//! Tasks: one for each loop in a [`Tasks`].
 
 #![forbid(unsafe_code)]
 
 mod panic;
 mod restart;
+mod tasks;
 
 pub use panic::{Panic, catch, catch_future, fail_stop, fail_stop_future, install_panic_hook};
 pub use restart::supervise;
+pub use tasks::Tasks;

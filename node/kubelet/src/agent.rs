@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use anyhow::{Context as _, ensure};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use skep_cri::{Cgroups, v1};
-use skep_informer::Informer;
+use skep_informer::{Feed, Informer};
 use skep_supervisor::supervise;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
@@ -32,7 +32,7 @@ use crate::pod::{Backoffs, Mirrors, PodWorkers, RUNTIME_NAME, ensure_cgroup};
 use crate::probe::ProbeCounts;
 use crate::userns::IdRanges;
 use crate::volume::Questions;
-use crate::watches::{Feed, Watches};
+use crate::watches::Watches;
 use crate::{log, plugins, rotation, server, shutdown, volume};
 
 /// Runs the agent until `stop`, with watches of its own. Containers keep running when it ends, and

@@ -61,7 +61,7 @@ pub use eviction::{Amount, EvictionOptions, Signal, Threshold, ThresholdError};
 pub use node::PodCidrTaken;
 pub use options::{CheckPod, CredentialProviders, ExternalCloud, Options, Reserved, ResourceOptions, SecurityOptions};
 pub use shutdown::Shutdown;
-pub use watches::{Feed, Watches};
+pub use watches::Watches;
 
 /// An error and its sources, on one line.
 fn chain(error: impl Into<anyhow::Error>) -> String {

@@ -1,14 +1,9 @@
 //! The watches that the agent reads.
 
-use std::fmt::Debug;
-use std::sync::{Mutex, PoisonError};
-
-use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use kube::Client;
 use kube::runtime::watcher::Config;
-use kube::{Client, Resource};
-use serde::de::DeserializeOwned;
-use skep_informer::{Events, SharedWatch, watch};
+use skep_informer::{Feed, SharedWatch};
 
 /// Events of the objects that the agent needs.
 pub struct Watches {
@@ -18,38 +13,6 @@ pub struct Watches {
     pub(crate) services: Feed<Service>,
     /// This node's Node object.
     pub(crate) node: Feed<Node>,
-}
-
-/// The events for a loop that may be restarted. A shared watch keeps no objects, so it serves only
-/// the first run. Each later run gets a watch of its own, which begins with a list.
-pub struct Feed<K> {
-    shared: Mutex<Option<Events<K>>>,
-    client: Client,
-    config: Config,
-}
-
-impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static> Feed<K> {
-    /// All objects.
-    pub fn all(client: &Client, shared: &mut SharedWatch<K>) -> Self {
-        Self::new(client, Some(shared.subscribe()), Config::default())
-    }
-
-    /// The object with a name.
-    pub fn named(client: &Client, shared: &mut SharedWatch<K>, name: &str) -> Self {
-        let (config, name) = (by_field("metadata.name", name), Some(name.to_owned()));
-        Self::new(client, Some(shared.subscribe_to(move |object| object.meta().name == name)), config)
-    }
-
-    /// The objects that `config` selects. `shared` must have the same ones.
-    pub fn new(client: &Client, shared: Option<Events<K>>, config: Config) -> Self {
-        Self { shared: Mutex::new(shared), client: client.clone(), config }
-    }
-
-    /// The events for one run. They never end: if the shared watch does, an own one takes over.
-    pub fn events(&self) -> Events<K> {
-        let shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner).take();
-        futures::stream::iter(shared).flatten().chain(watch(&self.client, self.config.clone())).boxed()
-    }
 }
 
 impl Watches {

@@ -17,14 +17,14 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use skep_cni::{Attachment, Network, add_loopback_address, remove_loopback_address};
 use skep_dns::{Name, PodLink, Stub, Zone};
-use skep_kubelet::Feed;
+use skep_informer::Feed;
+use skep_supervisor::Tasks;
 use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::Options;
 use crate::quarantine::Quarantine;
-use crate::tasks::Tasks;
 
 /// A domain outside the cluster with its name servers: `corp.example=192.0.2.1,192.0.2.2:5353`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -52,7 +52,6 @@ mod service_health;
 mod services;
 mod socket;
 mod stale;
-mod tasks;
 mod watches;
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -60,6 +59,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow};
 use skep_https::{ClusterTrust, ServerTls};
+use skep_supervisor::Tasks;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -67,7 +67,6 @@ use self::inhibitor::Inhibitor;
 use self::lock::Lock;
 use self::loops::Loops;
 use self::node::Node;
-use self::tasks::Tasks;
 use self::watches::Watches;
 
 pub use dns::StubDomain;

@@ -8,9 +8,9 @@ use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::EventSource;
 use skep_bpf::Datapath;
 use skep_cni::Network;
-use skep_informer::Recorder;
-use skep_kubelet::Feed;
+use skep_informer::{Feed, Recorder};
 use skep_netmodel::NodeIdentity;
+use skep_supervisor::Tasks;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -21,7 +21,6 @@ use crate::quarantine::Quarantine;
 use crate::reporter::Reporter;
 use crate::routing::Routing;
 use crate::services::ServiceLoop;
-use crate::tasks::Tasks;
 use crate::watches::Watches;
 use crate::{Options, ZONE, bgp, dns, host_ports, policy, proxy_health, services, stale};
 

@@ -22,6 +22,7 @@ use skep_bpf::{Datapath, Xdp};
 use skep_informer::watch;
 use skep_netmodel::NodeIdentity;
 use skep_observe::{InspectService, Timing, Verify};
+use skep_supervisor::Tasks;
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::sync::CancellationToken;
 
@@ -35,7 +36,6 @@ use crate::reporter::Reporter;
 use crate::services::{ServiceLoop, ServiceTables};
 use crate::socket::Socket;
 use crate::stale::{self, PodNamespaces};
-use crate::tasks::Tasks;
 use crate::{host_ports, metrics, preflight};
 
 /// The longest name of a Node object.
