@@ -1,78 +1,45 @@
 //! The node daemon. It checks the host, then starts, adopts and stops everything that runs on a
 //! node.
 //!
-//! [`run`] registers the Node and waits for its pod CIDR. Then it starts the cgroup, the datapath,
-//! the pod network, the node's socket and containerd, in this order. Then it runs the agent and the
-//! loops that write Services, routes and policy to the kernel. [`clean`] removes what a killed node
-//! left behind.
+//! [`run`] registers the Node and waits for its pod CIDR. Then it starts the cgroup, the network
+//! and containerd, in this order. Then it runs the agent and the loops of [`skep_network`].
+//! [`run_service_proxy`] only serves Services. [`clean`] removes what a killed node left behind.
 //!
 //! Invariants: a lock that ends with its process allows one daemon per state directory. A new
-//! daemon adopts the pods, the network and the kernel's tables of the previous one. It removes no
-//! Service and no policy before it has listed all objects. A pod that a policy may select is
-//! isolated before it runs. A loop that panics is restarted with a new model and a new list, and
-//! leaves out the object on which it panicked.
+//! daemon adopts the pods, the network and the kernel's tables of the previous one.
 //!
-//! Tasks: one for each watch, the loop for external links, the removal of stale sockets, the
-//! service loop with a listener for each health check node port, the health checks of the proxy,
-//! the policy loop, the routing loop, the loop for announcements with its election, the loop for
-//! BGP with a task for each session, the garbage collection of flows, the name server with its
-//! zone, the driver of local volumes, the agent, the proxy of Gateways, the socket's server, the
+//! Tasks: those of the network, the driver of local volumes, the agent, the proxy of Gateways, the
 //! writer of Events, and containerd's supervisor. All end before [`run`] returns.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
-mod announce;
-mod bgp;
-mod dns;
-mod egress;
-mod election;
-mod endpoints;
-mod host_ports;
 mod inhibitor;
-mod inputs;
 mod kube_proxy;
-mod links;
-mod load_balancers;
 mod lock;
-mod loops;
-mod metrics;
 mod node;
 mod options;
 mod pod_cidr;
-mod policy;
 mod preflight;
-mod proxy;
-mod proxy_health;
-mod quarantine;
-mod reporter;
-mod resources;
-mod routing;
-mod service_health;
-mod services;
-mod socket;
-mod stale;
-mod watches;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow};
+use k8s_openapi::api::core::v1::EventSource;
 use skep_https::{ClusterTrust, ServerTls};
+use skep_informer::{Feed, Recorder};
+use skep_network::Watches;
 use skep_supervisor::Tasks;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::inhibitor::Inhibitor;
 use self::lock::Lock;
-use self::loops::Loops;
 use self::node::Node;
-use self::watches::Watches;
 
-pub use dns::StubDomain;
 pub use kube_proxy::remove_kube_proxy;
 pub use options::{Options, OutsideRuntime};
-pub use proxy::{ProxyOptions, run_service_proxy};
 pub use skep_bpf::Xdp;
 pub use skep_cri::CgroupDriver;
 pub use skep_kubelet::{
@@ -80,9 +47,7 @@ pub use skep_kubelet::{
     ThresholdError,
 };
 pub use skep_netmodel::RoutingMode;
-
-/// The label that holds a node's zone.
-const ZONE: &str = "topology.kubernetes.io/zone";
+pub use skep_network::{ProxyOptions, StubDomain};
 
 /// Checks whether this host can run a node. Changes nothing.
 ///
@@ -154,6 +119,17 @@ pub async fn run(
     served.and(ended)
 }
 
+/// Only serves Services, until `stop`. The process must be in the node's network namespace.
+///
+/// # Errors
+/// The host misses a requirement, another daemon serves the node, or a part does not start.
+pub async fn run_service_proxy(options: ProxyOptions, client: kube::Client, stop: CancellationToken) -> Result<()> {
+    options.validate()?;
+    preflight::check_kernel_and_user()?;
+    let _lock = Lock::acquire(&options.state_dir)?;
+    skep_network::run_service_proxy(options, client, stop).await
+}
+
 /// Runs until `stop`, or until the agent has failed or has finished the `shutdown`.
 async fn serve(
     node: &Node,
@@ -164,7 +140,16 @@ async fn serve(
     stop: &CancellationToken,
 ) -> Result<()> {
     let (mut watches, mut tasks) = (Watches::default(), Tasks::new(stop));
-    let dns = Loops { node, options, client: &client, watches: &mut watches, tasks: &mut tasks }.start(stop)?;
+    let source = EventSource { component: Some("skep-node".to_owned()), host: Some(options.name.clone()) };
+    let recorder = Recorder::spawn_as(client.clone(), source, stop.clone());
+    let dns = node.network.start_loops(&client, recorder.clone(), &mut watches, &mut tasks, stop)?;
+    let proxy = skep_ingress::Options { name: options.name.clone(), addresses: options.node_ips.clone() };
+    let (api, own_node) = (client.clone(), Feed::named(&client, &mut watches.nodes, &options.name));
+    tasks.spawn("ingress", move |stop| {
+        skep_ingress::run(proxy.clone(), api.clone(), recorder.clone(), own_node.events(), stop)
+    });
+    let volumes = options.clone();
+    tasks.spawn("local-volumes", move |stop| serve_local_volumes(volumes.clone(), stop));
     let mut agent = skep_kubelet::Options { tls: Some(tls), trust, ..agent_options(options, node.cri_socket()) };
     agent.eviction.kept_images.clone_from(&node.kept_images);
     agent.shutdown = skep_kubelet::Shutdown { begin: shutdown, stages: options.shutdown_stages.clone() };

@@ -6,29 +6,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use skep_bpf::Datapath;
-use skep_cni::{Install, Network};
+use skep_cni::Install;
 use skep_cri::{CgroupDriver, Cgroups, Client, Containerd, v1};
-use skep_observe::{InspectService, Timing};
+use skep_network::{NodeNetwork, socket_path};
+use skep_observe::InspectService;
 
 use crate::Options;
-use crate::bgp::Peers;
-use crate::dns;
-use crate::endpoints::PodEndpoints;
-use crate::links::Links;
-use crate::metrics;
-use crate::policy::PolicyTables;
-use crate::routing;
-use crate::services::ServiceTables;
-use crate::socket::Socket;
 
 /// The time between SIGTERM and SIGKILL for containers when the whole node stops.
 const CONTAINER_GRACE_S: i64 = 2;
 const SANDBOXES_AT_ONCE: usize = 8;
 const SANDBOXES_TIMEOUT: Duration = Duration::from_secs(30);
 const RUNTIME_RETRY: Duration = Duration::from_secs(1);
-const DATAPATH_TIMEOUT: Duration = Duration::from_secs(5);
-const DATAPATH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The running parts, in the order in which they start.
 pub(crate) struct Node {
@@ -36,18 +25,10 @@ pub(crate) struct Node {
     cgroups: Cgroups,
     /// The cgroup in which the process was started. The process returns to it at the end.
     former_cgroup: String,
-    pub(crate) programming: Arc<Timing>,
-    pub(crate) policy_timing: Arc<Timing>,
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) datapath: Option<Arc<Datapath>>,
-    pub(crate) links: Option<Arc<Links>>,
-    pub(crate) tables: Option<Arc<ServiceTables>>,
-    pub(crate) policy_tables: Option<Arc<PolicyTables>>,
-    pub(crate) network: Option<Arc<Network>>,
+    pub(crate) network: NodeNetwork,
     pub(crate) inspect: Option<InspectService>,
     /// Images that came from files, and the one of the pause container.
     pub(crate) kept_images: Vec<String>,
-    socket: Option<Socket>,
     /// Set once the runtime answers.
     cri: Option<Client>,
     containerd: Option<Containerd>,
@@ -56,20 +37,12 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) fn new(options: Options, cgroups: Cgroups) -> Self {
         Node {
+            network: NodeNetwork::new(options.network()),
             options,
             cgroups,
             former_cgroup: String::new(),
-            programming: Arc::default(),
-            policy_timing: Arc::default(),
-            peers: Arc::default(),
-            datapath: None,
-            links: None,
-            tables: None,
-            policy_tables: None,
-            network: None,
             inspect: None,
             kept_images: Vec::new(),
-            socket: None,
             cri: None,
             containerd: None,
         }
@@ -83,41 +56,9 @@ impl Node {
     pub(crate) async fn start(&mut self) -> Result<()> {
         let began = Instant::now();
         self.enter_cgroup()?;
-        let overhead = routing::ensure_tunnel_device(&self.options).await?;
-        let datapath = Arc::new(self.open_datapath()?);
-        self.datapath = Some(Arc::clone(&datapath));
-        metrics::register(self.options.pin_dir());
-        let forwards_v6 = self.options.pod_cidrs.iter().any(|range| range.addr().is_ipv6());
-        let uplinks = Links::open(&datapath, &self.options.links, &self.options.node_ips, forwards_v6).await?;
-        let uplinks = Arc::new(uplinks);
-        self.links = Some(Arc::clone(&uplinks));
-        let tables = Arc::new(ServiceTables::new(Arc::clone(&datapath)));
-        self.tables = Some(Arc::clone(&tables));
-        let policy_tables = Arc::new(PolicyTables::open(Arc::clone(&datapath), dns::as_pod(&self.options))?);
-        self.policy_tables = Some(Arc::clone(&policy_tables));
-        let links = Arc::new(PodEndpoints::new(Arc::clone(&datapath), Arc::clone(&policy_tables)));
-        let network = skep_cni::Options {
-            pod_cidrs: self.options.pod_cidrs.clone(),
-            node_ips: self.options.node_ips.clone(),
-            link: self.options.links.first().cloned(),
-            lease_file: self.options.state_dir.join("cni/leases.json"),
-            mtu: None,
-            mtu_overhead: overhead,
-            netns: None,
-        };
-        let network = Arc::new(Network::open(network, Arc::clone(&links) as Arc<_>).await?);
-        links.retain(&network.attachments().await)?;
-        self.network = Some(Arc::clone(&network));
-        let inspect = InspectService::new(
-            &self.options.name,
-            &datapath,
-            Some(&network),
-            [Arc::clone(&self.programming), Arc::clone(&self.policy_timing)],
-            &[tables, links, policy_tables, uplinks],
-        )
-        .with_bgp(Arc::clone(&self.peers) as _);
-        self.inspect = Some(inspect.clone());
-        self.socket = Some(Socket::serve(&self.options.socket(), Some(Arc::clone(&network)), inspect)?);
+        let cgroup = if self.options.serve_host { String::new() } else { self.options.cgroup() };
+        let cgroup = self.cgroups.unified().dir(&cgroup);
+        self.inspect = Some(self.network.open(&cgroup).await?);
         self.start_runtime().await?;
         tracing::info!(ms = began.elapsed().as_millis(), node = self.options.name, "node is up");
         Ok(())
@@ -143,17 +84,6 @@ impl Node {
         Ok(())
     }
 
-    fn open_datapath(&self) -> Result<Datapath> {
-        let cgroup = if self.options.serve_host { String::new() } else { self.options.cgroup() };
-        let cgroup = self.cgroups.unified().dir(&cgroup);
-        let mut options = skep_bpf::Options::new(self.options.pin_dir(), cgroup);
-        options.overlay = routing::overlay(&self.options);
-        options.masquerade = self.options.masquerade;
-        options.xdp = self.options.xdp;
-        options.addresses.clone_from(&self.options.node_ips);
-        Datapath::open(&options).context("start the datapath")
-    }
-
     fn containerd_options(&self) -> skep_cri::Options {
         let Options { state_dir, sandbox_image, runtime_handlers, registry_mirrors, .. } = &self.options;
         let usual = skep_cri::Options::new(state_dir, &self.options.cgroup(), sandbox_image);
@@ -167,7 +97,7 @@ impl Node {
         // An upgrade may have replaced the binary since this process started.
         let program = if program.exists() { program } else { "/proc/self/exe".into() };
         install.install_plugins(&program).context("install the CNI plugin")?;
-        options.kept_socket = dns::reserve(&self.options).await?.map(Arc::new);
+        options.kept_socket = self.network.reserve_dns().await?.map(Arc::new);
         self.cri = Some(match self.options.outside_runtime {
             Some(_) => wait_for_runtime(&socket, self.options.cgroup_driver).await?,
             None => self.containerd.insert(Containerd::start(options).await?).client(),
@@ -187,14 +117,12 @@ impl Node {
             Some(outside) => (outside.cni_bin_dir, outside.cni_conf_dir),
             None => (own.cni_bin_dir, own.cni_conf_dir),
         };
-        Install { bin_dir, conf_dir, socket: self.options.socket() }
+        Install { bin_dir, conf_dir, socket: socket_path(&self.options.state_dir) }
     }
 
     /// Stops the daemon's parts. Pods, their network and containerd keep running.
     pub(crate) async fn release(&mut self) {
-        if let Some(socket) = self.socket.take() {
-            socket.close().await;
-        }
+        self.network.release().await;
         if let Some(containerd) = self.containerd.take() {
             containerd.release();
         }
@@ -218,18 +146,7 @@ impl Node {
         }
         // Closed after the pods end, because containerd needs it to release their network.
         keep_first_error(&mut outcome, self.install().withdraw().context("remove the CNI configuration"));
-        if let Some(network) = self.network.take() {
-            keep_first_error(&mut outcome, network.remove_all().await.context("remove pods' interfaces"));
-            keep_first_error(&mut outcome, routing::remove_routes(&network).await);
-            keep_first_error(&mut outcome, dns::remove_addresses(&self.options).await);
-        }
-        if let Some(socket) = self.socket.take() {
-            socket.close().await;
-        }
-        (self.tables, self.policy_tables, self.links) = (None, None, None);
-        if let Some(datapath) = self.datapath.take() {
-            keep_first_error(&mut outcome, detach(datapath, &self.options.pin_dir()).await);
-        }
+        self.network.tear_down(|next| keep_first_error(&mut outcome, next)).await;
         let former_cgroup = std::mem::take(&mut self.former_cgroup);
         keep_first_error(&mut outcome, self.cgroups.join_unified(&former_cgroup, 0).context("leave the node's cgroup"));
         if unknown {
@@ -267,24 +184,6 @@ async fn wait_for_runtime(socket: &Path, driver: CgroupDriver) -> Result<Client>
         told.name()
     );
     Ok(client)
-}
-
-/// Closes a datapath and removes it from the kernel.
-///
-/// # Errors
-/// It is still in use, or a pinned object cannot be removed.
-pub(crate) async fn detach(datapath: Arc<Datapath>, pin_dir: &Path) -> Result<()> {
-    drop(datapath);
-    let began = Instant::now();
-    loop {
-        match skep_bpf::detach_all(pin_dir) {
-            // The last connection may hold it for a moment.
-            Err(skep_bpf::Error::Busy { .. }) if began.elapsed() < DATAPATH_TIMEOUT => {
-                tokio::time::sleep(DATAPATH_INTERVAL).await;
-            }
-            ended => return ended.context("detach the datapath"),
-        }
-    }
 }
 
 fn keep_first_error(outcome: &mut Result<()>, next: Result<()>) {

@@ -12,9 +12,7 @@ use skep_bpf::Xdp;
 use skep_cri::CgroupDriver;
 use skep_kubelet::{CredentialProviders, EvictionOptions, ResourceOptions, SecurityOptions};
 use skep_netmodel::RoutingMode;
-
-use crate::dns::{self, StubDomain};
-use crate::links;
+use skep_network::StubDomain;
 
 /// The longest name. It becomes part of the names of a cgroup and a directory, and it is the name
 /// of the Node object.
@@ -194,8 +192,8 @@ impl Options {
             self.cgroup_driver == CgroupDriver::Cgroupfs || skep_cri::has_systemd(),
             "cgroup_driver: systemd does not run on this machine: use cgroupfs"
         );
-        links::validate(&self.links)?;
-        dns::validate(self)?;
+        self.network().validate()?;
+        ensure!(!self.serve_dns || !self.cluster_dns.is_empty(), "cluster_dns: DNS needs an address");
         ensure!(
             self.routing == RoutingMode::Native || !self.links.is_empty(),
             "links: a tunnel requires the link through which its packets leave"
@@ -212,14 +210,26 @@ impl Options {
         self.cgroup_driver.node_cgroup(&self.name)
     }
 
-    /// The node's directory in bpffs.
-    pub(crate) fn pin_dir(&self) -> PathBuf {
-        skep_bpf::pin_dir(&self.name)
-    }
-
-    /// The socket through which the CNI plugin and the command line reach the daemon.
-    pub(crate) fn socket(&self) -> PathBuf {
-        self.state_dir.join("run/skep.sock")
+    /// The options that concern the network.
+    pub(crate) fn network(&self) -> skep_network::Options {
+        skep_network::Options {
+            name: self.name.clone(),
+            state_dir: self.state_dir.clone(),
+            labels: self.labels.clone(),
+            node_ips: self.node_ips.clone(),
+            links: self.links.clone(),
+            pod_cidrs: self.pod_cidrs.clone(),
+            service_cidrs: self.service_cidrs.clone(),
+            dns_addresses: if self.serve_dns { self.cluster_dns.clone() } else { Vec::new() },
+            cluster_domain: self.cluster_domain.clone(),
+            resolv_conf: self.resolv_conf.clone(),
+            stub_domains: self.stub_domains.clone(),
+            routing: self.routing,
+            xdp: self.xdp,
+            masquerade: self.masquerade,
+            masquerade_except: self.masquerade_except.clone(),
+            teardown: self.teardown,
+        }
     }
 }
 

@@ -19,7 +19,7 @@ const SECTIONS: [(&str, &[&str]); 6] = [
     ("API requests and objects", &["control", "lib/clock", "lib/json"]),
     (
         "Network",
-        &["lib/netmodel", "lib/httproute", "node/bpf", "node/tables", "node/dns", "node/ingress", "node/noded"],
+        &["lib/netmodel", "lib/httproute", "node/bpf", "node/tables", "node/dns", "node/ingress", "node/network"],
     ),
     ("Pods and volumes", &["lib", "node"]),
 ];

@@ -10,18 +10,21 @@ use tokio::task::JoinSet;
 
 /// The watches before they start. Each part of the node subscribes to those that it needs.
 #[derive(Default)]
-pub(crate) struct Watches {
-    pub(crate) services: SharedWatch<Service>,
+pub struct Watches {
+    /// All Services.
+    pub services: SharedWatch<Service>,
     pub(crate) slices: SharedWatch<EndpointSlice>,
-    pub(crate) pods: SharedWatch<Pod>,
-    pub(crate) nodes: SharedWatch<Node>,
+    /// All Pods.
+    pub pods: SharedWatch<Pod>,
+    /// All Nodes.
+    pub nodes: SharedWatch<Node>,
     pub(crate) namespaces: SharedWatch<Namespace>,
     pub(crate) policies: SharedWatch<NetworkPolicy>,
 }
 
 impl Watches {
     /// Starts all watches. They end with the returned tasks.
-    pub(crate) fn start(self, client: &Client) -> JoinSet<()> {
+    pub fn start(self, client: &Client) -> JoinSet<()> {
         let all = Config::default;
         let mut tasks = JoinSet::new();
         tasks.spawn(self.services.run(watch(client, all())));

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use k8s_openapi::api::core::v1::EventSource;
 use skep_bpf::Datapath;
 use skep_cni::Network;
 use skep_informer::{Feed, Recorder};
@@ -16,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::announce::Announcer;
 use crate::load_balancers::Addresses;
-use crate::node::Node;
+use crate::node::NodeNetwork;
 use crate::quarantine::Quarantine;
 use crate::reporter::Reporter;
 use crate::routing::Routing;
@@ -24,46 +23,46 @@ use crate::services::ServiceLoop;
 use crate::watches::Watches;
 use crate::{Options, ZONE, bgp, dns, host_ports, policy, proxy_health, services, stale};
 
-/// The loops of a node, except for the agent's, while they are started.
-pub(crate) struct Loops<'a> {
-    pub(crate) node: &'a Node,
-    pub(crate) options: &'a Options,
-    pub(crate) client: &'a kube::Client,
-    pub(crate) watches: &'a mut Watches,
-    pub(crate) tasks: &'a mut Tasks,
+/// The loops of a node's network while they are started.
+struct Loops<'a> {
+    node: &'a NodeNetwork,
+    options: &'a Options,
+    client: &'a kube::Client,
+    watches: &'a mut Watches,
+    tasks: &'a mut Tasks,
+}
+
+impl NodeNetwork {
+    /// Subscribes the loops to `watches`, and adds them to `tasks`. Returns the thread of the DNS
+    /// server, if the node has one. That thread ends with `stop`.
+    ///
+    /// # Errors
+    /// The network is not open, or the thread cannot be started.
+    pub fn start_loops(
+        &self,
+        client: &kube::Client,
+        recorder: Recorder,
+        watches: &mut Watches,
+        tasks: &mut Tasks,
+        stop: &CancellationToken,
+    ) -> Result<Option<std::thread::JoinHandle<()>>> {
+        let datapath = self.datapath.clone().context("the datapath is not open")?;
+        let network = self.network.clone().context("the network is not open")?;
+        let mut loops = Loops { node: self, options: &self.options, client, watches, tasks };
+        let reporter = loops.start_reporter(recorder);
+        let balancers = watch::Sender::default();
+        loops.start_announcements(&datapath, &network, balancers.subscribe());
+        loops.start_services(datapath, &network, &reporter, balancers)?;
+        loops.start_policy(&reporter)?;
+        if self.options.dns_addresses.is_empty() {
+            return Ok(None);
+        }
+        let feeds = (Feed::all(client, &mut loops.watches.services), Feed::all(client, &mut loops.watches.slices));
+        dns::start(&self.options, network, feeds, Quarantine::new(&reporter), loops.tasks, stop).map(Some)
+    }
 }
 
 impl Loops<'_> {
-    /// Returns the thread of the DNS server, if the node has one.
-    ///
-    /// # Errors
-    /// The node has not started, or the thread cannot be started.
-    pub(crate) fn start(mut self, stop: &CancellationToken) -> Result<Option<std::thread::JoinHandle<()>>> {
-        let datapath = self.node.datapath.clone().context("the datapath is not open")?;
-        let network = self.node.network.clone().context("the network is not open")?;
-        let source = EventSource { component: Some("skep-node".to_owned()), host: Some(self.options.name.clone()) };
-        let recorder = Recorder::spawn_as(self.client.clone(), source, stop.clone());
-        let reporter = self.start_reporter(recorder.clone());
-        let balancers = watch::Sender::default();
-        self.start_announcements(&datapath, &network, balancers.subscribe());
-        self.start_services(datapath, &network, &reporter, balancers)?;
-        self.start_policy(&reporter)?;
-
-        let (options, client) = (self.options.clone(), self.client.clone());
-        let proxy = skep_ingress::Options { name: options.name.clone(), addresses: options.node_ips.clone() };
-        let own = Feed::named(&client, &mut self.watches.nodes, &options.name);
-        self.tasks.spawn("ingress", move |stop| {
-            skep_ingress::run(proxy.clone(), client.clone(), recorder.clone(), own.events(), stop)
-        });
-        self.tasks.spawn("local-volumes", move |stop| crate::serve_local_volumes(options.clone(), stop));
-        if !self.options.serve_dns {
-            return Ok(None);
-        }
-        let feeds =
-            (Feed::all(self.client, &mut self.watches.services), Feed::all(self.client, &mut self.watches.slices));
-        dns::start(self.options, network, feeds, Quarantine::new(&reporter), self.tasks, stop).map(Some)
-    }
-
     fn start_reporter(&mut self, recorder: Recorder) -> Reporter {
         let (reporter, notices) = Reporter::new();
         let nodes = Feed::all(self.client, &mut self.watches.nodes);
@@ -116,7 +115,7 @@ impl Loops<'_> {
             name: options.name.clone(),
             zone: options.labels.get(ZONE).cloned(),
             addresses: addresses.borrow().clone(),
-            dns_addresses: dns::own_addresses(options),
+            dns_addresses: options.dns_addresses.clone(),
         };
         let (timing, quarantine) = (Arc::clone(&node.programming), Quarantine::new(reporter));
         let writer = ServiceLoop { tables, timing, health: Arc::default(), balancers, quarantine };

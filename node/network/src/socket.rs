@@ -20,6 +20,12 @@ use tonic::transport::Server;
 /// The time that open streams get at the end.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The socket through which the CNI plugin and the command line reach the daemon.
+#[must_use]
+pub fn socket_path(state_dir: &Path) -> PathBuf {
+    state_dir.join("run/skep.sock")
+}
+
 /// The server for both services.
 pub(crate) struct Socket {
     path: PathBuf,

@@ -28,15 +28,14 @@ use tokio_util::sync::CancellationToken;
 
 use self::node::NodeState;
 use crate::links::{self, Links};
-use crate::lock::Lock;
 use crate::node::detach;
 use crate::proxy_health::{self, ProxyHealth};
 use crate::quarantine::Quarantine;
 use crate::reporter::Reporter;
 use crate::services::{ServiceLoop, ServiceTables};
-use crate::socket::Socket;
+use crate::socket::{Socket, socket_path};
 use crate::stale::{self, PodNamespaces};
-use crate::{host_ports, metrics, preflight};
+use crate::{host_ports, metrics};
 
 /// The longest name of a Node object.
 const NAME_LEN_MAX: usize = 253;
@@ -66,7 +65,11 @@ pub struct ProxyOptions {
 }
 
 impl ProxyOptions {
-    fn validate(&self) -> Result<()> {
+    /// Checks that the options fit together.
+    ///
+    /// # Errors
+    /// The first invalid option, by name.
+    pub fn validate(&self) -> Result<()> {
         let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
         let edges = self.name.starts_with(['-', '.']) || self.name.ends_with(['-', '.']);
         ensure!(
@@ -101,14 +104,11 @@ impl ProxyOptions {
     }
 }
 
-/// Serves Services until `stop`. The process must be in the node's network namespace.
+/// Serves Services until `stop`. The options must have passed [`ProxyOptions::validate`].
 ///
 /// # Errors
-/// The host misses a requirement, another daemon serves the node, or a part does not start.
+/// A part does not start.
 pub async fn run_service_proxy(options: ProxyOptions, client: Client, stop: CancellationToken) -> Result<()> {
-    options.validate()?;
-    preflight::check_kernel_and_user()?;
-    let _lock = Lock::acquire(&options.state_dir)?;
     let datapath = Arc::new(options.open()?);
     metrics::register(options.pin_dir());
     let served = serve(&options, &client, &datapath, &stop.child_token()).await;
@@ -137,7 +137,7 @@ async fn serve(
         [Arc::clone(&timing), Arc::default()],
         &[Arc::clone(&tables) as Arc<dyn Verify>, Arc::clone(&links) as _],
     );
-    let socket = Socket::serve(&options.state_dir.join("run/skep.sock"), None, inspect)?;
+    let socket = Socket::serve(&socket_path(&options.state_dir), None, inspect)?;
     let pods = PodNamespaces::In(options.netns_dir.clone());
     let (mut tasks, kernel, gone) = (Tasks::new(stop), Arc::clone(datapath), tables.backends_removed());
     tasks.spawn("stale-sockets", move |stop| stale::run(Arc::clone(&kernel), pods.clone(), Arc::clone(&gone), stop));

@@ -1,0 +1,62 @@
+//! The node's network: the control loops that write Services, policy and routes to the kernel,
+//! announce addresses, and answer DNS queries.
+//!
+//! [`NodeNetwork`] is the network of a full node. [`run_service_proxy`] only serves Services, in
+//! place of kube-proxy. For both, the caller checks the host and locks the state directory.
+//!
+//! Invariants:
+//! * a new daemon adopts the pod network and the kernel's tables of the previous one. It removes no
+//!   Service and no policy before it has listed all objects;
+//! * a pod that a policy may select is isolated before it runs;
+//! * a loop that panics is restarted with a new model and a new list, and leaves out the object on
+//!   which it panicked.
+//!
+//! Tasks: one for each watch, the loop for external links, the removal of stale sockets, the
+//! service loop with a listener for each health check node port, the health checks of the proxy,
+//! the policy loop, the routing loop, the loop for announcements with its election, the loop for
+//! BGP with a task for each session, the garbage collection of flows, the DNS server with its zone,
+//! the socket's server, and the writer of Events.
+//!
+//! Channels: each loop reads [`Watches`] through a bounded queue, and notices reach the writer of
+//! Events through another. `watch` channels hold the latest value of everything else: the pods'
+//! attachments, the node's addresses, and the addresses of load balancers, which go from the
+//! service loop to the announcements and on to BGP.
+
+#![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
+
+mod announce;
+mod bgp;
+mod dns;
+mod egress;
+mod election;
+mod endpoints;
+mod host_ports;
+mod inputs;
+mod links;
+mod load_balancers;
+mod loops;
+mod metrics;
+mod node;
+mod options;
+mod policy;
+mod proxy;
+mod proxy_health;
+mod quarantine;
+mod reporter;
+mod resources;
+mod routing;
+mod service_health;
+mod services;
+mod socket;
+mod stale;
+mod watches;
+
+pub use node::NodeNetwork;
+pub use options::{Options, StubDomain};
+pub use proxy::{ProxyOptions, run_service_proxy};
+pub use socket::socket_path;
+pub use watches::Watches;
+
+/// The label that holds a node's zone.
+const ZONE: &str = "topology.kubernetes.io/zone";

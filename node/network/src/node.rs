@@ -1,0 +1,158 @@
+//! Opens and closes the network of a full node.
+
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use skep_bpf::Datapath;
+use skep_cni::Network;
+use skep_observe::{InspectService, Timing};
+
+use crate::bgp::Peers;
+use crate::endpoints::PodEndpoints;
+use crate::links::Links;
+use crate::policy::PolicyTables;
+use crate::services::ServiceTables;
+use crate::socket::{Socket, socket_path};
+use crate::{Options, dns, metrics, routing};
+
+const DATAPATH_TIMEOUT: Duration = Duration::from_secs(5);
+const DATAPATH_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The network of a full node: the datapath, the pod network and the node's socket.
+pub struct NodeNetwork {
+    pub(crate) options: Options,
+    pub(crate) programming: Arc<Timing>,
+    pub(crate) policy_timing: Arc<Timing>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) datapath: Option<Arc<Datapath>>,
+    pub(crate) links: Option<Arc<Links>>,
+    pub(crate) tables: Option<Arc<ServiceTables>>,
+    pub(crate) policy_tables: Option<Arc<PolicyTables>>,
+    pub(crate) network: Option<Arc<Network>>,
+    socket: Option<Socket>,
+}
+
+impl NodeNetwork {
+    /// A network that is not open yet.
+    #[must_use]
+    pub fn new(options: Options) -> Self {
+        Self {
+            options,
+            programming: Arc::default(),
+            policy_timing: Arc::default(),
+            peers: Arc::default(),
+            datapath: None,
+            links: None,
+            tables: None,
+            policy_tables: None,
+            network: None,
+            socket: None,
+        }
+    }
+
+    /// Opens all parts, or adopts those of an earlier daemon. Sockets are translated below the
+    /// cgroup2 directory `cgroup`.
+    ///
+    /// # Errors
+    /// A part does not start. [`NodeNetwork::tear_down`] then removes those that did.
+    pub async fn open(&mut self, cgroup: &Path) -> Result<InspectService> {
+        let overhead = routing::ensure_tunnel_device(&self.options).await?;
+        let datapath = Arc::new(self.open_datapath(cgroup)?);
+        self.datapath = Some(Arc::clone(&datapath));
+        metrics::register(self.options.pin_dir());
+        let forwards_v6 = self.options.pod_cidrs.iter().any(|range| range.addr().is_ipv6());
+        let uplinks = Links::open(&datapath, &self.options.links, &self.options.node_ips, forwards_v6).await?;
+        let uplinks = Arc::new(uplinks);
+        self.links = Some(Arc::clone(&uplinks));
+        let tables = Arc::new(ServiceTables::new(Arc::clone(&datapath)));
+        self.tables = Some(Arc::clone(&tables));
+        let policy_tables =
+            Arc::new(PolicyTables::open(Arc::clone(&datapath), dns::as_pod(&self.options.dns_addresses))?);
+        self.policy_tables = Some(Arc::clone(&policy_tables));
+        let links = Arc::new(PodEndpoints::new(Arc::clone(&datapath), Arc::clone(&policy_tables)));
+        let network = skep_cni::Options {
+            pod_cidrs: self.options.pod_cidrs.clone(),
+            node_ips: self.options.node_ips.clone(),
+            link: self.options.links.first().cloned(),
+            lease_file: self.options.state_dir.join("cni/leases.json"),
+            mtu: None,
+            mtu_overhead: overhead,
+            netns: None,
+        };
+        let network = Arc::new(Network::open(network, Arc::clone(&links) as Arc<_>).await?);
+        links.retain(&network.attachments().await)?;
+        self.network = Some(Arc::clone(&network));
+        let inspect = InspectService::new(
+            &self.options.name,
+            &datapath,
+            Some(&network),
+            [Arc::clone(&self.programming), Arc::clone(&self.policy_timing)],
+            &[tables, links, policy_tables, uplinks],
+        )
+        .with_bgp(Arc::clone(&self.peers) as _);
+        self.socket = Some(Socket::serve(&socket_path(&self.options.state_dir), Some(network), inspect.clone())?);
+        Ok(inspect)
+    }
+
+    fn open_datapath(&self, cgroup: &Path) -> Result<Datapath> {
+        let mut options = skep_bpf::Options::new(self.options.pin_dir(), cgroup);
+        options.overlay = routing::overlay(&self.options);
+        options.masquerade = self.options.masquerade;
+        options.xdp = self.options.xdp;
+        options.addresses.clone_from(&self.options.node_ips);
+        Datapath::open(&options).context("start the datapath")
+    }
+
+    /// Adds the addresses of cluster DNS to the node. Returns a socket at the first one. As long as
+    /// it is open, queries remain without an answer while no server runs, and clients repeat them.
+    /// Otherwise they would fail at once.
+    ///
+    /// # Errors
+    /// The node cannot have an address, or another program uses the port.
+    pub async fn reserve_dns(&self) -> Result<Option<OwnedFd>> {
+        dns::reserve(&self.options.dns_addresses).await
+    }
+
+    /// Closes the node's socket. Everything in the kernel stays.
+    pub async fn release(&mut self) {
+        if let Some(socket) = self.socket.take() {
+            socket.close().await;
+        }
+    }
+
+    /// Removes the network from the kernel, after its loops have stopped. `report` gets the result
+    /// of each step. A failed step does not stop the others.
+    pub async fn tear_down(&mut self, mut report: impl FnMut(Result<()>)) {
+        if let Some(network) = self.network.take() {
+            report(network.remove_all().await.context("remove pods' interfaces"));
+            report(routing::remove_routes(&network).await);
+            report(dns::remove_addresses(&self.options.dns_addresses).await);
+        }
+        self.release().await;
+        (self.tables, self.policy_tables, self.links) = (None, None, None);
+        if let Some(datapath) = self.datapath.take() {
+            report(detach(datapath, &self.options.pin_dir()).await);
+        }
+    }
+}
+
+/// Closes a datapath and removes it from the kernel.
+///
+/// # Errors
+/// It is still in use, or a pinned object cannot be removed.
+pub(crate) async fn detach(datapath: Arc<Datapath>, pin_dir: &Path) -> Result<()> {
+    drop(datapath);
+    let began = Instant::now();
+    loop {
+        match skep_bpf::detach_all(pin_dir) {
+            // The last connection may hold it for a moment.
+            Err(skep_bpf::Error::Busy { .. }) if began.elapsed() < DATAPATH_TIMEOUT => {
+                tokio::time::sleep(DATAPATH_INTERVAL).await;
+            }
+            ended => return ended.context("detach the datapath"),
+        }
+    }
+}

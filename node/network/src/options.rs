@@ -1,0 +1,106 @@
+//! The options of a node's network.
+
+use std::collections::BTreeMap;
+use std::net::{AddrParseError, IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use anyhow::{Context as _, Result, anyhow};
+use ipnet::IpNet;
+use skep_bpf::Xdp;
+use skep_dns::{Name, Stub};
+use skep_netmodel::RoutingMode;
+
+use crate::links;
+
+/// The options of a node's network. They do not change while it runs.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// The name of the Node object.
+    pub name: String,
+    /// The directory for `run/`, `cni/` and `bgp/`.
+    pub state_dir: PathBuf,
+    /// The labels with which the Node registers.
+    pub labels: BTreeMap<String, String>,
+    /// The node's own addresses, the primary one first.
+    pub node_ips: Vec<IpAddr>,
+    /// The external interfaces. The first one leads to the other nodes.
+    pub links: Vec<String>,
+    /// The ranges of this node's pod addresses.
+    pub pod_cidrs: Vec<IpNet>,
+    /// The ranges of Services' cluster IPs.
+    pub service_cidrs: Vec<IpNet>,
+    /// The addresses at which the node answers DNS queries. If empty, it runs no DNS server.
+    pub dns_addresses: Vec<IpAddr>,
+    /// The cluster's DNS domain.
+    pub cluster_domain: String,
+    /// The file with the DNS servers for names outside the cluster.
+    pub resolv_conf: PathBuf,
+    /// Domains outside the cluster that have DNS servers of their own.
+    pub stub_domains: Vec<StubDomain>,
+    /// How packets reach the pods of other nodes.
+    pub routing: RoutingMode,
+    /// How packets from outside reach backends on other hosts.
+    pub xdp: Xdp,
+    /// Whether packets from pods leave the cluster with the node's address as their source.
+    pub masquerade: bool,
+    /// Prefixes to which packets are not masqueraded.
+    pub masquerade_except: Vec<IpNet>,
+    /// Whether announced addresses are withdrawn when the loops stop.
+    pub teardown: bool,
+}
+
+impl Options {
+    /// Checks the names of the interfaces and the cluster's domain.
+    ///
+    /// # Errors
+    /// The first invalid option, by name.
+    pub fn validate(&self) -> Result<()> {
+        links::validate(&self.links)?;
+        parse_domain(&self.cluster_domain).map(drop).map_err(|error| anyhow!("cluster_domain: {error}"))
+    }
+
+    /// The node's directory in bpffs.
+    pub(crate) fn pin_dir(&self) -> PathBuf {
+        skep_bpf::pin_dir(&self.name)
+    }
+}
+
+/// A domain outside the cluster with its name servers: `corp.example=192.0.2.1,192.0.2.2:5353`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StubDomain(pub(crate) Stub);
+
+impl FromStr for StubDomain {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let (domain, servers) = text.split_once('=').context("expected DOMAIN=ADDRESS,…")?;
+        let address = |text: &str| text.parse().or_else(|_| Ok((text.parse::<IpAddr>()?, skep_dns::PORT).into()));
+        let servers: Result<Vec<SocketAddr>, AddrParseError> = servers.split(',').map(address).collect();
+        let servers = servers.with_context(|| format!("name servers of {domain}"))?;
+        Ok(Self(Stub { domain: parse_domain(domain)?, servers }))
+    }
+}
+
+pub(crate) fn parse_domain(text: &str) -> Result<Name> {
+    let name = Name::from_ascii(text).ok().filter(|name| name.iter().len() > 0);
+    let mut name = name.with_context(|| format!("{text:?} is not a domain"))?;
+    name.set_fqdn(true);
+    Ok(name)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stub_domains_have_servers() {
+        let StubDomain(stub) = "corp.example=192.0.2.1:8600,2001:db8::1".parse().unwrap();
+        assert_eq!(stub.domain.to_string(), "corp.example.");
+        assert_eq!(stub.servers, ["192.0.2.1:8600", "[2001:db8::1]:53"].map(|text| text.parse().unwrap()));
+        for bad in ["corp.example", "corp.example=", "=192.0.2.1", "a..b=192.0.2.1", "corp.example=ns1"] {
+            assert!(bad.parse::<StubDomain>().is_err(), "{bad}");
+        }
+    }
+}
