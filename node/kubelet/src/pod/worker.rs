@@ -4,9 +4,10 @@
 mod housekeeping;
 mod resources;
 mod restart;
+mod tasks;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
@@ -14,10 +15,13 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use kube::api::{Api, DeleteParams, Preconditions};
 use tokio::sync::{Notify, watch};
-use tokio::task::{AbortHandle, JoinError, JoinSet};
+use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, trace_span};
 
+use self::housekeeping::VolumeRefresh;
+use self::resources::Resources;
+use self::tasks::{FinishedTask, Tasks};
 use super::backoff::Backoffs;
 use super::observe::Observer;
 use super::plan::{self, Action, Applied, PlanInput, RESIZE, SANDBOX, StopReason};
@@ -27,8 +31,7 @@ use super::status::{self, Failure, StatusInput};
 use super::stop::{self, StopTarget};
 use super::workers::Eviction;
 use super::{PodKey, cleanup, container, grace_s, host_network, report, sandbox, target_of};
-use crate::allocation::Allocation;
-use crate::config::{ContainerResources, effective, resources_of};
+use crate::config::{effective, resources_of};
 use crate::context::SharedContext;
 use crate::probe::Probes;
 use crate::{devices, stats};
@@ -70,15 +73,7 @@ struct Worker {
     key: PodKey,
     /// The pod, with the requests and limits that the node has given to it. Its tasks share it.
     pod: Arc<Pod>,
-    /// The requests and limits that the pod has in the API.
-    wanted: ContainerResources,
-    allocation: Allocation,
-    /// Shared with the task that resizes the pod.
-    applied: Arc<Mutex<Applied>>,
-    /// Ids of containers that were stopped to get other resources.
-    restarting: BTreeSet<String>,
-    /// The pod's generation of the resize in progress.
-    resizing: Option<i64>,
+    resources: Resources,
     /// When a pod that does not run yet arrived.
     arrived: Option<Instant>,
     gone: bool,
@@ -94,18 +89,13 @@ struct Worker {
     ending: CancellationToken,
     observer: Observer,
     probes: Probes,
-    work: JoinSet<FinishedTask>,
-    busy: BTreeMap<String, AbortHandle>,
-    stopping: BTreeSet<String>,
-    failures: BTreeMap<String, Failure>,
+    tasks: Tasks,
     backoffs: Backoffs,
     /// Reason and message, if the agent has failed the pod.
     failed: Option<(String, String)>,
     /// The ended pod's volumes and cgroup have been removed.
     released: bool,
-    volumes_at: Timestamp,
-    /// The pod's labels and annotations when the volumes were last updated.
-    volumes_metadata: [Option<BTreeMap<String, String>>; 2],
+    volumes: VolumeRefresh,
     /// Ids of ended containers whose back-off has been reported as an event.
     reported_backoffs: BTreeSet<String>,
 }
@@ -113,12 +103,6 @@ struct Worker {
 /// Whether the node has not reported the pod as running yet.
 fn is_new(pod: &Pod) -> bool {
     pod.status.as_ref().and_then(|status| status.phase.as_deref()).is_none_or(|phase| phase == "Pending")
-}
-
-/// The result of a finished task.
-struct FinishedTask {
-    key: String,
-    failure: Option<Failure>,
 }
 
 /// When to sync the pod again.
@@ -140,11 +124,7 @@ impl Worker {
         let pod = if ignores_spec { Arc::new(restart::without_spec(&latest)) } else { latest };
         Self {
             key: PodKey::of(&pod),
-            wanted: pod.spec.as_ref().map(resources_of).unwrap_or_default(),
-            allocation: Allocation::default(),
-            applied: Arc::new(Mutex::new(Applied::of_status(&pod))),
-            restarting: BTreeSet::new(),
-            resizing: None,
+            resources: Resources::of(&pod),
             probes: Probes::new(context.clone(), wake.clone()),
             arrived: is_new(&pod).then(Instant::now),
             gone: false,
@@ -152,15 +132,11 @@ impl Worker {
             ignores_spec,
             ending: CancellationToken::new(),
             observer: Observer::default(),
-            work: JoinSet::new(),
-            busy: BTreeMap::new(),
-            stopping: BTreeSet::new(),
-            failures: BTreeMap::new(),
+            tasks: Tasks::default(),
             backoffs: Backoffs::default(),
             failed: None,
             released: false,
-            volumes_at: Timestamp::UNIX_EPOCH,
-            volumes_metadata: [None, None],
+            volumes: VolumeRefresh::default(),
             reported_backoffs: BTreeSet::new(),
             context,
             pod,
@@ -184,10 +160,10 @@ impl Worker {
                 _ = self.desired.changed() => {}
                 () = self.wake.notified() => {}
                 _ = devices.next(), if self.context.devices.has(&self.key.uid) => {}
-                Some(done) = self.work.join_next(), if !self.work.is_empty() => self.finish_task(done),
+                Some(done) = self.tasks.running.join_next(), if !self.tasks.running.is_empty() => self.finish_task(done),
                 () = tokio::time::sleep(wait) => {}
             }
-            while let Some(done) = self.work.try_join_next() {
+            while let Some(done) = self.tasks.running.try_join_next() {
                 self.finish_task(done);
             }
         }
@@ -203,36 +179,15 @@ impl Worker {
         let forced = self.gone && !was_gone && self.pod.metadata.deletion_timestamp.is_none();
         // A shorter grace period also applies to containers that are already being stopped.
         if grace_s(&self.pod) < held_grace_s || forced {
-            for key in std::mem::take(&mut self.stopping) {
-                if let Some(handle) = self.busy.remove(&key) {
-                    handle.abort();
-                }
-            }
+            self.tasks.abort_stops();
         }
     }
 
     fn finish_task(&mut self, done: Result<FinishedTask, JoinError>) {
-        let done = match done.map_err(JoinError::try_into_panic) {
-            Ok(done) => done,
-            // The task may have left shared state half updated, so the whole worker starts anew.
-            Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            // An aborted task is no longer in `busy`.
-            Err(Err(_)) => return,
-        };
-        self.busy.remove(&done.key);
-        self.stopping.remove(&done.key);
-        match done.failure {
-            Some(mut failure) => {
-                crate::event::truncate(&mut failure.message);
-                tracing::info!(pod = %self.key, part = done.key, reason = failure.reason, message = failure.message, "pod action failed");
-                if done.key == RESIZE && !self.failures.contains_key(RESIZE) {
-                    self.report_resize("ResizeError", "Pod resize error", Some(&failure.message));
-                }
-                self.failures.insert(done.key, failure);
-            }
-            None => {
-                self.failures.remove(&done.key);
-            }
+        let had_failed = self.tasks.failures.contains_key(RESIZE);
+        self.tasks.finish(&self.key, done);
+        if !had_failed && let Some(failure) = self.tasks.failures.get(RESIZE) {
+            self.report_resize("ResizeError", "Pod resize error", Some(&failure.message));
         }
     }
 
@@ -255,7 +210,7 @@ impl Worker {
         if deleting || self.failed.is_some() {
             self.ending.cancel();
         }
-        let ended = self.restarting.is_empty() && plan::finished(&self.pod, &runtime);
+        let ended = self.resources.restarting.is_empty() && plan::finished(&self.pod, &runtime);
         let finished = self.failed.is_some() || terminal(&self.pod) || ended;
         let stop = deleting || finished;
         let mut wait = self.update_pull_failures(now).min(deadline);
@@ -264,10 +219,7 @@ impl Worker {
         // A pod that the node ends is not deleted, so only this takes it out of its Services.
         let ready = if self.eviction.get().is_some() { BTreeSet::new() } else { self.probes.ready() };
         let unhealthy = self.probes.unhealthy();
-        let busy: BTreeSet<String> = self.busy.keys().cloned().collect();
-        // The clock may have been set back since a failure.
-        let past = self.failures.iter().filter(|(_, failure)| failure.since <= now);
-        let retry_at = past.map(|(key, failure)| (key.clone(), failure.retry_at)).collect();
+        let (busy, retry_at) = (self.tasks.keys(), self.tasks.retry_times(now));
         let input = PlanInput {
             pod: &self.pod,
             runtime: &runtime,
@@ -277,7 +229,7 @@ impl Worker {
             unhealthy: &unhealthy,
             started: &started,
             applied: &applied,
-            restarting: &self.restarting,
+            restarting: &self.resources.restarting,
             stop,
             now,
         };
@@ -294,7 +246,7 @@ impl Worker {
         if let Err(retry) = self.report(&runtime, &applied, (&started, &ready), stop, now).await {
             return retry;
         }
-        if stop && runtime.stopped() && self.busy.is_empty() {
+        if stop && runtime.stopped() && self.tasks.is_idle() {
             return self.finish_pod(&runtime, deleting).await;
         }
         if expects_end(&self.pod, &runtime, stop) {
@@ -320,16 +272,15 @@ impl Worker {
             let status = self.context.mirrors.of(&self.pod).and_then(|mirror| mirror.status.clone());
             Arc::make_mut(&mut self.pod).status = status;
         }
-        let busy = self.busy.keys().cloned().collect();
         let input = StatusInput {
             pod: &self.pod,
             runtime,
-            busy: &busy,
+            busy: &self.tasks.keys(),
             backoffs: &self.backoffs,
-            failures: &self.failures,
+            failures: &self.tasks.failures,
             applied,
-            deferred: self.allocation.deferred.as_ref(),
-            resizing: self.resizing,
+            deferred: self.resources.allocation.deferred.as_ref(),
+            resizing: self.resources.resizing,
             started,
             ready,
             host_network: host_network(&self.pod),
@@ -379,7 +330,7 @@ impl Worker {
         let node_uid = self.context.node_uid.borrow().clone();
         let mirror = self.context.mirrors.of(&self.pod);
         let is_new = mirror.is_none_or(|mirror| report::changes(mirror.status.as_ref(), &status).is_some());
-        if is_new && !node_uid.is_empty() && !self.busy.contains_key(MIRROR) {
+        if is_new && !node_uid.is_empty() && !self.tasks.is_busy(MIRROR) {
             let (context, pod, key, status) =
                 (self.context.clone(), self.pod.clone(), self.key.clone(), status.clone());
             self.spawn(MIRROR, async move {
@@ -391,7 +342,6 @@ impl Worker {
     }
 
     fn spawn(&mut self, key: &str, work: impl Future<Output = Option<Failure>> + Send + 'static) {
-        let done = key.to_owned();
         let span = trace_span!(
             "pod",
             otel.name = "syncPod",
@@ -400,8 +350,7 @@ impl Worker {
             k8s.pod.uid = self.key.uid,
             part = key,
         );
-        let handle = self.work.spawn(async move { FinishedTask { key: done, failure: work.await } }.instrument(span));
-        self.busy.insert(key.to_owned(), handle);
+        self.tasks.spawn(key, work.instrument(span));
     }
 
     fn apply(&mut self, actions: Vec<Action>, runtime: &Runtime, now: Timestamp) {
@@ -410,7 +359,7 @@ impl Worker {
             let (context, pod, key) = (self.context.clone(), self.pod.clone(), self.key.clone());
             match action {
                 Action::CreateSandbox { attempt } => {
-                    self.applied().pod = pod.spec.as_ref().map(resources_of);
+                    self.resources.applied().pod = pod.spec.as_ref().map(resources_of);
                     let dead = runtime.sandboxes.clone();
                     self.spawn(SANDBOX, async move {
                         cleanup::disconnect(&context, &dead).await;
@@ -467,7 +416,7 @@ impl Worker {
             attempt,
             target: target.map(|held| held.id.clone()),
         };
-        self.applied().containers.insert(name.to_owned(), effective(spec, &container));
+        self.resources.applied().containers.insert(name.to_owned(), effective(spec, &container));
         start::set_pod_ips(pod, &placement, &self.context);
         let work = start::start(
             self.context.clone(),
@@ -483,7 +432,7 @@ impl Worker {
     fn stop(&mut self, id: String, name: String, why: StopReason, grace: Option<i64>, runtime: &Runtime) {
         let container = container(&self.pod, &name);
         if why == StopReason::Resized {
-            self.restarting.insert(id.clone());
+            self.resources.restarting.insert(id.clone());
         }
         let most = self.eviction.get().map_or(i64::MAX, |eviction| eviction.grace_s);
         let least = if why == StopReason::RestartAll { 0 } else { GRACE_MIN_S };
@@ -493,7 +442,7 @@ impl Worker {
         let work = stop::stop(self.context.clone(), self.pod.clone(), container, target);
         let key = self.key.clone();
         self.spawn(&name, async move { log_failure(&key, work.await).await });
-        self.stopping.insert(name);
+        self.tasks.stopping.insert(name);
     }
 
     /// All containers have ended. Releases the pod's resources, and removes a deleted pod from the

@@ -1,9 +1,11 @@
 //! The worker's other duties: the display of pull failures, deadlines, updates of volumes, and
 //! events for back-offs.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use kube::api::ObjectMeta;
 use skep_clock::TimestampExt as _;
 
 use super::super::runtime::Runtime;
@@ -17,11 +19,31 @@ use crate::volume::Occasion;
 /// How long the status shows `ErrImagePull` before `ImagePullBackOff`.
 const PULL_ERROR_SHOWN: Duration = Duration::from_secs(2);
 
+/// The last update of the pod's volumes.
+#[derive(Default)]
+pub(super) struct VolumeRefresh {
+    at: Timestamp,
+    /// The pod's labels and annotations at that time.
+    metadata: [Option<BTreeMap<String, String>>; 2],
+}
+
+impl VolumeRefresh {
+    /// Whether an update is due. If so, records it.
+    fn begin_if_due(&mut self, meta: &ObjectMeta, now: Timestamp) -> bool {
+        // Users change an annotation to have a volume updated at once.
+        let due = self.metadata.each_ref() != [&meta.labels, &meta.annotations] || !is_within(self.at, RESYNC, now);
+        if due {
+            *self = Self { at: now, metadata: [meta.labels.clone(), meta.annotations.clone()] };
+        }
+        due
+    }
+}
+
 impl Worker {
     /// Changes `ErrImagePull` to `ImagePullBackOff` after a while. Returns when to check again.
     pub(super) fn update_pull_failures(&mut self, now: Timestamp) -> Duration {
         let mut wait = RESYNC;
-        for (name, failure) in &mut self.failures {
+        for (name, failure) in &mut self.tasks.failures {
             if failure.reason != "ErrImagePull" {
                 continue;
             }
@@ -114,16 +136,10 @@ impl Worker {
     }
 
     pub(super) fn refresh_volumes(&mut self, runtime: &Runtime, stop: bool, now: Timestamp) {
-        let meta = &self.pod.metadata;
-        // Users change an annotation to have a volume updated at once.
-        let changed = self.volumes_metadata.each_ref() != [&meta.labels, &meta.annotations];
-        let old = !is_within(self.volumes_at, RESYNC, now);
-        let due = changed || old;
-        if stop || !due || runtime.ready_sandbox().is_none() || self.busy.contains_key(VOLUMES) {
+        let can_start = !stop && runtime.ready_sandbox().is_some() && !self.tasks.is_busy(VOLUMES);
+        if !can_start || !self.volumes.begin_if_due(&self.pod.metadata, now) {
             return;
         }
-        self.volumes_at = now;
-        self.volumes_metadata = [meta.labels.clone(), meta.annotations.clone()];
         let work = sandbox::ensure_volumes(self.context.clone(), self.pod.clone(), self.key.clone(), Occasion::Update);
         let key = self.key.clone();
         self.spawn(VOLUMES, async move { log_failure(&key, work.await).await });
@@ -133,7 +149,7 @@ impl Worker {
         if stop {
             return;
         }
-        for container in containers(&self.pod).filter(|container| !self.busy.contains_key(&container.name)) {
+        for container in containers(&self.pod).filter(|container| !self.tasks.is_busy(&container.name)) {
             let Some(held) = runtime.latest(&container.name) else { continue };
             let Some(exit) = held.exit() else { continue };
             let waits = self.backoffs.waiting(&plan::backoff_key(container), exit.finished, now).is_some();

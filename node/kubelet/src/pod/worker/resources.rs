@@ -1,7 +1,8 @@
 //! The pod's requests and limits: what it wants, what the node has given to it, and what its
 //! containers run with.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use k8s_openapi::api::core::v1::Pod;
 use skep_clock::TimestampExt as _;
@@ -9,72 +10,100 @@ use skep_clock::TimestampExt as _;
 use super::super::runtime::Runtime;
 use super::super::{container, plan, resize};
 use super::{Applied, RESIZE, Worker, failure, terminal};
-use crate::config::{resources_of, set_resources};
+use crate::allocation::Allocation;
+use crate::config::{ContainerResources, resources_of, set_resources};
 
-impl Worker {
-    /// Takes the pod as the API has it, except for the resources.
-    pub(super) fn set_pod(&mut self, mut pod: Pod) {
-        if let Some(spec) = &mut pod.spec {
-            self.wanted = resources_of(spec);
-            set_resources(spec, &self.allocation.resources);
+/// The pod's resources, and the resize in progress.
+pub(super) struct Resources {
+    /// The requests and limits that the pod has in the API.
+    wanted: ContainerResources,
+    pub(super) allocation: Allocation,
+    /// Shared with the task that resizes the pod.
+    applied: Arc<Mutex<Applied>>,
+    /// Ids of containers that were stopped to get other resources.
+    pub(super) restarting: BTreeSet<String>,
+    /// The pod's generation of the resize in progress.
+    pub(super) resizing: Option<i64>,
+}
+
+impl Resources {
+    pub(super) fn of(pod: &Pod) -> Self {
+        Self {
+            wanted: pod.spec.as_ref().map(resources_of).unwrap_or_default(),
+            allocation: Allocation::default(),
+            applied: Arc::new(Mutex::new(Applied::of_status(pod))),
+            restarting: BTreeSet::new(),
+            resizing: None,
         }
-        self.pod = Arc::new(pod);
     }
 
     pub(super) fn applied(&self) -> MutexGuard<'_, Applied> {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+impl Worker {
+    /// Takes the pod as the API has it, except for the resources.
+    pub(super) fn set_pod(&mut self, mut pod: Pod) {
+        if let Some(spec) = &mut pod.spec {
+            self.resources.wanted = resources_of(spec);
+            set_resources(spec, &self.resources.allocation.resources);
+        }
+        self.pod = Arc::new(pod);
+    }
 
     /// Asks the node for the resources that the pod wants, and follows a resize. Returns what the
     /// pod's cgroups are set to.
     pub(super) fn allocate(&mut self, runtime: &Runtime) -> Applied {
-        self.restarting.retain(|id| runtime.containers.iter().any(|held| held.id == *id && is_latest(runtime, held)));
+        self.resources
+            .restarting
+            .retain(|id| runtime.containers.iter().any(|held| held.id == *id && is_latest(runtime, held)));
         if self.gone {
             // A pod that was deleted by force is no longer in the way of the next one.
             self.context.allocations.remove(&self.key.uid);
         }
         if self.gone || self.ignores_spec || self.released || terminal(&self.pod) {
-            self.allocation.deferred = None;
-            self.resizing = None;
-            return self.applied().clone();
+            self.resources.allocation.deferred = None;
+            self.resources.resizing = None;
+            return self.resources.applied().clone();
         }
-        let allocation = self.context.allocations.update(&self.pod, &self.wanted, &self.wake);
-        let before = std::mem::replace(&mut self.allocation, allocation);
-        if before.resources != self.allocation.resources
+        let allocation = self.context.allocations.update(&self.pod, &self.resources.wanted, &self.wake);
+        let before = std::mem::replace(&mut self.resources.allocation, allocation);
+        if before.resources != self.resources.allocation.resources
             && let Some(spec) = &mut Arc::make_mut(&mut self.pod).spec
         {
-            set_resources(spec, &self.allocation.resources);
+            set_resources(spec, &self.resources.allocation.resources);
         }
-        if self.allocation.resized != before.resized {
-            self.failures.remove(RESIZE);
-            self.resizing = Some(self.allocation.resized);
+        if self.resources.allocation.resized != before.resized {
+            self.tasks.failures.remove(RESIZE);
+            self.resources.resizing = Some(self.resources.allocation.resized);
             self.report_resize("ResizeStarted", "Pod resize started", None);
         }
-        if let Some(deferred) = &self.allocation.deferred
+        if let Some(deferred) = &self.resources.allocation.deferred
             && before.deferred.is_none_or(|held| held.generation != deferred.generation)
         {
             let mut spec = self.pod.spec.clone().unwrap_or_default();
-            set_resources(&mut spec, &self.wanted);
+            set_resources(&mut spec, &self.resources.wanted);
             let text = format!("Pod resize {}", deferred.reason);
             let text = resize::message(&text, &spec, deferred.generation, Some(&deferred.message));
             let reason = if deferred.reason == "Deferred" { "ResizeDeferred" } else { "ResizeInfeasible" };
             self.context.recorder.warning(&self.pod, None, reason, text);
         }
-        let applied = self.applied().clone();
+        let applied = self.resources.applied().clone();
         let spec = self.pod.spec.as_ref();
         if spec.is_some_and(|spec| !applied.resizes(spec, runtime).is_empty()) {
-            self.resizing = self.resizing.or(self.pod.metadata.generation);
-        } else if self.resizing.is_some() && spec.is_none_or(|spec| applied.fits_pod(spec)) {
-            self.failures.remove(RESIZE);
+            self.resources.resizing = self.resources.resizing.or(self.pod.metadata.generation);
+        } else if self.resources.resizing.is_some() && spec.is_none_or(|spec| applied.fits_pod(spec)) {
+            self.tasks.failures.remove(RESIZE);
             self.report_resize("ResizeCompleted", "Pod resize completed", None);
-            self.resizing = None;
+            self.resources.resizing = None;
         }
         applied
     }
 
     /// Writes an event about the resize in progress.
     pub(super) fn report_resize(&self, reason: &'static str, what: &str, error: Option<&str>) {
-        let (Some(generation), Some(spec)) = (self.resizing, &self.pod.spec) else { return };
+        let (Some(generation), Some(spec)) = (self.resources.resizing, &self.pod.spec) else { return };
         let text = resize::message(what, spec, generation, error);
         match error {
             None => self.context.recorder.normal(&self.pod, None, reason, text),
@@ -90,7 +119,7 @@ impl Worker {
             self.pod.clone(),
             self.key.clone(),
             containers.collect(),
-            self.applied.clone(),
+            self.resources.applied.clone(),
         );
         self.spawn(RESIZE, async move {
             let failed = work.await.err();
