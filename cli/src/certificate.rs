@@ -15,9 +15,10 @@ use kube::config::Kubeconfig;
 use kube::{Api, Client, ResourceExt as _};
 use skep_server::IssuedCertificate;
 
+use crate::admin::Admin;
 use crate::net::{Format, Printer, Text, table};
 use crate::settings::{self, duration};
-use crate::token::{self, Admin};
+use crate::token;
 
 /// The API refuses requests for a shorter lifetime.
 const TTL_MIN: Duration = Duration::from_mins(10);

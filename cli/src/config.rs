@@ -3,29 +3,15 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
 use serde_json::{Map, Value};
 
-use crate::host::{self, Machine};
-
 /// The file of an installed machine.
 pub(crate) const PATH: &str = "/etc/skep/config.yaml";
 
 const SECTIONS: [&str; 3] = ["server", "node", "up"];
-
-const EXAMPLE: &str = "\
-Example: skep config check new.yaml
-
-The file has a section for each daemon. Its keys are the daemon's flags:
-
-  server:
-    tls-san: [cluster.example]
-  node:
-    max-pods: 200
-    node-labels: {rack: a}";
 
 /// The flag of the daemons. [`expand`] reads it before the other flags are parsed.
 #[derive(clap::Args)]
@@ -36,44 +22,9 @@ pub(crate) struct Flag {
     config: Option<PathBuf>,
 }
 
-#[derive(clap::Args)]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    verb: Verb,
-}
-
-#[derive(clap::Subcommand)]
-enum Verb {
-    /// Check whether the daemons would accept these settings on this machine.
-    #[command(after_help = EXAMPLE)]
-    Check {
-        /// The file.
-        #[arg(default_value = PATH)]
-        file: PathBuf,
-    },
-}
-
 /// The content of a file.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Config(BTreeMap<String, Map<String, Value>>);
-
-pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let Verb::Check { file } = &args.verb;
-    host::load_environment()?;
-    let config = Config::read(file)?;
-    let check = || {
-        if config.has("up") {
-            config.parse::<crate::up::Args>("up", &[])?;
-        }
-        // The file of a server without a node may have settings that it passes on to nodes.
-        let installed = if file == Path::new(PATH) { host::roles()? } else { None };
-        let (has_server, has_node) = installed.unwrap_or((config.has("server"), config.has("node")));
-        Machine::new(&config, has_server, has_node)?.validate()
-    };
-    check().with_context(|| file.display().to_string())?;
-    println!("{} is valid", file.display());
-    Ok(ExitCode::SUCCESS)
-}
 
 /// Adds the settings from the file of `--config` to a daemon's command line.
 pub(crate) fn expand(mut words: Vec<OsString>) -> Result<Vec<OsString>> {

@@ -4,6 +4,7 @@
 //! Each command first makes a [`plan::Plan`] without changing anything, shows it, and then carries
 //! it out.
 
+pub(crate) mod check;
 mod daemon;
 mod drain;
 pub(crate) mod install;
@@ -24,9 +25,9 @@ use anyhow::{Context as _, Result, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::daemon::output;
-pub(crate) use self::machine::Machine;
+use self::machine::Machine;
 use crate::config::{self, Config};
+use crate::subprocess::output;
 
 const DIR: &str = "/opt/skep";
 /// What the daemons run.
@@ -74,14 +75,9 @@ impl Record {
     }
 }
 
-/// Whether a server and whether a node is installed, if either is.
-pub(crate) fn roles() -> Result<Option<(bool, bool)>> {
-    Ok(Record::find()?.map(|record| (record.has_server, record.has_node)))
-}
-
 /// Takes on the daemons' variables, because some settings need them, such as a bucket for backups.
 /// The process must not have other threads yet.
-pub(crate) fn load_environment() -> Result<()> {
+fn load_environment() -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         return Ok(());
     }

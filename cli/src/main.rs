@@ -1,6 +1,7 @@
 //! The `skep` command. If it is started as `skep-cni` or `loopback`, it is the CNI plugin that the
 //! container runtime calls.
 
+mod admin;
 mod bench;
 mod certificate;
 mod clean;
@@ -15,6 +16,7 @@ mod scheduler;
 mod server;
 mod settings;
 mod store;
+mod subprocess;
 mod token;
 mod up;
 mod uplink;
@@ -63,7 +65,7 @@ enum Verb {
     /// Remove daemons, pods, data and settings from this machine.
     Uninstall(host::uninstall::Args),
     /// Check a file with settings.
-    Config(config::Args),
+    Config(host::check::Args),
     /// Create, list and delete bootstrap tokens, with which nodes join.
     Token(token::Args),
     /// List and revoke client certificates.
@@ -114,7 +116,7 @@ fn run(verb: Verb) -> anyhow::Result<ExitCode> {
         Verb::Restart(args) => host::restart::run(&args),
         Verb::Upgrade(args) => host::upgrade::run(&args),
         Verb::Uninstall(args) => host::uninstall::run(&args),
-        Verb::Config(args) => config::run(&args),
+        Verb::Config(args) => host::check::run(&args),
         Verb::Manual(args) => manual::run(&args),
         Verb::Token(args) => token::run(&args),
         Verb::Certificate(args) => certificate::run_certificate(&args),

@@ -1,6 +1,5 @@
 //! `skep token`: manages the bootstrap tokens with which nodes and servers join.
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -9,11 +8,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::config::{KubeConfigOptions, Kubeconfig};
-use kube::{Client, Config};
+use kube::Client;
+use kube::config::Kubeconfig;
 use skep_server::{Token, TokenEntry, TokenUse};
 
-use crate::settings::{self, default_state_dir, duration};
+use crate::admin::Admin;
+use crate::settings::{self, duration};
 
 const NODE_TTL: Duration = Duration::from_hours(24);
 const SERVER_TTL: Duration = Duration::from_hours(1);
@@ -24,34 +24,6 @@ pub(crate) struct Args {
     verb: Verb,
     #[command(flatten)]
     admin: Admin,
-}
-
-/// Which cluster to administer.
-#[derive(clap::Args)]
-pub(crate) struct Admin {
-    /// The admin kubeconfig [default: that of the cluster NAME].
-    #[arg(long, env = "KUBECONFIG", global = true)]
-    kubeconfig: Option<PathBuf>,
-    /// The cluster's name.
-    #[arg(long, default_value = "skep", global = true)]
-    pub(crate) name: String,
-}
-
-impl Admin {
-    pub(crate) fn read(&self) -> Result<Kubeconfig> {
-        let path = self.kubeconfig.clone().unwrap_or_else(|| default_state_dir(&self.name).join("admin.kubeconfig"));
-        Kubeconfig::read_from(&path).with_context(|| format!("read {}", path.display()))
-    }
-
-    /// A client with the administrator's rights.
-    pub(crate) async fn client(&self) -> Result<Client> {
-        client(self.read()?).await
-    }
-}
-
-pub(crate) async fn client(kubeconfig: Kubeconfig) -> Result<Client> {
-    let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
-    Ok(Client::try_from(config)?)
 }
 
 #[derive(clap::Subcommand)]

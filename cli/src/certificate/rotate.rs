@@ -10,9 +10,9 @@ use skep_server::{Phase, RotationStatus, advance_rotation, cluster_trust, rotati
 use tokio::time::{Instant, sleep};
 
 use super::{list, only_certificate};
+use crate::admin::Admin;
 use crate::net::{Format, Printer, Text, table};
 use crate::settings::duration;
-use crate::token::Admin;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the server has to write the new kubeconfig that this command reads.

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::{PROGRAM, remove, write};
+use super::{PROGRAM, output, remove, write};
 
 /// For daemons without systemd.
 pub(super) const LOG_DIR: &str = "/var/log/skep";
@@ -190,14 +190,6 @@ impl Process {
 
 fn systemctl(words: &[&str]) -> Result<String> {
     output(Command::new("systemctl").args(words))
-}
-
-/// What a program prints. If it fails, the error has its own words.
-pub(crate) fn output(command: &mut Command) -> Result<String> {
-    let program = command.get_program().display().to_string();
-    let output = command.stdin(Stdio::null()).output().with_context(|| format!("start {program}"))?;
-    ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr).trim());
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[cfg(test)]

@@ -189,7 +189,7 @@ impl Node {
                 "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
                 "current-context": "a",
             }))?;
-            let client = crate::token::client(kubeconfig).await.context("read the node's certificate")?;
+            let client = crate::admin::client(kubeconfig).await.context("read the node's certificate")?;
             match tokio::time::timeout(CONNECT_TIMEOUT, client.apiserver_version()).await {
                 Ok(Ok(version)) => return Ok((client, version.git_version)),
                 Ok(Err(error)) => last = anyhow!(error).context(format!("ask {server}")),
@@ -224,7 +224,7 @@ pub(super) fn readiness(node: &core::Node) -> Result<()> {
 }
 
 pub(super) async fn client(kubeconfig: &Path) -> Result<Client> {
-    crate::token::client(Kubeconfig::read_from(kubeconfig)?).await
+    crate::admin::client(Kubeconfig::read_from(kubeconfig)?).await
 }
 
 pub(super) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {

@@ -10,11 +10,11 @@ use anyhow::{Context as _, Result, ensure};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use semver::Version;
 
-use super::daemon::{Daemon, has_systemd, output};
+use super::daemon::{Daemon, has_systemd};
 use super::machine::{Patience, Server, client};
 use super::plan::{Consent, Plan};
 use super::{Machine, OWN_PROGRAM, PREVIOUS, PROGRAM, Record};
-use super::{drain, is_installed_program, lock, open, remove, skep_version, write};
+use super::{drain, is_installed_program, lock, open, output, remove, skep_version, write};
 use crate::settings::block_on;
 
 /// The new program until it is in its place, and then the old one until the new one works.

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use anyhow::Result;
 use skep_server::ServerEntry;
 
+use crate::admin::Admin;
 use crate::net::{Format, Printer, Text, table};
-use crate::token::Admin;
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Verb {

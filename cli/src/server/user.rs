@@ -19,7 +19,7 @@ pub(super) fn switch_to(name: &str, options: &Options) -> Result<()> {
     fs::create_dir_all(state_dir).with_context(|| format!("create {}", state_dir.display()))?;
     // At each start, because joining and restoring write there as root. No link inside is followed.
     let owner = format!("{}:{}", user.uid, user.gid);
-    crate::host::output(Command::new("chown").args(["-R", "-h", "-P", &owner]).arg(state_dir.canonicalize()?))?;
+    crate::subprocess::output(Command::new("chown").args(["-R", "-h", "-P", &owner]).arg(state_dir.canonicalize()?))?;
     initgroups(&CString::new(name)?, user.gid).context("set the supplementary groups")?;
     setgid(user.gid).context("set the group ID")?;
     setuid(user.uid).context("set the user ID")?;
