@@ -8,8 +8,8 @@ use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, DeviceTaint, ResourceClaim, ResourceSlice};
 use skep_dra::tolerates;
 use skep_informer::{Index, Recorder, reference};
+use skep_kubernetes::resourceclaim::{allocation, consumers, results};
 use skep_reconcile::{Reconciler, Requeue};
-use skep_resourceclaim::{allocation, consumers, results};
 
 use crate::context::{Context, normal, now, wait};
 use crate::error::Error;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::resource::v1::AllocationResult;
 use serde_json::{Value, from_value, json};
-use skep_resourceclaim::results;
+use skep_kubernetes::resourceclaim::results;
 
 use super::*;
 

@@ -6,7 +6,7 @@ use std::hash::Hash;
 
 use serde::Serialize;
 use serde_json::Value;
-pub(crate) use skep_poddefaults::default_text;
+pub(crate) use skep_kubernetes::poddefaults::default_text;
 
 use crate::strategy::{FieldError, FieldErrorKind};
 

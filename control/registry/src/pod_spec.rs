@@ -11,7 +11,7 @@ pub use effective::effective_spec;
 pub(crate) use label_keys::merge_label_keys;
 pub(crate) use pod_level::default_pod_level;
 pub use qos::qos_class;
-pub(crate) use skep_poddefaults::{default_pod, default_spec};
+pub(crate) use skep_kubernetes::poddefaults::{default_pod, default_spec};
 pub use validate::validate_node_affinity;
 pub(crate) use validate::{
     validate_host_path, validate_nfs, validate_node_selector, validate_quantity, validate_spec, validate_tolerations,

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher};
 
 use k8s_openapi::api::core::v1::{NodeSelector, PodSpec, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as ApiSelector;
-use skep_nodeaffinity::selector_matches;
+use skep_kubernetes::nodeaffinity::selector_matches;
 use skep_registry::LabelSelector;
 
 use crate::node_info::NodeInfo;

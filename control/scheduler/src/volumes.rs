@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use skep_nodeaffinity::selector_matches;
+use skep_kubernetes::nodeaffinity::selector_matches;
 use skep_registry::{NO_PROVISIONER, SELECTED_NODE, annotation, bound_to, is_bound_to};
 
 use crate::csi::{CsiDrivers, CsiVolume};

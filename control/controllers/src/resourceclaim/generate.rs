@@ -9,8 +9,10 @@ use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 use skep_informer::{Index, Recorder, reference};
+use skep_kubernetes::resourceclaim::{
+    allocation, check_owner, claim_name, claim_names, consumer, is_reserved_for, pod_claims,
+};
 use skep_reconcile::Reconciler;
-use skep_resourceclaim::{allocation, check_owner, claim_name, claim_names, consumer, is_reserved_for, pod_claims};
 
 use crate::context::{Context, warning};
 use crate::error::Error;

@@ -8,8 +8,8 @@ use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReferen
 use kube::api::DeleteParams;
 use serde_json::json;
 use skep_informer::Index;
+use skep_kubernetes::resourceclaim::{FINALIZER, allocation, claim_names, consumers};
 use skep_reconcile::Reconciler;
-use skep_resourceclaim::{FINALIZER, allocation, claim_names, consumers};
 
 use crate::context::Context;
 use crate::error::Error;

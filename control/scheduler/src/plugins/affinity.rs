@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{self as core, Node, NodeSelector, NodeSelectorTerm, PodSpec};
 use serde::Deserialize;
-use skep_nodeaffinity::selector_matches;
+use skep_kubernetes::nodeaffinity::selector_matches;
 use skep_registry::{Errors, Path, validate_node_affinity};
 
 use crate::framework::{ClusterEvent, Cycle, NodeScore, Plugin, PreFilterResult, Refusal, scale_to_highest};

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use futures::future::BoxFuture;
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 use skep_dra::{Allocator, Error};
-use skep_nodeaffinity::selector_matches;
-use skep_resourceclaim::{
+use skep_kubernetes::nodeaffinity::selector_matches;
+use skep_kubernetes::resourceclaim::{
     allocation, check_owner, claim_name, claim_names, consumers, extended_claim, is_reserved_for, pod_claims,
 };
 

@@ -14,7 +14,9 @@ use serde::{Deserialize, Serialize};
 use skep_devices::dra::dra_plugin_client::DraPluginClient;
 use skep_devices::dra::{self, Device};
 use skep_devices::dra_v1beta1::dra_plugin_client::DraPluginClient as BetaClient;
-use skep_resourceclaim::{allocation, check_owner, claim_name, extended_claim, is_reserved_for, pod_claims, results};
+use skep_kubernetes::resourceclaim::{
+    allocation, check_owner, claim_name, extended_claim, is_reserved_for, pod_claims, results,
+};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;

@@ -99,8 +99,8 @@ fn parse(text: &str, path: &Path, node: &str, check: CheckPod) -> Result<Pod, St
     let mut pod: Pod = Pod::deserialize(&value).map_err(|error| error.to_string())?;
 
     let spec = pod.spec.as_mut().ok_or("spec: required")?;
-    skep_poddefaults::default_spec(spec);
-    skep_poddefaults::default_pod(spec);
+    skep_kubernetes::poddefaults::default_spec(spec);
+    skep_kubernetes::poddefaults::default_pod(spec);
     spec.node_name = Some(node.to_owned());
     // The node never evicts them.
     spec.priority = Some(SYSTEM_NODE_CRITICAL);
@@ -112,7 +112,7 @@ fn parse(text: &str, path: &Path, node: &str, check: CheckPod) -> Result<Pod, St
     spec.tolerations.get_or_insert_default().push(any);
     let name = pod.metadata.name.filter(|name| !name.is_empty()).ok_or("metadata.name: required")?;
     pod.metadata.name = Some(format!("{name}-{node}"));
-    skep_poddefaults::default_text(&mut pod.metadata.namespace, "default");
+    skep_kubernetes::poddefaults::default_text(&mut pod.metadata.namespace, "default");
     value["metadata"]["name"] = pod.metadata.name.clone().into();
     value["metadata"]["namespace"] = pod.metadata.namespace.clone().into();
     for field in check(value)? {

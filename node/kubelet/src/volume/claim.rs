@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{
     Volume,
 };
 use kube::Api;
-use skep_nodeaffinity::selector_matches;
+use skep_kubernetes::nodeaffinity::selector_matches;
 
 use super::Error;
 use crate::context::SharedContext;

@@ -8,7 +8,7 @@ use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt as _};
-use skep_resourceclaim::{FINALIZER, allocation, consumer, is_reserved_for, results};
+use skep_kubernetes::resourceclaim::{FINALIZER, allocation, consumer, is_reserved_for, results};
 
 use super::extended::{Provided, plan_claim};
 use super::ledger::Ledger;

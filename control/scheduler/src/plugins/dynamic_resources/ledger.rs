@@ -9,7 +9,7 @@ use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceClai
 use kube::ResourceExt as _;
 use skep_dra::{Allocator, Error, Inventory};
 use skep_informer::{Informer, Watchable};
-use skep_resourceclaim::allocation;
+use skep_kubernetes::resourceclaim::allocation;
 use tokio::sync::watch;
 
 use crate::handle::Handle;

@@ -45,7 +45,8 @@ fn limits(pod: &Pod) -> Vec<Limit<'_>> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let is_brief = |init: &Container| init.restart_policy.as_deref() != Some("Always");
     let inits = spec.init_containers.iter().flatten().map(|init| (init, is_brief(init)));
-    let mappings = || skep_resourceclaim::extended_claim(pod).into_iter().flat_map(|made| &made.request_mappings);
+    let mappings =
+        || skep_kubernetes::resourceclaim::extended_claim(pod).into_iter().flat_map(|made| &made.request_mappings);
     let is_claimed = |resource: &str| mappings().any(|mapping| mapping.resource_name == resource);
     let mut found = Vec::new();
     for (container, is_brief) in inits.chain(spec.containers.iter().map(|container| (container, false))) {

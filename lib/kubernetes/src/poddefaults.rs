@@ -1,7 +1,5 @@
-//! Upstream's defaults of pod specs, for the API server, and for static pods, which no API server
-//! has seen.
-
-#![forbid(unsafe_code)]
+//! The defaults of pod specs, for the API server, and for static pods, which no API server has
+//! seen. Upstream: `k8s.io/kubernetes/pkg/apis/core/v1`.
 
 use k8s_openapi::api::core::v1::{
     Container, EnvVar, HTTPGetAction, Lifecycle, ObjectFieldSelector, PodSpec, Probe, ResourceFieldSelector, Volume,

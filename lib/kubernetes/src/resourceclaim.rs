@@ -1,7 +1,5 @@
-//! Which ResourceClaims a pod uses, and whether it may (KEP-4381). The controllers, the scheduler
-//! and the node must agree on this.
-
-#![forbid(unsafe_code)]
+//! Which ResourceClaims a pod uses, and whether it may (KEP-4381).
+//! Upstream: `k8s.io/dynamic-resource-allocation/resourceclaim`.
 
 use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{

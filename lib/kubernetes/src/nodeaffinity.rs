@@ -1,8 +1,5 @@
 //! Node selectors: which nodes the affinity of a pod or of a volume matches.
-//!
-//! The scheduler and the nodes use [`selector_matches`]. It is pure.
-
-#![forbid(unsafe_code)]
+//! Upstream: `k8s.io/component-helpers/scheduling/corev1/nodeaffinity`.
 
 use k8s_openapi::api::core::v1::{Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 
@@ -13,8 +10,7 @@ pub fn selector_matches(selector: &NodeSelector, node: &Node) -> bool {
 }
 
 /// Whether a node matches a term. A term without requirements matches no node.
-#[must_use]
-pub fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
+fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
     let expressions = term.match_expressions.as_deref().unwrap_or_default();
     let fields = term.match_fields.as_deref().unwrap_or_default();
     if expressions.is_empty() && fields.is_empty() {
@@ -65,7 +61,7 @@ mod tests {
         let requirement =
             |key: &str, operator: &str, values: &[&str]| json!({"key": key, "operator": operator, "values": values});
         for (key, operator, values, expected) in [
-            ("zone", "In", &["x", "y"][..], true),
+            ("zone", "In", ["x", "y"].as_slice(), true),
             ("zone", "In", &["y"], false),
             ("zone", "NotIn", &["x"], false),
             ("rack", "NotIn", &["x"], true),

@@ -1,0 +1,11 @@
+//! Kubernetes logic that several components must agree on. Upstream has most of it in
+//! `k8s.io/apimachinery` and `k8s.io/component-helpers`; each module names its Go package.
+//!
+//! Invariant: no function panics on input.
+
+#![forbid(unsafe_code)]
+#![deny(clippy::indexing_slicing, clippy::string_slice)]
+
+pub mod nodeaffinity;
+pub mod poddefaults;
+pub mod resourceclaim;
