@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
-use skep_registry::Quantity;
+use skep_kubernetes::Quantity;
 
 /// A quantity, and whether it has a binary suffix.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 use k8s_openapi::api::core::v1::{
     Container, LimitRange, LimitRangeItem, PersistentVolumeClaim, Pod, ResourceRequirements,
 };
-use skep_registry::Quantity;
+use skep_kubernetes::Quantity;
 
 use crate::amounts::{Amount, Amounts};
 use crate::resources::{RequestsOrLimits, of_pod};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::PodSpec;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
-use skep_registry::Quantity;
+use skep_kubernetes::Quantity;
 
 use crate::amounts::Amounts;
 use crate::resources::{RequestsOrLimits, of_pod};

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use ipnet::IpNet;
 use semver::Version;
-use skep_registry::Quantity;
+use skep_kubernetes::Quantity;
 
 use crate::eval::{Evaluation, Result, error, no_overload};
 use crate::url::Url;

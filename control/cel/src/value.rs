@@ -11,7 +11,7 @@ use jiff::SignedDuration;
 use jiff::civil::DateTime;
 use semver::Version;
 use serde_json::Value;
-use skep_registry::Quantity;
+use skep_kubernetes::Quantity;
 use skep_schema::Structural;
 
 use crate::access::{Access, Decision};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::resource::v1::{Device, DeviceCapacity};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
-use skep_registry::Quantity;
+use skep_kubernetes::Quantity;
 
 /// Amounts by the names of capacities.
 pub(crate) type Amounts<'a> = BTreeMap<&'a str, Quantity>;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, DeviceRequestAllocationResult, ResourceSlice};
+use skep_kubernetes::Quantity;
 use skep_kubernetes::resourceclaim::results;
-use skep_registry::Quantity;
 
 use crate::capacity::amount;
 use crate::pool::{Pool, PoolId};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, NodeSelector};
 use k8s_openapi::api::resource::v1::{Device, ResourceSlice, ResourceSliceSpec};
+use skep_kubernetes::Quantity;
 use skep_kubernetes::nodeaffinity::selector_matches;
-use skep_registry::Quantity;
 
 use crate::capacity::amount;
 

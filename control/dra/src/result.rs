@@ -9,7 +9,7 @@ use k8s_openapi::api::resource::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use sha2::{Digest as _, Sha256};
-use skep_registry::Quantity;
+use skep_kubernetes::Quantity;
 
 use crate::allocator::spec;
 use crate::pool::Reach;

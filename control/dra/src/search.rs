@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::resource::v1::{Device, DeviceAttribute, ResourceSliceSpec};
-use skep_registry::Quantity;
+use skep_kubernetes::Quantity;
 
 use crate::allocator::{Allocator, DEVICES_MAX, Error, spec};
 use crate::capacity::{Amounts, amount, consumption};

@@ -26,7 +26,6 @@ mod metadata;
 mod names;
 mod patch;
 mod pod_spec;
-mod quantity;
 mod registry;
 mod resource_name;
 #[cfg(test)]
@@ -58,7 +57,6 @@ pub use metadata::{MetadataField, validate_annotations, validate_labels, validat
 pub use names::{dns1035_label, dns1123_label, dns1123_subdomain, qualified_name};
 pub use patch::{PatchError, strategic_merge};
 pub use pod_spec::{effective_spec, qos_class, validate_node_affinity};
-pub use quantity::{Quantity, QuantityError};
 pub use registry::{Registry, resource, version_order};
 pub use schedule::{Schedule, time_zone};
 pub use selector::{FieldSelector, FieldTerm, LabelSelector, Operator, Requirement, SelectorError};

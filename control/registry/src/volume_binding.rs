@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
+use skep_kubernetes::Quantity;
 
-use crate::quantity::Quantity;
 use crate::selector::LabelSelector;
 use crate::volume_claim;
 

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimSpec, TypedObjectReference};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
+use skep_kubernetes::Quantity;
 
 use crate::field::{Errors, Path, default_text};
 use crate::metadata::validate_label_selector;
 use crate::names;
 use crate::pod_spec::validate_quantity;
-use crate::quantity::Quantity;
 
 const MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 

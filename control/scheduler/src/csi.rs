@@ -7,7 +7,8 @@ use std::fmt;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use skep_informer::{Index, Informer};
-use skep_registry::{LabelSelector, Quantity, claim_class, pod_claims, request, volume_name};
+use skep_kubernetes::Quantity;
+use skep_registry::{LabelSelector, claim_class, pod_claims, request, volume_name};
 
 use crate::handle::Handle;
 use crate::node_info::NodeInfo;

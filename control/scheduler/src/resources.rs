@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
-use skep_registry::Quantity;
+use skep_kubernetes::Quantity;
 
 /// When nodes are scored, a container without a request counts as this much. So such pods are
 /// spread over the nodes.

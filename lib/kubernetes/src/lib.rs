@@ -8,4 +8,7 @@
 
 pub mod nodeaffinity;
 pub mod poddefaults;
+mod quantity;
 pub mod resourceclaim;
+
+pub use quantity::{Quantity, QuantityError, canonical_quantity};

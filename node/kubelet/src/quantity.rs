@@ -1,65 +1,24 @@
-//! Kubernetes quantities (`100m`, `1.5Gi`, `2e3`) as integers, rounded up as Kubernetes does.
-
-#![deny(clippy::indexing_slicing, clippy::string_slice)]
+//! The API's quantities (`100m`, `1.5Gi`, `2e3`) as the integers that the kernel takes.
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use skep_kubernetes::Quantity as Amount;
 
 /// In thousandths, rounded up. `None` if the text is malformed or the number too large.
 pub(crate) fn milli(quantity: &Quantity) -> Option<i64> {
-    scaled(&quantity.0, 1000)
+    rounded(quantity, Amount::millis)
 }
 
 /// In whole units (bytes, cores), rounded up. `None` if the text is malformed or the number too
 /// large.
 pub(crate) fn whole(quantity: &Quantity) -> Option<i64> {
-    scaled(&quantity.0, 1)
+    rounded(quantity, Amount::value)
 }
 
-fn scaled(text: &str, scale: i128) -> Option<i64> {
-    let (negative, text) = (text.starts_with('-'), text.strip_prefix(['-', '+']).unwrap_or(text));
-    let number_len = text.bytes().position(|b| !b.is_ascii_digit() && b != b'.').unwrap_or(text.len());
-    let (number, suffix) = text.split_at(number_len);
-    let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if integer.len() + fraction.len() == 0 || integer.len() > 18 || fraction.len() > 12 || fraction.contains('.') {
-        return None;
-    }
-    let digits: i128 = format!("{integer}{fraction}").parse().ok()?;
-    let (multiplier, divisor) = suffix_factor(suffix)?;
-    let above = digits.checked_mul(multiplier)?.checked_mul(scale)?;
-    let below = divisor.checked_mul(10_i128.checked_pow(u32::try_from(fraction.len()).ok()?)?)?;
-    let rounded = above / below + i128::from(above % below != 0);
-    i64::try_from(if negative { -rounded } else { rounded }).ok()
-}
-
-/// The multiplier and the divisor of a suffix.
-fn suffix_factor(suffix: &str) -> Option<(i128, i128)> {
-    let decimal = |exponent: u32| Some((10_i128.pow(exponent), 1));
-    match suffix {
-        "" => Some((1, 1)),
-        "n" => Some((1, 1_000_000_000)),
-        "u" => Some((1, 1_000_000)),
-        "m" => Some((1, 1000)),
-        "k" => decimal(3),
-        "M" => decimal(6),
-        "G" => decimal(9),
-        "T" => decimal(12),
-        "P" => decimal(15),
-        "E" => decimal(18),
-        "Ki" => Some((1 << 10, 1)),
-        "Mi" => Some((1 << 20, 1)),
-        "Gi" => Some((1 << 30, 1)),
-        "Ti" => Some((1 << 40, 1)),
-        "Pi" => Some((1 << 50, 1)),
-        "Ei" => Some((1 << 60, 1)),
-        _ => {
-            let exponent: i32 = suffix.strip_prefix(['e', 'E'])?.parse().ok()?;
-            match exponent {
-                0..=18 => decimal(exponent.unsigned_abs()),
-                -9..0 => Some((1, 10_i128.pow(exponent.unsigned_abs()))),
-                _ => None,
-            }
-        }
-    }
+/// Rounds away from zero, so that a negative amount stays negative.
+fn rounded(quantity: &Quantity, round_up: fn(Amount) -> i64) -> Option<i64> {
+    let amount = Amount::try_from(quantity).ok()?;
+    let magnitude = round_up(amount.max(Amount::ZERO - amount));
+    (magnitude < i64::MAX).then_some(if amount.is_negative() { -magnitude } else { magnitude })
 }
 
 /// With the largest binary suffix that keeps the exact value, such as `1536Mi`.

@@ -3,16 +3,12 @@
 #[rustfmt::skip]
 #[path = "../../../control/apiserver/src/duration.rs"]
 mod duration;
-#[allow(dead_code)]
-#[rustfmt::skip]
-#[path = "../../../node/kubelet/src/quantity.rs"]
-mod node_quantity;
 
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
-use skep_registry::{FieldSelector, LabelSelector, Quantity, Schedule};
+use skep_kubernetes::Quantity;
+use skep_registry::{FieldSelector, LabelSelector, Schedule};
 
 use crate::{object, seeds_of};
 
@@ -50,16 +46,9 @@ pub fn selector_seeds() -> Vec<Vec<u8>> {
 pub fn quantity(input: &[u8]) {
     let Ok(text) = str::from_utf8(input) else { return };
     let _ = duration::parse(text);
-    let api = ApiQuantity(text.to_owned());
-    let (milli, whole) = (node_quantity::milli(&api), node_quantity::whole(&api));
     let Ok(quantity) = text.parse::<Quantity>() else { return };
     assert_eq!(quantity.to_string().parse(), Ok(quantity));
     quantity.in_binary().parse::<Quantity>().expect("the binary form parses");
-    // The node rounds negative amounts away from zero. Validation keeps them from it.
-    if !quantity.is_negative() {
-        assert!(milli.is_none_or(|milli| milli == quantity.millis()), "the node reads {milli:?} thousandths");
-        assert!(whole.is_none_or(|whole| whole == quantity.value()), "the node reads {whole:?}");
-    }
 }
 
 pub fn quantity_seeds() -> Vec<Vec<u8>> {

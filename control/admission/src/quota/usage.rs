@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::api::resource::v1::ResourceClaim;
-use skep_registry::{Object, Quantity, effective_spec, typed_ref};
+use skep_kubernetes::Quantity;
+use skep_registry::{Object, effective_spec, typed_ref};
 
 use super::GroupResource;
 use crate::amounts::{Amount, Amounts};

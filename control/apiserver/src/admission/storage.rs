@@ -4,7 +4,8 @@
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::api::storage::v1::StorageClass;
-use skep_registry::{Object, Quantity, claim_class, default_class, typed_mut, typed_ref};
+use skep_kubernetes::Quantity;
+use skep_registry::{Object, claim_class, default_class, typed_mut, typed_ref};
 
 use super::{Admission, Attributes, Operation};
 use crate::response::status::ApiError;

@@ -31,7 +31,7 @@ pub(crate) fn exposition() -> String {
 
 /// An amount of processor time in thousandths of a core.
 fn millicores(amount: &Value) -> i64 {
-    amount.as_str().unwrap().parse::<skep_registry::Quantity>().unwrap().millis()
+    amount.as_str().unwrap().parse::<skep_kubernetes::Quantity>().unwrap().millis()
 }
 
 #[tokio::test]

@@ -134,7 +134,7 @@ fn is_allowed(node: &Node, class: &StorageClass) -> bool {
 fn plan_expansion(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
     let status = claim.status.as_ref();
     let held = status.and_then(|status| status.capacity.as_ref()?.get("storage"));
-    let held = held.and_then(|held| skep_registry::Quantity::try_from(held).ok());
+    let held = held.and_then(|held| skep_kubernetes::Quantity::try_from(held).ok());
     let is_known = status
         .and_then(|status| status.conditions.as_ref())
         .into_iter()

@@ -12,7 +12,7 @@ use k8s_openapi::api::autoscaling::v2::{
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use skep_informer::EventType;
-use skep_registry::Quantity;
+use skep_kubernetes::Quantity;
 
 use super::behavior::{History, Limits, rules};
 use super::metrics::target;

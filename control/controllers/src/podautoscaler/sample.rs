@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
-use skep_registry::Quantity;
+use skep_kubernetes::Quantity;
 
 /// What a pod uses, or how it does by a custom metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

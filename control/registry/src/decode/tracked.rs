@@ -11,10 +11,10 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde::Deserialize;
 use serde::de::value::StrDeserializer;
 use serde::de::{DeserializeSeed, Deserializer, Error, IntoDeserializer, MapAccess, SeqAccess, Visitor};
+use skep_kubernetes::canonical_quantity;
 use skep_protobuf::Place;
 
 use super::{StrictErrors, ZERO_TIME};
-use crate::quantity::canonical;
 
 /// Only so many errors of one sort are reported.
 const PATHS_MAX: usize = 100;
@@ -210,7 +210,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Tracked<'_, D> {
         match name {
             "Quantity" => {
                 let given = Option::<Quantity>::deserialize(self.inner)?;
-                let given = given.map_or_else(|| "0".to_owned(), |Quantity(given)| canonical(given));
+                let given = given.map_or_else(|| "0".to_owned(), |Quantity(given)| canonical_quantity(given));
                 visitor.visit_newtype_struct(given.into_deserializer())
             }
             "Time" | "MicroTime" => {

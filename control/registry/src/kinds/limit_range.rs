@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
+use skep_kubernetes::Quantity;
 
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::names;
-use crate::quantity::Quantity;
 use crate::resource_name;
 use crate::strategy::{Cell, Column, FieldError};
 use crate::table;

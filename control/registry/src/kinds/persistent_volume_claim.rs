@@ -2,11 +2,11 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeClaimStatus};
+use skep_kubernetes::Quantity;
 
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::pod_spec::validate_quantity;
-use crate::quantity::Quantity;
 use crate::strategy::{Cell, Column, FieldError, Subresource};
 use crate::table;
 use crate::volume_claim;

@@ -11,9 +11,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use k8s_openapi::{ClusterResourceScope, Metadata, NamespaceResourceScope, Resource};
 use serde::{Deserialize, Serialize};
+use skep_kubernetes::Quantity;
 
 use crate::kind::Kind;
-use crate::quantity::Quantity;
 use crate::strategy::{Cell, Column};
 use crate::table;
 

@@ -6,11 +6,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaSpec, ScopeSelector};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use serde_json::Value;
+use skep_kubernetes::Quantity;
 
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::pod_spec::validate_quantity;
-use crate::quantity::Quantity;
 use crate::resource_name;
 use crate::strategy::{Cell, Column, FieldError, Subresource};
 use crate::table;

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
-
-use crate::quantity::Quantity;
+use skep_kubernetes::Quantity;
 
 type List = Option<BTreeMap<String, ApiQuantity>>;
 

@@ -2,8 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
-
-use crate::quantity::Quantity;
+use skep_kubernetes::Quantity;
 
 /// Whether a pod as a whole can ask for a resource.
 pub(super) fn is_supported(name: &str) -> bool {

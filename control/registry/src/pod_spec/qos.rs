@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{PodSpec, ResourceRequirements};
-
-use crate::quantity::Quantity;
+use skep_kubernetes::Quantity;
 
 const COMPUTE: [&str; 2] = ["cpu", "memory"];
 

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use k8s_openapi::api::core::v1::{Container, NodeSelectorTerm, PodSpec, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use skep_kubernetes::Quantity;
 
 use crate::field::Path;
-use crate::quantity::Quantity;
 
 /// Deprecated node labels with their replacements.
 const LABELS: [(&str, &str); 5] = [

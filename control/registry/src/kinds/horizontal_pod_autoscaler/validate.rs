@@ -5,11 +5,11 @@ use k8s_openapi::api::autoscaling::v2::{
     MetricTarget,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
+use skep_kubernetes::Quantity;
 
 use crate::field::{Errors, Path};
 use crate::metadata::validate_label_selector;
 use crate::names;
-use crate::quantity::Quantity;
 
 const TYPES: [&str; 5] = ["ContainerResource", "External", "Object", "Pods", "Resource"];
 const STABILIZATION_SECONDS_MAX: i32 = 3600;

@@ -2,11 +2,11 @@
 
 use k8s_openapi::api::core::v1::{PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
+use skep_kubernetes::Quantity;
 
 use crate::field::{Errors, Path};
 use crate::names;
 use crate::pod_spec::pod_level;
-use crate::quantity::Quantity;
 
 /// Validates a quantity, which may not be negative.
 pub(crate) fn validate_quantity(errors: &mut Errors, path: &Path<'_>, quantity: &ApiQuantity) {

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, Volume, VolumeProjection};
 use serde_json::Value;
+use skep_kubernetes::Quantity;
 
 pub(crate) use source::validate_nfs;
 
@@ -13,7 +14,6 @@ use super::container::validate_inner_path;
 use super::env::{validate_field_ref, validate_resource_ref};
 use crate::field::{Errors, Path};
 use crate::names;
-use crate::quantity::Quantity;
 
 const DOWNWARD_FIELDS: [&str; 5] =
     ["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];

@@ -2,10 +2,10 @@
 
 use k8s_openapi::api::resource::v1::{CapacityRequestPolicyRange, DeviceCapacity};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
+use skep_kubernetes::Quantity;
 
 use super::super::validate_set;
 use crate::field::{Errors, Path};
-use crate::quantity::Quantity;
 
 const VALUES_MAX: usize = 10;
 

@@ -1,4 +1,5 @@
 //! Kubernetes quantities such as `100m`, `1.5Gi` and `12e6`, exact to a billionth.
+//! Upstream: `k8s.io/apimachinery/pkg/api/resource`.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -112,7 +113,8 @@ impl Quantity {
 /// The canonical form of a quantity: `1000m` becomes `1`, `0.5` becomes `500m`, `1.5Gi` becomes
 /// `1536Mi`. Binary suffixes stay binary. Quantities with an exponent and malformed ones stay as
 /// they are.
-pub(crate) fn canonical(text: String) -> String {
+#[must_use]
+pub fn canonical_quantity(text: String) -> String {
     let exponent = text.trim_end_matches(|c: char| c.is_ascii_digit() || c == '-' || c == '+');
     if exponent.len() < text.len() && exponent.ends_with(['e', 'E']) {
         return text;
@@ -301,8 +303,8 @@ mod tests {
             ("much", "much"),
         ];
         for (given, written) in cases {
-            assert_eq!(canonical(given.to_owned()), written, "{given}");
-            assert_eq!(canonical(written.to_owned()), written);
+            assert_eq!(canonical_quantity(given.to_owned()), written, "{given}");
+            assert_eq!(canonical_quantity(written.to_owned()), written);
         }
     }
 
