@@ -51,7 +51,6 @@ mod authz;
 mod cache;
 mod controller;
 mod discovery;
-mod duration;
 mod extension;
 mod limits;
 mod metrics;

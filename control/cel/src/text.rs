@@ -27,40 +27,7 @@ pub(super) fn base64(text: &str) -> Option<Vec<u8>> {
 
 /// Parses a duration in Go's format: `1h30m`, `-1.5s`, `250ms`.
 pub(super) fn duration(text: &str) -> Option<SignedDuration> {
-    let (negative, mut rest) = match text.strip_prefix('-') {
-        Some(rest) => (true, rest),
-        None => (false, text.strip_prefix('+').unwrap_or(text)),
-    };
-    if rest == "0" {
-        return Some(SignedDuration::ZERO);
-    }
-    if rest.is_empty() {
-        return None;
-    }
-    let mut nanos = 0.0_f64;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, unit) = rest.split_at(digits);
-        let end = unit.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(unit.len());
-        let (unit, next) = unit.split_at(end);
-        let size = match unit {
-            "ns" => 1.0,
-            "us" | "µs" | "μs" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 6e10,
-            "h" => 3.6e12,
-            _ => return None,
-        };
-        nanos += number.parse::<f64>().ok()? * size;
-        rest = next;
-    }
-    if nanos > 9.2e18 {
-        return None;
-    }
-    // It fits: the value was checked above.
-    let whole = nanos.round() as i64;
-    Some(SignedDuration::from_nanos(if negative { -whole } else { whole }))
+    skep_kubernetes::duration::parse(text).ok()
 }
 
 /// Parses an offset such as `+02:00` or `-05:30`.

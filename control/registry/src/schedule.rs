@@ -59,9 +59,9 @@ impl Schedule {
             return Err("empty spec string".to_owned());
         }
         if let Some(duration) = text.strip_prefix("@every ") {
-            let seconds = go_seconds(duration)
-                .ok_or_else(|| format!("failed to parse duration {text}: time: invalid duration {duration:?}"))?;
-            return Ok(Self(Times::Every(SignedDuration::from_secs(seconds.max(1)))));
+            let period = skep_kubernetes::duration::parse(duration)
+                .map_err(|_| format!("failed to parse duration {text}: time: invalid duration {duration:?}"))?;
+            return Ok(Self(Times::Every(SignedDuration::from_secs(period.as_secs().max(1)))));
         }
         let fields = match text {
             "@yearly" | "@annually" => "0 0 1 1 *",
@@ -258,33 +258,6 @@ fn number(text: &str) -> Result<u32, String> {
         Ok(number) if number < 0 => Err(format!("negative number ({number}) not allowed: {text}")),
         Ok(number) => Ok(u32::try_from(number).unwrap_or(u32::MAX)),
     }
-}
-
-const UNITS: [(&str, f64); 7] =
-    [("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
-
-/// The whole seconds of a duration as Go prints it, such as `1h30m` or `1.5s`.
-fn go_seconds(text: &str) -> Option<i64> {
-    let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
-    if rest == "0" {
-        return Some(0);
-    }
-    if rest.is_empty() {
-        return None;
-    }
-    let mut seconds = 0.0;
-    while !rest.is_empty() {
-        let after = rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
-        let number: f64 = rest.strip_suffix(after)?.parse().ok()?;
-        (rest, seconds) = UNITS.iter().find_map(|(unit, length)| {
-            let after = after.strip_prefix(unit)?;
-            let ends = after.chars().next().is_none_or(|c| c.is_ascii_digit() || c == '.');
-            ends.then_some((after, seconds + number * length))
-        })?;
-    }
-    let seconds = if text.starts_with('-') { -seconds } else { seconds };
-    // The cast saturates.
-    Some(seconds as i64)
 }
 
 /// The time zone with this IANA name, from the data in this program.

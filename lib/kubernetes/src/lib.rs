@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 
+pub mod duration;
 pub mod nodeaffinity;
 pub mod poddefaults;
 mod quantity;

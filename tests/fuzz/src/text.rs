@@ -1,13 +1,9 @@
 //! Selectors, quantities, durations and cron schedules.
 
-#[rustfmt::skip]
-#[path = "../../../control/apiserver/src/duration.rs"]
-mod duration;
-
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use skep_kubernetes::Quantity;
+use skep_kubernetes::{Quantity, duration};
 use skep_registry::{FieldSelector, LabelSelector, Schedule};
 
 use crate::{object, seeds_of};

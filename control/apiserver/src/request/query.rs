@@ -6,9 +6,9 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use skep_kubernetes::duration;
 use skep_registry::{FieldError, FieldErrorKind};
 
-use crate::duration;
 use crate::response::status::ApiError;
 
 /// The decoded parameters. If a parameter is repeated, the first one counts, as upstream, unless it
@@ -110,7 +110,7 @@ impl Query {
             self.get("timeout").map(duration::parse).transpose().map_err(|why| {
                 ApiError::bad_request(format!("invalid timeout specified in the request URL - {why}"))
             })?;
-        Ok(timeout.filter(|timeout| !timeout.is_zero()))
+        Ok(timeout.filter(|timeout| timeout.is_positive()).map(|timeout| timeout.unsigned_abs()))
     }
 
     pub(crate) fn dry_run(&self) -> Result<bool, ApiError> {
@@ -251,6 +251,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_negative_timeout_is_no_limit() {
+        assert!(matches!(Query::parse(Some("timeout=-5s")).timeout(), Ok(None)));
+    }
 
     proptest! {
         #[test]
