@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
+use skep_kubernetes::selector::matches;
 use skep_reconcile::Reconciler;
 
 use crate::context::Context;
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects};
-use crate::selector::matches;
 
 /// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {

@@ -61,7 +61,6 @@ mod resourcequota;
 mod rootca;
 mod scale;
 mod selection;
-mod selector;
 mod service;
 mod serviceaccount;
 mod servicecidr;

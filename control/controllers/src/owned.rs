@@ -7,12 +7,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::Resource;
 use kube::core::NamespaceResourceScope;
 use skep_informer::{Index, Informers};
+use skep_kubernetes::selector;
 use skep_reconcile::WorkQueue;
 
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, Writable, name, namespace, uid};
 use crate::owner::{adopt_patch, controller_of, controller_reference, release_patch};
-use crate::selector;
 
 /// A resource whose objects are controlled by others, e.g. pods.
 pub(crate) struct Owned<K> {

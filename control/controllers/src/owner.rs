@@ -5,8 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use kube::Resource;
 use serde_json::{Value, json};
-
-use crate::selector::matches;
+use skep_kubernetes::selector::matches;
 
 /// The reference to the controller of an object, if it has one.
 pub(crate) fn controller_of(meta: &ObjectMeta) -> Option<&OwnerReference> {

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, Service};
 use skep_informer::{Index, Informers};
+use skep_kubernetes::selector::matches_map;
 use skep_reconcile::WorkQueue;
 
 use crate::objects::{ObjectKey, Objects, name, namespace};
-use crate::selector::matches_map;
 use crate::service::{endpoint_changed, managed_selector};
 
 /// Pods, indexed by each of their labels.

@@ -59,7 +59,7 @@ pub use patch::{PatchError, strategic_merge};
 pub use pod_spec::{effective_spec, qos_class, validate_node_affinity};
 pub use registry::{Registry, resource, version_order};
 pub use schedule::{Schedule, time_zone};
-pub use selector::{FieldSelector, FieldTerm, LabelSelector, Operator, Requirement, SelectorError};
+pub use selector::{FieldSelector, FieldTerm, LabelSelector, Requirement, SelectorError};
 pub use static_pod::check_pod;
 pub use strategy::{
     ALL_VERBS, Allocated, CLUSTER_IPS, Cell, Claim, Column, ColumnType, DecodeError, Decoded, FieldError,

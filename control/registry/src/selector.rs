@@ -5,7 +5,7 @@ mod label;
 mod lexer;
 
 pub use field::{FieldSelector, FieldTerm};
-pub use label::{LabelSelector, Operator, Requirement};
+pub use label::{LabelSelector, Requirement};
 
 /// A selector that cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -11,5 +11,6 @@ pub mod nodeaffinity;
 pub mod poddefaults;
 mod quantity;
 pub mod resourceclaim;
+pub mod selector;
 
 pub use quantity::{Quantity, QuantityError, canonical_quantity};

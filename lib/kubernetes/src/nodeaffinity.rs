@@ -3,6 +3,8 @@
 
 use k8s_openapi::api::core::v1::{Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 
+use crate::selector::Operator;
+
 /// Whether a node selector matches a node. One matching term is enough.
 #[must_use]
 pub fn selector_matches(selector: &NodeSelector, node: &Node) -> bool {
@@ -23,22 +25,12 @@ fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
 }
 
 fn meets(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
-    let values = requirement.values.as_deref().unwrap_or_default();
-    let listed = |value: &str| values.iter().any(|listed| listed == value);
-    let numbers = || {
-        let own: i64 = value?.parse().ok()?;
-        let bound: i64 = values.first()?.parse().ok()?;
-        Some((own, bound))
+    let operator = match requirement.operator.as_str() {
+        "Gt" => Some(Operator::GreaterThan),
+        "Lt" => Some(Operator::LessThan),
+        other => Operator::from_api(other),
     };
-    match requirement.operator.as_str() {
-        "In" => value.is_some_and(listed),
-        "NotIn" => !value.is_some_and(listed),
-        "Exists" => value.is_some(),
-        "DoesNotExist" => value.is_none(),
-        "Gt" => numbers().is_some_and(|(own, bound)| own > bound),
-        "Lt" => numbers().is_some_and(|(own, bound)| own < bound),
-        _ => false,
-    }
+    operator.is_some_and(|operator| operator.holds(value, requirement.values.as_deref()))
 }
 
 #[cfg(test)]

@@ -3,21 +3,15 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use skep_kubernetes::selector::Operator;
 
 use crate::identity::Labels;
 
 /// A label selector that can be compared.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Selector {
-    requirements: BTreeSet<Requirement>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Requirement {
-    In(String, BTreeSet<String>),
-    NotIn(String, BTreeSet<String>),
-    Exists(String),
-    Absent(String),
+    /// Each has an operator, a key and values.
+    requirements: BTreeSet<(Operator, String, BTreeSet<String>)>,
 }
 
 impl Selector {
@@ -25,18 +19,11 @@ impl Selector {
     pub(crate) fn parse(selector: &LabelSelector) -> Option<Self> {
         let mut requirements = BTreeSet::new();
         for (key, value) in selector.match_labels.iter().flatten() {
-            requirements.insert(Requirement::In(key.clone(), [value.clone()].into()));
+            requirements.insert((Operator::In, key.clone(), [value.clone()].into()));
         }
         for one in selector.match_expressions.iter().flatten() {
-            let key = one.key.clone();
-            let values = || one.values.iter().flatten().cloned().collect();
-            requirements.insert(match one.operator.as_str() {
-                "In" => Requirement::In(key, values()),
-                "NotIn" => Requirement::NotIn(key, values()),
-                "Exists" => Requirement::Exists(key),
-                "DoesNotExist" => Requirement::Absent(key),
-                _ => return None,
-            });
+            let values = one.values.iter().flatten().cloned().collect();
+            requirements.insert((Operator::from_api(&one.operator)?, one.key.clone(), values));
         }
         Some(Self { requirements })
     }
@@ -47,11 +34,7 @@ impl Selector {
     }
 
     pub(crate) fn matches(&self, labels: &Labels) -> bool {
-        self.requirements.iter().all(|requirement| match requirement {
-            Requirement::In(key, values) => labels.get(key).is_some_and(|value| values.contains(value)),
-            Requirement::NotIn(key, values) => labels.get(key).is_none_or(|value| !values.contains(value)),
-            Requirement::Exists(key) => labels.contains_key(key),
-            Requirement::Absent(key) => !labels.contains_key(key),
-        })
+        let value = |key: &str| labels.get(key).map(String::as_str);
+        self.requirements.iter().all(|(operator, key, values)| operator.holds_in_set(value(key), values))
     }
 }

@@ -3,6 +3,7 @@
 use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, Pod, PodAffinityTerm, PodSpec, ResourceQuota, ScopedResourceSelectorRequirement,
 };
+use skep_kubernetes::selector::Operator;
 use skep_registry::{Object, qos_class, typed_ref};
 
 /// Whether a quota's scopes include an object. A quota without scopes includes every object. One
@@ -40,14 +41,7 @@ fn has_pod(term: &ScopedResourceSelectorRequirement, pod: &Pod) -> bool {
 
 /// Applies the operator of a label selector to one value.
 fn has_value(term: &ScopedResourceSelectorRequirement, value: Option<&str>) -> bool {
-    let listed = value.is_some_and(|value| term.values.iter().flatten().any(|listed| listed == value));
-    match term.operator.as_str() {
-        "Exists" => value.is_some(),
-        "DoesNotExist" => value.is_none(),
-        "In" => listed,
-        "NotIn" => !listed,
-        _ => false,
-    }
+    Operator::from_api(&term.operator).is_some_and(|operator| operator.holds(value, term.values.as_deref()))
 }
 
 fn uses_cross_namespace_affinity(spec: &PodSpec) -> bool {

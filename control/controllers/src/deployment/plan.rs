@@ -5,13 +5,13 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
+use skep_kubernetes::selector;
 
 use super::annotations::revision;
 use super::replica_sets::{ReplicaSets, Step};
 use super::settings::Settings;
 use super::{proportional, rollout, status};
 use crate::owner::claim;
-use crate::selector;
 
 /// A Deployment, its ReplicaSets and their pods.
 pub(crate) struct Observed {

@@ -1,13 +1,13 @@
 //! Which listeners of a Gateway are valid, and which routes they take.
 
 use skep_httproute::{Socket, intersects};
+use skep_kubernetes::selector;
 
 use super::api::{GROUP, Gateway, HTTPRoute, Listener, Reference};
 use super::budget::{Budget, Certificates};
 use super::caches::Caches;
 use super::condition::Fault;
 use crate::objects::{ObjectKey, namespace};
-use crate::selector;
 
 /// What is wrong with a listener, by the types of its conditions.
 pub(super) struct Checked {

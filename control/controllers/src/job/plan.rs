@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use serde_json::Value;
 use skep_informer::EventType;
+use skep_kubernetes::selector;
 
 use super::backoff::{Failures, ended_at};
 use super::condition;
@@ -18,7 +19,7 @@ use super::scale::{Scaling, plan_scaling};
 use super::tally::{Outcome, Tally, count, is_suspended};
 use super::template::{finalizers, is_tracked, tracking_patch};
 use crate::owner::{Claims, adopt_patch, claim, controller_reference, is_controlled_by, release_patch};
-use crate::{pod, selector};
+use crate::pod;
 
 /// A Job and its pods.
 pub(crate) struct Observed {

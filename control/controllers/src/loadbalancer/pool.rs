@@ -11,9 +11,9 @@ use kube::Resource;
 use kube::core::ClusterResourceScope;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use skep_kubernetes::selector::matches;
 
 use crate::objects::namespace;
-use crate::selector::matches;
 
 const GROUP: &str = "skep.io";
 const VERSION: &str = "v1alpha1";

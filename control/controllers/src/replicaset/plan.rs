@@ -7,11 +7,12 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use skep_kubernetes::selector;
 
 use super::rank::rank_for_deletion;
 use crate::owner::claim;
+use crate::pod;
 use crate::pod_control::burst;
-use crate::{pod, selector};
 
 /// How many pods one reconcile may create or delete.
 pub(crate) const BURST_REPLICAS: usize = 500;

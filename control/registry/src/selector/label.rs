@@ -4,33 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
+use skep_kubernetes::selector::Operator;
 
 use super::SelectorError;
 use super::lexer::{Token, tokens};
 use crate::names;
-
-/// How a requirement compares.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operator {
-    /// `key=value`
-    Equals,
-    /// `key==value`
-    DoubleEquals,
-    /// `key!=value`
-    NotEquals,
-    /// `key in (a,b)`
-    In,
-    /// `key notin (a,b)`
-    NotIn,
-    /// `key`
-    Exists,
-    /// `!key`
-    DoesNotExist,
-    /// `key>1`
-    GreaterThan,
-    /// `key<1`
-    LessThan,
-}
 
 /// One requirement on a label.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,20 +71,7 @@ impl Requirement {
     }
 
     fn holds(&self, value: Option<&str>) -> bool {
-        match self.operator {
-            Operator::Equals | Operator::DoubleEquals | Operator::In => {
-                value.is_some_and(|value| self.values.contains(value))
-            }
-            Operator::NotEquals | Operator::NotIn => value.is_none_or(|value| !self.values.contains(value)),
-            Operator::Exists => value.is_some(),
-            Operator::DoesNotExist => value.is_none(),
-            Operator::GreaterThan => self.compare(value).is_some_and(|(value, bound)| value > bound),
-            Operator::LessThan => self.compare(value).is_some_and(|(value, bound)| value < bound),
-        }
-    }
-
-    fn compare(&self, value: Option<&str>) -> Option<(i64, i64)> {
-        Some((value?.parse().ok()?, self.values.first()?.parse().ok()?))
+        self.operator.holds_in_set(value, &self.values)
     }
 }
 
@@ -157,13 +122,9 @@ impl LabelSelector {
             requirements.push(Requirement::new(key, Operator::Equals, BTreeSet::from([value.clone()]))?);
         }
         for expression in selector.match_expressions.iter().flatten() {
-            let operator = match expression.operator.as_str() {
-                "In" => Operator::In,
-                "NotIn" => Operator::NotIn,
-                "Exists" => Operator::Exists,
-                "DoesNotExist" => Operator::DoesNotExist,
-                other => return Err(SelectorError(format!("{other:?} is not a valid label selector operator"))),
-            };
+            let name = &expression.operator;
+            let operator = Operator::from_api(name)
+                .ok_or_else(|| SelectorError(format!("{name:?} is not a valid label selector operator")))?;
             let values = expression.values.iter().flatten().cloned().collect();
             requirements.push(Requirement::new(&expression.key, operator, values)?);
         }
