@@ -49,7 +49,7 @@ pub use framework::{
 pub use handle::Handle;
 pub use node_info::NodeInfo;
 pub use plan::{FitError, Hints, ScheduleResult, plan};
-pub use plugins::{default_plugins, selects_node, tolerates};
+pub use plugins::default_plugins;
 pub use pod_info::{PodInfo, PodResources};
 pub use preemption::{Budgets, Candidate, NoPreemption, plan_preemption};
 pub use profile::{Args, Made, Make, Point, Profile, Registration};

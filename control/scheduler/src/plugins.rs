@@ -25,8 +25,6 @@ use crate::framework::{Attempt, EventKind, Plugin, Refusal, Verdict};
 use crate::pod_info::PodInfo;
 use crate::profile::Point::{Bind, Filter, PostBind, PostFilter, PreBind, PreEnqueue, QueueSort, Reserve, Score};
 use crate::profile::{Make, Point, Registration};
-pub use affinity::selects_node;
-pub use taints::tolerates;
 pub(crate) use taints::tolerates_node;
 
 /// The name under which a profile enables preemption, which is a step of the loop.

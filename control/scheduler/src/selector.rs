@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher};
 
 use k8s_openapi::api::core::v1::{NodeSelector, PodSpec, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as ApiSelector;
-use skep_kubernetes::nodeaffinity::selector_matches;
+use skep_kubernetes::nodeaffinity::{required_node_affinity, selector_matches};
 use skep_registry::LabelSelector;
 
 use crate::node_info::NodeInfo;
@@ -108,8 +108,4 @@ impl NodeQuery {
             && self.affinity.as_ref().is_none_or(|affinity| selector_matches(affinity, node))
             && self.tolerations.as_ref().is_none_or(|tolerations| tolerates_node(tolerations, info))
     }
-}
-
-pub(crate) fn required_node_affinity(spec: &PodSpec) -> Option<&NodeSelector> {
-    spec.affinity.as_ref()?.node_affinity.as_ref()?.required_during_scheduling_ignored_during_execution.as_ref()
 }

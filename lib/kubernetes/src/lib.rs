@@ -12,5 +12,7 @@ pub mod poddefaults;
 mod quantity;
 pub mod resourceclaim;
 pub mod selector;
+mod toleration;
 
 pub use quantity::{Quantity, QuantityError, canonical_quantity};
+pub use toleration::tolerates;

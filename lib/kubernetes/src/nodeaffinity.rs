@@ -1,9 +1,22 @@
 //! Node selectors: which nodes the affinity of a pod or of a volume matches.
 //! Upstream: `k8s.io/component-helpers/scheduling/corev1/nodeaffinity`.
 
-use k8s_openapi::api::core::v1::{Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
+use k8s_openapi::api::core::v1::{Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec};
 
-use crate::selector::Operator;
+use crate::selector::{Operator, matches_map};
+
+/// Whether `nodeSelector` and the required node affinity of a pod match a node.
+#[must_use]
+pub fn selects_node(spec: &PodSpec, node: &Node) -> bool {
+    spec.node_selector.as_ref().is_none_or(|pairs| matches_map(pairs, node.metadata.labels.as_ref()))
+        && required_node_affinity(spec).is_none_or(|required| selector_matches(required, node))
+}
+
+/// The node affinity that a pod requires.
+#[must_use]
+pub fn required_node_affinity(spec: &PodSpec) -> Option<&NodeSelector> {
+    spec.affinity.as_ref()?.node_affinity.as_ref()?.required_during_scheduling_ignored_during_execution.as_ref()
+}
 
 /// Whether a node selector matches a node. One matching term is enough.
 #[must_use]

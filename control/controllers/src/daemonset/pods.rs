@@ -5,7 +5,8 @@ use k8s_openapi::api::core::v1::{
     Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec, Taint, Toleration,
 };
 use skep_informer::EventType;
-use skep_scheduler::{selects_node, tolerates};
+use skep_kubernetes::nodeaffinity::selects_node;
+use skep_kubernetes::tolerates;
 
 use crate::history::{REVISION, revision_of};
 use crate::objects::ObjectKey;

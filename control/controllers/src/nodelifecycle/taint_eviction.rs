@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, Taint};
-use skep_scheduler::tolerates;
+use skep_kubernetes::tolerates;
 
 use crate::pod;
 

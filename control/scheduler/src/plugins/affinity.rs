@@ -1,11 +1,11 @@
 //! NodeAffinity: `nodeSelector` and `affinity.nodeAffinity`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{self as core, Node, NodeSelector, NodeSelectorTerm, PodSpec};
+use k8s_openapi::api::core::v1::{self as core, NodeSelector, NodeSelectorTerm};
 use serde::Deserialize;
-use skep_kubernetes::nodeaffinity::selector_matches;
+use skep_kubernetes::nodeaffinity::{required_node_affinity, selects_node};
 use skep_registry::{Errors, Path, validate_node_affinity};
 
 use crate::framework::{ClusterEvent, Cycle, NodeScore, Plugin, PreFilterResult, Refusal, scale_to_highest};
@@ -13,7 +13,7 @@ use crate::handle::Handle;
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
 use crate::profile::{Args, Made};
-use crate::selector::{NodeQuery, required_node_affinity};
+use crate::selector::NodeQuery;
 use crate::snapshot::Snapshot;
 
 /// Filters out nodes that the pod does not select, and prefers the nodes that it prefers.
@@ -101,12 +101,4 @@ fn named_nodes(pod: &PodInfo) -> Option<BTreeSet<String>> {
         all.extend(names.reduce(|a, b| &a & &b)?);
     }
     (!terms.is_empty()).then_some(all)
-}
-
-/// Whether `nodeSelector` and the required node affinity of a pod match a node.
-pub fn selects_node(spec: &PodSpec, node: &Node) -> bool {
-    let empty = BTreeMap::new();
-    let labels = node.metadata.labels.as_ref().unwrap_or(&empty);
-    spec.node_selector.iter().flatten().all(|(key, value)| labels.get(key) == Some(value))
-        && required_node_affinity(spec).is_none_or(|required| selector_matches(required, node))
 }

@@ -1,8 +1,9 @@
 //! NodeName, NodeUnschedulable and NodeDeclaredFeatures.
 
 use k8s_openapi::api::core::v1::Taint;
+use skep_kubernetes::tolerates;
 
-use super::taints::{tolerates, tolerations};
+use super::taints::tolerations;
 use crate::framework::{ClusterEvent, Cycle, Plugin, PreFilterResult, Refusal, filter_by};
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;

@@ -1,6 +1,7 @@
 //! TaintToleration.
 
 use k8s_openapi::api::core::v1::{Taint, Toleration};
+use skep_kubernetes::tolerates;
 
 use crate::framework::{
     ClusterEvent, Cycle, NodeScore, Plugin, PreFilterResult, Refusal, SCORE_MAX, filter_by, scale_to_highest,
@@ -37,20 +38,6 @@ impl Plugin for TaintToleration {
     }
 }
 
-/// Whether a toleration matches a taint.
-pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
-    let Toleration { key, operator, value, effect, .. } = toleration;
-    let [key, operator, value, effect, taint_value] =
-        [key, operator, value, effect, &taint.value].map(|text| text.as_deref().unwrap_or_default());
-    (effect.is_empty() || effect == taint.effect)
-        && match operator {
-            // Without a key it matches every taint.
-            "Exists" => key.is_empty() || key == taint.key,
-            "" | "Equal" => key == taint.key && value == taint_value,
-            _ => false,
-        }
-}
-
 /// Whether no taint of a node keeps a pod with these tolerations away.
 pub(crate) fn tolerates_node(tolerations: &[Toleration], node: &NodeInfo) -> bool {
     !untolerated(tolerations, node).any(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"))
@@ -62,30 +49,4 @@ pub(super) fn tolerations(pod: &PodInfo) -> &[Toleration] {
 
 fn untolerated<'a>(tolerations: &'a [Toleration], node: &'a NodeInfo) -> impl Iterator<Item = &'a Taint> {
     node.taints().iter().filter(|taint| !tolerations.iter().any(|toleration| tolerates(toleration, taint)))
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use serde_json::{from_value, json};
-
-    use super::*;
-
-    #[test]
-    fn tolerations_cover_taints_as_upstream_says() {
-        let taint: Taint = from_value(json!({"key": "k", "value": "v", "effect": "NoSchedule"})).unwrap();
-        for (expected, toleration) in [
-            (true, json!({"key": "k", "value": "v", "effect": "NoSchedule"})),
-            (true, json!({"key": "k", "operator": "Equal", "value": "v"})),
-            (true, json!({"key": "k", "operator": "Exists"})),
-            (true, json!({"operator": "Exists"})),
-            (false, json!({"key": "k", "value": "w"})),
-            (false, json!({"key": "other", "operator": "Exists"})),
-            (false, json!({"key": "k", "operator": "Exists", "effect": "NoExecute"})),
-            (false, json!({"value": "v"})),
-        ] {
-            let parsed: Toleration = from_value(toleration.clone()).unwrap();
-            assert_eq!(tolerates(&parsed, &taint), expected, "{toleration}");
-        }
-    }
 }
