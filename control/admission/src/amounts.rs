@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
-use skep_kubernetes::Quantity;
+use skep_kubernetes::{Aggregate, Quantity};
 
 /// A quantity, and whether it has a binary suffix.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -101,14 +101,6 @@ impl Amounts {
         }
     }
 
-    /// Raises each amount to at least that of `other`.
-    pub fn raise(&mut self, other: &Self) {
-        for (name, amount) in &other.0 {
-            let own = self.0.entry(name.clone()).or_insert(*amount);
-            *own = own.max(*amount);
-        }
-    }
-
     /// Subtracts `other`. No amount gets less than zero.
     #[must_use]
     pub fn subtract(&self, other: &Self) -> Self {
@@ -131,6 +123,25 @@ impl Amounts {
     pub fn equals(&self, other: &Self) -> bool {
         self.0.len() == other.0.len()
             && self.0.iter().all(|(name, amount)| other.get(name).is_some_and(|o| o.quantity == amount.quantity))
+    }
+}
+
+impl Aggregate for Amounts {
+    fn increase(&mut self, other: &Self) {
+        self.add(other);
+    }
+
+    fn raise(&mut self, other: &Self) {
+        for (name, amount) in &other.0 {
+            let own = self.0.entry(name.clone()).or_insert(*amount);
+            *own = own.max(*amount);
+        }
+    }
+
+    fn increase_own(&mut self, other: &Self) {
+        for (name, own) in &mut self.0 {
+            *own = other.get(name).unwrap_or_default().plus(*own);
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The requests and limits of pods.
 
-use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
+use k8s_openapi::api::core::v1::{PodSpec, ResourceRequirements};
+use skep_kubernetes::aggregate_containers;
 
 use crate::amounts::Amounts;
 
@@ -20,31 +21,10 @@ impl RequestsOrLimits {
     }
 }
 
-/// The sum for a pod. This is what all containers and sidecars need together, or what an init
-/// container needs if that is more. Requests and limits of the pod itself replace the sum, and the
-/// overhead is added.
+/// The sum for a pod. Requests and limits of the pod itself replace those of its containers, and
+/// the overhead is added.
 pub(crate) fn of_pod(spec: &PodSpec, side: RequestsOrLimits) -> Amounts {
-    let mut total = Amounts::default();
-    let of = |container: &Container| side.of(container.resources.as_ref());
-    spec.containers.iter().for_each(|container| total.add(&of(container)));
-    // Sidecars run beside all containers that start after them.
-    let (mut sidecars, mut peak) = (Amounts::default(), Amounts::default());
-    for container in spec.init_containers.iter().flatten() {
-        let step = of(container);
-        if container.restart_policy.as_deref() == Some("Always") {
-            total.add(&step);
-            sidecars.add(&step);
-        } else {
-            // Of other resources it needs what the sidecars do, which is part of the total.
-            let mut needed = Amounts::default();
-            for name in step.names() {
-                sidecars.get(name).into_iter().for_each(|amount| needed.set(name, amount));
-            }
-            needed.add(&step);
-            peak.raise(&needed);
-        }
-    }
-    total.raise(&peak);
+    let mut total = aggregate_containers(spec, |container| side.of(container.resources.as_ref()));
     for (name, amount) in side.of(spec.resources.as_ref()).iter() {
         total.set(name, amount);
     }

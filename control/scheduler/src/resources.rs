@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
-use skep_kubernetes::Quantity;
+use skep_kubernetes::{Aggregate, Quantity, aggregate_containers};
 
 /// When nodes are scored, a container without a request counts as this much. So such pods are
 /// spread over the nodes.
@@ -78,10 +78,6 @@ impl Resources {
         self.combine(other, i64::saturating_sub);
     }
 
-    fn raise_to(&mut self, other: &Self) {
-        self.combine(other, i64::max);
-    }
-
     fn combine(&mut self, other: &Self, combine: impl Fn(i64, i64) -> i64) {
         for (own, amount) in self.standard.iter_mut().zip(other.standard) {
             *own = combine(*own, amount);
@@ -108,6 +104,23 @@ impl Resources {
     }
 }
 
+impl Aggregate for Resources {
+    fn increase(&mut self, other: &Self) {
+        self.add(other);
+    }
+
+    fn raise(&mut self, other: &Self) {
+        self.combine(other, i64::max);
+    }
+
+    fn increase_own(&mut self, other: &Self) {
+        for (own, amount) in self.standard.iter_mut().zip(other.standard) {
+            *own = own.saturating_add(amount);
+        }
+        self.others.iter_mut().for_each(|(name, own)| *own = own.saturating_add(other.get(name)));
+    }
+}
+
 /// The requests of a pod: the sum of its containers or the largest init step, whichever is larger,
 /// plus its overhead.
 pub(crate) fn pod_requests(spec: &PodSpec) -> Resources {
@@ -123,7 +136,7 @@ pub(crate) fn pod_non_zero_requests(spec: &PodSpec) -> [i64; 2] {
 }
 
 fn requests_with(spec: &PodSpec, unasked: &Resources) -> Resources {
-    let mut total = sum(spec, |container| {
+    let mut total = aggregate_containers(spec, |container| {
         let mut amounts = unasked.clone();
         amounts.overwrite(requests(container));
         amounts
@@ -135,33 +148,6 @@ fn requests_with(spec: &PodSpec, unasked: &Resources) -> Resources {
 
 fn requests(container: &Container) -> Option<&BTreeMap<String, ApiQuantity>> {
     container.resources.as_ref()?.requests.as_ref()
-}
-
-fn sum(spec: &PodSpec, of_container: impl Fn(&Container) -> Resources) -> Resources {
-    let mut running = Resources::default();
-    for container in &spec.containers {
-        running.add(&of_container(container));
-    }
-    // Init containers run one after the other, each together with the sidecars that were started
-    // before it.
-    let mut sidecars = Resources::default();
-    let mut init_most = Resources::default();
-    for container in spec.init_containers.iter().flatten() {
-        let mut step = of_container(container);
-        if container.restart_policy.as_deref() == Some("Always") {
-            sidecars.add(&step);
-            continue;
-        }
-        // Of other resources it needs what the sidecars do, which the running pod needs too.
-        for (own, amount) in step.standard.iter_mut().zip(sidecars.standard) {
-            *own = own.saturating_add(amount);
-        }
-        step.others.iter_mut().for_each(|(name, own)| *own = own.saturating_add(sidecars.get(name)));
-        init_most.raise_to(&step);
-    }
-    running.add(&sidecars);
-    running.raise_to(&init_most);
-    running
 }
 
 #[cfg(test)]

@@ -10,9 +10,11 @@ pub mod duration;
 pub mod nodeaffinity;
 pub mod poddefaults;
 mod quantity;
+mod resource;
 pub mod resourceclaim;
 pub mod selector;
 mod toleration;
 
 pub use quantity::{Quantity, QuantityError, canonical_quantity};
+pub use resource::{Aggregate, aggregate_containers};
 pub use toleration::tolerates;

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
-use skep_kubernetes::Quantity;
+use skep_kubernetes::{Quantity, aggregate_containers};
 
 /// Whether a pod as a whole can ask for a resource.
 pub(super) fn is_supported(name: &str) -> bool {
@@ -30,15 +30,6 @@ pub(crate) fn default_pod_level(spec: &mut PodSpec) {
 pub(super) fn requested(spec: &PodSpec, name: &str) -> Option<Quantity> {
     let of =
         |container: &Container| Quantity::try_from(container.resources.as_ref()?.requests.as_ref()?.get(name)?).ok();
-    let inits = spec.init_containers.as_deref().unwrap_or_default();
-    inits.iter().chain(&spec.containers).find_map(of)?;
-    let (mut sidecars, mut peak) = (Quantity::ZERO, Quantity::ZERO);
-    for init in inits {
-        let with_own = sidecars + of(init).unwrap_or_default();
-        peak = peak.max(with_own);
-        if init.restart_policy.as_deref() == Some("Always") {
-            sidecars = with_own;
-        }
-    }
-    Some(peak.max(sidecars + spec.containers.iter().filter_map(of).sum()))
+    spec.init_containers.iter().flatten().chain(&spec.containers).find_map(of)?;
+    Some(aggregate_containers(spec, |container| of(container).unwrap_or_default()))
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skep_cri::v1;
+use skep_kubernetes::aggregate_containers;
 
 use super::MemoryPolicy;
 use crate::quantity;
@@ -199,7 +200,7 @@ fn oom_score_adj(spec: &PodSpec, container: &Container, host: Host) -> i64 {
 pub(crate) fn pod_resources(spec: &PodSpec) -> v1::LinuxContainerResources {
     let most = |name: &str| {
         let own = spec.resources.as_ref().and_then(|own| limit(own, name));
-        Some(own.or_else(|| total(spec, name, limit))?.saturating_add(amount(&spec.overhead, name).unwrap_or(0)))
+        Some(own.or_else(|| containers_limit(spec, name))?.saturating_add(amount(&spec.overhead, name).unwrap_or(0)))
     };
     v1::LinuxContainerResources {
         cpu_period: CPU_PERIOD_US,
@@ -250,24 +251,14 @@ fn total_request(spec: &PodSpec, name: &str) -> i64 {
 }
 
 fn containers_request(spec: &PodSpec, name: &str) -> i64 {
-    total(spec, name, |held, name| Some(request(held, name).unwrap_or(0))).unwrap_or(0)
+    aggregate_containers(spec, |container| container.resources.as_ref().and_then(|own| request(own, name)).unwrap_or(0))
 }
 
-/// The sum for a pod: what all containers and sidecars need together, or what an init container
-/// needs with the sidecars before it, if that is more. `None` if a container has no amount.
-fn total(spec: &PodSpec, name: &str, of: fn(&ResourceRequirements, &str) -> Option<i64>) -> Option<i64> {
-    let none = ResourceRequirements::default();
-    let of = |container: &Container| of(container.resources.as_ref().unwrap_or(&none), name);
-    let (mut sidecars, mut peak) = (0_i64, 0);
-    for container in spec.init_containers.iter().flatten() {
-        let own = of(container)?;
-        peak = peak.max(sidecars.saturating_add(own));
-        if container.restart_policy.as_deref() == Some("Always") {
-            sidecars = sidecars.saturating_add(own);
-        }
-    }
-    let all = spec.containers.iter().try_fold(sidecars, |sum, container| Some(sum.saturating_add(of(container)?)))?;
-    Some(peak.max(all))
+/// `None` if a container has no limit.
+fn containers_limit(spec: &PodSpec, name: &str) -> Option<i64> {
+    let of = |container: &Container| limit(container.resources.as_ref()?, name);
+    let all_limited = spec.init_containers.iter().flatten().chain(&spec.containers).all(|one| of(one).is_some());
+    all_limited.then(|| aggregate_containers(spec, |container| of(container).unwrap_or(0)))
 }
 
 #[cfg(test)]
