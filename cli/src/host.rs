@@ -16,9 +16,8 @@ pub(crate) mod uninstall;
 pub(crate) mod upgrade;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
@@ -106,16 +105,9 @@ fn lock() -> Result<Flock<File>> {
 /// Writes a file, so that it has either its old or its whole new content.
 fn write(path: impl AsRef<Path>, mut content: impl Read, mode: u32) -> Result<()> {
     let path = path.as_ref();
-    let mut write = || {
-        let fresh = path.with_added_extension("new");
-        path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        let mut file = OpenOptions::new().create(true).write(true).truncate(true).mode(mode).open(&fresh)?;
-        file.set_permissions(fs::Permissions::from_mode(mode))?;
-        io::copy(&mut content, &mut file)?;
-        file.sync_all()?;
-        fs::rename(fresh, path)
-    };
-    write().with_context(|| format!("write {}", path.display()))
+    let dir = path.parent().map_or(Ok(()), fs::create_dir_all);
+    dir.and_then(|()| skep_durable::write_with(path, mode, |file| io::copy(&mut content, file).map(drop)))
+        .with_context(|| format!("write {}", path.display()))
 }
 
 fn open(path: impl AsRef<Path>) -> Result<File> {

@@ -7,9 +7,8 @@ mod tls;
 
 use std::collections::HashSet;
 use std::fs;
-use std::io::Write;
 use std::net::IpAddr;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
@@ -357,21 +356,7 @@ pub(crate) fn create_private_dir(dir: &Path) -> Result<()> {
 
 /// Writes a file atomically and durably. Only its owner can read it.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
-    // An unchanged file is not written, so that a server can restart on a full disk.
-    if fs::read_to_string(path).is_ok_and(|held| held == text) {
-        return Ok(());
-    }
-    let temporary = path.with_extension("new");
-    let write = || -> std::io::Result<()> {
-        // An existing file would keep its mode and owner, and a symbolic link would be followed.
-        let _missing = fs::remove_file(&temporary);
-        let mut file = fs::OpenOptions::new().create_new(true).write(true).mode(0o600).open(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        fs::File::open(std::path::absolute(path)?.parent().unwrap_or(path))?.sync_all()
-    };
-    write().with_context(|| format!("write {}", path.display()))
+    skep_durable::write(path, text.as_bytes(), 0o600).with_context(|| format!("write {}", path.display()))
 }
 
 #[cfg(test)]

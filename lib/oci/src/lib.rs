@@ -98,17 +98,19 @@ pub fn write(path: &Path, images: &[Image]) -> Result<()> {
     }
     let index = serde_json::to_vec(&json!({"schemaVersion": 2, "manifests": manifests}))?;
 
-    let temporary = path.with_extension("new");
-    let mut archive =
-        Builder::new(File::create(&temporary).with_context(|| format!("create {}", temporary.display()))?);
-    append(&mut archive, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#, 0o644)?;
-    append(&mut archive, "index.json", &index, 0o644)?;
-    let mut append_blob =
-        |digest: &str, bytes: &[u8]| append(&mut archive, &format!("blobs/{}", digest.replace(':', "/")), bytes, 0o644);
-    layers.into_iter().try_for_each(|(digest, bytes)| append_blob(digest, bytes))?;
-    documents.iter().try_for_each(|document| append_blob(&digest(document), document))?;
-    archive.into_inner()?.sync_all()?;
-    fs::rename(&temporary, path).with_context(|| format!("write {}", path.display()))
+    let fill = |file: &mut File| -> Result<()> {
+        let mut archive = Builder::new(file);
+        append(&mut archive, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#, 0o644)?;
+        append(&mut archive, "index.json", &index, 0o644)?;
+        let mut append_blob = |digest: &str, bytes: &[u8]| {
+            append(&mut archive, &format!("blobs/{}", digest.replace(':', "/")), bytes, 0o644)
+        };
+        layers.into_iter().try_for_each(|(digest, bytes)| append_blob(digest, bytes))?;
+        documents.iter().try_for_each(|document| append_blob(&digest(document), document))?;
+        Ok(archive.finish()?)
+    };
+    skep_durable::write_with(path, 0o644, |file| fill(file).map_err(std::io::Error::other))
+        .with_context(|| format!("write {}", path.display()))
 }
 
 impl Layer {

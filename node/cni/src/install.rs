@@ -53,8 +53,7 @@ impl Install {
             "plugins": [{ "type": PLUGIN, "socket": self.socket, "capabilities": { "portMappings": true, "dns": true } }],
         });
         let text = serde_json::to_vec_pretty(&conflist).map_err(io::Error::other)?;
-        let path = self.conf_dir.join(CONF_FILE);
-        if fs::read(&path).is_ok_and(|held| held == text) { Ok(()) } else { replace(&path, &text) }
+        replace(&self.conf_dir.join(CONF_FILE), &text)
     }
 
     /// Removes the network configuration. The runtime then reports that its network is not ready.

@@ -1,8 +1,8 @@
 //! Stores on disk which addresses each sandbox has, for the next daemon.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -186,18 +186,10 @@ impl Leases {
     }
 }
 
-/// Replaces a file atomically: readers see either the old or the new content, also after a power
-/// failure.
+/// Writes a file atomically and durably, and creates its directory.
 pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let dir = path.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(dir)?;
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let fresh = dir.join(format!(".{name}.new"));
-    let mut out = File::create(&fresh)?;
-    out.write_all(content)?;
-    out.sync_all()?;
-    fs::rename(&fresh, path)?;
-    File::open(dir)?.sync_all()
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    skep_durable::write(path, content, 0o644)
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! A private key and its certificate, in one file that only its owner can read.
 
 use std::fs;
-use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -58,21 +57,12 @@ impl KeyPair {
 
 /// Writes a file atomically. Only its owner can read it.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<(), Error> {
-    // An unchanged file is not written, so that a node can restart on a full disk.
-    if fs::read_to_string(path).is_ok_and(|held| held == text) {
-        return Ok(());
-    }
-    let temporary = path.with_extension("new");
-    let write = || -> std::io::Result<()> {
-        if let Some(dir) = path.parent() {
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        }
-        let mut file = fs::OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    };
-    write().map_err(|source| Error::File { verb: "write", path: path.to_owned(), source })
+    let dir = path.parent().map_or(Ok(()), |dir| fs::DirBuilder::new().recursive(true).mode(0o700).create(dir));
+    dir.and_then(|()| skep_durable::write(path, text.as_bytes(), 0o600)).map_err(|source| Error::File {
+        verb: "write",
+        path: path.to_owned(),
+        source,
+    })
 }
 
 #[cfg(test)]

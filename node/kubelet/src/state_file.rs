@@ -1,9 +1,7 @@
 //! What the next agent must know, in files of JSON. A reader sees the old or the new content.
 
-use std::fs;
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+use std::{fs, io};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -22,9 +20,5 @@ pub(crate) fn read<T: DeserializeOwned + Default>(file: &Path) -> io::Result<T> 
 
 /// Returns when the content is on the disk.
 pub(crate) fn write(file: &Path, content: &impl Serialize) -> io::Result<()> {
-    let fresh = file.with_extension("new");
-    let mut opened = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
-    opened.write_all(&serde_json::to_vec(content)?)?;
-    opened.sync_all()?;
-    fs::rename(&fresh, file)
+    skep_durable::write(file, &serde_json::to_vec(content)?, 0o600)
 }

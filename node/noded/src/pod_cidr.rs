@@ -70,19 +70,9 @@ fn load(file: &Path) -> Vec<String> {
 fn save(node: &Node, file: &Path) -> Result<Vec<IpNet>> {
     let all = ranges(node);
     let text: Vec<String> = all.iter().map(ToString::to_string).collect();
-    // An unchanged file is not written, so that a node can restart on a full disk.
-    if load(file) == text {
-        return Ok(all);
-    }
-    let write = || -> std::io::Result<()> {
-        if let Some(dir) = file.parent() {
-            std::fs::create_dir_all(dir)?;
-        }
-        let new = file.with_extension("new");
-        std::fs::write(&new, text.join("\n"))?;
-        std::fs::rename(&new, file)
-    };
-    write().with_context(|| format!("write {}", file.display()))?;
+    let dir = file.parent().map_or(Ok(()), std::fs::create_dir_all);
+    dir.and_then(|()| skep_durable::write(file, text.join("\n").as_bytes(), 0o644))
+        .with_context(|| format!("write {}", file.display()))?;
     Ok(all)
 }
 

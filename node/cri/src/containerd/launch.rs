@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::os::unix::process::CommandExt as _;
@@ -221,14 +221,7 @@ fn find(path: &OsString, program: &'static str) -> Result<PathBuf, ContainerdErr
 
 /// Replaces a file atomically: readers see either the old or the new content.
 fn replace(path: &Path, content: &[u8]) -> Result<(), ContainerdError> {
-    let fresh = path.with_extension("new");
-    let write = || -> io::Result<()> {
-        let mut out = File::create(&fresh)?;
-        out.write_all(content)?;
-        out.sync_all()?;
-        fs::rename(&fresh, path)
-    };
-    write().map_err(|source| file(path, source))
+    skep_durable::write(path, content, 0o644).map_err(|source| file(path, source))
 }
 
 /// The containerd recorded in `state_dir`, if it is running.
@@ -281,6 +274,8 @@ fn unmount_below(state_dir: &Path) -> Result<(), ContainerdError> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::io::Write as _;
+
     use super::*;
 
     #[test]
