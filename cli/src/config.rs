@@ -1,4 +1,6 @@
-//! Settings in a file: a section for each daemon, whose keys are the daemon's flags (ADR 286).
+//! Settings in a file: a section for each daemon, whose keys are the daemon's flags.
+//!
+//! Flag names are therefore a stable interface: a renamed flag must keep its old name as an alias.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

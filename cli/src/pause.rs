@@ -1,5 +1,5 @@
 //! The image of the pause container. It is a part of this program, so a node needs no registry to
-//! start a pod (ADR 287).
+//! start a pod.
 
 use anyhow::{Context as _, Result};
 use skep_oci::{Entry, Image, Layer};

@@ -1,7 +1,6 @@
 //! StatefulSets: pods with fixed names, each with its own claims.
 //!
-//! Unlike in upstream, a pod that cannot run does not hold up the update that would repair it (ADR
-//! 193).
+//! Unlike in upstream, a pod that cannot run does not hold up the update that would repair it.
 
 mod claims;
 mod plan;

@@ -5,7 +5,7 @@
 //! pod, and finds devices for all of them on a node.
 //!
 //! Invariants: an answer for one node looks only at the pools of that node and those of several
-//! nodes. The same input gives the same devices. A search has a limit of steps (ADR 270).
+//! nodes. The same input gives the same devices. A search has a limit of steps.
 
 #![forbid(unsafe_code)]
 

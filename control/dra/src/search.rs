@@ -1,4 +1,7 @@
 //! The search for devices on one node: depth first, request by request, with backtracking.
+//!
+//! The search is limited by steps, not by a timeout as in kube-scheduler, so its result does not
+//! depend on the machine's load.
 
 use std::collections::HashMap;
 use std::rc::Rc;

@@ -1,4 +1,7 @@
 //! Serves a version of a kind whose objects are stored in another version.
+//!
+//! There is no internal type as in upstream. Objects are converted only when they are written to or
+//! read from the store, and the watch cache holds each version.
 
 use std::marker::PhantomData;
 

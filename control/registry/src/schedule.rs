@@ -1,6 +1,6 @@
 //! Schedules of CronJobs: cron's five fields, or a descriptor such as `@hourly` or `@every 1h30m`.
 //!
-//! When the clock changes, a schedule for certain hours still runs once (ADR 192).
+//! When the clock changes, a schedule for certain hours still runs once.
 
 use std::ops::RangeInclusive;
 

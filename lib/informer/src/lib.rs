@@ -3,7 +3,7 @@
 //! [`Informers`] holds one [`Informer`] per resource. All controllers of a process share it: one
 //! watch, one cache, many handlers. [`Recorder`] writes Kubernetes Events and counts repeated ones.
 //!
-//! The cache keeps objects as the bytes that the watch sent, and decodes them on demand (ADR 180).
+//! The cache keeps objects as the bytes that the watch sent, and decodes them on demand (ADR 40).
 //! In the API server's process these are the same bytes as in its watch cache. [`list_and_watch`]
 //! is the watch without a cache. [`SharedWatch`] is one watch for several parts of a process that
 //! each keep only what they need.

@@ -4,6 +4,9 @@
 //! [`Registry::global`]. Metric families are statics that register themselves there. Figures that
 //! are only made when somebody asks come from its sources, or are written with [`write_metric`].
 //! This crate has no tasks and no channels, unless traces are set up: then one thread sends them.
+//!
+//! Traces are built from `tracing` spans. OpenTelemetry's own context is thread-local, and would be
+//! lost when a client hands a request to another task.
 
 #![forbid(unsafe_code)]
 

@@ -6,6 +6,9 @@
 //!
 //! It speaks IPv4 and IPv6 unicast (RFC 4760), AS numbers of four octets (RFC 6793), communities
 //! (RFC 1997, RFC 8092), TCP MD5 signatures (RFC 2385) and graceful restart (RFC 4724).
+//!
+//! It never listens, so it can share a host with a routing daemon and has no connection collisions
+//! to resolve.
 
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 

@@ -1,5 +1,7 @@
 //! Cgroups that systemd manages, for runtimes with the cgroup driver `systemd`. A cgroup is a slice
 //! if its name ends in `.slice`; see systemd.slice(5).
+//!
+//! Slices are created with `busctl`, which avoids a D-Bus library for one call per pod.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,5 +1,5 @@
 //! The Container Device Interface, up to version 1.1: files that say what a container needs to use
-//! a device. The node reads them itself, because containerd before 1.7 does not (ADR 271).
+//! a device. The node reads them itself, because containerd before 1.7 does not.
 
 mod oci;
 #[cfg(test)]

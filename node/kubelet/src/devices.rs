@@ -1,7 +1,7 @@
 //! The devices of pods: those of device plugins and of ResourceClaims, and processors.
 //!
 //! A pod gets its devices before its sandbox, and returns them before its status says that it has
-//! ended. What it has is written to its directory first, so that the next agent knows it (ADR 272).
+//! ended. What it has is written to its directory first, so that the next agent knows it (ADR 50).
 
 pub(crate) mod cpus;
 pub(crate) mod dra;

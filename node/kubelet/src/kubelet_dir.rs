@@ -1,4 +1,4 @@
-//! `/var/lib/kubelet`: pods that mount it get the agent's own directory (ADR 195).
+//! `/var/lib/kubelet`: pods that mount it get the agent's own directory.
 
 use std::fs::File;
 use std::io;

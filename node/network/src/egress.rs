@@ -1,4 +1,4 @@
-//! Egress addresses: which pods leave the cluster through which node (ADR 278).
+//! Egress addresses: which pods leave the cluster through which node (ADR 276).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,5 +1,7 @@
 //! Service account tokens. The cluster's own key signs them, and each is bound to an object that
 //! must exist.
+//!
+//! Tokens use ES256 because ring, the crypto library in use, cannot generate RSA keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

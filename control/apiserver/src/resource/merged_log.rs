@@ -1,4 +1,4 @@
-//! `pods/-/log`: the logs of many pods, merged by time, also of pods that are gone (ADR 230).
+//! `pods/-/log`: the logs of many pods, merged by time, also of pods that are gone.
 //!
 //! `-` is no valid name of a pod. A request needs the permission to get `pods/log` in the namespace
 //! or, without one, in the whole cluster. Every node sends the lines of its containers in order,

@@ -1,5 +1,7 @@
 //! `metrics.k8s.io`: what nodes and pods use. The answers come from a [`Sampler`], which reads the
 //! nodes' own figures.
+//!
+//! No APIService is registered for the group, so that Helm can install metrics-server's own.
 
 mod reading;
 mod sampler;

@@ -1,4 +1,7 @@
 //! Maintains `metadata.managedFields`, which say who owns each field.
+//!
+//! Ownership is computed before admission, so no manager owns what the server fills in later, and
+//! no kind needs upstream's list of reset fields.
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ManagedFieldsEntry;

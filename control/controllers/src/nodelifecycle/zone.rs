@@ -1,5 +1,5 @@
 //! How fast the nodes of a zone lose their pods. If many nodes fail at once, the fault is more
-//! likely the network's, and evictions would end pods that still work (ADR 273).
+//! likely the network's, and evictions would end pods that still work.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

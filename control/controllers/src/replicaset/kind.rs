@@ -1,4 +1,4 @@
-//! ReplicaSets and ReplicationControllers: the controller handles both as ReplicaSets (ADR 185).
+//! ReplicaSets and ReplicationControllers: the controller handles both as ReplicaSets.
 
 use std::borrow::Cow;
 use std::sync::Arc;

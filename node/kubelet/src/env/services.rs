@@ -12,7 +12,7 @@ use skep_informer::{Events, Index, Informer};
 use tokio::sync::watch;
 
 /// The environment variables for the Services of a pod's namespace. Beyond the limit, the pod gets
-/// only those of the Service `kubernetes`, and an Event (ADR 190).
+/// only those of the Service `kubernetes`, and an Event.
 #[doc(alias = "limit")]
 pub(super) const VARIABLES_MAX: usize = 1_000;
 /// A Service with one port sets this many. More ports, and names of ports, add to it.

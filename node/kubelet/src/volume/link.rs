@@ -1,4 +1,7 @@
 //! Records that are links to something of the node. What they point to is never touched.
+//!
+//! A symlink is used instead of a bind mount, so that removing the pod's directory cannot delete
+//! the volume's data or unmount anything on the host.
 
 use std::fs;
 use std::io;
