@@ -5,28 +5,28 @@
 # Output seen: "localhost:15000: no credential", "http://localhost:15000: credential sent", "(empty): credential sent".
 # Ends with 1 if that changes. Needs root, Debian 12's apt, python3 and micromamba.
 set -eu
-folder=$(mktemp -d)
+directory=$(mktemp -d)
 stop() {
 	kill $pids 2>/dev/null || true
 	wait
-	rm -r "$folder"
+	rm -r "$directory"
 }
 pids=
 trap stop EXIT
-export MAMBA_ROOT_PREFIX="$folder/mamba"
-micromamba create -q -y -p "$folder/env" --override-channels -c conda-forge grpcurl=1.9.3 >&2
-(cd "$folder" && apt-get -qq download containerd=1.6.20~ds1-1+deb12u3 && dpkg -x containerd_*.deb containerd) >&2
+export MAMBA_ROOT_PREFIX="$directory/mamba"
+micromamba create -q -y -p "$directory/env" --override-channels -c conda-forge grpcurl=1.9.3 >&2
+(cd "$directory" && apt-get -qq download containerd=1.6.20~ds1-1+deb12u3 && dpkg -x containerd_*.deb containerd) >&2
 
-cat >"$folder/config.toml" <<TOML
+cat >"$directory/config.toml" <<TOML
 version = 2
-root = "$folder/root"
-state = "$folder/state"
+root = "$directory/root"
+state = "$directory/state"
 [grpc]
-address = "$folder/socket"
+address = "$directory/socket"
 [plugins."io.containerd.grpc.v1.cri".containerd]
 snapshotter = "native"
 TOML
-cat >"$folder/cri.proto" <<'PROTO'
+cat >"$directory/cri.proto" <<'PROTO'
 syntax = "proto3";
 package runtime.v1;
 service ImageService { rpc PullImage(PullImageRequest) returns (PullImageResponse); }
@@ -36,7 +36,7 @@ message AuthConfig { string username = 1; string password = 2; string server_add
 message PullImageResponse { string image_ref = 1; }
 PROTO
 # A registry without images. It asks for a credential, and notes that one came.
-cat >"$folder/registry.py" <<'PYTHON'
+cat >"$directory/registry.py" <<'PYTHON'
 import http.server, pathlib, sys
 
 class Registry(http.server.BaseHTTPRequestHandler):
@@ -55,19 +55,19 @@ server = http.server.HTTPServer(("127.0.0.1", 15000), Registry)
 pathlib.Path(sys.argv[1]).touch()
 server.serve_forever()
 PYTHON
-python3 "$folder/registry.py" "$folder/came" 2>/dev/null &
+python3 "$directory/registry.py" "$directory/came" 2>/dev/null &
 pids=$!
-"$folder/containerd/usr/bin/containerd" --config "$folder/config.toml" 2>"$folder/log" &
+"$directory/containerd/usr/bin/containerd" --config "$directory/config.toml" 2>"$directory/log" &
 pids="$pids $!"
-until [ -S "$folder/socket" ] && [ -e "$folder/came" ]; do sleep 0.1; done
+until [ -S "$directory/socket" ] && [ -e "$directory/came" ]; do sleep 0.1; done
 
 pull_with() {
-	rm -f "$folder/came"
+	rm -f "$directory/came"
 	auth="{\"username\": \"u\", \"password\": \"p\", \"server_address\": \"$1\"}"
-	"$folder/env/bin/grpcurl" -plaintext -import-path "$folder" -proto cri.proto \
+	"$directory/env/bin/grpcurl" -plaintext -import-path "$directory" -proto cri.proto \
 		-d "{\"image\": {\"image\": \"localhost:15000/a:1\"}, \"auth\": $auth}" \
-		"unix://$folder/socket" runtime.v1.ImageService/PullImage >>"$folder/log" 2>&1 || true
-	if [ -e "$folder/came" ]; then answer="credential sent"; else answer="no credential"; fi
+		"unix://$directory/socket" runtime.v1.ImageService/PullImage >>"$directory/log" 2>&1 || true
+	if [ -e "$directory/came" ]; then answer="credential sent"; else answer="no credential"; fi
 	echo "${1:-(empty)}: $answer"
 }
 

@@ -5,10 +5,10 @@
 # Output seen: "HTTP/1.1: 0 bytes, HTTP/2: stream error detected: unspecific protocol error detected".
 # Ends with 1 if that changes. Needs cargo.
 set -eu
-folder=$(mktemp -d)
-trap 'rm -r "$folder"' EXIT
-mkdir "$folder/src"
-cat >"$folder/Cargo.toml" <<'TOML'
+directory=$(mktemp -d)
+trap 'rm -r "$directory"' EXIT
+mkdir "$directory/src"
+cat >"$directory/Cargo.toml" <<'TOML'
 [package]
 name = "head"
 version = "0.0.0"
@@ -20,7 +20,7 @@ hyper = { version = "=1.12.0", features = ["client", "http1", "http2", "server"]
 hyper-util = { version = "=0.1.21", features = ["tokio"] }
 tokio = { version = "1", features = ["io-util", "macros", "rt"] }
 TOML
-cat >"$folder/src/main.rs" <<'RUST'
+cat >"$directory/src/main.rs" <<'RUST'
 use http_body_util::{BodyExt, Empty, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::service::service_fn;
@@ -59,6 +59,6 @@ async fn main() {
     println!("HTTP/1.1: {first}, HTTP/2: {second}");
 }
 RUST
-output=$(cargo run --quiet --manifest-path "$folder/Cargo.toml" --target-dir "$folder/target")
+output=$(cargo run --quiet --manifest-path "$directory/Cargo.toml" --target-dir "$directory/target")
 echo "$output"
 [ "$output" = "HTTP/1.1: 0 bytes, HTTP/2: stream error detected: unspecific protocol error detected" ]

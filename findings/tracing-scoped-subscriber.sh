@@ -6,10 +6,10 @@
 # Output seen: "alone: 1 event, after another thread: 0 events".
 # Ends with 1 if that changes. Needs cargo.
 set -eu
-folder=$(mktemp -d)
-trap 'rm -r "$folder"' EXIT
-mkdir "$folder/src"
-cat >"$folder/Cargo.toml" <<'TOML'
+directory=$(mktemp -d)
+trap 'rm -r "$directory"' EXIT
+mkdir "$directory/src"
+cat >"$directory/Cargo.toml" <<'TOML'
 [package]
 name = "scoped"
 version = "0.0.0"
@@ -20,7 +20,7 @@ tracing = "=0.1.44"
 tracing-core = "=0.1.36"
 tracing-subscriber = { version = "=0.3.23", default-features = false, features = ["registry", "std"] }
 TOML
-cat >"$folder/src/main.rs" <<'RUST'
+cat >"$directory/src/main.rs" <<'RUST'
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tracing_subscriber::Layer;
@@ -53,6 +53,6 @@ fn main() {
     println!("alone: {first} event, after another thread: {} events", SEEN.load(Ordering::Relaxed));
 }
 RUST
-seen=$(cd "$folder" && cargo run --quiet)
+seen=$(cd "$directory" && cargo run --quiet)
 echo "$seen"
 [ "$seen" = "alone: 1 event, after another thread: 0 events" ]

@@ -5,7 +5,7 @@
 # 6 GB in TMPDIR, of which a tenth must stay free.
 #
 # usage: tests/install.sh PACKAGES [FORMER]
-#   PACKAGES is the folder of `./x package`. FORMER is that of the release to start with; without it, the machines are upgraded
+#   PACKAGES is the directory of `./x package`. FORMER is that of the release to start with; without it, the machines are upgraded
 #   to a copy of the same program. With SKEP_TERRAFORM=/path/to/terraform, it also tries deploy/terraform.
 set -eu
 [ $# -ge 1 ] || { sed -n '2,9s/^# \{0,1\}//p' "$0"; exit 2; }

@@ -1,5 +1,5 @@
 # Machines for tests/install.sh: clean Debian 12 roots in namespaces of their own, on one bridge. To be sourced, as root.
-# The caller has its own mount and network namespaces, and a folder $work.
+# The caller has its own mount and network namespaces, and a directory $work.
 
 # Makes the root that machines are copies of. It has what the package depends on, and nothing of Skep.
 make_root() {
@@ -19,7 +19,7 @@ make_root() {
     touch "$1/complete"
 }
 
-# Prints the type, the options and the place of each cgroup hierarchy, and the caller's folder in it.
+# Prints the type, the options and the place of each cgroup hierarchy, and the caller's directory in it.
 hierarchies() {
     while IFS=: read -r _ controllers path; do
         if [ -z "$controllers" ]; then type=cgroup2 options=rw; else type=cgroup options=$controllers; fi

@@ -20,9 +20,9 @@ enum Verb {
     /// their figures, and than the machine's noise.
     #[command(after_help = "Example: skep bench compare before/results.json after/results.json")]
     Compare {
-        /// The results.json of the first run, or its folder.
+        /// The results.json of the first run, or its directory.
         a: PathBuf,
-        /// The results.json of the second run, or its folder.
+        /// The results.json of the second run, or its directory.
         b: PathBuf,
         /// Show all figures, not only those that differ.
         #[arg(long)]
@@ -34,7 +34,7 @@ enum Verb {
     /// Print the figures of a run, and write its report with plots.
     #[command(after_help = "Example: skep bench report results.json --out report")]
     Report {
-        /// The run's results.json, or its folder.
+        /// The run's results.json, or its directory.
         results: PathBuf,
         /// Where to write report.html and the plots [default: beside results.json].
         #[arg(long, value_name = "DIR")]

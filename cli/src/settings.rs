@@ -239,7 +239,7 @@ pub(crate) struct EmbeddedStore {
     /// Refuse writes when the data is larger. 0 means that only the disk limits it.
     #[arg(long, default_value_t = 0, value_name = "MIB")]
     store_quota_mib: u64,
-    /// Back up the store to a folder or to s3://BUCKET/PREFIX, with AWS_ACCESS_KEY_ID,
+    /// Back up the store to a directory or to s3://BUCKET/PREFIX, with AWS_ACCESS_KEY_ID,
     /// AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL in the environment.
     #[arg(long, conflicts_with = "endpoints", value_name = "PLACE")]
     backup_to: Option<skep_server::Place>,
@@ -326,7 +326,7 @@ pub(crate) struct Node {
     /// with one node; `skep install` turns it on.
     #[arg(long, default_value_t = false, action = clap::ArgAction::Set, value_name = "BOOL")]
     serve_host: bool,
-    /// The folder with manifests of static pods, which run without the API [default:
+    /// The directory with manifests of static pods, which run without the API [default:
     /// STATE_DIR/manifests].
     #[arg(long, value_name = "DIR")]
     pod_manifest_path: Option<PathBuf>,

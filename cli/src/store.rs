@@ -87,7 +87,7 @@ enum Verb {
     /// Make a backup now, as `skep server --backup-to` does it on a schedule.
     #[command(after_help = "Example: skep store backup /mnt/backups --keep 7")]
     Backup {
-        /// A folder, or s3://BUCKET/PREFIX.
+        /// A directory, or s3://BUCKET/PREFIX.
         place: Place,
         /// How many backups are kept there.
         #[arg(long, default_value_t = 28)]

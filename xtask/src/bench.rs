@@ -36,7 +36,7 @@ Examples:
 pub(crate) struct Args {
     /// Which question.
     name: Name,
-    /// Write results.json, report.html and the plots into this folder.
+    /// Write results.json, report.html and the plots into this directory.
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
     /// Measure the development build instead of the released one, which takes long to compile.
@@ -138,9 +138,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     }
     results.end();
     println!("{}", table(&results));
-    if let Some(folder) = &args.out {
-        let page = write_report(&results, folder)?;
-        results.write(&folder.join("results.json"))?;
+    if let Some(directory) = &args.out {
+        let page = write_report(&results, directory)?;
+        results.write(&directory.join("results.json"))?;
         say(&format!("the report is {}", page.display()));
     }
     Ok(())
@@ -150,8 +150,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 fn dispatch(args: &Args, profile: Profile) -> Result<()> {
     let mut command = Command::new(build::binary("skep", profile));
     command.args(["bench", "dispatch"]).args(&args.rest);
-    if let Some(folder) = &args.out {
-        command.arg("--out").arg(folder);
+    if let Some(directory) = &args.out {
+        command.arg("--out").arg(directory);
     }
     shell::run(&mut command)
 }

@@ -102,10 +102,10 @@ struct Run<'a> {
 /// Runs the tests, and writes docs/conformance.md from what came of them.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let (suite, missing) = (Suite::open(&args.suite)?, Missing::read()?);
-    let folder = paths::cache().join(CLUSTER);
-    let logs = folder.join("logs");
+    let directory = paths::cache().join(CLUSTER);
+    let logs = directory.join("logs");
     fs::create_dir_all(&logs).with_context(|| format!("create {}", logs.display()))?;
-    let mut record = Record::open(&folder.join("results.jsonl"))?;
+    let mut record = Record::open(&directory.join("results.jsonl"))?;
 
     let tests = suite.tests(&args.regex)?;
     let mut names: Vec<String> = tests.iter().filter(|test| test.matches).map(|test| test.name.clone()).collect();
@@ -116,7 +116,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     names.retain(|name| missing.part(name).is_none());
     names.retain(|name| !args.go_on || record.find(name).is_none());
     if !names.is_empty() {
-        record = run_tests(args, &suite, &folder, names, record)?;
+        record = run_tests(args, &suite, &directory, names, record)?;
     }
 
     page::write(&suite.version, &tests, &record, &missing)?;
@@ -140,12 +140,18 @@ fn sample(mut names: Vec<String>, count: usize) -> Vec<String> {
 }
 
 /// Runs tests in new clusters.
-fn run_tests(args: &Args, suite: &Suite, folder: &Path, mut names: Vec<String>, mut record: Record) -> Result<Record> {
+fn run_tests(
+    args: &Args,
+    suite: &Suite,
+    directory: &Path,
+    mut names: Vec<String>,
+    mut record: Record,
+) -> Result<Record> {
     let agnhost = args.agnhost.clone().unwrap_or_else(|| args.suite.with_file_name("agnhost"));
     ensure!(agnhost.exists(), "there is no {}: pass --agnhost; CONTRIBUTING.md says how to get it", agnhost.display());
     build::run(Profile::Dev)?;
     let mut artifacts = cluster::artifacts(Profile::Dev)?;
-    let archive = folder.join("images.tar");
+    let archive = directory.join("images.tar");
     step("make the images that the tests name", || images::write(&archive, &suite.images()?, &agnhost))?;
     artifacts.images.push(archive);
     artifacts.images.extend(args.images.iter().cloned());
@@ -160,7 +166,7 @@ fn run_tests(args: &Args, suite: &Suite, folder: &Path, mut names: Vec<String>, 
     let run = Run {
         suite,
         kubectl: &artifacts.kubectl,
-        logs: &folder.join("logs"),
+        logs: &directory.join("logs"),
         limit: Duration::from_secs(args.limit),
         jobs: args.jobs.max(1),
         together,

@@ -55,33 +55,33 @@ const LEFT_OUT: [&str; 9] = [
     "usr/lib/postgresql/*/bitcode",
 ];
 
-/// Returns the folder with `etcd` and `etcdctl`, for tests of the store's protocol: the one in
+/// Returns the directory with `etcd` and `etcdctl`, for tests of the store's protocol: the one in
 /// `SKEP_ETCD`, or Debian's.
 pub(crate) fn etcd() -> Result<PathBuf> {
     if let Some(programs) = std::env::var_os("SKEP_ETCD") {
         return Ok(std::path::absolute(programs)?);
     }
-    let folder = paths::cache().join("tools/etcd");
-    let programs = folder.join("usr/bin");
+    let directory = paths::cache().join("tools/etcd");
+    let programs = directory.join("usr/bin");
     if !programs.join("etcdctl").exists() || !programs.join("etcd").exists() {
         let downloads = tempfile::tempdir_in(paths::cache())?;
         let mut download = Command::new("apt-get");
         run(download.args(["-qq", "download", "etcd-server", "etcd-client"]).current_dir(downloads.path()))?;
         for archive in fs::read_dir(downloads.path())? {
-            run(Command::new("dpkg-deb").arg("--extract").arg(archive?.path()).arg(&folder))?;
+            run(Command::new("dpkg-deb").arg("--extract").arg(archive?.path()).arg(&directory))?;
         }
     }
     Ok(programs)
 }
 
-/// Returns the folder with containerd 2, which only Debian's next release has: the one in
+/// Returns the directory with containerd 2, which only Debian's next release has: the one in
 /// `SKEP_CONTAINERD`, or that of `unstable`.
 pub(crate) fn containerd() -> Result<PathBuf> {
     if let Some(programs) = std::env::var_os("SKEP_CONTAINERD") {
         return Ok(std::path::absolute(programs)?);
     }
-    let folder = paths::cache().join("tools/containerd");
-    if !folder.exists() {
+    let directory = paths::cache().join("tools/containerd");
+    if !directory.exists() {
         let work = tempfile::tempdir_in(paths::cache())?;
         let site = read(Command::new("apt-get").args([
             "indextargets",
@@ -106,9 +106,9 @@ pub(crate) fn containerd() -> Result<PathBuf> {
         }
         run(Command::new("sh").args(["-c", "dpkg-deb --extract containerd_*.deb root"]).current_dir(work.path()))?;
         fs::create_dir_all(paths::cache().join("tools"))?;
-        fs::rename(work.path().join("root/usr/bin"), &folder)?;
+        fs::rename(work.path().join("root/usr/bin"), &directory)?;
     }
-    Ok(folder)
+    Ok(directory)
 }
 
 /// Returns a root directory with a package and all that it needs.
@@ -129,13 +129,13 @@ pub(crate) fn root(package: &str) -> Result<PathBuf> {
 /// Returns the archive of all these images. Makes it if there is none, or if Debian has newer
 /// packages.
 pub(crate) fn archive() -> Result<PathBuf> {
-    let folder = paths::images().join("debian");
-    let (archive, stamp) = (folder.join("debian.tar"), folder.join("packages.txt"));
+    let directory = paths::images().join("debian");
+    let (archive, stamp) = (directory.join("debian.tar"), directory.join("packages.txt"));
     if archive.exists() && fs::read_to_string(&stamp).is_ok_and(|text| contents().is_ok_and(|now| now == text)) {
         return Ok(archive);
     }
     say("making images of Debian packages");
-    fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
+    fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))?;
     make(&archive)?;
     fs::write(&stamp, contents()?)?;
     Ok(archive)
@@ -166,7 +166,7 @@ fn make(archive: &Path) -> Result<()> {
 /// The archives of these packages and of all that they depend on, as apt names them.
 fn closure(packages: &[&str]) -> Result<BTreeSet<String>> {
     // 'http://…/redis-server_5%3a7.0.15-1_amd64.deb' redis-server_5%3a7.0.15-1_amd64.deb 73908 …
-    // apt leaves out what is in the folder already.
+    // apt leaves out what is in the directory already.
     let listed = read(apt(Path::new("/nonexistent")).arg("--print-uris").args(packages)).context("apt-get update")?;
     Ok(listed.lines().filter_map(|line| line.split(' ').nth(1)).map(str::to_owned).collect())
 }
@@ -182,7 +182,7 @@ fn download(packages: &[&str], to: &Path) -> Result<()> {
     })
 }
 
-/// `apt-get install` for a machine on which nothing is installed yet, with a folder for archives.
+/// `apt-get install` for a machine on which nothing is installed yet, with a directory for archives.
 fn apt(archives: &Path) -> Command {
     let mut command = Command::new("apt-get");
     command.args(["install", "-qq", "--no-install-recommends", "--option", "Dir::State::status=/dev/null"]);

@@ -89,9 +89,9 @@ mod tests {
             assert!(generated(&root, chapter, make).unwrap() == text(chapter), "{chapter}: run ./x docs");
         }
         assert!(text("docs/drop-reasons.md").contains("| 1 | `no_backend` | A connection"));
-        for folder in ["", "adr/"] {
-            for entry in fs::read_dir(root.join("docs").join(folder)).unwrap() {
-                let page = format!("{folder}{}", entry.unwrap().file_name().display());
+        for directory in ["", "adr/"] {
+            for entry in fs::read_dir(root.join("docs").join(directory)).unwrap() {
+                let page = format!("{directory}{}", entry.unwrap().file_name().display());
                 let is_listed = text("docs/SUMMARY.md").contains(&format!("]({page})"));
                 assert!(is_listed || !page.ends_with(".md") || page == "SUMMARY.md", "docs/SUMMARY.md lacks {page}");
             }

@@ -81,8 +81,8 @@ fn is_current() -> Result<bool> {
 
 /// The digest of all that the programs are made of, as `sha256sum` prints it.
 fn source() -> Result<String> {
-    let folder = paths::root().join("ebpf");
-    let files = read(Command::new("find").arg(folder).args(["-name", "*.rs", "-o", "-name", "Cargo.*"]))?;
+    let directory = paths::root().join("ebpf");
+    let files = read(Command::new("find").arg(directory).args(["-name", "*.rs", "-o", "-name", "Cargo.*"]))?;
     let mut files: Vec<_> = files.lines().collect();
     files.sort_unstable();
     let mut hash = Sha256::new();
@@ -152,9 +152,9 @@ fn has_core(rustc: &Path) -> bool {
 
 /// The programs: one for each `src/bin/NAME.rs`.
 fn programs() -> Result<Vec<String>> {
-    let folder: PathBuf = paths::root().join("ebpf/programs/src/bin");
+    let directory: PathBuf = paths::root().join("ebpf/programs/src/bin");
     let mut names = Vec::new();
-    for entry in fs::read_dir(&folder).with_context(|| format!("read {}", folder.display()))? {
+    for entry in fs::read_dir(&directory).with_context(|| format!("read {}", directory.display()))? {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "rs") {
             names.extend(path.file_stem().map(|name| name.to_string_lossy().into_owned()));

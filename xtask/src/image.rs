@@ -38,11 +38,11 @@ pub(crate) fn archives(profile: Profile) -> Result<Vec<PathBuf>> {
             ..Image::default()
         },
     ];
-    let folder = paths::images();
-    fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
+    let directory = paths::images();
+    fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))?;
     let write_one = |image: &Image| {
         let short_name = image.name.rsplit('/').next().unwrap_or(image.name).replace(':', "-");
-        let path = folder.join(format!("{short_name}.tar"));
+        let path = directory.join(format!("{short_name}.tar"));
         write(&path, &[*image]).map(|()| path)
     };
     images.iter().map(write_one).collect()
@@ -80,9 +80,9 @@ pub(crate) fn busybox() -> Result<Vec<Entry>> {
 
 /// `lookup-glibc` and `lookup-musl`, which resolve a name as programs with these C libraries do.
 fn resolvers() -> Result<Vec<Entry>> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let compile = |compiler: &str, flag: &str, name: &str| -> Result<PathBuf> {
-        let binary = folder.path().join(name);
+        let binary = directory.path().join(name);
         run(Command::new(compiler).args(["-O1", flag, "tests/e2e/lookup.c", "-o"]).arg(&binary))
             .context("apt-get install gcc musl-tools")?;
         Ok(binary)

@@ -28,5 +28,5 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 
 /// Where kubectl is, fetching it if need be.
 pub(crate) fn path() -> Result<PathBuf> {
-    Ok(tools::KUBECTL.folder()?.join("kubectl"))
+    Ok(tools::KUBECTL.directory()?.join("kubectl"))
 }

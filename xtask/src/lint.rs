@@ -46,9 +46,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 }
 
 fn fmt(fix: bool) -> Result<()> {
-    for folder in [paths::root(), paths::root().join("ebpf/programs"), paths::root().join("tests/fuzz")] {
+    for directory in [paths::root(), paths::root().join("ebpf/programs"), paths::root().join("tests/fuzz")] {
         let mut command = cargo();
-        command.current_dir(folder).args(["fmt", "--all"]);
+        command.current_dir(directory).args(["fmt", "--all"]);
         if !fix {
             command.arg("--check");
         }
@@ -85,10 +85,10 @@ fn deny() -> Result<()> {
         shell::run(&mut command)?;
         std::fs::remove_dir_all(paths::cache().join("tools/build")).context("remove what cargo-deny was built in")?;
     }
-    for folder in [paths::root(), paths::root().join("ebpf/programs")] {
+    for directory in [paths::root(), paths::root().join("ebpf/programs")] {
         let mut command = cargo();
         command
-            .current_dir(folder)
+            .current_dir(directory)
             .args(["deny", "--log-level", "error", "--config"])
             .arg(paths::root().join("deny.toml"));
         shell::run(command.args(["check", "licenses", "bans", "sources"]))?;

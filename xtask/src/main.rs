@@ -85,7 +85,7 @@ enum Verb {
     /// Write the generated parts of docs/: commands and flags, drop reasons, limits, the list of
     /// decisions.
     Docs,
-    /// Run cargo as the other verbs do: with their target folder and RocksDB.
+    /// Run cargo as the other verbs do: with their target directory and RocksDB.
     #[command(disable_help_flag = true)]
     Cargo(build::Cargo),
 }

@@ -12,7 +12,7 @@ pub(crate) fn cache() -> PathBuf {
     std::env::var_os("SKEP_CACHE_DIR").map_or_else(|| root().join("target/cache"), PathBuf::from)
 }
 
-/// Cargo's target folder.
+/// Cargo's target directory.
 pub(crate) fn target() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from)
 }

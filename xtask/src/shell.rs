@@ -10,8 +10,8 @@ use crate::{paths, rocksdb};
 pub(crate) fn cargo() -> Command {
     let mut command = Command::new("cargo");
     command.current_dir(paths::root());
-    if let Ok(folder) = rocksdb::folder() {
-        command.env("ROCKSDB_LIB_DIR", folder).env("ROCKSDB_STATIC", "1");
+    if let Ok(directory) = rocksdb::directory() {
+        command.env("ROCKSDB_LIB_DIR", directory).env("ROCKSDB_STATIC", "1");
     }
     command
 }

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use crate::shell::{self, say};
 use crate::{debian, paths};
 
-/// What tests find in their environment: each variable, the tool, and where in the tool's folder it
+/// What tests find in their environment: each variable, the tool, and where in the tool's directory it
 /// points.
 const VARIABLES: &[(&str, &Tool, &str)] =
     &[("SKEP_HELM", &HELM, "helm"), ("SKEP_KUBECTL_OLD", &HELM, "kubectl"), ("SKEP_PYTHONPATH", &PYTHON, "")];
@@ -34,19 +34,20 @@ pub(crate) const KUBECTL: Tool = Tool {
 
 /// A program from its packages.
 pub(crate) struct Tool {
-    /// The folder's name, with the version.
+    /// The directory's name, with the version.
     name: &'static str,
     /// As pip reads them, with checksums.
     requirements: &'static str,
-    /// Makes a tool of the wheels in the first folder, in the second one.
+    /// Makes a tool of the wheels in the first directory, in the second one.
     unpack: fn(&Path, &Path) -> Result<()>,
 }
 
 /// Each variable with its path. A tool that cannot be had has none: its tests fail and name the
 /// variable, the others run.
 pub(crate) fn variables() -> Vec<(&'static str, PathBuf)> {
-    let tools =
-        VARIABLES.iter().map(|(variable, tool, path)| (*variable, tool.folder().map(|folder| folder.join(path))));
+    let tools = VARIABLES
+        .iter()
+        .map(|(variable, tool, path)| (*variable, tool.directory().map(|directory| directory.join(path))));
     let mut variables = Vec::new();
     let packages = [
         ("SKEP_APPLICATIONS", debian::archive()),
@@ -66,25 +67,25 @@ pub(crate) fn variables() -> Vec<(&'static str, PathBuf)> {
 
 impl Tool {
     /// Where it is, fetching it if need be.
-    pub(crate) fn folder(&self) -> Result<PathBuf> {
+    pub(crate) fn directory(&self) -> Result<PathBuf> {
         let tools = paths::cache().join("tools");
-        let folder = tools.join(self.name);
-        let stamp = folder.join("requirements.txt");
+        let directory = tools.join(self.name);
+        let stamp = directory.join("requirements.txt");
         if fs::read_to_string(&stamp).is_ok_and(|text| text == self.requirements) {
-            return Ok(folder);
+            return Ok(directory);
         }
         say(&format!("fetching {}", self.name));
         let work = tools.join(format!(".{}-{}", self.name, std::process::id()));
         let made = self.make(&work).and_then(|new| {
-            if folder.exists() {
-                fs::remove_dir_all(&folder)?;
+            if directory.exists() {
+                fs::remove_dir_all(&directory)?;
             }
-            fs::rename(new, &folder).context("put it in place")
+            fs::rename(new, &directory).context("put it in place")
         });
         if work.exists() {
             fs::remove_dir_all(&work)?;
         }
-        made.with_context(|| format!("fetch {}", self.name)).map(|()| folder)
+        made.with_context(|| format!("fetch {}", self.name)).map(|()| directory)
     }
 
     fn make(&self, work: &Path) -> Result<PathBuf> {
@@ -123,7 +124,7 @@ fn put_program(from: &Path, to: &Path) -> Result<()> {
     fs::set_permissions(to, fs::Permissions::from_mode(0o755)).with_context(|| format!("mark {}", to.display()))
 }
 
-/// A package around an archive around an archive of two programs, each in a folder of its name.
+/// A package around an archive around an archive of two programs, each in a directory of its name.
 fn unpack_layer(wheels: &Path, to: &Path) -> Result<()> {
     let mut archive = found(wheels, "*.whl")?;
     for (module, next) in [("zipfile", "*.tgz"), ("tarfile", "*.zip"), ("zipfile", "")] {
@@ -146,7 +147,7 @@ fn install_packages(wheels: &Path, to: &Path) -> Result<()> {
 }
 
 /// The file of this name, which may hold `*`, at any depth.
-fn found(folder: &Path, name: &str) -> Result<PathBuf> {
-    let found = shell::read(Command::new("find").arg(folder).args(["-type", "f", "-name", name]))?;
+fn found(directory: &Path, name: &str) -> Result<PathBuf> {
+    let found = shell::read(Command::new("find").arg(directory).args(["-type", "f", "-name", name]))?;
     found.lines().next().map(PathBuf::from).with_context(|| format!("the package holds no {name}"))
 }

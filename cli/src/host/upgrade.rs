@@ -19,7 +19,7 @@ use crate::settings::block_on;
 
 /// The new program until it is in its place, and then the old one until the new one works.
 const SPARE: &str = "/opt/skep/skep.spare";
-/// In the server's state directory. Only root may enter its folder.
+/// In the server's state directory. Only root may enter its directory.
 const SNAPSHOT: &str = "upgrade/before.snapshot";
 
 const EXAMPLES: &str = "\

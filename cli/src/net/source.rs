@@ -265,7 +265,7 @@ async fn answers(client: &mut InspectClient<Channel>) -> bool {
     asked.err().is_none_or(|status| std::error::Error::source(&status).is_none())
 }
 
-/// The sockets of the nodes on this machine, also of those that share a folder as one cluster's.
+/// The sockets of the nodes on this machine, also of those that share a directory as one cluster's.
 fn sockets() -> Vec<PathBuf> {
     let inside = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let dirs = inside(Path::new(STATE_ROOT)).flat_map(|dir| inside(&dir).chain([dir]).collect::<Vec<_>>());

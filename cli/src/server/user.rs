@@ -25,7 +25,7 @@ pub(super) fn switch_to(name: &str, options: &Options) -> Result<()> {
     setuid(user.uid).context("set the user ID")?;
     // Otherwise this would show only at the first backup.
     if let StoreOptions::Embedded(store) = &options.store
-        && let Some(Place::Folder(dir)) = store.backup.as_ref().map(|schedule| &schedule.place)
+        && let Some(Place::Directory(dir)) = store.backup.as_ref().map(|schedule| &schedule.place)
     {
         let writable = fs::create_dir_all(dir).and_then(|()| Ok(access(dir, AccessFlags::W_OK)?));
         writable.with_context(|| format!("--backup-to needs: install -d -o {name} -m 700 {}", dir.display()))?;

@@ -53,7 +53,7 @@ pub enum BackupError {
     /// The place cannot be read or written.
     #[error("cannot use {place}")]
     Place {
-        /// The folder or bucket.
+        /// The directory or bucket.
         place: String,
         /// The cause.
         #[source]
@@ -112,7 +112,7 @@ pub async fn save(member: &Channel, schedule: &Schedule) -> Result<String, Backu
     let path = schedule.scratch.join(&name);
     skep_etcd::snapshot::save(member.clone(), &path).await.map_err(BackupError::Snapshot)?;
     let stored = schedule.place.put(&name, &path).await;
-    // Moved, if the place is a folder on the same disk.
+    // Moved, if the place is a directory on the same disk.
     let _ = tokio::fs::remove_file(&path).await;
     stored?;
     let mut names = schedule.place.names().await?;

@@ -9,11 +9,11 @@ use std::str::FromStr;
 use crate::BackupError;
 use crate::s3::Bucket;
 
-/// A folder, or a part of a bucket of Amazon S3 or of a server with its protocol.
+/// A directory, or a part of a bucket of Amazon S3 or of a server with its protocol.
 #[derive(Clone, Debug)]
 pub enum Place {
-    /// A folder. It is created if it is missing.
-    Folder(PathBuf),
+    /// A directory. It is created if it is missing.
+    Directory(PathBuf),
     /// `s3://BUCKET/PREFIX`. Keys and endpoint are in the environment, as for other tools:
     /// `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_REGION`, `AWS_ENDPOINT_URL`.
     Bucket(Box<Bucket>),
@@ -25,8 +25,10 @@ impl FromStr for Place {
     fn from_str(text: &str) -> Result<Self, String> {
         match text.strip_prefix("s3://") {
             Some(rest) => Bucket::from_env(rest, |name| std::env::var(name).ok()).map(|b| Place::Bucket(Box::new(b))),
-            None if text.is_empty() || text.contains("://") => Err(format!("{text:?} is no folder and no s3://BUCKET")),
-            None => Ok(Place::Folder(text.into())),
+            None if text.is_empty() || text.contains("://") => {
+                Err(format!("{text:?} is no directory and no s3://BUCKET"))
+            }
+            None => Ok(Place::Directory(text.into())),
         }
     }
 }
@@ -34,7 +36,7 @@ impl FromStr for Place {
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::Folder(path) => write!(f, "{}", path.display()),
+            Place::Directory(path) => write!(f, "{}", path.display()),
             Place::Bucket(bucket) => write!(f, "{bucket}"),
         }
     }
@@ -48,7 +50,7 @@ impl Place {
     /// The names of all files.
     pub(crate) async fn names(&self) -> Result<Vec<String>, BackupError> {
         let names = match self {
-            Place::Folder(path) => {
+            Place::Directory(path) => {
                 let path = path.clone();
                 tokio::task::spawn_blocking(move || names_in(&path)).await.map_err(io::Error::other).flatten()
             }
@@ -60,7 +62,7 @@ impl Place {
     /// Stores a file under a name.
     pub(crate) async fn put(&self, name: &str, file: &Path) -> Result<(), BackupError> {
         let stored = match self {
-            Place::Folder(path) => {
+            Place::Directory(path) => {
                 let (file, path) = (file.to_owned(), path.join(name));
                 tokio::task::spawn_blocking(move || store(&file, &path)).await.map_err(io::Error::other).flatten()
             }
@@ -71,7 +73,7 @@ impl Place {
 
     pub(crate) async fn remove(&self, name: &str) -> Result<(), BackupError> {
         let removed = match self {
-            Place::Folder(path) => tokio::fs::remove_file(path.join(name)).await,
+            Place::Directory(path) => tokio::fs::remove_file(path.join(name)).await,
             Place::Bucket(bucket) => bucket.remove(name).await,
         };
         removed.map_err(|source| self.failed(source))
@@ -88,8 +90,8 @@ fn names_in(path: &Path) -> io::Result<Vec<String>> {
 
 /// Moves or copies a file. It appears when it is complete.
 fn store(file: &Path, path: &Path) -> io::Result<()> {
-    if let Some(folder) = path.parent() {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    if let Some(directory) = path.parent() {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
     if std::fs::rename(file, path).is_ok() {
         return Ok(());

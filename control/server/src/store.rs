@@ -432,7 +432,7 @@ mod tests {
         let revision = client.txn(put("a")).await.unwrap().revision;
         stop().await;
 
-        let place = Place::Folder(backups.path().to_owned());
+        let place = Place::Directory(backups.path().to_owned());
         let schedule = Schedule { place, interval: Duration::from_secs(3600), keep: 1, scratch: old.path().to_owned() };
         let (client, stop) = serve(old.path(), Some(schedule)).await;
         let backup = loop {

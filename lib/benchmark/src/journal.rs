@@ -12,11 +12,11 @@ use crate::world::World;
 
 const FILE: &str = "journal.jsonl";
 
-/// A file in the output folder: the run's start, then a line of JSON for each world. When the run
+/// A file in the output directory: the run's start, then a line of JSON for each world. When the run
 /// ends, results.json takes its place.
 #[derive(Debug)]
 pub struct Journal {
-    folder: PathBuf,
+    directory: PathBuf,
     file: File,
     results: Results,
     done: Vec<Settings>,
@@ -73,32 +73,32 @@ pub enum JournalError {
 }
 
 impl Journal {
-    /// Starts a run in a folder, which is created if necessary.
+    /// Starts a run in a directory, which is created if necessary.
     ///
     /// # Errors
-    /// If the folder contains an interrupted run, or cannot be written.
-    pub fn create(folder: &Path, start: Results) -> Result<Journal, JournalError> {
-        let path = folder.join(FILE);
+    /// If the directory contains an interrupted run, or cannot be written.
+    pub fn create(directory: &Path, start: Results) -> Result<Journal, JournalError> {
+        let path = directory.join(FILE);
         if path.exists() {
             return Err(JournalError::Exists { path });
         }
         let failed = |source| JournalError::Io { path: path.clone(), source };
-        fs::create_dir_all(folder).map_err(failed)?;
+        fs::create_dir_all(directory).map_err(failed)?;
         let file = OpenOptions::new().create_new(true).append(true).open(&path).map_err(failed)?;
-        let mut journal = Journal { folder: folder.to_owned(), file, results: start, done: Vec::new() };
+        let mut journal = Journal { directory: directory.to_owned(), file, results: start, done: Vec::new() };
         let line = serde_json::to_string(&journal.results);
         journal.append(&path, line)?;
         Ok(journal)
     }
 
-    /// Continues the interrupted run in a folder. `start` is as for [`Journal::create`]; the start
+    /// Continues the interrupted run in a directory. `start` is as for [`Journal::create`]; the start
     /// of the interrupted run takes its place. A half-written last line is removed.
     ///
     /// # Errors
     /// If there is no such run, if it was on another machine or with other settings, or if its file
     /// is damaged.
-    pub fn resume(folder: &Path, start: &Results) -> Result<Journal, JournalError> {
-        let path = folder.join(FILE);
+    pub fn resume(directory: &Path, start: &Results) -> Result<Journal, JournalError> {
+        let path = directory.join(FILE);
         let failed = |source| JournalError::Io { path: path.clone(), source };
         let text = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(JournalError::Missing { path }),
@@ -120,7 +120,7 @@ impl Journal {
         }
         let file = OpenOptions::new().append(true).open(&path).map_err(failed)?;
         file.set_len(whole as u64).map_err(failed)?;
-        Ok(Journal { folder: folder.to_owned(), file, results, done })
+        Ok(Journal { directory: directory.to_owned(), file, results, done })
     }
 
     /// Whether the world with these settings was measured.
@@ -133,7 +133,7 @@ impl Journal {
     /// # Errors
     /// If the file cannot be written.
     pub fn add(&mut self, world: World) -> Result<(), JournalError> {
-        let path = self.folder.join(FILE);
+        let path = self.directory.join(FILE);
         self.append(&path, serde_json::to_string(&world))?;
         self.done.push(world.settings.clone());
         self.results.add(world);
@@ -151,8 +151,8 @@ impl Journal {
     /// If a file cannot be written; the journal then stays.
     pub fn finish(mut self) -> Result<Results, JournalError> {
         self.results.end();
-        self.results.write(&self.folder.join("results.json"))?;
-        let path = self.folder.join(FILE);
+        self.results.write(&self.directory.join("results.json"))?;
+        let path = self.directory.join(FILE);
         fs::remove_file(&path).map_err(|source| JournalError::Io { path, source })?;
         Ok(self.results)
     }
@@ -202,36 +202,36 @@ mod tests {
 
     #[test]
     fn a_cut_line_is_measured_again() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut journal = Journal::create(folder.path(), start(5)).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let mut journal = Journal::create(directory.path(), start(5)).unwrap();
         journal.add(world(1)).unwrap();
         let seed = journal.results().seed;
         drop(journal);
         let line = serde_json::to_string(&world(100)).unwrap();
-        let path = folder.path().join(FILE);
+        let path = directory.path().join(FILE);
         let mut file = OpenOptions::new().append(true).open(&path).unwrap();
         file.write_all(&line.as_bytes()[..line.len() / 2]).unwrap();
 
-        assert!(matches!(Journal::create(folder.path(), start(5)), Err(JournalError::Exists { .. })));
-        let mut journal = Journal::resume(folder.path(), &start(5)).unwrap();
+        assert!(matches!(Journal::create(directory.path(), start(5)), Err(JournalError::Exists { .. })));
+        let mut journal = Journal::resume(directory.path(), &start(5)).unwrap();
         assert!(journal.has(&settings([("services", 1)])) && !journal.has(&settings([("services", 100)])));
         assert_eq!(journal.results().seed, seed);
         journal.add(world(100)).unwrap();
         // What was cut does not harm what follows.
         drop(journal);
-        let results = Journal::resume(folder.path(), &start(5)).unwrap().finish().unwrap();
+        let results = Journal::resume(directory.path(), &start(5)).unwrap().finish().unwrap();
         assert_eq!(results.rows.len(), 2);
-        assert_eq!(Results::read(folder.path()).unwrap(), results);
+        assert_eq!(Results::read(directory.path()).unwrap(), results);
         assert!(!path.exists());
     }
 
     #[test]
     fn another_run_is_not_continued() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(FILE);
-        let resume = |run: &Results| Journal::resume(folder.path(), run).unwrap_err().to_string();
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(FILE);
+        let resume = |run: &Results| Journal::resume(directory.path(), run).unwrap_err().to_string();
         assert!(resume(&start(5)).contains("does not exist"));
-        drop(Journal::create(folder.path(), start(5)).unwrap());
+        drop(Journal::create(directory.path(), start(5)).unwrap());
         let error = resume(&start(7));
         assert!(error.contains("rounds=5") && error.contains("rounds=7") && error.contains(FILE), "{error}");
         let mut other = start(5);

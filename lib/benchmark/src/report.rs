@@ -41,18 +41,18 @@ pub enum ReportError {
     },
 }
 
-/// Writes `report.html` and each plot as `NAME.svg` into a folder, which is created if necessary.
+/// Writes `report.html` and each plot as `NAME.svg` into a directory, which is created if necessary.
 /// Returns the page's path.
 ///
 /// # Errors
 /// If a file cannot be written.
-pub fn write_report(results: &Results, folder: &Path) -> Result<PathBuf, ReportError> {
+pub fn write_report(results: &Results, directory: &Path) -> Result<PathBuf, ReportError> {
     let write = |name: &str, text: &str| {
-        let path = folder.join(name);
+        let path = directory.join(name);
         fs::write(&path, text).map_err(|source| ReportError::Io { path: path.clone(), source })?;
         Ok(path)
     };
-    fs::create_dir_all(folder).map_err(|source| ReportError::Io { path: folder.to_owned(), source })?;
+    fs::create_dir_all(directory).map_err(|source| ReportError::Io { path: directory.to_owned(), source })?;
     let mut pictures = Vec::new();
     for plot in &results.plots {
         let Some(picture) = Picture::new(results, plot) else { continue };
@@ -247,8 +247,8 @@ mod tests {
 
     #[test]
     fn the_report_needs_nothing_else() {
-        let folder = tempfile::tempdir().unwrap();
-        let page = fs::read_to_string(write_report(&results(), folder.path()).unwrap()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let page = fs::read_to_string(write_report(&results(), directory.path()).unwrap()).unwrap();
         // The only address is the name of SVG's namespace, which nobody fetches.
         let page = page.replace("xmlns=\"http://www.w3.org/2000/svg\"", "");
         for reference in ["://", "src=", "href=", "url(", "@import", "<script", "<link"] {
@@ -263,10 +263,10 @@ mod tests {
 
     #[test]
     fn plots_are_documents_of_their_own() {
-        let folder = tempfile::tempdir().unwrap();
-        write_report(&results(), folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        write_report(&results(), directory.path()).unwrap();
         for name in ["connect", "tail", "bars"] {
-            let svg = fs::read_to_string(folder.path().join(format!("{name}.svg"))).unwrap();
+            let svg = fs::read_to_string(directory.path().join(format!("{name}.svg"))).unwrap();
             let document = roxmltree::Document::parse(&svg).unwrap();
             assert_eq!(document.root_element().tag_name().name(), "svg");
             let texts: Vec<&str> = document.descendants().filter_map(|node| node.text()).map(str::trim).collect();
@@ -274,6 +274,6 @@ mod tests {
                 assert!(texts.contains(&subject), "{name}: {texts:?}");
             }
         }
-        assert!(!folder.path().join("none.svg").exists());
+        assert!(!directory.path().join("none.svg").exists());
     }
 }

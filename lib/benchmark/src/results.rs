@@ -159,7 +159,7 @@ impl Results {
         Ok(())
     }
 
-    /// Reads a results.json, or the one in a folder.
+    /// Reads a results.json, or the one in a directory.
     ///
     /// # Errors
     /// If it cannot be read, or is not one of this schema.
@@ -195,14 +195,14 @@ mod tests {
 
     #[test]
     fn what_was_written_is_read() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let mut results = Results::begin("skep", "dispatch", "How fast is a Service?");
         let mut world = World::new(settings([("services", 10)]));
         world.add("skep", "connect_p50", Unit::Microseconds, 17.25);
         world.skip("ipvs", "the kernel has no IPVS");
         results.add(world);
-        results.write(&folder.path().join("results.json")).unwrap();
-        assert_eq!(Results::read(folder.path()).unwrap(), results);
+        results.write(&directory.path().join("results.json")).unwrap();
+        assert_eq!(Results::read(directory.path()).unwrap(), results);
     }
 
     #[test]
@@ -217,8 +217,8 @@ mod tests {
 
     #[test]
     fn other_files_are_refused_with_their_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("old.json");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("old.json");
         let read = |text: &str| {
             fs::write(&path, text).unwrap();
             let error = Results::read(&path).unwrap_err();

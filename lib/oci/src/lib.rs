@@ -21,7 +21,7 @@ pub const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else
 #[allow(missing_docs)]
 pub enum Entry {
     File { path: String, bytes: Vec<u8>, mode: u32 },
-    Folder { path: String, mode: u32 },
+    Directory { path: String, mode: u32 },
     Link { path: String, target: String },
 }
 
@@ -39,7 +39,7 @@ impl Entry {
 
     fn path(&self) -> &str {
         match self {
-            Self::File { path, .. } | Self::Folder { path, .. } | Self::Link { path, .. } => path,
+            Self::File { path, .. } | Self::Directory { path, .. } | Self::Link { path, .. } => path,
         }
     }
 }
@@ -114,19 +114,20 @@ pub fn write(path: &Path, images: &[Image]) -> Result<()> {
 }
 
 impl Layer {
-    /// Packs entries, and the folders that every image has. Of entries with the same path, the
+    /// Packs entries, and the directories that every image has. Of entries with the same path, the
     /// first counts.
     pub fn new(entries: Vec<Entry>) -> Result<Self> {
-        let folder = |path: &str| Entry::Folder { path: path.into(), mode: if path == "tmp" { 0o1777 } else { 0o755 } };
-        let folders = ["bin", "etc", "proc", "sys", "dev", "tmp", "run", "root"].map(folder);
+        let directory =
+            |path: &str| Entry::Directory { path: path.into(), mode: if path == "tmp" { 0o1777 } else { 0o755 } };
+        let directories = ["bin", "etc", "proc", "sys", "dev", "tmp", "run", "root"].map(directory);
         let (mut layer, mut paths) = (Builder::new(Vec::new()), HashSet::new());
-        for entry in folders.iter().chain(&entries) {
+        for entry in directories.iter().chain(&entries) {
             if !paths.insert(entry.path()) {
                 continue;
             }
             match entry {
                 Entry::File { path, bytes, mode } => append(&mut layer, path, bytes, *mode)?,
-                Entry::Folder { path, mode } => {
+                Entry::Directory { path, mode } => {
                     layer.append_data(
                         &mut header(EntryType::Directory, 0, *mode),
                         format!("{path}/"),
@@ -184,7 +185,7 @@ mod tests {
     fn shared_layers_are_written_once() {
         let layer = Layer::new(vec![Entry::text("a", "first"), Entry::text("a", "second")]).unwrap();
         let files = tar::Archive::new(layer.bytes.as_slice()).entries().unwrap().count();
-        assert_eq!(files, 9, "eight folders and one file");
+        assert_eq!(files, 9, "eight directories and one file");
         let image = Image { name: "example.com/a:1", layers: &[&layer], ..Image::default() };
         let file = tempfile::NamedTempFile::new().unwrap();
         write(file.path(), &[image, Image { name: "example.com/b:1", ..image }]).unwrap();

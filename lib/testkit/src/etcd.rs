@@ -20,21 +20,21 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Starts the program `etcd` of a folder.
+    /// Starts the program `etcd` of a directory.
     ///
     /// # Errors
     /// It does not start in time.
-    pub fn start(folder: &Path) -> Result<Etcd> {
-        Etcd::with_data(folder, &std::env::temp_dir().join(format!("skep-etcd-{:x}", rand::random::<u64>())))
+    pub fn start(directory: &Path) -> Result<Etcd> {
+        Etcd::with_data(directory, &std::env::temp_dir().join(format!("skep-etcd-{:x}", rand::random::<u64>())))
     }
 
     /// The same with a data directory that is there already.
     ///
     /// # Errors
     /// It does not start in time.
-    pub fn with_data(folder: &Path, dir: &Path) -> Result<Etcd> {
+    pub fn with_data(directory: &Path, dir: &Path) -> Result<Etcd> {
         let [client, peer] = free_ports()?.map(|port| (Ipv4Addr::LOCALHOST, port).into());
-        let mut etcd = Etcd { program: folder.join("etcd"), dir: dir.to_owned(), client, peer, process: None };
+        let mut etcd = Etcd { program: directory.join("etcd"), dir: dir.to_owned(), client, peer, process: None };
         etcd.resume()?;
         Ok(etcd)
     }

@@ -99,7 +99,7 @@ pub struct Options {
     pub pod_cidrs: Vec<String>,
     /// The directory of `pods/` (volumes) and `logs/`. Must be an absolute path.
     pub root_dir: PathBuf,
-    /// The folder with the manifests of static pods. It may be missing.
+    /// The directory with the manifests of static pods. It may be missing.
     pub manifests_dir: PathBuf,
     /// For these manifests.
     pub check_pod: CheckPod,

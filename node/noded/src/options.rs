@@ -85,7 +85,7 @@ pub struct Options {
     pub masquerade_except: Vec<IpNet>,
     /// When images are removed and pods evicted. What is in `images` stays.
     pub eviction: EvictionOptions,
-    /// The folder with the manifests of static pods. `None` means `manifests` in the state
+    /// The directory with the manifests of static pods. `None` means `manifests` in the state
     /// directory.
     pub manifests_dir: Option<PathBuf>,
     /// For these manifests.

@@ -262,7 +262,7 @@ pub fn is_installed(files: &[&str]) -> Result<bool> {
 /// The environment does not name them.
 pub fn artifacts() -> Result<Artifacts> {
     let mut images = Vec::new();
-    for entry in std::fs::read_dir(path("SKEP_IMAGES")?).context("read the folder of images")? {
+    for entry in std::fs::read_dir(path("SKEP_IMAGES")?).context("read the directory of images")? {
         images.push(entry?.path());
     }
     images.retain(|path| path.extension().is_some_and(|extension| extension == "tar"));

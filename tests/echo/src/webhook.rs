@@ -32,7 +32,7 @@ pub(crate) struct Args {
     /// TCP port for HTTPS.
     #[arg(long, default_value_t = 8443)]
     port: u16,
-    /// The folder with `tls.crt` and `tls.key`, which are read for each connection.
+    /// The directory with `tls.crt` and `tls.key`, which are read for each connection.
     #[arg(long, default_value = "/certificate")]
     certificate: PathBuf,
     /// How long to go on serving after SIGTERM, while clients move elsewhere.

@@ -42,7 +42,7 @@ pub struct Args {
     /// 45].
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     timeout: Option<u64>,
-    /// Continue the interrupted run in the output folder. Give it the same arguments.
+    /// Continue the interrupted run in the output directory. Give it the same arguments.
     #[arg(long)]
     pub(crate) resume: bool,
     /// A kube-proxy to measure as well, which gets the Services from an API server of Skep.
@@ -51,7 +51,7 @@ pub struct Args {
     /// The `skep` whose daemons are measured [default: this program].
     #[arg(long, value_name = "FILE", hide = true)]
     pub(crate) skep: Option<PathBuf>,
-    /// The folder for results.json and the report.
+    /// The directory for results.json and the report.
     #[arg(long, default_value = "dispatch", value_name = "DIR")]
     pub out: PathBuf,
 }

@@ -54,9 +54,11 @@ pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
     let cluster = cluster::start("bench", ([127, 0, 0, 1], 0).into(), profile)?;
     say(&format!("creating {NAMES} Services"));
     let addresses = create_services(&cluster)?;
-    let folder = tempfile::tempdir()?;
-    let _others =
-        [dnsmasq(&cluster, folder.path().into(), &addresses)?, unbound(&cluster, folder.path().into(), &addresses)?];
+    let directory = tempfile::tempdir()?;
+    let _others = [
+        dnsmasq(&cluster, directory.path().into(), &addresses)?,
+        unbound(&cluster, directory.path().into(), &addresses)?,
+    ];
     let servers = [
         ("skep", SocketAddr::from(([10, 96, 0, 10], 53))),
         (DNSMASQ, SocketAddr::from((NODE, DNSMASQ_PORT))),
@@ -107,8 +109,8 @@ fn create_services(cluster: &Cluster) -> Result<Vec<(String, String)>> {
     Ok(all)
 }
 
-fn dnsmasq(cluster: &Cluster, folder: PathBuf, names: &[(String, String)]) -> Result<Other> {
-    let hosts = folder.join("hosts");
+fn dnsmasq(cluster: &Cluster, directory: PathBuf, names: &[(String, String)]) -> Result<Other> {
+    let hosts = directory.join("hosts");
     fs::write(&hosts, names.iter().map(|(name, ip)| format!("{ip} {name}\n")).collect::<String>())?;
     let mut command = cluster.on_node("dnsmasq")?;
     command.args(["--keep-in-foreground", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--user=root"]);
@@ -117,8 +119,8 @@ fn dnsmasq(cluster: &Cluster, folder: PathBuf, names: &[(String, String)]) -> Re
     start(&mut command, "dnsmasq-base")
 }
 
-fn unbound(cluster: &Cluster, folder: PathBuf, names: &[(String, String)]) -> Result<Other> {
-    let config = folder.join("unbound.conf");
+fn unbound(cluster: &Cluster, directory: PathBuf, names: &[(String, String)]) -> Result<Other> {
+    let config = directory.join("unbound.conf");
     let data: String = names.iter().map(|(name, ip)| format!("  local-data: \"{name}. 5 IN A {ip}\"\n")).collect();
     let text = format!(
         "server:\n  interface: {NODE}@{UNBOUND_PORT}\n  access-control: 0.0.0.0/0 allow\n  username: \"\"\n  chroot: \"\"\n  \

@@ -15,7 +15,7 @@ pub(super) fn run(name: &str, args: &[&str], subject: &str, profile: Profile, re
     let mut build = cargo();
     // Over the whole workspace, so that features are those of every other build.
     build.args(["build", "--locked", "--workspace", "--example", name]);
-    let folder = match profile {
+    let directory = match profile {
         Profile::Dev => "debug/examples",
         Profile::Release => {
             build.arg("--release");
@@ -23,6 +23,6 @@ pub(super) fn run(name: &str, args: &[&str], subject: &str, profile: Profile, re
         }
     };
     shell::run(&mut build).with_context(|| format!("build {name}"))?;
-    let program = paths::target().join(folder).join(name);
+    let program = paths::target().join(directory).join(name);
     Ok(results.add_lines(subject, &read(Command::new(program).args(args))?)?)
 }

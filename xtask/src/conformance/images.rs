@@ -29,7 +29,7 @@ group-defined-in-image:x:50000:user-defined-in-image
 pub(super) fn write(path: &Path, names: &[String], agnhost: &Path) -> Result<()> {
     let (busybox, tools) = (Layer::new(image::busybox()?)?, Layer::new(tools()?)?);
     let server = Layer::new(server(agnhost)?)?;
-    let folder = agnhost.parent().context("agnhost has no folder")?;
+    let directory = agnhost.parent().context("agnhost has no directory")?;
     let [kitten, nautilus] = ["kitten", "nautilus"]
         .map(|name| Layer::new(vec![Entry::text("data.json", &format!("{{\"image\": \"{name}.jpg\"}}\n"))]));
     let (kitten, nautilus) = (kitten?, nautilus?);
@@ -47,7 +47,7 @@ pub(super) fn write(path: &Path, names: &[String], agnhost: &Path) -> Result<()>
     let pause = Image { entrypoint: &["/skep-echo", "pause"], layers: &[&pause], ..Image::default() };
     let mut programs = BTreeMap::new();
     for name in names.iter().filter_map(|name| short_name(name)) {
-        let path = folder.join(name);
+        let path = directory.join(name);
         if path.exists() {
             // `ldd` fails for static programs.
             let mut entries = image::program(&path, name, 0o755)
@@ -87,7 +87,7 @@ fn short_name(image: &str) -> Option<&str> {
 fn tools() -> Result<Vec<Entry>> {
     let mut entries = vec![
         Entry::text("etc/nsswitch.conf", "hosts: files dns\n"),
-        Entry::Folder { path: "var/tmp".into(), mode: 0o1777 },
+        Entry::Directory { path: "var/tmp".into(), mode: 0o1777 },
         // Debian's busybox drops variables with a dash in their names. Its shell stays `/bin/sh`.
         Entry::Link { path: "usr/bin/sh".into(), target: "bash".into() },
         // Some tests name it by this path.
@@ -101,8 +101,8 @@ fn tools() -> Result<Vec<Entry>> {
 }
 
 fn server(agnhost: &Path) -> Result<Vec<Entry>> {
-    let folder = tempfile::tempdir()?;
-    let (certificate, key) = (folder.path().join("certificate"), folder.path().join("key"));
+    let directory = tempfile::tempdir()?;
+    let (certificate, key) = (directory.path().join("certificate"), directory.path().join("key"));
     let mut openssl = Command::new("openssl");
     openssl.args(["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "3650", "-subj", "/CN=localhost"]);
     read(openssl.arg("-keyout").arg(&key).arg("-out").arg(&certificate))?;
@@ -116,7 +116,7 @@ fn server(agnhost: &Path) -> Result<Vec<Entry>> {
         Entry::Link { path: "agnhost-2".into(), target: "agnhost".into() },
         // Busybox's shell would run busybox's own nc and wget.
         Entry::Link { path: "bin/sh".into(), target: "/usr/bin/bash".into() },
-        Entry::Folder { path: "uploads".into(), mode: 0o755 },
+        Entry::Directory { path: "uploads".into(), mode: 0o755 },
         Entry::copy(&certificate, "localhost.crt", 0o644)?,
         Entry::copy(&key, "localhost.key", 0o644)?,
     ];

@@ -125,11 +125,11 @@ fn quote(text: &str) -> String {
 
 /// The log of a test: its name without what file names should not have, and a hash, since names can
 /// be long.
-pub(super) fn log_path(folder: &Path, test: &str) -> PathBuf {
+pub(super) fn log_path(directory: &Path, test: &str) -> PathBuf {
     let words = test.to_lowercase();
     let words: Vec<&str> = words.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
     let hash = crate::image::digest(test.as_bytes());
-    folder.join(format!("{:.100}-{}.log", words.join("-"), &hash[hash.len() - 8..]))
+    directory.join(format!("{:.100}-{}.log", words.join("-"), &hash[hash.len() - 8..]))
 }
 
 /// Runs a command until it ends, its time is over, or Ctrl-C asks for the end. Then kills all that

@@ -60,7 +60,7 @@ impl Package {
         self.metadata.as_ref()?.get("skep")?.get("class")?.as_str()
     }
 
-    /// The top-level folder: `control`, `node`, `lib`, …
+    /// The top-level directory: `control`, `node`, `lib`, …
     fn plane(&self) -> &str {
         self.manifest_path.rsplit('/').nth(2).unwrap_or_default()
     }
@@ -114,11 +114,11 @@ fn faults(packages: &[Package]) -> Vec<String> {
 mod tests {
     use super::{Dependency, Package, faults};
 
-    fn package(folder: &str, name: &str, class: &str, dependencies: &[&str]) -> Package {
+    fn package(directory: &str, name: &str, class: &str, dependencies: &[&str]) -> Package {
         let metadata = [("skep".to_owned(), serde_json::json!({"class": class}))].into();
         let dependencies =
             dependencies.iter().map(|name| Dependency { name: (*name).to_owned(), kind: None }).collect();
-        let manifest_path = format!("/src/{folder}/{name}/Cargo.toml");
+        let manifest_path = format!("/src/{directory}/{name}/Cargo.toml");
         Package { name: name.to_owned(), manifest_path, metadata: Some(metadata), dependencies }
     }
 

@@ -1,4 +1,4 @@
-//! A server with its own store in a temporary directory. With `SKEP_API_ETCD`, a folder with the
+//! A server with its own store in a temporary directory. With `SKEP_API_ETCD`, a directory with the
 //! program `etcd`, each has an etcd instead.
 
 use std::sync::Arc;

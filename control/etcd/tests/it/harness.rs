@@ -19,9 +19,9 @@ use tokio_util::sync::CancellationToken;
 /// The time limit of all waits. It is long because it only matters in a failure.
 pub(crate) const BOUND: Duration = Duration::from_secs(60);
 
-/// The folder with `etcd` and `etcdctl`.
+/// The directory with `etcd` and `etcdctl`.
 pub(crate) fn programs() -> PathBuf {
-    std::env::var_os("SKEP_ETCD").expect("SKEP_ETCD names a folder with etcd and etcdctl: ./x test sets it").into()
+    std::env::var_os("SKEP_ETCD").expect("SKEP_ETCD names a directory with etcd and etcdctl: ./x test sets it").into()
 }
 
 /// A store that serves etcd's API.

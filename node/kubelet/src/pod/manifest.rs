@@ -1,4 +1,4 @@
-//! Static pods: manifests in a folder of the node, one pod in each file, as YAML or JSON. They run
+//! Static pods: manifests in a directory of the node, one pod in each file, as YAML or JSON. They run
 //! without the API server, which shows them as mirror pods.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -206,7 +206,7 @@ spec:
     fn files_are_read_again_when_they_change() {
         let dir = tempfile::tempdir().unwrap();
         let mut manifests = Manifests::new(dir.path().join("manifests"), "n", CHECK);
-        assert!(manifests.pods().is_empty(), "the folder may be missing");
+        assert!(manifests.pods().is_empty(), "the directory may be missing");
         std::fs::create_dir(dir.path().join("manifests")).unwrap();
         let file = |name: &str| dir.path().join("manifests").join(name);
         std::fs::write(file("web.yaml"), MANIFEST).unwrap();

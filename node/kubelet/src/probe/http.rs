@@ -104,8 +104,8 @@ impl HttpTarget {
             location.clone_into(&mut next.path);
         } else {
             let path = self.path.split('?').next().unwrap_or_default();
-            let folder = path.rsplit_once('/').map_or("", |(folder, _)| folder);
-            next.path = format!("{folder}/{location}");
+            let directory = path.rsplit_once('/').map_or("", |(directory, _)| directory);
+            next.path = format!("{directory}/{location}");
         }
         Some(next)
     }

@@ -24,10 +24,10 @@ const TEXT: [(http::HeaderName, &str); 1] = [(CONTENT_TYPE, "text/plain; charset
 enum Found {
     File(File),
     /// A page with a link to each file.
-    Folder(String),
+    Directory(String),
 }
 
-/// The folder, or what a query asks for. A service that the journal does not know may have a file.
+/// The directory, or what a query asks for. A service that the journal does not know may have a file.
 pub(super) async fn list(Query(parameters): Query<Vec<(String, String)>>) -> Result<Response, Rejection> {
     let query = LogQuery::parse(parameters).map_err(bad)?;
     if !query.names.is_empty()
@@ -55,12 +55,12 @@ pub(super) async fn get(Path(path): Path<String>) -> Result<Response, Rejection>
             let stream = ReaderStream::new(tokio::fs::File::from_std(file));
             Ok((TEXT, Body::from_stream(stream)).into_response())
         }
-        Ok(Found::Folder(page)) => Ok(Html(page).into_response()),
+        Ok(Found::Directory(page)) => Ok(Html(page).into_response()),
         Err(error) => Err((StatusCode::NOT_FOUND, format!("{DIR}/{name}: {error}"))),
     }
 }
 
-/// Follows no link that leads out of the folder: containers can write into it.
+/// Follows no link that leads out of the directory: containers can write into it.
 fn find(dir: &FilePath, path: &str) -> io::Result<Found> {
     // Opening a pipe would wait for its other end.
     let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK;
@@ -84,7 +84,7 @@ fn find(dir: &FilePath, path: &str) -> io::Result<Found> {
         let text = name.replace('&', "&amp;").replace('<', "&lt;");
         format!("<a href=\"{}{slash}\">{text}{slash}</a>\n", utf8_percent_encode(name, NON_ALPHANUMERIC))
     };
-    Ok(Found::Folder(format!("<pre>\n{}</pre>\n", names.iter().map(link).collect::<String>())))
+    Ok(Found::Directory(format!("<pre>\n{}</pre>\n", names.iter().map(link).collect::<String>())))
 }
 
 #[cfg(test)]
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_files_of_the_folder_are_served() {
+    fn only_files_of_the_directory_are_served() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("log");
         fs::create_dir_all(dir.join("pods")).unwrap();
@@ -105,12 +105,12 @@ mod tests {
         symlink("pods/a&b", dir.join("inside")).unwrap();
         symlink("../secret", dir.join("outside")).unwrap();
 
-        let Found::Folder(page) = find(&dir, ".").unwrap() else { panic!("a file") };
+        let Found::Directory(page) = find(&dir, ".").unwrap() else { panic!("a file") };
         assert!(page.starts_with("<pre>\n<a href=\"inside\">inside</a>\n"), "{page}");
         assert!(page.ends_with("<a href=\"pods/\">pods/</a>\n</pre>\n"), "{page}");
-        let Found::Folder(page) = find(&dir, "pods").unwrap() else { panic!("a file") };
+        let Found::Directory(page) = find(&dir, "pods").unwrap() else { panic!("a file") };
         assert_eq!(page, "<pre>\n<a href=\"a%26b\">a&amp;b</a>\n</pre>\n");
-        let Found::File(mut file) = find(&dir, "inside").unwrap() else { panic!("a folder") };
+        let Found::File(mut file) = find(&dir, "inside").unwrap() else { panic!("a directory") };
         let mut text = String::new();
         file.read_to_string(&mut text).unwrap();
         assert_eq!(text, "text");

@@ -111,8 +111,8 @@ pub(crate) async fn bytes_of_mounted_files(context: &SharedContext, uid: &str) -
 
 /// The files in a directory of the node.
 pub(crate) async fn usage_of_files(context: &SharedContext, path: PathBuf) -> Option<Usage> {
-    let folder = path.clone();
-    let answer = context.questions.ask(path, async move { of_directory(&folder).await }.boxed()).await;
+    let directory = path.clone();
+    let answer = context.questions.ask(path, async move { of_directory(&directory).await }.boxed()).await;
     answer.map(|(usage, _)| usage)
 }
 
@@ -166,10 +166,10 @@ mod tests {
     fn files_are_counted_once_and_links_are_not_followed() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("volume");
-        fs::create_dir_all(root.join("folder")).unwrap();
+        fs::create_dir_all(root.join("directory")).unwrap();
         let empty = count(&root).unwrap().unwrap();
-        fs::write(root.join("folder/file"), [1; 100_000]).unwrap();
-        fs::hard_link(root.join("folder/file"), root.join("same")).unwrap();
+        fs::write(root.join("directory/file"), [1; 100_000]).unwrap();
+        fs::hard_link(root.join("directory/file"), root.join("same")).unwrap();
         std::os::unix::fs::symlink("/", root.join("elsewhere")).unwrap();
         let (bytes, inodes) = count(&root).unwrap().unwrap();
         assert_eq!(inodes, empty.1 + 2);

@@ -7,7 +7,7 @@ use anyhow::Result;
 use skep_e2e::{TestCluster, WITHIN};
 use skep_testkit::wait_until;
 
-/// A cloud in a folder.
+/// A cloud in a directory.
 const PLUGIN: &str = r#"#!/bin/sh
 cd "$(dirname "$0")"
 read -r request

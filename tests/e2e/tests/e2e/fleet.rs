@@ -54,8 +54,8 @@ fn wait_for_agreement(test: &TestFleet) -> Result<()> {
 /// A copy of the test server's image archive under a new name of the same length, which no node has
 /// yet.
 fn renamed_archive(name: &str) -> Result<NamedTempFile> {
-    let folder = std::env::var_os("SKEP_IMAGES").context("SKEP_IMAGES is not set: run ./x test")?;
-    let mut bytes = fs::read(Path::new(&folder).join("skep-echo-v2.tar"))?;
+    let directory = std::env::var_os("SKEP_IMAGES").context("SKEP_IMAGES is not set: run ./x test")?;
+    let mut bytes = fs::read(Path::new(&directory).join("skep-echo-v2.tar"))?;
     let at =
         bytes.windows(name.len()).position(|held| held == b"skep-echo:v2").context("the archive has another name")?;
     bytes[at..at + name.len()].copy_from_slice(name.as_bytes());
@@ -237,7 +237,7 @@ fn nodes_outlive_their_daemon_and_their_object() -> Result<()> {
     // A node that starts meanwhile runs its static pods, which the API shows later.
     test.fleet.kill_node(&two)?;
     let manifest = test.fleet.node_dir(&two).join("manifests/static.yaml");
-    fs::create_dir_all(manifest.parent().context("the folder")?)?;
+    fs::create_dir_all(manifest.parent().context("the directory")?)?;
     fs::write(&manifest, echo("static", &two, "hostNetwork: true").trim_end_matches("---\n"))?;
     test.fleet.start_node(&two, &[])?;
     let shown = format!("static-{two}");

@@ -2,7 +2,7 @@
 //! applied as they are, and webhook servers in pods count what they are asked.
 //!
 //! Without a setting, the operator in `operators/apiary.yaml` is tried, whose configurations have
-//! the shapes of the real ones. `SKEP_OPERATORS` names a folder of others, with a folder of
+//! the shapes of the real ones. `SKEP_OPERATORS` names a directory of others, with a directory of
 //! manifests for each.
 
 mod project;
@@ -39,7 +39,7 @@ struct Report {
 #[test]
 fn operators_are_installed_as_published() -> Result<()> {
     let projects = match std::env::var_os("SKEP_OPERATORS") {
-        Some(folder) => project::read_all(Path::new(&folder))?,
+        Some(directory) => project::read_all(Path::new(&directory))?,
         None => vec![Project::parse("apiary", &[APIARY.to_owned()])?],
     };
     let test = TestCluster::start_with(NAME, &["--ingress=false"])?;

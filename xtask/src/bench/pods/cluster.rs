@@ -48,8 +48,8 @@ fn pod(fleet: &Fleet, name: &str, node: &str) -> Result<Pod> {
 
 /// The namespace, among those that a node's containerd keeps, whose eth0 has the address.
 fn netns_of(node_dir: &Path, address: Ipv4Addr) -> Result<PathBuf> {
-    let folder = node_dir.join("containerd/state/io.containerd.grpc.v1.cri/netns");
-    for entry in std::fs::read_dir(&folder).with_context(|| format!("read {}", folder.display()))? {
+    let directory = node_dir.join("containerd/state/io.containerd.grpc.v1.cri/netns");
+    for entry in std::fs::read_dir(&directory).with_context(|| format!("read {}", directory.display()))? {
         let path = entry?.path();
         let text = read(enter(&path, Path::new("ip")).args(["-json", "addr", "show", "dev", "eth0"]))?;
         let links: Value = serde_json::from_str(&text).context("parse what ip printed")?;

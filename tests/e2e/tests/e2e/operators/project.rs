@@ -20,21 +20,21 @@ pub(super) struct Project {
     pub configurations: Vec<Value>,
 }
 
-/// Reads a folder that has a folder of manifests for each project.
-pub(super) fn read_all(folder: &Path) -> Result<Vec<Project>> {
-    let entries = |folder: &Path| -> Result<Vec<_>> {
-        let entries = fs::read_dir(folder).with_context(|| format!("read {}", folder.display()))?;
+/// Reads a directory that has a directory of manifests for each project.
+pub(super) fn read_all(directory: &Path) -> Result<Vec<Project>> {
+    let entries = |directory: &Path| -> Result<Vec<_>> {
+        let entries = fs::read_dir(directory).with_context(|| format!("read {}", directory.display()))?;
         let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
         paths.sort();
         Ok(paths)
     };
-    let read = |folder: &Path| {
-        let files = entries(folder)?;
+    let read = |directory: &Path| {
+        let files = entries(directory)?;
         let texts = files.iter().map(|path| fs::read_to_string(path).with_context(|| path.display().to_string()));
-        let name = folder.file_name().unwrap_or_default().to_string_lossy();
+        let name = directory.file_name().unwrap_or_default().to_string_lossy();
         Project::parse(&name, &texts.collect::<Result<Vec<_>>>()?)
     };
-    entries(folder)?.iter().filter(|path| path.is_dir()).map(|path| read(path)).collect()
+    entries(directory)?.iter().filter(|path| path.is_dir()).map(|path| read(path)).collect()
 }
 
 impl Project {
