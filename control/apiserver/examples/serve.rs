@@ -1,5 +1,5 @@
 //! Runs an API server alone on loopback, to try it with `kubectl`: `cargo run -p skep-apiserver
-//! --example serve DIR`. DIR holds all its files, including the kubeconfig. Ctrl-C ends it.
+//! --example serve DIR`. DIR holds all its files, including the kubeconfig. Ctrl-C stops it.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ mod pki;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let dir = PathBuf::from(std::env::args().nth(1).context("name a directory")?);
+    let dir = PathBuf::from(std::env::args().nth(1).context("missing directory argument")?);
     std::fs::create_dir_all(&dir)?;
     let store = Store::open(skep_raft::Options::new(dir.join("store"), 1)).await?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;

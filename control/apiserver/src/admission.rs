@@ -1,4 +1,4 @@
-//! Admission plugins, with upstream's names and in upstream's order.
+//! Admission plugins, with the names and order of upstream's `pkg/kubeapiserver/options`.
 //!
 //! There are two phases. Mutating plugins change an object after it was defaulted and before it is
 //! prepared and validated. Validating plugins run after validation and may refuse it. Each plugin
@@ -61,7 +61,7 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    /// As rules of webhooks name it.
+    /// The operation's name in webhook rules.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Create => "CREATE",
@@ -72,7 +72,7 @@ impl Operation {
     }
 }
 
-/// What a request does to an object.
+/// The attributes of a request under admission.
 #[derive(Clone, Copy)]
 pub(crate) struct Attributes<'a> {
     pub request: &'a Request,
@@ -80,7 +80,7 @@ pub(crate) struct Attributes<'a> {
     pub target: &'a Target,
     /// The stored object, if there is one.
     pub old: Option<&'a dyn Object>,
-    /// The `generateName` from which the object's name was made. Only the mutating phase has it.
+    /// The `generateName` of the object. Only set in the mutating phase.
     pub prefix: Option<&'a str>,
 }
 
@@ -91,8 +91,8 @@ impl Attributes<'_> {
         self.request.subresource.is_empty() && served.group == group && served.plural == plural
     }
 
-    /// What refusals call the object. As upstream, the mutating phase says only the prefix of a
-    /// generated name, so that the events of repeated refusals are counted as one.
+    /// The object's name in errors. As upstream, the mutating phase gives only the prefix of a
+    /// generated name, so that events for repeated rejections are aggregated.
     fn name(&self) -> &str {
         self.prefix.unwrap_or(&self.target.name)
     }
@@ -103,15 +103,15 @@ impl Attributes<'_> {
     }
 }
 
-/// How often the mutating phase runs: once more if a policy or a webhook has changed the object.
+/// Maximum passes of the mutating phase. It reruns if a policy or webhook changed the object.
 const MUTATIONS_MAX: usize = 2;
 
-/// Fills in what the client left open, or refuses the object.
+/// Sets defaults on the object, or rejects it.
 type Mutate = fn(&Admission, &Attributes<'_>, &mut dyn Object) -> Result<(), ApiError>;
 /// May refuse the write. A deletion has no new object.
 type Validate = fn(&Admission, &Attributes<'_>, Option<&dyn Object>) -> Result<(), ApiError>;
 
-/// Mutating plugins by upstream's names. Only creations and updates pass them.
+/// Mutating plugins by upstream's names. They run only on create and update.
 const MUTATING: &[(&str, Mutate)] = &[
     ("NamespaceLifecycle", lifecycle::admit),
     ("LimitRanger", limits::fill),
@@ -146,7 +146,7 @@ const VALIDATING: &[(&str, Validate)] = &[
     (policy::expressions::NAME, policy::expressions::check),
 ];
 
-/// What plugins look up. A resource that is not served counts as empty.
+/// The resources that plugins look up. One that is not served counts as empty.
 pub(crate) struct Admission {
     storage: Arc<Storage>,
     authorizers: Arc<Authorizers>,
@@ -206,8 +206,7 @@ impl Admission {
         }
     }
 
-    /// What the transaction of a creation must find unchanged: the key of the namespace, and its
-    /// revision.
+    /// The precondition of a create transaction: the namespace's key and revision.
     pub(crate) fn namespace(&self, attributes: &Attributes<'_>) -> Result<Option<(Bytes, Revision)>, ApiError> {
         if self.is_enabled("NamespaceLifecycle") { lifecycle::condition(self, attributes) } else { Ok(None) }
     }
@@ -276,7 +275,7 @@ impl Admission {
         self.review(attributes, object).await
     }
 
-    /// Asks the validating policies and webhooks.
+    /// Runs the validating policies and webhooks.
     async fn review(&self, attributes: &Attributes<'_>, object: Option<&dyn Object>) -> Result<(), ApiError> {
         self.policies.validate(self, attributes, object)?;
         self.webhooks.validate(self, attributes, object).await
@@ -303,5 +302,5 @@ impl Admission {
 
 fn refused(attributes: &Attributes<'_>, plugin: &str, error: &ApiError) {
     let user = &attributes.request.user.name;
-    tracing::debug!(plugin, user, key = attributes.target.key(), %error, "admission plugin refused a request");
+    tracing::debug!(plugin, user, key = attributes.target.key(), %error, "admission plugin rejected a request");
 }

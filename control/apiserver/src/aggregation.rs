@@ -1,9 +1,9 @@
-//! Aggregation: groups and versions that an APIService delegates to an extension API server.
+//! API aggregation (`k8s.io/kube-aggregator`): group versions delegated to extension API servers.
 //!
 //! [`Remotes`] knows the APIServices that name a Service. Requests for their versions are
 //! [forwarded](forward::forward) after this server has authorized them. One task for each
-//! APIService probes the server, maintains the condition `Available`, and fetches what the server
-//! has for the documents of this one ([`Document`]).
+//! APIService probes the server, maintains the condition `Available`, and fetches its discovery and
+//! OpenAPI documents ([`Document`]).
 
 mod availability;
 mod document;
@@ -25,10 +25,10 @@ pub(crate) use self::availability::start;
 pub(crate) use self::document::{Document, OpenApi};
 pub(crate) use self::forward::{document_of_v3, forward};
 
-/// The user as whom this server reads documents and probes.
+/// The user for probes and document requests.
 const AGGREGATOR: &str = "system:kube-aggregator";
 
-/// A group version that another server answers.
+/// A group version that another server serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Remote {
     /// The name of the APIService.
@@ -43,7 +43,7 @@ pub(crate) struct Remote {
 }
 
 impl Remote {
-    /// `None` if this server answers the version itself.
+    /// `None` if the version is served locally.
     fn of(object: &APIService) -> Option<Self> {
         let spec = object.spec.as_ref()?;
         let service = spec.service.as_ref()?;
@@ -71,7 +71,7 @@ impl Remote {
         })
     }
 
-    /// The path below which the server answers.
+    /// The path prefix of the group version.
     fn root(&self) -> String {
         match self.group.as_str() {
             "" => format!("/api/{}", self.version),
@@ -94,7 +94,7 @@ impl Remotes {
         all.values().find(|remote| remote.group == group && remote.version == version).cloned()
     }
 
-    /// All of them, sorted by name.
+    /// All remote group versions, sorted by name.
     pub(crate) fn all(&self) -> Vec<Arc<Remote>> {
         let mut all: Vec<_> = self.0.load().values().cloned().collect();
         all.sort_by(|a, b| a.name.cmp(&b.name));
@@ -129,7 +129,7 @@ impl EventHandler for Remotes {
     }
 }
 
-/// The extension API servers, and what is known of them.
+/// The extension API servers and their cached documents.
 pub(crate) struct Aggregator {
     pub remotes: Arc<Remotes>,
     clients: ExtensionClients,
@@ -143,7 +143,7 @@ impl Aggregator {
         Self { remotes, clients, documents: Mutex::default() }
     }
 
-    /// The server that answers a request, if it is another one.
+    /// The extension API server for a request, if any.
     pub(crate) fn remote(&self, path: &Path) -> Option<Arc<Remote>> {
         match path {
             Path::Resource(info) => self.remotes.find(&info.group, &info.version),
@@ -154,8 +154,7 @@ impl Aggregator {
         }
     }
 
-    /// What a server has for this server's documents. `None` until it was fetched, and while the
-    /// server is not available.
+    /// A server's documents. `None` until fetched, and while the server is unavailable.
     pub(crate) fn document(&self, remote: &Remote) -> Option<Arc<Document>> {
         self.last_document(&remote.name).filter(|_| remote.available)
     }
@@ -174,7 +173,7 @@ impl Aggregator {
         self.documents.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned(), Arc::new(document));
     }
 
-    /// Forgets the documents of APIServices that are gone.
+    /// Drops the documents of deleted APIServices.
     fn retain_documents(&self, all: &[Arc<Remote>]) {
         let mut held = self.documents.lock().unwrap_or_else(PoisonError::into_inner);
         held.retain(|name, _| all.iter().any(|remote| remote.name == *name));

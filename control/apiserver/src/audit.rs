@@ -1,4 +1,4 @@
-//! The audit log: a record of who asked for what, and of the answer.
+//! Audit logging, following `k8s.io/apiserver/pkg/audit`.
 //!
 //! [`AuditLog`] decides by the policy which requests are recorded, and passes their events to a
 //! thread that encodes and writes them. No request waits for it: when its queue is full, events are
@@ -30,20 +30,19 @@ use crate::request::Call;
 
 pub(crate) use self::record::Record;
 
-/// Events that wait to be written.
+/// Maximum number of queued events.
 const QUEUE_LEN_MAX: usize = 10_000;
-/// The size of the objects in them.
+/// Maximum total size of the objects in queued events.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Events that are written together.
+/// Maximum number of events in one write.
 const BATCH_LEN_MAX: usize = 400;
 
 static EVENTS: LazyLock<Family<Labels, Counter>> =
-    LazyLock::new(|| Registry::global().counters("apiserver_audit_event", "Audit events that were written"));
-static ERRORS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
-    Registry::global().counters("apiserver_audit_error", "Audit events that were dropped, by the back end")
-});
+    LazyLock::new(|| Registry::global().counters("apiserver_audit_event", "Audit events written"));
+static ERRORS: LazyLock<Family<Labels, Counter>> =
+    LazyLock::new(|| Registry::global().counters("apiserver_audit_error", "Audit events dropped, by backend"));
 
-/// Counts events that are not in the log.
+/// Counts dropped events.
 fn dropped(plugin: &str, count: usize) {
     ERRORS.get_or_create(&vec![("plugin", plugin.to_owned())]).inc_by(u64::try_from(count).unwrap_or(u64::MAX));
 }
@@ -54,7 +53,7 @@ pub(crate) struct AuditLog {
     queue: Queue,
 }
 
-/// The way to the writer.
+/// The queue to the writer.
 #[derive(Clone)]
 struct Queue {
     events: mpsc::Sender<Event>,
@@ -77,10 +76,13 @@ impl AuditLog {
     /// Reads the policy, opens the log, and starts the tasks that write events.
     pub(crate) fn start(options: &AuditOptions, cache: &Arc<Cache>, stop: &CancellationToken) -> Result<Self, Error> {
         let policy = config_file::live(&options.policy, stop, Policy::parse)?;
-        let fault = |path: &std::path::Path, reason: String| Error::ConfigFile { path: path.to_owned(), reason };
+        let config_error = |path: &std::path::Path, reason: String| Error::ConfigFile { path: path.to_owned(), reason };
         let log = options.log.as_ref();
-        let log = log.map(|log| LogFile::open(log).map_err(|error| fault(&log.path, error.to_string()))).transpose()?;
-        let open = |path: &PathBuf| Webhook::start(path, options.webhook_wait, cache).map_err(|why| fault(path, why));
+        let log = log
+            .map(|log| LogFile::open(log).map_err(|error| config_error(&log.path, error.to_string())))
+            .transpose()?;
+        let open =
+            |path: &PathBuf| Webhook::start(path, options.webhook_wait, cache).map_err(|why| config_error(path, why));
         let webhook = options.webhook.as_ref().map(open);
         let (events, queue) = mpsc::channel(QUEUE_LEN_MAX);
         let queue_bytes = Arc::<AtomicUsize>::default();
@@ -96,7 +98,7 @@ impl AuditLog {
     }
 }
 
-/// Encodes events once, for all back ends. Ends with the server, after the last event.
+/// Encodes events once for all backends. Stops with the server, after the last event.
 struct Writer {
     log: Option<LogFile>,
     webhook: Option<Webhook>,
@@ -122,7 +124,7 @@ impl Writer {
             if let Some(log) = &mut self.log
                 && let Err(error) = log.write(&lines)
             {
-                tracing::error!(%error, "cannot write the audit log");
+                tracing::error!(%error, "failed to write audit log; dropping events");
                 dropped("log", lines.len());
             }
             EVENTS.get_or_create(&Vec::new()).inc_by(u64::try_from(lines.len()).unwrap_or_default());

@@ -49,7 +49,7 @@ pub enum Reason {
     Given,
     /// A role grants it.
     Role(Grant),
-    /// A webhook allows it. It may say why.
+    /// A webhook allows it, with an optional reason.
     Webhook(String),
 }
 
@@ -97,9 +97,9 @@ impl Authorizers {
         self.roles.role(key)
     }
 
-    /// Asks the authorizers in another order, and webhooks among them.
+    /// Sets the order of authorizers, which may include webhooks.
     pub(crate) fn set_order(&self, order: Arc<ArcSwap<Order>>) {
-        // Only the start of the server sets it.
+        // It is set only at startup.
         let _ = self.order.set(order);
     }
 
@@ -146,7 +146,7 @@ impl Authorizers {
         Ok(Decision::NoOpinion(why.join("\n")))
     }
 
-    /// Asks an authorizer that is no webhook.
+    /// Consults an authorizer other than a webhook.
     fn ask(&self, mode: &Mode, user: &UserInfo, action: &Action<'_>) -> Result<Reason, String> {
         match mode {
             Mode::Node => self.by_node(user, action),
@@ -155,7 +155,7 @@ impl Authorizers {
         }
     }
 
-    /// Whether an action belongs to a node. The error says why not, and may be empty.
+    /// Whether the node authorizer allows an action. The error says why not, and may be empty.
     fn by_node(&self, user: &UserInfo, action: &Action<'_>) -> Result<Reason, String> {
         let Some(node) = user.node() else { return Err(String::new()) };
         self.nodes.decide(node, action).map(|()| Reason::Given)
@@ -197,7 +197,7 @@ pub(crate) fn missing_text(missing: &[RoleNotFound]) -> Option<String> {
     }
 }
 
-/// A refusal in upstream's words, without `… is forbidden: `.
+/// A denial in upstream's wording, without `… is forbidden: `.
 pub(crate) fn refusal(user: &UserInfo, action: &Action<'_>, why: &str) -> String {
     let user = &user.name;
     let text = match action {

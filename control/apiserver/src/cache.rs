@@ -32,8 +32,8 @@ use self::pending::PendingWrites;
 #[doc(alias = "limit")]
 const RECENT_LEN_MAX: usize = 2_048;
 
-/// How long a change is kept, as the store keeps its history. A busy resource would otherwise gain
-/// memory for hours.
+/// How long a change is kept, like the store's history. Otherwise the memory of a busy resource
+/// would grow for hours.
 #[doc(alias = "limit")]
 const RECENT_AGE_MAX: Duration = Duration::from_secs(300);
 
@@ -89,11 +89,11 @@ struct ResourceCache {
     slow_watches: u64,
 }
 
-/// Figures of a resource, for metrics.
+/// Stats of a resource, for metrics.
 pub(crate) struct Statistics {
     pub served: Served,
     pub objects: usize,
-    /// The most events that a watch has yet to send.
+    /// The longest backlog of any watch, in events.
     pub lag: usize,
     /// Watches that were ended because they were too slow.
     pub slow_watches: u64,
@@ -125,7 +125,8 @@ pub(crate) struct Cache {
     /// The slot of IPAddress objects.
     addresses: Option<usize>,
     state: RwLock<State>,
-    /// Stored objects that no key decrypts, by their keys in the store, with who encrypted them.
+    /// Stored objects that cannot be decrypted, by store key, with the provider that encrypted
+    /// them.
     unreadable: ArcSwap<BTreeMap<String, String>>,
     /// Objects that writes in progress are about to store.
     pub pending: PendingWrites,
@@ -241,7 +242,7 @@ impl Cache {
         with_prefix(&kind.items, prefix).try_fold(0, add).unwrap_or(most)
     }
 
-    /// The figures of each stored resource.
+    /// The stats of each stored resource.
     pub(crate) fn statistics(&self) -> Vec<Statistics> {
         let (registry, state) = (self.registry(), self.read());
         let statistics = Served::all(&registry).filter(|served| served.is_stored()).filter_map(|served| {
@@ -253,8 +254,7 @@ impl Cache {
         statistics.collect()
     }
 
-    /// Refuses a read if the server cannot decrypt all of its objects: those of a resource whose
-    /// keys start with a prefix.
+    /// Fails if any object of a resource with this key prefix cannot be decrypted.
     pub(crate) fn check_readable(&self, served: &Served, prefix: &str) -> Result<(), ApiError> {
         let unreadable = self.unreadable.load();
         if unreadable.is_empty() {

@@ -84,8 +84,8 @@ fn storage_version_hash(resource: &Resource) -> Option<String> {
     Some(STANDARD.encode(&digest[..STORAGE_VERSION_HASH_LEN]))
 }
 
-/// Groups by priority, with their versions in the registry's order. Those of other servers are
-/// among them.
+/// Groups by priority, with their versions in the registry's order. Includes the groups of
+/// extension API servers.
 pub(crate) fn groups<'a>(registry: &'a Registry, remotes: &'a [Arc<Remote>]) -> Vec<(&'a str, Vec<&'a str>)> {
     let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
     for resource in registry.resources() {

@@ -36,19 +36,18 @@ pub(crate) use self::webhook_server::WebhookServer;
 /// The number of servers to which connections are kept.
 const SERVERS_MAX: usize = 500;
 
-/// How long an idle connection is kept.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The interval of HTTP/2 pings, and the time limit for their answers.
+/// The interval and timeout of HTTP/2 pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 /// How many endpoints a call tries before it fails.
 const ATTEMPTS_MAX: usize = 3;
 
-/// The longest answer to a call, in bytes.
+/// The maximum response size, in bytes.
 const ANSWER_LEN_MAX: usize = 128 << 20;
 
-/// Where an extension server is.
+/// The address of an extension server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Address {
     /// `https://host:port/path`
@@ -60,7 +59,7 @@ pub(crate) enum Address {
 /// Which certificates of a server are accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Trust {
-    /// Those that a CA in this PEM bundle signed. An empty bundle means the system's CAs.
+    /// Certificates signed by a CA in this PEM bundle. An empty bundle means the system's CAs.
     Bundle(Vec<u8>),
     /// Any (`insecureSkipTLSVerify`).
     Any,
@@ -127,7 +126,7 @@ pub(crate) enum Http {
     V1OrV2,
 }
 
-/// What connections have in common.
+/// The key of a connection pool.
 type Key = (String, Trust, Http);
 
 struct Pool {
@@ -148,12 +147,12 @@ impl ExtensionClients {
         Self { endpoints: Endpoints::new(cache), identity, pools: Mutex::default() }
     }
 
-    /// Posts a JSON document to the server's path, and decodes the answer. The server is told the
-    /// time-out in the query, as upstream does.
+    /// Posts a JSON document to the server's path, and decodes the response. The timeout is passed
+    /// in the query, as upstream does.
     ///
     /// # Errors
-    /// In upstream's words. The server cannot be reached, does not answer in time or with an error,
-    /// or answers with something else than the expected type.
+    /// The server is unreachable, times out, or returns an error or an unexpected type. The
+    /// messages match upstream's.
     pub(crate) async fn post<T: DeserializeOwned>(
         &self,
         server: &ExtensionServer,
@@ -161,7 +160,7 @@ impl ExtensionClients {
         timeout: Duration,
     ) -> Result<T, CallError> {
         let mut url = server.url();
-        // Upstream names a path in any case.
+        // Upstream always includes a path.
         if !url.trim_start_matches("https://").contains('/') {
             url.push('/');
         }
@@ -186,8 +185,8 @@ impl ExtensionClients {
         serde_json::from_slice(&answer).map_err(CallError::Malformed)
     }
 
-    /// Tries another endpoint if one cannot be connected. A server that ends closes its
-    /// connections, even under requests. These are sent again, because webhooks have to be
+    /// Tries another endpoint if a connection fails. A server that shuts down closes its
+    /// connections, even with requests in flight. These are retried, because webhooks must be
     /// idempotent.
     async fn send_bytes(
         &self,
@@ -220,7 +219,7 @@ impl ExtensionClients {
     /// Sends a request once. Its URI is a path and query.
     ///
     /// # Errors
-    /// The reason why there is no answer, in upstream's words.
+    /// The connection or the request failed. The message matches upstream's.
     pub(crate) async fn send(
         &self,
         server: &ExtensionServer,
@@ -232,7 +231,7 @@ impl ExtensionClients {
         self.send_to(server, authority, request, http).await.map_err(|error| error::reason(&error))
     }
 
-    /// What a server that is a Service lacks. `None` if it can be called.
+    /// Why a server behind a Service cannot be called. `None` if it can.
     pub(crate) fn missing(&self, server: &ExtensionServer) -> Option<Missing> {
         match &server.address {
             Address::Url(_) => None,
@@ -281,7 +280,7 @@ impl ExtensionClients {
         self.client(server, http).request(request).instrument(span).await
     }
 
-    /// The connections to a server. There are new ones when its CA bundle has changed.
+    /// The connection pool of a server. It is replaced when the CA bundle changes.
     fn client(&self, server: &ExtensionServer, http: Http) -> Client<Connector, Body> {
         let (key, now) = ((server.server_name(), server.trust.clone(), http), Instant::now());
         let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);

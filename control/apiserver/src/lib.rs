@@ -26,7 +26,7 @@
 //! * A value that only one object may hold, such as an address, is written in the same transaction
 //!   as the object.
 //! * Nothing is locked while admission runs, since webhooks may be slow and may write themselves.
-//! * A slow watcher costs only itself: its queue is bounded, and the watcher is dropped when the
+//! * A slow watcher affects no other: its queue is bounded, and the watcher is dropped when the
 //!   queue is full.
 //! * One user cannot take all connections, watches, memory or async workers (`limits`).
 //! * A panic fails one request, or leaves out one object. Tasks are restarted after a panic.
@@ -34,12 +34,12 @@
 //! Tasks: one follows the store and feeds the watch cache. One maintains the status of
 //! CustomResourceDefinitions, and one for each definition that is being deleted removes its
 //! objects. One restores the IPAddress objects of Services. One renews this server's Lease, and
-//! follows those of other servers. One for each APIService with a Service
-//! probes its server, and each conversion review has a task. One reads each configuration file
-//! again when it changes, and one each fetches the keys of an OpenID issuer. Each connection has a
-//! task, and so has each upgraded stream to a node, a pod or a WebSocket; the number of streams is
-//! limited. Each watch has a queue, and so have the audit log and its webhook. One task ends the
-//! responses of slow readers, and threads with a low priority poll expensive requests.
+//! follows those of other servers. One for each APIService with a Service probes its server, and
+//! each conversion review has a task. One per configuration file reloads it, and one per OIDC
+//! issuer fetches its keys. Each connection has a task, and so has each upgraded stream to a node,
+//! a pod or a WebSocket; the number of streams is limited. Each watch has a queue, and so have the
+//! audit log and its webhook. One task ends the responses of slow readers, and threads with a low
+//! priority poll expensive requests.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! What one account can use of the server: watches, streams, memory and CPU (ADR 291).
+//! Per-account limits on watches, streams, memory and CPU (ADR 291).
 //!
 //! Priority and fairness orders requests by their user. These limits come before it, and count all
 //! service accounts of a namespace as one. Requests within the process have none.
@@ -54,7 +54,7 @@ const USER_REQUEST_BYTES_MAX: usize = 256 << 20;
 #[doc(alias = "limit")]
 const USER_RESPONSE_BYTES_MAX: usize = 256 << 20;
 
-/// What a request occupies besides its body and its object.
+/// The memory overhead of a request besides its body and its object.
 const REQUEST_OVERHEAD_BYTES: usize = 32 << 10;
 
 /// How often slow readers and idle accounts are removed.

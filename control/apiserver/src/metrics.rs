@@ -13,29 +13,26 @@ use crate::request::info::{RequestInfo, Verb};
 static REQUESTS: LazyLock<Family<Labels, Counter>> =
     LazyLock::new(|| Registry::global().counters("apiserver_request", "Requests by verb, resource and response code"));
 static DURATION: LazyLock<Family<Labels, Histogram>> =
-    LazyLock::new(|| Registry::global().durations("apiserver_request_duration", "Response time, without streams"));
+    LazyLock::new(|| Registry::global().durations("apiserver_request_duration", "Request latency, excluding streams"));
 static OPEN: LazyLock<Family<Labels, Gauge>> =
     LazyLock::new(|| Registry::global().gauges("apiserver_longrunning_requests", "Open watches"));
-static INFLIGHT: LazyLock<Family<Labels, Gauge>> = LazyLock::new(|| {
-    Registry::global().gauges("apiserver_current_inflight_requests", "Requests that are being handled")
-});
+static INFLIGHT: LazyLock<Family<Labels, Gauge>> =
+    LazyLock::new(|| Registry::global().gauges("apiserver_current_inflight_requests", "Requests in flight"));
 static SEATS: LazyLock<Family<Labels, Gauge>> = LazyLock::new(|| {
-    Registry::global().gauges("apiserver_flowcontrol_nominal_limit_seats", "Seats of a level when all are busy")
+    Registry::global().gauges("apiserver_flowcontrol_nominal_limit_seats", "Nominal seats of each priority level")
 });
 static WAITED: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
-    Registry::global()
-        .durations("apiserver_flowcontrol_request_wait_duration", "How long requests waited for their turn")
+    Registry::global().durations("apiserver_flowcontrol_request_wait_duration", "Time that requests spent queued")
 });
 static REFUSED: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
-    Registry::global().counters("apiserver_flowcontrol_rejected_requests", "Requests that found no turn, by reason")
+    Registry::global().counters("apiserver_flowcontrol_rejected_requests", "Requests rejected by priority and fairness")
 });
 static EVENTS: LazyLock<Family<Labels, Counter>> =
     LazyLock::new(|| Registry::global().counters("apiserver_watch_events", "Events sent to watches"));
 static STORED: LazyLock<Family<Labels, Histogram>> =
-    LazyLock::new(|| Registry::global().durations("etcd_request_duration", "Response time of the store for writes"));
+    LazyLock::new(|| Registry::global().durations("etcd_request_duration", "Store write latency"));
 static WEBHOOKS: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
-    Registry::global()
-        .durations("apiserver_admission_webhook_admission_duration", "Response time of admission webhooks")
+    Registry::global().durations("apiserver_admission_webhook_admission_duration", "Admission webhook latency")
 });
 
 /// Metrics of a request to a served resource.
@@ -113,13 +110,13 @@ fn flow_labels(flow: &Flow) -> Labels {
     vec![("priority_level", flow.level.to_string()), ("flow_schema", flow.schema.to_string())]
 }
 
-/// Records how long a request waited for its turn.
+/// Records how long a request was queued.
 pub(crate) fn observe_wait(flow: &Flow, waited: Duration) {
     let labels = [flow_labels(flow), vec![("execute", "true".to_owned())]].concat();
     WAITED.get_or_create(&labels).observe(waited.as_secs_f64());
 }
 
-/// Records a request that found no turn. The reason is in upstream's words.
+/// Records a rejected request, with upstream's reason label.
 pub(crate) fn observe_refusal(flow: &Flow, why: &str) {
     let labels = [flow_labels(flow), vec![("reason", why.to_owned())]].concat();
     REFUSED.get_or_create(&labels).inc();

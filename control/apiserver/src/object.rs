@@ -22,7 +22,7 @@ use self::pairs::Pairs;
 pub(crate) use self::served::Served;
 use self::watch_event::{EventKind, line, object_in};
 
-/// What precedes the revision in every encoded object.
+/// The bytes that precede the revision in every encoded object.
 const BEFORE_VERSION: &[u8] = br#""metadata":{"resourceVersion":""#;
 
 /// Fields that the key contains.

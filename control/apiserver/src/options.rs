@@ -1,4 +1,4 @@
-//! Settings and start-up errors.
+//! Settings and startup errors.
 
 pub(crate) mod config_file;
 
@@ -27,7 +27,7 @@ pub struct Options {
     /// The address at which pods reach the API server: an endpoint of the Service `kubernetes`.
     /// `None` leaves out that Service.
     pub advertise: Option<SocketAddr>,
-    /// Identifies this server among those of the cluster, also after a restart. `None` means by its
+    /// Identifies this server among those of the cluster, also after a restart. Defaults to its
     /// address.
     pub identity: Option<String>,
     /// The cluster IP at which the nodes answer DNS queries: that of the Service `kube-dns`. `None`
@@ -53,27 +53,27 @@ pub struct Options {
     /// The number of concurrent requests, which priority levels divide. Watches count until they
     /// have started.
     pub requests_max: usize,
-    /// The file with the keys that encrypt stored objects: upstream's `EncryptionConfiguration`. It
-    /// is read again when it changes. `None` encrypts nothing.
+    /// The file with the keys that encrypt stored objects: upstream's `EncryptionConfiguration`.
+    /// Reloaded on change. `None` encrypts nothing.
     pub encryption_config: Option<PathBuf>,
-    /// Who is let in besides nodes, service accounts and client certificates.
+    /// Authentication and authorization beyond nodes, service accounts and client certificates.
     pub access: AccessOptions,
-    /// The audit log. `None` records nothing.
+    /// The audit log. `None` disables auditing.
     pub audit: Option<AuditOptions>,
 }
 
-/// Files that say who is let in.
+/// Authentication and authorization settings.
 #[derive(Clone, Debug)]
 pub struct AccessOptions {
-    /// OpenID issuers, and who may send requests without credentials: upstream's
-    /// `AuthenticationConfiguration`. Like the following files, it is read again when it changes.
+    /// OIDC issuers and anonymous access: upstream's `AuthenticationConfiguration`. Like the
+    /// following files, it is reloaded on change.
     pub authentication_config: Option<PathBuf>,
-    /// A kubeconfig with the webhook that knows further bearer tokens.
+    /// The kubeconfig of the token authentication webhook.
     pub token_webhook: Option<PathBuf>,
-    /// How long its answers are kept.
+    /// Cache TTL for the token webhook's responses.
     pub token_webhook_ttl: Duration,
     /// The order of authorizers, and webhooks among them: upstream's `AuthorizationConfiguration`.
-    /// `None` asks the node authorizer, then RBAC.
+    /// `None` means the node authorizer, then RBAC.
     pub authorization_config: Option<PathBuf>,
 }
 
@@ -88,16 +88,16 @@ impl Default for AccessOptions {
     }
 }
 
-/// Where audit events go.
+/// Audit settings.
 #[derive(Clone, Debug)]
 pub struct AuditOptions {
-    /// The rules: a `Policy` of `audit.k8s.io/v1`. It is read again when it changes.
+    /// The audit `Policy` of `audit.k8s.io/v1`. Reloaded on change.
     pub policy: PathBuf,
     /// A file with a line of JSON for each event.
     pub log: Option<AuditLogFile>,
-    /// A kubeconfig with the URL that gets the events.
+    /// The kubeconfig of the audit webhook.
     pub webhook: Option<PathBuf>,
-    /// How long events for the webhook are collected.
+    /// How long events are batched for the webhook.
     pub webhook_wait: Duration,
 }
 
@@ -106,7 +106,7 @@ pub struct AuditOptions {
 pub struct AuditLogFile {
     /// The file. `-` means standard output.
     pub path: PathBuf,
-    /// The size at which a new file is started, in megabytes.
+    /// The size at which the file is rotated, in megabytes.
     pub size_max_mb: u64,
     /// How many old files are kept. 0 means all.
     pub backups_max: usize,
@@ -150,32 +150,32 @@ impl Default for Options {
     }
 }
 
-/// Why the API server does not start or stops serving.
+/// A startup or serving error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The watch cache could not be loaded.
-    #[error("cannot load the watch cache from the store")]
+    #[error("failed to load the watch cache from the store")]
     Load(#[source] skep_store::StoreError),
-    /// An object that every cluster has could not be created.
-    #[error("cannot create {kind} \"{name}\": {reason}")]
+    /// A default object could not be created.
+    #[error("failed to create {kind} \"{name}\": {reason}")]
     Bootstrap {
         /// The kind of the object.
         kind: &'static str,
         /// The name of the object.
         name: String,
-        /// The server's answer.
+        /// The server's error message.
         reason: String,
     },
     /// The key for service account tokens cannot be used.
     #[error(transparent)]
     Key(#[from] crate::authn::jwt::KeyError),
-    /// A configuration file cannot be read or has faults.
+    /// A configuration file is unreadable or invalid.
     #[error("{}: {reason}", path.display())]
     ConfigFile {
         /// The file.
         path: PathBuf,
-        /// What is wrong, with the field.
+        /// The error, including the field's path.
         reason: String,
     },
     /// The listener failed.

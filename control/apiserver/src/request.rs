@@ -28,9 +28,9 @@ use crate::limits::Meter;
 use crate::response::status::ApiError;
 use crate::response::{self, Body, Warnings};
 
-/// What every step and every handler gets.
+/// The request context that every step and handler gets.
 pub(crate) struct Call {
-    /// What the request asks for.
+    /// The parsed path.
     pub info: Arc<Path>,
     pub method: Method,
     pub path: String,
@@ -121,7 +121,7 @@ impl Call {
         }
     }
 
-    /// The field manager: the one that the client names, or the program's name from `User-Agent`.
+    /// The field manager: the one that the client names, or the product name from `User-Agent`.
     pub(crate) fn field_manager(&self) -> String {
         if let Some(name) = self.query.get("fieldManager") {
             return name.to_owned();
@@ -139,7 +139,7 @@ impl Call {
             Verb::Patch => "PatchOptions",
             _ => return Ok(()),
         };
-        let faults = self.query.manager_faults(verb == Verb::Patch, negotiate::is_apply(&self.headers));
-        if faults.is_empty() { Ok(()) } else { Err(ApiError::invalid(options, "meta.k8s.io", "", &faults)) }
+        let errors = self.query.manager_errors(verb == Verb::Patch, negotiate::is_apply(&self.headers));
+        if errors.is_empty() { Ok(()) } else { Err(ApiError::invalid(options, "meta.k8s.io", "", &errors)) }
     }
 }

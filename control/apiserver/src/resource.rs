@@ -40,7 +40,7 @@ pub(crate) use proxy::HOP_BY_HOP;
 pub(crate) use stream::relay_upgrade;
 pub(crate) use subresource::bind;
 
-/// What handlers of resources need from the server.
+/// The server state that resource handlers need.
 pub(crate) struct Context<'a> {
     pub writer: &'a Writer,
     pub kubelet: Option<&'a KubeletClient>,
@@ -69,7 +69,7 @@ pub(crate) async fn handle(
     };
     let target =
         path.name.clone().map(|name| Target { served: served.clone(), namespace: path.namespace.clone(), name });
-    // Forwarded requests have parameters of their own, and others answer them.
+    // Proxied requests have their own parameters, and another server handles them.
     match subresource.zip(target.as_ref()) {
         Some((Subresource::Log, target)) if path.verb == Verb::Get => return log::stream(context, target, call).await,
         Some((kind @ (Subresource::Exec | Subresource::Attach | Subresource::PortForward), target)) => {

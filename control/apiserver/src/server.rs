@@ -1,4 +1,4 @@
-//! The server: its parts, its start, and clients in the same process.
+//! The server: its components, startup, and in-process clients.
 
 mod chain;
 mod fairness;
@@ -49,12 +49,12 @@ use crate::write::Writer;
 #[derive(Clone)]
 pub struct ApiServer {
     pub(crate) inner: Arc<Inner>,
-    /// Pages beside the API.
+    /// Sites served alongside the API.
     pub(crate) sites: Vec<Arc<dyn Site>>,
     pub(crate) revoked: Option<skep_https::Revoked>,
 }
 
-/// What the steps of a request use.
+/// The state that the handler chain uses.
 pub(crate) struct Inner {
     pub documents: Arc<Documents>,
     pub writer: Arc<Writer>,
@@ -84,8 +84,8 @@ impl Drop for Inner {
 }
 
 impl ApiServer {
-    /// Loads the watch cache, and creates the objects that every cluster has, such as its
-    /// namespaces and the Service `kubernetes`.
+    /// Loads the watch cache, and creates the default objects, such as the system namespaces and
+    /// the Service `kubernetes`.
     ///
     /// # Errors
     /// The store cannot be read or written.
@@ -193,7 +193,7 @@ impl ApiServer {
         kube::Client::new(self.service(user, groups), "default")
     }
 
-    /// What [`ApiServer::client`] is made of, for those who add a layer.
+    /// The service behind [`ApiServer::client`], for callers that add a layer.
     #[must_use]
     pub fn service(
         &self,
@@ -239,13 +239,13 @@ impl ApiServer {
         }
     }
 
-    /// Ends all watches and the task that follows the store. The cache then answers no more
+    /// Ends all watches and the task that follows the store. The cache then serves no more
     /// requests.
     pub fn shutdown(&self) {
         self.inner.stop.cancel();
     }
 
-    /// Answers one request. `user` comes from the connection, and `stop` ends streams.
+    /// Handles one request. `user` comes from the connection, and `stop` ends streams.
     pub(crate) async fn answer(
         &self,
         request: Request<Body>,
@@ -255,13 +255,13 @@ impl ApiServer {
         chain::answer(&self.inner, request, user, stop).await
     }
 
-    /// Ends with the server, and can be cancelled alone.
+    /// A token that is cancelled with the server, and can be cancelled on its own.
     pub(crate) fn stop_token(&self) -> CancellationToken {
         self.inner.stop.child_token()
     }
 }
 
-/// Encrypts as the file says, also after it has changed.
+/// Opens the store with the encryption configuration, which is reloaded on change.
 async fn open_encrypted(
     store: impl skep_store::Storage,
     file: Option<&Path>,
@@ -278,7 +278,7 @@ async fn open_encrypted(
     Ok(store)
 }
 
-/// Bearer tokens, and who needs none, as the files of the options say.
+/// Builds the token authenticator, including anonymous access, from the configured files.
 fn token_authenticator(
     options: &Options,
     registry: &Registry,
@@ -327,7 +327,7 @@ impl tower::Service<Request<kube::client::Body>> for InProcess {
     }
 
     fn call(&mut self, mut request: Request<kube::client::Body>) -> Self::Future {
-        // The user's name becomes the program's name, which managed fields show.
+        // The user name goes into `User-Agent`, and from there into managed fields.
         let program = self.user.name.rsplit(':').next().and_then(|name| http::HeaderValue::from_str(name).ok());
         if let (http::header::Entry::Vacant(agent), Some(program)) =
             (request.headers_mut().entry(http::header::USER_AGENT), program)
@@ -336,7 +336,7 @@ impl tower::Service<Request<kube::client::Body>> for InProcess {
         }
         skep_telemetry::send_span(&tracing::Span::current(), request.headers_mut());
         let (server, user) = (self.server.clone(), Arc::clone(&self.user));
-        // A task of its own, so that the requests of one caller can use all processors.
+        // A separate task, so that one caller's requests can use all CPUs.
         let answer = AbortOnDropHandle::new(tokio::spawn(async move {
             let stop = server.stop_token();
             server.answer(request.map(response::boxed), user, stop).await
@@ -344,7 +344,8 @@ impl tower::Service<Request<kube::client::Body>> for InProcess {
         Box::pin(async move {
             match answer.await {
                 Ok(response) => Ok(response),
-                // Panics are caught in the task. So the runtime is ending, and the caller with it.
+                // Panics are caught in the task, so this is a runtime shutdown, which also drops
+                // the caller.
                 Err(_) => std::future::pending().await,
             }
         })

@@ -81,13 +81,13 @@ pub(crate) struct Commit<'a> {
     /// object.
     pub object: Option<(&'a Arc<EncodedObject>, Bytes)>,
     pub claims: ClaimChange,
-    /// What the same transaction changes besides.
+    /// Other puts in the same transaction.
     pub also: &'a [ConditionalPut],
     /// The key of the object's namespace, and the revision that it must still have.
     pub namespace: Option<(Bytes, Revision)>,
 }
 
-/// A write that belongs to that of an object. Both fail unless the condition holds.
+/// A put that accompanies an object's write. Both fail unless the condition holds.
 pub(crate) struct ConditionalPut {
     pub key: Bytes,
     pub expected: CompareTarget,
@@ -145,7 +145,7 @@ impl Storage {
 
     /// The object as readers get it after a write at a revision.
     pub(crate) async fn written(&self, target: &Target, object: &EncodedObject, revision: Revision) -> Arc<Cached> {
-        // The way to the store and back can change an object that a webhook converts.
+        // The round trip through the store can change an object that a webhook converts.
         if target.served.strategy.has_converter()
             && self.cache.wait_for(revision).await.is_ok()
             && let Ok(read) = self.cached(target).await

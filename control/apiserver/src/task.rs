@@ -1,4 +1,4 @@
-//! Background tasks, which are started again after a panic.
+//! Background tasks, which are restarted after a panic.
 
 use skep_supervisor::supervise;
 use tokio_util::sync::CancellationToken;

@@ -24,10 +24,10 @@ pub(crate) use delete::{DeleteOptions, Deletion, delete};
 pub(crate) use managed_fields::{FieldManager, encode_managers, with_kind, without_managed_fields};
 pub(crate) use update::{Part, update};
 
-/// How often a write is tried if other writes interfere.
+/// Maximum attempts of a write that conflicts with others.
 const ATTEMPTS_MAX: usize = 32;
 
-/// What writes need from the server.
+/// The server state that writes need.
 pub(crate) struct Writer {
     pub storage: Arc<Storage>,
     pub admission: Admission,
@@ -37,7 +37,7 @@ pub(crate) struct Writer {
 #[derive(Clone)]
 pub(crate) struct WriteOptions {
     pub request: admission::Request,
-    /// Who becomes the owner of changed fields.
+    /// The manager that takes ownership of changed fields.
     pub field_manager: FieldManager,
 }
 

@@ -14,11 +14,11 @@ use serde::Deserialize;
 use crate::cache::Cache;
 use crate::object::Served;
 
-/// The start of the name of an address's Lease. IPv6 addresses have dashes for colons.
+/// The name prefix of an address's Lease. In IPv6 addresses, dashes replace colons.
 const ADDRESS: &str = "address.skep.io.";
 const HEARTBEAT: &str = "heartbeat.skep.io.";
 
-/// What EgressAddresses and L2Announcements have in common.
+/// The fields that EgressAddresses and L2Announcements share.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Spec {
@@ -40,7 +40,7 @@ impl Spec {
     }
 }
 
-/// Why a node may not write a Lease. `None` if it may, or if the Lease is not of the election.
+/// Why a node may not write a Lease. `None` if it may, or if it is not an address Lease.
 pub(super) fn refusal(cache: &Cache, node: &str, lease: &Lease) -> Option<String> {
     let name =
         lease.metadata.name.as_deref().filter(|name| name.starts_with(ADDRESS) || name.starts_with(HEARTBEAT))?;

@@ -1,5 +1,5 @@
 //! AddressOwnership: a Service, a Node or a Pod cannot claim an address that belongs to another.
-//! The datapath believes these objects, so a false claim would divert traffic or change a pod's
+//! The datapath trusts these objects, so a false claim would divert traffic or change a pod's
 //! identity in NetworkPolicies (ADR 294).
 //!
 //! DenyServiceExternalIPs: no Service gets a new external IP, as in upstream.
@@ -29,7 +29,7 @@ const CONTROLLERS: &str = "system:kube-controller-manager";
 /// The InternalIPs that a node can report for itself. A status with more is refused.
 #[doc(alias = "limit")]
 const NODE_INTERNAL_IPS_MAX: usize = 4;
-/// Twice the interval of a node's status. Nodes that have swapped addresses wait this long.
+/// Twice the node status interval. Nodes that have swapped addresses wait this long.
 const STATUS_AGE_MAX: SignedDuration = SignedDuration::from_mins(10);
 
 pub(super) fn check(
@@ -102,19 +102,19 @@ fn check_service(
         for address in claimed.difference(&held) {
             check_outside(&ranges, field, *address)?;
             if servers.contains(address) && wanted.contains(&(api_port, "TCP")) {
-                return Err(format!("{field}: {address} with port {api_port} is the API server's"));
+                return Err(format!("{field}: {address} with port {api_port} belongs to the API server"));
             }
-            // An old Service would come before one that has had the address for longer.
+            // An older Service would take precedence over the address's current holder.
             if old.is_some()
                 && field == "spec.externalIPs"
                 && is_used_elsewhere(admission, attributes, *address, &wanted)
             {
-                return Err(format!("{field}: a Service of another namespace has {address} with one of these ports"));
+                return Err(format!("{field}: a Service in another namespace uses {address} with one of these ports"));
             }
             let is_of_machine = servers.contains(address) || !admission.holders.nodes.holders(*address).is_empty();
             if is_of_machine && !may(admission, attributes, "use", ("nodes", "addresses")) {
                 return Err(format!(
-                    "{field}: {address} belongs to a node or a server; this needs the permission to use nodes/addresses"
+                    "{field}: {address} belongs to a node or a server; requires permission to use nodes/addresses"
                 ));
             }
         }

@@ -20,7 +20,7 @@ pub(super) const NAME: &str = "DeviceAccess";
 const GROUP: &str = "resource.k8s.io";
 const ADMIN_LABEL: &str = "resource.kubernetes.io/admin-access";
 const NODE: &str = "authentication.kubernetes.io/node-name";
-/// Users need one of them.
+/// The user needs one of these verbs.
 const VERBS: [&str; 2] = ["update", "patch"];
 
 pub(super) fn check(

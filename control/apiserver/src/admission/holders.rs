@@ -1,4 +1,4 @@
-//! Who has an address, for admission: Nodes with their pod CIDRs, and Services with external IPs.
+//! An index of address owners for admission: Nodes, their pod CIDRs, and Services' external IPs.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -12,15 +12,15 @@ use skep_registry::Registry;
 use crate::cache::EventHandler;
 use crate::object::{Cached, Served};
 
-/// What a Node claims. A Service claims only addresses.
+/// The addresses that a Node claims. A Service sets only `addresses`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Claims {
-    /// Its addresses of all types.
+    /// Addresses of all types.
     pub addresses: Vec<IpAddr>,
-    /// Those of type `InternalIP`, to which other nodes send its pods' packets.
+    /// The `InternalIP` addresses, to which other nodes send pod traffic.
     pub internal: Vec<IpAddr>,
     pub pod_cidrs: Vec<IpNet>,
-    /// When it last reported that it is ready. `None` if it is not.
+    /// When the node last reported Ready. `None` if it is not ready.
     pub ready_at: Option<Timestamp>,
 }
 
@@ -54,12 +54,12 @@ impl Claims {
     }
 }
 
-/// Reads an address as the datapath does, where `::ffff:192.0.2.1` is `192.0.2.1`.
+/// Parses an address as the datapath does, where `::ffff:192.0.2.1` is `192.0.2.1`.
 pub(crate) fn parse_ip(text: &str) -> Option<IpAddr> {
     text.parse::<IpAddr>().ok().map(|address| address.to_canonical())
 }
 
-/// The watch cache keeps both up to date.
+/// The watch cache keeps both indexes up to date.
 #[derive(Clone)]
 pub(crate) struct Holders {
     pub nodes: Arc<Index>,

@@ -9,7 +9,7 @@ use super::{Admission, Attributes, Operation};
 use crate::response::status::ApiError;
 
 const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
-/// The annotation that came before `spec.ingressClassName`.
+/// The legacy annotation that `spec.ingressClassName` replaced.
 const CLASS: &str = "kubernetes.io/ingress.class";
 
 /// Sets the newest default class.

@@ -1,5 +1,6 @@
-//! NamespaceLifecycle: nothing is created in a namespace that is missing or terminating, and some
-//! namespaces and priority classes cannot be deleted.
+//! NamespaceLifecycle (`k8s.io/apiserver/pkg/admission/plugin/namespace/lifecycle`): nothing is
+//! created in a namespace that is missing or terminating, and some namespaces and priority classes
+//! cannot be deleted.
 
 use std::sync::Arc;
 
@@ -12,17 +13,15 @@ use crate::object::{Cached, Served};
 use crate::response::status::ApiError;
 use crate::storage::Target;
 
-/// A cluster does not work without these.
+/// Namespaces that cannot be deleted.
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
 
-/// Checks a creation or an update.
 pub(super) fn admit(admission: &Admission, attributes: &Attributes<'_>, _: &mut dyn Object) -> Result<(), ApiError> {
     find(admission, attributes).map(drop)
 }
 
-/// The namespace of an object that is created: its key in the store, and its revision. Until the
-/// object is stored, it must not change. Otherwise the object could outlive a namespace that is
-/// being deleted.
+/// The store key and revision of a new object's namespace. The namespace must not change until the
+/// object is stored, or the object could outlive a namespace that is being deleted.
 pub(super) fn condition(
     admission: &Admission,
     attributes: &Attributes<'_>,
@@ -34,7 +33,7 @@ pub(super) fn condition(
     Ok(found.map(|(served, found)| (Target::of(served, &found.key).store_key(), found.revision)))
 }
 
-/// The object's namespace, in which it may be written.
+/// The object's namespace, if the write is allowed in it.
 fn find<'a>(
     admission: &'a Admission,
     attributes: &Attributes<'_>,
@@ -53,7 +52,6 @@ fn find<'a>(
     Ok(Some((namespaces, found)))
 }
 
-/// Checks a deletion.
 pub(super) fn check_delete(_: &Admission, attributes: &Attributes<'_>, _: Option<&dyn Object>) -> Result<(), ApiError> {
     let deletes = attributes.operation == Operation::Delete && attributes.is_for("", "namespaces");
     if deletes && IMMORTAL.contains(&attributes.target.name.as_str()) {

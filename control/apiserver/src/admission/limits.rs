@@ -1,4 +1,5 @@
-//! LimitRanger: default requests and limits for pods, and bounds for pods and claims.
+//! LimitRanger (`plugin/pkg/admission/limitranger`): resource defaults for pods, and bounds for
+//! pods and claims.
 
 use std::collections::HashSet;
 
@@ -9,8 +10,8 @@ use skep_registry::{Object, typed_mut, typed_ref};
 use super::{Admission, Attributes, Operation};
 use crate::response::status::ApiError;
 
-/// How many violations a refusal lists.
-const TOLD_MAX: usize = 100;
+/// Maximum number of violations in an error.
+const VIOLATIONS_MAX: usize = 100;
 
 pub(super) fn fill(
     admission: &Admission,
@@ -44,11 +45,11 @@ pub(super) fn check(
     let ranges = ranges(admission, attributes);
     pod.map_or(Ok(()), |pod| limits::check_size(&ranges, pod)).map_err(|why| attributes.forbidden(&why))?;
     for range in ranges {
-        let mut faults = pod.map(|pod| limits::check_pod(&range, pod)).unwrap_or_default();
-        faults.extend(claim.map(|claim| limits::check_claim(&range, claim)).unwrap_or_default());
-        let mut told = HashSet::new();
-        faults.retain(|fault| told.len() < TOLD_MAX && told.insert(fault.clone()));
-        match faults.as_slice() {
+        let mut violations = pod.map(|pod| limits::check_pod(&range, pod)).unwrap_or_default();
+        violations.extend(claim.map(|claim| limits::check_claim(&range, claim)).unwrap_or_default());
+        let mut seen = HashSet::new();
+        violations.retain(|violation| seen.len() < VIOLATIONS_MAX && seen.insert(violation.clone()));
+        match violations.as_slice() {
             [] => {}
             [one] => return Err(attributes.forbidden(one)),
             many => return Err(attributes.forbidden(&format!("[{}]", many.join(", ")))),

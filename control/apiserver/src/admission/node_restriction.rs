@@ -1,5 +1,5 @@
-//! NodeRestriction: a node may change only its own Node, Lease, CSINode and ResourceSlices, and the
-//! pods that are bound to it.
+//! NodeRestriction (`plugin/pkg/admission/noderestriction`): a node may change only its own Node,
+//! Lease, CSINode and ResourceSlices, and the pods that are bound to it.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +16,7 @@ use crate::response::status::ApiError;
 
 /// The namespace of the nodes' Leases.
 const LEASES: &str = "kube-node-lease";
-/// Labels of these domains have a meaning for the cluster. A node may set only a few of them on
-/// itself.
+/// Reserved label domains. A node may set only a few of their labels on itself.
 const DOMAINS: [&str; 2] = ["kubernetes.io", "k8s.io"];
 const LABELS: [&str; 11] = [
     "kubernetes.io/hostname",
@@ -34,7 +33,6 @@ const LABELS: [&str; 11] = [
 ];
 const LABEL_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
-/// Checks a creation or an update.
 pub(super) fn admit(
     admission: &Admission,
     attributes: &Attributes<'_>,
@@ -49,7 +47,6 @@ pub(super) fn admit(
     why.map_or(Ok(()), |why| Err(attributes.forbidden(&why)))
 }
 
-/// Checks a deletion.
 pub(super) fn check_delete(
     _: &Admission,
     attributes: &Attributes<'_>,
@@ -119,7 +116,7 @@ fn own_node(node: &str, attributes: &Attributes<'_>, object: Option<&dyn Object>
     }
 }
 
-/// Labels that a node adds, changes or removes although it may not.
+/// The labels that the node adds, changes or removes without being allowed to.
 fn forbidden_labels<'a>(new: &'a Node, old: Option<&'a Node>) -> BTreeSet<&'a str> {
     let (new, old) = (new.metadata.labels.as_ref(), old.and_then(|old| old.metadata.labels.as_ref()));
     let keys = new.into_iter().chain(old).flat_map(|labels| labels.keys());
@@ -201,7 +198,7 @@ fn deleted_node(admission: &Admission, attributes: &Attributes<'_>) -> Option<St
     record.pointer("/spec/nodeUID").map(|_| why.to_owned())
 }
 
-/// A node reports how far the resizing of a claim is, and nothing else.
+/// A node may only report the progress of a claim's resize.
 fn claim_status(node: &str, attributes: &Attributes<'_>, object: Option<&dyn Object>) -> Option<String> {
     if attributes.request.subresource != "status" {
         return Some("may only update PVC status".to_owned());

@@ -1,5 +1,5 @@
-//! PodSecurity: refuses pods that violate their namespace's level, and warns about workloads whose
-//! pods would.
+//! PodSecurity (KEP-2579): rejects pods that violate their namespace's level, and warns about
+//! workloads whose pods would.
 
 use std::collections::BTreeMap;
 
@@ -138,8 +138,8 @@ fn check_namespace(admission: &Admission, attributes: &Attributes<'_>, object: &
     let Some(old) = old.filter(|_| attributes.operation == Operation::Update) else {
         return if errors.is_empty() { Ok(()) } else { Err(invalid()) };
     };
-    let (was, faults) = Policy::of_labels(old.metadata.labels.as_ref().unwrap_or(&none));
-    if !errors.is_empty() && errors != faults {
+    let (was, old_errors) = Policy::of_labels(old.metadata.labels.as_ref().unwrap_or(&none));
+    if !errors.is_empty() && errors != old_errors {
         return Err(invalid());
     }
     let (new, old) = (policy.enforce, was.enforce);

@@ -1,10 +1,11 @@
 //! Admission policies in CEL: ValidatingAdmissionPolicy and MutatingAdmissionPolicy.
 //!
-//! `control/admission-policy` decides. Here are the index of all policies, which the watch cache
-//! keeps up to date, and what policies read: the request's objects, its namespace, and parameters.
+//! `control/admission-policy` evaluates them. This module has the index of all policies, which the
+//! watch cache keeps up to date, and their inputs: the request's objects, its namespace, and
+//! parameters.
 //!
-//! A request for a resource that no policy names costs one look-up. Policies never match policies,
-//! so that a wrong one can be removed.
+//! A request for a resource that no policy names costs one lookup. Policies never match policies,
+//! so that a broken one can be removed.
 
 mod context;
 pub(super) mod expressions;
@@ -113,7 +114,7 @@ impl Policies {
         !bound(&self.mutating, attributes).is_empty() || !bound(&self.validating, attributes).is_empty()
     }
 
-    /// Applies the mutating policies. `reinvocation` accompanies the request through the phase.
+    /// Applies the mutating policies. `reinvocation` holds the request's state across passes.
     pub(super) fn mutate(
         &self,
         admission: &Admission,

@@ -1,4 +1,5 @@
-//! Priority: sets a pod's priority from its priority class, and allows only one default class.
+//! Priority: sets a pod's priority from its PriorityClass, and allows only one default class.
+//! Follows `plugin/pkg/admission/priority`.
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
@@ -79,7 +80,7 @@ fn class(admission: &Admission, name: &str) -> Option<PriorityClass> {
     admission.storage.cache.get(served, name)?.typed::<PriorityClass>().cloned()
 }
 
-/// The default class with the lowest value, should there be several.
+/// The default class with the lowest value, if there are several.
 fn default_class(admission: &Admission) -> Option<PriorityClass> {
     let served = admission.priority_classes.as_ref()?;
     let classes = admission.storage.cache.list(served, "").items;

@@ -23,7 +23,7 @@ use crate::object;
 use crate::response::status::ApiError;
 use crate::storage::{ConditionalPut, Storage, Target};
 
-/// What a write is charged. Unless committed, dropping it removes the charges.
+/// The quota charges of a write. Dropping it without a commit rolls them back.
 #[derive(Default)]
 pub(crate) struct Charges {
     /// The quotas with the charges.
@@ -32,7 +32,7 @@ pub(crate) struct Charges {
 }
 
 impl Charges {
-    /// What the transaction of the write must store besides the object.
+    /// The puts that the write's transaction must include besides the object.
     pub(crate) fn puts(&self) -> &[ConditionalPut] {
         &self.puts
     }
@@ -100,7 +100,7 @@ impl QuotaLock<'_> {
         object: &dyn Object,
     ) -> Result<Charges, ApiError> {
         match self.try_charge(attributes, object) {
-            // Another write may still fail and free what it was charged.
+            // Another write may still fail and release its charges.
             Err(_) if self.ledger().is_some_and(|ledger| !ledger.is_empty()) => {
                 self.lock_exclusively().await?;
                 self.try_charge(attributes, object)

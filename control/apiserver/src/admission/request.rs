@@ -1,4 +1,4 @@
-//! The request that is admitted, whatever object it concerns.
+//! The parts of an admission request that do not depend on its object.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ pub(crate) struct Request {
     pub warnings: Warnings,
     pub annotations: Annotations,
     /// Whether the server itself makes the write, alone or as a part of a request that was
-    /// admitted. Such writes pass no webhooks.
+    /// admitted. Such writes skip webhooks.
     pub internal: bool,
 }
 

@@ -23,7 +23,7 @@ type LabelMap = BTreeMap<String, String>;
 
 static NO_LABELS: LabelMap = LabelMap::new();
 
-/// A request that is reviewed.
+/// A request under review.
 pub(crate) struct Review<'a> {
     attributes: &'a Attributes<'a>,
     authorizers: &'a Authorizers,
@@ -32,7 +32,7 @@ pub(crate) struct Review<'a> {
     /// The resource in each version of `request`.
     resources: Vec<Served>,
     namespace: Option<Arc<Cached>>,
-    /// By version. Emptied when the object changes.
+    /// Documents by version. Cleared when the object changes.
     documents: Vec<Option<Arc<Document>>>,
 }
 
@@ -119,7 +119,7 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// Answers what the user may do.
+    /// The authorizer for the request's user.
     pub(super) fn user(&self) -> UserAccess<'a> {
         UserAccess { authorizers: self.authorizers, user: &self.attributes.request.user }
     }
@@ -159,8 +159,8 @@ impl<'a> Review<'a> {
         Ok(())
     }
 
-    /// What a webhook made of a document, and its version. It is converted to the requested version
-    /// if this needs a conversion webhook.
+    /// A document as a webhook mutated it, and its version. Converts it to the requested version if
+    /// that needs a conversion webhook.
     pub(crate) async fn converted(&self, version: usize, value: Value) -> Result<(usize, Value), ApiError> {
         if !self.has_converter(version) {
             return Ok((version, value));
@@ -186,7 +186,7 @@ impl<'a> Review<'a> {
         Ok(self.keep(version, new, old_object, self.is_other(object.or(old))))
     }
 
-    /// Makes a document and keeps it. `other` says whether the objects have a kind of their own.
+    /// Builds and caches a document. `other` says whether the objects have a kind of their own.
     fn keep(&mut self, version: usize, mut object: Value, old_object: Value, other: bool) -> Arc<Document> {
         // The stored form of a new object has no resource version. Clients see the one it replaces.
         if let Some(held) = self.attributes.old.and_then(|old| old.meta().resource_version.as_ref())
@@ -208,7 +208,7 @@ impl<'a> Review<'a> {
         document
     }
 
-    /// Whether an object's kind is not that of the resource.
+    /// Whether an object's kind differs from the resource's.
     pub(super) fn is_other(&self, object: Option<&dyn Object>) -> bool {
         self.attributes.request.subresource == "scale" || object.is_some_and(|object| Untyped::of(object).is_some())
     }
@@ -224,8 +224,7 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// Replaces the object by what a webhook or a policy made of its document. Returns whether it
-    /// differs.
+    /// Replaces the object with its mutated document. Returns whether it changed.
     pub(crate) fn replace(
         &mut self,
         object: &mut Box<dyn Object>,
@@ -308,7 +307,7 @@ fn user_info(user: &UserInfo) -> Value {
     value
 }
 
-/// Answers what the user of a request, or a service account, may do.
+/// Authorizes actions of a request's user, or of a service account.
 pub(super) struct UserAccess<'a> {
     authorizers: &'a Authorizers,
     user: &'a UserInfo,

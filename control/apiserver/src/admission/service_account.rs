@@ -1,5 +1,5 @@
-//! ServiceAccount: gives pods the name of their service account, its image pull secrets, and a
-//! volume with a token for the API.
+//! ServiceAccount (`plugin/pkg/admission/serviceaccount`): gives pods the name of their service
+//! account, its image pull secrets, and a volume with a token for the API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,7 +64,7 @@ pub(super) async fn wait(admission: &Admission, attributes: &Attributes<'_>, obj
             }
         }
     };
-    // After a time-out, `admit` refuses the pod.
+    // After a timeout, `admit` refuses the pod.
     let _ = tokio::time::timeout(ACCOUNT_TIMEOUT, there).await;
 }
 
@@ -89,7 +89,7 @@ fn fill(pod: &mut Pod, account: &ServiceAccount, make_name: impl FnOnce(&str) ->
     }
 }
 
-/// Why a mirror pod is refused, in upstream's words.
+/// Why a mirror pod is rejected, in upstream's wording.
 fn refusal_of_mirror(pod: &Pod) -> Option<&'static str> {
     let named = is_mirror(pod).then(|| references(pod))?;
     let names = |resource| named.iter().any(|(named, _)| *named == resource);

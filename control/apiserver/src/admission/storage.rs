@@ -1,6 +1,5 @@
 //! DefaultStorageClass, StorageObjectInUseProtection and PersistentVolumeClaimResize: the default
-//! class of claims, the finalizers that protect claims and volumes in use, and the growth of
-//! claims.
+//! class of claims, the finalizers that protect claims and volumes in use, and claim expansion.
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -10,7 +9,7 @@ use skep_registry::{Object, claim_class, default_class, typed_mut, typed_ref};
 use super::{Admission, Attributes, Operation};
 use crate::response::status::ApiError;
 
-/// Sets the newest default class on claims that leave the class open.
+/// Sets the newest default class on claims that specify none.
 pub(super) fn fill_class(
     admission: &Admission,
     attributes: &Attributes<'_>,

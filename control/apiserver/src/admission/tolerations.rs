@@ -1,5 +1,5 @@
 //! DefaultTolerationSeconds: how long a pod stays on a node that is not ready or not reachable,
-//! unless the pod says so itself.
+//! unless the pod has its own toleration.
 
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 use skep_registry::{Object, typed_mut};

@@ -1,11 +1,11 @@
-//! Admission webhooks: MutatingAdmissionWebhook and ValidatingAdmissionWebhook.
+//! Admission webhooks: mutating and validating (`k8s.io/apiserver/pkg/admission/plugin/webhook`).
 //!
 //! Mutating webhooks are called one after the other. If one changes the object, the plugins run
 //! again, and so do those webhooks before it whose `reinvocationPolicy` is `IfNeeded`. Validating
-//! webhooks are called at the same time.
+//! webhooks are called in parallel.
 //!
-//! A request for a resource that no webhook has rules for costs one look-up. Configurations of
-//! admission are never sent to webhooks, so that a broken webhook can be removed.
+//! A request for a resource that no webhook has rules for costs one lookup. Admission
+//! configurations are never sent to webhooks, so that a broken webhook can be removed.
 
 mod call;
 mod hooks;
@@ -65,13 +65,13 @@ impl Webhooks {
     }
 }
 
-/// The mutating webhooks' part of a request, which may have two rounds.
+/// The state of a request's mutating webhooks, across up to two rounds.
 pub(super) struct Mutation {
     index: Arc<Index>,
     round: usize,
-    /// Webhooks that want to see later changes, by position.
+    /// Invoked webhooks that ask for reinvocation, by position.
     invoked: BTreeSet<usize>,
-    /// Those that the second round calls.
+    /// Webhooks to reinvoke in the second round.
     again: BTreeSet<usize>,
     /// The object after the last round.
     last: Option<Vec<u8>>,
@@ -148,7 +148,7 @@ impl Mutation {
 }
 
 impl Webhooks {
-    /// Calls the validating webhooks. If several refuse the request, the first one's reason counts.
+    /// Calls the validating webhooks. If several deny the request, the first one's reason is used.
     pub(super) async fn validate(
         &self,
         admission: &Admission,

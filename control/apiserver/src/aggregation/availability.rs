@@ -27,19 +27,18 @@ use crate::response::status::ApiError;
 use crate::storage::Target;
 use crate::write::{self, Part, WriteOptions, Writer};
 
-/// The interval of probes while the server is available.
+/// The probe interval while the server is available.
 const PERIOD: Duration = Duration::from_secs(30);
 
-/// The first wait after a failed probe. Each further one doubles it, up to [`PERIOD`].
+/// The initial backoff after a failed probe. It doubles up to [`PERIOD`].
 const RETRY_WAIT: Duration = Duration::from_millis(100);
 
-/// The time limit of a probe.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How many endpoints a probe tries.
 const ATTEMPTS: usize = 3;
 
-/// The longest document of a server, in bytes.
+/// The maximum size of a server's document, in bytes.
 const DOCUMENT_LEN_MAX: usize = 16 << 20;
 
 /// Why a server is not available: the condition's reason and message.
@@ -48,7 +47,7 @@ struct Unavailable {
     message: String,
 }
 
-/// Starts the task that starts and ends the tasks of APIServices.
+/// Spawns the task that starts and stops the probe task of each APIService.
 pub(crate) fn start(aggregator: &Arc<Aggregator>, writer: &Arc<Writer>, registry: &Registry, stop: &CancellationToken) {
     let find = |group, plural| Served::find(registry, group, "v1", plural);
     let (Some(api_services), Some(services), Some(slices)) = (
@@ -89,7 +88,7 @@ struct Prober {
 }
 
 impl Prober {
-    /// Follows the APIServices until the watch ends.
+    /// Watches the APIServices until the watch ends.
     async fn supervise(self: &Arc<Self>, probed: &mut Probed) {
         let Ok(mut subscription) = self.writer.storage.cache.subscribe(&self.api_services, "", None) else { return };
         loop {
@@ -97,7 +96,7 @@ impl Prober {
             probed.retain(|name, _| all.iter().any(|remote| remote.name == *name));
             self.aggregator.retain_documents(&all);
             for remote in all {
-                // The condition itself is no reason to start again.
+                // A change of the condition alone does not restart the task.
                 let remote = Remote { available: false, ..Remote::clone(&remote) };
                 if probed.get(&remote.name).is_none_or(|(known, _)| *known != remote) {
                     let (prober, started) = (Arc::clone(self), remote.clone());
@@ -112,7 +111,7 @@ impl Prober {
         }
     }
 
-    /// Probes a server again and again.
+    /// Probes a server in a loop.
     async fn probe(&self, remote: &Remote) {
         let mut retry = RETRY_WAIT;
         loop {
@@ -130,7 +129,7 @@ impl Prober {
             if let Err(error) = reported
                 && error.code() != StatusCode::NOT_FOUND
             {
-                tracing::debug!(api_service = remote.name, %error, "cannot update the condition of an APIService");
+                tracing::debug!(api_service = remote.name, %error, "failed to update APIService condition");
                 wait = wait.min(RETRY_WAIT.saturating_mul(10));
             }
             tokio::select! {
@@ -188,7 +187,7 @@ impl Prober {
         let mut document = Document::new(&list, index.as_ref(), &root);
         let held = self.aggregator.last_document(&remote.name).map(|held| held.openapi.clone());
         document.openapi.v2 = match held {
-            // The hash in the URL tells that nothing changed.
+            // An unchanged hash in the URL means an unchanged document.
             Some(held) if held.v3.is_some() && held.v3 == document.openapi.v3 => held.v2,
             _ => self.document(remote, "/openapi/v2").await.ok().map(Arc::new),
         };

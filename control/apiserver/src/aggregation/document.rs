@@ -1,4 +1,4 @@
-//! What extension API servers say about their resources, for this server's own documents.
+//! The discovery and OpenAPI documents of extension API servers, for merging into this server's.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 /// A group version of another server.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Document {
-    /// Its resources, in the form of `apidiscovery.k8s.io/v2`.
+    /// The resources, in the form of `apidiscovery.k8s.io/v2`.
     pub resources: Vec<Value>,
     pub openapi: OpenApi,
 }
@@ -17,7 +17,7 @@ pub(crate) struct Document {
 pub(crate) struct OpenApi {
     /// The path of the group version, such as `apis/example.com/v1`.
     pub root: String,
-    /// Where the v3 document is, with the document's hash. `None` if there is none.
+    /// The URL of the v3 document, including its hash. `None` if there is none.
     pub v3: Option<String>,
     /// The v2 document, if the server has one.
     pub v2: Option<Arc<Value>>,

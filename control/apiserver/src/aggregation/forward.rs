@@ -18,7 +18,7 @@ use crate::resource::{HOP_BY_HOP, relay_upgrade};
 use crate::response::status::ApiError;
 use crate::response::{self, Body, BoxError};
 
-/// The time limit of requests other than watches and streams.
+/// The timeout for requests other than watches and streams.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 const USER: HeaderName = HeaderName::from_static("x-remote-user");
@@ -84,7 +84,7 @@ fn unavailable(why: &str) -> Response<Body> {
     response::text(StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n"))
 }
 
-/// The client's headers without its credentials, and without those that say who it is.
+/// The client's headers without credentials and identity headers.
 fn headers(from: &HeaderMap) -> HeaderMap {
     let mut to = HeaderMap::new();
     for (name, value) in from {
@@ -96,7 +96,7 @@ fn headers(from: &HeaderMap) -> HeaderMap {
     to
 }
 
-/// Adds the headers that say who the user is.
+/// Adds the user's identity headers.
 fn identify(headers: &mut HeaderMap, user: &UserInfo) {
     let mut add = |name: HeaderName, text: &str| {
         if let Ok(value) = HeaderValue::from_bytes(text.as_bytes()) {
@@ -115,7 +115,7 @@ fn identify(headers: &mut HeaderMap, user: &UserInfo) {
     }
 }
 
-/// Escapes what a header's name cannot contain. Servers decode percent signs.
+/// Percent-encodes the bytes that a header name cannot contain.
 fn escaped(key: &str) -> String {
     let mut text = String::with_capacity(key.len());
     for byte in key.bytes() {
@@ -131,7 +131,7 @@ fn escaped(key: &str) -> String {
     text
 }
 
-/// Reads a document as this server itself.
+/// Fetches a document with this server's own identity.
 pub(super) async fn read(aggregator: &Aggregator, remote: &Remote, path: &str) -> Result<Response<Incoming>, String> {
     let mut request = Request::new(response::full(""));
     *request.method_mut() = Method::GET;
@@ -141,7 +141,7 @@ pub(super) async fn read(aggregator: &Aggregator, remote: &Remote, path: &str) -
     aggregator.clients.send(&remote.server, request, Http::V1OrV2).await
 }
 
-/// The OpenAPI v3 document of a group version. Everybody who may read documents here may read it.
+/// The OpenAPI v3 document of a group version. Anyone who may read local documents may read it.
 pub(crate) async fn document_of_v3(
     aggregator: &Aggregator,
     remote: &Remote,

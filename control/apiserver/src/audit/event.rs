@@ -61,7 +61,7 @@ fn micro_time<S: Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S
     serializer.collect_str(&time.strftime("%Y-%m-%dT%H:%M:%S%.6fZ"))
 }
 
-/// A user as `authentication.k8s.io/v1` spells it.
+/// A user in the format of `authentication.k8s.io/v1`.
 #[derive(Clone)]
 pub(super) struct User(pub Arc<UserInfo>);
 

@@ -10,9 +10,9 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::options::AuditLogFile;
 
-/// Files are never older.
+/// The upper bound for a file's age.
 const DAYS_MAX: u64 = 100_000;
-/// The time in the name of a full file, e.g. `audit-2026-01-02T15-04-05.000.log`.
+/// The timestamp in a rotated file's name, e.g. `audit-2026-01-02T15-04-05.000.log`.
 const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 
 pub(super) struct LogFile {

@@ -14,7 +14,7 @@ pub(super) enum Level {
     RequestResponse,
 }
 
-/// When an event is recorded. A server that panics ends, so that no event has the stage `Panic`.
+/// When an event is recorded. Policies may name `Panic`, but no event has that stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, serde::Serialize)]
 pub(super) enum Stage {
     RequestReceived,
@@ -23,7 +23,7 @@ pub(super) enum Stage {
     Panic,
 }
 
-/// What a rule says about a request.
+/// The outcome of a rule for a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Rule {
     pub level: Level,
@@ -94,7 +94,7 @@ impl Policy {
         Ok(policy)
     }
 
-    /// What the first rule that matches a request says. `None` if the request is not recorded.
+    /// The first rule that matches a request. `None` if the request is not recorded.
     pub(super) fn rule(&self, call: &Call) -> Option<Rule> {
         self.find(&call.info, call.method.as_str(), &call.path, &call.user)
     }

@@ -119,7 +119,7 @@ impl Record {
         new
     }
 
-    /// Follows the response to its end. `failure` is the status of a refused request.
+    /// Tracks the response to its end. `failure` is the status of a refused request.
     pub(crate) fn answer(mut self, mut response: Response<Body>, failure: Option<Status>) -> Response<Body> {
         let mut status =
             failure.and_then(|status| serde_json::to_value(status).ok()).unwrap_or_else(|| json!({"metadata": {}}));
@@ -175,7 +175,7 @@ impl Record {
 impl Drop for Record {
     fn drop(&mut self) {
         if self.event.response_status.is_none() {
-            // The client went away.
+            // The client disconnected.
             let status =
                 json!({"metadata": {}, "status": "Success", "message": "Connection closed early", "code": 200});
             self.event.response_status = Some(status);
@@ -184,7 +184,7 @@ impl Drop for Record {
     }
 }
 
-/// The addresses that proxies report, and that of the connection.
+/// The addresses that proxies report, and the peer address.
 fn source_ips(headers: &HeaderMap, peer: Option<SocketAddr>) -> Vec<String> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let forwarded = text("x-forwarded-for").split(',').chain([text("x-real-ip")]).map(str::trim);

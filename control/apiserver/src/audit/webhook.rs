@@ -1,4 +1,4 @@
-//! The webhook that gets audit events, in batches.
+//! The audit webhook backend, which sends events in batches.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const EVENT_LEN_MAX: usize = 100 << 10;
 const BATCH_BYTES_MAX: usize = 10 << 20;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPTS_MAX: u32 = 5;
-/// The wait after the first failure. It doubles with each further one.
+/// The initial backoff. It doubles with each failure.
 const RETRY: Duration = Duration::from_secs(5);
 
 pub(super) struct Webhook {
@@ -66,7 +66,7 @@ async fn run(server: WebhookServer, wait: Duration, mut queue: mpsc::Receiver<By
         }
         let posted = skep_supervisor::catch_future(post(&server, &batch)).await.map_err(|panic| panic.to_string());
         if let Err(error) = posted.and_then(|posted| posted.map_err(|error| error.to_string())) {
-            tracing::error!(%error, "the audit webhook does not take events");
+            tracing::error!(%error, "failed to send audit events to webhook; dropping them");
             dropped("webhook", batch.len());
         }
     }
@@ -78,10 +78,10 @@ async fn post(server: &WebhookServer, batch: &[Bytes]) -> Result<(), CallError> 
     let mut attempt = 0;
     loop {
         match server.post::<IgnoredAny>(&list, TIMEOUT).await {
-            // The answer says nothing.
+            // The response body is ignored.
             Ok(_) | Err(CallError::Malformed(_)) => return Ok(()),
             Err(error) if attempt + 1 == ATTEMPTS_MAX => return Err(error),
-            Err(error) => tracing::warn!(%error, "the audit webhook failed, trying again"),
+            Err(error) => tracing::warn!(%error, "failed to send audit events to webhook; retrying"),
         }
         tokio::time::sleep(RETRY.saturating_mul(2_u32.pow(attempt))).await;
         attempt += 1;

@@ -21,7 +21,7 @@ pub(super) struct Configuration {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Anonymous {
     enabled: bool,
-    /// If there are any, only these paths are.
+    /// If not empty, anonymous requests are allowed only for these paths.
     #[serde(default)]
     conditions: Vec<AnonymousCondition>,
 }
@@ -110,7 +110,7 @@ pub(super) struct UserValidationRule {
     pub message: String,
 }
 
-/// Fails with the path of a field.
+/// Fails with the field's path unless the condition holds.
 fn ensure(holds: bool, field: impl Into<String>, why: &str) -> Result<(), String> {
     if holds { Ok(()) } else { Err(format!("{}: {why}", field.into())) }
 }
@@ -127,9 +127,9 @@ impl Configuration {
             let at = format!("jwt[{number}]");
             jwt.check(&at)?;
             let issuer = &jwt.issuer;
-            ensure(issuers.insert(&issuer.url), format!("{at}.issuer.url"), "another issuer has this URL")?;
+            ensure(issuers.insert(&issuer.url), format!("{at}.issuer.url"), "duplicate issuer URL")?;
             if let Some(url) = &issuer.discovery_url {
-                ensure(discovery.insert(url), format!("{at}.issuer.discoveryURL"), "another issuer has this URL")?;
+                ensure(discovery.insert(url), format!("{at}.issuer.discoveryURL"), "duplicate issuer URL")?;
             }
         }
         if let Some(anonymous) = &new.anonymous {
@@ -181,12 +181,12 @@ impl Jwt {
             let reserved =
                 ["k8s.io", "kubernetes.io"].iter().any(|own| domain == *own || domain.ends_with(&format!(".{own}")));
             ensure(!reserved, &at, "k8s.io, kubernetes.io and their subdomains are reserved for Kubernetes use")?;
-            ensure(keys.insert(&mapping.key), &at, "another mapping has this key")?;
+            ensure(keys.insert(&mapping.key), &at, "duplicate key")?;
         }
         self.check_email(&at)
     }
 
-    /// An expression that uses the e-mail address must not take an unverified one.
+    /// An expression that uses the email claim must also check that it is verified.
     fn check_email(&self, at: &str) -> Result<(), String> {
         let mappings = &self.claim_mappings;
         let uses = |text: &str, claim: &str| {

@@ -1,5 +1,4 @@
-//! What an `AuthenticationConfiguration` says: OpenID issuers, and whether requests without
-//! credentials are served.
+//! The settings of an `AuthenticationConfiguration`: OIDC issuers and anonymous access.
 
 use std::sync::Arc;
 
@@ -16,17 +15,17 @@ pub(crate) struct Configured {
 }
 
 impl Configured {
-    /// Without a file.
+    /// The defaults, without a configuration file.
     pub(crate) fn new(anonymous: bool) -> Self {
         Self { issuers: Vec::new(), anonymous: Anonymous::everywhere(anonymous) }
     }
 
     /// Reads a configuration, and starts to fetch the issuers' keys. Must be called inside a tokio
-    /// runtime. `own_issuer` is that of service account tokens. `anonymous` counts if the
-    /// configuration does not say it.
+    /// runtime. `own_issuer` issues service account tokens. `anonymous` applies if the
+    /// configuration does not set it.
     ///
     /// # Errors
-    /// What is wrong with the text, with its field.
+    /// The configuration is invalid. The error names the field.
     pub(crate) fn parse(text: &str, own_issuer: &str, anonymous: bool, cache: &Arc<Cache>) -> Result<Self, String> {
         let configuration = Configuration::parse(text, own_issuer)?;
         let issuers = configuration.jwt.iter().enumerate();
@@ -39,7 +38,7 @@ impl Configured {
         self.anonymous.allows(path)
     }
 
-    /// The user of an issuer's token. `None` if no issuer made it.
+    /// Authenticates an OIDC token. `None` if no configured issuer issued it.
     pub(super) async fn authenticate(&self, token: &str, now: Timestamp) -> Option<Result<UserInfo, String>> {
         for issuer in &self.issuers {
             if let Some(answer) = issuer.authenticate(token, now).await {

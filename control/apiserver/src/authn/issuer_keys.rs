@@ -26,10 +26,10 @@ use crate::response;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const DOCUMENT_LEN_MAX: usize = 1 << 20;
-/// How often the keys are fetched, so that withdrawn ones are noticed.
+/// The key refresh interval, so that withdrawn keys are noticed.
 const REFRESH: Duration = Duration::from_secs(600);
-/// How often, until there are any. Also the shortest time between fetches because of tokens with an
-/// unknown key.
+/// The retry interval until keys are loaded. Also the minimum interval between fetches caused by
+/// tokens with an unknown key.
 const RETRY: Duration = Duration::from_secs(10);
 
 /// The public keys of an issuer.
@@ -39,9 +39,9 @@ pub(super) struct IssuerKeys {
     issuer: String,
     discovery_url: String,
     keys: ArcSwapOption<Vec<Jwk>>,
-    /// Rises when the keys change.
+    /// Incremented when the keys change.
     generation: AtomicU64,
-    /// When they were last fetched because of a token.
+    /// When a token last caused a fetch.
     fetched: Mutex<Option<Instant>>,
 }
 
@@ -133,7 +133,7 @@ impl IssuerKeys {
     pub(super) async fn follow(self: Arc<Self>) {
         loop {
             if let Err(error) = self.fetch().await {
-                tracing::error!(issuer = self.issuer, error, "cannot fetch the keys of an OpenID issuer");
+                tracing::error!(issuer = self.issuer, error, "failed to fetch OIDC issuer keys; retrying");
             }
             tokio::time::sleep(if self.keys.load().is_some() { REFRESH } else { RETRY }).await;
         }
@@ -145,7 +145,7 @@ impl IssuerKeys {
             return Err(format!("{} names the issuer {:?}", self.discovery_url, discovery.issuer));
         }
         let set: JwkSet = self.get(&discovery.jwks_uri).await?;
-        // Unknown types of keys do not spoil the others.
+        // A key of an unknown type does not invalidate the others.
         let keys = set.keys.into_iter().filter_map(|key| serde_json::from_value(key).ok());
         let keys: Vec<Jwk> = keys.filter(|key: &Jwk| key.purpose != "enc").collect();
         if self.keys.load().as_deref() != Some(&keys) {
@@ -171,7 +171,7 @@ impl IssuerKeys {
             let body = body.map_err(|error| error.to_string())?.to_bytes();
             match code {
                 StatusCode::OK => serde_json::from_slice(&body).map_err(|error| error.to_string()),
-                code => Err(format!("the server answered {code}")),
+                code => Err(format!("server returned {code}")),
             }
         };
         let fetched = tokio::time::timeout(TIMEOUT, fetch).await.unwrap_or_else(|_| Err("timed out".to_owned()));

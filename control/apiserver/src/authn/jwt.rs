@@ -25,14 +25,14 @@ const COORDINATE_LEN: usize = 32;
 /// Why a key cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    /// It is not PKCS#8 in PEM.
-    #[error("the key for service account tokens is not PKCS#8 in PEM")]
+    /// The key is not PKCS#8 in PEM.
+    #[error("service account key is not PKCS#8 in PEM")]
     Pem(#[source] rustls_pki_types::pem::Error),
-    /// It is not a P-256 key.
-    #[error("the key for service account tokens is not an ECDSA P-256 key: {0}")]
+    /// The key is not a P-256 key.
+    #[error("service account key is not an ECDSA P-256 key: {0}")]
     Key(ring::error::KeyRejected),
-    /// The system has no random numbers.
-    #[error("cannot generate a key for service account tokens")]
+    /// The system's random number generator failed.
+    #[error("failed to generate service account key")]
     Random,
 }
 
@@ -57,7 +57,7 @@ impl SigningKey {
         &self.id
     }
 
-    /// Makes a random key. It is lost when the process ends.
+    /// Generates a random key. It is lost when the process ends.
     pub(crate) fn generate() -> Result<Self, KeyError> {
         let key = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new());
         Self::from_der(key.map_err(|_| KeyError::Random)?.as_ref())

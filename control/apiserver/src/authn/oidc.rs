@@ -1,4 +1,4 @@
-//! Users of an OpenID issuer: the claims of a token become a user.
+//! OIDC authentication, following `k8s.io/apiserver/plugin/pkg/authenticator/token/oidc`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -14,9 +14,9 @@ use super::token_cache::TokenCache;
 use crate::cache::Cache;
 use crate::request::UserInfo;
 
-/// The limit for the cost of a token's expressions.
+/// The CEL cost limit for a token's expressions.
 const COST_MAX: u64 = 2_500_000;
-/// Tolerated clock difference when a token is not valid yet, as upstream.
+/// Tolerated clock skew when a token is not valid yet, as upstream.
 const LEEWAY_S: i64 = 300;
 
 /// Authenticates the tokens of one issuer.
@@ -31,7 +31,7 @@ pub(super) struct JwtAuthenticator {
     required: Vec<(String, String)>,
     claim_rules: Vec<(Program, String)>,
     user_rules: Vec<(Program, String)>,
-    /// Users of valid tokens, with the times at which these expire.
+    /// Users of valid tokens, with the tokens' expiry.
     users: TokenCache<(UserInfo, i64)>,
     _keys: AbortOnDropHandle<()>,
 }
@@ -62,7 +62,7 @@ static USER: LazyLock<Schema> = LazyLock::new(|| {
     }}))
 });
 
-/// The types of expressions. Those of claims are not known.
+/// The result types of expressions. Claims are dynamically typed.
 const CONDITION: &[&str] = &["bool", "dyn"];
 const TEXT: &[&str] = &["string", "dyn"];
 const TEXTS: &[&str] = &["string", "list(string)", "list(dyn)", "dyn"];
@@ -130,7 +130,7 @@ impl JwtAuthenticator {
         })
     }
 
-    /// The user of a token. `None` if another issuer made it. The error says what is wrong with it.
+    /// Authenticates a token. `None` if it has another issuer. The error says why it is invalid.
     pub(super) async fn authenticate(&self, token: &str, now: Timestamp) -> Option<Result<UserInfo, String>> {
         let now = now.as_second();
         // The cache has only tokens of this issuer, which its current keys have signed.
@@ -226,7 +226,7 @@ impl JwtAuthenticator {
     }
 }
 
-/// What the user is told when a rule does not hold.
+/// The error message for a failed rule.
 fn message(given: &str, expression: &str) -> String {
     if given.is_empty() { format!("validation expression '{expression}' failed") } else { given.to_owned() }
 }
@@ -245,7 +245,7 @@ fn evaluate<'a>(session: &mut Session<'a>, program: &'a Program) -> Result<Vec<S
     let value = match session.json(program) {
         Outcome::Value(ResultValue::Json(value)) => value,
         Outcome::Failed(why) => return Err(format!("error evaluating claim expression: {why}")),
-        _ => return Err("error evaluating claim expression: it costs too much".to_owned()),
+        _ => return Err("error evaluating claim expression: cost limit exceeded".to_owned()),
     };
     let found = if value.is_null() { Some(Vec::new()) } else { texts(&value) };
     let mut found = found.ok_or("a claim expression must return a string or a list of strings")?;
@@ -260,7 +260,7 @@ fn check<'a>(session: &mut Session<'a>, rules: &'a [(Program, String)]) -> Resul
             Outcome::Value(ResultValue::Bool(true)) => {}
             Outcome::Value(_) => return Err(message.clone()),
             Outcome::Failed(why) => return Err(format!("{message}: {why}")),
-            Outcome::Spent => return Err(format!("{message}: it costs too much")),
+            Outcome::Spent => return Err(format!("{message}: cost limit exceeded")),
         }
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! Service account tokens. The cluster's own key signs them, and each is bound to an object that
-//! must exist.
+//! Service account tokens (`pkg/serviceaccount`). The cluster's own key signs them, and each is
+//! bound to an object that must exist.
 //!
 //! Tokens use ES256 because ring, the crypto library in use, cannot generate RSA keys.
 
@@ -21,7 +21,7 @@ use crate::request::UserInfo;
 
 /// The issuer of tokens that are stored in Secrets and never expire.
 const LEGACY_ISSUER: &str = "kubernetes/serviceaccount";
-/// Tolerated clock difference. Also how long a token works after its object was deleted.
+/// Tolerated clock skew. Also how long a token works after its object was deleted.
 const LEEWAY: SignedDuration = SignedDuration::from_secs(60);
 
 /// An object that a token refers to.
@@ -214,8 +214,7 @@ impl ServiceAccountTokens {
         }
     }
 
-    /// Verifies a token and returns its claims. The error is empty if another issuer made the
-    /// token.
+    /// Verifies a token and returns its claims. The error is empty if the token has another issuer.
     fn read(&self, keys: &Keys, token: &str) -> Result<TokenClaims, String> {
         let claims: Value = keys.all().find_map(|key| key.verify(token).ok()).ok_or_else(String::new)?;
         let read = |error: serde_json::Error| error.to_string();
@@ -283,7 +282,7 @@ impl ServiceAccountTokens {
     }
 }
 
-/// Those audiences of a token that are wanted. There must be one.
+/// The requested audiences that the token has. There must be at least one.
 fn accepted(held: &[String], wanted: &[String]) -> Result<Vec<String>, String> {
     let good: Vec<String> = held.iter().filter(|held| wanted.contains(held)).cloned().collect();
     if good.is_empty() {

@@ -1,5 +1,5 @@
-//! Bearer tokens: those of service accounts, of OpenID issuers, those that a webhook knows, and
-//! bootstrap tokens `ID.SECRET`, which Secrets `bootstrap-token-ID` in kube-system store.
+//! Bearer tokens: service account, OIDC, webhook, and bootstrap tokens. A bootstrap token
+//! `ID.SECRET` is stored in the Secret `bootstrap-token-ID` in kube-system.
 
 use std::sync::Arc;
 
@@ -55,7 +55,7 @@ impl TokenAuthenticator {
         match self.review(storage, token, &[]).await {
             Ok((user, _)) => Ok(Some(user)),
             Err(why) => {
-                tracing::debug!(why, "refused a bearer token");
+                tracing::debug!(why, "rejected a bearer token");
                 Err(ApiError::unauthorized())
             }
         }
@@ -75,7 +75,7 @@ impl TokenAuthenticator {
         let good: Vec<String> = audiences.iter().filter(|audience| own.contains(audience)).cloned().collect();
         let may_be_ours = match self.accounts.authenticate(&storage.cache, token, audiences, now) {
             Ok(found) => return Ok(found),
-            // Another issuer made the token.
+            // The token has another issuer.
             Err(why) if why.is_empty() => {
                 let configured = self.configured.load_full();
                 match configured.authenticate(token, now).await {

@@ -86,13 +86,13 @@ mod tests {
         assert_eq!(show("first"), 1);
         for number in 0..2 * HALF_LEN_MAX {
             show(&number.to_string());
-            assert_eq!(show("first"), number + 2, "what is shown stays");
+            assert_eq!(show("first"), number + 2, "a token in use stays cached");
         }
         for number in 0..2 * HALF_LEN_MAX + 1 {
             show(&format!("other-{number}"));
         }
         let before = show("other-0");
-        assert_eq!(show("first"), before + 1, "nobody showed it for long");
+        assert_eq!(show("first"), before + 1, "an unused token is evicted");
         let halves = cache.lock();
         assert!(halves.young.len() <= HALF_LEN_MAX && halves.old.len() <= HALF_LEN_MAX);
     }

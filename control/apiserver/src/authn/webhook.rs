@@ -1,4 +1,4 @@
-//! Bearer tokens that a webhook knows (`TokenReview`).
+//! Webhook token authentication (`TokenReview`).
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -13,13 +13,13 @@ use crate::extension::WebhookServer;
 use crate::request::UserInfo;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Answers that are kept.
+/// Maximum number of cached responses.
 const CACHE_LEN_MAX: usize = 8_192;
 
 /// The user of a token and the audiences for which it is valid, or why it is invalid.
 type Answer = Result<(UserInfo, Vec<String>), String>;
 
-/// Asks a webhook, and keeps its answers for a while.
+/// Calls the token webhook and caches its responses.
 pub(crate) struct TokenWebhook {
     server: WebhookServer,
     cache_ttl: Duration,
@@ -44,7 +44,7 @@ impl TokenWebhook {
             spec: TokenReviewSpec { token: token.to_owned(), audiences: Some(audiences.to_vec()) },
             ..TokenReview::default()
         };
-        // A failure is no answer, and the next request asks again.
+        // Failures are not cached, so the next request retries.
         let review: TokenReview = self.server.post(&review, TIMEOUT).await.map_err(|error| error.to_string())?;
         let status = review.status.unwrap_or_default();
         let user = status.user.unwrap_or_default();
@@ -55,7 +55,7 @@ impl TokenWebhook {
                 let (uid, extra) = (user.uid.unwrap_or_default(), user.extra.unwrap_or_default());
                 let user =
                     UserInfo { uid, extra, ..UserInfo::authenticated(&user.username.unwrap_or_default(), &groups) };
-                // A webhook that says nothing about audiences does not know them.
+                // A webhook that returns no audiences is not audience-aware.
                 Ok((user, status.audiences.unwrap_or_else(|| audiences.to_vec())))
             }
             _ => Err(status.error.unwrap_or_default()),
@@ -63,7 +63,7 @@ impl TokenWebhook {
         let mut known = self.known();
         if known.len() >= CACHE_LEN_MAX {
             let now = Instant::now();
-            // Anybody can cause refusals, so they must not displace valid tokens.
+            // Anyone can cause rejections, so they must not evict valid tokens.
             known.retain(|_, (until, answer)| now < *until && answer.is_ok());
             if known.len() >= CACHE_LEN_MAX {
                 known.clear();

@@ -1,4 +1,4 @@
-//! Authorization of nodes, like upstream's node authorizer. A node has the role `system:node`, but
+//! The node authorizer (`plugin/pkg/auth/authorizer/node`). A node has the role `system:node`, but
 //! reads only those Secrets, ConfigMaps, claims and service accounts that one of its pods refers
 //! to.
 
@@ -163,7 +163,7 @@ pub(crate) fn is_own_lease(node: &str, name: &str) -> bool {
 }
 
 fn own_lease(node: &str, verb: &str, namespace: Option<&str>, name: Option<&str>) -> Result<(), String> {
-    // Nodes follow the election for addresses, and check each other's heartbeats.
+    // Nodes watch the address elections, and check each other's heartbeats.
     let reads =
         matches!(verb, "list" | "watch") || verb == "get" && name.is_some_and(|name| name.starts_with(HEARTBEAT));
     let known = reads || matches!(verb, "get" | "create" | "update" | "patch" | "delete");

@@ -41,14 +41,14 @@ static REVIEW_SPEC: LazyLock<Schema> = LazyLock::new(|| {
     })))
 });
 
-/// An authorizer in its place.
+/// An authorizer in the chain.
 pub(super) enum Mode {
     Node,
     Rbac,
     Webhook(Box<WebhookAuthorizer>),
 }
 
-/// Authorizers in the order in which they are asked.
+/// Authorizers in the order in which they are consulted.
 pub(crate) struct Order(pub(super) Vec<Mode>);
 
 #[derive(Deserialize)]
@@ -107,7 +107,7 @@ fn yes() -> bool {
     true
 }
 
-/// Fails with the path of a field.
+/// Fails with the field's path unless the condition holds.
 fn ensure(holds: bool, at: &str, field: &str, why: &str) -> Result<(), String> {
     if holds { Ok(()) } else { Err(format!("{at}.{field}: {why}")) }
 }
@@ -121,7 +121,7 @@ impl Order {
     /// Reads a configuration, YAML or JSON, and the kubeconfigs of its webhooks.
     ///
     /// # Errors
-    /// What is wrong, with the field.
+    /// The configuration or a kubeconfig is invalid. The error names the field.
     pub(crate) fn parse(text: &str, cache: &Arc<Cache>) -> Result<Self, String> {
         let configuration: Configuration = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
         if configuration.kind != "AuthorizationConfiguration" || configuration.api_version != API_VERSION {
@@ -135,7 +135,7 @@ impl Order {
         for (number, entry) in configuration.authorizers.iter().enumerate() {
             let at = format!("authorizers[{number}]");
             ensure(!entry.name.is_empty(), &at, "name", "is required")?;
-            ensure(names.insert(&entry.name), &at, "name", "another authorizer has this name")?;
+            ensure(names.insert(&entry.name), &at, "name", "duplicate authorizer name")?;
             let webhook = match (entry.mode.as_str(), &entry.webhook) {
                 ("Webhook", Some(webhook)) => {
                     modes.push(Mode::Webhook(Box::new(webhook.open(&entry.name, &at, cache)?)));
@@ -145,7 +145,7 @@ impl Order {
                 (_, webhook) => webhook,
             };
             ensure(webhook.is_none(), &at, "webhook", "may only be specified when type=Webhook")?;
-            ensure(own.insert(&entry.mode), &at, "type", "another authorizer has this type")?;
+            ensure(own.insert(&entry.mode), &at, "type", "duplicate authorizer type")?;
             modes.push(match entry.mode.as_str() {
                 "Node" => Mode::Node,
                 "RBAC" => Mode::Rbac,

@@ -41,7 +41,7 @@ impl Roles {
     }
 }
 
-/// What a resource's objects are in the index.
+/// The part of the index that holds a resource's objects.
 #[derive(Clone, Copy)]
 enum Part {
     ClusterRoles,

@@ -1,4 +1,4 @@
-//! Authorizers behind a webhook (`SubjectAccessReview`).
+//! Webhook authorizers (`SubjectAccessReview`).
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -16,16 +16,16 @@ use tokio::time::Instant;
 use crate::extension::WebhookServer;
 use crate::request::UserInfo;
 
-/// Answers that are kept.
+/// Maximum number of cached responses.
 const CACHE_LEN_MAX: usize = 8_192;
-/// Longer questions are asked each time, so that clients cannot fill the memory.
+/// Longer requests are not cached, so that clients cannot exhaust memory.
 const KEY_LEN_MAX: usize = 10_000;
 
-/// What a webhook says.
+/// A webhook's decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Allowed(String),
-    /// The other authorizers are not asked.
+    /// Later authorizers are skipped.
     Denied(String),
     NoOpinion(String),
 }
@@ -34,17 +34,17 @@ pub(super) struct WebhookAuthorizer {
     pub name: String,
     pub server: WebhookServer,
     pub timeout: Duration,
-    /// How long answers that allow are kept.
+    /// Cache TTL for authorized responses.
     pub authorized_ttl: Duration,
-    /// How long others are kept.
+    /// Cache TTL for unauthorized responses.
     pub unauthorized_ttl: Duration,
-    /// Whether a webhook that fails denies.
+    /// Whether a failed call denies the request.
     pub denies_on_failure: bool,
     pub conditions: Conditions,
     pub known: Mutex<HashMap<String, (Instant, Verdict)>>,
 }
 
-/// Match conditions of authorizers cannot ask authorizers.
+/// Match conditions of authorizers have no authorizer.
 struct Nobody;
 
 impl skep_admission_policy::Authorizer for Nobody {
@@ -104,7 +104,7 @@ impl WebhookAuthorizer {
         let status = match answer {
             Ok(review) => review.status.unwrap_or_default(),
             Err(error) => {
-                tracing::error!(webhook = self.name, %error, "an authorization webhook failed");
+                tracing::error!(webhook = self.name, %error, "authorization webhook failed; using failurePolicy");
                 let why = format!("webhook {:?} failed", self.name);
                 return if self.denies_on_failure { Verdict::Denied(why) } else { Verdict::NoOpinion(why) };
             }
@@ -113,7 +113,7 @@ impl WebhookAuthorizer {
         let (verdict, ttl) = match (status.allowed, status.denied.unwrap_or_default()) {
             (true, false) => (Verdict::Allowed(reason), self.authorized_ttl),
             (false, false) => (Verdict::NoOpinion(reason), self.unauthorized_ttl),
-            // Upstream refuses an answer that says both.
+            // Upstream rejects a response that both allows and denies.
             (_, true) => (Verdict::Denied(reason), self.unauthorized_ttl),
         };
         if key.len() <= KEY_LEN_MAX && !ttl.is_zero() {

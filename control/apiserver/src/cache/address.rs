@@ -1,5 +1,5 @@
 //! Cluster IPs are claimed by IPAddress objects: a Service and the IPAddress of each of its cluster
-//! IPs are written and deleted in one transaction. Whoever creates an IPAddress reserves it.
+//! IPs are written and deleted in one transaction. Creating an IPAddress reserves the address.
 
 use bytes::Bytes;
 use k8s_openapi::api::networking::v1::IPAddress;
@@ -32,7 +32,7 @@ pub(crate) fn holder(address: &Cached) -> Bytes {
     service_of(address).map_or_else(|| key(&address.key), |service| format!("/registry/core/services/{service}")).into()
 }
 
-/// The address, if a claim is one for an address.
+/// The address, if the claim is for one.
 pub(crate) fn of_claim(claim: &Claim) -> Option<&str> {
     (claim.pool == CLUSTER_IPS).then_some(claim.value.as_str())
 }

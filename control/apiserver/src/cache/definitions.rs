@@ -29,7 +29,7 @@ fn read(kv: &KeyValue) -> Option<CustomResourceDefinition> {
 /// deleted.
 fn resources_of(definition: &CustomResourceDefinition) -> Vec<Resource> {
     catch(|| skep_crd::resources(definition)).unwrap_or_else(|error| {
-        tracing::error!(definition = definition.metadata.name, %error, "cannot install a custom resource");
+        tracing::error!(definition = definition.metadata.name, %error, "failed to install CRD; it is not served");
         Vec::new()
     })
 }

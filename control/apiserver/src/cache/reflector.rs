@@ -1,4 +1,4 @@
-//! The reflector: keeps the watch cache in step with the store.
+//! The reflector: keeps the watch cache in sync with the store.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, PoisonError};
@@ -20,7 +20,7 @@ use crate::task;
 /// Pairs in a page while loading.
 const PAGE_LEN: usize = 1_000;
 
-/// The largest number of transactions that are applied together.
+/// The maximum number of transactions that are applied together.
 const APPLY_LEN_MAX: usize = 64;
 
 /// How long to wait before reloading the cache after the store's watch failed.
@@ -55,9 +55,9 @@ async fn follow(cache: Arc<Cache>, store: Store, mut loaded: Option<(Revision, I
         tokio::select! {
             why = drain(cache, store, &mut loaded.1, batches) => tracing::warn!(
                 error = why.as_ref().map(tracing::field::display),
-                "the store's watch ended, reloading the watch cache"
+                "store watch ended; reloading the watch cache"
             ),
-            () = unreadable_until_new_keys(cache, store) => tracing::info!("new keys, reloading the watch cache"),
+            () = unreadable_until_new_keys(cache, store) => tracing::info!("keys changed; reloading the watch cache"),
         }
     }
 }
@@ -67,7 +67,7 @@ async fn reload(cache: &Cache, store: &Store) -> (Revision, Installed) {
         tokio::time::sleep(RELOAD_WAIT).await;
         match load(cache, store).await {
             Ok(loaded) => return loaded,
-            Err(error) => tracing::warn!(%error, "cannot load the watch cache from the store"),
+            Err(error) => tracing::warn!(%error, "failed to load the watch cache; retrying"),
         }
     }
 }
@@ -118,7 +118,7 @@ async fn load(cache: &Cache, store: &Store) -> Result<(Revision, Installed), Sto
     for_each_pair(store, REGISTRY_PREFIX, revision, |kv| {
         if let Some(by) = encrypted_by(&kv.value) {
             let key = String::from_utf8_lossy(&kv.key).into_owned();
-            tracing::error!(key, by, "cannot decrypt a stored object, requests for it fail");
+            tracing::error!(key, by, "failed to decrypt stored object; requests for it will fail");
             unreadable.insert(key, by);
             return;
         }
@@ -190,7 +190,7 @@ fn route(key: &[u8]) -> Option<Route<'_>> {
 pub(super) fn cached(resource: &Resource, key: &str, kv: &KeyValue) -> Option<Arc<Cached>> {
     let cached = catch(|| Cached::from_stored(resource, key.to_owned(), kv.mod_revision, &kv.value)).ok().flatten();
     if cached.is_none() {
-        tracing::error!(resource = &*resource.plural, key, "cannot decode a stored object, it is not served");
+        tracing::error!(resource = &*resource.plural, key, "failed to decode stored object; it is not served");
     }
     cached.map(Arc::new)
 }
@@ -198,11 +198,11 @@ pub(super) fn cached(resource: &Resource, key: &str, kv: &KeyValue) -> Option<Ar
 /// The object is served even if its handler panics, so that it can be deleted.
 fn notify(handler: &dyn EventHandler, key: &str, now: Option<&Cached>) {
     if let Err(error) = catch(|| handler.changed(key, now)) {
-        tracing::error!(key, %error, "cannot apply a changed object; it does not take effect");
+        tracing::error!(key, %error, "failed to apply object change; it has no effect");
     }
 }
 
-/// What an event changes.
+/// The change that an event makes.
 enum Applied<'a> {
     Claim,
     /// An object's key, and the new object in each served version.

@@ -71,7 +71,7 @@ pub(crate) fn start(writer: &Arc<Writer>, registry: &Arc<Registry>, stop: &Cance
                 let Ok(mut subscription) = writer.storage.cache.subscribe(&addresses, "", None) else { return };
                 drop(std::mem::take(&mut subscription.items));
                 if let Err(error) = restore_all(&writer, &registry).await {
-                    tracing::warn!(%error, "cannot restore the IPAddresses of Services");
+                    tracing::warn!(%error, "failed to restore the IPAddresses of Services");
                 }
                 // The watch ends when the cache is reloaded.
                 while let Some(event) = subscription.events.recv().await {
@@ -81,7 +81,7 @@ pub(crate) fn start(writer: &Arc<Writer>, registry: &Arc<Registry>, stop: &Cance
                         && is_incomplete(&writer.storage.cache, &services, &service)
                         && let Err(error) = restore(&writer, Target::of(&services, &key)).await
                     {
-                        tracing::warn!(service = key, %error, "cannot restore the IPAddress of a Service");
+                        tracing::warn!(service = key, %error, "failed to restore the IPAddress of a Service");
                     }
                 }
             }

@@ -1,4 +1,4 @@
-//! Objects that every cluster has from its start.
+//! The default objects of a cluster.
 
 mod api_services;
 mod flow_control;
@@ -56,7 +56,7 @@ async fn run(writer: Arc<Writer>, registry: Arc<Registry>, options: Options) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         if let Err(error) = ensure(&writer, &registry, &options).await {
-            tracing::warn!(%error, "cannot restore the cluster's default objects");
+            tracing::warn!(%error, "failed to restore default objects; retrying");
         }
     }
 }
@@ -86,7 +86,7 @@ pub(crate) async fn ensure(writer: &Writer, registry: &Arc<Registry>, options: &
         && let Err(error) = ensure_object(writer, registry, ("", "services"), &dns_service(address)).await
     {
         // In an older cluster, another Service may have the address.
-        tracing::warn!(%address, %error, "the Service kube-dns is missing");
+        tracing::warn!(%address, %error, "failed to create Service kube-dns");
     }
     let Some(address) = options.advertise else { return Ok(()) };
     ensure_object(writer, registry, ("", "services"), &service(options, address)).await
@@ -133,7 +133,7 @@ fn service(options: &Options, address: SocketAddr) -> Value {
     })
 }
 
-/// Shows the name server that runs on every node (ADR 73). Programs look for it under this name.
+/// The Service for the DNS server on every node (ADR 73). Clients look it up by this name.
 fn dns_service(address: IpAddr) -> Value {
     json!({
         "apiVersion": "v1",
@@ -190,7 +190,7 @@ async fn ensure_object(
 async fn ensure_target(writer: &Writer, target: &Target, object: &Value) -> Result<(), ApiError> {
     let bytes = object.to_string();
     let decoded =
-        decode(&target.served, bytes.as_bytes()).ok_or_else(|| ApiError::internal(&"it has an unexpected type"))?;
+        decode(&target.served, bytes.as_bytes()).ok_or_else(|| ApiError::internal(&"unexpected object type"))?;
     let options = WriteOptions::by_server();
     match writer.storage.current(target).await {
         Ok(_) => Ok(()),

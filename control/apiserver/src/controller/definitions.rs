@@ -74,7 +74,7 @@ fn now() -> Time {
 }
 
 impl DefinitionController {
-    /// Follows the definitions until the watch ends.
+    /// Watches the definitions until the watch ends.
     async fn watch(&self) {
         let Ok(mut subscription) = self.writer.storage.cache.subscribe(&self.served, "", None) else { return };
         let items = std::mem::take(&mut subscription.items);
@@ -97,7 +97,7 @@ impl DefinitionController {
             if std::mem::replace(&mut served, generation) != generation
                 && let Err(error) = bootstrap::ensure_api_services(&self.writer).await
             {
-                tracing::debug!(%error, "cannot update the APIServices of custom resources");
+                tracing::debug!(%error, "failed to update the APIServices of custom resources");
             }
             // Other definitions may be waiting for the names that this one released.
             let Some(before) = before else { continue };
@@ -134,7 +134,7 @@ impl DefinitionController {
                     all.insert(name.to_owned(), now);
                 }
             }
-            Err(error) => tracing::debug!(definition = name, %error, "cannot update the definition's status"),
+            Err(error) => tracing::debug!(definition = name, %error, "failed to update CRD status"),
         }
     }
 
@@ -174,7 +174,7 @@ impl DefinitionController {
                 if error.code() == http::StatusCode::NOT_FOUND {
                     break;
                 }
-                tracing::warn!(definition = name, %error, "cannot delete the definition's objects");
+                tracing::warn!(definition = name, %error, "failed to delete the CRD's objects; retrying");
                 tokio::time::sleep(RETRY_WAIT).await;
             }
             controller.finalizing.lock().unwrap_or_else(PoisonError::into_inner).remove(&name);

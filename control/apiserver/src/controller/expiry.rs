@@ -1,8 +1,8 @@
 //! Deletes objects some time after their last write. Events use this.
 //!
-//! Each resource with a time to live has a task. The task queues a due time for each write, in
-//! order, and does nothing until then. The time of a write is not stored: after a restart, existing
-//! objects live for the whole time again.
+//! Each resource with a TTL has a task. The task queues a due time for each write, in order, and
+//! does nothing until then. The time of a write is not stored: after a restart, existing objects
+//! get the full TTL again.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::write::{self, DeleteOptions, WriteOptions, Writer};
 /// How long to wait before restarting a failed watch.
 const RETRY_WAIT: Duration = Duration::from_secs(1);
 
-/// The longest additional lifetime, which differs between servers.
+/// The maximum jitter added to the TTL. It differs between servers.
 const STAGGER_MAX: Duration = Duration::from_secs(10);
 
 /// A write, and when its object expires.
@@ -33,7 +33,7 @@ struct Due {
     revision: Revision,
 }
 
-/// Starts a task for each resource with a time to live.
+/// Starts a task for each resource with a TTL.
 pub(crate) fn start(writer: &Arc<Writer>, resources: impl Iterator<Item = Served>, stop: &CancellationToken) {
     for served in resources {
         let Some(ttl) = served.strategy.time_to_live() else { continue };
@@ -93,7 +93,7 @@ async fn remove(writer: &Writer, served: &Served, due: &Due) {
     let deleted =
         skep_supervisor::catch_future(write::delete(writer, &WriteOptions::by_server(), &target, &options)).await;
     if let Ok(Err(error)) = deleted {
-        tracing::debug!(key = due.key, %error, "cannot delete an expired object");
+        tracing::debug!(key = due.key, %error, "failed to delete expired object");
     }
 }
 

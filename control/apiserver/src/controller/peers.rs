@@ -1,7 +1,7 @@
 //! The API servers of the cluster. Each one renews a Lease (named as in KEP-1965), and is an
 //! endpoint of the Service `kubernetes` as long as it does.
 //!
-//! A server adds only itself to the endpoints. Each one removes those whose Leases have ended, by
+//! A server adds only itself to the endpoints. Each one removes those whose Leases have expired, by
 //! its own clock. All servers must have the same port.
 
 use std::collections::{BTreeSet, HashMap};
@@ -31,10 +31,10 @@ const LEASE_DURATION: Duration = Duration::from_secs(8);
 
 const RENEW_PERIOD: Duration = Duration::from_secs(2);
 
-/// The same for a server without others, whose Lease nobody watches.
+/// The same for a server without peers, whose Lease nobody watches.
 const RENEW_PERIOD_ALONE: Duration = Duration::from_secs(60);
 
-/// How often a server looks at the others.
+/// The interval at which a server checks its peers.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
 const NAMESPACE: &str = "kube-system";
@@ -62,16 +62,16 @@ struct State {
     withdrawn: bool,
 }
 
-/// What the other servers' Leases say.
+/// The state of the other servers' Leases.
 #[derive(Default)]
 struct Others {
     live: BTreeSet<SocketAddr>,
-    /// Leases that have ended.
+    /// Expired Leases.
     over: Vec<Arc<Cached>>,
 }
 
 impl Peers {
-    /// `None` if the server has no address for others.
+    /// `None` if the server advertises no address.
     pub(crate) fn new(writer: &Arc<Writer>, registry: &Registry, options: &Options) -> Option<Self> {
         let address = options.advertise?;
         let leases = Served::find(registry, "coordination.k8s.io", "v1", "leases")?;
@@ -99,11 +99,11 @@ impl Peers {
                 if renewed.is_none_or(|at| at.elapsed() >= period) {
                     match self.renew().await {
                         Ok(()) => renewed = Some(Instant::now()),
-                        Err(error) => tracing::debug!(%error, "cannot renew this server's Lease"),
+                        Err(error) => tracing::debug!(%error, "failed to renew the API server's Lease"),
                     }
                 }
                 if let Err(error) = self.publish(&others, Some(self.address)).await {
-                    tracing::debug!(%error, "cannot update the endpoints of the API");
+                    tracing::debug!(%error, "failed to update the API server endpoints");
                 }
                 for lease in others.over {
                     self.remove(&lease.key, lease.revision).await;
@@ -123,7 +123,7 @@ impl Peers {
             return false;
         }
         if let Err(error) = self.publish(&others, None).await {
-            tracing::debug!(%error, "cannot remove this server from the endpoints of the API");
+            tracing::debug!(%error, "failed to remove this server from the API server endpoints");
         }
         let key = self.key();
         if let Some(own) = self.writer.storage.cache.get(&self.leases, &key) {
@@ -199,7 +199,7 @@ impl Peers {
         let options = DeleteOptions { preconditions, ..DeleteOptions::default() };
         let target = Target::of(&self.leases, key);
         if let Err(error) = write::delete(&self.writer, &WriteOptions::by_server(), &target, &options).await {
-            tracing::debug!(key, %error, "cannot delete the Lease of an API server");
+            tracing::debug!(key, %error, "failed to delete an expired API server Lease");
         }
     }
 
@@ -217,7 +217,7 @@ impl Peers {
         let registry = self.writer.storage.cache.registry();
         let Some(served) = Served::find(&registry, T::GROUP, T::VERSION, T::URL_PATH_SEGMENT) else { return Ok(()) };
         let (options, port) = (WriteOptions::by_server(), self.address.port());
-        // The object with the right addresses. `None` if it has them.
+        // The object with the right addresses. `None` if it is up to date.
         let changed = |held: &T| {
             let listed = held.addresses(port);
             let wanted = listed.intersection(live).copied().chain(own).collect();
@@ -250,7 +250,7 @@ impl Peers {
 
 /// An object with the endpoints of the Service `kubernetes`.
 trait Listing: ApiObject {
-    /// The addresses that it lists with a port.
+    /// The addresses that the object lists with a port.
     fn addresses(&self, port: u16) -> BTreeSet<IpAddr>;
 
     /// Lists these addresses.

@@ -86,9 +86,8 @@ pub(crate) struct Documents {
 }
 
 impl Documents {
-    /// Answers a request for a path below `/openapi`. `remotes` are the documents of other
-    /// servers. May take as long as making all documents, so
-    /// it must not run on an async thread.
+    /// Serves a request for a path below `/openapi`. `remotes` are the documents of other servers.
+    /// May take as long as making all documents, so it must not run on an async thread.
     pub(crate) fn answer(
         &self,
         registry: &Registry,
@@ -174,7 +173,7 @@ impl Documents {
     }
 }
 
-/// Identifies what is in a document. The document is out of date when it changes.
+/// Identifies a document's inputs. The document is stale when they change.
 fn sources(registry: &Registry, remotes: &[OpenApi], name: &Name) -> (Vec<usize>, Vec<Arc<Value>>) {
     let within = |resource: &Resource| match name {
         Name::V3(group, version) => resource.group == *group && resource.version == *version,
@@ -220,10 +219,10 @@ fn value(text: &str) -> Option<HeaderValue> {
 }
 
 fn internal(error: std::io::Error) -> ApiError {
-    ApiError::internal(&format!("the OpenAPI document cannot be compressed: {error}"))
+    ApiError::internal(&format!("failed to compress the OpenAPI document: {error}"))
 }
 
-/// Adds the hash of the content as `ETag`. Answers 304 if the client already has the content.
+/// Adds the hash of the content as `ETag`. Returns 304 if the client already has the content.
 pub(crate) fn tagged(content: &serde_json::Value, mut answer: Response<Body>, headers: &HeaderMap) -> Response<Body> {
     let tag = format!("\"{}\"", hash(content.to_string().as_bytes()));
     if is_known(&tag, headers) {

@@ -21,13 +21,13 @@ use tokio_rustls::client::TlsStream;
 use super::error::DialError;
 use super::{Http, Trust};
 
-/// Within a cluster, a connection takes milliseconds. A node that is gone does not answer at all.
+/// Within a cluster, a connection takes milliseconds. A node that is gone never responds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects to the authority of a URL, and expects a certificate for another name.
 #[derive(Clone)]
 pub(super) struct Connector {
-    /// The settings, or why there are none.
+    /// The TLS configuration, or the error from building it.
     tls: Result<(Arc<ClientConfig>, ServerName<'static>), String>,
 }
 

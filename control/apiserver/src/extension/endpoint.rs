@@ -23,7 +23,7 @@ pub(crate) enum Missing {
 }
 
 impl Missing {
-    /// The reason in upstream's words.
+    /// The reason in upstream's wording.
     pub(super) fn reason(&self, name: &str, port: u16) -> String {
         match self {
             Self::Service => format!("service {name:?} not found"),
@@ -51,10 +51,10 @@ impl Endpoints {
     }
 
     /// `address:port` of each ready endpoint of a Service's port, starting at a random one. An
-    /// ExternalName leads to that name.
+    /// ExternalName Service yields its name.
     ///
     /// # Errors
-    /// What is missing.
+    /// The Service, the port or a ready endpoint is missing.
     pub(super) fn of_service(&self, namespace: &str, name: &str, port: u16) -> Result<Vec<String>, Missing> {
         let object = self.services.as_ref().and_then(|served| self.cache.get(served, &format!("{namespace}/{name}")));
         let object = object.ok_or(Missing::Service)?;

@@ -1,4 +1,4 @@
-//! Why a call failed, in the words of client-go, which users know from upstream's messages.
+//! Call errors in client-go's wording, which users know from upstream.
 
 use std::error::Error;
 use std::io;
@@ -10,14 +10,14 @@ use rustls::CertificateError;
 /// A call of an extension server failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
-    /// There is no answer.
+    /// No response arrived.
     #[error("{method} \"{url}\": {reason}")]
     Unreachable { method: &'static str, url: String, reason: String },
-    /// The answer has a status code that means an error.
+    /// The response has an error status.
     #[error("{0}")]
     Refused(String),
-    /// The answer is not the expected document.
-    #[error("couldn't decode the answer: {0}")]
+    /// The response is not the expected document.
+    #[error("failed to decode response: {0}")]
     Malformed(#[source] serde_json::Error),
 }
 
@@ -61,7 +61,7 @@ impl CallError {
     }
 }
 
-/// There is no connection.
+/// The connection failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DialError {
     #[error("dial tcp {0}: i/o timeout")]
@@ -75,7 +75,7 @@ pub(super) enum DialError {
 }
 
 fn connect_text(error: &io::Error) -> String {
-    // An error without a number comes from the resolver.
+    // An error without an errno comes from the resolver.
     match error.raw_os_error() {
         Some(_) => format!("connect: {}", system_text(error)),
         None => "lookup: no such host".to_owned(),
@@ -118,7 +118,7 @@ fn handshake_text(error: &io::Error) -> String {
     format!("tls: failed to verify certificate: x509: {why}")
 }
 
-/// Whether the server closed the connection before it answered.
+/// Whether the server closed the connection before it responded.
 pub(super) fn is_closed(error: &hyper_util::client::legacy::Error) -> bool {
     let mut cause: Option<&(dyn Error + 'static)> = Some(error);
     while let Some(error) = cause {
@@ -135,7 +135,7 @@ pub(super) fn is_closed(error: &hyper_util::client::legacy::Error) -> bool {
     false
 }
 
-/// The first cause that says what happened.
+/// The first informative cause.
 pub(super) fn reason(error: &hyper_util::client::legacy::Error) -> String {
     let mut cause: &(dyn Error + 'static) = error;
     loop {

@@ -113,7 +113,7 @@ async fn errors_are_upstreams() {
     let error = post(&clients, &webhook.at("/fail")).await.unwrap_err();
     assert_eq!(error, "an error on the server (\"broken\") has prevented the request from succeeding");
     let error = post(&clients, &webhook.at("/text")).await.unwrap_err();
-    assert!(error.starts_with("couldn't decode the answer: "), "{error}");
+    assert!(error.starts_with("failed to decode response: "), "{error}");
     let hang = webhook.at("/hang");
     let error = clients.post::<Value>(&hang, &json!({}), Duration::from_secs(1)).await.unwrap_err().to_string();
     assert!(error.ends_with("/hang?timeout=1s\": context deadline exceeded"), "{error}");

@@ -1,4 +1,4 @@
-//! Webhooks that the server's settings name, by a kubeconfig as upstream expects it.
+//! Webhooks that are configured by a kubeconfig, in upstream's format.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -86,7 +86,7 @@ impl WebhookServer {
     /// Reads a kubeconfig: the cluster of its current context is the webhook.
     ///
     /// # Errors
-    /// What is wrong with the file, with its field.
+    /// The file is unreadable or invalid. The error names the field.
     pub(crate) fn open(kubeconfig: &Path, cache: &Arc<Cache>) -> Result<Self, String> {
         let text = std::fs::read_to_string(kubeconfig).map_err(|error| error.to_string())?;
         Self::parse(&text, kubeconfig, cache)
@@ -98,9 +98,9 @@ impl WebhookServer {
         let dir = kubeconfig.parent().unwrap_or(Path::new(""));
         let current = &config.current_context;
         let context = config.contexts.iter().find(|named| named.name == *current).map(|named| &named.context);
-        let context = context.ok_or_else(|| format!("current-context: there is no context {current:?}"))?;
+        let context = context.ok_or_else(|| format!("current-context: context {current:?} not found"))?;
         let cluster = config.clusters.iter().find(|named| named.name == context.cluster).map(|named| &named.cluster);
-        let cluster = cluster.ok_or_else(|| format!("clusters: there is no cluster {:?}", context.cluster))?;
+        let cluster = cluster.ok_or_else(|| format!("clusters: cluster {:?} not found", context.cluster))?;
         if !cluster.server.starts_with("https://") {
             return Err("clusters: the server of a webhook must start with https://".to_owned());
         }
@@ -115,7 +115,7 @@ impl WebhookServer {
         Ok(Self { clients: ExtensionClients::new(cache, identity), server })
     }
 
-    /// Posts a document and decodes the answer.
+    /// Posts a document and decodes the response.
     pub(crate) async fn post<T: DeserializeOwned>(
         &self,
         document: &impl Serialize,

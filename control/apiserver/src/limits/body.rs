@@ -1,4 +1,4 @@
-//! Bounds what a client that does not read its responses keeps in memory.
+//! Bounds the memory held by a client that does not read its responses.
 //!
 //! The HTTP server does not poll a body while the client's window is closed, and it keeps the
 //! chunks that it has taken. So each chunk carries its permit, and slow readers are ended from
@@ -67,7 +67,7 @@ impl Readers {
         let mut all = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
         all.retain(|progress| {
             let Some(progress) = progress.upgrade() else { return false };
-            // It is locked while it is polled.
+            // The body is locked while it is polled.
             let Ok(mut progress) = progress.try_lock() else { return true };
             let is_slow = progress.behind_since.is_some_and(|since| now.duration_since(since) > READ_TIMEOUT);
             if is_slow {

@@ -48,15 +48,15 @@ static THREADS: LazyLock<usize> = LazyLock::new(|| std::thread::available_parall
 static BACKGROUND: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let mut builder = Builder::new_multi_thread();
     let built = builder.worker_threads(1).max_blocking_threads(*THREADS).thread_name("api-low").enable_all().build();
-    built.inspect_err(|error| tracing::error!(%error, "cannot start threads for expensive requests")).ok()
+    built.inspect_err(|error| tracing::error!(%error, "failed to start threads for expensive requests")).ok()
 });
 
-/// What a request is expected to cost.
+/// The expected cost of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Size {
-    /// It runs on the async workers while its account is within its budget.
+    /// Runs on the async workers while its account is within its budget.
     Small,
-    /// It never runs on them.
+    /// Never runs on the async workers.
     Large,
 }
 
@@ -133,7 +133,7 @@ pub(super) struct Metered<S: Stream> {
     away: Option<(Arc<Signal>, BoxFuture<'static, (S, Poll<Option<S::Item>>)>)>,
 }
 
-/// Remembers a wake-up that arrives while the stream is away.
+/// Records a wakeup that arrives while another thread polls the stream.
 struct Signal {
     woken: AtomicBool,
     task: Waker,
@@ -201,7 +201,7 @@ fn lower_priority() {
     let priority = ThreadPriorityValue::try_from(PRIORITY).map_or(ThreadPriority::Min, ThreadPriority::Crossplatform);
     // This also fails if the whole process has a lower priority.
     if let Err(error) = set_current_thread_priority(priority) {
-        tracing::debug!(?error, "cannot lower the priority of a thread for expensive requests");
+        tracing::debug!(?error, "failed to lower the priority of a thread for expensive requests");
     }
 }
 

@@ -1,5 +1,5 @@
 //! The objects that a pod refers to. The node authorizer, the admission of mirror pods and token
-//! requests all ask here, so that they cannot disagree.
+//! requests all use this module, so that they cannot disagree.
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
 
@@ -19,7 +19,7 @@ pub(crate) fn account_of(pod: &Pod) -> Option<&str> {
     (!is_mirror(pod)).then(|| name.filter(|name| !name.is_empty()).unwrap_or("default"))
 }
 
-/// What the pod's node may read for it. That is nothing for a mirror pod, whatever it names.
+/// The objects that the pod's node may read for it. A mirror pod grants none.
 pub(crate) fn granted(pod: &Pod) -> Vec<Reference> {
     if is_mirror(pod) { Vec::new() } else { references(pod) }
 }

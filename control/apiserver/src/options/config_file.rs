@@ -1,4 +1,4 @@
-//! Configuration files, which are read again when they change.
+//! Configuration files that are reloaded on change.
 
 use std::fmt::Display;
 use std::future::Future;
@@ -12,14 +12,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::options::Error;
 
-/// How often a file is compared with its last text.
+/// The interval at which a file is checked for changes.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 static RELOADS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
-    Registry::global().counters("apiserver_config_file_reloads", "Changed configuration files by name and status")
+    Registry::global().counters("apiserver_config_file_reloads", "Configuration reloads by name and status")
 });
 
-/// The parsed content of a file, which follows its changes until `stop`.
+/// The parsed content of a file, kept up to date until `stop`.
 pub(crate) fn live<T, E>(
     path: &Path,
     stop: &CancellationToken,
@@ -46,19 +46,19 @@ pub(crate) struct ConfigFile {
 }
 
 impl ConfigFile {
-    /// Reads a file at the start of the server, where a fault is an error.
+    /// Reads a file at startup, where an invalid file is fatal.
     pub(crate) fn read<T, E: Display>(
         path: &Path,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Result<(Self, T), Error> {
-        let fault = |reason: String| Error::ConfigFile { path: path.to_owned(), reason };
-        let text = std::fs::read_to_string(path).map_err(|error| fault(error.to_string()))?;
-        let parsed = parse(&text).map_err(|error| fault(error.to_string()))?;
+        let config_error = |reason: String| Error::ConfigFile { path: path.to_owned(), reason };
+        let text = std::fs::read_to_string(path).map_err(|error| config_error(error.to_string()))?;
+        let parsed = parse(&text).map_err(|error| config_error(error.to_string()))?;
         Ok((Self { path: path.to_owned(), text }, parsed))
     }
 
-    /// Applies each new content until `stop`. If it has faults, they are logged, and the former one
-    /// stays in force.
+    /// Applies each change until `stop`. An invalid file is logged, and the previous configuration
+    /// stays in effect.
     pub(crate) fn follow<T, E, F>(
         mut self,
         stop: &CancellationToken,
@@ -86,12 +86,12 @@ impl ConfigFile {
                 match parsed {
                     Ok(parsed) => {
                         apply(parsed).await;
-                        tracing::info!(file = %self.path.display(), "applied a changed configuration file");
+                        tracing::info!(file = %self.path.display(), "reloaded configuration file");
                     }
                     Err(error) => tracing::error!(
                         file = %self.path.display(),
                         error,
-                        "refused a changed configuration file, the former one stays in force"
+                        "failed to reload configuration file; keeping the previous configuration"
                     ),
                 }
             }

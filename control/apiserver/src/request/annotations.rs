@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::user::UserInfo;
 
-/// What the steps of a request add to its events. Clones share it. It is empty, and costs nothing,
-/// if the request is not recorded.
+/// The annotations that a request's steps add to its audit events. Clones share them. Empty, and
+/// free, if the request is not recorded.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Annotations(Option<Arc<Mutex<Noted>>>);
 

@@ -1,4 +1,4 @@
-//! Parses a request's path, like upstream's `RequestInfo`.
+//! Parses a request's path, like `RequestInfo` in `k8s.io/apiserver/pkg/endpoints/request`.
 
 use http::Method;
 use percent_encoding::percent_decode_str;
@@ -27,7 +27,7 @@ impl RequestInfo {
         self.verb == Verb::Watch || self.subresource.as_deref().is_some_and(|name| STREAMS.contains(&name))
     }
 
-    /// What the user wants to do. `selected` is the only name that a list selects.
+    /// The action to authorize. `selected` is the name that a list selects, if it selects just one.
     pub(crate) fn action<'a>(&'a self, selected: Option<&'a str>) -> Action<'a> {
         Action::Resource {
             verb: self.verb.name(),
@@ -47,8 +47,8 @@ impl RequestInfo {
         }
     }
 
-    /// The subresource that the user needs a permission for. Volumes of nodes have their own, so
-    /// that it does not include all that a node's agent can do, as `nodes/proxy` does (ADR 194).
+    /// The subresource to authorize. Node volumes have their own, so that the permission does not
+    /// cover the whole kubelet API, as `nodes/proxy` does (ADR 194).
     pub(crate) fn permission(&self) -> &str {
         let subresource = self.subresource.as_deref().unwrap_or_default();
         // A name with a port may lead to another server of the node.
@@ -115,7 +115,7 @@ impl Verb {
     }
 }
 
-/// Parses what a request asks for. `None` if a decoded segment of the path is not UTF-8.
+/// Parses a request. `None` if a decoded segment of the path is not UTF-8.
 pub(crate) fn parse(method: &Method, path: &str, watch: bool) -> Option<Path> {
     let mut segments = Vec::new();
     for raw in path.split('/').filter(|s| !s.is_empty()) {

@@ -24,14 +24,14 @@ use crate::response::{Body, BoxError};
 #[doc(alias = "limit")]
 pub(crate) const BODY_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// The time in which a user must send the body of a request. Then the request gets 504.
+/// The timeout for receiving a request body. Then the request gets 504.
 #[doc(alias = "limit")]
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How many field errors the client is told.
-const FIELD_FAULTS_MAX: usize = 20;
+/// Maximum number of field errors in a response.
+const FIELD_ERRORS_MAX: usize = 20;
 
-/// A parsed body, and what says that it has fields twice. The last of these count.
+/// A parsed body, and messages about its duplicate fields. The last duplicate wins.
 pub(crate) struct Parsed {
     pub value: Value,
     pub duplicates: Vec<String>,
@@ -41,13 +41,13 @@ pub(crate) async fn read(body: Body) -> Result<Bytes, ApiError> {
     match collect(body).await {
         Ok(collected) => Ok(collected.to_bytes()),
         Err(error) if error.is::<LengthLimitError>() => Err(ApiError::too_large(BODY_BYTES_MAX)),
-        Err(error) => Err(ApiError::bad_request(format!("the body could not be read: {error}"))),
+        Err(error) => Err(ApiError::bad_request(format!("failed to read request body: {error}"))),
     }
 }
 
 /// Like [`read`], for a body that comes from the network.
 pub(crate) async fn read_in_time(body: Body) -> Result<Bytes, ApiError> {
-    let late = |_| ApiError::timeout("the request's body did not arrive in time");
+    let late = |_| ApiError::timeout("timed out reading request body");
     tokio::time::timeout(BODY_TIMEOUT, read(body)).await.map_err(late)?
 }
 
@@ -83,7 +83,8 @@ fn from_yaml(body: &[u8]) -> Result<Parsed, String> {
     yaml::parse(body).map(|(value, twice)| Parsed { value, duplicates: Vec::from_iter(twice) })
 }
 
-/// Parses an apply configuration. YAML includes JSON, and says the lines of duplicate fields.
+/// Parses an apply configuration. YAML includes JSON, and its parser reports the lines of duplicate
+/// fields.
 pub(crate) fn parse_configuration(body: &[u8]) -> Result<Parsed, ApiError> {
     let json = from_json(body).ok().filter(|parsed| parsed.duplicates.is_empty());
     let parsed = json.map_or_else(|| from_yaml(body), Ok);
@@ -111,7 +112,7 @@ pub(crate) async fn object(
         return Err(ApiError::unsupported_media_type(negotiate::CUSTOM));
     }
     let body = read(body).await?;
-    // Built-in types refuse a different version or kind. Parse the body again to say what is wrong.
+    // Built-in types refuse a different version or kind. Parse the body again for a precise error.
     if input == Encoding::Json
         && resource.definition.is_none()
         && let Ok(decoded) = resource.strategy.decode_json(&body)
@@ -151,15 +152,15 @@ fn check_surplus(
     validation: FieldValidation,
 ) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
     let StrictErrors { unknown, duplicates } = &decoded.strict_errors;
-    let mut faults: Vec<String> = unknown.iter().map(|f| format!("unknown field \"{f}\"")).collect();
-    faults.extend(duplicates.iter().map(duplicate_field));
-    faults.extend(parsed);
-    faults.truncate(FIELD_FAULTS_MAX);
+    let mut errors: Vec<String> = unknown.iter().map(|f| format!("unknown field \"{f}\"")).collect();
+    errors.extend(duplicates.iter().map(duplicate_field));
+    errors.extend(parsed);
+    errors.truncate(FIELD_ERRORS_MAX);
     match validation {
-        FieldValidation::Strict if !faults.is_empty() => {
-            Err(decode_error(resource, &resource.kind, &format!("strict decoding error: {}", faults.join(", "))))
+        FieldValidation::Strict if !errors.is_empty() => {
+            Err(decode_error(resource, &resource.kind, &format!("strict decoding error: {}", errors.join(", "))))
         }
-        FieldValidation::Warn => Ok((decoded.object, faults)),
+        FieldValidation::Warn => Ok((decoded.object, errors)),
         FieldValidation::Strict | FieldValidation::Ignore => Ok((decoded.object, Vec::new())),
     }
 }
@@ -210,7 +211,7 @@ fn go_name(value: &Value) -> &'static str {
     }
 }
 
-/// A decoding error in the words of Go's decoder, for which people and tools search.
+/// A decoding error in the wording of Go's decoder, which users and tools search for.
 pub(crate) fn wrong_type(kind: &str, error: &DecodeError) -> String {
     let place = if error.path.is_empty() { kind.to_owned() } else { format!("{kind}.{}", error.path) };
     let Some((found, expected)) =

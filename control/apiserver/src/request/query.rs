@@ -11,7 +11,7 @@ use skep_registry::{FieldError, FieldErrorKind};
 
 use crate::response::status::ApiError;
 
-/// The decoded parameters. If a parameter is repeated, the first one counts, as upstream, unless it
+/// The decoded parameters. If a parameter is repeated, the first one wins, as upstream, unless it
 /// is a list.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Query {
@@ -54,7 +54,7 @@ pub(crate) struct ListOptions {
     pub timeout_seconds: Option<u64>,
 }
 
-/// The largest length of a field manager's name in bytes.
+/// The maximum length of a field manager's name in bytes.
 pub(crate) const FIELD_MANAGER_LEN_MAX: usize = 128;
 
 impl Query {
@@ -129,27 +129,27 @@ impl Query {
     }
 
     /// Errors in `fieldManager` and `force`. Server-side apply requires a field manager.
-    pub(crate) fn manager_faults(&self, patch: bool, apply: bool) -> Vec<FieldError> {
-        let fault = |kind, field: &str, message: String| FieldError { kind, field: field.to_owned(), message };
-        let mut faults = Vec::new();
+    pub(crate) fn manager_errors(&self, patch: bool, apply: bool) -> Vec<FieldError> {
+        let field_error = |kind, field: &str, message: String| FieldError { kind, field: field.to_owned(), message };
+        let mut errors = Vec::new();
         if patch && !apply && self.get("force").is_some() {
             let why = "Forbidden: may not be specified for non-apply patch";
-            faults.push(fault(FieldErrorKind::Forbidden, "force", why.to_owned()));
+            errors.push(field_error(FieldErrorKind::Forbidden, "force", why.to_owned()));
         }
         let name = self.get("fieldManager").unwrap_or_default();
         if apply && name.is_empty() {
             let why = "Required value: is required for apply patch";
-            faults.push(fault(FieldErrorKind::Required, "fieldManager", why.to_owned()));
+            errors.push(field_error(FieldErrorKind::Required, "fieldManager", why.to_owned()));
         }
         if name.len() > FIELD_MANAGER_LEN_MAX {
             let why = format!("Too long: may not be more than {FIELD_MANAGER_LEN_MAX} bytes");
-            faults.push(fault(FieldErrorKind::TooLong, "fieldManager", why));
+            errors.push(field_error(FieldErrorKind::TooLong, "fieldManager", why));
         }
         for (at, c) in name.char_indices().filter(|(_, c)| c.is_control()) {
             let why = format!("Invalid value: {name:?}: invalid character U+{:04X} (at position {at})", u32::from(c));
-            faults.push(fault(FieldErrorKind::Invalid, "fieldManager", why));
+            errors.push(field_error(FieldErrorKind::Invalid, "fieldManager", why));
         }
-        faults
+        errors
     }
 
     pub(crate) fn list_options(&self) -> Result<ListOptions, ApiError> {
@@ -264,7 +264,7 @@ mod tests {
                 "limit={value}&timeoutSeconds={value}&resourceVersion={value}&timeout={value}&dryRun={value}&continue={value}"
             )))] {
                 let _ = (query.list_options().is_ok(), query.timeout().is_ok(), query.dry_run().is_ok());
-                let _ = (query.selected_name(), query.field_validation().is_ok(), query.manager_faults(true, true));
+                let _ = (query.selected_name(), query.field_validation().is_ok(), query.manager_errors(true, true));
             }
         }
 

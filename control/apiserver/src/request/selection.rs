@@ -49,13 +49,13 @@ impl Selection {
             && self.fields.matches_by(|name| object.field(name))
     }
 
-    /// Whether every key with the prefix is selected. Counting then needs no look at the objects.
+    /// Whether every key with the prefix is selected. If so, counting need not read the objects.
     pub(crate) fn is_everything(&self) -> bool {
         !self.single && self.labels.is_everything() && self.fields.is_everything()
     }
 }
 
-/// In upstream's words. `kubectl` prints the resource before them.
+/// Upstream's message. `kubectl` prefixes it with the resource.
 fn unknown_field(served: &Served, field: &str) -> ApiError {
     let has_own = served.strategy.field_names().iter().any(|name| !name.starts_with("metadata."));
     ApiError::bad_request(if &*served.kind == "Job" {

@@ -60,7 +60,7 @@ impl UserInfo {
         self.name.strip_prefix("system:node:").filter(|name| !name.is_empty() && self.is_in("system:nodes"))
     }
 
-    /// Who is charged for the user's connections and requests.
+    /// The account that is charged for the user's connections and requests.
     pub(crate) fn account(&self) -> Account {
         Account::of(&self.name, &self.groups)
     }

@@ -19,7 +19,7 @@ use crate::response::{self, Body};
 use crate::storage::Target;
 use crate::write::{self, FieldManager, Part, WriteOptions, Writer};
 
-/// How often update and creation are tried alternately.
+/// Maximum attempts, alternating between update and create.
 const ATTEMPTS_MAX: usize = 8;
 
 /// An apply configuration and its field manager.
@@ -234,7 +234,7 @@ pub(super) fn group_version_kind(api_version: &str, kind: &str) -> String {
     format!("{slash}{api_version}, Kind={kind}")
 }
 
-/// A type error in the words of upstream's merge library.
+/// A type error in the wording of `sigs.k8s.io/structured-merge-diff`.
 fn wrong_type(error: &DecodeError) -> Fault {
     let path = if error.path.is_empty() { String::new() } else { format!(".{}", error.path) };
     let parts = error.message.strip_prefix("invalid type: ").and_then(|rest| rest.rsplit_once(", expected "));

@@ -21,7 +21,7 @@ use crate::storage::Storage;
 /// Clients know the store by this name.
 const STORE: &str = "etcd-0";
 
-/// How long the store may take to answer.
+/// The timeout of the store's health check.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn handle(
@@ -46,16 +46,16 @@ pub(crate) async fn handle(
 }
 
 async fn store_status(storage: &Storage, served: &Served) -> Cached {
-    let fault = match tokio::time::timeout(TIMEOUT, storage.store.read_index()).await {
+    let failure = match tokio::time::timeout(TIMEOUT, storage.store.read_index()).await {
         Ok(Ok(_)) => None,
         Ok(Err(error)) => Some(error.to_string()),
-        Err(_) => Some("the store did not answer in time".to_owned()),
+        Err(_) => Some("store health check timed out".to_owned()),
     };
     let condition = ComponentCondition {
         type_: "Healthy".to_owned(),
-        status: if fault.is_none() { "True" } else { "False" }.to_owned(),
-        message: fault.is_none().then(|| "ok".to_owned()),
-        error: fault,
+        status: if failure.is_none() { "True" } else { "False" }.to_owned(),
+        message: failure.is_none().then(|| "ok".to_owned()),
+        error: failure,
     };
     let metadata = ObjectMeta { name: Some(STORE.to_owned()), ..ObjectMeta::default() };
     let object = TypedObject(ComponentStatus { metadata, conditions: Some(vec![condition]) });

@@ -266,7 +266,7 @@ fn chunks(
     })
 }
 
-/// Encodes a document as the client asked. What has no protobuf form is sent as JSON.
+/// Encodes a document as the client asked. Falls back to JSON if it has no protobuf form.
 pub(crate) fn render(code: StatusCode, value: &impl Serialize, mut output: Output) -> Response<Body> {
     let bytes = match output.encoding {
         Encoding::Protobuf => protobuf::of_json(&encoded(value)).unwrap_or_else(|| {

@@ -48,7 +48,7 @@ pub(super) async fn evict(
     let pod = typed_ref::<Pod>(&*decoded).ok_or_else(ApiError::no_such_path)?;
     if !can_ignore_pdb(pod) {
         match budget(writer, target, pod)? {
-            // The pod may go without using the budget. This must still hold when it is deleted.
+            // The pod is evicted outside the budget. This must still hold when it is deleted.
             Some((_, held)) if can_evict_unhealthy(&held, pod) => pin_version(&mut options, &current),
             Some((budget, _)) => consume_disruption(writer, &write_options, &budget, &target.name).await?,
             None => {}

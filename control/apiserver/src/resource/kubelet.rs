@@ -23,10 +23,10 @@ use crate::storage::Target;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a node may take to send a text.
+/// The timeout for reading a text response from a kubelet.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The longest text of a node, in bytes.
+/// The maximum size of such a response, in bytes.
 const TEXT_LEN_MAX: usize = 16 << 20;
 
 /// An HTTPS client with a certificate that nodes trust.
@@ -40,7 +40,7 @@ impl KubeletClient {
         Self { connector: TlsConnector::from(tls) }
     }
 
-    /// Reads a text of a node. The error is for logs.
+    /// Reads a text response from a kubelet. The error is for logs.
     pub(crate) async fn read(&self, nodes: &Served, node: &Cached, path: &str) -> Result<String, String> {
         let address = endpoint(&Target::of(nodes, &node.key), node).map_err(|error| error.to_string())?;
         let read = async {
@@ -49,14 +49,14 @@ impl KubeletClient {
             request.headers_mut().insert(header::HOST, HeaderValue::from_str(&address.to_string())?);
             let answer = self.send(&node.key, address, request).await?;
             if answer.status() != StatusCode::OK {
-                return Err(BoxError::from(format!("the node answers {}", answer.status())));
+                return Err(BoxError::from(format!("kubelet returned {}", answer.status())));
             }
             let body = Limited::new(answer.into_body(), TEXT_LEN_MAX).collect().await?.to_bytes();
             Ok(String::from_utf8(body.into())?)
         };
         match tokio::time::timeout(READ_TIMEOUT, read).await {
             Ok(read) => read.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("{address} does not answer in time")),
+            Err(_) => Err(format!("request to {address} timed out")),
         }
     }
 

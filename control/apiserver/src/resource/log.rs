@@ -20,7 +20,7 @@ use crate::storage::Target;
 const OPTIONS: [&str; 8] =
     ["follow", "tailLines", "sinceSeconds", "sinceTime", "timestamps", "previous", "limitBytes", "stream"];
 
-/// How long a node may take to open a log.
+/// The timeout for a kubelet to open a log.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn stream(context: &Context<'_>, target: &Target, call: Call) -> Result<Response<Body>, ApiError> {
@@ -38,7 +38,7 @@ pub(super) async fn stream(context: &Context<'_>, target: &Target, call: Call) -
     let answer = match tokio::time::timeout(ANSWER_TIMEOUT, request).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(error)) => return Err(node.unreachable("Get", &path, &error)),
-        Err(_) => return Err(node.unreachable("Get", &path, &"the node does not answer")),
+        Err(_) => return Err(node.unreachable("Get", &path, &"timed out waiting for the node")),
     };
     if answer.status() != StatusCode::OK {
         return Err(refused(answer).await);
@@ -54,7 +54,7 @@ pub(super) async fn stream(context: &Context<'_>, target: &Target, call: Call) -
 /// Upstream's validation of `PodLogOptions`.
 fn check(target: &Target, call: &Call) -> Result<(), ApiError> {
     let mut errors = Vec::new();
-    let mut fault = |kind, field: &str, message: String| {
+    let mut add_error = |kind, field: &str, message: String| {
         errors.push(FieldError { kind, field: field.to_owned(), message });
     };
     for (field, least, rule) in [
@@ -63,20 +63,20 @@ fn check(target: &Target, call: &Call) -> Result<(), ApiError> {
         ("sinceSeconds", 1, "greater than 0"),
     ] {
         if let Some(value) = call.query.integer(field)?.filter(|value| *value < least) {
-            fault(FieldErrorKind::Invalid, field, format!("Invalid value: {value}: must be {rule}"));
+            add_error(FieldErrorKind::Invalid, field, format!("Invalid value: {value}: must be {rule}"));
         }
     }
     if call.query.get("sinceSeconds").and(call.query.get("sinceTime")).is_some() {
         let message = "Forbidden: at most one of `sinceTime` or `sinceSeconds` may be specified";
-        fault(FieldErrorKind::Forbidden, "", message.to_owned());
+        add_error(FieldErrorKind::Forbidden, "", message.to_owned());
     }
     let stream = call.query.get("stream").unwrap_or("All");
     if !matches!(stream, "All" | "Stdout" | "Stderr") {
         let message = format!("Unsupported value: {stream:?}: supported values: \"All\", \"Stderr\", \"Stdout\"");
-        fault(FieldErrorKind::NotSupported, "stream", message);
+        add_error(FieldErrorKind::NotSupported, "stream", message);
     } else if stream != "All" && call.query.get("tailLines").is_some() {
         let message = "Forbidden: `tailLines` and specific `stream` are mutually exclusive for now";
-        fault(FieldErrorKind::Forbidden, "", message.to_owned());
+        add_error(FieldErrorKind::Forbidden, "", message.to_owned());
     }
     if errors.is_empty() { Ok(()) } else { Err(ApiError::invalid("PodLogOptions", "", &target.name, &errors)) }
 }

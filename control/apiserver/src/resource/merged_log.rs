@@ -1,8 +1,8 @@
-//! `pods/-/log`: the logs of many pods, merged by time, also of pods that are gone.
+//! `pods/-/log`: the logs of many pods, including deleted ones, merged by time.
 //!
-//! `-` is no valid name of a pod. A request needs the permission to get `pods/log` in the namespace
+//! `-` is not a valid pod name. A request needs the permission to get `pods/log` in the namespace
 //! or, without one, in the whole cluster. Every node sends the lines of its containers in order,
-//! and, while they are followed, says until when its lines are complete.
+//! and, when following, sends watermarks: the time up to which its lines are complete.
 
 use std::time::Duration;
 
@@ -30,13 +30,13 @@ use crate::response::{self, Body};
 /// The name that stands for many pods.
 const MANY: &str = "-";
 
-/// How long a node may take to answer, or to say something while lines are followed.
+/// The timeout for a node's response, and for its next line when following.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The size of the chunks that are sent.
 const CHUNK: usize = 32 * 1024;
 
-/// The longest line of a node, in bytes.
+/// The maximum length of a line from a node, in bytes.
 const LINE_LEN_MAX: u64 = 8 << 20;
 
 /// Whether a request is one for the logs of many pods.
@@ -48,8 +48,8 @@ pub(crate) fn is_requested(path: &RequestInfo) -> bool {
 }
 
 /// The parameters are `labelSelector`, `sinceTime`, `grep` (a regular expression) and `follow`.
-/// Each line of the answer is a JSON object with `time`, `namespace`, `pod`, `container`, `stream`
-/// and `text`, or with `node` and `error`.
+/// Each line of the response is a JSON object with `time`, `namespace`, `pod`, `container`,
+/// `stream` and `text`, or with `node` and `error`.
 pub(crate) async fn stream(context: &Context<'_>, path: &RequestInfo, call: Call) -> Result<Response<Body>, ApiError> {
     let query = query(context, path.namespace.as_deref(), &call)?;
     let storage = &context.writer.storage;
@@ -79,7 +79,7 @@ fn query(context: &Context<'_>, namespace: Option<&str>, call: &Call) -> Result<
     let mut since = since.map_err(|error| ApiError::bad_request(format!("sinceTime: {error}")))?;
     let mut query = format!("?follow={}", call.query.flag("follow"));
     if let Some(name) = namespace {
-        // Who may read a new namespace may not read the logs of an old one of the same name.
+        // Access to a recreated namespace must not expose the logs of its predecessor.
         let created = created(context, name).ok_or_else(|| ApiError::not_found("namespaces", "", name))?;
         since = since.max(Some(created));
         query.push_str(&format!("&namespace={}", encode(name)));
@@ -105,9 +105,9 @@ fn created(context: &Context<'_>, namespace: &str) -> Option<Timestamp> {
     Some(object.typed::<Namespace>()?.metadata.creation_timestamp.as_ref()?.0)
 }
 
-/// Why there are no lines of a node.
+/// Why a node's logs are unavailable.
 enum Refusal {
-    /// The client's fault.
+    /// The request is invalid.
     Request(ApiError),
     Node(String),
 }
@@ -121,7 +121,7 @@ async fn open(context: &Context<'_>, node: &str, query: &str) -> Result<Lines, R
     let answer = match tokio::time::timeout(TIMEOUT, request).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(error)) => return Err(Refusal::Node(error.to_string())),
-        Err(_) => return Err(Refusal::Node("the node does not answer".to_owned())),
+        Err(_) => return Err(Refusal::Node("timed out waiting for the node".to_owned())),
     };
     match answer.status() {
         StatusCode::OK => {
@@ -138,7 +138,7 @@ async fn open(context: &Context<'_>, node: &str, query: &str) -> Result<Lines, R
 struct Head {
     time: Timestamp,
     line: Vec<u8>,
-    /// Whether the line only says until when the lines are complete.
+    /// Whether the line is only a watermark.
     is_mark: bool,
 }
 
@@ -170,9 +170,9 @@ impl Source {
 
 /// The lines of all nodes in order.
 struct Merged {
-    /// Each has a line in `head`.
+    /// Sources with a line in `head`.
     sources: Vec<Source>,
-    /// Those whose next line has to be read.
+    /// Sources whose next line has yet to be read.
     unread: Vec<Source>,
     chunk: Vec<u8>,
     follows: bool,
@@ -192,7 +192,7 @@ impl Merged {
                     }
                     None => tokio::time::timeout(limit, source.advance())
                         .await
-                        .unwrap_or_else(|_| Err(std::io::Error::other("the node does not answer any more"))),
+                        .unwrap_or_else(|_| Err(std::io::Error::other("the node stopped responding"))),
                 };
                 match read {
                     Ok(true) => self.sources.push(source),

@@ -40,7 +40,7 @@ const CORS: [HeaderName; 4] = [
 /// and the dashboard with the credentials of whoever opens it.
 const SANDBOX: HeaderValue =
     HeaderValue::from_static("sandbox allow-downloads allow-forms allow-modals allow-popups allow-scripts");
-/// The start of the names of the dashboard's cookies.
+/// The name prefix of the dashboard's cookies.
 const OWN_COOKIES: &[u8] = b"skep-";
 
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
@@ -93,7 +93,7 @@ pub(super) async fn forward(
     relay_upgrade(client, location.send(request).await, call.stop)
 }
 
-/// Keeps a response from acting in this server's name.
+/// Prevents a response from acting with this server's origin.
 pub(super) fn confine(headers: &mut HeaderMap) {
     let is_own = |cookie: &HeaderValue| {
         // A browser sends a cookie without a name as its value alone.

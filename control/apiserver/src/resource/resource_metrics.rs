@@ -1,5 +1,5 @@
-//! `metrics.k8s.io`: what nodes and pods use. The answers come from a [`Sampler`], which reads the
-//! nodes' own figures.
+//! `metrics.k8s.io`: the resource usage of nodes and pods. A [`Sampler`] scrapes it from the
+//! kubelets.
 //!
 //! No APIService is registered for the group, so that Helm can install metrics-server's own.
 
@@ -57,7 +57,7 @@ pub(crate) async fn handle(
     }
 }
 
-/// In the words of upstream's metrics-server.
+/// In metrics-server's wording.
 fn not_found(served: &Served, key: &str) -> ApiError {
     ApiError::not_found(&served.kind.to_lowercase(), GROUP, key)
 }

@@ -49,7 +49,7 @@ pub(super) async fn connect(
     relay_upgrade(client, answer, call.stop)
 }
 
-/// Answers an upgrade request. If the other side accepted, its connection is joined to the
+/// Handles an upgrade request. If the other side accepted, its connection is joined to the
 /// client's.
 pub(crate) fn relay_upgrade(
     client: OnUpgrade,

@@ -199,8 +199,8 @@ async fn bind_pod(
     Ok(encoder::render(StatusCode::CREATED, &status, output))
 }
 
-/// Passes an object that is posted to a subresource through admission. The writes that follow from
-/// it pass no reviews.
+/// Passes an object that is posted to a subresource through admission. The resulting writes skip
+/// policies and webhooks.
 pub(super) async fn admit_posted<T: Serialize + DeserializeOwned + Send>(
     writer: &Writer,
     options: &WriteOptions,

@@ -27,7 +27,7 @@ const EXPIRATION_S: i64 = 3_600;
 const EXPIRATION_S_MIN: i64 = 600;
 const EXPIRATION_S_MAX: i64 = 1 << 32;
 /// The lifetime that the projected volume of every pod requests. Such tokens are valid for a year,
-/// for clients that never read the file again. The node agent renews them much earlier.
+/// for clients that never read the file again. The kubelet renews them much earlier.
 const PROJECTED_S: i64 = 3_607;
 const EXTENDED: SignedDuration = SignedDuration::from_hours(365 * 24);
 

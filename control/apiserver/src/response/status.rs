@@ -215,9 +215,9 @@ impl ApiError {
 
     /// A 422 with a cause for each error.
     pub(crate) fn invalid(kind: &str, group: &str, name: &str, errors: &[FieldError]) -> Self {
-        let mut faults: Vec<String> = errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect();
-        faults.dedup();
-        let list = match faults.as_slice() {
+        let mut messages: Vec<String> = errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect();
+        messages.dedup();
+        let list = match messages.as_slice() {
             [one] => one.clone(),
             many => format!("[{}]", many.join(", ")),
         };

@@ -80,7 +80,7 @@ pub(crate) fn serve(
 
 async fn send(client: Client, mut stream: BodyDataStream<Body>, framing: Framing) -> Result<(), BoxError> {
     let (mut sink, mut messages) = client.offer.open(client.connection).await?.split();
-    // Messages from the client are ignored. This only detects that it has gone.
+    // Messages from the client are ignored. This only detects that it has disconnected.
     let gone = async { while let Some(Ok(_)) = messages.next().await {} };
     let sent = async {
         while let Some(chunk) = stream.next().await {

@@ -54,8 +54,8 @@ impl Next {
     }
 }
 
-/// Answers a request. `user` comes from the connection. `stop` ends streams. A panic gives 500;
-/// guards return what the request held.
+/// Handles a request. `user` comes from the connection. `stop` ends streams. A panic gives 500;
+/// guards release the request's resources.
 pub(crate) async fn answer(
     server: &Inner,
     request: Request<Body>,

@@ -1,4 +1,4 @@
-//! API priority and fairness: lets requests wait for their turn. The watch cache keeps schemas and
+//! API priority and fairness: queues and dispatches requests. The watch cache keeps schemas and
 //! levels up to date.
 
 use std::collections::HashMap;
@@ -16,7 +16,7 @@ use crate::metrics;
 use crate::object::{Cached, Served};
 use crate::request::UserInfo;
 
-/// How long a request waits for its turn. Upstream: a quarter of the request's time limit.
+/// How long a request may be queued. Upstream uses a quarter of the request timeout.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Shared by the event handlers and the chain of steps.
@@ -29,7 +29,7 @@ struct State {
     waiting: HashMap<u64, oneshot::Sender<()>>,
 }
 
-/// The turn of a request, until it is dropped.
+/// A dispatched request. Dropping it releases its seats.
 pub(crate) struct Turn {
     pub flow: Flow,
     /// The UID of the priority level.
@@ -38,7 +38,7 @@ pub(crate) struct Turn {
     seat: Option<Seat>,
 }
 
-/// A place in a queue, and then seats.
+/// A slot in a queue, and later the request's seats.
 struct Seat {
     fairness: Arc<Fairness>,
     ticket: Ticket,
@@ -55,10 +55,10 @@ impl Drop for Seat {
 }
 
 impl State {
-    /// Starts all requests whose turn it is.
+    /// Dispatches all requests that can run.
     fn start(&mut self) {
         while let Some(id) = self.levels.start() {
-            // If the request is just ending, its seats return at once.
+            // If the request is just ending, its seats are released at once.
             let _ = self.waiting.remove(&id).map(|waits| waits.send(()));
         }
     }
@@ -80,7 +80,7 @@ impl Fairness {
     /// exist.
     ///
     /// # Errors
-    /// The level is full, or the turn does not come in time.
+    /// The priority level is full, or the wait times out.
     pub(crate) async fn wait(
         self: &Arc<Self>,
         user: &UserInfo,

@@ -18,7 +18,7 @@ use crate::response::status::ApiError;
 use crate::response::{self, Body};
 use crate::server::Inner;
 
-/// How long the store may take to answer a health check.
+/// The timeout of the store's health check.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Names of readiness checks, and whether they pass.
@@ -34,8 +34,8 @@ pub(crate) async fn handle(server: &Inner, segments: &[String], call: Call) -> R
     }
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
     if let ["api" | "apis" | "openapi", ..] = segments.as_slice() {
-        // Another server may have just installed a resource. Without the store, old answers must
-        // do.
+        // Another server may have just installed a resource. If the store is down, serve stale
+        // data.
         let _ = tokio::time::timeout(STORE_TIMEOUT, server.writer.storage.catch_up()).await;
     }
     match segments.as_slice() {

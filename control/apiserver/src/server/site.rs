@@ -1,4 +1,4 @@
-//! Pages beside the API, such as a dashboard. They reach the API only as their caller.
+//! Sites served alongside the API, such as a dashboard. They reach the API only as their caller.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -17,13 +17,13 @@ use crate::response::Body;
 use crate::response::status::ApiError;
 use crate::server::ApiServer;
 
-/// Answers the requests below one path. They are not authenticated: what a site shows comes from
-/// the API, which answers its [`Caller`].
+/// Serves the requests below one path. They are not authenticated: a site gets all its data from
+/// the API, as its [`Caller`].
 pub trait Site: Send + Sync {
     /// The first segment of the site's paths, e.g. `ui`.
     fn prefix(&self) -> &str;
 
-    /// Answers a request. `caller` is the user of its connection.
+    /// Handles a request. `caller` is the user of its connection.
     fn answer(&self, request: Request<Body>, caller: Caller) -> Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 }
 
@@ -63,7 +63,7 @@ impl Caller {
         self.connection.as_ref().map(Connection::try_busy).transpose()
     }
 
-    /// Reserves memory for a request's body, at the cost of the connection's user. Call it after a
+    /// Reserves memory for a request's body, charged to the connection's user. Call it after a
     /// request to the API has authenticated that user.
     ///
     /// # Errors
@@ -74,7 +74,7 @@ impl Caller {
         self.server.inner.limits.reserve(&account, bytes).map(Some)
     }
 
-    /// Ends with the server or its listener. Responses that are streams must end then.
+    /// Cancelled when the server or its listener stops. Streaming responses must end then.
     #[must_use]
     pub fn stop_token(&self) -> CancellationToken {
         self.stop.clone()
@@ -108,7 +108,7 @@ impl ApiServer {
         self
     }
 
-    /// Answers a request of a connection: the site's, or else the API's.
+    /// Routes a connection's request to a site, or else to the API.
     pub(crate) async fn answer_connection(
         &self,
         request: Request<Body>,
@@ -116,8 +116,7 @@ impl ApiServer {
         stop: CancellationToken,
     ) -> Response<Body> {
         if !user.is_anonymous() && is_cross_origin(&request) {
-            let error =
-                ApiError::forbidden_path("a page of another origin may not use the browser's client certificate");
+            let error = ApiError::forbidden_path("cross-origin requests may not use the browser's client certificate");
             return encoder::failed(&error, Output::of_error(request.headers()));
         }
         let first = request.uri().path().split('/').nth(1).unwrap_or_default();

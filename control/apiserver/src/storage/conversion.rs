@@ -1,8 +1,8 @@
-//! Asks conversion webhooks for custom objects in other versions.
+//! Converts custom resources through conversion webhooks.
 //!
-//! The watch cache holds an object as it is stored. Whoever needs it in another version asks the
-//! [`Converter`], and the result stays with the cached object. So each object is converted once for
-//! each version, whatever the number of readers and watchers.
+//! The watch cache holds an object as it is stored. A reader that needs it in another version asks
+//! the [`Converter`], and the result stays with the cached object. So each object is converted once
+//! for each version, whatever the number of readers and watchers.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,13 +20,13 @@ use crate::extension::{ExtensionClients, ExtensionServer};
 use crate::object::{self, Cached, Served};
 use crate::response::status::ApiError;
 
-/// How long a webhook may take for one review.
+/// The timeout of one review.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of objects in a review.
 const REVIEW_LEN_MAX: usize = 500;
 
-/// The result of a review, for all who wait for it.
+/// The result of a review, shared by all waiters.
 type Review = Shared<BoxFuture<'static, Result<(), Arc<str>>>>;
 
 /// Converts custom objects between the versions of their resource.
@@ -48,7 +48,7 @@ impl Converter {
         Self { cache: Arc::clone(cache), definitions, clients, reviews: Arc::default() }
     }
 
-    /// The objects in the version of `served`. Those that have it already cost nothing.
+    /// The objects in the version of `served`. Objects already in that version are skipped.
     pub(crate) async fn convert(
         &self,
         served: &Served,
@@ -98,7 +98,7 @@ impl Converter {
         Ok(())
     }
 
-    /// Starts a review. It continues if nobody waits for it any more.
+    /// Starts a review. It continues even if all waiters are gone.
     fn start(&self, served: &Served, batch: Vec<Arc<Cached>>) -> Review {
         let (served, definition) = (served.clone(), self.definition(served));
         let (clients, reviews) = (Arc::clone(&self.clients), Arc::clone(&self.reviews));

@@ -61,7 +61,7 @@ impl Pools for AllocationPools<'_> {
     }
 }
 
-/// A ServiceCIDR is ready until a controller says otherwise.
+/// A ServiceCIDR is ready until a controller marks it otherwise.
 fn is_ready(object: &ServiceCIDR) -> bool {
     let mut conditions = object.status.iter().flat_map(|status| status.conditions.iter().flatten());
     object.metadata.deletion_timestamp.is_none()

@@ -28,7 +28,7 @@ pub(super) struct Stored {
     pub object: Box<dyn Object>,
 }
 
-/// What creations and updates do differently.
+/// The steps that differ between create and update.
 pub(super) trait Change: Send {
     /// The object that the change replaces. `None` if it creates one.
     fn replaces(&self) -> Option<&Target>;
@@ -38,8 +38,8 @@ pub(super) trait Change: Send {
     }
     /// Makes the object from the one that it replaces.
     fn draft(&mut self, current: Option<Arc<Cached>>) -> Result<Draft, ApiError>;
-    /// Sets and restores what neither clients nor admission can change. Runs after the mutating
-    /// phase of admission.
+    /// Sets and restores the fields that neither clients nor admission can change. Runs after the
+    /// mutating phase of admission.
     fn prepare(&mut self, draft: &mut Draft);
     /// Another write came first. An error ends the loop.
     fn conflict(&mut self, target: &Target) -> Result<(), ApiError>;
@@ -53,7 +53,7 @@ enum Attempt {
     ClaimConflict(Vec<Claim>),
 }
 
-/// A panic is an error, so that a background task goes on with its next object.
+/// A panic is an error, so that a background task continues with its next object.
 pub(super) async fn write(
     writer: &Writer,
     options: &WriteOptions,

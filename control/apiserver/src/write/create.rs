@@ -55,7 +55,7 @@ struct Creation<'a> {
     namespace: Option<&'a str>,
     /// For the next attempt.
     object: Option<Box<dyn Object>>,
-    /// For those after it.
+    /// For later attempts.
     template: Option<Box<dyn Object>>,
     /// The `generateName` of an object without a name.
     prefix: Option<String>,
@@ -112,8 +112,8 @@ impl Change for Creation<'_> {
     }
 }
 
-/// The namespace in the object, if set, must equal that of the path. Kinds without namespaces
-/// ignore it: many charts set one for a ClusterRole.
+/// The namespace in the object, if set, must match the path. Kinds without namespaces ignore it:
+/// many charts set one for a ClusterRole.
 pub(crate) fn ensure_namespace(object: &mut dyn Object, namespace: Option<&str>) -> Result<(), ApiError> {
     let meta = object.meta_mut();
     let given = meta.namespace.as_deref().unwrap_or_default();

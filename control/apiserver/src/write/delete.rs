@@ -151,7 +151,7 @@ fn shorten(meta: &mut ObjectMeta, requested: Option<i64>, period: i64) -> Step {
     if requested == 0 && !held { Step::Remove } else { Step::Update }
 }
 
-/// The policy of a deletion without one. If the object has a finalizer of a policy, that counts.
+/// The default propagation policy. A policy's finalizer on the object takes precedence.
 fn default_propagation(target: &Target, meta: &ObjectMeta) -> Option<&'static str> {
     target.served.strategy.orphans_by_default()?;
     let chosen = meta.finalizers.iter().flatten().any(|finalizer| finalizer == ORPHAN || finalizer == FOREGROUND);

@@ -1,4 +1,4 @@
-//! Maintains `metadata.managedFields`, which say who owns each field.
+//! Maintains `metadata.managedFields`, which record who owns each field.
 //!
 //! Ownership is computed before admission, so no manager owns what the server fills in later, and
 //! no kind needs upstream's list of reset fields.

@@ -90,7 +90,7 @@ impl Change for Update<'_, '_> {
         self.given = new.meta_mut().managed_fields.take();
         retain_metadata(target, &mut *new, &*old);
         // For the main object, the client owns the fields as it sent them. For other parts, it owns
-        // only what they may change, which `prepare` says.
+        // only the fields that `prepare` lets them change.
         self.owners = (self.part == Part::Main).then(|| self.track(&*new, &*old));
         Ok(Draft { target: target.clone(), stored: Some(Stored { cached, object: old }), new })
     }

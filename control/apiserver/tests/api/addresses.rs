@@ -19,7 +19,7 @@ async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
     };
-    assert!(tokio::time::timeout(SOON, all).await.is_ok(), "not in time: {what}");
+    assert!(tokio::time::timeout(SOON, all).await.is_ok(), "timed out: {what}");
 }
 
 #[tokio::test]
@@ -35,7 +35,7 @@ async fn a_cluster_ip_has_an_address_object_as_long_as_its_service_lives() {
     assert_eq!(address["metadata"]["labels"]["ipaddress.kubernetes.io/ip-family"], "IPv4");
     assert_eq!(address["metadata"]["labels"]["ipaddress.kubernetes.io/managed-by"], "ipallocator.k8s.io");
 
-    // It comes back if somebody deletes it.
+    // The IPAddress is restored if it is deleted.
     let (code, _) = server.json("DELETE", &path, &Value::Null).await;
     assert_eq!(code, 200);
     eventually("the address is restored", async || server.json("GET", &path, &Value::Null).await.0 == 200).await;

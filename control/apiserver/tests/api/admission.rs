@@ -247,7 +247,7 @@ async fn the_last_unit_of_a_quota_is_used_once() {
     assert_eq!(used(&server).await, json!({"pods": "3", "configmaps": "0"}));
 }
 
-/// What the API answers when a pod asks for another amount of CPU: the amount, or why not.
+/// Resizes a pod's CPU. Returns the new amount, or the error.
 async fn resize(server: &Server, cpu: &str) -> (String, Value) {
     let amount = json!({"cpu": cpu});
     let change = json!({"spec": containers(json!({"requests": amount, "limits": amount}))});

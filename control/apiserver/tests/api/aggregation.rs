@@ -1,4 +1,4 @@
-//! APIServices whose group versions another server answers.
+//! APIServices whose group versions another server serves.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;

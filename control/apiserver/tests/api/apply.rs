@@ -135,7 +135,7 @@ async fn every_write_updates_managed_fields() {
         server.json("POST", &format!("{MAPS}?fieldManager=maker"), &map(&json!({"x": "1", "y": "1"}))).await;
     assert_eq!(owned(&created, "maker", ""), json!({"f:data": {".": {}, "f:x": {}, "f:y": {}}}));
 
-    // The default field manager is the program in `User-Agent`.
+    // The default field manager is the product name in `User-Agent`.
     let agent = [("content-type", MERGE), ("user-agent", "editor/1.0 (linux/amd64)")];
     let (_, body) = server.raw("PATCH", &path, &agent, r#"{"data":{"x":"2"}}"#).await;
     let edited: Value = serde_json::from_str(&body).unwrap();

@@ -1,4 +1,4 @@
-//! The audit log: what is recorded of which request, in the file and for the webhook.
+//! The audit log: the recorded events, in the file and at the webhook.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -40,7 +40,7 @@ pub(crate) async fn event(dir: &Path, fits: impl Fn(&Value) -> bool) -> Value {
 }
 
 #[tokio::test]
-async fn events_say_who_did_what_and_how_it_ended() {
+async fn events_record_user_action_and_outcome() {
     let dir = tempfile::tempdir().unwrap();
     let policy = "omitManagedFields: true\nrules:\n- {level: RequestResponse, resources: [{resources: [configmaps]}]}\n\
                   - {level: Metadata, resources: [{resources: [pods]}], omitStages: [RequestReceived]}\n";
@@ -72,7 +72,7 @@ async fn events_say_who_did_what_and_how_it_ended() {
     let ended = event(dir.path(), ends("ResponseComplete", "watch")).await;
     assert_eq!((&started["auditID"], &started["responseStatus"]["code"]), (&ended["auditID"], &json!(200)));
 
-    // A refusal, by a user that another one plays.
+    // A denied request by an impersonated user.
     let request = http::Request::get("/api/v1/namespaces/default/pods/p").header("impersonate-user", "jane");
     admin.request_text(request.body(Vec::new()).unwrap()).await.unwrap_err();
     let refused = event(dir.path(), |event| event["objectRef"]["resource"] == "pods").await;

@@ -246,7 +246,7 @@ async fn a_watch_ends_in_time_although_the_webhook_does_not_answer() {
     let new = address("v1", "a", json!({"hostPort": "a:80"}));
     assert_eq!(server.json("POST", V1, &new).await.0, 201);
     webhook.silent.store(true, Ordering::Relaxed);
-    // Later, the stream would have the error of the webhook's own time-out.
+    // Later, the stream would have the error of the webhook's own timeout.
     let watch = server.raw("GET", &format!("{V2}?watch=true&timeoutSeconds=1"), &[], "").await;
     assert_eq!(watch, (200, String::new()));
 }

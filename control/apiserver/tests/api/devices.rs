@@ -1,4 +1,4 @@
-//! Dynamic resource allocation: what the API server checks beside the objects themselves.
+//! Dynamic resource allocation: admission checks beyond validation.
 
 use http::Request;
 use serde_json::{Value, json};
@@ -33,7 +33,7 @@ async fn selectors_must_compile_and_admin_access_needs_a_label() {
     assert_eq!(code, 201, "{created}");
 }
 
-/// Who may write the status of claims needs further permissions to allocate devices, and to report
+/// A user who may write claim status needs further permissions to allocate devices, and to report
 /// on those of a driver.
 #[tokio::test]
 async fn parts_of_the_status_need_permissions_of_their_own() {

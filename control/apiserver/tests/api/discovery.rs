@@ -6,7 +6,7 @@ use skep_registry::Registry;
 use crate::harness::Server;
 use crate::openapi::get;
 
-/// What upstream serves.
+/// The resources that upstream serves.
 const UPSTREAM: &str = include_str!("upstream.tsv");
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";

@@ -109,7 +109,7 @@ async fn without_its_key_an_object_is_refused_and_kept() {
 }
 
 #[tokio::test]
-async fn a_faulty_configuration_is_refused_at_start() {
+async fn an_invalid_configuration_is_refused_at_start() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("keys.yaml");
     write_keys(&path, &[]);

@@ -1,4 +1,4 @@
-//! No way in: every path and method with every kind of credential that must not open it.
+//! Tries every path and method with every kind of credential that must not have access.
 
 use std::collections::BTreeSet;
 
@@ -14,10 +14,11 @@ use crate::harness::Server;
 use crate::listening::Listening;
 use crate::pki::Pki;
 
-/// What everybody may read.
+/// Paths that anyone may read.
 const PUBLIC: &[&str] = &["/healthz", "/livez", "/readyz", "/version"];
 
-/// What every user may do besides. Nothing has a name there, but roles do not say so.
+/// Further requests that every authenticated user may send. These resources have no named objects,
+/// but roles do not restrict that.
 const AUTHENTICATED: &[&str] = &[
     "GET /api",
     "GET /api/v1",
@@ -34,7 +35,7 @@ const AUTHENTICATED: &[&str] = &[
     "POST /apis/authorization.k8s.io/v1/selfsubjectrulesreviews/x",
 ];
 
-/// What service accounts may read besides: the keys of their tokens.
+/// Further paths that service accounts may read: the keys of their tokens.
 const SERVICE_ACCOUNTS: &[&str] = &["GET /.well-known/openid-configuration", "GET /openid/v1/jwks"];
 
 /// Paths that are not resources, and one that does not exist.
@@ -145,10 +146,10 @@ async fn no_credential_opens_more_than_it_should() {
     let all = methods.iter().flat_map(|method| paths.iter().map(move |path| format!("{method} {path}")));
     let all: Vec<String> = all.collect();
     assert!(all.len() > 1_000, "{}", all.len());
-    let mut faults = Vec::new();
+    let mut failures = Vec::new();
     let mut compare = |credential: &str, opened: &BTreeSet<String>, expected: &BTreeSet<String>| {
-        faults.extend(opened.difference(expected).map(|request| format!("{credential} opens {request}")));
-        faults.extend(expected.difference(opened).map(|request| format!("{credential} does not open {request}")));
+        failures.extend(opened.difference(expected).map(|request| format!("{credential} opens {request}")));
+        failures.extend(expected.difference(opened).map(|request| format!("{credential} does not open {request}")));
     };
     let none = BTreeSet::new();
     let public: BTreeSet<String> = PUBLIC.iter().map(|path| format!("GET {path}")).collect();
@@ -197,7 +198,7 @@ async fn no_credential_opens_more_than_it_should() {
     let node = listening.client(pki, Some(("system:node:n", Some("system:nodes")))).await;
     // Nodes also serve Services and network policies.
     compare("a node", &opened(&node, &all, &[], 403).await, &listed("node_access.txt"));
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[tokio::test]

@@ -27,7 +27,7 @@ pub(crate) fn body(text: impl Into<Bytes>) -> Body {
     Full::new(text.into()).boxed_unsync()
 }
 
-/// An HTTPS server with a certificate that signs itself.
+/// An HTTPS server with a self-signed certificate.
 pub(crate) struct Extension {
     pub(crate) address: SocketAddr,
     /// PEM.

@@ -52,7 +52,7 @@ async fn get(client: &kube::Client, path: &str) -> http::Response<kube::client::
     client.send(Request::get(path).body(kube::client::Body::empty()).unwrap()).await.unwrap()
 }
 
-/// Keeps requests under way until it is dropped: they wait for a revision that does not come.
+/// Keeps requests in flight until it is dropped: they wait for a revision that does not come.
 fn occupy(client: &kube::Client, count: usize) -> JoinSet<()> {
     let mut requests = JoinSet::new();
     for _ in 0..count {

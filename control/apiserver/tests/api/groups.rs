@@ -1,4 +1,4 @@
-//! Objects that every cluster has in the groups for the API server itself.
+//! The default objects in the API server's own groups.
 
 use serde_json::{Value, json};
 

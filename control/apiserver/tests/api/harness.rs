@@ -1,5 +1,5 @@
 //! A server with its own store in a temporary directory. With `SKEP_API_ETCD`, a directory with the
-//! program `etcd`, each has an etcd instead.
+//! `etcd` binary, each has an etcd instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use skep_registry::Registry;
 use skep_store::Storage;
 use skep_testkit::Etcd;
 
-/// The time limit of all waits.
+/// The timeout of all waits.
 pub(crate) const SOON: Duration = Duration::from_secs(60);
 
 pub(crate) struct Server {
@@ -54,7 +54,7 @@ impl Server {
         Self::start_with(Options { anonymous_auth: false, ..options(&["ServiceAccount"]) }).await
     }
 
-    /// Starts a server that shows a client certificate to extension API servers.
+    /// Starts a server that presents a client certificate to extension API servers.
     pub(crate) async fn start_with_proxy(identity: Arc<dyn rustls::client::ResolvesClientCert>) -> Self {
         Self::start_with(Options { proxy_identity: Some(identity), ..options(&["ServiceAccount"]) }).await
     }

@@ -1,4 +1,4 @@
-//! Users whom others vouch for: OpenID issuers, and webhooks for tokens and for authorization.
+//! OIDC issuers, token webhooks and authorization webhooks.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -63,7 +63,7 @@ fn write(path: &Path, value: &Value) {
     std::fs::write(path, value.to_string()).unwrap();
 }
 
-/// What the server says about a token.
+/// Sends a TokenReview.
 async fn review(server: &Server, token: &str) -> Value {
     let review = json!({"spec": {"token": token}});
     let (code, answer) = server.json("POST", "/apis/authentication.k8s.io/v1/tokenreviews", &review).await;
@@ -71,7 +71,7 @@ async fn review(server: &Server, token: &str) -> Value {
     answer["status"].clone()
 }
 
-/// Reviews a token until the answer fits. Keys and files are read in the background.
+/// Reviews a token until the result matches. Keys and files are read in the background.
 async fn wait(server: &Server, token: &str, fits: impl Fn(&Value) -> bool) -> Value {
     let mut last = Value::Null;
     let found = async {
@@ -154,7 +154,7 @@ async fn tokens_of_an_openid_issuer_authenticate() {
     let refused = refusal(jane.list(&ListParams::default()).await);
     assert!(refused.message.contains("User \"oidc:jane\" cannot list"), "{}", refused.message);
 
-    // The issuer replaces its key: the next token brings it.
+    // The issuer rotates its key: the next token triggers a fetch.
     *keys.lock().unwrap() = vec![next.public()];
     wait(server, &next.sign(&claims), is_valid).await;
     assert!(!is_valid(&review(server, &first).await), "its key was withdrawn");
@@ -165,7 +165,7 @@ async fn tokens_of_an_openid_issuer_authenticate() {
     let request = http::Request::get("/api").body(Vec::new()).unwrap();
     assert_eq!(refusal(nobody.request_text(request).await).code, 401);
 
-    // A faulty file changes nothing, and a good one does.
+    // An invalid file is ignored, and a valid one is applied.
     std::fs::write(&path, "kind: Nonsense").unwrap();
     let other = next.sign(&with(json!({"hd": "example.org", "jti": "t2"})));
     tokio::time::sleep(Duration::from_secs(3)).await;
@@ -176,7 +176,7 @@ async fn tokens_of_an_openid_issuer_authenticate() {
 }
 
 #[tokio::test]
-async fn a_webhook_knows_further_tokens() {
+async fn a_webhook_authenticates_other_tokens() {
     let asked = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&asked);
     let webhook = Outside::start(move |_, _, mut review| {
@@ -198,7 +198,7 @@ async fn a_webhook_knows_further_tokens() {
         let status = review(&server, "good").await;
         assert_eq!(status["user"], json!({"username": "joe", "groups": ["a", "system:authenticated"]}));
     }
-    assert_eq!(asked.load(Ordering::Relaxed), 1, "the answer is kept");
+    assert_eq!(asked.load(Ordering::Relaxed), 1, "the response is cached");
     assert_eq!(review(&server, "bad").await["error"], "[invalid bearer token, never heard of it]");
 }
 
@@ -244,8 +244,8 @@ async fn webhooks_authorize_in_their_order() {
     list("jane", &[]).await.unwrap();
     list("jane", &[]).await.unwrap();
     list("banned", &["system:masters"]).await.unwrap();
-    assert!(specs.lock().unwrap().iter().all(|spec| spec["user"] == "jane"), "nobody judges administrators");
-    assert_eq!(specs.lock().unwrap().len(), 2, "answers are kept");
+    assert!(specs.lock().unwrap().iter().all(|spec| spec["user"] == "jane"), "administrators skip the webhook");
+    assert_eq!(specs.lock().unwrap().len(), 2, "responses are cached");
     let attributes = json!({"namespace": "default", "verb": "list", "resource": "configmaps"});
     assert_eq!(specs.lock().unwrap()[0]["resourceAttributes"], attributes);
     let refused = refusal(list("banned", &[]).await);

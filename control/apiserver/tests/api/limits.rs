@@ -1,4 +1,4 @@
-//! What one user can take, over real connections.
+//! Per-user limits, over real connections.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::streams::{Cluster, node};
 
-/// What each node answers: two lines, the first of which contains the query.
+/// Each node's response: two lines, the first of which contains the query.
 pub(crate) fn lines(query: &str) -> String {
     let line = |second: u8, text: &str| {
         let time = format!("2026-01-01T00:00:0{second}Z");
@@ -49,7 +49,7 @@ async fn lines_of_all_nodes_are_merged() {
                  %22values%22%3A%5B%22web%22%5D%7D%5D%7D&grep=a%7Cb";
     assert_eq!(lines[1..].iter().map(text).collect::<Vec<_>>(), [query, query, "end", "end"]);
 
-    // Lines from before the namespace are not the reader's.
+    // Lines from before the namespace was created are hidden.
     let (_, lines) = ask(&cluster, "/api/v1/namespaces/default/pods/-/log", &[]).await;
     assert!(text(&lines[1]).contains("&namespace=default&sinceTime=20"), "{lines:?}");
     assert_eq!(ask(&cluster, "/api/v1/namespaces/none/pods/-/log", &[]).await.0, 404);

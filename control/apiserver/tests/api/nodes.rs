@@ -44,7 +44,7 @@ async fn a_bootstrap_token_only_allows_certificate_requests() {
     let holder = listening.client_with("abcdef.0123456789abcdef").await;
     let requests: Api<CertificateSigningRequest> = Api::all(holder.clone());
     let created = requests.create(&PostParams::default(), &request("system:node:a")).await.unwrap();
-    assert_eq!(created.spec.username.as_deref(), Some("system:bootstrap:abcdef"), "the server says who asks");
+    assert_eq!(created.spec.username.as_deref(), Some("system:bootstrap:abcdef"), "the server sets the requester");
     let name = created.metadata.name.unwrap();
     let approve = json!({"status": {"conditions": [{"type": "Approved", "status": "True"}]}});
     let approve = Patch::Merge(&approve);
@@ -79,7 +79,7 @@ async fn a_node_can_only_change_its_own_objects() {
     let taint = Patch::Merge(json!({"metadata": {"labels": {"x": "y"}}}));
     nodes.patch("a", &PatchParams::default(), &taint).await.unwrap();
     assert_eq!(refused(nodes.patch("b", &PatchParams::default(), &taint).await).0, 403);
-    assert_eq!(nodes.get("b").await.unwrap().metadata.name.as_deref(), Some("b"), "reading is everybody's");
+    assert_eq!(nodes.get("b").await.unwrap().metadata.name.as_deref(), Some("b"), "all nodes may read");
 
     let pod = |name: &str, node: &str| -> Pod {
         from_value(json!({"metadata": {"name": name}, "spec": {"nodeName": node,

@@ -1,4 +1,4 @@
-//! What a node or a tenant says about itself is checked: mirror pods, tokens, and addresses.
+//! Checks of what nodes and tenants claim: mirror pods, tokens, and addresses.
 
 use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -94,7 +94,7 @@ async fn a_mirror_pod_refers_to_nothing() {
     let plain = Patch::Merge(json!({"metadata": {"annotations": {MIRROR: null}}}));
     expect(&message(pods.patch_status("m", &PatchParams::default(), &plain).await), "mirror pod annotation");
 
-    // One that was stored before gives its node nothing either.
+    // A mirror pod that was stored earlier grants its node nothing either.
     let admin = Api::<Pod>::default_namespaced(server.client());
     expect(&create(&admin, pod("old", true, json!({"imagePullSecrets": [{"name": "s"}]}))).await, "");
     expect(
@@ -178,7 +178,7 @@ async fn a_service_claims_no_address_of_the_cluster() {
     for (api, ip, port, refusal) in [
         (&admin, "10.96.0.77", 80, "the range of cluster IPs"),
         (&admin, "10.42.1.5", 80, "the range of pods"),
-        (&admin, "192.0.2.1", 6443, "the API server's"),
+        (&admin, "192.0.2.1", 6443, "belongs to the API server"),
         (&admin, "192.0.2.11", 80, ""),
         (&tenant, "192.0.2.11", 80, "nodes/addresses"),
         (&tenant, "192.0.2.1", 22, "nodes/addresses"),
@@ -196,7 +196,7 @@ async fn a_service_claims_no_address_of_the_cluster() {
     expect(&create(&elsewhere, service("198.51.100.2", 80)).await, "");
     elsewhere.list(&Default::default()).await.unwrap();
     let later = Patch::Merge(json!({"spec": {"externalIPs": ["198.51.100.2"]}}));
-    expect(&message(tenant.patch(&name, &params, &later).await), "a Service of another namespace");
+    expect(&message(tenant.patch(&name, &params, &later).await), "a Service in another namespace");
     tenant.patch(&name, &params, &Patch::Merge(json!({"spec": {"type": "LoadBalancer"}}))).await.unwrap();
     let balancer = Patch::Merge(json!({"status": {"loadBalancer": {"ingress": [{"ip": "10.96.0.1"}]}}}));
     expect(&message(tenant.patch_status(&name, &params, &balancer).await), "the range of cluster IPs");

@@ -1,4 +1,4 @@
-//! A panic costs one request, and background tasks go on.
+//! A panic fails one request, and background tasks continue.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A temporary certificate authority.
+//! A temporary CA.
 
 use std::sync::Arc;
 

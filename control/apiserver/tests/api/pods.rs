@@ -1,4 +1,4 @@
-//! What the API alone decides about pods, their nodes and the objects that they refer to.
+//! API behavior of pods, their nodes and the objects that they refer to, without controllers.
 
 use serde_json::{Value, json};
 

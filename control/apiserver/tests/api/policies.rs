@@ -77,7 +77,7 @@ async fn validations_refuse_and_warn() {
     let (code, warnings) = server.warnings("POST", DEPLOYMENTS, "application/json", &deployment("two", 2)).await;
     let warning = "Validation failed for ValidatingAdmissionPolicy 'p' with binding 'p': odd numbers only";
     assert_eq!((code, warnings), (201, vec![warning.to_owned()]));
-    // Other resources, and what has no binding, are free.
+    // Other resources, and policies without a binding, are not checked.
     create(&server, CONFIG_MAPS, json!({"metadata": {"name": "a"}})).await;
     let (code, _) = server.json("DELETE", &binding, &Value::Null).await;
     assert_eq!(code, 200);

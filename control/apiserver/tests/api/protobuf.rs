@@ -82,7 +82,7 @@ async fn every_kind_accepts_protobuf() {
     }
 }
 
-/// What a client with compiled types reads, in JSON and in protobuf.
+/// A client with compiled types reads the same in JSON and in protobuf.
 #[tokio::test]
 async fn answers_in_protobuf_say_the_same_as_json() {
     let server = Server::start().await;

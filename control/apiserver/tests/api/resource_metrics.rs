@@ -1,4 +1,4 @@
-//! `metrics.k8s.io`, from the figures of the test's own node.
+//! `metrics.k8s.io`, from the metrics of the test's own node.
 
 use std::time::SystemTime;
 
@@ -11,8 +11,7 @@ use crate::streams::Cluster;
 
 const ROOT: &str = "/apis/metrics.k8s.io/v1beta1";
 
-/// What the node answers: since 1970, it has used one and a half cores, and each container half a
-/// core.
+/// The node's metrics: since the epoch, it has used 1.5 cores, and each container 0.5.
 pub(crate) fn exposition() -> String {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
     let (now_s, now_ms) = (now.as_millis() as f64 / 1e3, now.as_millis());
@@ -29,13 +28,13 @@ pub(crate) fn exposition() -> String {
     text
 }
 
-/// An amount of processor time in thousandths of a core.
+/// A CPU quantity in millicores.
 fn millicores(amount: &Value) -> i64 {
     amount.as_str().unwrap().parse::<skep_kubernetes::Quantity>().unwrap().millis()
 }
 
 #[tokio::test]
-async fn nodes_and_pods_are_measured_while_somebody_asks() {
+async fn nodes_and_pods_are_scraped_on_demand() {
     let cluster = Cluster::start().await;
     let (code, _, node) = cluster.get("GET", &format!("{ROOT}/nodes/one")).await;
     assert_eq!((code, &node["kind"], &node["usage"]["memory"]), (200, &json!("NodeMetrics"), &json!("1Mi")), "{node}");

@@ -35,7 +35,7 @@ async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    assert!(tokio::time::timeout(SOON, all).await.is_ok(), "not in time: {what}");
+    assert!(tokio::time::timeout(SOON, all).await.is_ok(), "timed out: {what}");
 }
 
 /// The endpoints of the Service `kubernetes`, as both kinds of objects list them.
@@ -48,12 +48,12 @@ async fn endpoints(client: &Client) -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_service_kubernetes_lists_the_servers_that_live() {
+async fn the_service_kubernetes_lists_live_servers() {
     let (first, second) = pair().await;
     let [client, _] = clients(&first, &second);
     let both = BTreeSet::from(["192.0.2.1", "192.0.2.2"].map(str::to_owned));
     assert_eq!(endpoints(&client).await, both);
-    // One that dies is removed after a while, and one that stops at once.
+    // A server that crashes is removed after a delay, and one that shuts down at once.
     second.shutdown();
     let third = first.restarted_with(at(3)).await;
     eventually("the dead server is removed", async || {
@@ -194,8 +194,8 @@ async fn a_quota_holds_for_writes_of_all_servers() {
     assert_eq!(now["status"]["used"]["count/secrets"], HARD.to_string());
 }
 
-/// The namespace controller lists what a namespace holds after it began to terminate. What a server
-/// with an older view creates later would stay for ever.
+/// The namespace controller lists what a namespace holds after it began to terminate. An object
+/// that a lagging server creates later would stay forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_outlives_its_namespace() {
     let (first, second) = pair().await;

@@ -1,5 +1,5 @@
-//! Service account tokens: how they are issued and used, and that they end with the object to which
-//! they are bound.
+//! Service account tokens: how they are issued and used, and that they expire with the object to
+//! which they are bound.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -112,8 +112,8 @@ async fn token_requests_are_validated() {
     assert_eq!(ask(&server, "other", json!({"boundObjectRef": wrong})).await.0, 409);
 }
 
-/// `[sig-auth] ServiceAccounts should mount an API token into pods`: what the agent asks for, and
-/// what ends it.
+/// `[sig-auth] ServiceAccounts should mount an API token into pods`: the kubelet's token request,
+/// and the token's invalidation.
 #[tokio::test]
 async fn a_pods_token_ends_with_the_pod_and_only_its_node_requests_it() {
     let server = Server::start().await;

@@ -335,7 +335,7 @@ async fn selectors_and_conditions_limit_webhooks() {
     paths.sort();
     assert_eq!(paths, ["/a", "/c", "/e", "/g"]);
 
-    // An error of a condition counts as the failure policy says.
+    // An error in a condition is handled by the failure policy.
     let fails = condition("object.data.missing == 'x'");
     cluster.configure("validating", "b", vec![cluster.hook("/z", "configmaps", fails)]).await;
     let (code, why) = refusal(cluster.create_map("y").await);

@@ -1,4 +1,4 @@
-//! What policies see of a request and of the cluster.
+//! The request and cluster state that policies can read.
 
 use std::sync::Arc;
 
@@ -57,7 +57,7 @@ impl<'a> Context<'a> {
         self.review.request().versions.first().cloned()
     }
 
-    /// The place of a version in the review.
+    /// The index of a version in the review.
     fn place(&self, version: &Version) -> usize {
         self.review.request().versions.iter().position(|known| known == version).unwrap_or(0)
     }
@@ -88,7 +88,7 @@ impl Cluster for Context<'_> {
         if !self.review.is_other(self.subject.get()) {
             return Some(self.review.served(self.place(version))?.strategy.shape());
         }
-        // The options of connections and the like have no schema here.
+        // Connect options and similar objects have no schema here.
         (self.review.request().subresource == "scale").then(ObjectShape::of::<Scale>)
     }
 

@@ -1,5 +1,6 @@
 //! The expressions of new policies and webhooks must compile. Upstream checks this when it
-//! validates the objects; here it is a validating plugin, because kinds know no CEL.
+//! validates the objects; here it is a validating plugin, because the strategies do not depend on
+//! CEL.
 
 use k8s_openapi::api::admissionregistration::v1::{
     MatchCondition, MutatingAdmissionPolicy, MutatingWebhookConfiguration, ValidatingAdmissionPolicy,
@@ -23,16 +24,16 @@ pub(in crate::admission) fn check(
     else {
         return Ok(());
     };
-    let mut errors = faults(object);
+    let mut errors = compile_errors(object);
     if let Some(old) = attributes.old.filter(|_| !errors.is_empty()) {
-        // What a former version has accepted stays valid.
-        let old = faults(old);
+        // Expressions that an earlier version accepted stay valid.
+        let old = compile_errors(old);
         errors.retain(|error| old.iter().all(|known| known.message != error.message));
     }
     reject_invalid(&target.served, &target.name, &errors)
 }
 
-fn faults(object: &dyn Object) -> Vec<FieldError> {
+fn compile_errors(object: &dyn Object) -> Vec<FieldError> {
     if let Some(policy) = typed_ref::<ValidatingAdmissionPolicy>(object) {
         return skep_admission_policy::check_validating(policy);
     }

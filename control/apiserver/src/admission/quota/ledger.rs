@@ -8,7 +8,7 @@ use skep_registry::Object;
 
 type Entries = HashMap<Bytes, Entry>;
 
-/// By key in the store. It holds only quotas that a write in progress is charged to.
+/// Quotas by store key. Holds only those that a write in progress is charged to.
 #[derive(Default)]
 pub(crate) struct Ledger {
     entries: Arc<Mutex<Entries>>,

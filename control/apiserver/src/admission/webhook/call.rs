@@ -1,4 +1,4 @@
-//! One call of a webhook, and what follows from its answer.
+//! A single webhook call, and the handling of its response.
 
 use std::time::Instant;
 
@@ -20,7 +20,7 @@ pub(super) struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// Calls the webhook, and follows its failure policy. Returns its patch, which may be empty.
+    /// Calls the webhook, and applies its failure policy. Returns its patch, which may be empty.
     pub(super) async fn run(&self, clients: &ExtensionClients) -> Result<json_patch::Patch, ApiError> {
         let Self { attributes, hook, mutating, place: (round, position), .. } = self;
         let began = Instant::now();
@@ -38,10 +38,10 @@ impl Call<'_> {
             Err(Refusal::Failure(Failure(why))) => format!("failed calling webhook {:?}: {why}", hook.name),
         };
         if hook.fails_closed {
-            tracing::warn!(why, "refused a request because of a webhook's failure");
+            tracing::warn!(why, "failed to call webhook; rejecting the request");
             return Err(ApiError::internal(&why));
         }
-        tracing::warn!(why, "ignored a webhook's failure");
+        tracing::warn!(why, "failed to call webhook; failing open");
         let kind = if *mutating { "mutation" } else { "validating" };
         let key = format!("failed-open.{kind}.webhook.admission.k8s.io/round_{round}_index_{position}");
         attributes.request.annotations.add(key, hook.name.clone());

@@ -13,7 +13,7 @@ use crate::cache::EventHandler;
 use crate::extension::ExtensionServer;
 use crate::object::Cached;
 
-/// A default sets the time-out of all webhooks.
+/// The default webhook timeout.
 const TIMEOUT_SECONDS: i32 = 10;
 
 /// A webhook, ready to be called.
@@ -28,9 +28,9 @@ pub(super) struct Hook {
     pub timeout: Duration,
     /// Whether dry runs have no side effects.
     pub dry_run: bool,
-    /// Whether the webhook wants to see changes that others make after it.
+    /// Whether the webhook is reinvoked after later mutations.
     pub reinvocable: bool,
-    /// The version of AdmissionReview that the webhook prefers. `None` if it knows none of ours.
+    /// The webhook's preferred AdmissionReview version. `None` if it supports none of ours.
     pub review_version: Option<&'static str>,
 }
 

@@ -1,4 +1,4 @@
-//! AdmissionReview of `admission.k8s.io`: what is sent to a webhook, and what it may answer.
+//! The AdmissionReview request and response of `admission.k8s.io`.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +52,7 @@ struct Response {
     warnings: Option<Vec<String>>,
 }
 
-/// A valid answer.
+/// A valid response.
 #[derive(Debug)]
 pub(super) struct Verdict {
     pub allowed: bool,
@@ -65,7 +65,7 @@ pub(super) struct Verdict {
     pub warnings: Vec<String>,
 }
 
-/// Why there is no valid answer, in upstream's words. The webhook's failure policy applies.
+/// A failed call, in upstream's wording. The webhook's failure policy applies.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Failure(pub String);
 
@@ -118,7 +118,7 @@ impl Verdict {
 fn verify(answer: Answer, version: &str, uid: &str, mutating: bool) -> Result<Verdict, String> {
     let Answer { kind, api_version, response } = answer;
     let response = response.ok_or("webhook response was absent")?;
-    // Webhooks of v1beta1 need not say these.
+    // A v1beta1 webhook may omit these fields.
     if version == "v1" {
         if response.uid != uid {
             return Err(format!("expected response.uid={uid:?}, got {:?}", response.uid));

@@ -18,17 +18,17 @@ use crate::write::{self, DeleteOptions, WriteOptions, Writer};
 const GROUP: &str = "apiregistration.k8s.io";
 /// Objects with this label are maintained here.
 const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
-/// Its values for versions of custom resources, and for built-in ones.
+/// The label's values for custom resources and for built-in ones.
 const CUSTOM: &str = "true";
 const BUILT_IN: &str = "onstart";
 
-/// Creates, corrects and deletes the objects, so that they fit the served resources.
+/// Creates, updates and deletes APIServices to match the served resources.
 pub(crate) async fn ensure_api_services(writer: &Writer) -> Result<(), Error> {
     ensure(writer, &[CUSTOM]).await
 }
 
-/// The same at a server's start. Only then are those of built-in versions deleted: while servers
-/// are upgraded one after the other, older ones do not know all that newer ones serve.
+/// The same at startup. APIServices of built-in versions are deleted only then: during a rolling
+/// upgrade, older servers do not know all versions that newer ones serve.
 pub(crate) async fn ensure_api_services_at_start(writer: &Writer) -> Result<(), Error> {
     ensure(writer, &[CUSTOM, BUILT_IN]).await
 }
@@ -58,7 +58,7 @@ async fn ensure(writer: &Writer, deletable: &[&str]) -> Result<(), Error> {
 fn api_services(registry: &Arc<Registry>) -> Vec<APIService> {
     let mut all = Vec::new();
     for (group, versions) in discovery::groups(registry, &[]) {
-        // The group of APIServices itself needs none. That of metrics is free for a metrics-server:
+        // The group of APIServices itself needs none. The metrics group is left to metrics-server:
         // Helm refuses to replace an object that it did not create.
         for version in versions.into_iter().filter(|_| ![GROUP, resource_metrics::GROUP].contains(&group)) {
             let custom = registry.resources().iter().any(|r| r.group == group && r.definition.is_some());

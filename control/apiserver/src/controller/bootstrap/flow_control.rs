@@ -1,4 +1,4 @@
-//! The flow schemas and priority levels that every cluster has.
+//! The default flow schemas and priority levels.
 
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ async fn report_missing_levels(writer: &Writer, registry: &Registry) -> Result<(
     Ok(())
 }
 
-/// The schema with the condition `Dangling`. `None` if it has it.
+/// The schema with the condition `Dangling`. `None` if it is already up to date.
 fn with_dangling(schema: &FlowSchema, dangling: bool) -> Option<FlowSchema> {
     let level = &schema.spec.priority_level_configuration.name;
     let (status, reason, what) = match dangling {
@@ -77,8 +77,8 @@ fn with_dangling(schema: &FlowSchema, dangling: bool) -> Option<FlowSchema> {
     Some(new)
 }
 
-/// Whether the object is kept as it was at the start. Without an annotation, this is so until
-/// somebody changes it.
+/// Whether the object is auto-updated to its default. Without the annotation, it is until someone
+/// changes it.
 fn is_kept(meta: &ObjectMeta) -> bool {
     match meta.annotations.as_ref().and_then(|annotations| annotations.get(AUTO_UPDATE)).map(String::as_str) {
         Some("true") => true,

@@ -1,4 +1,4 @@
-//! The roles and bindings that every cluster has. Each start restores them.
+//! The default roles and bindings, which are reconciled at each startup.
 
 use std::sync::Arc;
 

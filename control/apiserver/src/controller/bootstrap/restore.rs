@@ -16,7 +16,7 @@ use crate::write::{self, DeleteOptions, Part, WriteOptions, Writer};
 /// Concurrent writes. They share the store's syncs.
 const WRITES_MAX: usize = 64;
 
-/// How often a write is tried after conflicts with other servers.
+/// Maximum attempts of a write that conflicts with other servers.
 const ATTEMPTS_MAX: usize = 5;
 
 /// Creates objects that are missing, and repairs the others.

@@ -57,7 +57,7 @@ fn merge(document: &mut Value, other: &Value, root: &str) {
     paths.extend(own.map(|(path, item)| (path.clone(), with_references(item, &renamed))));
 }
 
-/// A copy with other names of definitions.
+/// A copy with renamed definitions.
 fn with_references(value: &Value, renamed: &BTreeMap<String, String>) -> Value {
     match value {
         Value::Object(fields) => {

@@ -6,7 +6,7 @@ use serde_saphyr::options::DuplicateKeyPolicy;
 use skep_json::Bounded;
 
 /// Parses a document, within the limits of JSON however its aliases expand. Also describes the
-/// first duplicate key, if there is one. The last value of such a key counts.
+/// first duplicate key, if there is one. The last value of such a key wins.
 pub(crate) fn parse(body: &[u8]) -> Result<(Value, Option<String>), String> {
     let error = match serde_saphyr::from_slice(body) {
         Ok(Bounded(value)) => return Ok((value, None)),

@@ -72,7 +72,7 @@ pub(super) fn list(
     }
     let open = [skep_protobuf::head(&version, &list_name, len), head].concat();
     Ok(chunks(open, items, b"", move |item, chunk| {
-        // This worked while the length was determined.
+        // Encoding already succeeded when the length was computed.
         let _ = kind.write_item(item.bytes(), chunk);
     }))
 }

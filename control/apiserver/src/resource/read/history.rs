@@ -11,7 +11,7 @@ use crate::request::Selection;
 use crate::response::status::ApiError;
 use crate::storage::Storage;
 
-/// Pairs in a read, if selectors may leave out some.
+/// Pairs per read when selectors may filter some out.
 const READ_LEN: usize = 500;
 
 /// Why a page cannot be read.

@@ -1,4 +1,4 @@
-//! Watches: a stream of changes, as lines of JSON or as protobuf messages after their length.
+//! Watches: a stream of changes, as lines of JSON or as length-prefixed protobuf messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,11 +23,11 @@ use crate::storage::Storage;
 
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 
-/// How long after its time-out a watch may still send its last bookmark.
+/// How long after its timeout a watch may still send its last bookmark.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// The shortest duration of a watch without a time-out. A random part of up to the same length is
-/// added, so that clients do not all reconnect together.
+/// The minimum duration of a watch without a timeout. Jitter of up to the same length is added, so
+/// that clients do not all reconnect together.
 const MIN_REQUEST_TIMEOUT_SECONDS: u64 = 1_800;
 
 /// Where a watch starts.
@@ -86,7 +86,7 @@ pub(crate) async fn watch(
         encoder,
         selection,
     };
-    // A webhook that does not convert the objects does not keep the watch open.
+    // A hanging conversion webhook must not keep the watch open.
     let end = tokio::time::sleep(watcher.timeout.saturating_add(GRACE));
     let body = response::streamed(watcher.stream(subscription, stop).take_until(end));
     Ok(response::with_type(StatusCode::OK, content_type, body))

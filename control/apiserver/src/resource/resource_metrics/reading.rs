@@ -2,26 +2,26 @@
 
 use std::collections::BTreeMap;
 
-/// What was used until a time.
+/// A usage sample.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Point {
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub at_ms: i64,
-    /// Processor time since the start.
+    /// Cumulative CPU time.
     pub cpu_ns: u64,
     /// The working set.
     pub memory_bytes: u64,
 }
 
-/// A container that runs.
+/// A sample of a running container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ContainerPoint {
     pub point: Point,
-    /// Milliseconds since 1970, if the node knows it.
+    /// Milliseconds since the Unix epoch, if the node knows it.
     pub started_ms: Option<i64>,
 }
 
-/// The figures of a node and its containers at one time.
+/// The samples of a node and its containers from one scrape.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Reading {
     pub node: Point,
@@ -31,7 +31,7 @@ pub(super) struct Reading {
 
 impl Reading {
     /// Parses Prometheus' text format. `now_ms` is the time of samples without one. Containers
-    /// without processor time or memory are left out.
+    /// without CPU time or memory are left out.
     pub(super) fn parse(text: &str, now_ms: i64) -> Self {
         let (mut reading, mut seen) = (Self::default(), BTreeMap::new());
         for sample in text.lines().filter_map(Sample::parse) {

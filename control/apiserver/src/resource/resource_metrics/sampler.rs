@@ -1,4 +1,4 @@
-//! Reads the nodes' figures at intervals, as long as somebody asks for them.
+//! Scrapes the nodes' metrics periodically, as long as clients request them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,21 +16,21 @@ use crate::object::Served;
 use crate::resource::KubeletClient;
 use crate::response::status::ApiError;
 
-/// The interval of readings, as in upstream's metrics-server.
+/// The scrape interval, as in metrics-server.
 const PERIOD: Duration = Duration::from_secs(15);
 
-/// The interval before the second reading. Whoever asks first waits for it.
+/// The delay before the second scrape. The first request waits for it.
 const FIRST_PERIOD: Duration = Duration::from_secs(1);
 
-/// How long nodes are read after the last request.
+/// How long scraping continues after the last request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How many nodes are read at once.
+/// How many nodes are scraped at once.
 const CONCURRENCY: usize = 32;
 
 const PATH: &str = "/metrics/resource";
 
-/// What was used in the last measured time.
+/// The usage in the last interval.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     /// By name.
@@ -39,12 +39,12 @@ pub(crate) struct Usage {
     pub pods: HashMap<String, Vec<(String, Rate)>>,
 }
 
-/// Reads all nodes. It has a task only while somebody asks.
+/// Scrapes all nodes. Its task runs only while there are requests.
 pub(crate) struct Sampler {
     kubelet: KubeletClient,
     cache: Arc<Cache>,
     nodes: Served,
-    /// When somebody asked last. `None` while there is no task.
+    /// The time of the last request. `None` while there is no task.
     asked: Mutex<Option<Instant>>,
     latest: watch::Sender<Option<Arc<Usage>>>,
     stop: CancellationToken,
@@ -56,7 +56,7 @@ impl Sampler {
         Self { kubelet, cache: Arc::clone(cache), nodes, asked: Mutex::default(), latest, stop: stop.clone() }
     }
 
-    /// The latest figures. The first request after a pause waits for two readings.
+    /// The latest usage. The first request after a pause waits for two scrapes.
     pub(crate) async fn usage(self: &Arc<Self>) -> Result<Arc<Usage>, ApiError> {
         let mut latest = self.latest.subscribe();
         let is_running = self.asked.lock().unwrap_or_else(PoisonError::into_inner).replace(Instant::now()).is_some();
@@ -90,7 +90,7 @@ impl Sampler {
         }
     }
 
-    /// Reads all nodes. Those that do not answer are left out.
+    /// Scrapes all nodes, skipping those that do not respond.
     async fn read(&self, mut held: HashMap<String, NodeSeries>) -> HashMap<String, NodeSeries> {
         let nodes = self.cache.list(&self.nodes, "").items;
         let readings = stream::iter(nodes).map(async |node| {
@@ -106,7 +106,7 @@ impl Sampler {
                     let series = NodeSeries::next(held.remove(&name).as_ref(), reading);
                     now.insert(name, series);
                 }
-                Err(error) => tracing::debug!(node = name, error, "cannot read what a node uses"),
+                Err(error) => tracing::debug!(node = name, error, "failed to scrape node metrics"),
             }
         }
         now

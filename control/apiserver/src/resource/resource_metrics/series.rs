@@ -7,16 +7,16 @@ use jiff::Timestamp;
 
 use super::reading::{ContainerPoint, Point, Reading};
 
-/// The shortest time since a container's start that gives a rate. Nodes know the start to a second.
+/// The minimum container age for a rate. Nodes report start times to the second.
 const LIFE_MS_MIN: i64 = 1_000;
 
-/// What was used during a time.
+/// The usage over a time window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Rate {
-    /// Billionths of a core.
+    /// Nanocores.
     pub cpu_nanos: u64,
     pub memory_bytes: u64,
-    /// The end of the time.
+    /// The end of the window.
     pub at: Timestamp,
     pub window: Duration,
 }
@@ -29,7 +29,7 @@ struct Series {
 }
 
 impl Series {
-    /// `None` if there is only one point, or if the count began again.
+    /// `None` if there is only one point, or if the counter was reset.
     fn rate(&self) -> Option<Rate> {
         let window_ms = u64::try_from(self.last.at_ms - self.before?.at_ms).ok().filter(|window| *window > 0)?;
         let used_ns = self.last.cpu_ns.checked_sub(self.before?.cpu_ns)?;
@@ -43,14 +43,14 @@ impl Series {
 
     fn next(held: Option<&Self>, point: Point) -> Self {
         match held {
-            // A kubelet may answer twice with one measurement.
+            // A kubelet may return the same sample twice.
             Some(held) if held.last.at_ms >= point.at_ms => *held,
             held => Self { before: held.map(|held| held.last), last: point },
         }
     }
 }
 
-/// The latest figures of a node.
+/// The latest samples of a node.
 #[derive(Debug)]
 pub(super) struct NodeSeries {
     node: Series,
@@ -58,11 +58,11 @@ pub(super) struct NodeSeries {
 }
 
 impl NodeSeries {
-    /// Adds a reading to those before.
+    /// Appends a reading.
     pub(super) fn next(held: Option<&Self>, reading: Reading) -> Self {
         let container = |key: &(String, String), ContainerPoint { point, started_ms }: ContainerPoint| {
             let series = Series::next(held.and_then(|held| held.containers.get(key)), point);
-            // A container that started since the last reading had used nothing then.
+            // A container that started since the last reading starts from zero.
             let start = started_ms.filter(|start| {
                 held.is_some_and(|held| *start >= held.node.last.at_ms) && point.at_ms - start >= LIFE_MS_MIN
             });
@@ -86,8 +86,8 @@ impl NodeSeries {
         self.node.rate()
     }
 
-    /// Each pod by its key, with its containers. Pods of which a container has no rate yet are left
-    /// out: their sum would be too low.
+    /// Each pod by key, with its containers. A pod is left out until all its containers have a
+    /// rate, because the sum would be too low.
     pub(super) fn pods(&self) -> BTreeMap<String, Vec<(String, Rate)>> {
         let mut pods: BTreeMap<&String, Option<Vec<(String, Rate)>>> = BTreeMap::new();
         for ((pod, container), series) in &self.containers {
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_used_time_by_time() {
+    fn rates_are_usage_over_elapsed_time() {
         let first = NodeSeries::next(None, reading(10_000, 100, &[("a", 50, 0)]));
         assert_eq!((first.node(), first.pods().len()), (None, 0));
         let second = NodeSeries::next(Some(&first), reading(12_000, 103, &[("a", 51, 0), ("b", 1, 11_000)]));
@@ -127,7 +127,7 @@ mod tests {
         let pods = second.pods();
         let cores: Vec<_> = pods["n/p"].iter().map(|(name, rate)| (name.as_str(), rate.cpu_nanos)).collect();
         assert_eq!(cores, [("a", 500_000_000), ("b", 1_000_000_000)]);
-        // The same measurement again changes nothing, and a count that began again has no rate.
+        // A repeated sample changes nothing, and a counter reset gives no rate.
         let third = NodeSeries::next(Some(&second), reading(12_000, 103, &[("a", 51, 0)]));
         assert_eq!(third.node(), second.node());
         let fourth = NodeSeries::next(Some(&third), reading(14_000, 1, &[("a", 0, 0)]));

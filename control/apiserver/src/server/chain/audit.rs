@@ -1,4 +1,4 @@
-//! Records who asked for what, and the answer, as the audit policy says.
+//! Records requests and responses according to the audit policy.
 
 use skep_supervisor::catch_future;
 

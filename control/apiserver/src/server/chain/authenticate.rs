@@ -1,4 +1,4 @@
-//! The user: of the client certificate, or of a bearer token, or the anonymous one if allowed.
+//! Authenticates a request by client certificate or bearer token, or as anonymous if allowed.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Whether the user may do what the request asks for.
+//! Authorizes a request.
 
 use super::{Answer, Next};
 use crate::authz::{Action, Decision, refusal};

@@ -1,5 +1,5 @@
-//! Requests wait for their turn (KEP-1040). A watch does so until it has started; other streams do
-//! not.
+//! Priority and fairness (KEP-1040). A watch holds its seat until it has started; other streams are
+//! exempt.
 
 use http::{HeaderName, HeaderValue};
 
@@ -43,7 +43,7 @@ pub(super) fn step(server: &Inner, call: Call, next: Next) -> Answer<'_> {
     })
 }
 
-/// What a list costs depends on the number of objects that it looks at.
+/// The cost of a list depends on the number of objects that it scans.
 fn seats(server: &Inner, info: &RequestInfo, call: &Call) -> u32 {
     if info.verb != Verb::List {
         return 1;

@@ -18,11 +18,11 @@ use crate::response::websocket::{self, Client};
 use crate::response::{self, Body};
 use crate::server::{Inner, non_resource};
 
-/// The time limit of requests other than watches and streams, unless the client sets a shorter one.
+/// The timeout for requests other than watches and streams, unless the client sets a shorter one.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How many definitions of its resource a request tries. On a store elsewhere, one may change as
-/// fast as it is read.
+/// Maximum CRD revisions that a request tries. With an external store, a CRD may change as fast as
+/// it is read.
 const DEFINITIONS_MAX: usize = 20;
 
 pub(super) fn step(server: &Inner, call: Call, _: Next) -> Answer<'_> {
@@ -43,7 +43,7 @@ async fn resource(server: &Inner, info: &RequestInfo, mut call: Call) -> Result<
     let served = match find() {
         Some(served) => served,
         None => {
-            // It may have just been installed through another server.
+            // The resource may have just been installed through another server.
             server.writer.storage.catch_up().await?;
             if let Some(remote) = server.aggregator.remote(&call.info) {
                 return aggregation::forward(&server.aggregator, &remote, call).await;
@@ -53,7 +53,7 @@ async fn resource(server: &Inner, info: &RequestInfo, mut call: Call) -> Result<
     };
     match &info.subresource {
         None if !served.verbs.contains(&info.verb.name()) => return Err(ApiError::method_not_allowed()),
-        // Before the name becomes a label of metrics.
+        // Checked before the name becomes a metric label.
         Some(name) if served.subresources.iter().all(|known| known.name() != name) => {
             return Err(ApiError::no_such_path());
         }
@@ -119,7 +119,7 @@ async fn handle(server: &Inner, served: Served, info: &RequestInfo, call: Call) 
 }
 
 /// Handles a request for a custom resource. If its definition changes in the meantime, the request
-/// begins again with the new one: operators update their definitions while others use them.
+/// restarts with the new one: operators update their definitions while others use them.
 async fn custom(
     context: &Context<'_>,
     mut served: Served,

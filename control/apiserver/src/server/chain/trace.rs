@@ -1,4 +1,4 @@
-//! Makes a span of each request, if the process makes traces. It ends when the response begins.
+//! Creates a span for each request if tracing is enabled. The span ends when the response begins.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use crate::request::{Call, UserInfo};
 use crate::response::status::ApiError;
 use crate::server::Inner;
 
-/// Their traces go on here. Others could otherwise decide how much is sent to the collector.
+/// Groups whose trace context is continued. Others must not control how much the collector gets.
 const TRUSTED: [&str; 3] = ["system:masters", "system:monitoring", "system:nodes"];
 
 pub(super) fn step(server: &Inner, call: Call, next: Next) -> Answer<'_> {
@@ -46,7 +46,7 @@ fn is_trusted(user: &UserInfo) -> bool {
     user.name.starts_with("system:kube-") || user.groups.iter().any(|group| TRUSTED.contains(&group.as_str()))
 }
 
-/// The method and the path without the names of objects, as upstream calls its spans.
+/// The method and the path without object names, as upstream names its spans.
 struct SpanName<'a>(&'a Call);
 
 impl fmt::Display for SpanName<'_> {

@@ -20,7 +20,7 @@ pub(super) async fn exposition(storage: &Storage) -> Response<Body> {
         store(&mut text, &statistics);
     }
     let version = labels([("git_version", version::GIT_VERSION), ("major", "1"), ("minor", version::MINOR)]);
-    write_metric(&mut text, "kubernetes_build_info", "gauge", "The version, as labels", [Sample::new(version, 1.0)]);
+    write_metric(&mut text, "kubernetes_build_info", "gauge", "Build version, as labels", [Sample::new(version, 1.0)]);
     response::with_type(StatusCode::OK, CONTENT_TYPE, response::full(text))
 }
 
@@ -34,15 +34,15 @@ fn objects(text: &mut String, cache: &Cache) {
     });
     write_metric(text, "apiserver_resource_objects", "gauge", "Stored objects", counts);
     let counts = counted().map(|one| Sample::new(labels([("resource", &*qualified(&one.served))]), one.objects as f64));
-    write_metric(text, "apiserver_storage_objects", "gauge", "Stored objects, by the older name", counts);
+    write_metric(text, "apiserver_storage_objects", "gauge", "Stored objects (legacy metric name)", counts);
     let version = |one: &cache::Statistics| {
         let Resource { group, version, plural, .. } = &*one.served;
         labels([("group", &**group), ("version", &**version), ("resource", &**plural)])
     };
     let lag = all.iter().map(|one| Sample::new(version(one), one.lag as f64));
-    write_metric(text, "skep_watch_lag_events", "gauge", "The most events that a watch has yet to send", lag);
+    write_metric(text, "skep_watch_lag_events", "gauge", "Longest backlog of any watch, in events", lag);
     let slow = all.iter().map(|one| Sample::new(version(one), one.slow_watches as f64));
-    let help = "Watches that were ended because they were too slow";
+    let help = "Watches terminated for being too slow";
     write_metric(text, "apiserver_terminated_watchers_total", "counter", help, slow);
 }
 
@@ -52,17 +52,17 @@ fn store(text: &mut String, statistics: &Statistics) {
     };
     let size = statistics.size_bytes as f64;
     let member = labels([("storage_cluster_id", "etcd-0")]);
-    gauge("apiserver_storage_size_bytes", member, "The size of the store's files", size);
-    let help = "Whether this member of the store knows a leader";
+    gauge("apiserver_storage_size_bytes", member, "Size of the store's files", size);
+    let help = "Whether this store member has a leader";
     gauge("etcd_server_has_leader", String::new(), help, statistics.has_leader.into());
     gauge(
         "etcd_server_is_leader",
         String::new(),
-        "Whether this member of the store leads",
+        "Whether this store member is the leader",
         statistics.is_leader.into(),
     );
-    gauge("skep_store_revision", String::new(), "The newest revision of the store", statistics.revision as f64);
-    let help = "The oldest revision of the store that can be read";
+    gauge("skep_store_revision", String::new(), "Current revision of the store", statistics.revision as f64);
+    let help = "Oldest readable revision of the store";
     gauge("skep_store_compacted_revision", String::new(), help, statistics.compacted as f64);
     gauge("skep_store_keys", String::new(), "Keys in the store", statistics.keys as f64);
 }
