@@ -1,10 +1,10 @@
 //! Backups of a store: snapshots on a [`Schedule`], of which the newest are kept.
 //!
-//! [`run`] is the entry. It works with any store that speaks etcd's protocol, and asks one member.
-//! If each member has a schedule, only the leader's does something.
+//! [`run`] is the entry point. It works with any store that speaks etcd's protocol, and asks one
+//! member. If each member has a schedule, only the leader takes backups.
 //!
 //! Invariants:
-//! * A backup has its name only when it is complete and its hash was checked.
+//! * A backup gets its final name only when it is complete and its hash was checked.
 //! * Old backups are removed only after a new one was stored.
 
 #![forbid(unsafe_code)]
@@ -33,13 +33,13 @@ const SUFFIX: &str = ".snapshot";
 /// When and where backups are made.
 #[derive(Clone, Debug)]
 pub struct Schedule {
-    /// Where they are kept.
+    /// The destination.
     pub place: Place,
-    /// The time between two backups.
+    /// The interval between backups.
     pub interval: Duration,
-    /// How many are kept.
+    /// The number of backups to keep.
     pub keep: usize,
-    /// A directory with space for one, before it is stored.
+    /// A staging directory with space for one backup.
     pub scratch: PathBuf,
 }
 
@@ -47,11 +47,11 @@ pub struct Schedule {
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// The store did not answer, or the snapshot was damaged.
-    #[error("cannot save a snapshot")]
+    /// The store did not respond, or the snapshot was corrupt.
+    #[error("failed to save snapshot")]
     Snapshot(#[source] std::io::Error),
-    /// The place cannot be read or written.
-    #[error("cannot use {place}")]
+    /// The destination cannot be read or written.
+    #[error("failed to access {place}")]
     Place {
         /// The directory or bucket.
         place: String,
@@ -61,7 +61,7 @@ pub enum BackupError {
     },
 }
 
-/// Makes backups until `stop`. After a start, the next one is due when the newest is old enough.
+/// Takes backups until `stop`. After a start, the next one is due when the newest is old enough.
 pub async fn run(member: Channel, schedule: Schedule, stop: CancellationToken) {
     stop.run_until_cancelled(async {
         loop {
@@ -69,7 +69,7 @@ pub async fn run(member: Channel, schedule: Schedule, stop: CancellationToken) {
                 Ok(wait) => wait,
                 Err(error) => {
                     let cause = std::error::Error::source(&error).map(ToString::to_string);
-                    tracing::error!(%error, cause, "the store has no new backup");
+                    tracing::error!(%error, cause, "backup failed");
                     RETRY
                 }
             };
@@ -90,7 +90,7 @@ async fn next(member: &Channel, schedule: &Schedule) -> Result<Duration, BackupE
         return Ok(left);
     }
     let name = save(member, schedule).await?;
-    tracing::info!(name, place = %schedule.place, "the store was backed up");
+    tracing::info!(name, place = %schedule.place, "backup completed");
     Ok(schedule.interval)
 }
 
@@ -101,10 +101,10 @@ async fn leads(member: &Channel) -> Result<bool, BackupError> {
     Ok(status.header.is_some_and(|header| header.member_id == status.leader))
 }
 
-/// Makes a backup now, and removes those that are too many. Returns its name.
+/// Takes a backup now and prunes old ones. Returns its name.
 ///
 /// # Errors
-/// The store or the place does not answer.
+/// The snapshot fails, or the destination cannot be read or written.
 pub async fn save(member: &Channel, schedule: &Schedule) -> Result<String, BackupError> {
     // Without fractions of a second, which do not always have the same length.
     let now = Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default();
@@ -112,7 +112,7 @@ pub async fn save(member: &Channel, schedule: &Schedule) -> Result<String, Backu
     let path = schedule.scratch.join(&name);
     skep_etcd::snapshot::save(member.clone(), &path).await.map_err(BackupError::Snapshot)?;
     let stored = schedule.place.put(&name, &path).await;
-    // Moved, if the place is a directory on the same disk.
+    // The file is moved if the destination is a directory on the same disk.
     let _ = tokio::fs::remove_file(&path).await;
     stored?;
     let mut names = schedule.place.names().await?;
@@ -125,7 +125,7 @@ pub async fn save(member: &Channel, schedule: &Schedule) -> Result<String, Backu
     Ok(name)
 }
 
-/// The time in the name of a backup. `None` for files of others.
+/// The timestamp in a backup's name. `None` for other files.
 fn made_at(name: &str) -> Option<Timestamp> {
     name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.parse().ok()
 }
@@ -135,7 +135,7 @@ mod tests {
     use super::made_at;
 
     #[test]
-    fn files_of_others_are_no_backups() {
+    fn other_files_are_not_backups() {
         assert!(made_at("store-2026-01-31T06:00:00Z.snapshot").is_some());
         for other in ["store-.snapshot", "notes.txt", "store-2026-01-31T06:00:00Z.snapshot.part"] {
             assert_eq!(made_at(other), None);

@@ -1,4 +1,4 @@
-//! Where backups are kept.
+//! Backup destinations.
 
 use std::fmt;
 use std::io;
@@ -9,7 +9,7 @@ use std::str::FromStr;
 use crate::BackupError;
 use crate::s3::Bucket;
 
-/// A directory, or a part of a bucket of Amazon S3 or of a server with its protocol.
+/// A directory, or a prefix in an S3-compatible bucket.
 #[derive(Clone, Debug)]
 pub enum Place {
     /// A directory. It is created if it is missing.
@@ -26,7 +26,7 @@ impl FromStr for Place {
         match text.strip_prefix("s3://") {
             Some(rest) => Bucket::from_env(rest, |name| std::env::var(name).ok()).map(|b| Place::Bucket(Box::new(b))),
             None if text.is_empty() || text.contains("://") => {
-                Err(format!("{text:?} is no directory and no s3://BUCKET"))
+                Err(format!("{text:?} is neither a directory nor s3://BUCKET"))
             }
             None => Ok(Place::Directory(text.into())),
         }
@@ -88,7 +88,7 @@ fn names_in(path: &Path) -> io::Result<Vec<String>> {
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Moves or copies a file. It appears when it is complete.
+/// Moves or copies a file. The file appears atomically.
 fn store(file: &Path, path: &Path) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;

@@ -1,4 +1,4 @@
-//! A place in a bucket. Requests are signed URLs, each sent on a connection of its own.
+//! An S3 destination. Requests use presigned URLs, each on its own connection.
 
 use std::fmt;
 use std::io;
@@ -42,7 +42,7 @@ impl fmt::Display for Bucket {
     }
 }
 
-/// Without the keys.
+/// Omits the credentials.
 impl fmt::Debug for Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -61,7 +61,7 @@ impl Bucket {
         };
         let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
         let region = region.unwrap_or_else(|| "us-east-1".to_owned());
-        // Other servers rarely have a name for each bucket.
+        // Other servers rarely support virtual-hosted buckets.
         let (endpoint, style) = match variable("AWS_ENDPOINT_URL") {
             Some(endpoint) => (endpoint, UrlStyle::Path),
             None => (format!("https://s3.{region}.amazonaws.com"), UrlStyle::VirtualHost),
@@ -84,7 +84,7 @@ impl Bucket {
             }
             let answer = send("GET", &list.sign(SIGNED_FOR), 0, empty()).await?;
             let answer = rusty_s3::actions::ListObjectsV2::parse_response(&String::from_utf8_lossy(&answer));
-            let answer = answer.map_err(|error| io::Error::other(format!("the answer is no list: {error}")))?;
+            let answer = answer.map_err(|error| io::Error::other(format!("invalid list response: {error}")))?;
             names.extend(answer.contents.iter().filter_map(|o| o.key.strip_prefix(&self.prefix).map(str::to_owned)));
             token = answer.next_continuation_token;
             if token.is_none() {
@@ -132,7 +132,7 @@ async fn connect(url: &Url) -> io::Result<Box<dyn Stream>> {
     Ok(Box::new(TlsConnector::from(Arc::new(tls)).connect(name, stream).await?))
 }
 
-/// Sends a request and returns the body of its answer.
+/// Sends a request and returns the response body.
 async fn send(method: &str, url: &Url, len: u64, body: Body) -> io::Result<Bytes> {
     let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect(url)).await??;
     let (mut sender, connection) =
@@ -149,7 +149,7 @@ async fn send(method: &str, url: &Url, len: u64, body: Body) -> io::Result<Bytes
         if status.is_success() {
             return Ok(body);
         }
-        Err(io::Error::other(format!("the server answers {status}: {}", String::from_utf8_lossy(&body))))
+        Err(io::Error::other(format!("server returned {status}: {}", String::from_utf8_lossy(&body))))
     };
     let answer = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await?;
     drop(connection);

@@ -146,7 +146,7 @@ async fn pod(client: &Client, number: usize) -> Result<()> {
     Ok(())
 }
 
-/// The time so many seconds ago.
+/// The time this many seconds ago.
 fn ago(seconds: i64) -> String {
     let time = Timestamp::now() - SignedDuration::from_secs(seconds);
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()

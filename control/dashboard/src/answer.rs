@@ -37,7 +37,7 @@ pub(crate) fn with_type(code: StatusCode, kind: &'static str, body: Body) -> Res
     response
 }
 
-/// Sends the browser to another page, with a GET.
+/// Redirects the browser to another page, with a GET.
 pub(crate) fn redirect(to: &str) -> Response<Body> {
     let mut response = Response::new(full(""));
     *response.status_mut() = StatusCode::SEE_OTHER;

@@ -18,16 +18,16 @@ const JSON: &str = "application/json";
 const DISCOVERY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 
-/// How long a page waits for a node.
-const NODE_PATIENCE: Duration = Duration::from_secs(10);
-/// The name by which managed fields and the audit log know these requests.
+/// The timeout for requests to a node.
+const NODE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The client's name in managed fields and the audit log.
 const USER_AGENT: &str = "skep-dashboard";
 
 /// The API for one user.
 #[derive(Clone)]
 pub(crate) struct Api(Caller);
 
-/// Why the API did not do what a page asked for.
+/// A failed API request.
 #[derive(Clone, Debug)]
 pub(crate) struct ApiError {
     pub code: StatusCode,
@@ -105,7 +105,7 @@ impl Api {
         Ok(review["status"]["userInfo"]["username"].as_str().unwrap_or_default().to_owned())
     }
 
-    /// Passes a request of the browser to another path. The answer may be a stream, or an upgrade
+    /// Passes a request of the browser to another path. The response may be a stream, or an upgrade
     /// of the browser's connection.
     pub(crate) async fn forward(&self, mut request: Request<Body>, path: &str) -> Result<Response<Body>, ApiError> {
         *request.uri_mut() = uri(path)?;
@@ -117,10 +117,10 @@ impl Api {
         self.0.stop_token()
     }
 
-    /// Reads a table of a node's kernel, as `skep net NOUN list -o json` prints it.
+    /// Reads a node's datapath table, as `skep net NOUN list -o json` prints it.
     pub(crate) async fn kernel<T: DeserializeOwned>(&self, node: &str, noun: &str) -> Result<T, ApiError> {
-        let answer = tokio::time::timeout(NODE_PATIENCE, self.get(&kernel_path(node, noun))).await;
-        answer.map_err(|_| ApiError::new(StatusCode::GATEWAY_TIMEOUT, "The node does not answer."))?
+        let answer = tokio::time::timeout(NODE_TIMEOUT, self.get(&kernel_path(node, noun))).await;
+        answer.map_err(|_| ApiError::new(StatusCode::GATEWAY_TIMEOUT, "The node did not respond."))?
     }
 
     /// Reads a stream.

@@ -16,7 +16,7 @@ const FILES: [(&str, &str, &str); 3] = [
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
 ];
 
-/// Changes with every file, so that browsers can keep them for ever.
+/// A hash of all files, so that browsers can cache them forever.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
     let mut hasher = DefaultHasher::new();
     FILES.iter().for_each(|(_, _, content)| hasher.write(content.as_bytes()));
@@ -28,7 +28,7 @@ pub(crate) fn path(name: &str) -> String {
     format!("/ui/assets/{}/{name}", *VERSION)
 }
 
-/// Answers a request for a file. Pages of an earlier version get the current one.
+/// Serves a file. Pages of an earlier version get the current one.
 pub(crate) fn answer(name: &str) -> Option<Response<Body>> {
     let (_, kind, content) = FILES.iter().find(|(known, ..)| *known == name)?;
     let mut response = with_type(StatusCode::OK, kind, full(*content));

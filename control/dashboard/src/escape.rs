@@ -1,4 +1,4 @@
-//! Texts as parts of URLs.
+//! URL escaping.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_cannot_leave_its_place() {
+    fn reserved_characters_are_escaped() {
         assert_eq!(escape("../a?b&c d"), "..%2Fa%3Fb%26c%20d");
         assert_eq!(query(&[("a", "x=y"), ("b", ""), ("c", "1")]), "?a=x%3Dy&c=1");
         assert_eq!(query(&[("b", "")]), "");

@@ -1,4 +1,4 @@
-//! What all pages have: the menu, the choice of a namespace, the user.
+//! The layout of all pages: the menu, the namespace selector, the user.
 
 use http::{Response, StatusCode};
 use maud::{DOCTYPE, Markup, html};
@@ -44,18 +44,18 @@ impl Page<'_> {
     }
 }
 
-/// A page that says why there is no other.
+/// An error page.
 pub(crate) fn failure(visit: &Visit, error: &ApiError) -> Response<Body> {
     let title = match error.code {
         StatusCode::NOT_FOUND => "Not found",
         StatusCode::FORBIDDEN => "Not allowed",
-        _ => "That did not work",
+        _ => "Request failed",
     };
     let content = html! { h1 { (title) } p.problem role="alert" { (error.message) } };
     Page { title, section: "none", content }.with_code(visit, error.code)
 }
 
-/// In place of a part of a page that the API refused.
+/// The placeholder for a part of a page that the API denied.
 pub(crate) fn refused(error: &ApiError) -> Markup {
     html! { p.problem { (error.message) } }
 }
@@ -78,7 +78,7 @@ pub(crate) fn document(title: &str, body: &Markup) -> Markup {
     }
 }
 
-/// Leads to the same section in another namespace.
+/// The namespace selector, which keeps the current section.
 fn namespaces(visit: &Visit, section: &str) -> Markup {
     let section = if section == "none" { "" } else { section };
     html! {
@@ -96,7 +96,7 @@ fn namespaces(visit: &Visit, section: &str) -> Markup {
 }
 
 fn user(visit: &Visit) -> Markup {
-    // The first part of a service account's name says little, and phones have room for little.
+    // The prefix of a service account's name says little, and phone screens are narrow.
     let short = visit.user.strip_prefix("system:serviceaccount:").unwrap_or(&visit.user);
     html! {
         div.user {

@@ -5,8 +5,7 @@ use crate::escape::escape;
 /// A resource.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Kind<'a> {
-    /// Its name in the paths of pages. For a resource without a line in [`KINDS`], it has the
-    /// group.
+    /// The name in page paths. Includes the group for resources that are not in [`KINDS`].
     pub plural: &'a str,
     /// As in manifests.
     pub kind: &'a str,
@@ -14,10 +13,10 @@ pub(crate) struct Kind<'a> {
     pub title: &'a str,
     /// The path of its API version.
     api: &'a str,
-    /// Its name in the API's paths.
+    /// The name in API paths.
     pub resource: &'a str,
     pub namespaced: bool,
-    /// Columns that its table shows besides those of `kubectl get`.
+    /// Columns shown in addition to those of `kubectl get`.
     pub wide: &'static [&'static str],
 }
 
@@ -27,7 +26,7 @@ pub(crate) struct Section {
     /// The last segment of its path. The overview has none.
     pub path: &'static str,
     pub title: &'static str,
-    /// What its page lists.
+    /// The kinds that its page lists.
     pub kinds: &'static [&'static str],
 }
 
@@ -130,12 +129,12 @@ impl BuiltIn {
 }
 
 impl<'a> Kind<'a> {
-    /// A resource without a line in [`KINDS`]: `PLURAL.GROUP`, its kind, and its place in the API.
+    /// A resource that is not in [`KINDS`]: `PLURAL.GROUP`, its kind, and its API path.
     pub(crate) fn other(name: &'a str, kind: &'a str, (api, resource): (&'a str, &'a str), namespaced: bool) -> Self {
         Self { plural: name, kind, title: name, api, resource, namespaced, wide: &[] }
     }
 
-    /// Its API group. The core group is empty.
+    /// The API group. Empty for the core group.
     pub(crate) fn group(&self) -> &'a str {
         self.api.strip_prefix("/apis/").and_then(|rest| rest.split('/').next()).unwrap_or_default()
     }
@@ -166,7 +165,7 @@ impl<'a> Kind<'a> {
         SECTIONS.iter().find(|section| section.kinds.contains(&self.plural)).map_or(MORE.path, |section| section.path)
     }
 
-    /// Whether its number of pods can be set.
+    /// Whether its replicas can be set.
     pub(crate) fn is_scalable(&self) -> bool {
         matches!(self.plural, "deployments" | "statefulsets" | "replicasets" | "replicationcontrollers")
     }

@@ -1,19 +1,19 @@
 //! The dashboard: pages about the cluster at `/ui`, rendered by the server.
 //!
-//! [`Dashboard`] is the entry. The API server passes it the requests below `/ui` ([`Site`]).
-//! `route` finds the page. A page asks the API as its user (`api`), and makes HTML of the answers.
-//! The script (`assets/script.js`) only does what HTML cannot: it updates pages, follows logs, and
-//! holds the connection of a shell.
+//! [`Dashboard`] is the entry point. The API server passes it the requests below `/ui` ([`Site`]).
+//! `route` finds the page. A page calls the API as its user (`api`), and renders the responses as
+//! HTML. The script (`assets/script.js`) only does what HTML cannot: it updates pages, follows
+//! logs, and holds the connection of a shell.
 //!
 //! Invariants:
 //! * Everything on a page comes from requests that its user may make. The counts on the overview
 //!   (`summary`) and the map of connections (`network`) are shared by all users, but each user sees
-//!   only counts of objects that he may list, and the map only if he may look into the nodes.
+//!   only counts of objects that they may list, and the map only with access to `nodes/proxy`.
 //! * A request that changes something comes from a page of this site (`session`).
 //! * No page needs another host, and its Content-Security-Policy allows none.
 //!
-//! Tasks: one watch for each resource that `summary` counts. While somebody looks at the map of
-//! connections, there is a stream from each node (`network::traffic`).
+//! Tasks: one watch for each resource that `summary` counts. While the connection map is open,
+//! there is a stream from each node (`network::traffic`).
 //!
 //! [`Site`]: skep_apiserver::Site
 
@@ -42,7 +42,7 @@ use http::{Request, Response};
 use skep_apiserver::{Body, Caller, Site};
 use tokio_util::sync::CancellationToken;
 
-use self::network::Observatory;
+use self::network::FlowCollector;
 use self::route::Shared;
 use self::summary::Summary;
 
@@ -53,11 +53,11 @@ pub struct Dashboard {
 
 impl Dashboard {
     /// Starts to count what the overview shows. `client` must be allowed to watch all objects, and
-    /// to look into nodes. Everything ends when `stop` is cancelled.
+    /// to get `nodes/proxy`. Everything ends when `stop` is cancelled.
     #[must_use]
     pub fn start(client: &kube::Client, stop: &CancellationToken) -> Self {
-        let (summary, observatory) = (Summary::start(client, stop), Observatory::new(client, stop));
-        Self { shared: Arc::new(Shared { summary, observatory }) }
+        let (summary, collector) = (Summary::start(client, stop), FlowCollector::new(client, stop));
+        Self { shared: Arc::new(Shared { summary, collector }) }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Who talks to whom, as the kernels of the nodes see it.
+//! The connection map, from the nodes' flow events.
 
 mod drawing;
 mod flow;
@@ -7,4 +7,4 @@ mod traffic;
 
 pub(crate) use self::drawing::draw;
 pub(crate) use self::flow::NodeNames;
-pub(crate) use self::traffic::{Observatory, Seen, Traffic};
+pub(crate) use self::traffic::{FlowCollector, Seen, Traffic};

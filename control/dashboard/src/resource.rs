@@ -1,11 +1,11 @@
-//! Resources without a line in [`KINDS`]: custom ones, and the less usual ones of Kubernetes.
+//! Resources that are not in [`KINDS`]: custom ones, and less common built-in ones.
 
 use serde_json::Value;
 
 use crate::api::{Api, ApiError};
 use crate::kind::{KINDS, Kind};
 
-/// A resource, as the API's discovery says it.
+/// A resource from API discovery.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Resource {
     /// Plural and group, e.g. `widgets.example.com`.
@@ -22,12 +22,12 @@ impl Resource {
         Kind::other(&self.name, &self.kind, (&self.api, &self.plural), self.namespaced)
     }
 
-    /// Those of API groups that can be listed, by name.
+    /// The listable resources of API groups, by name.
     pub(crate) async fn all(api: &Api) -> Result<Vec<Self>, ApiError> {
         Ok(read(&api.discover("/apis").await?))
     }
 
-    /// The one that the first segment of a path names.
+    /// The resource that the first segment of a path names.
     pub(crate) async fn of_path(api: &Api, segments: &[&str]) -> Result<Option<Self>, ApiError> {
         match segments.first().filter(|name| name.contains('.')) {
             Some(name) => Ok(Self::all(api).await?.into_iter().find(|resource| resource.name == **name)),

@@ -10,16 +10,16 @@ use skep_apiserver::{Body, Caller};
 
 use crate::api::{Api, ApiError};
 use crate::kind::{Kind, MORE, SECTIONS};
-use crate::network::Observatory;
+use crate::network::FlowCollector;
 use crate::resource::Resource;
 use crate::summary::Summary;
 use crate::visit::{Query, Visit};
 use crate::{answer, assets, escape, frame, page, session};
 
-/// What the pages of all users share.
+/// The state that the pages of all users share.
 pub(crate) struct Shared {
     pub summary: Arc<Summary>,
-    pub observatory: Observatory,
+    pub collector: FlowCollector,
 }
 
 /// A dashboard form of a signed-in user, such as an object as YAML. A longer one gets 413.
@@ -30,11 +30,11 @@ const FORM_BYTES_MAX: usize = 4 << 20;
 #[doc(alias = "limit")]
 const SIGN_IN_BYTES_MAX: usize = 32 << 10;
 
-/// The time in which a browser must send a dashboard form. Then the request gets 408.
+/// The timeout for receiving a dashboard form. Then the request gets 408.
 #[doc(alias = "limit")]
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Answers a request below `/ui`.
+/// Handles a request below `/ui`.
 pub(crate) async fn answer(shared: Arc<Shared>, request: Request<Body>, connection: Caller) -> Response<Body> {
     let decoded = |segment: &str| percent_decode_str(segment).decode_utf8_lossy().into_owned();
     let segments: Vec<String> = request.uri().path().split('/').skip(2).map(decoded).collect();
@@ -48,10 +48,10 @@ pub(crate) async fn answer(shared: Arc<Shared>, request: Request<Body>, connecti
         }
         (&Method::GET | &Method::HEAD, _) => get(&shared, request, connection, &segments).await,
         (&Method::POST, _) if !session::is_own(request.headers(), request.uri()) => {
-            plain(&ApiError::new(StatusCode::FORBIDDEN, "the request does not come from a page of this site"))
+            plain(&ApiError::new(StatusCode::FORBIDDEN, "cross-origin request denied"))
         }
         (&Method::POST, _) => post(&shared, request, connection, &segments).await,
-        _ => plain(&ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "only GET and POST")),
+        _ => plain(&ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "only GET and POST are allowed")),
     })
 }
 
@@ -62,13 +62,13 @@ async fn get(shared: &Shared, request: Request<Body>, connection: Caller, segmen
     let query = Query::parse(request.uri().query().unwrap_or_default().as_bytes());
     // Streams need no menu.
     if let ["network", "live"] = segments {
-        return page::network::stream(&api, &query, &shared.observatory).await.unwrap_or_else(|error| plain(&error));
+        return page::network::stream(&api, &query, &shared.collector).await.unwrap_or_else(|error| plain(&error));
     }
     if let ["pods", namespace, name, stream @ ("log" | "exec")] = segments {
         let streamed = match *stream {
             "log" => page::log::stream(&api, &query, namespace, name).await,
             _ if !session::is_own(request.headers(), request.uri()) => {
-                Err(ApiError::new(StatusCode::FORBIDDEN, "the request does not come from a page of this site"))
+                Err(ApiError::new(StatusCode::FORBIDDEN, "cross-origin request denied"))
             }
             _ => page::shell::connect(&api, &query, namespace, name, request).await,
         };
@@ -179,12 +179,12 @@ async fn read_form(mut body: Body, bytes_max: usize) -> Result<Query, ApiError> 
         }
         Ok(Query::parse(&text))
     };
-    let late = |_| ApiError::new(StatusCode::REQUEST_TIMEOUT, "the form did not arrive in time");
+    let late = |_| ApiError::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the form");
     tokio::time::timeout(FORM_TIMEOUT, read).await.map_err(late)?
 }
 
 /// Kind, namespace, name and the rest of a path such as `pods/default/web/logs`. `other` is the
-/// kind if it has no line in `KINDS`.
+/// kind if it is not in `KINDS`.
 fn object<'k, 'a>(
     segments: &[&'a str],
     other: Option<&'k Kind<'k>>,
@@ -214,7 +214,7 @@ fn sign_in_first(target: &str) -> Response<Body> {
     answer::redirect(&format!("/ui/sign-in{}", escape::query(&[("to", target)])))
 }
 
-/// The API does not accept the token any more, or could not be asked.
+/// The API no longer accepts the token, or is unavailable.
 fn not_signed_in(error: &ApiError, target: &str) -> Response<Body> {
     if error.code != StatusCode::UNAUTHORIZED {
         return plain(error);

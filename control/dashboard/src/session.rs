@@ -1,4 +1,4 @@
-//! Who looks at a page: the user of a token in a cookie, or of the connection's client certificate.
+//! The user of a page, from a token in a cookie or the connection's client certificate.
 //!
 //! Browsers send both with requests that other sites cause. So a request that changes something
 //! must come from a page of this site ([`is_own`]).
@@ -40,8 +40,8 @@ fn token(headers: &HeaderMap) -> Option<String> {
     (!token.is_empty()).then_some(token)
 }
 
-/// The cookies that keep a token until the browser ends. An empty token removes them. `None` if the
-/// token is too long, or if cookies cannot hold its characters.
+/// The session cookies that store a token. An empty token removes them. `None` if the token is too
+/// long, or if cookies cannot hold its characters.
 pub(crate) fn cookies(token: &str) -> Option<Vec<HeaderValue>> {
     let plain = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'"' | b',' | b';' | b'\\');
     if !token.bytes().all(plain) || token.len() > PART_LEN_MAX * PARTS_MAX {

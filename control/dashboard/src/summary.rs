@@ -1,8 +1,8 @@
 //! Counts for the overview, which all users share.
 //!
-//! One watch of each counted resource keeps the class of every object, and what is wrong with it.
-//! So a page costs the same with ten pods and with ten thousand. Who may see the counts is decided
-//! by the page.
+//! One watch of each counted resource keeps the class of every object, and its problem, if any. So
+//! a page costs the same with ten pods and with ten thousand. The page decides who may see the
+//! counts.
 
 mod fact;
 
@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::fact::{Fact, Trouble};
 
-/// Judges an object. `None` if its bytes are not of the expected form.
+/// Classifies an object. `None` if its bytes are not of the expected form.
 type Judge = fn(&RawObject) -> Option<Fact>;
 
 /// Plural, path, field selector.
@@ -36,7 +36,7 @@ const COUNTED: [(&str, &str, &str, Judge); 9] = [
 /// Namespace and name.
 pub(crate) type Key = (String, String);
 
-/// What is known of all counted resources.
+/// The state of all counted resources.
 #[derive(Default)]
 pub(crate) struct Summary {
     tallies: BTreeMap<&'static str, RwLock<Tally>>,
@@ -48,8 +48,7 @@ struct Tally {
     facts: BTreeMap<Key, Fact>,
     /// Objects by namespace and class.
     counts: BTreeMap<String, BTreeMap<&'static str, usize>>,
-    /// Objects with which something is wrong, the latest first, and for how many seconds that is
-    /// normal.
+    /// Objects with a problem, the latest first, each with its grace period in seconds.
     troubled: BTreeMap<(Reverse<Option<Timestamp>>, Key), i64>,
     /// The objects of a new list so far.
     listed: Option<BTreeSet<Key>>,
@@ -94,8 +93,8 @@ impl Summary {
         sums
     }
 
-    /// What is wrong and has lasted longer than it should: how many objects, and the latest ones up
-    /// to `most`.
+    /// Problems that have outlasted their grace period: their count, and the latest ones up to
+    /// `most`.
     pub(crate) fn troubles(
         &self,
         plural: &str,
@@ -128,8 +127,8 @@ impl Summary {
 impl Tally {
     fn troubles(&self, namespace: Option<&str>, now: Timestamp, most: usize) -> (usize, Vec<(Key, Trouble)>) {
         let (mut count, mut latest) = (0, Vec::new());
-        for ((Reverse(since), key), patience_s) in &self.troubled {
-            if namespace.is_some_and(|wanted| wanted != key.0) || !is_due(*since, *patience_s, now) {
+        for ((Reverse(since), key), grace_s) in &self.troubled {
+            if namespace.is_some_and(|wanted| wanted != key.0) || !is_due(*since, *grace_s, now) {
                 continue;
             }
             count += 1;
@@ -179,15 +178,15 @@ impl Tally {
         let Some(fact) = fact else { return };
         *self.counts.entry(key.0.clone()).or_default().entry(fact.class).or_default() += 1;
         if let Some(trouble) = &fact.trouble {
-            self.troubled.insert((Reverse(trouble.since), key.clone()), trouble.patience_s);
+            self.troubled.insert((Reverse(trouble.since), key.clone()), trouble.grace_s);
         }
         self.facts.insert(key, fact);
     }
 }
 
-/// Whether something that is wrong since then has lasted longer than it should.
-fn is_due(since: Option<Timestamp>, patience_s: i64, now: Timestamp) -> bool {
-    since.is_none_or(|since| now.as_second() - since.as_second() >= patience_s)
+/// Whether a problem has outlasted its grace period.
+fn is_due(since: Option<Timestamp>, grace_s: i64, now: Timestamp) -> bool {
+    since.is_none_or(|since| now.as_second() - since.as_second() >= grace_s)
 }
 
 #[cfg(test)]
@@ -214,13 +213,11 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_troubles_are_told_and_all_are_counted() {
+    fn the_latest_problems_are_listed_and_all_are_counted() {
         let (mut tally, now) = (Tally::default(), "2026-01-01T01:00:00Z".parse().unwrap());
         let since = |minute: usize| Some(format!("2026-01-01T00:{minute:02}:00Z").parse().unwrap());
-        let fact = |since, patience_s| Fact {
-            class: "Failing",
-            trouble: Some(Trouble { since, patience_s, ..Trouble::default() }),
-        };
+        let fact =
+            |since, grace_s| Fact { class: "Failing", trouble: Some(Trouble { since, grace_s, ..Trouble::default() }) };
         for minute in 0..30 {
             tally.set(key("a", &minute.to_string()), Some(fact(since(minute), 0)));
         }
@@ -232,7 +229,7 @@ mod tests {
         };
         assert_eq!(told(&tally, None), (31, vec!["29".to_owned(), "28".to_owned()]));
         assert_eq!(told(&tally, Some("b")), (1, vec!["old".to_owned()]));
-        // It is mended, and another one begins anew.
+        // The problem is fixed, and another one begins.
         tally.set(key("a", "29"), None);
         tally.set(key("a", "3"), Some(fact(since(40), 0)));
         assert_eq!(told(&tally, Some("a")), (29, vec!["3".to_owned(), "28".to_owned()]));

@@ -1,4 +1,4 @@
-//! Lists, as the API's tables say them.
+//! Lists, from the API's Table responses.
 
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -20,7 +20,7 @@ pub(crate) struct Table {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct ListMeta {
-    /// Where the next page starts. Empty on the last one.
+    /// The continue token. Empty on the last page.
     #[serde(rename = "continue")]
     pub next: String,
     pub remaining_item_count: usize,

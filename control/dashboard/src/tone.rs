@@ -6,7 +6,7 @@ pub(crate) enum Tone {
     Good,
     /// Ended, or turned off on purpose.
     Quiet,
-    /// On its way to another state.
+    /// In transition to another state.
     Waiting,
     Bad,
 }
@@ -37,7 +37,7 @@ impl Tone {
         }
     }
 
-    /// The tone of a cell in a table. `None` for columns that are no states.
+    /// The tone of a cell in a table. `None` for columns that are not states.
     pub(crate) fn of_cell(column: &str, text: &str) -> Option<Self> {
         match column {
             "Status" | "Phase" | "Type" if text.is_empty() || text.starts_with('<') => None,
@@ -49,7 +49,7 @@ impl Tone {
         }
     }
 
-    /// Its class in the style sheet.
+    /// The CSS class.
     pub(crate) fn class(self) -> &'static str {
         match self {
             Self::Good => "good",

@@ -1,4 +1,4 @@
-//! A request for a page: who asks, and which namespace he looks at.
+//! A page request: its user and the selected namespace.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use crate::escape::query;
 use crate::kind::{Kind, MORE, NAMESPACES, PODS};
 use crate::summary::Summary;
 
-/// In how many namespaces the rights of a user are checked who cannot list all of them.
+/// Maximum namespaces in which access is checked for a user who cannot list all of them.
 const CHECKED_MAX: usize = 500;
 
-/// What every page gets.
+/// The context that every page gets.
 pub(crate) struct Visit {
     pub api: Api,
     pub summary: Arc<Summary>,
@@ -23,7 +23,7 @@ pub(crate) struct Visit {
     pub has_token: bool,
     /// The chosen namespace. `None` means all.
     pub namespace: Option<String>,
-    /// Those that the user can choose.
+    /// The namespaces that the user can select.
     pub namespaces: Vec<String>,
     /// Whether the user may list the pods of all namespaces.
     pub sees_all: bool,
@@ -52,11 +52,11 @@ impl Query {
 }
 
 impl Visit {
-    /// Asks the API who the user is, and which namespaces he can look at. A user without rights in
-    /// the whole cluster sees the first namespace in which he has some.
+    /// Asks the API for the user and their accessible namespaces. A user without cluster-wide
+    /// access sees the first namespace that they can access.
     ///
     /// # Errors
-    /// The API does not know the user (any more).
+    /// The API does not authenticate the user.
     pub(crate) async fn new(api: Api, has_token: bool, query: Query, summary: Arc<Summary>) -> Result<Self, ApiError> {
         let (user, sees_all, lists) =
             futures::join!(api.user(), api.may("list", &PODS, "", None), api.may("list", &NAMESPACES, "", None));

@@ -125,7 +125,7 @@ async fn users_see_only_what_they_may_list() {
         let (_, refused) = test.get(jane.clone(), path).await;
         assert!(!refused.contains("containers") && !refused.contains("<strong>"), "{path}: {refused}");
     }
-    // What the nodes report is shared by all who may look into them.
+    // All users with access to `nodes/proxy` share the nodes' flows.
     let (code, refused) = test.get(jane.clone(), "/ui/network/live").await;
     assert_eq!((code, refused.contains("nodes/proxy")), (StatusCode::FORBIDDEN, true), "{refused}");
     let (code, refused) = test.get(jane, "/ui/pods/green/pod-of-green").await;
@@ -200,7 +200,7 @@ async fn custom_resources_have_pages() {
     let (_, rows) = test.get(admin(), list).await;
     assert!(rows.contains(page), "{rows}");
     let (code, shown) = test.get(admin(), page).await;
-    // It is no pod of Kubernetes.
+    // This is not a Kubernetes Pod.
     assert!(code == StatusCode::OK && shown.contains(list) && !shown.contains("/logs"), "{shown}");
     assert!(test.get(admin(), &format!("{page}/yaml")).await.1.contains("size: 7"));
     let done = test.post(admin(), &format!("{page}/delete"), "", "same-origin").await;

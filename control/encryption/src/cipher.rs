@@ -14,12 +14,12 @@ const SECRETBOX_NONCE_LEN: usize = 24;
 const TAG_LEN: usize = 16;
 const AES_BLOCK_LEN: usize = 16;
 
-/// The machine has no random numbers, or a value is damaged or was encrypted with another key.
+/// The random number generator failed, or a value is corrupt or was encrypted with another key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the key does not fit the value")]
+#[error("wrong key or corrupt value")]
 pub(crate) struct CipherError;
 
-/// Random bytes of the operating system.
+/// Random bytes from the operating system.
 pub(crate) fn random<const LEN: usize>() -> Result<[u8; LEN], CipherError> {
     let mut bytes = [0; LEN];
     SystemRandom::new().fill(&mut bytes).map_err(|_| CipherError)?;
@@ -63,10 +63,10 @@ impl Cipher {
     }
 }
 
-/// AES-GCM: nonce, text, tag.
+/// AES-GCM: nonce, ciphertext, tag.
 pub(crate) struct Gcm(Box<dyn InPlace>);
 
-/// AES-GCM with any length of keys.
+/// AES-GCM with any key size.
 trait InPlace: Send + Sync {
     fn encrypt(&self, nonce: [u8; GCM_NONCE_LEN], bound: &[u8], text: &mut [u8]) -> aead::Result<[u8; TAG_LEN]>;
     fn decrypt(
@@ -123,7 +123,7 @@ impl Gcm {
     }
 }
 
-/// AES-CBC: initialization vector, text with PKCS#7 padding.
+/// AES-CBC: initialization vector, ciphertext with PKCS#7 padding.
 pub(crate) struct Cbc {
     key: Vec<u8>,
     encrypt: fn(&[u8], &[u8]) -> Result<Vec<u8>, CipherError>,
@@ -158,7 +158,7 @@ where
     let (vector, text) = data.split_first_chunk::<AES_BLOCK_LEN>().ok_or(CipherError)?;
     let cipher = cbc::Decryptor::<C>::new_from_slices(key, vector).map_err(|_| CipherError)?;
     let value = cipher.decrypt_padded_vec_mut::<Pkcs7>(text).map_err(|_| CipherError)?;
-    // A wrong key passes the check of the padding once in 256 times. Objects are JSON or protobuf.
+    // A wrong key passes the padding check once in 256 times. Objects are JSON or protobuf.
     if value.starts_with(b"{") || value.starts_with(b"k8s\0") { Ok(value) } else { Err(CipherError) }
 }
 
@@ -195,7 +195,7 @@ mod tests {
         }
     }
 
-    /// Go's crypto packages, which upstream uses, made these values.
+    /// Go's crypto packages, which upstream uses, generated these values.
     #[test]
     fn values_of_upstream_are_read() {
         for (number, text) in include_str!("../tests/upstream.txt").lines().enumerate() {

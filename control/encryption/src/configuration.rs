@@ -14,24 +14,24 @@ const AES_KEY_LENS: &[usize] = &[16, 24, 32];
 const SECRETBOX_KEY_LENS: &[usize] = &[32];
 const KMS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What is wrong with an `EncryptionConfiguration`. Never contains a key.
+/// An error in an `EncryptionConfiguration`. Never contains a key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigurationError {
     /// The text is not YAML, or a field has another type or name.
     #[error("{0}")]
     Syntax(String),
-    /// A field has a wrong value.
+    /// A field has an invalid value.
     #[error("{field}: {message}")]
     Field {
         /// The path of the field, e.g. `resources[0].providers[0].aescbc.keys[0].secret`.
         field: String,
-        /// What is wrong with it.
+        /// Why the value is invalid.
         message: String,
     },
 }
 
-pub(crate) fn fault(field: impl Into<String>, message: impl Into<String>) -> ConfigurationError {
+pub(crate) fn field_error(field: impl Into<String>, message: impl Into<String>) -> ConfigurationError {
     ConfigurationError::Field { field: field.into(), message: message.into() }
 }
 
@@ -124,13 +124,13 @@ impl Document {
         let document: Self =
             serde_saphyr::from_str(text).map_err(|error| ConfigurationError::Syntax(error.to_string()))?;
         if document.kind != KIND {
-            return Err(fault("kind", format!("must be {KIND}")));
+            return Err(field_error("kind", format!("must be {KIND}")));
         }
         if document.api_version != API_VERSION {
-            return Err(fault("apiVersion", format!("must be {API_VERSION}")));
+            return Err(field_error("apiVersion", format!("must be {API_VERSION}")));
         }
         if document.resources.is_empty() {
-            return Err(fault("resources", "at least one entry is required"));
+            return Err(field_error("resources", "at least one entry is required"));
         }
         let mut plugins = HashSet::new();
         for (number, entry) in document.resources.iter().enumerate() {
@@ -144,11 +144,11 @@ impl Entry {
     fn check<'a>(&'a self, at: &str, plugins: &mut HashSet<&'a str>) -> Result<(), ConfigurationError> {
         for (field, len) in [("resources", self.resources.len()), ("providers", self.providers.len())] {
             if len == 0 {
-                return Err(fault(format!("{at}.{field}"), "at least one entry is required"));
+                return Err(field_error(format!("{at}.{field}"), "at least one entry is required"));
             }
         }
         for (number, name) in self.resources.iter().enumerate() {
-            check_resource(name).map_err(|why| fault(format!("{at}.resources[{number}]"), why))?;
+            check_resource(name).map_err(|why| field_error(format!("{at}.resources[{number}]"), why))?;
         }
         let parsed: Vec<_> = self.resources.iter().map(|name| parse_resource(name)).collect();
         for (number, one) in parsed.iter().enumerate() {
@@ -159,8 +159,8 @@ impl Entry {
                     || one.1 == other.1 && [one.0, other.0].contains(&"*")
             };
             if parsed[..number].iter().any(overlaps) {
-                let why = "names resources that another element names, too";
-                return Err(fault(format!("{at}.resources[{number}]"), why));
+                let why = "overlaps with another element's resources";
+                return Err(field_error(format!("{at}.resources[{number}]"), why));
             }
         }
         for (number, provider) in self.providers.iter().enumerate() {
@@ -168,7 +168,7 @@ impl Entry {
             if let Provider::Kms(kms) = provider {
                 kms.check(&format!("{at}.kms"))?;
                 if !plugins.insert(&kms.name) {
-                    return Err(fault(format!("{at}.kms.name"), "another provider has this name"));
+                    return Err(field_error(format!("{at}.kms.name"), "duplicate provider name"));
                 }
             }
         }
@@ -178,7 +178,7 @@ impl Entry {
 
 fn check_resource(name: &str) -> Result<(), &'static str> {
     match parse_resource(name) {
-        _ if name.chars().any(char::is_uppercase) => Err("resource names have no capital letters"),
+        _ if name.chars().any(char::is_uppercase) => Err("resource names must be lowercase"),
         _ if name == "*" => Err("must be '*.' for all resources of the core group, or '*.*' for all resources"),
         (resource, "*") if resource != "*" => Err("a resource name cannot be combined with all groups"),
         (_, "events.k8s.io") => Err("events are stored in the core group: use 'events'"),
@@ -198,19 +198,19 @@ impl Keys {
     pub(crate) fn decode(&self, at: &str, aes: bool) -> Result<Vec<(&str, Vec<u8>)>, ConfigurationError> {
         let lens = if aes { AES_KEY_LENS } else { SECRETBOX_KEY_LENS };
         if self.keys.is_empty() {
-            return Err(fault(format!("{at}.keys"), "at least one key is required"));
+            return Err(field_error(format!("{at}.keys"), "at least one key is required"));
         }
         let mut decoded = Vec::with_capacity(self.keys.len());
         for (number, key) in self.keys.iter().enumerate() {
             let at = format!("{at}.keys[{number}]");
             if key.name.is_empty() {
-                return Err(fault(format!("{at}.name"), "is required"));
+                return Err(field_error(format!("{at}.name"), "is required"));
             }
             let secret = STANDARD.decode(&key.secret);
-            let secret = secret.map_err(|_| fault(format!("{at}.secret"), "must be encoded as base64"))?;
+            let secret = secret.map_err(|_| field_error(format!("{at}.secret"), "must be encoded as base64"))?;
             if !lens.contains(&secret.len()) {
                 let why = format!("has {} bytes, expected one of {lens:?}", secret.len());
-                return Err(fault(format!("{at}.secret"), why));
+                return Err(field_error(format!("{at}.secret"), why));
             }
             decoded.push((key.name.as_str(), secret));
         }
@@ -220,17 +220,19 @@ impl Keys {
 
 impl Kms {
     fn check(&self, at: &str) -> Result<(), ConfigurationError> {
-        let fail = |field, why| Err(fault(format!("{at}.{field}"), why));
+        let fail = |field, why| Err(field_error(format!("{at}.{field}"), why));
         match self {
             _ if self.api_version != "v2" => fail("apiVersion", "must be v2: KMS v1 is not supported"),
-            _ if self.name.is_empty() || self.name.contains(':') => fail("name", "is required, and contains no ':'"),
+            _ if self.name.is_empty() || self.name.contains(':') => {
+                fail("name", "is required, and must not contain ':'")
+            }
             _ if !self.endpoint.starts_with("unix://") => fail("endpoint", "must start with unix://"),
             _ if self.timeout.is_some_and(|timeout| !timeout.is_positive()) => fail("timeout", "must be positive"),
             _ => Ok(()),
         }
     }
 
-    /// The time limit of each call.
+    /// The timeout of each call.
     pub(crate) fn timeout(&self) -> Duration {
         self.timeout.and_then(|timeout| timeout.try_into().ok()).unwrap_or(KMS_TIMEOUT)
     }

@@ -11,7 +11,7 @@ use crate::configuration::{self, ConfigurationError, Document, parse_resource};
 use crate::kms::Kms;
 use crate::path::ObjectPath;
 
-/// How all encrypted values start. No object does.
+/// The prefix of all encrypted values. No plain object has it.
 pub(crate) const ENCRYPTED: &[u8] = b"k8s:enc:";
 
 /// The keys of a cluster, and the resources that they encrypt. The default encrypts nothing.
@@ -32,7 +32,7 @@ struct Rule {
 }
 
 struct Provider {
-    /// How its values start. Empty for [`Key::None`].
+    /// The prefix of its values. Empty for [`Key::None`].
     prefix: Vec<u8>,
     key: Key,
 }
@@ -63,7 +63,7 @@ impl Encryption {
                 let masks = |rule: &Rule| rule.resource == "*" && (rule.group == "*" || rule.group == group);
                 if new.rules.iter().any(|rule| masks(rule) && rule.writer != writer) {
                     let field = format!("resources[{number}].resources[{place}]");
-                    return Err(configuration::fault(field, "an earlier entry covers this resource"));
+                    return Err(configuration::field_error(field, "an earlier entry covers this resource"));
                 }
                 new.rules.push(Rule { resource: resource.to_owned(), group: group.to_owned(), writer });
             }
@@ -77,7 +77,7 @@ impl Encryption {
             let at = format!("{at}.{scheme}");
             for (name, secret) in keys.decode(&at, scheme != "secretbox")? {
                 let key = make(secret).map(Key::Own);
-                let key = key.ok_or_else(|| configuration::fault(format!("{at}.keys"), "a key has a wrong length"))?;
+                let key = key.ok_or_else(|| configuration::field_error(format!("{at}.keys"), "invalid key length"))?;
                 self.providers.push(Provider { prefix: format!("k8s:enc:{scheme}:v1:{name}:").into_bytes(), key });
             }
             Ok(())
@@ -93,7 +93,8 @@ impl Encryption {
                 Ok(())
             }
             P::Kms(given) => {
-                let plugin = Kms::new(given).map_err(|why| configuration::fault(format!("{at}.kms.endpoint"), why))?;
+                let plugin =
+                    Kms::new(given).map_err(|why| configuration::field_error(format!("{at}.kms.endpoint"), why))?;
                 let prefix = format!("k8s:enc:kms:v2:{}:", given.name).into_bytes();
                 self.providers.push(Provider { prefix, key: Key::Plugin(Arc::new(plugin)) });
                 Ok(())
@@ -126,7 +127,7 @@ impl Encryption {
         Ok([&prefix[..], &data].concat().into())
     }
 
-    /// The value that was encrypted.
+    /// Decrypts a stored value.
     pub(crate) async fn decrypt(&self, key: &[u8], stored: &[u8]) -> Result<Bytes, String> {
         let path = ObjectPath::of(key).map(|path| path.upstream()).unwrap_or_default();
         let mut why = "the encryption configuration does not contain its key".to_owned();
@@ -218,7 +219,7 @@ mod tests {
         for (resources, expected) in [
             ("[]".to_owned(), "resources: at least one"),
             (format!("[{{resources: ['*'], {provider}}}]"), "resources[0].resources[0]: must be '*.'"),
-            (format!("[{{resources: [secrets, '*.'], {provider}}}]"), "resources[0].resources[1]: names resources"),
+            (format!("[{{resources: [secrets, '*.'], {provider}}}]"), "resources[0].resources[1]: overlaps with"),
             (
                 format!("[{{resources: ['*.*'], {provider}}}, {{resources: [secrets], {provider}}}]"),
                 "resources[1].resources[0]: an earlier entry covers",

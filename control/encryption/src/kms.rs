@@ -18,22 +18,22 @@ use crate::v2::key_management_service_client::KeyManagementServiceClient;
 use crate::v2::{DecryptRequest, EncryptRequest, StatusRequest};
 
 const KEY_LEN: usize = 32;
-/// The part of a value that makes its key from the seed.
+/// The part of a value from which its key is derived, together with the seed.
 const INFO_LEN: usize = 32;
-/// What a plugin may return as the encrypted seed and as the name of its key, in bytes.
+/// The maximum size of a plugin's encrypted seed and key ID, in bytes.
 const ANSWER_LEN_MAX: usize = 1024;
-/// How long values are encrypted without a sign of the plugin, as upstream.
+/// How long a seed is used without a successful status call, as upstream.
 const SEED_TTL: Duration = Duration::from_secs(180);
-/// Decrypted seeds and keys that are kept. Each start of a server makes one.
+/// Maximum number of cached seeds and keys. Each server start creates one.
 const SEEDS_LEN_MAX: usize = 4_096;
 
 /// A plugin behind a unix socket.
 pub(crate) struct Kms {
     pub name: String,
     client: KeyManagementServiceClient<Channel>,
-    /// What encrypts new values.
+    /// The key for new values.
     current: ArcSwapOption<Current>,
-    /// By their encrypted form.
+    /// Decrypted keys, by their encrypted form.
     known: Mutex<HashMap<Vec<u8>, Arc<DataKey>>>,
 }
 
@@ -45,7 +45,7 @@ struct Current {
 }
 
 enum DataKey {
-    /// Each value has a key that is made from the seed.
+    /// Each value has a key that is derived from the seed.
     Seed(Prk),
     /// All values have this key. Upstream wrote such values before 1.29.
     Key(Gcm),
@@ -97,10 +97,10 @@ impl Kms {
         let (mut client, until) = (self.client.clone(), Instant::now().plus(SEED_TTL));
         let status = client.status(StatusRequest {}).await.map_err(|status| describe(&status))?.into_inner();
         if status.healthz != "ok" {
-            return Err(format!("its status is {:?}", status.healthz));
+            return Err(format!("unhealthy status {:?}", status.healthz));
         }
         if !["v2", "v2beta1"].contains(&status.version.as_str()) {
-            return Err(format!("it has version {:?}, expected v2", status.version));
+            return Err(format!("unsupported version {:?}, expected v2", status.version));
         }
         if let Some(current) = self.current.load_full()
             && current.envelope.key_id == status.key_id
@@ -115,11 +115,11 @@ impl Kms {
         let answer = client.encrypt(request).await.map_err(|status| describe(&status))?.into_inner();
         for (what, len) in [("ciphertext", answer.ciphertext.len()), ("key_id", answer.key_id.len())] {
             if len == 0 || len > ANSWER_LEN_MAX {
-                return Err(format!("its {what} has {len} bytes, expected 1 to {ANSWER_LEN_MAX}"));
+                return Err(format!("{what} has {len} bytes, expected 1 to {ANSWER_LEN_MAX}"));
             }
         }
         if answer.key_id != status.key_id {
-            return Err("it encrypted with another key than that of its status".to_owned());
+            return Err("key_id of the encrypt response differs from that of the status".to_owned());
         }
         let source = DekSource::HkdfSha256XnonceAesGcmSeed;
         let envelope = EncryptedObject {
@@ -131,7 +131,7 @@ impl Kms {
         };
         let key = Arc::new(DataKey::Seed(Prk::new_less_safe(HKDF_SHA256, &seed)));
         self.remember(&envelope, &key);
-        tracing::info!(plugin = self.name, "a KMS plugin has a new key");
+        tracing::info!(plugin = self.name, "KMS plugin key changed");
         self.current.store(Some(Arc::new(Current { key, envelope, until })));
         Ok(())
     }
@@ -140,7 +140,7 @@ impl Kms {
         let current = self.current.load();
         let Some(Current { key, envelope, .. }) = current.as_deref().filter(|current| Instant::now() < current.until)
         else {
-            return Err(format!("KMS plugin {:?} does not answer", self.name));
+            return Err(format!("KMS plugin {:?} is unavailable", self.name));
         };
         let DataKey::Seed(seed) = &**key else { return Err(CipherError.to_string()) };
         let seal = || {
@@ -182,7 +182,7 @@ impl Kms {
     pub(crate) fn is_current(&self, data: &[u8]) -> bool {
         let key_id = EncryptedObject::decode(data).map(|object| object.key_id);
         let current = self.current.load();
-        // Without a current key, nothing can be encrypted anew.
+        // Without a current key, nothing can be re-encrypted.
         current.as_deref().is_none_or(|current| key_id.is_ok_and(|id| id == current.envelope.key_id))
     }
 

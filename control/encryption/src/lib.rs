@@ -1,14 +1,16 @@
 //! Encryption at rest. [`Store`] is the cluster's store, in which the values of chosen resources
 //! are encrypted.
 //!
-//! [`Encryption`] says which: it is made from upstream's `EncryptionConfiguration`, version
-//! `apiserver.config.k8s.io/v1`. Stored values have upstream's format, such as
-//! `k8s:enc:secretbox:v1:KEY:…`, and are bound to upstream's paths in etcd.
+//! [`Encryption`] selects them. It is built from upstream's `EncryptionConfiguration`, version
+//! `apiserver.config.k8s.io/v1`. Stored values have the format of
+//! `k8s.io/apiserver/pkg/storage/value`, such as `k8s:enc:secretbox:v1:KEY:…`, and are bound to
+//! upstream's paths in etcd.
 //!
 //! Invariants:
 //! * A value is encrypted once, in the transaction that writes it. Values of other resources are
 //!   not copied.
-//! * A value that no key decrypts is returned as it is stored, and is never taken for a deletion.
+//! * A value that no key decrypts is returned as it is stored, and is never mistaken for a
+//!   deletion.
 //!
 //! Tasks: one for each KMS plugin asks for its current key every minute.
 

@@ -1,7 +1,7 @@
 //! Keys of objects: `/registry/GROUP/PLURAL/…`, where the group without a name is `core`. Upstream
 //! has other paths in etcd, to which it binds encrypted values.
 
-/// Keys that are no objects.
+/// Keys that are not objects.
 const CLAIMS: &str = "claims";
 
 /// Groups of kube-apiserver whose names contain a dot. Their paths in etcd have no group.

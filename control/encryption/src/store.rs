@@ -14,9 +14,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::encryption::{ENCRYPTED, Encryption};
 
-/// How often KMS plugins are asked for their current key, as upstream.
+/// The interval at which KMS plugins are polled for their current key, as upstream.
 const REFRESH: Duration = Duration::from_secs(60);
-/// How often, while one does not answer.
+/// The interval while a plugin is unavailable.
 const RETRY: Duration = Duration::from_secs(10);
 
 /// A handle of the store that encrypts what it writes and decrypts what it reads. Clones share one
@@ -34,7 +34,7 @@ struct Keys {
     healthy: watch::Sender<bool>,
 }
 
-/// Who encrypted a stored value, e.g. `secretbox key "main"`. `None` if it is not encrypted.
+/// The provider of a stored value, e.g. `secretbox key "main"`. `None` if it is not encrypted.
 #[must_use]
 pub fn encrypted_by(value: &[u8]) -> Option<String> {
     let rest = value.strip_prefix(ENCRYPTED)?;
@@ -56,8 +56,8 @@ impl<S: Storage> From<S> for Store {
 }
 
 impl Store {
-    /// Waits for the current keys of KMS plugins. If one does not answer, its values cannot be read
-    /// or written until it does.
+    /// Waits for the current keys of KMS plugins. While a plugin is unavailable, its values cannot
+    /// be read or written.
     pub async fn new(store: impl Storage, encryption: Encryption) -> Self {
         let new = Self::from(store);
         new.replace(encryption).await;
@@ -92,7 +92,7 @@ impl Store {
     /// As [`Storage::txn`]. Values in the result are as they are stored.
     ///
     /// # Errors
-    /// Those of the store, and [`StoreError::Failed`] if a KMS plugin does not answer.
+    /// As [`Storage::txn`], and [`StoreError::Failed`] if a KMS plugin is unavailable.
     pub async fn txn(&self, mut txn: Txn) -> Result<TxnResult, StoreError> {
         {
             let keys = self.keys.active.load();
@@ -109,7 +109,7 @@ impl Store {
     /// [`encrypted_by`] recognizes it.
     ///
     /// # Errors
-    /// Those of the store.
+    /// The store is unavailable, or the revision is compacted or in the future.
     pub async fn range(&self, range: Range) -> Result<RangeResult, StoreError> {
         let mut result = self.store.range(range).await?;
         for kv in result.kvs.iter_mut().filter(|kv| kv.value.starts_with(ENCRYPTED)) {
@@ -130,7 +130,7 @@ impl Store {
     /// As [`Storage::read_index`].
     ///
     /// # Errors
-    /// Those of the store.
+    /// The store is unavailable.
     pub async fn read_index(&self) -> Result<Revision, StoreError> {
         self.store.read_index().await
     }
@@ -168,7 +168,7 @@ impl Store {
     /// Whether a value should be written again because of its key, although nothing else changes.
     ///
     /// # Errors
-    /// Those of the store.
+    /// The value cannot be read from the store.
     pub async fn has_old_key(&self, key: &Bytes) -> Result<bool, StoreError> {
         if !self.keys.active.load().covers(key) {
             return Ok(false);
@@ -188,12 +188,12 @@ fn failed(what: &str, key: &[u8], reason: &str) -> StoreError {
     StoreError::Failed { reason: format!("cannot {what} {}: {reason}", String::from_utf8_lossy(key)) }
 }
 
-/// Whether all plugins answer.
+/// Whether all plugins respond.
 async fn refresh(encryption: &Encryption) -> bool {
     let mut healthy = true;
     for plugin in encryption.plugins() {
         if let Err(error) = plugin.refresh().await {
-            tracing::error!(plugin = plugin.name, error, "a KMS plugin does not work");
+            tracing::error!(plugin = plugin.name, error, "KMS plugin health check failed");
             healthy = false;
         }
     }

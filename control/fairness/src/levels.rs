@@ -13,7 +13,7 @@ const QUEUES: i32 = 64;
 const HAND_SIZE: i32 = 8;
 const QUEUE_LEN_MAX: i32 = 50;
 
-/// How long a request is expected to take, in seconds. When it ends, its flow pays for the real
+/// How long a request is expected to take, in seconds. When it ends, its flow is charged the actual
 /// time.
 const EXPECTED_S: f64 = 0.003;
 
@@ -26,7 +26,7 @@ pub enum Refusal {
     QueueFull,
 }
 
-/// A request that waits or runs. It must be given back with [`Levels::leave`].
+/// A request that waits or runs. It must be released with [`Levels::leave`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ticket {
     /// Names the request in [`Levels::start`].
@@ -54,7 +54,7 @@ struct Level {
     running: u32,
     /// How many requests wait in the queues.
     waiting: usize,
-    /// The start of the latest request to run, in the queues' own time.
+    /// The start of the latest dispatched request, in virtual time.
     clock: f64,
     queues: Vec<Queue>,
 }
@@ -66,11 +66,11 @@ struct Limits {
     borrowing_percent: Option<u32>,
     /// `None`: requests are refused when there is no seat.
     queuing: Option<Queuing>,
-    /// The seats of the level when all levels are busy.
+    /// The level's nominal seats: its share when all levels are busy.
     nominal: u32,
-    /// Those of them that no other level can borrow.
+    /// The nominal seats that no other level can borrow.
     kept: u32,
-    /// The seats that it can have at most, with borrowed ones.
+    /// The maximum seats, including borrowed ones.
     most: u32,
 }
 
@@ -81,13 +81,13 @@ struct Queuing {
     len_max: usize,
 }
 
-/// Requests of some flows, by start-time fair queueing (Goyal et al., 1996): those queues go first
-/// whose requests have used the least time.
+/// A queue shared by some flows. With start-time fair queueing (Goyal et al., 1996), the queue
+/// whose requests have used the least time goes first.
 #[derive(Debug, Default)]
 struct Queue {
     waiting: VecDeque<Waiting>,
     running: u32,
-    /// When the latest request to run is expected to end, in the level's own time.
+    /// The expected end of the latest dispatched request, in virtual time.
     finish: f64,
 }
 
@@ -99,7 +99,7 @@ struct Waiting {
 }
 
 impl Queue {
-    /// When the first waiting request can start, in the level's own time.
+    /// When the first waiting request can start, in virtual time.
     fn start(&self) -> Option<f64> {
         self.waiting.front().map(|first| first.arrived.max(self.finish))
     }
@@ -126,7 +126,7 @@ impl Levels {
                 level.is_deleted = false;
                 let queues =
                     level.limits.as_ref().and_then(|limits| limits.queuing).map_or(1, |queuing| queuing.queues);
-                // Requests may still wait in queues that the level has no longer.
+                // Requests may still wait in queues that the level no longer has.
                 level.queues.resize_with(queues.max(level.queues.len()), Queue::default);
             }
             None => {
@@ -151,14 +151,13 @@ impl Levels {
         self.levels.get(name).filter(|level| !level.is_deleted).map(|level| &level.uid)
     }
 
-    /// The names of the limited levels, each with its seats when all are busy.
+    /// The names of the limited levels, each with its nominal seats.
     pub fn nominal_seats(&self) -> impl Iterator<Item = (&str, u32)> {
         let live = self.levels.iter().filter(|(_, level)| !level.is_deleted);
         live.filter_map(|(name, level)| Some((&**name, level.limits.as_ref()?.nominal)))
     }
 
-    /// Lets a request wait for its turn. [`Levels::start`] says when it has come. `None` if the
-    /// level has no limits.
+    /// Enqueues a request. [`Levels::start`] dispatches it. `None` if the level has no limits.
     ///
     /// # Errors
     /// There is neither a free seat nor room in a queue.
@@ -192,7 +191,7 @@ impl Levels {
     /// The next request to run. Call this until there is none, after each change.
     pub fn start(&mut self) -> Option<u64> {
         let free = self.free();
-        // The level that has the fewest of its seats goes first.
+        // The level with the lowest utilization goes first.
         let levels =
             self.levels.values_mut().filter(|level| level.next().is_some_and(|(_, seats)| level.has_room(seats, free)));
         let level = levels.min_by(|a, b| a.load().total_cmp(&b.load()))?;
@@ -208,7 +207,7 @@ impl Levels {
         Some(first.id)
     }
 
-    /// A request has ended after it ran for `took_s` seconds, or waits no longer.
+    /// Releases a request that ran for `took_s` seconds, or that stopped waiting.
     pub fn leave(&mut self, ticket: &Ticket, took_s: f64) {
         let Some(level) = self.levels.get_mut(&ticket.level) else { return };
         let queue = &mut level.queues[ticket.queue];
@@ -266,14 +265,14 @@ impl Level {
         Some((index, self.queues[index].waiting.front()?.seats))
     }
 
-    /// Whether it can have more seats. `free` are those that nobody has or keeps.
+    /// Whether the level can take more seats. `free` counts those neither used nor reserved.
     fn has_room(&self, seats: u32, free: u32) -> bool {
         let Some(limits) = &self.limits else { return true };
         let wanted = self.running + seats;
         wanted <= limits.most.max(limits.nominal) && wanted.saturating_sub(self.running.max(limits.kept)) <= free
     }
 
-    /// The part of its own seats that it has.
+    /// The fraction of its nominal seats in use.
     fn load(&self) -> f64 {
         self.limits.as_ref().map_or(0.0, |limits| f64::from(self.running) / f64::from(limits.nominal))
     }
@@ -305,8 +304,8 @@ impl Queuing {
     }
 }
 
-/// The queues of a flow: different ones, dealt like cards. Two flows seldom have the same hand, so
-/// a flow that fills its queues leaves others some of theirs.
+/// The queues of a flow, chosen by shuffle sharding. Two flows rarely get the same hand, so a flow
+/// that fills its queues leaves others some of theirs.
 fn hand(mut hash: u64, queues: usize, size: usize) -> Vec<usize> {
     let mut hand: Vec<usize> = Vec::with_capacity(size);
     for dealt in 0..size {

@@ -1,4 +1,4 @@
-//! API priority and fairness (KEP-1040): to which flow a request belongs, and whose turn it is.
+//! API priority and fairness (KEP-1040): request classification and fair queueing.
 //!
 //! [`Schemas`] finds the [`Flow`] of a request. [`Levels`] has the seats of each priority level and
 //! the requests that wait for one.

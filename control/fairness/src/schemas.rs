@@ -12,7 +12,7 @@ const ALL: &str = "*";
 /// Upstream's default for `matchingPrecedence`.
 const PRECEDENCE: i32 = 1_000;
 
-/// Requests that share a queue's turn.
+/// Requests that are queued as one flow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Flow {
     /// The name of its schema.
@@ -21,7 +21,7 @@ pub struct Flow {
     pub schema_uid: Arc<str>,
     /// The name of its priority level.
     pub level: Arc<str>,
-    /// A hash of the schema and of what distinguishes the flow.
+    /// A hash of the schema and the flow distinguisher.
     pub hash: u64,
 }
 
@@ -58,7 +58,7 @@ impl Schemas {
         self.0.clear();
     }
 
-    /// The flow of a request: that of the first schema that matches and whose level exists.
+    /// The flow of a request, from the first matching schema whose level exists.
     #[must_use]
     pub fn flow(&self, user: UserInfo<'_>, action: &Action<'_>, exists: impl Fn(&str) -> bool) -> Option<Flow> {
         let schema = self.0.iter().find(|schema| schema.matches(user, action) && exists(&schema.level))?;

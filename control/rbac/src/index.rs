@@ -25,7 +25,7 @@ pub struct UserInfo<'a> {
 pub struct RoleKey {
     /// `None` for a ClusterRole.
     pub namespace: Option<String>,
-    /// Its name.
+    /// The role's name.
     pub name: String,
 }
 
@@ -49,9 +49,9 @@ pub enum Subject {
     Group(String),
     /// A service account.
     ServiceAccount {
-        /// Its namespace.
+        /// The account's namespace.
         namespace: String,
-        /// Its name.
+        /// The account's name.
         name: String,
     },
 }
@@ -71,7 +71,7 @@ impl fmt::Display for Subject {
 pub struct Binding {
     /// `None` for a ClusterRoleBinding.
     pub namespace: Option<String>,
-    /// Its name.
+    /// The binding's name.
     pub name: String,
     /// The granted role.
     pub role: RoleKey,
@@ -252,7 +252,7 @@ impl Index {
     /// Finds a binding that allows a request.
     ///
     /// # Errors
-    /// No binding allows it. These roles of the user's bindings do not exist.
+    /// No binding allows it. The error lists the user's bound roles that do not exist.
     pub fn decide(&self, user: UserInfo<'_>, action: &Action<'_>) -> Result<Grant, Vec<RoleNotFound>> {
         let mut missing = Vec::new();
         for (binding, subject) in self.bindings(user, action.namespace()) {

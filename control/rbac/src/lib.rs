@@ -2,7 +2,7 @@
 //!
 //! [`Index`] is the entry type: roles, and bindings by subject. It decides on a request by the
 //! bindings of the user and its groups only. [`missing_rules`] prevents privilege escalation:
-//! nobody can grant rules that they do not have. [`cluster_roles`] and its neighbours are the
+//! nobody can grant rules that they do not have. [`cluster_roles`] and related functions return the
 //! default roles and bindings.
 //!
 //! Invariants: nothing here reads a clock, a random source or a file. No function panics on input.

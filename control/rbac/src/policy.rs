@@ -183,7 +183,7 @@ pub fn roles() -> Vec<Role> {
             "system:controller:bootstrap-signer",
             [rule(READ, &[CORE], &["configmaps"]), named(&["update"], CORE, "configmaps", &["cluster-info"]), events()],
         ),
-        // Everybody can read how to join the cluster, as with kubeadm.
+        // Anyone can read how to join the cluster, as with kubeadm.
         namespaced(public, "skep:cluster-info", [named(&["get"], CORE, "configmaps", &["cluster-info"])]),
     ]
 }

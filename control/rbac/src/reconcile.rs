@@ -1,6 +1,7 @@
-//! Updates the default roles and bindings at each start, as upstream does. Missing rules and
-//! subjects are added, and additional ones stay. Objects with the annotation
-//! `rbac.authorization.kubernetes.io/autoupdate: "false"` do not change.
+//! Updates the default roles and bindings at each start, like
+//! `k8s.io/component-helpers/auth/rbac/reconciliation`. Missing rules and subjects are added, and
+//! additional ones stay. Objects with the annotation `rbac.authorization.kubernetes.io/autoupdate:
+//! "false"` do not change.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Client certificates of people, and their revocation (ADR 293).
+//! Client certificates of users, and their revocation (ADR 293).
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -27,14 +27,14 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(120);
 const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(5);
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Creates the definition of IssuedCertificates, unless the cluster has it.
+/// Creates the IssuedCertificate CRD if it is missing.
 pub(crate) async fn publish(client: &Client) -> Result<()> {
     let (api, definition) = (Api::<CustomResourceDefinition>::all(client.clone()), IssuedCertificate::definition()?);
     let name = definition.name_any();
     // Admission webhooks cannot be reached yet, so an existing definition is not sent again.
-    if api.get_metadata_opt(&name).await.with_context(|| format!("read the definition {name}"))?.is_none() {
+    if api.get_metadata_opt(&name).await.with_context(|| format!("read CRD {name}"))?.is_none() {
         let created = api.create(&PostParams::default(), &definition).await;
-        unless_present(created).with_context(|| format!("create the definition {name}"))?;
+        unless_present(created).with_context(|| format!("create CRD {name}"))?;
         // Otherwise the first watch of the resource fails.
         let established = await_condition(api, &name, kube::runtime::conditions::is_crd_established());
         let _retried_by_the_watch = tokio::time::timeout(ESTABLISH_TIMEOUT, established).await;
@@ -42,7 +42,7 @@ pub(crate) async fn publish(client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Follows the revoked certificates until `stop`. Returns when all are known.
+/// Watches revoked certificates until `stop`. Returns after the initial list.
 pub(crate) async fn follow_revoked(
     client: Client,
     tasks: &mut JoinSet<Result<()>>,
@@ -57,7 +57,7 @@ pub(crate) async fn follow_revoked(
     });
     let listed = tokio::time::timeout(LIST_TIMEOUT, revoked.wait_for(Option::is_some)).await;
     let is_listed = listed.is_ok_and(|listed| listed.is_ok());
-    is_listed.then_some(revoked).context("the revoked certificates cannot be listed")
+    is_listed.then_some(revoked).context("failed to list revoked certificates")
 }
 
 /// Issues and records a certificate for the administrator. It is a renewal of this server's earlier
@@ -102,14 +102,14 @@ async fn write_record(
 /// Revokes a certificate and its renewals, whether or not it is recorded.
 ///
 /// # Errors
-/// Errors of the API.
+/// The API rejects the write of the IssuedCertificate, or is unreachable.
 pub async fn revoke_certificate(client: &Client, mut record: IssuedCertificate) -> Result<()> {
     record.spec.revoked = true;
     let revoked = write_record(&Api::all(client.clone()), &record, json!({"revoked": true})).await;
     revoked.with_context(|| format!("revoke the certificate {}", record.name_any()))
 }
 
-/// Makes a key, and has the cluster certify it for a user. `client` must be allowed to create and
+/// Generates a key and requests a certificate for a user. `client` must be allowed to create and
 /// approve requests for the signer `kubernetes.io/kube-apiserver-client`.
 ///
 /// # Errors
@@ -134,11 +134,11 @@ pub async fn request_user(client: &Client, user: &str, groups: &[&str], lifetime
     match answered.ok().transpose()?.flatten().as_ref().and_then(answer) {
         Some(Ok(certificate_pem)) => Ok(Identity { certificate_pem, key_pem }),
         Some(Err(why)) => bail!("the signer refused the request {name}: {why}"),
-        None => bail!("the request {name} was not signed in time: check that the controllers run"),
+        None => bail!("timed out waiting for request {name} to be signed: check that the controllers are running"),
     }
 }
 
-/// The certificate, or why there is none. `None` while the signer has not answered.
+/// The certificate, or the signer's error. `None` while the request is pending.
 fn answer(csr: &CertificateSigningRequest) -> Option<Result<String, String>> {
     let status = csr.status.as_ref()?;
     match status.conditions.iter().flatten().find(|condition| condition.type_ == "Failed") {

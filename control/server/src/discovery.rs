@@ -1,5 +1,4 @@
-//! What others need to know before they trust the cluster: ConfigMaps with its CA, and a hash to
-//! verify it.
+//! Trust bootstrap: ConfigMaps with the cluster's CA, and a hash to verify it.
 
 use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -14,11 +13,11 @@ use crate::pki::{certificates, encode};
 /// The name in the certificate with which this server calls other API servers.
 pub(crate) const FRONT_PROXY: &str = "front-proxy-client";
 
-/// Publishes the server's address and CA certificate, for clients without credentials. Other API
-/// servers find there which client certificates to accept, and how this server names its users.
+/// Publishes the server's address and CA certificate, for clients without credentials. Extension
+/// API servers find the client CAs and the request header names there.
 ///
 /// # Errors
-/// Errors of the API.
+/// A ConfigMap cannot be read or written.
 pub(crate) async fn publish(client: &Client, server: &str, authority_pem: &str, front_proxy_pem: &str) -> Result<()> {
     let info = json!({"kubeconfig": cluster_only(server, authority_pem)?});
     write_map(client, "kube-public", "cluster-info", info).await?;
@@ -34,7 +33,7 @@ pub(crate) async fn publish(client: &Client, server: &str, authority_pem: &str, 
     write_map(client, "kube-system", "extension-apiserver-authentication", trust).await
 }
 
-/// Publishes the CA of the nodes' serving certificates, for those who scrape the kubelet API.
+/// Publishes the CA of the nodes' serving certificates, for clients that scrape the kubelet API.
 pub(crate) async fn publish_node_ca(client: &Client, pem: &str) -> Result<()> {
     write_map(client, "kube-public", "kubelet-serving-ca", json!({"ca.crt": pem})).await
 }
@@ -70,8 +69,7 @@ pub fn authority_hashes(bundle_pem: &str) -> Result<Vec<String>> {
 /// # Errors
 /// The text is not a certificate.
 pub fn authority_hash(pem: &str) -> Result<String> {
-    let (_, block) =
-        x509_parser::pem::parse_x509_pem(pem.as_bytes()).context("the authority's certificate is not PEM")?;
-    let (_, certificate) = X509Certificate::from_der(&block.contents).context("parse the authority's certificate")?;
+    let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).context("CA certificate is not PEM")?;
+    let (_, certificate) = X509Certificate::from_der(&block.contents).context("parse CA certificate")?;
     Ok(format!("sha256:{}", skep_https::sha256_hex(certificate.public_key().raw)))
 }

@@ -1,5 +1,4 @@
-//! What a cluster needs before anybody creates a Gateway or an Ingress: the definitions of the
-//! Gateway API, and the classes (ADR 280).
+//! Prerequisites for Gateways and Ingresses: the Gateway API CRDs and the classes (ADR 280).
 
 mod definitions;
 
@@ -18,15 +17,18 @@ use crate::storage::unless_present;
 
 /// The name of both classes.
 const CLASS: &str = "skep";
-/// How long a new definition may take until it is served.
+/// The timeout for a new CRD to be served.
 const SERVED_WITHIN: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(5);
 
-/// Creates what is missing, and leaves the rest as it is. A failure does not stop the server: it
-/// may come from a webhook, whose pods need a cluster that runs.
+/// Creates missing objects and leaves existing ones alone. A failure is not fatal: it may come from
+/// a webhook whose pods need a running cluster.
 pub(crate) async fn publish(client: Client) {
     if let Err(error) = crate::startup::retry(|| create_missing(client.clone())).await {
-        tracing::error!(error = format!("{error:#}"), "Gateways and Ingresses may not be served until the next start");
+        tracing::error!(
+            error = format!("{error:#}"),
+            "failed to create Gateway API CRDs and classes; Gateways and Ingresses may not work until restart"
+        );
     }
 }
 
@@ -70,12 +72,13 @@ async fn define(api: &Api<CustomResourceDefinition>, definition: &CustomResource
             return Ok(());
         }
         api.create(&PostParams::default(), definition).await?;
-        // Nobody owns the spec, so upstream's definition can be applied over it without a conflict.
-        // Without any entry, the first to apply would find that a former manager owns everything.
+        // No manager owns the spec, so upstream's definition can be applied over it without a
+        // conflict. Without any entry, the first apply would find that a previous manager owns
+        // everything.
         let entry = json!({"manager": "skep", "operation": "Update", "apiVersion": "apiextensions.k8s.io/v1",
             "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {"f:group": {}}}});
         let patch = Patch::Merge(json!({"metadata": {"managedFields": [entry]}}));
         api.patch(&name, &PatchParams::default(), &patch).await.map(drop)
     };
-    unless_present(create.await).with_context(|| format!("create the definition {name}"))
+    unless_present(create.await).with_context(|| format!("create CRD {name}"))
 }

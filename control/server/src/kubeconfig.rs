@@ -42,7 +42,7 @@ pub fn write_kubeconfig(
 /// The text that [`write_kubeconfig`] writes.
 ///
 /// # Errors
-/// Never: all values are text.
+/// Never: all values are strings.
 pub fn kubeconfig(cluster: &str, server: &str, authority_pem: &str, identity: &Identity) -> Result<String> {
     let config = json!({
         "apiVersion": "v1",

@@ -1,8 +1,8 @@
 //! Leader election: some work runs only in the process that holds a Lease.
 //!
-//! The rules and times are those of client-go, so upstream's components can take part. A Lease that
-//! its holder gives up is taken at once, and so is one that an earlier process with the same
-//! identity held.
+//! Rules and timing follow `k8s.io/client-go/tools/leaderelection`, so upstream's components can
+//! take part. A released Lease is acquired at once, and so is one that an earlier process with the
+//! same identity held.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -39,14 +39,14 @@ const LEASE_DURATION_S: i32 = 15;
 /// The holder stops its work if it could not renew the Lease for this long.
 const RENEW_DEADLINE: Duration = Duration::from_secs(10);
 
-/// How often the holder renews the Lease, and others look at it.
+/// The interval at which the holder renews the Lease and candidates check it.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
-/// The time limit of a request. The holder has time for another one before it must stop.
+/// The request timeout. It leaves the holder time for a retry before it must stop.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 static MASTER: LazyLock<Family<Labels, Gauge>> = LazyLock::new(|| {
-    let help = "Whether this process holds a Lease: 1 for the leader, 0 for those that stand by";
+    let help = "Whether this process holds a Lease: 1 for the leader, 0 for a standby";
     Registry::global().gauges("leader_election_master_status", help)
 });
 
@@ -97,7 +97,7 @@ impl Candidate {
     /// Lease is lost, this cancels `stop` itself.
     ///
     /// # Errors
-    /// The error of the work.
+    /// The error that `work` returns.
     pub(crate) async fn lead(
         &self,
         stop: &CancellationToken,
@@ -115,13 +115,13 @@ impl Candidate {
         let ended = match ended {
             Some(ended) => ended,
             None => {
-                tracing::warn!(lease = self.lease, "lost the Lease, stopping");
+                tracing::warn!(lease = self.lease, "lost the Lease; stopping");
                 work.await
             }
         };
         self.report(&held, false);
         self.release(&held).await;
-        ended.with_context(|| format!("the work of {} panicked", self.lease))?
+        ended.with_context(|| format!("task for Lease {} panicked", self.lease))?
     }
 
     fn report(&self, lease: &Lease, leads: bool) {
@@ -142,10 +142,12 @@ impl Candidate {
                     return lease;
                 }
                 Ok(Ok(None)) => {}
-                Ok(Err(error)) => tracing::debug!(lease = self.lease, %error, "cannot take the Lease"),
-                Err(_) => tracing::debug!(lease = self.lease, "the API does not answer"),
+                Ok(Err(error)) => tracing::debug!(lease = self.lease, %error, "failed to acquire the Lease; retrying"),
+                Err(_) => {
+                    tracing::debug!(lease = self.lease, "timed out acquiring the Lease; retrying")
+                }
             }
-            // The holder may give up the Lease at any time.
+            // The holder may release the Lease at any time.
             tokio::select! {
                 _ = changes.next() => {}
                 () = tokio::time::sleep(RETRY_PERIOD) => {}
@@ -153,7 +155,7 @@ impl Candidate {
         }
     }
 
-    /// Takes the Lease if it is free. `None` if another process holds it.
+    /// Acquires the Lease if it is free. `None` if another process holds it.
     async fn try_acquire(&self, observed: &mut Observed) -> kube::Result<Option<Lease>> {
         let held = self.api.get_opt(self.lease).await?;
         let spec = held.as_ref().and_then(|lease| lease.spec.clone()).unwrap_or_default();
@@ -206,8 +208,8 @@ impl Candidate {
                     self.tenure.send_replace(began);
                     return;
                 }
-                Ok(Err(error)) => tracing::warn!(lease = self.lease, %error, "cannot renew the Lease"),
-                Err(_) => tracing::warn!(lease = self.lease, "cannot renew the Lease: the API does not answer"),
+                Ok(Err(error)) => tracing::warn!(lease = self.lease, %error, "failed to renew the Lease"),
+                Err(_) => tracing::warn!(lease = self.lease, "failed to renew the Lease: request timed out"),
             }
             if Instant::now() >= end {
                 return;
@@ -225,7 +227,7 @@ impl Candidate {
             Err(kube::Error::Api(status)) if status.code == 409 || status.code == 404 => {}
             renewed => return renewed.map(Some),
         }
-        // Somebody changed the Lease, or an earlier renewal was stored after its time-out.
+        // Another client changed the Lease, or an earlier renewal was stored after its timeout.
         let Some(now) = self.api.get_opt(self.lease).await? else { return Ok(None) };
         if now.spec.as_ref().and_then(|spec| spec.holder_identity.as_ref()) != Some(&self.identity) {
             return Ok(None);
@@ -238,7 +240,7 @@ impl Candidate {
         self.api.replace(self.lease, &PostParams::default(), &next).await
     }
 
-    /// Gives up the Lease, so that the next process need not wait until it expires.
+    /// Releases the Lease, so that the next process need not wait until it expires.
     async fn release(&self, held: &Lease) {
         if self.tenure.send_replace(Instant::now()) <= Instant::now() {
             return;
@@ -252,16 +254,15 @@ impl Candidate {
             ..held.spec.clone().unwrap_or_default()
         };
         match tokio::time::timeout(RETRY_PERIOD, self.replace(held, free)).await {
-            Ok(Ok(_)) => tracing::debug!(lease = self.lease, "gave up the Lease"),
-            Ok(Err(error)) => tracing::debug!(lease = self.lease, %error, "cannot give up the Lease"),
-            Err(_) => tracing::debug!(lease = self.lease, "cannot give up the Lease: the API does not answer"),
+            Ok(Ok(_)) => tracing::debug!(lease = self.lease, "released the Lease"),
+            Ok(Err(error)) => tracing::debug!(lease = self.lease, %error, "failed to release the Lease"),
+            Err(_) => tracing::debug!(lease = self.lease, "failed to release the Lease: request timed out"),
         }
     }
 }
 
 impl Observed {
-    /// Whether the Lease was not renewed for as long as it says. Clocks of other machines do not
-    /// matter.
+    /// Whether the Lease has expired by the local clock. Other machines' clocks do not matter.
     fn is_over(&mut self, lease: Option<&Lease>, spec: &LeaseSpec) -> bool {
         let version = lease.and_then(|lease| lease.resource_version());
         if self.at.is_none() || self.version != version {

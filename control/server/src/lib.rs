@@ -1,7 +1,6 @@
-//! The control plane in one process: certificate authority, store, API server, controllers,
-//! scheduler.
+//! The control plane in one process: CA, store, API server, controllers, scheduler.
 //!
-//! [`ControlPlane::start`] is the entry. Each listener has a task, and so have the store's
+//! [`ControlPlane::start`] is the entry point. Each listener has a task, and so have the store's
 //! compaction, the rotation of keys, and the controllers with the scheduler, which work only on one
 //! server of the cluster. All of them stop when the given token is cancelled.
 //! [`ControlPlane::join`] waits for them, and then closes the store.
@@ -74,7 +73,7 @@ pub use store::{Embedded, StoreOptions, StoreServerOptions, restore_store, serve
 pub use token::{Entry as TokenEntry, Token, TokenError, TokenUse, create_token, delete_token, list_tokens};
 pub use without::Without;
 
-/// The ID in the store of the server that founded the cluster.
+/// The store member ID of the server that bootstrapped the cluster.
 const FOUNDER: NodeId = 1;
 
 /// How long the nodes have to learn that this server stops.
@@ -88,8 +87,7 @@ pub struct Options {
     pub state_dir: PathBuf,
     /// The address at which pods and nodes reach the API server.
     pub advertise: SocketAddr,
-    /// The address at which other servers reach this member of the store. `None` means that no
-    /// others can join.
+    /// The peer address of this store member. `None` means that no other server can join.
     pub peer: Option<SocketAddr>,
     /// Address ranges for Services: one range, or one for each IP family, the default first.
     pub service_cidrs: Vec<IpNet>,
@@ -103,11 +101,11 @@ pub struct Options {
     /// The keys for stored objects, an `EncryptionConfiguration`. `None` means
     /// `pki/encryption.yaml` in the state directory, which the first start creates.
     pub encryption_config: Option<PathBuf>,
-    /// Who is let in besides nodes, service accounts and client certificates.
+    /// Authentication and authorization beyond nodes, service accounts and client certificates.
     pub access: AccessOptions,
     /// Whether the admission plugin `DenyServiceExternalIPs` is on.
     pub deny_external_ips: bool,
-    /// The audit log. `None` records nothing.
+    /// The audit log. `None` disables auditing.
     pub audit: Option<AuditOptions>,
     /// Additional names of the API server, for its certificate.
     pub names: Vec<String>,
@@ -115,11 +113,11 @@ pub struct Options {
     pub scheduler_config: Option<PathBuf>,
     /// Whether Gateways and Ingresses of the class `skep` are served.
     pub ingress: bool,
-    /// The plugin of the cloud that the cluster runs in.
+    /// The cloud provider plugin.
     pub cloud: Option<CloudPlugin>,
-    /// Parts that do not run in this process.
+    /// Components that do not run in this process.
     pub without: Without,
-    /// Where the cluster's state is.
+    /// The store that holds the cluster's state.
     pub store: StoreOptions,
 }
 
@@ -225,7 +223,7 @@ impl ControlPlane {
     /// Issues a certificate for the cluster's administrator.
     ///
     /// # Errors
-    /// Signing failed, or the store does not answer.
+    /// Signing failed, or the store is unavailable.
     pub async fn admin(&self) -> Result<Identity> {
         let client = self.api.client("system:apiserver", &["system:masters"]);
         let authority = self.pki.authority(Ca::Cluster)?;
@@ -258,8 +256,8 @@ impl ControlPlane {
         })
     }
 
-    /// Lets clients go to the cluster's other servers before this one stops. Returns at once if
-    /// there are none.
+    /// Drains clients to the other servers before this one stops. Returns at once if there are
+    /// none.
     pub async fn withdraw(&self) {
         if let Ok(true) = tokio::time::timeout(WITHDRAWAL_TIMEOUT, self.api.withdraw()).await {
             tokio::time::sleep(WITHDRAWAL).await;
@@ -329,7 +327,7 @@ fn serving_tls(options: &Options, authority: &Arc<Authority>, listeners: &[TcpLi
     // The Service `kubernetes` has the first address of the range.
     addresses.extend(options.service_cidrs.iter().filter_map(skep_apiserver::own_address));
     for listener in listeners {
-        let address = listener.local_addr().context("a listener's address")?.ip();
+        let address = listener.local_addr().context("get listener address")?.ip();
         addresses.extend(Some(address).filter(|address| !address.is_unspecified()));
     }
     addresses.sort();

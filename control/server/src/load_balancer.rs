@@ -8,14 +8,14 @@ use serde_json::{Value, json};
 
 use crate::storage::unless_present;
 
-/// The definitions of what nodes follow. Their `nodeSelector` has only its description.
+/// The CRDs that nodes watch. The files give only the description of `nodeSelector`.
 const FOR_NODES: [&str; 3] =
     [include_str!("bgp_peers.json"), include_str!("l2_announcements.json"), include_str!("egress_addresses.json")];
 
-/// Creates the definitions, unless the cluster has them.
+/// Creates the CRDs if they are missing.
 ///
 /// # Errors
-/// Errors of the API.
+/// The API rejects a CRD, or is unreachable.
 pub(crate) async fn publish(client: &Client) -> Result<()> {
     let mut definitions = vec![skep_controllers::load_balancer_ip_pools()?];
     for text in FOR_NODES {
@@ -35,7 +35,7 @@ pub(crate) async fn publish(client: &Client) -> Result<()> {
     }
     for definition in definitions {
         let created = Api::all(client.clone()).create(&PostParams::default(), &definition).await;
-        unless_present(created).with_context(|| format!("create the definition {}", definition.name_any()))?;
+        unless_present(created).with_context(|| format!("create CRD {}", definition.name_any()))?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! How further servers join the cluster, and how members of the store are removed.
+//! Adding servers to the cluster, and removing store members.
 //!
 //! A new server sends `POST /skep/join` to another one, with a token for servers. It gets the
 //! cluster's keys, and the store admits it. `/skep/servers` lists the members of the store, and
@@ -23,11 +23,11 @@ use crate::pki::{Ca, Pki, ROTATION_FILE, create_private_dir, write_private};
 use crate::site::Refusal;
 use crate::token::SERVERS_GROUP;
 
-/// The file with the ID of this member of the store. A server that founded its cluster has none.
+/// The file with this store member's ID. The server that bootstrapped the cluster has none.
 const MEMBER_FILE: &str = "member-id";
 
 const ENCRYPTION_FILE: &str = "encryption.yaml";
-/// A joining server writes this file when it has all others.
+/// A joining server writes this file last.
 const LAST_FILE: &str = "ca.key";
 
 /// Settings that all servers of a cluster share, by their flags.
@@ -36,7 +36,7 @@ pub(crate) type Settings = BTreeMap<String, String>;
 #[derive(Serialize, Deserialize)]
 pub(crate) struct JoinRequest {
     member: NodeId,
-    /// `HOST:PORT` at which other members reach this one. Without meaning for a store outside.
+    /// This member's peer address, `HOST:PORT`. Ignored with an external store.
     address: Option<String>,
     settings: Settings,
 }
@@ -51,13 +51,13 @@ pub(crate) struct JoinAnswer {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ServerEntry {
-    /// Its ID.
+    /// The member ID.
     pub id: String,
-    /// `HOST:PORT` for other members.
+    /// The peer address, `HOST:PORT`.
     pub address: String,
     /// `leader`, `voter`, or `learner` while it catches up.
     pub role: String,
-    /// Whether it answers.
+    /// Whether the member is reachable.
     pub is_reachable: bool,
 }
 
@@ -71,20 +71,20 @@ pub(crate) fn member_id(state_dir: &Path) -> Result<Option<NodeId>> {
     text.trim().parse().map(Some).with_context(|| format!("parse {}", path.display()))
 }
 
-/// Makes this the member `id` of the store from its first start on.
+/// Sets the member ID that the store uses from its first start.
 pub(crate) fn set_member_id(state_dir: &Path, id: NodeId) -> Result<()> {
     write_private(&state_dir.join(MEMBER_FILE), &format!("{id}\n"))
 }
 
-/// Whether the server already has the keys of the cluster that it shall join.
+/// Whether the server already has the keys of the cluster that it is to join.
 ///
 /// # Errors
-/// The directory belongs to a server that founded its own cluster.
+/// The directory belongs to a server that bootstrapped its own cluster.
 pub fn has_joined(state_dir: &Path) -> Result<bool> {
     let has_keys = state_dir.join("pki").join(LAST_FILE).exists();
     ensure!(
         !has_keys || state_dir.join(MEMBER_FILE).exists(),
-        "{} belongs to a cluster of its own: remove it, or leave out --join",
+        "{} belongs to another cluster: remove it, or omit --join",
         state_dir.display()
     );
     Ok(has_keys)
@@ -94,7 +94,7 @@ pub fn has_joined(state_dir: &Path) -> Result<bool> {
 /// `client` must have verified that server, and authenticate with a token for servers.
 ///
 /// # Errors
-/// The other server refuses, and says why.
+/// The other server is unreachable or rejects the request, or the files cannot be written.
 pub async fn join(client: &Client, options: &crate::Options) -> Result<()> {
     let pki = options.state_dir.join("pki");
     create_private_dir(&pki)?;
@@ -111,8 +111,8 @@ pub async fn join(client: &Client, options: &crate::Options) -> Result<()> {
     let body = JoinRequest { member, address, settings: settings(options) };
     let request = Request::post("/skep/join").header(header::CONTENT_TYPE, "application/json");
     let request = request.body(serde_json::to_vec(&body)?)?;
-    let answer: JoinAnswer = client.request(request).await.context("ask a server of the cluster")?;
-    let last = answer.files.get(LAST_FILE).with_context(|| format!("the server's answer lacks {LAST_FILE}"))?;
+    let answer: JoinAnswer = client.request(request).await.context("send join request")?;
+    let last = answer.files.get(LAST_FILE).with_context(|| format!("join response lacks {LAST_FILE}"))?;
     for name in shared_files().filter(|name| name != LAST_FILE) {
         answer.files.get(&name).map_or(Ok(()), |text| write_private(&pki.join(&name), text))?;
     }
@@ -124,7 +124,7 @@ fn shared_files() -> impl Iterator<Item = String> {
     Ca::ALL.into_iter().flat_map(Ca::files).chain([ENCRYPTION_FILE, "sa.key", ROTATION_FILE].map(str::to_owned))
 }
 
-/// What must be the same on all servers.
+/// The settings that must match on all servers.
 pub(crate) fn settings(options: &crate::Options) -> Settings {
     let list = |all: Vec<String>| all.join(",");
     let services = options.service_cidrs.iter().map(ToString::to_string).collect();
@@ -145,23 +145,23 @@ pub(crate) fn settings(options: &crate::Options) -> Settings {
 /// The members of the store. `client` is an administrator's.
 ///
 /// # Errors
-/// Errors of the API.
+/// The request fails or is forbidden.
 pub async fn list_servers(client: &Client) -> Result<Vec<ServerEntry>> {
     client.request(Request::get("/skep/servers").body(Vec::new())?).await.context("list the servers")
 }
 
-/// Removes a member of the store for good.
+/// Permanently removes a store member.
 ///
 /// # Errors
-/// Errors of the API, for example if the ID is unknown.
+/// The ID is unknown or that of the last member, or the request fails.
 pub async fn remove_server(client: &Client, id: &str) -> Result<()> {
     let request = Request::delete(format!("/skep/servers/{id}")).body(Vec::new())?;
     client.request::<Value>(request).await.with_context(|| format!("remove the server {id}")).map(drop)
 }
 
-/// The side of a server that others join.
+/// Handles join requests from other servers.
 pub(crate) struct Membership {
-    /// `None` if the store is outside.
+    /// `None` with an external store.
     pub(crate) store: Option<Store>,
     /// Reviews tokens.
     pub(crate) client: Client,
@@ -178,14 +178,14 @@ impl Membership {
         let reviewed = Api::<TokenReview>::all(self.client.clone()).create(&PostParams::default(), &review).await;
         let status = reviewed.context("review the token")?.status.unwrap_or_default();
         if status.authenticated != Some(true) {
-            let why = "the token is unknown or has expired: make another with `skep token create --server`";
+            let why = "token is unknown or expired: create one with `skep token create --server`";
             return Err(Refusal(StatusCode::UNAUTHORIZED, why.to_owned()));
         }
         let groups = status.user.and_then(|user| user.groups).unwrap_or_default();
         if groups.iter().any(|group| group == SERVERS_GROUP) {
             return Ok(());
         }
-        let why = "the token is not for servers: make one with `skep token create --server`";
+        let why = "not a server token: create one with `skep token create --server`";
         Err(Refusal(StatusCode::FORBIDDEN, why.to_owned()))
     }
 
@@ -199,7 +199,7 @@ impl Membership {
             }
         }
         if let Some(store) = &self.store {
-            let why = "other members need an address to reach the new server: give it a --peer-port";
+            let why = "the new server has no peer address: set --peer-port";
             let address = request.address.as_deref();
             let address = address.ok_or_else(|| Refusal(StatusCode::BAD_REQUEST, why.to_owned()))?;
             store.add_member(request.member, address).await.context("add a member to the store")?;
@@ -209,12 +209,12 @@ impl Membership {
         let encryption = fs::read_to_string(&self.encryption_config);
         let encryption = encryption.with_context(|| format!("read {}", self.encryption_config.display()))?;
         files.insert(ENCRYPTION_FILE.to_owned(), encryption);
-        tracing::info!(member = request.member, address = request.address, "a server joins the cluster");
+        tracing::info!(member = request.member, address = request.address, "server is joining the cluster");
         Ok(JoinAnswer { files })
     }
 
     fn store(&self) -> Result<&Store, Refusal> {
-        let why = "the store is outside, and has members of its own: see `skep store members --endpoints …`";
+        let why = "the store is external and manages its own members: see `skep store members --endpoints …`";
         self.store.as_ref().ok_or_else(|| Refusal(StatusCode::NOT_FOUND, why.to_owned()))
     }
 
@@ -240,7 +240,7 @@ impl Membership {
         // `skep store members` and etcdctl print it in hexadecimal.
         let is_named = |member: &&skep_raft::Member| member.id.to_string() == id || format!("{:x}", member.id) == id;
         let member = members.iter().find(is_named).ok_or_else(|| {
-            let why = "there is none with this ID: `skep server list` shows them".to_owned();
+            let why = "no server has this ID: see `skep server list`".to_owned();
             Refusal(StatusCode::NOT_FOUND, why)
         })?;
         if members.len() == 1 {

@@ -32,7 +32,7 @@ pub use self::keys::{Phase, Version};
 pub(crate) use self::subject::Subject;
 use self::tls::server_verifier;
 
-const AUTHORITY_VALID: Duration = Duration::days(3650);
+const CA_VALID: Duration = Duration::days(3650);
 const LEAF_VALID: Duration = Duration::days(365);
 /// Certificates are valid from this long before their creation, because clients' clocks may be
 /// behind.
@@ -51,10 +51,10 @@ pub(crate) enum Ca {
     /// Signs the nodes' serving certificates. Nodes choose their own names and addresses, so no
     /// client of the API may trust it.
     Nodes,
-    /// Extension API servers believe its certificates when a request names its user in headers. So
-    /// no other certificates may come from it.
+    /// The front proxy's CA. Extension API servers trust the identity headers of its clients, so it
+    /// must sign no other certificates.
     FrontProxy,
-    /// Only members of the store have its certificates.
+    /// Signs only the certificates of store members.
     Store,
     /// For etcd's API, whose clients may do everything.
     Etcd,
@@ -175,7 +175,7 @@ impl Keys {
 }
 
 impl Authority {
-    /// Reads a CA from `dir`, or creates it there. `other_pem` is trusted besides.
+    /// Reads a CA from `dir`, or creates it there. `other_pem` is also trusted.
     fn open(
         dir: &Path,
         ca: Ca,
@@ -215,7 +215,7 @@ impl Authority {
         Ok(())
     }
 
-    /// The files of a new CA, which this one certifies. Clients that trust only this CA or an
+    /// The files of a new CA, which this one cross-signs. Clients that trust only this CA or an
     /// earlier one then accept the new one's certificates, which carry that chain.
     fn successor(&self, ca: Ca, id: i64) -> Result<Files> {
         let (keys, key) = (self.keys(), KeyPair::generate().context("generate the CA's key")?);
@@ -306,7 +306,7 @@ impl Identity {
     }
 }
 
-/// Makes a key, and a request for it with this subject. Returns both in PEM, the request first.
+/// Generates a key, and a CSR for it with this subject. Returns both in PEM, the request first.
 pub(crate) fn request(user: &str, groups: &[&str]) -> Result<(String, String)> {
     let key = KeyPair::generate().context("generate a key")?;
     let request = CertificateParams::default().serialize_request(&key).context("encode a certificate request")?;
@@ -314,7 +314,7 @@ pub(crate) fn request(user: &str, groups: &[&str]) -> Result<(String, String)> {
 }
 
 fn ca_params(common_name: String) -> CertificateParams {
-    let mut params = params(AUTHORITY_VALID);
+    let mut params = params(CA_VALID);
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -373,7 +373,7 @@ mod tests {
         let text = fs::read_to_string(&path).unwrap();
         skep_encryption::Encryption::parse(&text).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(fs::read_to_string(encryption_config(dir.path()).unwrap()).unwrap(), text, "the next one keeps it");
+        assert_eq!(fs::read_to_string(encryption_config(dir.path()).unwrap()).unwrap(), text, "the key is kept");
         let other = tempfile::tempdir().unwrap();
         assert_ne!(fs::read_to_string(encryption_config(other.path()).unwrap()).unwrap(), text);
     }

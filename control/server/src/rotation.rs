@@ -28,7 +28,7 @@ use crate::{discovery, store};
 
 const ROTATION_PATH: &str = "/skep/rotation";
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
-/// Syncs between two looks at the nodes that missed a rotation.
+/// The number of syncs between checks of the nodes that missed a rotation.
 const SYNCS_PER_PRUNE: u32 = 5;
 
 /// This server's part in rotations.
@@ -51,7 +51,7 @@ pub(crate) struct Rotation {
 /// The cluster's CAs as the server knows them.
 ///
 /// # Errors
-/// Errors of the API.
+/// The request fails or is forbidden.
 pub async fn cluster_trust(client: &Client) -> Result<ClusterTrust> {
     client.request(Request::get(TRUST_PATH).body(Vec::new())?).await.context("read the cluster's CAs")
 }
@@ -59,7 +59,7 @@ pub async fn cluster_trust(client: &Client) -> Result<ClusterTrust> {
 /// The progress of the latest rotation. `client` is an administrator's.
 ///
 /// # Errors
-/// Errors of the API.
+/// The request fails or is forbidden.
 pub async fn rotation_status(client: &Client) -> Result<RotationStatus> {
     client.request(Request::get(ROTATION_PATH).body(Vec::new())?).await.context("read the state of the rotation")
 }
@@ -67,8 +67,8 @@ pub async fn rotation_status(client: &Client) -> Result<RotationStatus> {
 /// Begins the phase after `from`, or a new rotation after the last phase.
 ///
 /// # Errors
-/// Status 409 if the rotation is not at `from`, or not [`RotationStatus::is_ready`]. Other errors
-/// of the API.
+/// Status 409 if the rotation is not at `from`, or not [`RotationStatus::is_ready`]. Also if the
+/// request fails or is forbidden.
 pub async fn advance_rotation(client: &Client, from: Option<Version>, force: bool) -> Result<RotationStatus> {
     let request = Request::post(ROTATION_PATH).header(header::CONTENT_TYPE, "application/json");
     client.request(request.body(serde_json::to_vec(&Step { from, force })?)?).await.context("advance the rotation")
@@ -90,7 +90,9 @@ impl Rotation {
             match outcome {
                 Ok(()) => {}
                 // The store reports its own failures.
-                Err(error) if error.is::<skep_store::StoreError>() => tracing::debug!(%error, "rotation not followed"),
+                Err(error) if error.is::<skep_store::StoreError>() => {
+                    tracing::debug!(%error, "failed to sync CA rotation; retrying")
+                }
                 Err(error) => {
                     tracing::warn!(error = format!("{error:#}"), "failed to follow the CA rotation; retrying")
                 }
@@ -99,8 +101,7 @@ impl Rotation {
     }
 
     /// Applies the record, announces the keys, and acknowledges. Returns the record with its
-    /// revision. One that does not belong to this server's keys, as after a restore, counts as
-    /// none.
+    /// revision. A record that does not match this server's keys, as after a restore, is ignored.
     pub(crate) async fn sync(&self) -> Result<(Option<Record>, Revision)> {
         let mut applied = self.applied.lock().await;
         let (record, revision) = record::read(&*self.store).await?;

@@ -1,4 +1,4 @@
-//! The name of this server among those of its cluster.
+//! The unique name of this server in its cluster.
 
 use std::fs;
 use std::path::Path;
@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result};
 
 use crate::pki::write_private;
 
-/// Identifies this server in Leases: the host's name and a random part. The first start writes it
-/// to the state directory, so that a restarted server continues at once.
+/// Identifies this server in Leases: the hostname and a random suffix. The first start writes it to
+/// the state directory, so that a restarted server continues at once.
 ///
 /// # Errors
 /// The directory cannot be read or written.

@@ -68,11 +68,11 @@ impl RequestSigner {
             Subject { user: &request.common_name, groups: &groups, uid: &order.uid },
             &key,
         )?;
-        // The servers' own parser has the last word on who holds the certificate.
+        // The servers' own parser decides the certificate's identity.
         let Credential { subject, uid, .. } =
             Credential::of_pem(pem.as_bytes()).context("the subject needs a common name")?;
         let is_approved = subject.user == request.common_name && subject.groups == groups && uid == order.uid;
-        ensure!(is_approved, "the certificate would have another subject than the request");
+        ensure!(is_approved, "the certificate's subject would differ from the request's");
         Ok(pem)
     }
 }

@@ -1,6 +1,6 @@
-//! The paths below `/skep`, for what the Kubernetes API has no resource for.
+//! The paths below `/skep`, for operations that have no Kubernetes resource.
 //!
-//! | request | answer |
+//! | request | response |
 //! |---|---|
 //! | `POST /skep/join`, `GET /skep/servers`, `DELETE /skep/servers/ID` | [`crate::membership`] |
 //! | `GET /skep/trust` | the cluster's CAs, for nodes |
@@ -22,7 +22,7 @@ use crate::rotation::Rotation;
 
 const REQUEST_LEN_MAX: usize = 64 << 10;
 
-/// Answers requests below `/skep`.
+/// Serves requests below `/skep`.
 #[derive(Clone)]
 pub(crate) struct SkepSite {
     /// `None` if no other server can join.
@@ -35,7 +35,7 @@ pub(crate) struct Refusal(pub(crate) StatusCode, pub(crate) String);
 
 impl From<anyhow::Error> for Refusal {
     fn from(error: anyhow::Error) -> Self {
-        tracing::warn!(error = &*error, "a request below /skep failed");
+        tracing::warn!(error = &*error, "/skep request failed");
         Self(StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}"))
     }
 }
@@ -77,7 +77,7 @@ impl SkepSite {
             self.membership()?.check_token(token.unwrap_or_default()).await?;
             return encode(self.membership()?.admit(read(&parts.headers, body).await?).await?);
         }
-        // Each node asks every few seconds, and the answer is public.
+        // Each node polls this every few seconds, and the response is public.
         if !(segments == ["trust"] && caller.has_certificate()) {
             let caller = match token {
                 Some(token) => caller.with_token(token).ok_or_else(not_found)?,
@@ -96,13 +96,13 @@ impl SkepSite {
     }
 
     fn membership(&self) -> Result<&Membership, Refusal> {
-        let why = "no other server can join this one: it needs a --peer-port";
+        let why = "this server does not accept joins: set --peer-port on it";
         self.membership.as_deref().ok_or_else(|| Refusal(StatusCode::NOT_FOUND, why.to_owned()))
     }
 }
 
 fn encode(answer: impl Serialize) -> Result<Value, Refusal> {
-    Ok(serde_json::to_value(answer).context("encode the answer")?)
+    Ok(serde_json::to_value(answer).context("encode response")?)
 }
 
 async fn read<T: DeserializeOwned>(headers: &HeaderMap, mut body: Body) -> Result<T, Refusal> {
@@ -123,29 +123,29 @@ async fn read<T: DeserializeOwned>(headers: &HeaderMap, mut body: Body) -> Resul
 }
 
 fn not_found() -> Refusal {
-    Refusal(StatusCode::NOT_FOUND, "there is no such path".to_owned())
+    Refusal(StatusCode::NOT_FOUND, "path not found".to_owned())
 }
 
 fn bearer(headers: &HeaderMap) -> Option<&str> {
     headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
 }
 
-/// Refuses callers to whom no role grants the path.
+/// Rejects callers that are not authorized for the path.
 async fn check_access(caller: &Caller, path: &str, method: &Method) -> Result<(), Refusal> {
     let verb = method.as_str().to_lowercase();
     let review = json!({"spec": {"nonResourceAttributes": {"path": path, "verb": verb}}});
     let request = Request::post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews")
         .header(header::CONTENT_TYPE, "application/json")
         .body(Full::from(review.to_string()).map_err(|never| match never {}).boxed_unsync());
-    let answer = caller.send(request.context("ask for access")?).await.into_body().collect().await;
-    let answer = answer.map_err(|error| anyhow::anyhow!("ask for access: {error}"))?.to_bytes();
+    let answer = caller.send(request.context("check access")?).await.into_body().collect().await;
+    let answer = answer.map_err(|error| anyhow::anyhow!("check access: {error}"))?.to_bytes();
     let answer: Value = serde_json::from_slice(&answer).unwrap_or_default();
     if answer.pointer("/status/allowed") == Some(&Value::Bool(true)) {
         return Ok(());
     }
     if answer["code"].as_u64().is_some_and(|code| code >= 500) {
-        let why = format!("your rights cannot be checked: {}", answer["message"].as_str().unwrap_or_default());
+        let why = format!("failed to check permissions: {}", answer["message"].as_str().unwrap_or_default());
         return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, why));
     }
-    Err(Refusal(StatusCode::FORBIDDEN, format!("you may not {verb} {path}")))
+    Err(Refusal(StatusCode::FORBIDDEN, format!("not allowed to {verb} {path}")))
 }

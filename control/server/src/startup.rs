@@ -22,7 +22,7 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T>>>(mut step: impl FnMut
     loop {
         match step().await {
             Err(error) if is_transient(&error) && began.elapsed() < STARTUP_RETRY_TIMEOUT => {
-                tracing::warn!(error = format!("{error:#}"), "a step of the startup failed; retrying");
+                tracing::warn!(error = format!("{error:#}"), "startup step failed; retrying");
             }
             outcome => return outcome,
         }
@@ -42,7 +42,7 @@ fn is_transient(error: &anyhow::Error) -> bool {
 mod tests {
     use super::*;
 
-    /// Whether a step succeeds that fails `failures` times with `error`.
+    /// Whether a step that fails `failures` times with `error` eventually succeeds.
     async fn succeeds(error: &StoreError, mut failures: u32) -> bool {
         let step = || {
             let outcome = if failures == 0 { Ok(()) } else { Err(skep_apiserver::Error::Load(error.clone()).into()) };

@@ -11,7 +11,7 @@ use skep_controllers::LOCAL_VOLUME_DRIVER;
 /// administrator can delete the class.
 ///
 /// # Errors
-/// Errors of the API.
+/// The API rejects the StorageClass or the CSIDriver, or is unreachable.
 pub(crate) async fn publish(client: &Client) -> Result<()> {
     let drivers = Api::<CSIDriver>::all(client.clone());
     if drivers.get_opt(LOCAL_VOLUME_DRIVER).await.context("read the CSIDriver of local volumes")?.is_some() {

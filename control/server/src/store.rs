@@ -1,5 +1,4 @@
-//! The store of a cluster: one in this process, or an etcd outside. Also a store without a control
-//! plane.
+//! The cluster's store: embedded, or an external etcd. Also a standalone store.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -24,21 +23,21 @@ use crate::{FOUNDER, discovery, membership, startup};
 /// Added to the revision of a restored store. More than any cluster has written since the snapshot.
 const REVISIONS_SKIPPED: u64 = 1_000_000_000;
 
-/// In an etcd outside: the hash of the authority of the cluster that it belongs to.
+/// The key in an external etcd that holds the CA hash of the cluster that owns it.
 const OWNER_KEY: &str = "/skep/authority";
-/// In the state directory of a server that has used an etcd outside.
+/// A marker in the state directory of a server that has used an external etcd.
 const OUTSIDE_FILE: &str = "store-is-outside";
 
-/// Where a cluster's state is.
+/// The location of a cluster's state.
 #[derive(Debug)]
 pub enum StoreOptions {
     /// In the state directory.
     Embedded(Embedded),
-    /// In an etcd outside.
+    /// In an external etcd.
     Etcd {
-        /// How to reach it.
+        /// Connection settings.
         client: ClientOptions,
-        /// Whether this server removes old history. Otherwise the etcd must.
+        /// Whether this server compacts history. Otherwise etcd must.
         compact: bool,
     },
 }
@@ -52,9 +51,9 @@ impl Default for StoreOptions {
 /// Settings of the embedded store.
 #[derive(Debug, Default)]
 pub struct Embedded {
-    /// The largest size of its data, in bytes. 0 means no limit.
+    /// The maximum data size, in bytes. 0 means no limit.
     pub quota_bytes: u64,
-    /// Where it serves etcd's API to other machines.
+    /// The listener that serves etcd's API to other machines.
     pub listener: Option<TcpListener>,
     /// Further names and addresses of this machine, for the certificate of that listener.
     pub names: Vec<String>,
@@ -83,7 +82,7 @@ impl ClusterStore {
                 let outside = state_dir.join(OUTSIDE_FILE);
                 ensure!(
                     !outside.exists() || state_dir.join("store").exists(),
-                    "this cluster's state is in an etcd: give --store at each start, or remove {} to start empty",
+                    "this cluster uses an external etcd: pass --store at each start, or remove {} to start empty",
                     outside.display()
                 );
                 let store = open(&options, peer, state_dir, pki).await?;
@@ -136,11 +135,11 @@ async fn claim(store: &impl Storage, state_dir: &Path, pki: &Pki) -> Result<()> 
     let put = owner_update(discovery::authority_hash(&bundle)?);
     let hashes = discovery::authority_hashes(&bundle)?;
     let is_own = hashes.into_iter().map(|own| when(CompareTarget::Value(own.into()), Vec::new()));
-    // The last ones are for a server with the same keys that was faster.
+    // The final attempts cover a race with another server that has the same keys.
     for attempt in is_own.clone().chain([when(CompareTarget::Version(0), vec![put])]).chain(is_own).collect::<Vec<_>>()
     {
-        if store.txn(attempt).await.context("ask the etcd whose it is")?.succeeded {
-            return std::fs::write(state_dir.join(OUTSIDE_FILE), "").context("record that the store is outside");
+        if store.txn(attempt).await.context("check which cluster owns the etcd")?.succeeded {
+            return std::fs::write(state_dir.join(OUTSIDE_FILE), "").context("record that the store is external");
         }
     }
     bail!(
@@ -149,27 +148,27 @@ async fn claim(store: &impl Storage, state_dir: &Path, pki: &Pki) -> Result<()> 
     )
 }
 
-/// Gives an etcd outside to the cluster whose CA has this hash.
+/// Assigns an external etcd to the cluster whose CA has this hash.
 pub(crate) fn owner_update(hash: String) -> Op {
     Op::Put { key: OWNER_KEY.into(), value: hash.into(), lease: 0 }
 }
 
-/// Settings of a store without a control plane.
+/// Settings of a standalone store.
 #[derive(Debug)]
 pub struct StoreServerOptions {
     /// The directory of all state: `store/`, `pki/`.
     pub state_dir: PathBuf,
     /// The store.
     pub store: Embedded,
-    /// How long history is kept. `None` leaves its removal to clients, as kube-apiserver does it.
+    /// How long history is kept. `None` leaves compaction to clients such as kube-apiserver.
     pub history: Option<Duration>,
-    /// Where other members reach this one. `None` for a store with one member.
+    /// The peer address. `None` for a single-member store.
     pub peer: Option<SocketAddr>,
     /// A member that serves clients. A new store joins its cluster, and needs its `pki/`.
     pub join: Option<String>,
 }
 
-/// Runs a store alone, for API servers elsewhere, until `stop`.
+/// Runs a standalone store for remote API servers, until `stop`.
 ///
 /// # Errors
 /// The state cannot be read or written. The error names the directory.
@@ -187,7 +186,7 @@ pub async fn serve_store(options: StoreServerOptions, stop: CancellationToken) -
     }
     let mut outcome = Ok(());
     while let Some(task) = tasks.join_next().await {
-        outcome = outcome.and(task.context("a task of the store panicked").flatten());
+        outcome = outcome.and(task.context("a store task panicked").flatten());
         // Tasks end early only if they fail.
         stop.cancel();
     }
@@ -195,25 +194,27 @@ pub async fn serve_store(options: StoreServerOptions, stop: CancellationToken) -
     outcome
 }
 
-/// Makes this store a member of another one's cluster, unless it is.
+/// Joins another store's cluster, unless this store is already a member.
 async fn join(member: &str, peer: Option<SocketAddr>, state_dir: &Path) -> Result<()> {
     if membership::member_id(state_dir)?.is_some() {
         return Ok(());
     }
     let store = state_dir.join("store");
-    ensure!(!store.exists(), "{} belongs to a cluster of its own: remove it, or leave out --join", store.display());
-    let peer = peer.context("other members need an address to reach this one: give --peer-listen")?;
+    ensure!(!store.exists(), "{} belongs to another cluster: remove it, or omit --join", store.display());
+    let peer = peer.context("this member has no peer address: set --peer-listen")?;
     let file = |name| state_dir.join("pki").join(name);
     let identity = Some((file("etcd-client.crt"), file("etcd-client.key")));
     let channel = skep_etcd::connect(member, &Credentials { ca: Some(file("etcd-ca.crt")), identity })?;
     let request = MemberAddRequest { peer_urls: vec![format!("https://{peer}")], is_learner: true };
     let added = ClusterClient::new(channel).member_add(request).await;
-    let added = added.map_err(|status| anyhow!("{}", status.message())).with_context(|| format!("ask {member}"))?;
-    let id = added.into_inner().member.context("the answer names no member")?.id;
+    let added = added
+        .map_err(|status| anyhow!("{}", status.message()))
+        .with_context(|| format!("send join request to {member}"))?;
+    let id = added.into_inner().member.context("join response contains no member")?.id;
     membership::set_member_id(state_dir, id)
 }
 
-/// Opens the store, and waits until most of its members are there.
+/// Opens the store, and waits for a quorum.
 async fn open(options: &Embedded, peer: Option<SocketAddr>, state_dir: &Path, pki: &Pki) -> Result<Store> {
     let joined = membership::member_id(state_dir)?;
     let mut raft = skep_raft::Options::new(state_dir.join("store"), joined.unwrap_or(FOUNDER));
@@ -244,13 +245,13 @@ async fn open(options: &Embedded, peer: Option<SocketAddr>, state_dir: &Path, pk
 /// # Errors
 /// The snapshot is damaged, or there is a store already.
 pub fn restore_store(snapshot: &Path, state_dir: &Path, keep_revision: bool) -> Result<()> {
-    // First, so that a fault of the file is not reported as one of the disk.
+    // Checked first, so that a corrupt file is not reported as a disk error.
     skep_etcd::snapshot::status(snapshot).with_context(|| format!("read {}", snapshot.display()))?;
     let options = skep_raft::Options::new(state_dir.join("store"), FOUNDER);
     let restored = skep_raft::import(&options, |put| {
         let mut header = skep_etcd::snapshot::records(snapshot, put)?;
         if !keep_revision {
-            // Clients that know later revisions are told to read everything again.
+            // Clients that know later revisions are told to relist.
             header.revision += REVISIONS_SKIPPED;
             header.compact_revision = header.revision;
         }
@@ -287,14 +288,14 @@ async fn serve(
             tasks.spawn(async move { server.serve_socket(listener, stop).await.context("serve the store's socket") });
         }
         Err(error) => {
-            tracing::warn!(socket = %socket.display(), %error, "`skep store` needs --endpoints, since there is no socket");
+            tracing::warn!(socket = %socket.display(), %error, "failed to bind the store's socket; `skep store` needs --endpoints");
         }
     }
     if let (Some(listener), Some(address)) = (options.listener, address) {
         let tls = tls(pki, address, &options.names)?;
         listener.set_nonblocking(true)?;
         let (listener, stop) = (tokio::net::TcpListener::from_std(listener)?, stop.clone());
-        tracing::info!(url, "the store serves etcd's API");
+        tracing::info!(url, "serving the etcd API");
         tasks.spawn(async move {
             server.serve(listener, tls, stop).await;
             Ok(())
@@ -358,12 +359,12 @@ pub(crate) fn renew_client_files(pki: &Pki) -> Result<()> {
     if is_due && pki.dir().join("etcd-client.crt").exists() { write_client_files(pki) } else { Ok(()) }
 }
 
-/// Ends the process when the store fails, because only a restart can reopen it.
+/// Exits the process when the store fails, because only a restart can reopen it.
 async fn fail_with(store: Store, stop: CancellationToken) -> Result<()> {
     stop.run_until_cancelled(store.failed()).await.map_or(Ok(()), |error| Err(error.into()))
 }
 
-/// Removes history that no watch needs any more.
+/// Compacts history that no watch needs any more.
 async fn compact(store: impl Storage, retention: Retention, stop: CancellationToken) -> Result<()> {
     let mut compactor = Compactor::new(retention);
     let mut every = tokio::time::interval(compactor.interval());
@@ -386,7 +387,7 @@ mod tests {
 
     use super::*;
 
-    /// A store alone, with a client on its socket, and what stops it.
+    /// A standalone store, a client on its socket, and its stop token.
     async fn serve(state_dir: &Path, backup: Option<Schedule>) -> (Client, impl AsyncFnOnce()) {
         let store = Embedded { backup, ..Embedded::default() };
         run(StoreServerOptions { state_dir: state_dir.to_owned(), store, history: None, peer: None, join: None }).await
@@ -453,7 +454,7 @@ mod tests {
             found.kvs.iter().map(|kv| (&kv.key[..], kv.mod_revision)).collect::<Vec<_>>(),
             [(&b"a"[..], revision)]
         );
-        // Whoever has seen the later key starts again.
+        // A client that has seen the later key must relist.
         let mut watch = client.watch("a".into(), None, revision + 2);
         let ended = futures::StreamExt::next(&mut watch).await.unwrap();
         assert!(matches!(ended, Err(skep_store::StoreError::Compacted { .. })), "{ended:?}");
@@ -461,7 +462,7 @@ mod tests {
         stop().await;
     }
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_store_alone_gets_a_second_member() {
+    async fn a_standalone_store_gets_a_second_member() {
         let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let listen = || TcpListener::bind("127.0.0.1:0").unwrap();
         let peer = || Some(listen().local_addr().unwrap());

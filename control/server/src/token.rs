@@ -19,7 +19,7 @@ const NAME_PREFIX: &str = "bootstrap-token-";
 const ID_LEN: usize = 6;
 const SECRET_LEN: usize = 16;
 const NODES_GROUP: &str = "system:bootstrappers:skep:default-node-token";
-/// The group of tokens with which servers join. They open the cluster's keys.
+/// The group of tokens with which servers join. They grant access to the cluster's keys.
 pub(crate) const SERVERS_GROUP: &str = "system:bootstrappers:skep:server";
 const ALPHABET: &[u8] = b"abcdefghijklmnopqrstuvwxyz0123456789";
 
@@ -30,7 +30,7 @@ pub struct Token {
     secret: String,
 }
 
-/// Who may join with a token.
+/// The kind of machine that may join with a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenUse {
     /// Nodes.
@@ -102,7 +102,7 @@ fn api(client: &Client) -> Api<Secret> {
 /// Stores a token in the cluster. It expires after `lifetime`, or never.
 ///
 /// # Errors
-/// Errors of the API, for example if the ID is in use.
+/// The ID is in use, the lifetime is too long, or the request fails.
 pub async fn create_token(
     client: &Client,
     token: &Token,
@@ -149,7 +149,7 @@ pub async fn create_token(
 /// All tokens of the cluster, sorted by ID.
 ///
 /// # Errors
-/// Errors of the API.
+/// The Secrets in `kube-system` cannot be listed.
 pub async fn list_tokens(client: &Client) -> Result<Vec<Entry>> {
     let of_type = ListParams::default().fields(&format!("type={TYPE}"));
     let secrets = api(client).list(&of_type).await.context("list tokens")?;
@@ -169,7 +169,7 @@ fn entry(secret: &Secret) -> Option<Entry> {
 /// Deletes a token.
 ///
 /// # Errors
-/// Errors of the API, for example if the ID is unknown.
+/// The ID is unknown, or the request fails.
 pub async fn delete_token(client: &Client, id: &str) -> Result<()> {
     let name = format!("{NAME_PREFIX}{id}");
     api(client).delete(&name, &DeleteParams::default()).await.with_context(|| format!("delete the token {id}"))?;

@@ -1,25 +1,25 @@
-//! Parts of the control plane that run elsewhere.
+//! Control plane components that run elsewhere.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use skep_controllers::{Controller, UnknownController};
 
-/// The parts that this process leaves out, e.g. because upstream's programs do their work.
+/// The components that this process disables, e.g. because upstream's binaries replace them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Without {
     /// The scheduler.
     pub scheduler: bool,
     /// Some of the controllers.
     pub controllers: BTreeSet<Controller>,
-    /// The Service `kube-dns`, which belongs to the name servers of our nodes.
+    /// The Service `kube-dns`, which belongs to the DNS servers of our nodes.
     pub dns: bool,
     /// The pages at `/ui`.
     pub dashboard: bool,
 }
 
 impl Without {
-    /// The upstream components that do the work of the left-out parts, by name.
+    /// The upstream components that do the work of the disabled ones, by name.
     #[must_use]
     pub fn components(&self) -> Vec<&'static str> {
         let scheduler = self.scheduler.then_some("kube-scheduler");
@@ -40,7 +40,8 @@ impl FromStr for Without {
                 "scheduler" => without.scheduler = true,
                 "dns" => without.dns = true,
                 "dashboard" => without.dashboard = true,
-                // Upstream's neither approves the serving certificates of nodes nor revokes any.
+                // kube-controller-manager neither approves the serving certificates of nodes nor
+                // revokes any.
                 "controllers" => without.controllers.extend(Controller::ALL.into_iter().filter(|controller| {
                     !matches!(controller, Controller::CsrApproving | Controller::IssuedCertificate)
                 })),

@@ -1,7 +1,7 @@
 //! The controllers and the scheduler. They run on the server that holds their Leases, and stand by
 //! on others.
 //!
-//! They have threads of their own, so the API answers and the Leases are renewed however long a
+//! They have threads of their own, so the API responds and the Leases are renewed however long a
 //! reconcile or a scheduling cycle computes.
 
 use anyhow::{Context as _, Result};
@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::leader_election::Candidate;
 
-/// The Lease of upstream's kube-controller-manager. If that program does a part of the work, it
+/// The Lease of upstream's kube-controller-manager. If that binary does a part of the work, it
 /// needs the Lease for itself.
 const CONTROLLERS_LEASE: &str = "kube-controller-manager";
 const REMAINING_CONTROLLERS_LEASE: &str = "skep-controller-manager";
@@ -64,7 +64,7 @@ impl Workers {
                 let term = stop.child_token();
                 let _end = term.clone().drop_guard();
                 if let Err(error) = self.work(term).await {
-                    return tracing::error!(error = format!("{error:#}"), "the controllers or the scheduler failed");
+                    return tracing::error!(error = format!("{error:#}"), "controllers or scheduler failed");
                 }
             }
         };

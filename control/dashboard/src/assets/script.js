@@ -1,4 +1,4 @@
-// What HTML cannot do: pages that stay up to date, logs that are followed, and shells.
+// Live page updates, log following, and shells.
 'use strict';
 
 const REFRESH_MS = 5000;
@@ -17,7 +17,7 @@ function morph(old, now) {
     if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   }
   for (const { name } of [...old.attributes]) {
-    // What the user has opened stays open.
+    // Elements that the user has opened stay open.
     if (!now.hasAttribute(name) && name !== 'open') old.removeAttribute(name);
   }
   const [before, after] = [[...old.childNodes], [...now.childNodes]];
@@ -39,7 +39,7 @@ async function refresh() {
     const now = new DOMParser().parseFromString(await response.text(), 'text/html').querySelector('#live');
     if (now) morph(live, now);
   } catch (error) {
-    // The server is away, or a newer request took the place of this one. The next one tries again.
+    // The server is unreachable, or a newer request replaced this one. The next refresh retries.
     if (error.name !== 'AbortError') console.warn(error);
   }
 }
@@ -128,7 +128,7 @@ if (log) {
   follow().catch((error) => { state.textContent = error.message; });
 }
 
-// A terminal that knows lines, carriage returns and backspaces, and leaves out all else.
+// A minimal terminal: handles newlines, carriage returns and backspaces, and ignores the rest.
 class Screen {
   constructor(element) {
     this.element = element;

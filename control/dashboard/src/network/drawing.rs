@@ -1,4 +1,4 @@
-//! The map: clients on the left, what they use to their right.
+//! Draws the map: clients on the left, their servers to the right.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,13 +12,13 @@ const BOX_HEIGHT: usize = 40;
 const COLUMN: usize = 330;
 const ROW: usize = 56;
 const MARGIN: usize = 16;
-/// How far a line goes straight on before it turns.
+/// The straight length of a line before it bends.
 const BEND: usize = (COLUMN - BOX_WIDTH) / 2;
 
 /// Longer chains continue in the last column.
 const COLUMNS_MAX: usize = 5;
 
-/// Longer names are cut. Their whole text is the box's title.
+/// Longer names are truncated. The full name is the box's title.
 const NAME_LEN_MAX: usize = 24;
 
 type Links<'a> = [(&'a str, &'a str, &'a Link)];
@@ -56,7 +56,7 @@ fn line(from: (usize, usize), to: (usize, usize), link: &Link) -> Markup {
     let (x2, x3) = if to.0 > from.0 { (end.0, end.0 - BEND) } else { (end.0 + BOX_WIDTH, end.0 + BOX_WIDTH + BEND) };
     let path = format!("M{x1} {y1}C{} {y1} {x3} {y2} {x2} {y2}", x1 + BEND);
     let is_refused = link.refused > 0;
-    // Ten times the connections, one pixel more.
+    // One more pixel per tenfold increase in connections.
     let width = 1 + (link.forwarded + link.refused).max(1).ilog10().min(4);
     let (x, y) = (usize::midpoint(x1 + BEND, x3), usize::midpoint(y1, y2));
     html! {
@@ -85,13 +85,13 @@ fn workload(name: &str, place: (usize, usize)) -> Markup {
     }
 }
 
-/// A name's column is its distance from those that nobody connects to. In a column, names are near
+/// A name's column is its distance from the names without clients. In a column, names are near
 /// their clients.
 fn places<'a>(links: &Links<'a>) -> Places<'a> {
     let names: BTreeSet<&str> = links.iter().flat_map(|(from, to, _)| [*from, *to]).collect();
     let used: BTreeSet<&str> = links.iter().filter(|(from, to, _)| from != to).map(|(_, to, _)| *to).collect();
     let mut columns: BTreeMap<&str, usize> = BTreeMap::new();
-    // Each round starts with what no earlier one has reached, which is on a circle.
+    // Each round starts at a name that no earlier round reached, which is on a cycle.
     while columns.len() < names.len() {
         let mut left = names.iter().filter(|name| !columns.contains_key(**name));
         let starts: Vec<&str> = match left.clone().filter(|name| !used.contains(**name)).copied().collect::<Vec<_>>() {

@@ -1,4 +1,4 @@
-//! One connection, as a node reports it, and the names of its ends.
+//! A connection as a node reports it, and the names of its endpoints.
 
 use std::collections::HashMap;
 
@@ -21,12 +21,12 @@ pub(crate) struct Flow {
     pub service: Option<String>,
     /// `forwarded`, `refused` or `dropped`.
     pub verdict: Option<String>,
-    /// Why it was not forwarded.
+    /// Why the connection was not forwarded.
     pub reason: Option<String>,
     /// The NetworkPolicy that refused it, `namespace/name`.
     pub policy: Option<String>,
     pub latency_us: Option<u64>,
-    /// In a line of its own: how many connections the node could not report.
+    /// Sent on a separate line: the number of flow events that the node lost.
     pub lost: Option<u64>,
 }
 
@@ -86,7 +86,7 @@ impl Flow {
     }
 }
 
-/// The workload of a pod `namespace/name`, by the way in which controllers name their pods.
+/// The workload of a pod `namespace/name`, derived from the controllers' naming scheme.
 fn workload(pod: &str) -> String {
     let is_generated = |part: &str, lens: std::ops::RangeInclusive<usize>| {
         lens.contains(&part.len()) && part.chars().all(|character| GENERATED.contains(character))

@@ -1,4 +1,4 @@
-//! Connections, summed up by the workloads at their ends.
+//! Connections, aggregated by source and destination workload.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use super::flow::{Flow, NodeNames};
 /// How long a link stays after its last connection.
 const KEPT: Duration = Duration::from_secs(60);
 
-/// More links would be no map. Refusals and busy links stay.
+/// More links would be unreadable. Refused and busy links are kept.
 const LINKS_MAX: usize = 80;
 
 /// The links between workloads, by their ends.
@@ -24,13 +24,13 @@ pub(crate) struct Graph {
 pub(crate) struct Link {
     pub forwarded: u64,
     pub refused: u64,
-    /// Why the last refused one was refused.
+    /// The reason for the last refusal.
     pub reason: Option<String>,
     /// The policy that refused it.
     pub policy: Option<String>,
     /// The Service of the last connection.
     pub service: Option<String>,
-    /// How long the last connect took, in microseconds.
+    /// The latency of the last connect, in microseconds.
     pub latency_us: Option<u64>,
     last: Instant,
 }
@@ -59,7 +59,7 @@ impl Graph {
         link.latency_us = flow.latency_us.or(link.latency_us);
     }
 
-    /// Forgets old links.
+    /// Removes expired links.
     pub(crate) fn expire(&mut self, now: Instant) {
         self.links.retain(|_, link| now.duration_since(link.last) < KEPT);
     }
@@ -70,7 +70,7 @@ impl Graph {
         links.sort_by_key(|(.., link)| std::cmp::Reverse((link.refused > 0, link.forwarded)));
         let others = links.len().saturating_sub(LINKS_MAX);
         links.truncate(LINKS_MAX);
-        // Places on the map must not depend on the numbers.
+        // Positions on the map must not depend on the counts.
         links.sort_by_key(|(from, to, _)| (*from, *to));
         (links, others)
     }
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_count_and_end() {
+    fn links_are_counted_and_expire() {
         let (mut graph, now) = (Graph::default(), Instant::now());
         graph.add(flow("a/web-0", "a/db-0", "forwarded"), &nodes(), now);
         graph.add(flow("a/web-1", "a/db-0", "forwarded"), &nodes(), now);

@@ -1,4 +1,4 @@
-//! What the nodes' kernels report, which all viewers of the map share.
+//! The nodes' flow events, shared by all viewers of the map.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -16,17 +16,17 @@ use super::graph::Graph;
 use crate::api::kernel_path;
 use crate::kind::NODES;
 
-/// When to ask a node again that did not answer.
+/// The retry interval for a node that did not respond.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// How often the list of nodes is read.
 const REFRESH: Duration = Duration::from_secs(30);
 
-/// A longer line of a node is no connection.
+/// The maximum length of a flow line.
 const LINE_LEN_MAX: u64 = 64 << 10;
 
-/// Follows the nodes while somebody looks at the map.
-pub(crate) struct Observatory {
+/// Streams flows from the nodes while the map has a viewer.
+pub(crate) struct FlowCollector {
     client: Client,
     stop: CancellationToken,
     current: Mutex<Weak<Traffic>>,
@@ -41,17 +41,17 @@ pub(crate) struct Traffic {
 #[derive(Default)]
 pub(crate) struct Seen {
     pub graph: Graph,
-    /// Why a node reports nothing.
+    /// Errors by node.
     pub problems: BTreeMap<String, String>,
     nodes: NodeNames,
 }
 
-impl Observatory {
+impl FlowCollector {
     pub(crate) fn new(client: &Client, stop: &CancellationToken) -> Self {
         Self { client: client.clone(), stop: stop.clone(), current: Mutex::default() }
     }
 
-    /// The traffic, for a user who may look into the nodes.
+    /// The traffic, for a user who may get `nodes/proxy`.
     pub(crate) fn watch(&self) -> Arc<Traffic> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(traffic) = current.upgrade() {
@@ -71,7 +71,7 @@ impl Observatory {
 }
 
 impl Traffic {
-    /// What was reported until now.
+    /// A snapshot of the traffic so far.
     pub(crate) fn seen(&self) -> MutexGuard<'_, Seen> {
         let mut seen = self.lock();
         seen.graph.expire(Instant::now());
@@ -94,7 +94,7 @@ async fn follow_all(client: Client, traffic: Weak<Traffic>) {
         };
         let Some(traffic) = traffic.upgrade() else { return };
         match listed {
-            Err(error) => tracing::warn!(error, "the map of connections cannot list the nodes"),
+            Err(error) => tracing::warn!(error, "failed to list nodes for the connection map"),
             Ok(nodes) => {
                 let nodes = NodeNames::new(&nodes);
                 let names = nodes.all();
@@ -119,7 +119,7 @@ async fn follow_all(client: Client, traffic: Weak<Traffic>) {
     }
 }
 
-/// Follows the connections of a node, also after its daemon has started again.
+/// Streams a node's flows, and reconnects after its daemon restarts.
 async fn follow(client: Client, node: String, traffic: Weak<Traffic>) {
     loop {
         let request = Request::get(kernel_path(&node, "flows")).body(Vec::new());
@@ -153,7 +153,7 @@ async fn read(lines: impl AsyncBufRead, node: &str, traffic: &Weak<Traffic>) {
         let mut seen = traffic.lock();
         let Seen { graph, problems, nodes } = &mut *seen;
         problems.remove(node);
-        // A newer node may report what this version does not know.
+        // A newer node may report events that this version does not know.
         if let Ok(flow) = serde_json::from_slice::<Flow>(&line) {
             graph.add(flow, nodes, Instant::now());
         }

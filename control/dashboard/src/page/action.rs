@@ -1,4 +1,4 @@
-//! What buttons do.
+//! Actions on objects: delete, scale, restart.
 
 use http::{Response, StatusCode};
 use jiff::Timestamp;
@@ -54,7 +54,7 @@ pub(super) async fn buttons(visit: &Visit, kind: &Kind<'_>, namespace: &str, obj
     }
 }
 
-/// The question before an object is deleted, scaled or restarted.
+/// The confirmation page before an object is deleted, scaled or restarted.
 pub(crate) fn ask(
     visit: &Visit,
     kind: &Kind<'_>,
@@ -69,13 +69,13 @@ pub(crate) fn ask(
                 "scale" => {
                     @let replicas = replicas(&visit.query)?;
                     h2 { "Scale this " (kind.kind) " to " (replicas) "?" }
-                    p { "Pods are started or stopped until there are so many." }
+                    p { "Pods are started or stopped to reach this number." }
                     input type="hidden" name="replicas" value=(replicas);
                     button { "Scale " (name) }
                 },
                 "restart" => {
                     h2 { "Restart this " (kind.kind) "?" }
-                    p { "New pods take the place of all its pods, as in an update." }
+                    p { "All its pods are replaced, as in an update." }
                     button { "Restart " (name) }
                 },
                 _ => {
@@ -98,17 +98,17 @@ fn replicas(form: &Query) -> Result<u32, ApiError> {
 fn consequence(kind: &Kind<'_>) -> &'static str {
     match kind.plural {
         "namespaces" => "Everything in the namespace is deleted, too.",
-        "pods" => "Its containers are stopped. If a workload controls it, another pod takes its place.",
+        "pods" => "Its containers are stopped. If a workload controls it, a new pod replaces it.",
         "persistentvolumeclaims" | "persistentvolumes" => "The data in the volume may be lost.",
         "nodes" => "Its pods are deleted, too.",
         _ if kind.is_scalable() || kind.is_restartable() || matches!(kind.plural, "jobs" | "cronjobs") => {
             "Its pods are deleted, too."
         }
-        _ => "What uses it may stop working.",
+        _ => "Anything that uses it may stop working.",
     }
 }
 
-/// Does what a form asks for, and returns to the object's page, or to the list if it is gone.
+/// Performs a form's action, and redirects to the object's page, or to the list if it is gone.
 pub(crate) async fn perform(
     visit: &Visit,
     kind: &Kind<'_>,
@@ -146,11 +146,11 @@ pub(crate) async fn perform(
     Ok(answer::redirect(&visit.link_with(&kind.page_path(namespace, name), &[("done", done)])))
 }
 
-/// Says what the last action did.
+/// The notice about the last action.
 pub(super) fn notice(visit: &Visit) -> Markup {
     let text = match visit.query.get("done") {
         "scaled" => "The number of replicas is set.",
-        "restarted" => "New pods take the place of the old ones.",
+        "restarted" => "The pods are being replaced.",
         "saved" | "changed" => "Saved.",
         _ => "",
     };

@@ -18,7 +18,7 @@ use crate::visit::Visit;
 /// Rows on a page.
 const PAGE_LEN: usize = 200;
 
-/// How many objects are read at once to find those with a text.
+/// The chunk size when filtering by text.
 const CHUNK_LEN: usize = 500;
 
 /// How many requests for single rows run at once.
@@ -79,7 +79,7 @@ pub(super) fn filter(visit: &Visit, section: &Section, only: &str) -> Markup {
     }
 }
 
-/// Leads to the next page, and to the first one.
+/// Links to the next page and to the first one.
 fn more(visit: &Visit, section: &Section, kind: &Kind<'_>, table: &Table) -> Markup {
     let page = format!("/ui/{}", section.path);
     let at = |start: &str| visit.link_with(&page, &[("kind", kind.plural), ("from", start)]);
@@ -105,14 +105,14 @@ async fn rows(visit: &Visit, kind: &Kind<'_>) -> Result<Table, ApiError> {
         return page(visit, kind, PAGE_LEN, visit.query.get("from")).await;
     }
     let mut found = page(visit, kind, CHUNK_LEN, "").await?;
-    // Rows of many objects cost much. What is counted can be found without them.
+    // Table rows are expensive. Counted resources can be searched without them.
     if !found.metadata.next.is_empty()
         && let Some(keys) = visit.summary.find(kind.plural, visit.namespace.as_deref(), &wanted, PAGE_LEN)
     {
         return named(visit, kind, keys).await;
     }
     found.rows.retain(|row| row.contains(&wanted));
-    // Reads on until the page is full.
+    // Continues until the page is full.
     while found.rows.len() < PAGE_LEN && !found.metadata.next.is_empty() {
         let next = page(visit, kind, CHUNK_LEN, &found.metadata.next).await?;
         found.metadata = next.metadata;

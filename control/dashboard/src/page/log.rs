@@ -32,12 +32,12 @@ pub(crate) async fn show(visit: &Visit, namespace: &str, name: &str) -> Result<R
             a.button href=(source) { "As text" }
         }
         pre #log data-source=(source) tabindex="0" role="log" aria-label="Log" {}
-        p #log-state .calm role="status" { noscript { "Following a log needs scripts. " a href=(source) { "Show it as text" } } }
+        p #log-state .calm role="status" { noscript { "Following a log requires JavaScript. " a href=(source) { "Show it as text" } } }
     };
     Ok(Page { title: name, section: PODS.section(), content }.render(visit))
 }
 
-/// The log as text, with new lines while the browser listens if it asks to follow.
+/// The log as text. Streams new lines if the browser asks to follow.
 pub(crate) async fn stream(api: &Api, query: &Query, namespace: &str, name: &str) -> Result<Response<Body>, ApiError> {
     let options = text_of(&[
         ("container", query.get("container")),

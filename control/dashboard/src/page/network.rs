@@ -18,28 +18,28 @@ use crate::answer::with_type;
 use crate::api::{Api, ApiError};
 use crate::frame::Page;
 use crate::kind::NODES;
-use crate::network::{Observatory, Seen, Traffic, draw};
+use crate::network::{FlowCollector, Seen, Traffic, draw};
 use crate::visit::{Query, Visit};
 
 /// How often the map is drawn.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// After this time without a change, a comment shows whether the browser is still there.
+/// The keepalive interval: an SSE comment detects a browser that has disconnected.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
-const REFUSED: &str = "You may not look into the nodes. This needs the right to get nodes/proxy.";
+const REFUSED: &str = "The connection map requires permission to get nodes/proxy.";
 
 pub(crate) async fn show(visit: &Visit) -> Response<Body> {
     let may_look = may_look(&visit.api).await;
     let content = html! {
-        h1 { "Who talks to whom" }
+        h1 { "Connection map" }
         p.calm {
             "New connections of the last minute, as the nodes' kernels see them"
             @if let Some(namespace) = &visit.namespace { ", from and to " (namespace) } "."
         }
         @if may_look {
             div data-stream=(visit.link("/ui/network/live")) {
-                p role="status" { "Waiting for the next connection…" noscript { " The map needs scripts." } }
+                p role="status" { "Waiting for the next connection…" noscript { " The map requires JavaScript." } }
             }
         } @else {
             p.problem { (REFUSED) }
@@ -48,12 +48,12 @@ pub(crate) async fn show(visit: &Visit) -> Response<Body> {
     Page { title: "Network", section: "network", content }.render(visit)
 }
 
-/// The map as server-sent events, each with the whole of it.
-pub(crate) async fn stream(api: &Api, query: &Query, observatory: &Observatory) -> Result<Response<Body>, ApiError> {
+/// The map as server-sent events. Each event has the whole map.
+pub(crate) async fn stream(api: &Api, query: &Query, collector: &FlowCollector) -> Result<Response<Body>, ApiError> {
     if !may_look(api).await {
         return Err(ApiError::new(StatusCode::FORBIDDEN, REFUSED));
     }
-    let events = events(observatory.watch(), query.get("namespace").to_owned());
+    let events = events(collector.watch(), query.get("namespace").to_owned());
     let events = events.take_until(api.stop_token().cancelled_owned());
     let frames = events.map(|event| Ok::<_, Infallible>(Frame::data(Bytes::from(event))));
     let body = StreamBody::new(frames).map_err(|never| match never {}).boxed_unsync();
@@ -114,8 +114,8 @@ fn view(Seen { graph, problems, .. }: &Seen, namespace: &str) -> Markup {
                 } }
             }
         }
-        @if others > 0 { p.calm { (others) " quieter links are left out." } }
-        @if graph.lost > 0 { p.calm { (graph.lost) " connections were too many to report." } }
+        @if others > 0 { p.calm { (others) " less active links are not shown." } }
+        @if graph.lost > 0 { p.calm { (graph.lost) " flow events were lost." } }
     }
 }
 
@@ -123,7 +123,7 @@ fn or_none(text: Option<&str>) -> Markup {
     html! { @match text { Some(text) => (text), None => span.none { "–" } } }
 }
 
-/// A time in microseconds, for people.
+/// Formats a duration in microseconds for display.
 pub(super) fn duration(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} µs"),

@@ -1,4 +1,4 @@
-//! An object: its state, what belongs to it, its events.
+//! An object's page: its status, related objects, and events.
 
 pub(crate) mod containers;
 mod data;
@@ -71,7 +71,7 @@ pub(crate) async fn show(
     Ok(Page { title: name, section: kind.section(), content }.render(visit))
 }
 
-/// Name, way back, and the object's other pages.
+/// The header: name, back link, and tabs.
 pub(crate) fn head(visit: &Visit, kind: &Kind<'_>, namespace: &str, name: &str, tab: &str) -> Markup {
     let page = kind.page_path(namespace, name);
     let mut tabs = vec![("", "Overview"), ("yaml", "YAML")];
@@ -135,7 +135,7 @@ fn labels(labels: &Value) -> String {
 
 /// The latest events about an object. `None` if the user may not see them.
 async fn events(visit: &Visit, kind: &Kind<'_>, object: &Value) -> Option<Table> {
-    // A node's events name it, not its UID.
+    // A node's events refer to it by name, not by UID.
     let select = match kind.plural == NODES.plural {
         true => format!("involvedObject.kind=Node,involvedObject.name={}", object["metadata"]["name"].as_str()?),
         false => format!("involvedObject.uid={}", object["metadata"]["uid"].as_str()?),

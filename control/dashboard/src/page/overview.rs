@@ -15,11 +15,11 @@ use crate::summary::{Key, Trouble};
 use crate::tone::Tone;
 use crate::visit::Visit;
 
-/// What is counted, in the order of the page.
+/// The counted resources, in page order.
 const TILES: [&str; 7] =
     ["nodes", "pods", "deployments", "statefulsets", "daemonsets", "jobs", "persistentvolumeclaims"];
 
-/// How many troubles of a kind are listed, and how many warnings.
+/// Maximum problems listed per kind, and maximum warnings.
 const TROUBLES_MAX: usize = 8;
 const WARNINGS_MAX: usize = 12;
 
@@ -35,7 +35,7 @@ pub(crate) async fn show(visit: &Visit) -> Response<Body> {
     let content = html! {
         h1 { (title) }
         div #live {
-            @if allowed.is_empty() { p.problem { "You may not list anything here. Somebody has to give you a role." } }
+            @if allowed.is_empty() { p.problem { "You are not allowed to list anything here. Ask an administrator for a role." } }
             @else { (troubles(visit, &allowed, now)) }
             div.tiles { @for kind in allowed.iter().filter(|kind| kind.plural != EVENTS.plural) { (tile(visit, kind)) } }
             @if allowed.iter().any(|kind| kind.plural == EVENTS.plural) { (warnings(visit, now)) }
@@ -44,7 +44,7 @@ pub(crate) async fn show(visit: &Visit) -> Response<Body> {
     Page { title, section: "", content }.render(visit)
 }
 
-/// What needs a person.
+/// Objects that need attention.
 fn troubles(visit: &Visit, allowed: &[&Kind<'_>], now: Timestamp) -> Markup {
     let found = allowed.iter().filter(|kind| kind.plural != EVENTS.plural);
     let namespace = visit.namespace.as_deref();
@@ -84,7 +84,7 @@ fn line(visit: &Visit, kind: &Kind<'_>, (namespace, name): &Key, trouble: &Troub
     }
 }
 
-/// A kind's number of objects, and how many are in which state. Nothing for kinds that nobody uses.
+/// A kind's object count, by state. Empty for unused kinds.
 fn tile(visit: &Visit, kind: &Kind<'_>) -> Markup {
     let counts = visit.summary.counts(kind.plural, visit.namespace.as_deref());
     let total: usize = counts.values().sum();
@@ -105,7 +105,7 @@ fn tile(visit: &Visit, kind: &Kind<'_>) -> Markup {
     }
 }
 
-/// The shares of the states, in a line.
+/// The proportions of the states, as a bar.
 fn bar(counts: &BTreeMap<&'static str, usize>, total: usize) -> Markup {
     let mut start = 0;
     let parts = counts.iter().map(|(class, count)| {

@@ -30,8 +30,8 @@ pub(crate) async fn show(visit: &Visit, namespace: &str, name: &str) -> Result<R
                     autofocus disabled;
             }
         }
-        p #shell-state .calm role="status" { noscript { "A shell needs scripts." } }
-        p.hint { kbd { "Ctrl C" } " interrupts, " kbd { "Ctrl D" } " ends the input, " kbd { "↑" } " brings back earlier lines." }
+        p #shell-state .calm role="status" { noscript { "The shell requires JavaScript." } }
+        p.hint { kbd { "Ctrl C" } " interrupts, " kbd { "Ctrl D" } " ends the input, " kbd { "↑" } " recalls earlier lines." }
     };
     Ok(Page { title: name, section: PODS.section(), content }.render(visit))
 }

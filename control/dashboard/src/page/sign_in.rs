@@ -1,4 +1,4 @@
-//! Signing in with a token, and out.
+//! Sign-in with a token, and sign-out.
 
 use http::{Response, StatusCode, header};
 use maud::html;
@@ -8,7 +8,7 @@ use crate::api::Api;
 use crate::visit::Query;
 use crate::{answer, assets, frame, route, session};
 
-/// The form. `to` is the page to which it leads.
+/// The form. `to` is the page to redirect to.
 pub(crate) fn form(query: &Query, refusal: Option<&str>) -> Response<Body> {
     let expired = (query.get("why") == "expired").then_some("Your token is no longer valid.");
     let (code, focus) = (if refusal.is_some() { StatusCode::FORBIDDEN } else { StatusCode::OK }, true);
@@ -24,7 +24,7 @@ pub(crate) fn form(query: &Query, refusal: Option<&str>) -> Response<Body> {
             }
             p.hint {
                 "You see and change what this token allows. " code { "kubectl create token NAME" }
-                " makes one for a service account. A browser with a client certificate of the cluster needs none."
+                " creates one for a service account. A browser with a client certificate of the cluster needs none."
             }
         }
     };
@@ -35,7 +35,7 @@ pub(crate) fn form(query: &Query, refusal: Option<&str>) -> Response<Body> {
 pub(crate) async fn submit(connection: Caller, form: &Query) -> Response<Body> {
     let token = form.get("token");
     let Some((cookies, caller)) = session::cookies(token).zip(connection.with_token(token)) else {
-        return self::form(form, Some("This is no token that a browser can keep."));
+        return self::form(form, Some("This token cannot be stored in a cookie."));
     };
     if let Err(error) = Api::new(caller).user().await {
         let why = match error.code {
@@ -44,7 +44,7 @@ pub(crate) async fn submit(connection: Caller, form: &Query) -> Response<Body> {
         };
         return self::form(form, Some(why));
     }
-    // Other addresses would lead away from this site.
+    // Other URLs would be an open redirect.
     let to = Some(form.get("to")).filter(|to| to.starts_with("/ui/")).unwrap_or("/ui/");
     let mut response = answer::redirect(to);
     for cookie in cookies {

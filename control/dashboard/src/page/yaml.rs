@@ -1,4 +1,4 @@
-//! An object as YAML, to read and to change.
+//! An object as YAML, for viewing and editing.
 
 use http::{Response, StatusCode};
 use maud::{Markup, html};
@@ -26,8 +26,7 @@ pub(crate) async fn show(
             p { a.button href=(visit.link_with("", &[("show", "values")])) { "Show it" } }
         }
     } else {
-        // Nobody edits these, and they are a third of the text. The API keeps them if they are
-        // absent.
+        // Managed fields are not edited, and are a third of the text. The API keeps them if absent.
         if let Some(metadata) = object["metadata"].as_object_mut() {
             metadata.remove("managedFields");
         }

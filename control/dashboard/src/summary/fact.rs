@@ -1,26 +1,26 @@
-//! What the overview needs to know of an object. Only the fields that matter are decoded.
+//! Object summaries for the overview. Only the necessary fields are decoded.
 
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use skep_informer::RawObject;
 
-/// How long a pod may take to start or to become ready, in seconds, before somebody should look.
+/// The grace period for a pod to start or to become ready, in seconds.
 const START_S: i64 = 300;
 const READY_S: i64 = 60;
 
-/// Reasons why a container waits that are part of every start.
+/// Waiting reasons that are part of every container start.
 const USUAL: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
-/// An object in short.
+/// The summary of an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Fact {
-    /// What it counts as, e.g. `Running`.
+    /// The class that it is counted in, e.g. `Running`.
     pub class: &'static str,
     pub trouble: Option<Trouble>,
 }
 
-/// What is wrong with an object.
+/// A problem of an object.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Trouble {
     /// E.g. `CrashLoopBackOff`.
@@ -29,8 +29,8 @@ pub(crate) struct Trouble {
     /// For an event: the kind and name of its object.
     pub about: Option<(String, String)>,
     pub since: Option<Timestamp>,
-    /// For how many seconds this is normal.
-    pub patience_s: i64,
+    /// The grace period, in seconds.
+    pub grace_s: i64,
 }
 
 #[derive(Default, Deserialize)]
@@ -68,13 +68,13 @@ struct Condition {
 }
 
 impl Condition {
-    fn trouble(&self, patience_s: i64) -> Trouble {
+    fn trouble(&self, grace_s: i64) -> Trouble {
         let reason = if self.reason.is_empty() { &self.kind } else { &self.reason };
         Trouble {
             reason: reason.clone(),
             message: self.message.clone(),
             since: self.last_transition_time,
-            patience_s,
+            grace_s,
             about: None,
         }
     }
@@ -133,7 +133,7 @@ fn pod_fact(Object { metadata, status, .. }: Object<Nothing, PodStatus>) -> Fact
             let reason = if status.reason.is_empty() { "Failed".to_owned() } else { status.reason };
             let since = metadata.creation_timestamp;
             let trouble = Trouble { reason, message: status.message, since, ..Trouble::default() };
-            // The job starts another one, or says itself that it failed.
+            // The Job starts another pod, or reports the failure itself.
             return fact("Failed", Some(trouble).filter(|_| !of_job));
         }
         _ => {}
@@ -156,7 +156,7 @@ fn pod_fact(Object { metadata, status, .. }: Object<Nothing, PodStatus>) -> Fact
     }
     if status.phase == "Pending" {
         let since = metadata.creation_timestamp;
-        let slow = Trouble { reason: "SlowStart".to_owned(), since, patience_s: START_S, ..Trouble::default() };
+        let slow = Trouble { reason: "SlowStart".to_owned(), since, grace_s: START_S, ..Trouble::default() };
         return fact("Pending", Some(slow));
     }
     match find(&status.conditions, "Ready", "False") {
@@ -276,7 +276,7 @@ pub(super) fn event(object: &RawObject) -> Option<Fact> {
         message: event.message,
         about: Some((event.involved_object.kind, event.involved_object.name)),
         since: last.or(event.last_timestamp).or(event.event_time),
-        patience_s: 0,
+        grace_s: 0,
     };
     Some(Fact { class: "Warning", trouble: Some(trouble) })
 }

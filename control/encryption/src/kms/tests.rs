@@ -15,7 +15,7 @@ use crate::v2::{DecryptResponse, EncryptResponse, StatusResponse};
 
 const KEY: &[u8] = b"/registry/core/secrets/default/a";
 
-/// A plugin that returns what it should encrypt. Its key has a number.
+/// A plugin that returns the plaintext unchanged. Its key ID is a number.
 #[derive(Clone, Default)]
 struct Plugin {
     key: Arc<AtomicUsize>,
@@ -68,7 +68,7 @@ async fn a_plugin_encrypts_the_seed_of_the_keys() {
     let value = Bytes::from_static(br#"{"kind":"Secret"}"#);
     let first = encryption(&dir);
     assert!(refresh(&first).await.is_err());
-    assert!(first.encrypt(KEY, &value).unwrap_err().contains("KMS plugin \"vault\" does not answer"));
+    assert!(first.encrypt(KEY, &value).unwrap_err().contains("KMS plugin \"vault\" is unavailable"));
 
     let _serving = serve(&plugin, &dir);
     refresh(&first).await.unwrap();

@@ -72,7 +72,7 @@ pub(super) fn roles() -> Vec<ClusterRole> {
     ]
 }
 
-/// Upstream's metrics-server brings this role.
+/// Upstream's metrics-server installs this role.
 fn metrics_reader() -> ClusterRole {
     let mut role = role("system:aggregated-metrics-reader", [rule(READ, &[METRICS], &["nodes", "pods"])]);
     role.metadata.labels.get_or_insert_default().extend(["admin", "edit", "view"].into_iter().flat_map(label));

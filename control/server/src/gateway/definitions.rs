@@ -70,7 +70,7 @@ fn metadata(values: Value) -> Value {
     with(map, "additionalProperties", values)
 }
 
-/// What Skep does not support is kept, so that the status can say so.
+/// Unsupported fields are preserved, so that the status can report them.
 fn any() -> Value {
     json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true})
 }

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 
 use super::*;
 
-/// Much more than anything takes here, and less than it takes until a Lease expires.
+/// Much longer than any step here, and shorter than the Lease duration.
 const SOON: Duration = Duration::from_secs(10);
 const LEASE: &str = "kube-scheduler";
 
@@ -44,7 +44,7 @@ impl Cluster {
     }
 }
 
-/// A process that tells when it begins and ends to lead, and writes while it does.
+/// A process that reports when it starts and stops leading, and writes while it leads.
 struct Process {
     stop: CancellationToken,
     news: mpsc::UnboundedReceiver<&'static str>,

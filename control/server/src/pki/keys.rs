@@ -1,7 +1,7 @@
 //! The `pki` directory of a server, and the phases in which its keys are replaced (ADR 296).
 //!
-//! `rotation.json` is written first and is the truth. The other files follow from it, also after a
-//! crash. It has no keys outside a rotation.
+//! `rotation.json` is written first and is the source of truth. The other files derive from it,
+//! also after a crash. It has no keys outside a rotation.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -40,7 +40,7 @@ pub enum Phase {
 pub struct Version {
     /// When the rotation began, in seconds since the Unix epoch.
     pub id: i64,
-    /// How far it is.
+    /// The current phase.
     pub phase: Phase,
 }
 
@@ -59,7 +59,7 @@ impl fmt::Display for Version {
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Rotation {
     version: Option<Version>,
-    /// The CA certificates and the token key from before.
+    /// The previous CA certificates and token key.
     old: Files,
     new: Files,
 }
@@ -101,7 +101,7 @@ impl Pki {
 
     /// A CA. The first use creates its files.
     pub(crate) fn authority(&self, ca: Ca) -> Result<Arc<Authority>> {
-        // Derived, so that all servers of a cluster from before this CA create the same one.
+        // Derived, so that all servers of a cluster that predates this CA create the same one.
         let cluster = (ca == Ca::Nodes).then(|| self.authority(Ca::Cluster)).transpose()?;
         let new_key = || match cluster {
             Some(cluster) => {
@@ -135,7 +135,7 @@ impl Pki {
         Ok(format!("{}\n{}", read_if_present(&path)?, state.rotation.other(TOKEN_KEY_FILE)))
     }
 
-    /// Those of the files that exist, all from the same phase.
+    /// Reads the files that exist, all from the same phase.
     pub(crate) fn read(&self, names: impl Iterator<Item = String>) -> Result<Files> {
         let _state = self.lock();
         read_files(&self.dir, names)
@@ -146,7 +146,7 @@ impl Pki {
         self.lock().rotation.version
     }
 
-    /// Makes the successors of all keys, for the rotation `id`. Nothing is written.
+    /// Generates the successors of all keys, for the rotation `id`. Nothing is written.
     pub(crate) fn successors(&self, id: i64) -> Result<Files> {
         let mut files = Files::from([(TOKEN_KEY_FILE.to_owned(), new_token_key()?)]);
         for (ca, authority) in self.authorities()? {
@@ -158,10 +158,7 @@ impl Pki {
     /// Enters the first phase of a rotation, with the result of [`Pki::successors`].
     pub(crate) fn begin(&self, id: i64, new: Files) -> Result<()> {
         let known: Vec<String> = Ca::ALL.into_iter().flat_map(Ca::files).chain([TOKEN_KEY_FILE.to_owned()]).collect();
-        ensure!(
-            new.keys().all(|name| known.contains(name)),
-            "the new keys have a file that this version does not know"
-        );
+        ensure!(new.keys().all(|name| known.contains(name)), "the new keys include a file unknown to this version");
         let mut state = self.lock();
         let old = Ca::ALL.into_iter().map(Ca::certificate_file).chain([TOKEN_KEY_FILE.to_owned()]);
         let old = read_files(&self.dir, old.filter(|name| new.contains_key(name)))?;
@@ -171,8 +168,8 @@ impl Pki {
     /// Enters the later phases of the rotation in progress, up to `phase`. It never goes back.
     pub(crate) fn advance(&self, phase: Phase) -> Result<()> {
         let mut state = self.lock();
-        let current = state.rotation.version.context("no rotation has begun")?;
-        // Again, in case that the last attempt failed half way.
+        let current = state.rotation.version.context("no rotation in progress")?;
+        // Repeated in case the last attempt failed halfway.
         let rotation = state.rotation.clone();
         self.commit(&mut state, rotation)?;
         for next in [Phase::Issue, Phase::Drop].into_iter().filter(|next| current.phase < *next && *next <= phase) {
@@ -182,7 +179,7 @@ impl Pki {
         Ok(())
     }
 
-    /// Accepts these certificates of the API's clients, whoever signed them.
+    /// Accepts these certificates of the API's clients, regardless of their issuer.
     pub(crate) fn pin(&self, fingerprints: HashSet<String>) -> Result<()> {
         self.authority(Ca::Cluster)?.pin(fingerprints)
     }
@@ -213,7 +210,7 @@ impl Pki {
     }
 }
 
-/// Puts the new keys in place of the old ones, once they sign.
+/// Replaces the old keys with the new ones, once those sign.
 fn install(dir: &Path, rotation: &Rotation) -> Result<()> {
     let is_due = rotation.version.is_some_and(|version| version.phase == Phase::Issue);
     rotation.new.iter().filter(|_| is_due).try_for_each(|(name, text)| write_private(&dir.join(name), text))

@@ -18,7 +18,7 @@ use time::{Duration, OffsetDateTime};
 
 use super::{Authority, Identity, Keys, LEAF_VALID};
 
-/// Makes a certificate with a CA.
+/// Issues a certificate from a CA.
 type Issue = dyn Fn(&Authority) -> Result<Identity> + Send + Sync;
 
 impl Authority {
@@ -132,7 +132,9 @@ impl RenewableCertificate {
         if OffsetDateTime::now_utc() >= current.renew_at || !Arc::ptr_eq(&current.signer, &self.authority.keys()) {
             match renewed(&self.authority, &*self.issue, self.lifetime) {
                 Ok(next) => *current = next,
-                Err(error) => tracing::error!(error = &*error, "cannot renew a certificate of this server"),
+                Err(error) => {
+                    tracing::error!(error = &*error, "failed to renew server certificate; keeping the current one")
+                }
             }
         }
         Arc::clone(&current.certificate)
@@ -147,7 +149,7 @@ fn renewed(authority: &Authority, issue: &Issue, lifetime: Duration) -> Result<C
         identity.certificate_pem.push_str(&signer.chain_pem);
     }
     let (chain, key) = identity.parse()?;
-    let key = rustls::crypto::ring::sign::any_supported_type(&key).context("a certificate's key")?;
+    let key = rustls::crypto::ring::sign::any_supported_type(&key).context("load certificate key")?;
     let renew_at = OffsetDateTime::now_utc().saturating_add(Duration::seconds(lifetime.whole_seconds() / 3 * 2));
     Ok(Current { certificate: Arc::new(CertifiedKey::new(chain, key)), signer, renew_at })
 }

@@ -1,4 +1,4 @@
-//! What a phase of a rotation waits for, and the step to the next one.
+//! Rotation status, and the transition to the next phase.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -95,7 +95,7 @@ impl Rotation {
             }
         };
         if !record::replace(&*self.store, revision, &Record { version, sealed_keys, late_nodes }, more).await? {
-            return conflict("the state of the rotation has changed meanwhile");
+            return conflict("the rotation state changed concurrently");
         }
         tracing::info!(%version, force, "advanced the rotation of the cluster's keys");
         Ok(self.status().await?)
@@ -147,7 +147,7 @@ impl Rotation {
     }
 
     /// The IDs and names of the servers that must follow: all members of the embedded store, or
-    /// else those that run.
+    /// else the running API servers.
     async fn servers(&self) -> Result<BTreeMap<String, String>> {
         if let Some(members) = &self.members {
             let members = members.members().await.context("list the members of the store")?;

@@ -1,4 +1,4 @@
-//! A pod's containers, and the choice of one.
+//! A pod's containers, and the container selector.
 
 use maud::{Markup, html};
 use serde_json::Value;
@@ -38,7 +38,7 @@ pub(super) fn view(visit: &Visit, namespace: &str, pod: &Value) -> Markup {
     }
 }
 
-/// The container of a page: the one in its URL, or the pod's first one that is no init container.
+/// The container of a page: the one in its URL, or the pod's first non-init container.
 pub(crate) fn chosen<'a>(pod: &'a Value, query: &'a Query) -> &'a str {
     match query.get("container") {
         "" => pod["spec"]["containers"][0]["name"].as_str().unwrap_or_default(),
@@ -46,7 +46,7 @@ pub(crate) fn chosen<'a>(pod: &'a Value, query: &'a Query) -> &'a str {
     }
 }
 
-/// Changes the container of a page.
+/// The container selector.
 pub(crate) fn choice(visit: &Visit, pod: &Value, chosen: &str) -> Markup {
     html! {
         @if let Some(namespace) = &visit.namespace { input type="hidden" name="namespace" value=(namespace); }

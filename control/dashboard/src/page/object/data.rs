@@ -30,7 +30,7 @@ pub(super) fn view(visit: &Visit, kind: &Kind<'_>, object: &Value) -> Markup {
                     } @else {
                         @match std::str::from_utf8(&bytes) {
                             Ok(text) => pre tabindex="0" { (text) },
-                            Err(_) => p.calm { "Not a text." },
+                            Err(_) => p.calm { "Binary data." },
                         }
                     }
                 }

@@ -64,10 +64,10 @@ fn fields(plural: &str) -> &'static [Field] {
             ("Kernel", "/status/nodeInfo/kernelVersion"),
             ("System", "/status/nodeInfo/osImage"),
             ("Runtime", "/status/nodeInfo/containerRuntimeVersion"),
-            ("Pod range", "/spec/podCIDR"),
+            ("Pod CIDR", "/spec/podCIDR"),
             ("CPUs", "/status/allocatable/cpu"),
             ("Memory", "/status/allocatable/memory"),
-            ("Pods at most", "/status/allocatable/pods"),
+            ("Max pods", "/status/allocatable/pods"),
         ],
         _ => &[],
     }
@@ -82,7 +82,7 @@ pub(super) fn view(visit: &Visit, kind: &Kind<'_>, namespace: &str, object: &Val
         dl.fields {
             @if kind.plural == PODS.plural { (field("Status", &state(containers::pod_status(object)))) }
             @else if let Some(phase) = object["status"]["phase"].as_str() { (field("Status", &state(phase))) }
-            @if let Some(ended) = time("deletionTimestamp") { (field("Being deleted for", &age(Some(ended), now))) }
+            @if let Some(ended) = time("deletionTimestamp") { (field("Terminating for", &age(Some(ended), now))) }
             @for (label, text) in present { (field(label, &html! { (text) })) }
             @if let Some(node) = object["spec"]["nodeName"].as_str() {
                 (field("Node", &html! { a href=(visit.link(&NODES.page_path("", node))) { (node) } }))
@@ -105,7 +105,7 @@ fn field(label: &str, content: &Markup) -> Markup {
     html! { div { dt { (label) } dd { (content) } } }
 }
 
-/// A value as text. `None` if it says nothing.
+/// A value as text. `None` if it is empty.
 fn plain(value: &Value) -> Option<String> {
     match value {
         Value::String(text) if !text.is_empty() => Some(text.clone()),

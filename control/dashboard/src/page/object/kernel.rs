@@ -1,5 +1,5 @@
-//! A Service in the kernel of each node: its backends, whether they are those that it should have,
-//! and how connections to it go.
+//! A Service in each node's datapath: its backends, whether they are in sync with the API, and its
+//! connection stats.
 
 use futures::future::join_all;
 use maud::{Markup, html};
@@ -63,7 +63,7 @@ struct Latency {
     p99: f64,
 }
 
-/// What one node says.
+/// One node's report.
 struct Report {
     entries: Vec<Entry>,
     differences: Vec<Difference>,
@@ -93,7 +93,7 @@ pub(super) async fn view(visit: &Visit, namespace: &str, name: &str) -> Markup {
     section(&html! {
         div.scroll { table {
             thead { tr {
-                @for title in ["Node", "Port", "Backends", "As it should be", "Connections", "Connect time"] {
+                @for title in ["Node", "Port", "Backends", "In sync", "Connections", "Connect time"] {
                     th scope="col" { (title) }
                 }
             } }
@@ -107,7 +107,7 @@ fn section(content: &Markup) -> Markup {
     html! { section aria-labelledby="kernel" { h2 #kernel { "In the kernel of each node" } (content) } }
 }
 
-/// Asks a node for all that concerns a Service, `namespace/name`.
+/// Fetches a node's datapath state for a Service, `namespace/name`.
 async fn report(visit: &Visit, node: &str, service: &str) -> Result<Report, ApiError> {
     let (entries, differences, stats) = futures::join!(
         visit.api.kernel::<Vec<Entry>>(node, "service"),
@@ -115,7 +115,7 @@ async fn report(visit: &Visit, node: &str, service: &str) -> Result<Report, ApiE
         visit.api.kernel::<Vec<Stats>>(node, "service-stats"),
     );
     let (mut entries, mut differences) = (entries?, differences?);
-    // Nodes without figures have the rest.
+    // A node without stats still reports the rest.
     let mut stats = stats.unwrap_or_default();
     entries.retain(|entry| is_port(&entry.name, service));
     // The cluster IP, node port and other addresses of a port share their backends.
@@ -144,8 +144,8 @@ fn rows(node: &str, report: &Result<Report, ApiError>) -> Markup {
             tr {
                 th scope="row" { (node) }
                 td data-label="Port" { "–" }
-                td data-label="Backends" { "not there" }
-                td.long data-label="As it should be" colspan="3" { (agreement(report.differences.iter().collect())) }
+                td data-label="Backends" { "missing" }
+                td.long data-label="In sync" colspan="3" { (agreement(report.differences.iter().collect())) }
             }
         }
         @for entry in &report.entries {
@@ -155,12 +155,12 @@ fn rows(node: &str, report: &Result<Report, ApiError>) -> Markup {
                 th scope="row" { (node) }
                 td data-label="Port" { (port) }
                 td data-label="Backends" { details {
-                    summary { (entry.active) @if entry.terminating > 0 { ", " (entry.terminating) " ending" } }
+                    summary { (entry.active) @if entry.terminating > 0 { ", " (entry.terminating) " terminating" } }
                     @for backend in &entry.backends {
                         div { (backend.address) ":" (backend.port) @if backend.state != "active" { " " (backend.state) } }
                     }
                 } }
-                td.long data-label="As it should be" { (agreement(report.differences_of(entry))) }
+                td.long data-label="In sync" { (agreement(report.differences_of(entry))) }
                 td data-label="Connections" { @match stats {
                     Some(stats) => {
                         (stats.connections)
@@ -178,7 +178,7 @@ fn rows(node: &str, report: &Result<Report, ApiError>) -> Markup {
     }
 }
 
-/// Whether the tables hold what the API's objects say.
+/// Whether the datapath tables match the API objects.
 fn agreement(differences: Vec<&Difference>) -> Markup {
     html! {
         @if differences.is_empty() { span.state.good { "Yes" } }
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_without_a_connection_has_figures() {
+    fn a_service_without_a_connection_has_stats() {
         let text = r#"[{"service": "a/web", "refused": 2, "connect_latency_us": null}]"#;
         assert!(serde_json::from_str::<Vec<Stats>>(text).is_ok_and(|stats| stats[0].refused == 2));
     }
