@@ -1,4 +1,4 @@
-//! Compiles the protocol between members.
+//! Compiles the peer protocol.
 
 fn main() -> std::io::Result<()> {
     tonic_prost_build::configure().bytes(".").compile_protos(&["proto/member.proto"], &["proto"])

@@ -75,7 +75,7 @@ fn check(errors: &mut Errors, path: &Path<'_>, text: &str, declarations: &Declar
 /// that depend on the input.
 ///
 /// # Errors
-/// The expression is malformed, uses something that does not exist, or has another type.
+/// A message if the expression is malformed, uses an undeclared name, or has the wrong type.
 pub fn compile(text: &str, declarations: &Declarations<'_>, types: &[&str]) -> Result<Program, String> {
     let fault = |why| format!("compilation failed: {why}");
     let program = Program::read(text).map_err(fault)?;
@@ -187,7 +187,7 @@ pub fn type_warnings(
         let params = spec.param_kind.is_some().then_some(params);
         let mut declarations = declarations(Some(schema), params).with_authorizer();
         for variable in spec.variables.iter().flatten() {
-            // An expression that uses the variable reports nothing, then.
+            // Expressions that use the variable then report nothing.
             let _ = declarations.add_variable(&(variable.name.clone(), Program::read(&variable.expression)));
         }
         scopes.push((version, declarations));

@@ -1,4 +1,4 @@
-//! What policies read beside the request, and the parameters of a binding.
+//! The cluster state that policies read, and the parameters of a binding.
 
 use std::sync::Arc;
 
@@ -15,22 +15,22 @@ pub trait Cluster {
     /// The request and its objects in a version of its resource.
     ///
     /// # Errors
-    /// The objects cannot be converted.
+    /// A message if the objects cannot be converted.
     fn document(&mut self, version: &Version) -> Result<Arc<Document>, String>;
-    /// Replaces the new object, which gets its defaults again. Returns whether it differs.
+    /// Replaces the new object and reapplies its defaults. Returns whether it changed.
     ///
     /// # Errors
-    /// The object does not have the type of its resource.
+    /// A message if the object does not match its resource's type.
     fn replace(&mut self, version: &Version, object: Value) -> Result<bool, String>;
     /// The shape of the resource's objects in a version.
     fn shape(&self, version: &Version) -> Option<ObjectShape>;
     /// The namespace of the request. Null if there is none.
     fn namespace(&self) -> &Value;
-    /// Answers the checks of `authorizer`.
+    /// Evaluates the checks of `authorizer`.
     fn authorizer(&self) -> &dyn Authorizer;
-    /// Whether the objects of a kind are in namespaces. `None` if the kind does not exist.
+    /// Whether a kind is namespaced. `None` if the kind does not exist.
     fn scope(&self, kind: &ParamKind) -> Option<Scope>;
-    /// The objects of a kind in a namespace, or in the cluster's scope, that the selector matches.
+    /// The objects of a kind that match the selector, in a namespace or at cluster scope.
     fn list(&self, kind: &ParamKind, namespace: Option<&str>, selector: &LabelSelector) -> Vec<Value>;
     /// One object of a kind.
     fn get(&self, kind: &ParamKind, namespace: Option<&str>, name: &str) -> Option<Value>;
@@ -40,7 +40,7 @@ pub trait Cluster {
 /// is that of the request.
 ///
 /// # Errors
-/// There are none, and the binding does not allow that, or they cannot be found.
+/// A message if the lookup fails, or finds nothing and the binding does not allow that.
 pub(crate) fn parameters(
     cluster: &dyn Cluster,
     kind: Option<&ParamKind>,

@@ -7,7 +7,7 @@ use crate::request::Input;
 
 /// The limit for the cost of all conditions of a webhook or a policy.
 const COST_MAX: u64 = 2_500_000;
-/// Upstream's words.
+/// Upstream's message for an exhausted budget.
 pub(crate) const SPENT: &str =
     "validation failed due to running out of cost budget, no further validation rules will be run";
 
@@ -32,11 +32,11 @@ impl Conditions {
         self.list.is_empty()
     }
 
-    /// Whether all conditions are true. One that is false outweighs errors. With the failure policy
+    /// Whether all conditions are true. A false condition overrides errors. With the failure policy
     /// `Ignore`, a condition with an error does not match.
     ///
     /// # Errors
-    /// A condition has an error, and the failure policy is `Fail`. The request must be refused.
+    /// A message if a condition fails under the failure policy `Fail`. The request must be denied.
     pub fn matches(&self, input: &Input<'_>) -> Result<bool, String> {
         self.matches_with(input, &[])
     }
@@ -74,12 +74,12 @@ pub(crate) fn expression(text: &str) -> (String, Result<Program, String>) {
     (text.to_owned(), Program::read(text))
 }
 
-/// Upstream's words for an error of an evaluation.
+/// Upstream's message for an evaluation error.
 pub(crate) fn failed(expression: &str, why: &str) -> String {
     format!("expression '{expression}' resulted in error: {why}")
 }
 
-/// Upstream's words for a malformed expression.
+/// Upstream's message for a malformed expression.
 pub(crate) fn malformed(why: &str) -> String {
     format!("compilation error: compilation failed: {why}")
 }

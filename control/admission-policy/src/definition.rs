@@ -11,7 +11,7 @@ use skep_cel::{Program, Variable};
 use crate::conditions::{Conditions, expression};
 use crate::matching::Matcher;
 
-/// What validating and mutating policies have in common.
+/// The fields that validating and mutating policies share.
 #[derive(Debug)]
 pub struct Policy {
     /// The policy's name.
@@ -138,7 +138,7 @@ pub struct MutatingPolicy {
 pub(crate) struct Mutation {
     pub text: String,
     pub program: Result<Program, String>,
-    /// Whether the expression is a JSON patch, and no apply configuration.
+    /// Whether the expression is a JSON patch rather than an apply configuration.
     pub is_json_patch: bool,
 }
 
@@ -176,7 +176,7 @@ impl AsRef<Policy> for MutatingPolicy {
 pub struct Binding {
     /// The binding's name.
     pub name: String,
-    /// The policy that it binds.
+    /// The name of the bound policy.
     pub policy: String,
     pub(crate) matcher: Option<Matcher>,
     pub(crate) param_ref: Option<ParamRef>,

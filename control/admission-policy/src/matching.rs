@@ -13,12 +13,12 @@ type LabelMap = BTreeMap<String, String>;
 /// The labels that selectors see.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Labels<'a> {
-    /// Those of the namespace. For a Namespace that is written, its own new ones. `None` for other
-    /// objects in the cluster's scope.
+    /// The namespace's labels. For a write to a Namespace, its own new labels. `None` for other
+    /// cluster-scoped objects.
     pub namespace: Option<&'a LabelMap>,
-    /// Those of the new object. `None` if there is none.
+    /// The new object's labels. `None` if there is no new object.
     pub object: Option<&'a LabelMap>,
-    /// Those of the stored object.
+    /// The stored object's labels.
     pub old_object: Option<&'a LabelMap>,
 }
 
@@ -26,7 +26,7 @@ pub struct Labels<'a> {
 #[derive(Clone, Debug)]
 pub struct Matcher {
     /// `None` for a policy or a binding without rules, which matches every resource. A webhook
-    /// without rules matches none: operators install it so, and add the rules when they run.
+    /// without rules matches none: operators install it that way, and add rules once they run.
     rules: Option<Vec<Rule>>,
     excluded: Vec<Rule>,
     /// Whether only the requested version counts.
@@ -108,7 +108,7 @@ impl Matcher {
     /// requested one has priority.
     ///
     /// # Errors
-    /// The rules match, but a selector is malformed.
+    /// A message if the rules match but a selector is malformed.
     pub fn matches<'a>(&self, request: &'a Request, labels: Labels<'_>) -> Result<Option<&'a Version>, String> {
         if self.versions(&self.excluded, request).is_some() {
             return Ok(None);
@@ -120,7 +120,7 @@ impl Matcher {
         let Some(version) = matched else { return Ok(None) };
         let namespaces = self.namespaces.as_ref().map_err(Clone::clone)?;
         let objects = self.objects.as_ref().map_err(Clone::clone)?;
-        // Objects in the cluster's scope have no namespace that could be excluded.
+        // Cluster-scoped objects have no namespace that could be excluded.
         let in_namespace = labels.namespace.is_none_or(|labels| namespaces.matches(Some(labels)));
         let mut own = [labels.object, labels.old_object].into_iter().flatten();
         let selected = objects.is_everything() || own.any(|labels| objects.matches(Some(labels)));
@@ -248,7 +248,7 @@ mod tests {
         ] {
             let wanted = expected.map(str::to_owned);
             assert_eq!(matched(json!({"resourceRules": [rule]}), request), wanted, "{rule} {request:?}");
-            // What matches can be excluded.
+            // Exclusions override matches.
             let all = json!({"excludeResourceRules": [rule]});
             assert_eq!(matched(all, request).is_none(), expected.is_some(), "{rule} {request:?}");
         }

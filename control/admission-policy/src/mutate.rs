@@ -14,12 +14,12 @@ use crate::request::{Document, Input, Version};
 use crate::select::Selected;
 use crate::validate::{COST_MAX, Refusal};
 
-/// Which policies must be applied again. One value accompanies a request through the mutating phase
-/// of admission, which runs a second time if something changes the object.
+/// Tracks which policies must be reinvoked. One value accompanies a request through the mutating
+/// admission phase, which runs a second time if the object changes.
 #[derive(Debug, Default)]
 pub struct Reinvocation {
-    /// Policies that ran, and that want to run again after changes, by policy, binding and place of
-    /// the parameters.
+    /// Policies that ran and want to be reinvoked after changes, by policy, binding and parameter
+    /// index.
     ran: BTreeSet<(String, String, String)>,
     again: BTreeSet<(String, String, String)>,
     /// The request after the last policy.
@@ -40,7 +40,7 @@ impl Reinvocation {
 /// Applies the policies to the new object of a request.
 ///
 /// # Errors
-/// A policy has an error, and its failure policy does not ignore that. This is the first one.
+/// The first error of a policy whose failure policy is not `Ignore`.
 pub fn mutate(
     selected: Vec<Selected<'_, MutatingPolicy>>,
     requested: &Version,
@@ -52,7 +52,7 @@ pub fn mutate(
     }
     let current = |cluster: &mut dyn Cluster| cluster.document(requested).ok();
     if reinvocation.is_second && reinvocation.last != current(cluster) {
-        // Others have changed the object since.
+        // Other plugins have changed the object since.
         reinvocation.changed();
     }
     let mut refusal = None;
@@ -122,7 +122,7 @@ impl MutatingPolicy {
         Ok(!document.object.is_null() && conditions.matches_with(&input, variables)?)
     }
 
-    /// The object after one mutation. `None` if it stays as it is.
+    /// The object after one mutation. `None` if it is unchanged.
     fn edited(
         &self,
         mutation: &Mutation,

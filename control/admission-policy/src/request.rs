@@ -18,7 +18,7 @@ pub struct Version {
     pub kind: String,
 }
 
-/// What a request does.
+/// The attributes of a request.
 #[derive(Clone, Debug)]
 pub struct Request {
     /// `CREATE`, `UPDATE`, `DELETE` or `CONNECT`.
@@ -27,13 +27,13 @@ pub struct Request {
     pub versions: Vec<Version>,
     /// E.g. `status`. Empty for the object itself.
     pub subresource: String,
-    /// The namespace, which for a Namespace is its own name. Empty for the cluster's scope.
+    /// The namespace, which for a Namespace is its own name. Empty for cluster scope.
     pub namespace: String,
-    /// The object's name. Empty if the server makes it.
+    /// The object's name. Empty if the server generates it.
     pub name: String,
     /// A `UserInfo` of `authentication.k8s.io/v1`.
     pub user: Value,
-    /// Whether nothing is stored.
+    /// Whether the request is a dry run.
     pub dry_run: bool,
     /// E.g. `CreateOptions`.
     pub options: Value,
@@ -59,7 +59,7 @@ impl Request {
             "dryRun": self.dry_run,
             "options": self.options,
         });
-        // Empty texts are left out.
+        // Empty strings are omitted.
         for (key, text) in [("subResource", &self.subresource), ("requestSubResource", &self.subresource)] {
             if !text.is_empty()
                 && let Some(fields) = value.as_object_mut()
@@ -89,7 +89,7 @@ pub struct Document {
     pub old_object: Value,
 }
 
-/// The variables of an expression. What does not exist is null.
+/// The variables of an expression. Missing values are null.
 #[derive(Clone, Copy)]
 pub struct Input<'a> {
     /// The new object, in the version that matched.
@@ -102,7 +102,7 @@ pub struct Input<'a> {
     pub params: &'a Value,
     /// The namespace of the object.
     pub namespace: &'a Value,
-    /// Answers the checks of `authorizer`.
+    /// Evaluates the checks of `authorizer`.
     pub authorizer: &'a dyn Authorizer,
 }
 

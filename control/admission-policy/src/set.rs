@@ -8,7 +8,7 @@ use crate::definition::{Binding, Policy};
 /// A policy with its bindings.
 pub type Bound<P> = (Arc<P>, Vec<Arc<Binding>>);
 
-/// Policies and bindings. Finding those of a resource takes no longer if there are more for others.
+/// Policies and bindings, indexed so that a lookup is independent of other resources' policies.
 #[derive(Debug)]
 pub struct Set<P> {
     policies: HashMap<String, Arc<P>>,
@@ -51,7 +51,7 @@ impl<P: AsRef<Policy>> Set<P> {
         }
     }
 
-    /// The same for a binding.
+    /// Adds or replaces a binding, or removes it if `None`.
     pub fn set_binding(&mut self, name: &str, binding: Option<Binding>) {
         if let Some(policy) = self.bound.remove(name)
             && let Some(bindings) = self.bindings.get_mut(&policy)

@@ -11,9 +11,9 @@ use crate::definition::{Binding, ValidatingPolicy, Validation};
 use crate::request::Input;
 use crate::select::Selected;
 
-/// The limit for the cost of all validations of a policy, and for that of all its annotations.
+/// The cost limit for all validations of a policy, and separately for all its annotations.
 pub(crate) const COST_MAX: u64 = 10_000_000;
-/// The longest message that an expression can make.
+/// The maximum length of a message expression's result.
 const MESSAGE_BYTES_MAX: usize = 5 * 1024;
 const ANNOTATION_BYTES_MAX: usize = 10 * 1024;
 const FAILURE_ANNOTATION: &str = "validation.policy.admission.k8s.io/validation_failure";
@@ -27,7 +27,7 @@ pub struct Refusal {
     pub reason: String,
 }
 
-/// What the policies say about a request.
+/// The combined result of all policies for a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
     /// The first refusal.
@@ -38,9 +38,9 @@ pub struct Verdict {
     pub annotations: BTreeMap<String, String>,
 }
 
-/// A validation that does not hold, or an error.
+/// A failed validation, or an error.
 struct Fault {
-    /// The place of the validation in the policy.
+    /// The index of the validation in the policy.
     index: usize,
     message: String,
     reason: Option<String>,
@@ -106,7 +106,7 @@ impl Verdict {
         self.refusal.get_or_insert(Refusal { message, reason });
     }
 
-    /// Does what the binding wants for a fault.
+    /// Applies the binding's validation actions to a failure.
     fn act(&mut self, policy: &str, binding: &Binding, fault: Fault) {
         let name = &binding.name;
         for action in &binding.actions {
@@ -130,7 +130,7 @@ impl Verdict {
 }
 
 impl ValidatingPolicy {
-    /// The validations that do not hold. Errors count if the failure policy says so.
+    /// The failed validations. Errors count if the failure policy says so.
     fn faults(&self, input: &Input<'_>) -> Vec<Fault> {
         let common = &self.policy;
         let error = |index, message| Fault { index, message, reason: None };
@@ -199,7 +199,7 @@ fn cut(text: &str) -> &str {
     text.get(..end.unwrap_or(0)).unwrap_or_default()
 }
 
-/// Why a validation does not hold: its message expression, its message or its expression.
+/// The message of a failed validation: its message expression, its message or its expression.
 fn message<'a>(validation: &'a Validation, session: &mut Session<'a>) -> Result<String, String> {
     let outcome = validation.message_expression.as_ref().and_then(|program: &Result<Program, _>| program.as_ref().ok());
     match outcome.map(|program| session.evaluate(program)) {

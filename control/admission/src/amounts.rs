@@ -1,4 +1,4 @@
-//! Resource lists. Amounts keep the style in which they were written.
+//! Resource lists. Amounts keep their original suffix style.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,7 +28,7 @@ impl Amount {
         if other.quantity > self.quantity { other } else { self }
     }
 
-    /// The sum. It has the suffix style of the first amount that is not zero, as in upstream.
+    /// The sum, in the suffix style of the first non-zero amount, as in upstream.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         let binary = if self.quantity.is_zero() { other.binary } else { self.binary };
@@ -101,7 +101,7 @@ impl Amounts {
         }
     }
 
-    /// Subtracts `other`. No amount gets less than zero.
+    /// Subtracts `other`, clamping each amount at zero.
     #[must_use]
     pub fn subtract(&self, other: &Self) -> Self {
         let mut more = self.clone();
@@ -112,7 +112,7 @@ impl Amounts {
         more
     }
 
-    /// The amounts for which the test is true.
+    /// The amounts that satisfy the predicate.
     #[must_use]
     pub fn filter(&self, holds: impl Fn(&str, Amount) -> bool) -> Self {
         Self(self.0.iter().filter(|(name, amount)| holds(name, **amount)).map(|(n, a)| (n.clone(), *a)).collect())

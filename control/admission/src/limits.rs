@@ -23,12 +23,12 @@ const CONTAINER_ENTRIES_MAX: usize = 1 << 16;
 /// Checks that applying `ranges` to a pod takes bounded time and memory.
 ///
 /// # Errors
-/// The pod has too many containers for these ranges.
+/// A message if the pod has too many containers for these ranges.
 pub fn check_size(ranges: &[LimitRange], pod: &Pod) -> Result<(), String> {
     let items = ranges.iter().flat_map(|range| &range.spec).flat_map(|spec| &spec.limits);
     let lists = items
         .flat_map(|item| [&item.default, &item.default_request, &item.min, &item.max, &item.max_limit_request_ratio]);
-    // An empty list counts too, since each item is looked at for each container.
+    // An empty list counts too, since each item is visited for each container.
     let entries: usize = lists.map(|list| list.as_ref().map_or(0, |list| list.len()).max(1)).sum();
     let containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers));
     match CONTAINER_ENTRIES_MAX.checked_div(entries) {
@@ -82,7 +82,7 @@ fn default_container(container: &mut Container, what: &str, requests: &Amounts, 
     filled
 }
 
-/// How a pod violates a LimitRange, in upstream's words.
+/// A pod's violations of a LimitRange, with upstream's messages.
 #[must_use]
 pub fn check_pod(range: &LimitRange, pod: &Pod) -> Vec<String> {
     let Some(spec) = &pod.spec else { return Vec::new() };
@@ -112,7 +112,7 @@ pub fn check_pod(range: &LimitRange, pod: &Pod) -> Vec<String> {
     faults
 }
 
-/// How a claim violates a LimitRange, in upstream's words.
+/// A claim's violations of a LimitRange, with upstream's messages.
 #[must_use]
 pub fn check_claim(range: &LimitRange, claim: &PersistentVolumeClaim) -> Vec<String> {
     let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());

@@ -1,7 +1,7 @@
 //! The Pod Security Standards, which namespaces select by labels.
 //!
-//! See <https://kubernetes.io/docs/concepts/security/pod-security-standards/>. All controls of all
-//! versions since 1.0 are here.
+//! See <https://kubernetes.io/docs/concepts/security/pod-security-standards/>. Implements the
+//! controls of all versions since 1.0, like `k8s.io/pod-security-admission`.
 
 mod checks;
 mod container;
@@ -19,7 +19,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use self::container::containers;
 
-/// All violations with details, in upstream's words.
+/// All violations with details, in upstream's format.
 #[must_use]
 pub fn details(violations: &[Violation]) -> String {
     let texts = violations.iter().map(|violation| match violation.detail.as_str() {
@@ -29,7 +29,7 @@ pub fn details(violations: &[Violation]) -> String {
     texts.collect::<Vec<_>>().join(", ")
 }
 
-/// All violations without details, in upstream's words.
+/// All violations without details, in upstream's format.
 #[must_use]
 pub fn reasons(violations: &[Violation]) -> String {
     violations.iter().map(|violation| violation.reason.as_str()).collect::<Vec<_>>().join(", ")
@@ -60,7 +60,7 @@ fn quoted<S: AsRef<str>>(items: impl IntoIterator<Item = S>) -> String {
     items.into_iter().map(|item| format!("\"{}\"", item.as_ref())).collect::<Vec<_>>().join(", ")
 }
 
-/// Names who set a forbidden value: the pod, containers, or both.
+/// Names the source of a forbidden value: the pod, containers, or both.
 fn setters(pod: bool, names: &[&str]) -> Option<String> {
     let containers = (!names.is_empty()).then(|| named(names));
     match (pod, containers) {

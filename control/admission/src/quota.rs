@@ -1,4 +1,4 @@
-//! ResourceQuotas: what objects use, and whether a write exceeds a quota.
+//! ResourceQuotas: the usage of objects, and whether a write exceeds a quota.
 
 mod scope;
 mod usage;
@@ -29,7 +29,7 @@ pub struct Write<'a> {
     pub new: &'a dyn Object,
     /// The object before the write, if it exists.
     pub old: Option<&'a dyn Object>,
-    /// The current time. It decides whether the grace period of a deleted pod has ended.
+    /// The current time, which decides whether a deleted pod's grace period has expired.
     pub now: Timestamp,
 }
 
@@ -45,7 +45,7 @@ impl GroupResource<'_> {
         }
     }
 
-    /// The names in a quota to which objects of this resource count.
+    /// The quota resource names that objects of this resource count against.
     pub fn names<'n>(&self, hard: &'n Amounts) -> Vec<&'n str> {
         hard.names().filter(|name| usage::counts_to(*self, name)).collect()
     }
@@ -74,7 +74,7 @@ fn used(quota: &ResourceQuota) -> Amounts {
 /// The usage after a write, or `None` if the write does not change it.
 ///
 /// # Errors
-/// The write exceeds the quota, or the quota's usage is unknown. The message is upstream's.
+/// Upstream's message if the write exceeds the quota, or the quota's usage is unknown.
 pub fn charge(quota: &ResourceQuota, write: &Write<'_>) -> Result<Option<Amounts>, String> {
     let (hard, used) = (hard(quota), used(quota));
     let name = quota.metadata.name.as_deref().unwrap_or_default();

@@ -9,7 +9,7 @@ use skep_kubernetes::Quantity;
 use crate::amounts::Amounts;
 use crate::resources::{RequestsOrLimits, of_pod};
 
-/// What the node has too little of for the pod, even without other pods.
+/// The resources for which the pod exceeds the node's allocatable, even without other pods.
 #[must_use]
 pub fn shortage(spec: &PodSpec, allocatable: &BTreeMap<String, ApiQuantity>) -> Option<String> {
     let (requests, allocatable) = (of_pod(spec, RequestsOrLimits::Requests), Amounts::from_api(Some(allocatable)));

@@ -114,7 +114,7 @@ pub enum ElementError {
     Malformed {
         /// The whole key.
         element: String,
-        /// What is wrong with it.
+        /// The reason.
         why: String,
     },
 }
@@ -129,7 +129,7 @@ impl Element {
     /// Parses a key of managed fields. `None` for a type that only later versions know.
     ///
     /// # Errors
-    /// The key is invalid.
+    /// [`ElementError`] if the key is invalid.
     pub fn parse(text: &str) -> Result<Option<Self>, ElementError> {
         let malformed = |why: String| ElementError::Malformed { element: text.to_owned(), why };
         let Some((sort, rest)) = text.split_once(':').filter(|(sort, _)| sort.len() == 1) else {

@@ -23,7 +23,7 @@ impl Set {
     /// Parses `fieldsV1`.
     ///
     /// # Errors
-    /// The value is not a tree of objects, or a key is invalid.
+    /// [`FieldsError`] if the value is not a tree of objects, or a key is invalid.
     pub fn from_fields(value: &Value) -> Result<Self, FieldsError> {
         Ok(read(value)?.1)
     }
@@ -57,7 +57,7 @@ fn read(value: &Value) -> Result<(bool, Set), FieldsError> {
     Ok((member || set.is_empty(), set))
 }
 
-/// Unites halves, so that no node is copied more than a logarithmic number of times.
+/// Merges by halves, so that each node is copied O(log n) times.
 fn merged(mut nodes: Vec<Node>) -> Set {
     if nodes.len() < 2 {
         return Set { nodes };

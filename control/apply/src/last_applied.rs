@@ -23,7 +23,7 @@ impl Managers {
     /// changes, and its annotation is updated.
     ///
     /// # Errors
-    /// As [`Managers::apply`].
+    /// Like [`Managers::apply`].
     pub fn apply_configuration(
         &mut self,
         kind: &Kind<'_>,

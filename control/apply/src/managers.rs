@@ -11,7 +11,7 @@ use crate::set::Set;
 
 const FIELDS_TYPE: &str = "FieldsV1";
 
-/// The number of separate entries for updates.
+/// The maximum number of `Update` entries.
 const UPDATES_MAX: usize = 10;
 
 /// The manager of fields from the oldest updates.
@@ -97,7 +97,7 @@ pub enum ManagersError {
     Fields {
         /// The manager of the entry.
         manager: String,
-        /// What is wrong with the fields.
+        /// The parse error.
         error: FieldsError,
     },
 }
@@ -106,7 +106,7 @@ impl Managers {
     /// Decodes `metadata.managedFields`.
     ///
     /// # Errors
-    /// An entry is invalid.
+    /// [`ManagersError`] if an entry is invalid.
     pub fn decode(entries: &[ManagedFieldsEntry]) -> Result<Self, ManagersError> {
         let mut managers = BTreeMap::new();
         for (i, entry) in entries.iter().enumerate() {
@@ -178,7 +178,7 @@ impl Managers {
         self.0.iter()
     }
 
-    /// Merges the oldest updates of each version into one entry until few enough remain.
+    /// Merges the oldest updates of each version into one entry, until they are within the limit.
     pub(crate) fn cap_updates(&mut self) {
         let mut updates: Vec<(i64, ManagerId)> = self
             .0

@@ -81,9 +81,9 @@ impl Conflict {
 /// Why a configuration cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It does not match the shape of the kind.
+    /// The configuration does not match the kind's shape.
     Faults(Vec<Fault>),
-    /// Other managers own fields that it changes.
+    /// Other managers own fields that the configuration changes.
     Conflicts(Vec<Conflict>),
 }
 
@@ -130,7 +130,7 @@ impl Managers {
         self.change(kind, writer, typed::compare(kind.shape, old, new));
     }
 
-    /// Tracks a creation. The writer owns the fields that the JSON text sets. `built_in` as in
+    /// Tracks a creation. The writer owns the fields that the JSON text sets. For `built_in`, see
     /// [`typed::created`].
     pub fn create(&mut self, kind: &Kind<'_>, writer: &Writer<'_>, new: &[u8], built_in: bool) {
         let added = typed::created(kind.shape, new, built_in);
@@ -162,8 +162,8 @@ impl Managers {
     /// Fields that it owned before and that no manager owns now are removed.
     ///
     /// # Errors
-    /// The configuration does not match the kind's shape. Without `force`: other managers own
-    /// fields that it changes.
+    /// [`Refusal::Invalid`] if the configuration does not match the kind's shape. Without `force`,
+    /// [`Refusal::Conflicts`] if it changes fields that other managers own.
     pub fn apply(
         &mut self,
         kind: &Kind<'_>,
@@ -253,7 +253,7 @@ impl Managers {
         self.0.retain(|_, owned| !owned.set.is_empty());
     }
 
-    /// Removes from `merged` what the applier set last time and no manager owns now.
+    /// Removes from `merged` the fields that the applier set last time and no manager owns now.
     fn pruned(&self, kind: &Kind<'_>, merged: &Value, last: &Set) -> Value {
         let named = |set: &Set| set.with_named(&kind.shape.shapes, Some(kind.shape.root));
         let fields = |value: &Value| named(&typed::fields(kind.shape, value));

@@ -13,7 +13,7 @@ pub struct Set {
     pub(crate) nodes: Vec<Node>,
 }
 
-/// An element and what the set has below it.
+/// An element and its children.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Node {
     pub element: Element,

@@ -1,4 +1,4 @@
-//! `authorizer`: checks of what the user of a request, or a service account, may do.
+//! `authorizer`: authorization checks for the requesting user or a service account.
 
 use std::rc::Rc;
 
@@ -7,25 +7,25 @@ use serde_json::Value;
 use crate::eval::{Evaluation, Result, error, no_overload};
 use crate::value::Val;
 
-/// The cost of a check, which may ask another server.
+/// The cost of a check, which may call a webhook.
 const CHECK_COST: usize = 350_000;
 
-/// Answers the checks of expressions.
+/// Evaluates the authorization checks of expressions.
 pub trait Authorizer {
     /// Whether the verb is allowed.
     fn decide(&self, access: &Access, verb: &str) -> Decision;
 }
 
-/// Whose access to what an expression checks.
+/// The subject and target of an authorization check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
     /// The namespace and the name of a service account. `None` for the user of the request.
     pub service_account: Option<(String, String)>,
-    /// What is accessed.
+    /// The target.
     pub target: AccessTarget,
 }
 
-/// What an expression checks the access to.
+/// The target of an authorization check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum AccessTarget {
     /// The check has no target yet.
@@ -35,7 +35,7 @@ pub enum AccessTarget {
     Group(String),
     /// A path such as `/healthz`.
     Path(String),
-    /// A resource. Empty texts are unset.
+    /// A resource. Empty strings are unset.
     Resource {
         /// The API group.
         group: String,
@@ -43,19 +43,19 @@ pub enum AccessTarget {
         resource: String,
         /// E.g. `status`.
         subresource: String,
-        /// The namespace; empty for the cluster's scope.
+        /// The namespace; empty for cluster scope.
         namespace: String,
         /// The object's name.
         name: String,
     },
 }
 
-/// The answer to a check.
+/// The result of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
     /// Whether the access is allowed.
     pub allowed: bool,
-    /// Why.
+    /// The reason for the decision.
     pub reason: String,
 }
 
@@ -143,7 +143,7 @@ pub(super) fn method<'a>(run: &mut Evaluation<'a>, access: &Access, name: &str, 
     }
 }
 
-/// Evaluates the methods of a decision. Authorizers have no errors: they deny, and say why.
+/// Evaluates the methods of a decision. Authorizers never fail: they deny with a reason.
 pub(super) fn of_decision<'a>(decision: &Decision, name: &str) -> Result<Val<'a>> {
     match name {
         "allowed" => Ok(Val::Bool(decision.allowed)),

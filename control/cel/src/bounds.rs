@@ -1,14 +1,14 @@
-//! Estimates how large and how many the values of a schema can be, as upstream does. The size of a
-//! request limits both.
+//! Estimates the size and cardinality of a schema's values, as upstream does. The request size
+//! limits both.
 
 use skep_schema::{Additional, Structural};
 
-/// The largest request body.
+/// The maximum size of a request body.
 const REQUEST_BYTES_MAX: u64 = 3 * 1024 * 1024;
 /// The same without the quotes or brackets around a value.
 const WITHIN_REQUEST_MAX: u64 = REQUEST_BYTES_MAX - 2;
 
-// Bytes of formatted strings in JSON: shortest and longest, or both.
+// The minimum and maximum JSON sizes of formatted strings, in bytes.
 const DURATION_BYTES: (u64, u64) = (3, 32);
 const DATE_BYTES: u64 = 12;
 const TIME_BYTES: (u64, u64) = (21, 32);
@@ -33,7 +33,7 @@ pub fn multiplies_by(schema: &Structural) -> Option<u64> {
     }
 }
 
-/// The most elements or characters that a value can have. 0 for types without a size.
+/// The maximum number of elements or characters of a value. 0 for types without a size.
 pub(super) fn size_max(schema: &Structural) -> u64 {
     let checks = &schema.checks;
     if schema.int_or_string {

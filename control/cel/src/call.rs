@@ -117,7 +117,7 @@ fn expand_macro<'a>(
                     Ok(name != "all")
                 }
                 Ok(_) => no_overload(),
-                // A later element that decides the result outweighs the error.
+                // A later element that decides the result overrides the error.
                 Err(fault @ EvalError::Error(_)) if name != "existsOne" => {
                     failed.get_or_insert(fault);
                     Ok(true)
@@ -159,7 +159,7 @@ fn expand_macro<'a>(
     })
 }
 
-/// One map with the entries of several.
+/// Merges several maps into one.
 fn merged<'a>(run: &mut Evaluation<'a>, maps: impl Iterator<Item = Val<'a>>) -> Result<Val<'a>> {
     let mut all: Vec<(Val<'a>, Val<'a>)> = Vec::new();
     for map in maps {

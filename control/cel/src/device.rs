@@ -1,4 +1,4 @@
-//! Selectors of devices (KEP-4381), which are rules for a `device`.
+//! Device selectors (KEP-4381): expressions over the variable `device`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ static DEVICE: LazyLock<Structural> = LazyLock::new(|| {
 /// Checks the expression of a selector.
 ///
 /// # Errors
-/// It is malformed, names something that devices do not have, or is too expensive.
+/// A message if the expression is malformed, uses an unknown field, or is too expensive.
 pub fn check_device_selector(expression: &str) -> Result<(), String> {
     let checked = Program::read(expression).and_then(|program| program.check_variable("device", &DEVICE));
     match checked.map_err(|why| format!("compilation failed: {why}"))? {
@@ -45,7 +45,7 @@ pub fn check_device_selector(expression: &str) -> Result<(), String> {
     }
 }
 
-/// The expression of a selector, ready to be asked about devices.
+/// A parsed device selector.
 #[derive(Debug)]
 pub struct DeviceSelector(Program);
 
@@ -53,7 +53,7 @@ impl DeviceSelector {
     /// Parses an expression.
     ///
     /// # Errors
-    /// It is malformed.
+    /// A message if the expression is malformed.
     pub fn read(expression: &str) -> Result<Self, String> {
         Program::read(expression).map(Self)
     }
@@ -61,7 +61,7 @@ impl DeviceSelector {
     /// Whether the expression is true for a device of a driver.
     ///
     /// # Errors
-    /// It has no boolean value, e.g. because the device lacks an attribute.
+    /// A message if the result is not a boolean, e.g. because the device lacks an attribute.
     pub fn matches(&self, driver: &str, device: &Device) -> Result<bool, String> {
         match self.0.run_for_device(driver, device) {
             Outcome::Value(ResultValue::Bool(matches)) => Ok(matches),
@@ -97,7 +97,7 @@ fn attribute(attribute: &DeviceAttribute) -> Option<Val<'_>> {
     plain.or(attribute.string.as_deref().map(text)).or_else(version)
 }
 
-/// A name without a domain is in that of the driver.
+/// A name without a domain is in the driver's domain.
 fn by_domain<'a, T>(
     driver: &'a str,
     named: Option<&'a BTreeMap<String, T>>,

@@ -8,7 +8,7 @@ use crate::call::{NAMESPACES, named_type};
 use crate::cost;
 use crate::value::unescape;
 
-/// The cost of each iteration beside its expressions.
+/// The cost of each iteration, besides its expressions.
 const STEP_COST: u64 = 3;
 
 /// The type of an expression, as far as the schema tells.
@@ -27,7 +27,7 @@ pub(super) enum StaticType<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct Estimate<'a> {
     pub static_type: StaticType<'a>,
-    /// The most characters or elements, if known.
+    /// The maximum number of characters or elements, if known.
     pub size: Option<u64>,
     /// The estimated cost.
     pub cost: u64,

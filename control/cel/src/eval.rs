@@ -11,11 +11,11 @@ use crate::value::Val;
 use crate::work::{self, EXPRESSION_WORK_BYTES_MAX, Meter};
 use crate::{CALL_COST_MAX, Program, call, object, syntax};
 
-/// Why an expression has no value.
+/// Why an evaluation failed.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum EvalError {
     Error(String),
-    /// The budget is used up.
+    /// The cost budget is exhausted.
     Spent,
 }
 
@@ -29,34 +29,34 @@ pub(super) fn no_overload<T>() -> Result<T> {
     error("no such overload")
 }
 
-/// How deeply the lists, maps and optional values that a CEL expression builds can be nested.
-/// Beyond that, the evaluation fails.
+/// The nesting depth of the lists, maps and optional values that a CEL expression builds. Beyond
+/// it, the evaluation fails.
 #[doc(alias = "limit")]
 pub(super) const VALUE_DEPTH_MAX: usize = 256;
 
-/// How many variables of an admission policy can wait for each other's values. Beyond that, the
+/// The length of a dependency chain among an admission policy's variables. Beyond it, the
 /// evaluation fails.
 #[doc(alias = "limit")]
 pub(super) const VARIABLE_DEPTH_MAX: usize = 250;
 
-/// The budget of all expressions pays one unit of cost for this much work.
+/// The bytes of work that count as one unit of cost in the shared budget.
 const BYTES_PER_COST: usize = 128;
 
 /// The evaluation of expressions that have the same variables and a common budget.
 pub(super) struct Evaluation<'a> {
     /// Variables, the innermost last.
     pub names: Vec<(String, Val<'a>)>,
-    /// How many names all expressions have.
+    /// The number of names that all expressions share.
     base: usize,
-    /// The cost that the current expression may still have.
+    /// The remaining cost budget of the current expression.
     left: u64,
-    /// The same for all expressions.
+    /// The remaining cost budget of all expressions.
     pub budget: u64,
-    /// How many expressions are being evaluated, each for a variable of the one before.
+    /// The number of nested evaluations, each for a variable of the one before.
     running: usize,
     /// The fields of `variables`.
     variables: &'a [(String, std::result::Result<Program, String>)],
-    /// The values of those that were used.
+    /// The values of the variables evaluated so far.
     values: HashMap<&'a str, Result<Val<'a>>>,
     pub authorizer: Option<&'a dyn Authorizer>,
 }
@@ -79,7 +79,7 @@ impl<'a> Evaluation<'a> {
         Self { variables, authorizer: Some(authorizer), ..self }
     }
 
-    /// Evaluates an expression within the limits for one and for all.
+    /// Evaluates an expression within the per-expression and the shared cost limit.
     pub(super) fn run(&mut self, program: &'a Program) -> Result<Val<'a>> {
         if self.running > VARIABLE_DEPTH_MAX {
             return error(format!("variables may not depend on each other more than {VARIABLE_DEPTH_MAX} levels deep"));
@@ -251,7 +251,7 @@ impl<'a> Evaluation<'a> {
             self.names.truncate(accu + 1);
             match next {
                 Ok(next) => *self.accumulator(accu)? = next,
-                // A later element that decides the result outweighs the error, as with `&&` and
+                // A later element that decides the result overrides the error, as with `&&` and
                 // `||`.
                 Err(fault @ EvalError::Error(_)) if matches!(self.names.get(accu), Some((_, Val::Bool(_)))) => {
                     failed.get_or_insert(fault);
@@ -299,8 +299,8 @@ impl<'a> Evaluation<'a> {
         self.eval(step)
     }
 
-    /// What a comprehension iterates over: elements or keys. With two variables these are indexes
-    /// and elements, or keys and values.
+    /// The items of a comprehension: elements or keys. With two variables, indexes and elements, or
+    /// keys and values.
     fn pairs(&mut self, range: &Val<'a>, both: bool) -> Result<Vec<(Val<'a>, Val<'a>)>> {
         self.spend(range.len().unwrap_or(0) / 4)?;
         if let Some(items) = range.items() {
@@ -359,7 +359,7 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    /// Evaluates `&&` and `||`. A side that decides the result outweighs an error of the other.
+    /// Evaluates `&&` and `||`. A side that decides the result overrides an error in the other.
     fn logic(&mut self, left: &IdedExpr, right: &IdedExpr, decides: bool) -> Result<Val<'a>> {
         let first = self.eval(left);
         match first {

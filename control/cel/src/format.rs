@@ -117,8 +117,8 @@ fn rfc3339(text: &str) -> Option<Pieces<'_>> {
     if is(&DATE_TIME, text) { Pieces::parse(text).ok() } else { None }
 }
 
-/// Parses a time after RFC 3339, and converts it to UTC. A [`jiff::Timestamp`] cannot hold the last
-/// day of the year 9999, and certificates that never expire end in its last second.
+/// Parses an RFC 3339 time, and converts it to UTC. A [`jiff::Timestamp`] cannot hold the last day
+/// of the year 9999, whose last second is the expiry of certificates that never expire.
 pub(crate) fn date_time(text: &str) -> Option<DateTime> {
     let pieces = rfc3339(text)?;
     let offset = SignedDuration::from_secs(pieces.to_numeric_offset()?.seconds().into());

@@ -1,4 +1,4 @@
-//! The type checker: finds the type of an expression, and its errors in upstream's words.
+//! The type checker: infers the type of an expression, with upstream's error messages.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::types::{BOOL, FUNCTIONS, INT, PARAMS, STRING, Type};
 use crate::work::{self, EXPRESSION_WORK_BYTES_MAX, Meter};
 use crate::{Program, format, object, pattern, syntax, text};
 
-/// Upstream reports no more.
+/// Upstream's limit on reported errors.
 const ERRORS_MAX: usize = 100;
 
 /// The size of a type in a CEL expression: `map(string, list(int))` has four parts. An expression
@@ -35,7 +35,7 @@ pub(super) struct Scope<'a> {
 /// The type of an expression.
 ///
 /// # Errors
-/// All errors in the expression, with their places.
+/// All type errors in the expression, with their source locations.
 pub(super) fn infer<'a>(program: &Program, scope: &Scope<'a>) -> Result<Type<'a>, String> {
     let mut infer = Infer {
         names: scope.names.clone(),
@@ -61,9 +61,9 @@ struct Infer<'a, 's> {
     /// Names with their types, the innermost last.
     names: Vec<(String, Type<'a>)>,
     scope: &'s Scope<'a>,
-    /// What is known about types that were open.
+    /// The substitutions for type variables.
     known: Vec<Option<Type<'a>>>,
-    /// What was known before each change, to undo it.
+    /// The undo log for the substitutions.
     trail: Vec<(usize, Option<Type<'a>>)>,
     /// Whether the elements of a literal may have several types, as in the arguments of `format`.
     mixed: bool,
@@ -355,8 +355,8 @@ impl<'a> Infer<'a, '_> {
         if known { Type::Struct(Arc::from(of.type_name.as_str())) } else { self.undeclared(id, &of.type_name) }
     }
 
-    /// What a comprehension iterates over: elements or keys. With two variables these are indexes
-    /// and elements, or keys and values.
+    /// The item types of a comprehension: elements or keys. With two variables, indexes and
+    /// elements, or keys and values.
     fn range(&mut self, id: u64, range: &Type<'a>, both: bool) -> (Type<'a>, Type<'a>) {
         match self.resolved(range) {
             Type::Of("list", of) => {
@@ -404,14 +404,13 @@ impl<'a> Infer<'a, '_> {
         self.error(id, format!("expected type '{wanted}' but found '{found}'"))
     }
 
-    /// A type that is not known yet.
+    /// A fresh type variable.
     fn open(&mut self) -> Type<'a> {
         self.known.push(None);
         Type::Param(self.known.len() - 1)
     }
 
-    /// The type with all that is known about its parts. A type that is too large exhausts the
-    /// meter.
+    /// The type with all substitutions applied. A type that is too large exhausts the meter.
     fn resolved(&self, of: &Type<'a>) -> Type<'a> {
         self.resolve(of, &mut 0)
     }
@@ -440,8 +439,7 @@ impl<'a> Infer<'a, '_> {
         }
     }
 
-    /// Whether a value of one type can stand where the other is expected. If so, open types become
-    /// known.
+    /// Whether one type is assignable to the other. If so, binds type variables.
     fn assignable(&mut self, a: &Type<'a>, b: &Type<'a>) -> bool {
         let mark = self.trail.len();
         let fits = self.unify(a, b);
@@ -465,7 +463,7 @@ impl<'a> Infer<'a, '_> {
         }
     }
 
-    /// An open type becomes known, or more general.
+    /// Binds or generalizes a type variable.
     fn learn(&mut self, param: usize, found: &Type<'a>) -> bool {
         let found = self.resolved(found);
         match self.known.get(param).cloned().flatten() {
@@ -521,7 +519,7 @@ fn mentions(of: &Type<'_>, param: usize) -> bool {
     }
 }
 
-/// A type of a signature with its own open types.
+/// Instantiates a signature's type with fresh type variables.
 fn shifted<'a>(of: &Type<'static>, first: usize) -> Type<'a> {
     match of {
         Type::Param(param) => Type::Param(first + param),

@@ -1,12 +1,12 @@
-//! The Common Expression Language (CEL), as Kubernetes uses it (ADR 103, 203).
+//! The Common Expression Language (CEL), as in `k8s.io/apiserver/pkg/cel` (ADR 103).
 //!
 //! [`Program`] is a parsed expression, and checks and runs the rules of custom resources.
 //! [`Declarations`] and [`Session`] do that for policies, and [`DeviceSelector`] for devices.
 //! Schema validation shares [`mod@format`], [`pattern`] and [`work`] with CEL.
 //!
-//! The `cel` crate parses expressions. Evaluation is here, for three reasons: it has a budget, so
-//! that no expression blocks the server. It works on JSON and its schema without a copy. And it has
-//! the functions that Kubernetes adds.
+//! The `cel` crate parses expressions. This crate evaluates them, for three reasons: it enforces a
+//! budget, so that no expression blocks the server; it works on JSON and its schema without a copy;
+//! and it has the functions that Kubernetes adds.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
@@ -67,7 +67,7 @@ pub struct Program {
     depth: usize,
 }
 
-/// The cost that a request may still have.
+/// The remaining cost budget of a request.
 pub struct Budget(u64);
 
 impl Budget {
@@ -97,9 +97,9 @@ pub enum ResultValue {
     Bool(bool),
     /// A string.
     Text(String),
-    /// What a policy changes.
+    /// A policy's mutation, as JSON.
     Json(Value),
-    /// A value of another type, which is named.
+    /// A value of another type, with the type's name.
     Other(&'static str),
 }
 
@@ -108,9 +108,9 @@ pub enum ResultValue {
 pub enum Outcome {
     /// The expression has a value.
     Value(ResultValue),
-    /// An error of the language, such as `no such key: x`.
+    /// A runtime error, such as `no such key: x`.
     Failed(String),
-    /// The budget is used up.
+    /// The cost budget is exhausted.
     Spent,
 }
 
@@ -118,7 +118,7 @@ impl Program {
     /// Parses an expression.
     ///
     /// # Errors
-    /// The expression is malformed, too long or too deep.
+    /// A message if the expression is malformed, too long or too deep.
     pub fn read(text: &str) -> Result<Self, String> {
         let (root, depth) = syntax::parse(text)?;
         Ok(Self { source: text.to_owned(), root, depth })
@@ -133,17 +133,17 @@ impl Program {
     /// Checks a rule for the values of a schema. `whole` says whether these are resources.
     ///
     /// # Errors
-    /// The expression uses something that does not exist, or with a wrong type.
+    /// The type checker's messages for undeclared names and type mismatches.
     pub fn check(&self, schema: &Structural, whole: bool, optional_old: bool) -> Result<Checked, String> {
         let own = Type::of(schema, whole).unwrap_or(Type::Dyn);
         let old = if optional_old { Type::optional(own.clone()) } else { own.clone() };
         self.check_with(&[("self", own, schema), ("oldSelf", old, schema)])
     }
 
-    /// The same for an expression whose only variable has another name.
+    /// Like [`Program::check`], for an expression whose only variable has another name.
     ///
     /// # Errors
-    /// As for a rule.
+    /// Like [`Program::check`].
     fn check_variable(&self, name: &str, schema: &Structural) -> Result<Checked, String> {
         self.check_with(&[(name, Type::of(schema, false).unwrap_or(Type::Dyn), schema)])
     }
@@ -193,7 +193,7 @@ impl Outcome {
     }
 }
 
-/// What the check of an expression finds.
+/// The result of checking an expression.
 #[derive(Debug)]
 pub struct Checked {
     /// The type, e.g. `bool`.

@@ -31,7 +31,7 @@ fn assert_refused(text: &str, why: &str) {
     assert!(error.contains(why), "{error}");
 }
 
-/// Variables `v0`, `v1` and so on. Each but the first is `step`, with the one before it as `@`.
+/// Variables `v0`, `v1` and so on. Each but the first is `step`, with `@` for the previous one.
 fn chain(first: &str, step: &str, len: usize) -> Vec<Variable> {
     let text = |i: usize| i.checked_sub(1).map_or(first.to_owned(), |i| step.replace('@', &format!("variables.v{i}")));
     (0..len).map(|i| (format!("v{i}"), Program::read(&text(i)))).collect()

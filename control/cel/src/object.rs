@@ -1,4 +1,4 @@
-//! `Object{…}` and `JSONPatch{…}`, by which policies say what they change, and values as JSON.
+//! `Object{…}` and `JSONPatch{…}`, which express a policy's mutations, and conversion to JSON.
 
 use std::rc::Rc;
 
@@ -37,11 +37,11 @@ pub(super) fn of<'a>(run: &mut Evaluation<'a>, expr: &StructExpr) -> Result<Val<
     Ok(Val::Struct(expr.type_name.as_str().into(), Rc::new(fields)))
 }
 
-/// A value as JSON. `path` is the type that an object must have here, if any: the type of a field
-/// is that of its object, a dot and its name. Lists and maps have the type of what is around them.
+/// Converts a value to JSON. `path` is the type that an object must have here, if any: a field's
+/// type is its parent's, a dot and its name. Lists and maps pass their type on to their items.
 ///
 /// # Errors
-/// An object has another type, or the value has no form in JSON.
+/// A message if an object has the wrong type, or the value has no JSON form.
 pub(super) fn to_json(value: &Val<'_>, path: Option<&str>) -> std::result::Result<Value, String> {
     let bytes = match value {
         Val::Text(text) => text.len(),
@@ -93,7 +93,7 @@ pub(super) fn to_json(value: &Val<'_>, path: Option<&str>) -> std::result::Resul
 /// A list of `JSONPatch{…}` as a JSON patch (RFC 6902).
 ///
 /// # Errors
-/// The value is something else.
+/// A message if the value is not such a list.
 pub(super) fn to_patch(value: &Val<'_>) -> std::result::Result<Value, String> {
     let Some(items) = value.items() else {
         return Err("type mismatch: JSONPatchType.expression should evaluate to array".to_owned());
@@ -105,7 +105,7 @@ pub(super) fn to_patch(value: &Val<'_>) -> std::result::Result<Value, String> {
         let mut operation = Map::new();
         for (field, value) in fields.iter().filter(|_| **name == *PATCH) {
             let value = match (field.as_str(), value) {
-                // An object may stand for any part of the changed one.
+                // An object may stand for any part of the mutated object.
                 ("value", Val::Struct(path, _)) => to_json(value, Some(path))?,
                 ("value", value) => to_json(value, None)?,
                 ("op" | "path" | "from", Val::Text(_)) => to_json(value, None)?,

@@ -19,13 +19,13 @@ const PATTERN_BYTES_MAX: usize = 32 << 10;
 #[doc(alias = "limit")]
 const COMPILED_BYTES_MAX: usize = 10 << 20;
 
-/// The memory for compiled regular expressions of all schemas and CEL expressions. When it is full,
-/// all are compiled again at their next use.
+/// The cache of compiled regular expressions for all schemas and CEL expressions. When full, it is
+/// cleared, and patterns are recompiled on their next use.
 #[doc(alias = "limit")]
 const CACHE_BYTES_MAX: usize = 256 << 20;
 
-/// `regex` does not tell the size of a pattern, only whether it is within a limit. A pattern counts
-/// as the first of these that it fits.
+/// `regex` does not report a pattern's size, only whether it is within a limit. A pattern is
+/// charged the first of these sizes that it fits.
 const SIZES: [usize; 3] = [128 << 10, 1 << 20, COMPILED_BYTES_MAX];
 
 /// A few bytes of a pattern can compile to megabytes, so schemas and expressions keep only the
@@ -41,7 +41,7 @@ struct Cache {
 /// Checks the syntax of a pattern, without compiling it.
 ///
 /// # Errors
-/// The pattern is malformed or too long.
+/// A message if the pattern is malformed or too long.
 pub fn check(pattern: &str) -> Result<(), Error> {
     match build(pattern, 0) {
         Ok(_) | Err(Error::CompiledTooBig(_)) => Ok(()),
@@ -52,7 +52,7 @@ pub fn check(pattern: &str) -> Result<(), Error> {
 /// The compiled pattern, from the cache if possible. Compiling is charged as [`work`].
 ///
 /// # Errors
-/// The pattern is malformed, too long, or too large when compiled.
+/// A message if the pattern is malformed, too long, or too large when compiled.
 pub fn compile(pattern: &str) -> Result<Arc<Regex>, Error> {
     if let Some(known) = CACHE.read().unwrap_or_else(PoisonError::into_inner).patterns.get(pattern) {
         return known.clone();

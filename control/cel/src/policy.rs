@@ -23,8 +23,8 @@ impl Schema {
         Self { schema: Structural::read(schema), whole: false }
     }
 
-    /// The same for a resource, which has a kind, a version and metadata even if the schema does
-    /// not describe them.
+    /// Like [`Schema::new`], for a resource, which has a kind, a version and metadata even if the
+    /// schema does not describe them.
     #[must_use]
     pub fn of_resource(schema: &Value) -> Self {
         Self { whole: true, ..Self::new(schema) }
@@ -60,11 +60,11 @@ impl<'a> Declarations<'a> {
         self
     }
 
-    /// Adds a field to `variables`, which exists from the first one on. After an error, the field
-    /// has any type.
+    /// Adds a field to `variables`, which the first call declares. After an error, the field has
+    /// any type.
     ///
     /// # Errors
-    /// As for [`Declarations::check`].
+    /// Like [`Declarations::check`].
     pub fn add_variable(&mut self, (name, program): &Variable) -> Result<(), String> {
         if self.0.variables.is_empty() {
             self.0.names.push(("variables".to_owned(), Type::Variables));
@@ -81,13 +81,13 @@ impl<'a> Declarations<'a> {
     /// The type of an expression, such as `bool` or `list(JSONPatch)`.
     ///
     /// # Errors
-    /// The expression uses something that does not exist, or with a wrong type.
+    /// The type checker's messages for undeclared names and type mismatches.
     pub fn check(&self, program: &Program) -> Result<String, String> {
         infer::infer(program, &self.0).map(|found| found.to_string())
     }
 }
 
-/// A named expression, or why it is malformed.
+/// A named expression, or its parse error.
 pub type Variable = (String, Result<Program, String>);
 
 /// Evaluates the expressions of a policy for one request. They share a budget, and `variables`,

@@ -36,7 +36,7 @@ const LEVEL_STACK_BYTES: usize = 16 << 10;
 /// Parses an expression. Returns its tree, and the depth of the tree.
 ///
 /// # Errors
-/// The expression is malformed, or exceeds a limit.
+/// A message if the expression is malformed or exceeds a limit.
 pub(super) fn parse(source: &str) -> Result<(IdedExpr, usize), String> {
     let len = source.chars().count();
     if len > EXPRESSION_CHARS_MAX {
@@ -60,9 +60,9 @@ pub(super) fn parse(source: &str) -> Result<(IdedExpr, usize), String> {
     })
 }
 
-/// Formats errors, given by the ids of their subexpressions, with their places in the source.
+/// Formats errors, given by subexpression ID, with their source locations.
 pub(super) fn located(source: &str, errors: Vec<(u64, String)>) -> String {
-    // Places are only needed here, so programs do not keep them.
+    // Locations are only needed here, so a parsed expression does not keep them.
     let info = with_parser(source, |parser| parser.parse_with_source_info(source).ok().map(|(_, info)| info));
     let place = |id| info.as_ref().and_then(|info| info.offset_for(id)).map_or(0, |(start, _)| start as usize);
     let mut errors: Vec<(usize, String)> = errors.into_iter().map(|(id, text)| (place(id), text)).collect();
@@ -92,7 +92,7 @@ fn report<'a>(source: &str, errors: impl Iterator<Item = (usize, usize, &'a str)
 }
 
 /// Runs the parser on a stack that fits any tree of this source, since the parser limits only
-/// nesting. Every link of a chain has two characters or more, among them punctuation or an `in`.
+/// nesting. Every step of a chain has two characters or more, including punctuation or an `in`.
 fn with_parser<T>(source: &str, parse: impl FnOnce(Parser) -> T) -> T {
     let levels = source.bytes().filter(u8::is_ascii_punctuation).count() + source.matches("in").count();
     let nesting = source.bytes().filter(|byte| b"([{?".contains(byte)).count().min(2 * usize::from(NESTING_MAX));
@@ -107,7 +107,7 @@ pub(super) fn with_stack<T>(depth: usize, walk: impl FnOnce() -> T) -> T {
     stacker::maybe_grow(bytes, bytes, walk)
 }
 
-/// The expression and all inside it, each with its depth. Does not recurse.
+/// The expression and all subexpressions, each with its depth. Does not recurse.
 pub(super) fn nodes(root: &IdedExpr) -> impl Iterator<Item = (usize, &Expr)> {
     let mut pending = vec![(1, root)];
     std::iter::from_fn(move || {

@@ -185,8 +185,8 @@ proptest! {
     }
 }
 
-/// Upstream's figures, from `TestCostEstimation` of apiextensions-apiserver. They decide which
-/// definitions are accepted.
+/// The costs come from `TestCostEstimation` in apiextensions-apiserver. They decide which CRDs are
+/// accepted.
 #[test]
 fn cost_estimates_match_upstream() {
     let list = |of: &str| json!({"type": "array", "items": {"type": of}});

@@ -79,8 +79,7 @@ fn charged(text: String) -> String {
     if work::charge(text.len()) { text } else { String::new() }
 }
 
-/// The compiled pattern, for a search in a text. The time of a search can be the product of both
-/// lengths.
+/// Compiles a pattern for a search in a text, whose time can be the product of both lengths.
 fn regex(pattern: &str, text: &str) -> Result<Arc<Regex>> {
     if !work::charge(pattern.len().saturating_mul(text.len() + 1)) {
         return Err(EvalError::Spent);
@@ -368,7 +367,7 @@ pub(super) fn of_list<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str
     }
 }
 
-/// Replaces lists by their elements, so many times.
+/// Flattens nested lists to the given depth.
 fn flattened<'a>(run: &mut Evaluation<'a>, items: Vec<Val<'a>>, depth: i64) -> Result<Val<'a>> {
     run.spend(items.len())?;
     if depth == 0 || !items.iter().any(|item| item.type_name() == "list") {

@@ -11,12 +11,12 @@ use crate::value::unescape;
 /// The type of an expression.
 #[derive(Clone, Debug)]
 pub(super) enum Type<'a> {
-    /// Anything. What has an error also has this type, so that it causes no further errors.
+    /// Any type. An expression with an error also has it, to prevent follow-on errors.
     Dyn,
     Null,
     /// E.g. `int` or `net.IP`.
     Plain(&'static str),
-    /// A type that is not yet known.
+    /// A type variable.
     Param(usize),
     /// A type with parameters: `list`, `map`, `optional_type` or `type`.
     Of(&'static str, Arc<[Type<'a>]>),
@@ -100,8 +100,7 @@ impl<'a> Type<'a> {
         }
     }
 
-    /// Whether two types are the same. Objects have the same type if they have the same place in a
-    /// schema.
+    /// Whether two types are equal. Object types are equal if they come from the same schema node.
     pub(super) fn is(&self, other: &Type<'_>) -> bool {
         match (self, other) {
             (Self::Dyn, Type::Dyn)
@@ -141,7 +140,7 @@ impl fmt::Display for Type<'_> {
     }
 }
 
-/// One way to call a function.
+/// One overload of a function.
 pub(super) struct Signature {
     /// Whether the first argument is the receiver.
     pub method: bool,
@@ -295,7 +294,7 @@ pub(super) static FUNCTIONS: LazyLock<HashMap<&'static str, Vec<Signature>>> = L
     functions
 });
 
-/// The place of the bracket that closes a list.
+/// The index of the bracket that closes a list.
 fn end_of_list(text: &str) -> Option<usize> {
     let mut depth = 1;
     text.char_indices().find_map(|(at, c)| {
@@ -340,5 +339,5 @@ fn parse(text: &'static str) -> Type<'static> {
     }
 }
 
-/// How many letters signatures use.
+/// The number of type parameters that signatures use.
 pub(super) const PARAMS: usize = 4;

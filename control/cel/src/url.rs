@@ -1,7 +1,6 @@
 //! URLs as Go's `net/url` parses them. Upstream uses it for the format `uri` and in rules.
 //!
-//! The `url` crate follows the WHATWG standard, like browsers. It accepts and repairs URLs that Go
-//! refuses.
+//! The `url` crate follows the WHATWG standard like browsers, and repairs URLs that Go rejects.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -289,7 +288,7 @@ mod tests {
                 [scheme, host, name, port, path]
             );
         }
-        // `isURL` accepts the first one, because Go counts the fragment to the query there.
+        // `isURL` accepts the first one, because Go treats the fragment as part of the query there.
         assert_eq!(check("/a?b#%zz"), Ok(()));
         assert!(Url::new("/a?b#%zz").is_err() && Url::new("//a b/").is_err());
     }

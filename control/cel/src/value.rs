@@ -136,8 +136,7 @@ impl<'a> Val<'a> {
         }
     }
 
-    /// Whether the value has more levels than this. JSON counts as none, since it has its own
-    /// limit.
+    /// Whether the value is deeper than this. JSON does not count, since it has its own limit.
     pub(super) fn is_deeper(&self, levels: usize) -> bool {
         let deeper = |inner: &Self| levels == 0 || inner.is_deeper(levels - 1);
         match self {
@@ -296,7 +295,7 @@ impl<'a> Val<'a> {
             && unordered(other)
             && let (Val::Json(Value::Array(raw_a), _), Val::Json(Value::Array(raw_b), _)) = (self, other)
         {
-            // Elements that are equal are nearly always the same JSON, which saves the search.
+            // Equal elements are nearly always identical JSON, which avoids the search.
             let twins: HashMap<&Value, &Val<'_>> = raw_b.iter().zip(&b).collect();
             let is_in_b = |(raw, item): (&Value, &Val<'a>)| {
                 twins.get(raw).copied().into_iter().chain(&b).any(|other| item.equals(other))
@@ -349,7 +348,7 @@ fn child<'a>(schema: &'a Structural, key: &str) -> &'a Structural {
     schema.child(key).0.unwrap_or(&ANY)
 }
 
-/// Words that cannot be names in CEL.
+/// Reserved words of CEL.
 const RESERVED: [&str; 21] = [
     "true",
     "false",

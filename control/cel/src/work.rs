@@ -2,8 +2,8 @@
 //!
 //! Upstream's cost model counts steps, but one step can copy, compare or print a value of any size.
 //! So the functions that touch values charge this meter, and return early when it is exhausted.
-//! Their results are then meaningless: whoever started the meter must ask [`is_exhausted`] before
-//! it uses them. The meter is thread-local; the metered code is synchronous.
+//! Their results are then meaningless: the code that started the meter must check [`is_exhausted`]
+//! before using them. The meter is thread-local; the metered code is synchronous.
 
 use std::cell::Cell;
 
@@ -16,7 +16,7 @@ pub(crate) const EXPRESSION_WORK_BYTES_MAX: usize = 128 << 20;
 pub const VALUE_BYTES: usize = 48;
 
 thread_local! {
-    /// The bytes that are left. 0 means exhausted.
+    /// The remaining bytes. 0 means exhausted.
     static LEFT: Cell<usize> = const { Cell::new(usize::MAX) };
 }
 

@@ -1,4 +1,4 @@
-//! `ConversionReview`: what a conversion webhook is asked, and what its answer may change.
+//! `ConversionReview`: the request to a conversion webhook, and validation of its response.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde_json::{Map, Value, json};
@@ -18,7 +18,7 @@ impl Conversion {
     /// Converts `objects` to `api_version`, such as `example.com/v1`. `uid` identifies the request.
     ///
     /// # Errors
-    /// The definition's webhook knows no supported version of reviews.
+    /// A message if the webhook supports no known review version.
     pub fn new(
         definition: &CustomResourceDefinition,
         api_version: &str,
@@ -36,7 +36,7 @@ impl Conversion {
         Ok(Self { uid, review_version, api_version: api_version.to_owned(), objects })
     }
 
-    /// The document for the webhook.
+    /// The request body for the webhook.
     #[must_use]
     pub fn request(&self) -> Value {
         json!({
@@ -46,17 +46,17 @@ impl Conversion {
         })
     }
 
-    /// The error for a failed call, in upstream's words.
+    /// Upstream's error message for a failed call.
     #[must_use]
     pub fn failed(&self, why: &str) -> String {
         format!("conversion webhook for {} failed: {why}", self.kind())
     }
 
-    /// The converted objects in the webhook's answer, in the order of the request. They have the
-    /// metadata of the given objects, except for labels and annotations.
+    /// The converted objects from the webhook's response, in request order. They keep their
+    /// original metadata, except for labels and annotations.
     ///
     /// # Errors
-    /// The webhook failed, or changed what it may not change, in upstream's words.
+    /// Upstream's message if the webhook failed or made a forbidden change.
     pub fn finish(self, mut answer: Value) -> Result<Vec<Value>, String> {
         let converted = self.read(&mut answer).map_err(|why| self.failed(&why))?;
         if converted.len() != self.objects.len() {
@@ -192,7 +192,7 @@ mod tests {
         Conversion::new(&definition, "example.com/v2", vec![object], "x".to_owned()).unwrap()
     }
 
-    /// The result for an answer with one object, to which `change` was applied.
+    /// The result for a response with one object, to which `change` was applied.
     fn finish(change: impl FnOnce(&mut Value)) -> Result<Vec<Value>, String> {
         let mut answer = json!({"kind": "ConversionReview", "apiVersion": "apiextensions.k8s.io/v1", "response": {
             "uid": "x", "result": {"status": "Success"}, "convertedObjects": [

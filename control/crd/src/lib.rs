@@ -1,9 +1,9 @@
-//! Custom resources, as data and pure functions.
+//! Custom resources, as data and pure functions. Follows `k8s.io/apiextensions-apiserver`.
 //!
-//! [`definitions`] is the resource `customresourcedefinitions`. [`resources`] makes the resources
-//! of a definition, one for each served version. Their strategies know the objects only by their
-//! schema. [`status`] decides which names a definition gets. [`Conversion`] is what a conversion
-//! webhook is asked.
+//! [`definitions`] is the resource `customresourcedefinitions`. [`resources`] builds the resources
+//! of a definition, one per served version. Their strategies know the objects only by their schema.
+//! [`status`] decides which names a definition gets. [`Conversion`] is a request to a conversion
+//! webhook.
 //!
 //! Invariants: no schema and no object causes a panic or an endless loop. Rules are evaluated
 //! within a budget, and the parser limits how deep values are nested.
@@ -73,7 +73,7 @@ pub fn is_established(definition: &CustomResourceDefinition) -> bool {
     definition::is_true(definition, "Established")
 }
 
-/// Whether two states of a definition make the same resources.
+/// Whether two states of a definition yield the same resources.
 #[must_use]
 pub fn serves_alike(a: &CustomResourceDefinition, b: &CustomResourceDefinition) -> bool {
     let accepted = |definition: &CustomResourceDefinition| {

@@ -27,14 +27,14 @@ pub(crate) const REASONS: [&str; 4] =
 pub(crate) struct Rules {
     own: Vec<Rule>,
     properties: BTreeMap<String, Rules>,
-    /// Those of `additionalProperties`.
+    /// The rules of `additionalProperties`.
     values: Option<Box<Rules>>,
     items: Option<Box<Rules>>,
 }
 
 struct Rule {
     text: String,
-    /// The parsed rule, or why it is malformed.
+    /// The parsed rule, or its parse error.
     program: Result<Program, String>,
     message: String,
     message_expression: Option<Result<Program, String>>,
@@ -115,7 +115,7 @@ pub(crate) fn check_schema(errors: &mut Errors, path: &Path<'_>, schema: &Struct
     }
 }
 
-/// `times` is the largest number of values of the schema in one object, or `None` without a limit.
+/// `times` is the maximum cardinality of the schema's values in one object, or `None` if unbounded.
 fn check_rules(
     errors: &mut Errors,
     path: &Path<'_>,
@@ -189,7 +189,7 @@ fn too_expensive(what: &str, cost: u64, limit: u64) -> String {
     )
 }
 
-/// The object as rules see it. Its metadata has only the names.
+/// The object as rules see it, with only the names in its metadata.
 pub(crate) fn with_meta(value: &Value, object: &CustomObject) -> Value {
     let mut whole = value.clone();
     if let Some(fields) = whole.as_object_mut() {
@@ -213,7 +213,7 @@ pub(crate) fn validate(new: &Value, old: Option<&Value>, rules: &Rules, schema: 
     walk.found.into_vec()
 }
 
-/// Whether the value, or one around it, is unchanged.
+/// Whether the value, or one of its ancestors, is unchanged.
 #[derive(Clone, Copy, PartialEq)]
 enum Unchanged {
     No,
@@ -223,7 +223,7 @@ enum Unchanged {
 struct Walk {
     found: Errors,
     budget: Budget,
-    /// Whether an error has reported that the budget is used up.
+    /// Whether an error has reported that the budget is exhausted.
     spent: bool,
 }
 

@@ -42,7 +42,7 @@ pub(crate) struct CustomResourceStrategy {
     terminating: bool,
     has_converter: bool,
     namespaced: bool,
-    /// The warning for everybody who uses a deprecated version.
+    /// The warning for clients of a deprecated version.
     deprecation: Option<String>,
 }
 

@@ -87,7 +87,7 @@ impl<'a> OldItems<'a> {
     pub(crate) fn new(old: Option<&'a Value>, schema: &'a Structural) -> Self {
         let old = old.and_then(Value::as_array).filter(|_| schema.list_type.as_deref() == Some("map"));
         let keys = schema.list_keys.as_slice();
-        // Of items with the same keys, the first one counts.
+        // Among items with the same keys, the first one wins.
         let items = old.into_iter().flatten().rev().map(|item| (keys.iter().map(|key| item.get(key)).collect(), item));
         Self { keys, items: items.collect() }
     }
@@ -204,7 +204,7 @@ impl Walk<'_> {
         }
         self.whole(&message(fitting));
         if fitting == 0 {
-            // The schema with the fewest errors tells the most.
+            // The schema with the fewest errors is the most informative.
             self.found.extend(results.into_iter().min_by_key(Vec::len).unwrap_or_default());
         }
     }
@@ -239,7 +239,7 @@ impl Walk<'_> {
 
     /// Checks `enum`.
     fn options(&mut self, value: &Value, checks: &Checks, path: &str) {
-        // A comparison of scalars is quick.
+        // Comparing scalars is cheap.
         let compared = |option: &Value| if option.is_object() || option.is_array() { 8 * size(option) } else { 4 };
         let mut options = checks.options.iter().take_while(|option| work::charge(compared(option)));
         if !checks.options.is_empty() && !options.any(|option| same(option, value)) {

@@ -1,4 +1,4 @@
-//! A store on an etcd outside.
+//! A store backed by an external etcd.
 
 mod connect;
 mod watch;
@@ -18,13 +18,13 @@ use crate::etcdserverpb::{CompactionRequest, RangeRequest, ResponseHeader};
 
 pub use self::connect::{ClientOptions, Credentials, EndpointError, connect};
 
-/// etcd's default limit for a request.
+/// etcd's default request size limit.
 const REQUEST_BYTES_MAX: usize = 3 << 19;
 /// Readers that wait for a revision.
 const READERS_MAX: usize = 1024;
 const RETRY: Duration = Duration::from_secs(1);
 
-/// A store on an etcd outside, with the same keys as in the embedded store.
+/// A store backed by an external etcd, with the same keys as the embedded store.
 #[derive(Clone)]
 pub struct Client {
     endpoints: Arc<Endpoints>,
@@ -32,10 +32,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client that connects when it is needed. Must be called in a tokio runtime.
+    /// A client that connects lazily. Must be called in a tokio runtime.
     ///
     /// # Errors
-    /// An endpoint is malformed.
+    /// [`EndpointError`] if an endpoint is malformed.
     pub fn new(options: &ClientOptions) -> Result<Client, EndpointError> {
         let endpoints = Arc::new(Endpoints::new(options)?);
         let (readers, waiting) = mpsc::channel(READERS_MAX);
@@ -43,7 +43,7 @@ impl Client {
         Ok(Client { endpoints, readers })
     }
 
-    /// Waits until etcd answers, without limit.
+    /// Waits until etcd responds, without a timeout.
     pub async fn ready(&self) {
         while let Err(error) = self.read_index().await {
             tracing::warn!(%error, endpoints = %self.endpoints, "waiting for the store");
@@ -123,7 +123,7 @@ impl Storage for Client {
     }
 }
 
-/// Reads the revision for all who wait for one when the last read has ended. So each gets a
+/// Reads the revision once for all readers that queued during the previous read. Each thus gets a
 /// revision that was read after it asked.
 async fn read_revisions(
     endpoints: Arc<Endpoints>,
@@ -150,8 +150,8 @@ impl Endpoints {
         self.call(true, send).await.map(|response| response.header.unwrap_or_default())
     }
 
-    /// Sends a request to the endpoint that answered last, and to the others if it does not. Only
-    /// one that is `repeatable` is sent again after it may have arrived.
+    /// Sends a request to the endpoint that responded last, and fails over to the others. A request
+    /// that may have arrived is retried only if it is `repeatable`.
     async fn call<T, F>(&self, repeatable: bool, send: impl Fn(tonic::transport::Channel) -> F) -> Result<T, StoreError>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,

@@ -1,4 +1,4 @@
-//! Between etcd's messages and the store's types.
+//! Conversions between etcd's messages and the store's types.
 
 use bytes::Bytes;
 use skep_store::{
@@ -18,7 +18,7 @@ pub(crate) fn end(bytes: &Bytes) -> Option<Bytes> {
     (!bytes.is_empty()).then(|| bytes.clone())
 }
 
-/// The start and the end of a range as etcd wants them. Its smallest key is not empty.
+/// The start and end of a range in etcd's form, where the smallest key is not empty.
 pub(crate) fn bounds(start: &Bytes, end: Option<&Bytes>) -> (Bytes, Bytes) {
     let start = if start.is_empty() && end.is_some() { Bytes::from_static(b"\0") } else { start.clone() };
     (start, end.cloned().unwrap_or_default())
@@ -79,7 +79,7 @@ impl From<mvccpb::Event> for Event {
     }
 }
 
-// What the client sends, and what it gets.
+// Client side: requests and responses.
 
 impl From<Range> for RangeRequest {
     fn from(range: Range) -> Self {
@@ -156,7 +156,7 @@ impl From<Compare> for pb::Compare {
             CompareTarget::ModRevision(number) => (Target::Mod, TargetUnion::ModRevision(number.cast_signed())),
             CompareTarget::Value(value) => (Target::Value, TargetUnion::Value(value)),
             CompareTarget::Lease(id) => (Target::Lease, TargetUnion::Lease(id)),
-            // Not within another one.
+            // `Each` cannot be nested.
             CompareTarget::Each { .. } => (Target::Version, TargetUnion::Version(-1)),
         };
         let result = match compare.op {
@@ -178,7 +178,7 @@ impl From<pb::TxnResponse> for TxnResult {
                 OpResult::Delete { prev: deleted.prev_kvs.into_iter().map(Into::into).collect() }
             }
             Some(Response::ResponseRange(range)) => OpResult::Range(range.into()),
-            // etcd leaves out its revision.
+            // etcd omits the revision of a nested transaction.
             Some(Response::ResponseTxn(txn)) => OpResult::Txn(TxnResult { revision, ..txn.into() }),
             None => OpResult::Put { prev: None },
         };
@@ -186,7 +186,7 @@ impl From<pb::TxnResponse> for TxnResult {
     }
 }
 
-// What the server gets.
+// Server side: requests.
 
 impl TryFrom<&pb::TxnRequest> for Txn {
     type Error = Status;
@@ -225,7 +225,7 @@ impl TryFrom<&pb::PutRequest> for Op {
         if put.ignore_lease && put.lease != 0 {
             return Err(Status::invalid_argument("etcdserver: lease is provided"));
         }
-        // Copies, because the history in memory would keep the request's whole buffer of 8 KiB.
+        // Copy, because the in-memory history would retain the request's whole 8 KiB buffer.
         let (key, value, lease) = (Bytes::copy_from_slice(&put.key), Bytes::copy_from_slice(&put.value), put.lease);
         Ok(if put.ignore_value || put.ignore_lease {
             Op::Update { key, value: (!put.ignore_value).then_some(value), lease: (!put.ignore_lease).then_some(lease) }
@@ -284,14 +284,14 @@ impl TryFrom<&pb::Compare> for Compare {
     }
 }
 
-// Errors. Clients know etcd's by their texts.
+// Errors. Clients identify etcd's errors by their text.
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 const TOO_LARGE: &str = "etcdserver: request is too large";
 
-/// The answer for a client of etcd's API.
+/// The gRPC status for an etcd client.
 pub(crate) fn error_status(error: &StoreError) -> Status {
     let (code, text) = match error {
         StoreError::Compacted { .. } => (Code::OutOfRange, COMPACTED),
@@ -315,7 +315,7 @@ pub(crate) fn error_status(error: &StoreError) -> Status {
     Status::new(code, text)
 }
 
-/// What an etcd's answer means. It names no revisions: they are 0.
+/// Converts etcd's gRPC status. The status carries no revisions, so they are 0.
 pub(crate) fn status_error(status: &Status) -> StoreError {
     match status.message() {
         COMPACTED => StoreError::Compacted { compact_revision: 0 },

@@ -1,21 +1,19 @@
-//! etcd's v3 protocol, in both directions.
+//! Client and server for etcd's v3 protocol.
 //!
-//! [`Client`] is a [`Storage`](skep_store::Storage) on an etcd outside. [`Server`] offers a member
-//! of Skep's own store to etcd's clients, such as `etcdctl` or upstream's kube-apiserver.
-//! [`snapshot`] reads and writes etcd's database files, so that a cluster can move either way.
+//! [`Client`] is a [`Storage`](skep_store::Storage) backed by an external etcd. [`Server`] serves a
+//! member of Skep's store to etcd clients, such as `etcdctl` or upstream's kube-apiserver.
+//! [`snapshot`] reads and writes etcd's database files, so that a cluster can migrate either way.
 //!
 //! Messages are generated from `proto/`, with etcd's names and numbers.
 //!
 //! Invariants:
 //! * A request that may have changed something is never sent twice.
-//! * A watch goes on where it was when its connection is lost. It ends if the store went back in
-//!   time.
-//! * Events are pulled from the store as a client takes them. There is no queue between them.
+//! * A watch resumes after a lost connection, and ends if the store's revision went backwards.
+//! * Events are pulled from the store as a client consumes them, without a queue in between.
 //! * A change costs nothing for watches of other keys.
 //!
-//! Tasks: one for each [`Client`], which reads revisions for all who wait for one; one for a
-//! [`Server`] while it has watches, which wakes those whose keys change; and those of
-//! [`skep_https::serve`].
+//! Tasks: one per [`Client`], which batches revision reads; one per [`Server`] while it has
+//! watches, which wakes watches whose keys change; and those of [`skep_https::serve`].
 
 #![forbid(unsafe_code)]
 

@@ -1,6 +1,6 @@
-//! A member of Skep's own store for etcd's clients.
+//! Serves a member of Skep's store to etcd clients.
 //!
-//! Users and roles are missing: who has a client certificate of the store's CA may do everything.
+//! Users and roles are not supported: a client certificate from the store's CA grants full access.
 
 mod cluster;
 mod kv;
@@ -30,22 +30,22 @@ use crate::etcdserverpb::lease_server::LeaseServer;
 use crate::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::etcdserverpb::watch_server::WatchServer;
 
-/// The version of etcd whose behaviour this follows. Clients decide by it what they use.
+/// The etcd version that this server emulates. Clients use it to detect features.
 pub const ETCD_VERSION: &str = "3.5.30";
 
-/// One request of an etcd client. A larger one is refused.
+/// The size of one request from an etcd client. A larger one is rejected.
 #[doc(alias = "limit")]
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 
-/// What the services share.
+/// The state that the services share.
 #[derive(Clone)]
 struct Front {
     store: Arc<dyn Replica>,
     cluster_id: u64,
     member_id: u64,
-    /// Where clients reach this member.
+    /// This member's client URL.
     url: Arc<str>,
-    /// Where snapshots are written before they are sent.
+    /// The directory for snapshots before they are sent.
     scratch: Arc<PathBuf>,
     dispatcher: watch::SharedDispatcher,
 }
@@ -62,8 +62,8 @@ impl Front {
     }
 }
 
-/// Connections to the store's etcd API, and at most 1/16 of the limit of open files. Further ones
-/// are closed after 30 to 60 seconds.
+/// Connections to the store's etcd API, and at most 1/16 of the open file limit. Further ones are
+/// closed after 30 to 60 seconds.
 #[doc(alias = "limit")]
 const CONNECTIONS_MAX: usize = 10_000;
 
@@ -74,11 +74,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// `url` is where clients reach this member, and `scratch` a directory with space for a
-    /// snapshot.
+    /// `url` is this member's client URL, and `scratch` a directory with space for a snapshot.
     ///
     /// # Errors
-    /// The store cannot be used.
+    /// The [`StoreError`] of setting the cluster ID or reading the store's status.
     pub async fn new(store: Arc<dyn Replica>, url: &str, scratch: PathBuf) -> Result<Server, StoreError> {
         store.found().await?;
         let status = store.status().await?;
@@ -88,7 +87,7 @@ impl Server {
         Ok(Server { router: router(front) })
     }
 
-    /// Serves until `stop`. `tls` must demand client certificates: who connects may do everything.
+    /// Serves until `stop`. `tls` must require client certificates: every client has full access.
     pub async fn serve(&self, listener: TcpListener, tls: impl Into<ServerTls>, stop: CancellationToken) {
         let service = TowerToHyperService::new(self.router.clone());
         let limits = Limits::new("etcd connections", within_file_limit(CONNECTIONS_MAX, 16));
@@ -98,11 +97,10 @@ impl Server {
         .await;
     }
 
-    /// Serves on a socket of this machine until `stop`, without TLS. Who can open it may do
-    /// everything.
+    /// Serves on a Unix socket until `stop`, without TLS. Anyone who can open it has full access.
     ///
     /// # Errors
-    /// The listener failed.
+    /// The listener's I/O error.
     pub async fn serve_socket(&self, listener: UnixListener, stop: CancellationToken) -> io::Result<()> {
         let serving = axum::serve(listener, self.router.clone()).into_future();
         stop.run_until_cancelled(serving).await.unwrap_or(Ok(()))

@@ -1,8 +1,8 @@
-//! Snapshots: the database file of an etcd 3, and its SHA-256. `etcdctl` reads them, an etcd can be
-//! restored from them, and a store here from those of an etcd.
+//! Snapshots: an etcd 3 database file followed by its SHA-256. `etcdctl` can read them, and either
+//! etcd or Skep's store can be restored from the other's.
 //!
-//! The file has a bucket `key` with all versions by revision, `lease` with the leases, and `meta`
-//! with the last compaction. The others belong to etcd's members and users, and are empty here.
+//! The bucket `key` has all versions by revision, `lease` the leases, and `meta` the last
+//! compaction. The buckets for etcd's members and users are left empty.
 
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 
@@ -27,12 +27,12 @@ use crate::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::mvccpb;
 
 const HASH_LEN: u64 = 32;
-/// Database files have a multiple of this size, so that the hash is seen to be there.
+/// Database files are a multiple of this size, which makes a trailing hash detectable.
 const BLOCK_LEN: u64 = 512;
 const CHUNK_LEN: usize = 1 << 20;
 const COMPACTED: &[u8] = b"finishedCompactRev";
 
-/// What a snapshot contains, with the names and numbers of `etcdctl snapshot status`.
+/// A snapshot's summary, with the names and values of `etcdctl snapshot status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
     /// A checksum of all keys and values.
@@ -45,7 +45,7 @@ pub struct Summary {
     pub size_bytes: u64,
 }
 
-/// A record as etcd stores it. `None` if it has none of the kind.
+/// Encodes a record as etcd stores it. `None` if etcd has no such record.
 pub(crate) fn encode(at: Position, record: &Record) -> Option<(Vec<u8>, Vec<u8>)> {
     let mut key = revision_key(at.revision, at.sub).to_vec();
     let value = match record {
@@ -59,7 +59,7 @@ pub(crate) fn encode(at: Position, record: &Record) -> Option<(Vec<u8>, Vec<u8>)
     Some((key, value.encode_to_vec()))
 }
 
-/// A revision and the number of the change in it, as etcd sorts them.
+/// A revision and sub-revision, encoded in etcd's sort order.
 fn revision_key(revision: u64, sub: u32) -> [u8; 17] {
     let mut key = [b'_'; 17];
     key[..8].copy_from_slice(&revision.to_be_bytes());
@@ -80,7 +80,7 @@ fn invalid(reason: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, format!("not a snapshot of a store: {reason}"))
 }
 
-/// What is written while the store is read.
+/// The output, written while the store is scanned.
 struct Output {
     file: bolt::Writer,
     leases: Vec<Lease>,
@@ -122,10 +122,10 @@ impl Output {
 }
 
 /// Writes a snapshot of the store's current state into an empty file, with its hash. Returns the
-/// file at its start, and its size.
+/// rewound file and its size.
 ///
 /// # Errors
-/// The store or the file failed.
+/// The store's error, or [`StoreError::Failed`] if the file cannot be written.
 pub async fn write(store: &dyn Replica, file: File) -> Result<(File, u64), StoreError> {
     let failed = |source: io::Error| StoreError::Failed { reason: format!("cannot write a snapshot: {source}") };
     let file = bolt::Writer::new(file).map_err(failed)?;
@@ -153,7 +153,7 @@ fn add_hash(mut file: File) -> io::Result<(File, u64)> {
     Ok((file, len + HASH_LEN))
 }
 
-/// The hash of the next bytes, and their number.
+/// Hashes up to `len_max` bytes. Returns the hash and the byte count.
 fn hash(file: &mut File, len_max: u64) -> io::Result<([u8; 32], u64)> {
     let (mut hash, mut len, mut chunk) = (Sha256::new(), 0, vec![0; CHUNK_LEN]);
     loop {
@@ -166,16 +166,16 @@ fn hash(file: &mut File, len_max: u64) -> io::Result<([u8; 32], u64)> {
     }
 }
 
-/// Fetches a snapshot from a member and writes it to `path`, which appears when it is complete.
+/// Fetches a snapshot from a member and writes it atomically to `path`.
 ///
 /// # Errors
-/// The member or the file failed, or the snapshot arrived damaged.
+/// A gRPC or I/O error, or `InvalidData` if the snapshot is corrupt.
 pub async fn save(member: Channel, path: &Path) -> io::Result<Summary> {
     let mut client = MaintenanceClient::new(member).max_decoding_message_size(usize::MAX);
     let answered = |status: tonic::Status| io::Error::other(format!("the store does not answer: {}", status.message()));
     let mut parts = client.snapshot(SnapshotRequest {}).await.map_err(answered)?.into_inner();
     let unfinished = PathBuf::from(format!("{}.part", path.display()));
-    // It has all objects of the cluster. A file that is left over would keep its mode.
+    // The snapshot has all of the cluster's objects, and a leftover file would keep its mode.
     let _missing = std::fs::remove_file(&unfinished);
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(&unfinished)?;
     while let Some(part) = parts.message().await.map_err(answered)? {
@@ -191,10 +191,10 @@ pub async fn save(member: Channel, path: &Path) -> io::Result<Summary> {
     tokio::task::spawn_blocking(check).await.map_err(io::Error::other).flatten()
 }
 
-/// Checks a snapshot and counts what it contains. Blocks the thread.
+/// Verifies a snapshot and counts its contents. Blocks the thread.
 ///
 /// # Errors
-/// The file cannot be read, is damaged, or is no snapshot.
+/// An I/O error, or `InvalidData` if the file is corrupt or not a snapshot.
 pub fn status(path: &Path) -> io::Result<Summary> {
     let file = open(path)?;
     let (mut checksum, mut total_keys) = (Crc32c::default(), 0);
@@ -216,7 +216,7 @@ pub fn status(path: &Path) -> io::Result<Summary> {
 /// the thread.
 ///
 /// # Errors
-/// Those of `visit`. Or the file cannot be read, is damaged, or is no snapshot.
+/// An error from `visit`, an I/O error, or `InvalidData` if the file is corrupt or not a snapshot.
 pub fn records(path: &Path, visit: &mut dyn FnMut(Position, &Record) -> io::Result<()>) -> io::Result<Header> {
     let file = open(path)?;
     let buckets = file.buckets()?;
@@ -252,7 +252,7 @@ pub fn records(path: &Path, visit: &mut dyn FnMut(Position, &Record) -> io::Resu
     Ok(header)
 }
 
-/// Whether a snapshot of so many bytes ends in a hash. A copy of an etcd's own file has none.
+/// Whether a snapshot of this length ends in a hash. A plain copy of etcd's database has none.
 #[must_use]
 pub fn has_hash(len: u64) -> bool {
     len % BLOCK_LEN == HASH_LEN

@@ -69,7 +69,7 @@ fn list(table: &Table, field: &Field, payload: Payload<'_>, depth: usize, into: 
         return Ok(());
     };
     match (field.of, payload) {
-        // Packed numbers: one after the other.
+        // Packed repeated numbers.
         (Type::Int | Type::Bool, Payload::Bytes(mut packed)) => {
             while !packed.is_empty() {
                 let number = prost::encoding::decode_varint(&mut packed).map_err(Fault::from)?;
@@ -81,8 +81,7 @@ fn list(table: &Table, field: &Field, payload: Payload<'_>, depth: usize, into: 
     Ok(())
 }
 
-/// Decodes an entry of a map: a message with a key and a value. What is missing has the type's zero
-/// value.
+/// Decodes a map entry: a message with a key and a value. A missing one has the type's zero value.
 fn entry(
     table: &Table,
     field: &Field,

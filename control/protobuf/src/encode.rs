@@ -1,4 +1,4 @@
-//! Encodes JSON objects as messages, as the table describes them, without a tree in between.
+//! Encodes JSON objects as messages, as the table describes them, without an intermediate tree.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -25,7 +25,7 @@ pub(crate) fn fields(table: &Table, message: Message, json: &[u8], out: &mut Vec
     Fields { table, message, out }.deserialize(&mut serde_json::Deserializer::from_slice(json))
 }
 
-/// Appends a field with a length, whose content `write` appends.
+/// Appends a length-delimited field, whose content `write` appends.
 pub(crate) fn delimited<T>(number: u32, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> T) -> T {
     encode_key(number, WireType::LengthDelimited, out);
     // Most fields are short: one byte is enough for their length. Longer ones are moved.
@@ -88,8 +88,8 @@ impl<'de> Visitor<'de> for Fields<'_> {
     }
 }
 
-/// Appends a field within others. Each field of an inlined message repeats that message: decoders
-/// merge them.
+/// Appends a nested field. Each field of an inlined message repeats that message: decoders merge
+/// them.
 fn inside<T>(within: &[u32], out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> T) -> T {
     match within {
         [] => write(out),
@@ -97,8 +97,8 @@ fn inside<T>(within: &[u32], out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)
     }
 }
 
-/// Finds a field by its name. The search starts after the field before it, since objects are
-/// encoded in the order of names.
+/// Finds a field by name. The search starts after the previous field, since objects are encoded in
+/// name order.
 struct Name<'a> {
     named: &'a [Named],
     next: usize,
@@ -127,7 +127,7 @@ impl Visitor<'_> for Name<'_> {
     }
 }
 
-/// What the table says of a field whose value has another type.
+/// The error for a field whose value has the wrong type.
 const EXPECTED: &str = "the type of the field";
 
 /// Appends a field with its value.

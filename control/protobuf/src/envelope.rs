@@ -17,7 +17,7 @@ const MAGIC: &[u8] = b"k8s\0";
 /// The number of the field `items` in lists.
 const ITEMS: u32 = 2;
 
-/// A kind that has a protobuf form. Custom resources have none.
+/// A kind that has a protobuf encoding. Custom resources have none.
 #[derive(Clone, Copy, Debug)]
 pub struct Kind(Message);
 
@@ -31,7 +31,7 @@ impl Kind {
     /// Appends the message of an object, without the envelope. Unknown fields are left out.
     ///
     /// # Errors
-    /// The JSON is malformed, or a field has another type than in the table.
+    /// Fails if the JSON is malformed, or a field's type differs from the table's.
     pub fn write(self, json: &[u8], out: &mut Vec<u8>) -> serde_json::Result<()> {
         encode::fields(Table::builtin(), self.0, json, out)
     }
@@ -39,13 +39,13 @@ impl Kind {
     /// Appends an object as an item of a list's message.
     ///
     /// # Errors
-    /// As for [`Kind::write`].
+    /// Like [`Kind::write`].
     pub fn write_item(self, json: &[u8], out: &mut Vec<u8>) -> serde_json::Result<()> {
         delimited(ITEMS, out, |out| self.write(json, out))
     }
 }
 
-/// What precedes an object's message of `len` bytes. Nothing follows it.
+/// The envelope prefix for an object's message of `len` bytes. There is no suffix.
 #[must_use]
 pub fn head(api_version: &str, kind: &str, len: usize) -> Vec<u8> {
     let mut head = MAGIC.to_vec();
@@ -61,7 +61,7 @@ pub fn head(api_version: &str, kind: &str, len: usize) -> Vec<u8> {
 /// Encodes an object with its envelope. `None` if the kind has no protobuf form.
 ///
 /// # Errors
-/// As for [`Kind::write`].
+/// Like [`Kind::write`].
 pub fn encode(api_version: &str, kind: &str, json: &[u8]) -> Option<serde_json::Result<Vec<u8>>> {
     let found = Kind::find(api_version, kind)?;
     let mut message = Vec::with_capacity(json.len());
@@ -69,8 +69,8 @@ pub fn encode(api_version: &str, kind: &str, json: &[u8]) -> Option<serde_json::
     Some(written.map(|()| [head(api_version, kind, message.len()), message].concat()))
 }
 
-/// Encodes an event of a watch: its length in four big-endian bytes, then a `WatchEvent`. `object`
-/// is the object with its envelope.
+/// Encodes a watch event: its length in four big-endian bytes, then a `WatchEvent`. `object` is the
+/// object with its envelope.
 #[must_use]
 pub fn event(kind: &str, object: &[u8]) -> Vec<u8> {
     let mut event = Vec::with_capacity(object.len() + 32);
@@ -85,7 +85,7 @@ pub fn event(kind: &str, object: &[u8]) -> Vec<u8> {
 /// Decodes a body to the object's JSON, with `apiVersion` and `kind` first.
 ///
 /// # Errors
-/// The body has no magic bytes, an unknown type, or a malformed field. The error names the field.
+/// [`DecodeError`] for missing magic bytes, an unknown type, or a malformed field, which it names.
 pub fn decode(body: &[u8]) -> Result<Value, DecodeError> {
     if body.is_empty() {
         return Err(DecodeError::Empty);
@@ -182,7 +182,7 @@ mod tests {
         Built::default()
     }
 
-    /// Metadata as Go encodes it, with the zeros of fields that are no pointers.
+    /// Metadata as Go encodes it, with the zeros of non-pointer fields.
     fn meta(name: &str) -> Built {
         let label = built().text(1, "app").text(2, "");
         built().text(1, name).text(2, "").text(3, "").text(5, "").text(6, "").int(7, 0).with(8, built()).with(11, label)
@@ -246,7 +246,7 @@ mod tests {
         );
     }
 
-    /// `Go` writes more zeros, and fields in the order of their numbers.
+    /// Go writes more zeros, and orders fields by number.
     #[test]
     fn objects_are_encoded_for_go() {
         let json = br#"{"apiVersion":"v1","kind":"Namespace","metadata":{"name":"a"},"spec":{"finalizers":["b","c"]}}"#;

@@ -1,4 +1,4 @@
-//! Errors of decoding.
+//! Decoding errors.
 
 /// Why a body cannot be decoded.
 #[derive(Debug, thiserror::Error)]
@@ -22,9 +22,9 @@ pub enum DecodeError {
     /// The type is not in the table, or is never sent as a body.
     #[error("no kind \"{kind}\" is registered for version \"{api_version}\"")]
     UnknownKind {
-        /// As the client gave it.
+        /// The `apiVersion` that the client sent.
         api_version: String,
-        /// As the client gave it.
+        /// The `kind` that the client sent.
         kind: String,
     },
     /// A field of the object is malformed.
@@ -43,13 +43,13 @@ pub enum DecodeError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fault {
-    /// The bytes are no protobuf, or end early.
+    /// The bytes are not valid protobuf, or are truncated.
     #[error(transparent)]
     Wire(#[from] prost::DecodeError),
     /// The field is longer than its message.
     #[error("the field ends early")]
     Truncated,
-    /// The field has the wire type of another type.
+    /// The field has the wrong wire type.
     #[error("the field has the wrong wire type")]
     WireType,
     /// Messages nest too deeply.

@@ -1,25 +1,25 @@
-//! Which zeros an object loses when Kubernetes stores it, or a client with Go's types reads it.
+//! The zero values that an object loses when Kubernetes stores it, or a Go client reads it.
 
 use serde_json::Value;
 
 use crate::decode::is_zero;
 use crate::table::{Shape, Table, Type};
 
-/// Where a value is in the JSON of a built-in kind.
+/// The location of a value in the JSON of a built-in kind.
 #[derive(Clone, Copy, Debug)]
 pub struct Place {
     shape: Shape,
     of: Type,
     omit_zero: bool,
-    /// Whether it is an object whose status stays as it is written.
+    /// Whether this is an object whose status is kept as written.
     spares_status: bool,
 }
 
 impl Place {
-    /// That of a whole object. `None` if the kind is not built in.
+    /// The place of a whole object. `None` if the kind is not built in.
     ///
-    /// The status has no places. Controllers compare it with what they would write, such as a count
-    /// of 0, and only that of a ResourceClaim has a part that clients must send back unchanged.
+    /// The status has no places: controllers compare it with what they would write, such as a count
+    /// of 0. The exception is ResourceClaim, whose status clients must partly send back unchanged.
     #[must_use]
     pub fn root(api_version: &str, kind: &str) -> Option<Self> {
         let message = Table::builtin().kind(api_version, kind)?;
@@ -30,7 +30,7 @@ impl Place {
         Self { shape: Shape::One, of, omit_zero: false, spares_status: false }
     }
 
-    /// That of a field of this message, or of an entry of this map.
+    /// The place of a field of this message, or of an entry of this map.
     #[must_use]
     pub fn field(self, name: &str) -> Option<Self> {
         let table = Table::builtin();
@@ -47,7 +47,7 @@ impl Place {
         }
     }
 
-    /// That of the items of this list.
+    /// The place of this list's items.
     #[must_use]
     pub fn item(self) -> Option<Self> {
         (self.shape == Shape::List).then(|| Self::one(self.of))

@@ -1,4 +1,4 @@
-//! Decodes scalars, times and other values with a form of their own.
+//! Decodes scalars, times and other values with a special encoding.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

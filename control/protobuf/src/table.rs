@@ -63,11 +63,11 @@ pub(crate) struct Field {
 pub(crate) struct Union<'a> {
     /// In JSON an object.
     pub message: &'a Field,
-    /// In JSON a list or a truth value.
+    /// In JSON a list or a boolean.
     pub other: &'a Field,
 }
 
-/// A field as JSON has it.
+/// A field as it appears in JSON.
 #[derive(Debug)]
 pub(crate) struct Named {
     /// The numbers of the inlined messages that contain the field, from the outside in.

@@ -1,4 +1,4 @@
-//! The types that parametrize Raft.
+//! Type parameters and configuration for openraft.
 
 use std::io;
 use std::ops::Range;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skep_store::{Lease, LeaseOp, Refusal, Revision, Txn, TxnResult};
 
-/// The ID of a member. It is unique in the cluster and never reused.
+/// A member ID, unique in the cluster and never reused.
 pub type NodeId = u64;
 
 openraft::declare_raft_types!(
@@ -31,23 +31,23 @@ pub(crate) type SnapshotMeta = openraft::SnapshotMeta<NodeId, openraft::BasicNod
 pub(crate) type Metrics = openraft::RaftMetrics<NodeId, openraft::BasicNode>;
 pub(crate) type StorageError = openraft::StorageError<NodeId>;
 
-/// What Raft gets as the data of an entry. Only the command is stored and sent.
+/// The data of a Raft entry. Only the command is stored and sent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Payload {
-    /// Shared by the log's memory, the state machine and the messages to other members.
+    /// Shared by the log cache, the state machine and peer messages.
     pub(crate) command: Arc<Command>,
     #[serde(skip)]
     logged: Logged,
 }
 
 impl Payload {
-    /// The second value tells later whether the log got the entry.
+    /// The returned [`Logged`] tells later whether the entry reached the log.
     pub(crate) fn new(command: Command) -> (Payload, Logged) {
         let logged = Logged(Some(Arc::default()));
         (Payload { command: Arc::new(command), logged: logged.clone() }, logged)
     }
 
-    /// To be called before the entry is written.
+    /// Must be called before the entry is written.
     pub(crate) fn set_logged(&self) {
         if let Some(logged) = &self.logged.0 {
             logged.store(true, Ordering::Release);
@@ -56,8 +56,7 @@ impl Payload {
 }
 
 /// Whether an entry was ever in this member's log. If not, no member can apply it, and it may be
-/// proposed again. If it was, even a leader that removed it from its log cannot know what others
-/// make of it.
+/// proposed again. If so, other members may apply it even after this one has truncated it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Logged(Option<Arc<AtomicBool>>);
 
@@ -67,16 +66,16 @@ impl Logged {
     }
 }
 
-/// An entry of the replicated log. Its encoding is on disk, so new variants go at the end.
+/// A replicated log entry. The encoding is stored on disk, so new variants go at the end.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Command {
     /// Independent transactions that share an entry, and so an fsync.
     Txns(Vec<Txn>),
     /// Compaction up to a revision.
     Compact(Revision),
-    /// A change of a lease.
+    /// A lease operation.
     Lease(LeaseOp),
-    /// An ID for the cluster, unless it has one.
+    /// Sets the cluster ID, unless it is already set.
     Found(u64),
 }
 
@@ -94,21 +93,21 @@ impl Command {
 pub(crate) enum Response {
     /// For Raft's own entries.
     None,
-    /// One for each transaction.
+    /// One result per transaction.
     Txns(Vec<Result<TxnResult, Refusal>>),
-    /// For a compaction.
+    /// The result of a compaction.
     Compact(Result<(), Refusal>),
-    /// For a change of a lease: the lease, unless it has ended.
+    /// The result of a lease operation: the lease, unless it is gone.
     Lease(Result<Option<Lease>, Refusal>),
 }
 
-/// How soon members notice that another one is gone.
+/// Failure detection timing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// The interval at which the leader shows that it is alive.
+    /// The leader's heartbeat interval.
     pub heartbeat: Duration,
-    /// How long a member waits for a sign of the leader before it starts an election. The time is
-    /// another one for each member and each attempt, so that they rarely compete.
+    /// The election timeout. The actual value varies by member and attempt, to make split votes
+    /// rare.
     pub election: Range<Duration>,
 }
 
@@ -120,29 +119,29 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// For how long after a sign of the leader a member votes for nobody else.
+    /// The leader lease: how long after a heartbeat a member refuses to vote for others.
     pub(crate) fn lease(&self) -> Duration {
         skep_clock::fraction(self.election.start, 3, 4)
     }
 }
 
-/// Raft's configuration. `is_alone` says that the store will never have other members.
+/// Builds the Raft configuration. `is_alone` means that the store will never have peers.
 pub(crate) fn raft_config(timing: &Timing, is_alone: bool) -> openraft::Config {
     let lease_ms = u64::try_from(timing.lease().as_millis()).unwrap_or(u64::MAX).max(4);
     openraft::Config {
         cluster_name: "skep".to_owned(),
-        // The module `election` sends heartbeats and starts elections.
+        // The `election` module sends heartbeats and starts elections.
         enable_heartbeat: false,
         enable_elect: false,
-        // This is the lease.
+        // openraft uses this as the leader lease.
         election_timeout_max: lease_ms,
         election_timeout_min: lease_ms - 1,
-        // This is the time limit of a message with entries. A follower answers after its fsync,
-        // which takes longer on a busy disk than a heartbeat may be late.
+        // openraft uses this as the append timeout. A follower responds after its fsync, which on a
+        // busy disk can take longer than a heartbeat may be delayed.
         heartbeat_interval: lease_ms - 2,
         // `Machine` requests snapshots by size.
         snapshot_policy: openraft::SnapshotPolicy::Never,
-        // For others, `propose` removes old entries, and leaves more of them.
+        // With peers, `propose` purges old entries, and keeps more of them.
         max_in_snapshot_log_to_keep: if is_alone { 256 } else { u64::MAX },
         purge_batch_size: 64,
         ..openraft::Config::default()

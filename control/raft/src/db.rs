@@ -50,13 +50,13 @@ const OPEN_FILES_MAX: i32 = 128;
 /// durable part is always a prefix of what was written.
 pub(crate) struct Db {
     rocks: DB,
-    /// Dropped after the database. This notifies whoever waits for it to close.
+    /// Dropped after the database, which signals that it is closed.
     _closed: oneshot::Sender<()>,
 }
 
 impl Db {
-    /// Opens or creates the database at `path`, for the store in `dir`. The receiver ends when the
-    /// database is closed.
+    /// Opens or creates the database at `path`, for the store in `dir`. The receiver completes when
+    /// the database is closed.
     pub(crate) fn open(dir: &Path, path: &Path) -> Result<(Db, oneshot::Receiver<()>), OpenError> {
         let cache = Cache::new_lru_cache(BLOCK_CACHE_BYTES);
         let families =
@@ -81,7 +81,7 @@ impl Db {
     /// return.
     pub(crate) fn write(&self, batch: WriteBatch, sync: bool) -> io::Result<()> {
         self.rocks.write(batch).map_err(io_error)?;
-        // RocksDB's option for this would let all other writes wait for the disk, too.
+        // RocksDB's `sync` option would make all other writes wait for the disk too.
         if sync { self.rocks.flush_wal(true).map_err(io_error) } else { Ok(()) }
     }
 
@@ -112,8 +112,8 @@ fn database_options() -> Options {
     options.create_missing_column_families(true);
     options.set_db_write_buffer_size(MEMTABLES_BYTES_MAX);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
-    // Writes without fsync stay in the process until the next fsync. This saves system calls, and a
-    // killed process loses no more and no less than a power failure would.
+    // Unsynced writes are buffered in the process until the next fsync. This saves system calls,
+    // and a killed process loses exactly what a power failure would.
     options.set_manual_wal_flush(true);
     options.set_max_background_jobs(BACKGROUND_JOBS);
     options.set_max_open_files(OPEN_FILES_MAX);
@@ -137,8 +137,8 @@ fn family_options(cache: &Cache, compression: DBCompressionType) -> Options {
     options.set_write_buffer_size(MEMTABLE_BYTES);
     options.set_max_write_buffer_number(2);
     options.set_target_file_size_base(FILE_BYTES);
-    // A compaction needs room for a copy of its files, which the disk's reserve must hold. By
-    // default, it would rewrite up to 256 MiB whenever old entries or records were deleted.
+    // A compaction copies its input files, and the copy must fit in the disk reserve. By default,
+    // it would rewrite up to 256 MiB whenever old entries or records were deleted.
     options.set_max_bytes_for_level_base(2 * FILE_BYTES);
     options.set_max_compaction_bytes(4 * FILE_BYTES);
     options
@@ -162,7 +162,7 @@ fn is_no_space(reason: &str) -> bool {
     reason.contains("No space left on device") || reason.contains("Disk quota exceeded")
 }
 
-/// RocksDB returns only text. The error kind carries what callers distinguish.
+/// RocksDB errors are only text. Maps those that callers distinguish to an error kind.
 pub(crate) fn io_error(error: rocksdb::Error) -> io::Error {
     let kind = match error.kind() {
         _ if is_no_space(error.as_ref()) => io::ErrorKind::StorageFull,
@@ -181,8 +181,8 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     postcard::from_bytes(bytes).map_err(|source| io::Error::new(io::ErrorKind::InvalidData, source))
 }
 
-/// Runs disk work on a thread that may block. A runtime of one thread runs it at once: a simulation
-/// has such a runtime, and must do everything in the same order each time.
+/// Runs disk work on a blocking thread. A single-threaded runtime runs it inline, because
+/// simulations use one and must be deterministic.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return Ok(work());

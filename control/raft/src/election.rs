@@ -1,7 +1,7 @@
-//! Heartbeats and elections. Raft's library has both, but its candidates take a new term before
-//! they ask anybody. A member that was cut off for a while would then return with a higher term and
-//! depose the leader. Here a member first asks whether a majority would vote for it (the pre-vote
-//! in section 9.6 of Ongaro's thesis on Raft). Nobody would who still hears the leader.
+//! Heartbeats and elections. openraft has both, but its candidates increment the term before they
+//! request votes. A member that was partitioned would then return with a higher term and depose the
+//! leader. Here a member first asks whether a majority would vote for it (pre-vote, section 9.6 of
+//! Ongaro's Raft thesis). Members that still hear from the leader refuse.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -20,7 +20,7 @@ use crate::log::Log;
 use crate::message::Request;
 use crate::running::Running;
 
-/// etcd's name, which people's alerts know.
+/// Uses etcd's metric name, so that existing alerts work.
 static CHANGES: LazyLock<Counter> = LazyLock::new(|| {
     let help = "How often another member of the store became the leader";
     Registry::global().counters("etcd_server_leader_changes_seen", help).get_or_create(&Labels::new()).clone()
@@ -43,7 +43,7 @@ impl Contact {
     }
 }
 
-/// Sends heartbeats while this member leads, and starts an election when it does not hear a leader.
+/// Sends heartbeats while this member is the leader, and starts an election on timeout.
 pub(crate) async fn run(running: Arc<Running>) {
     let Timing { heartbeat, .. } = running.timing;
     let (mut leader, mut attempts) = (None, 0);
@@ -61,7 +61,7 @@ pub(crate) async fn run(running: Arc<Running>) {
             CHANGES.inc();
             leader = now;
         }
-        // An error means that Raft has stopped, and then this task ends, too.
+        // An error means that Raft has stopped, which also ends this task.
         let _stopped = if is_leader {
             running.raft.trigger().heartbeat().await
         } else if running.contact.age() >= patience && wins_pre_vote(&running, &voters).await {
@@ -76,8 +76,8 @@ pub(crate) async fn run(running: Arc<Running>) {
     }
 }
 
-/// How long to wait for a leader. The hash spreads members and attempts, and is the same in each
-/// run of a simulation.
+/// The election timeout. The hash spreads it over members and attempts, and keeps simulations
+/// deterministic.
 fn patience(running: &Running, attempt: u64) -> Duration {
     let mut hasher = DefaultHasher::new();
     (running.node_id, attempt).hash(&mut hasher);
@@ -86,7 +86,7 @@ fn patience(running: &Running, attempt: u64) -> Duration {
     election.start.saturating_add(fraction(span, (hasher.finish() % 1024) as u32, 1024))
 }
 
-/// Asks the other voters. Nobody asks for a member that is no voter.
+/// Runs a pre-vote among the other voters. A non-voter runs none.
 async fn wins_pre_vote(running: &Running, voters: &[BTreeSet<NodeId>]) -> bool {
     if !voters.iter().any(|config| config.contains(&running.node_id)) {
         return false;
@@ -110,14 +110,14 @@ async fn wins_pre_vote(running: &Running, voters: &[BTreeSet<NodeId>]) -> bool {
     true
 }
 
-/// Whether a group has a majority of each set of voters. There are two sets while voters change.
+/// Whether a group is a majority of each voter set. A joint configuration has two sets.
 fn is_majority(group: &BTreeSet<NodeId>, voters: &[BTreeSet<NodeId>]) -> bool {
     voters.iter().all(|config| config.intersection(group).count() > config.len() / 2)
 }
 
 /// Whether this member would vote for a candidate whose log ends with `last`.
 pub(crate) async fn would_vote(running: &Running, last: Option<LogId>) -> Result<bool, StorageError> {
-    // A leader hears from itself, but counts only if it also hears from a majority.
+    // A leader counts as live only while it hears from a majority.
     let acknowledged = running.raft.metrics().borrow().millis_since_quorum_ack.map(Duration::from_millis);
     let heard = running.contact.age().min(acknowledged.unwrap_or(Duration::MAX));
     Ok(heard >= running.timing.lease() && last >= last_log_id(running).await?)

@@ -16,7 +16,7 @@ pub enum OpenError {
         #[source]
         source: io::Error,
     },
-    /// A new store was to be made where there is one.
+    /// The directory already contains a store.
     #[error("store directory {} has a store already: name another directory, or move this one away", dir.display())]
     Exists {
         /// The store's directory.
@@ -34,12 +34,12 @@ pub enum OpenError {
         /// The store's directory.
         dir: PathBuf,
     },
-    /// The directory has data that the store cannot read.
+    /// The data is corrupt.
     #[error("the store in {} is damaged ({reason}): restore it from a snapshot, or remove it to start empty", dir.display())]
     Corrupt {
         /// The store's directory.
         dir: PathBuf,
-        /// What is wrong with the data.
+        /// A description of the corruption.
         reason: String,
     },
     /// The data belongs to another member, or a newer version wrote it.
@@ -47,7 +47,7 @@ pub enum OpenError {
     Mismatch {
         /// The store's directory.
         dir: PathBuf,
-        /// What differs.
+        /// A description of the mismatch.
         reason: String,
     },
     /// The directory cannot be read or written.

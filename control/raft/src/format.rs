@@ -1,8 +1,8 @@
-//! Compares what members store and send with `format.txt`. Members of two versions work together
-//! during an upgrade, and a new version opens the database of the old one. The encoding has no
-//! field names, so a changed field, a moved variant or a new version of a library would break that.
+//! Compares the disk and wire formats with `format.txt`. Members of two versions interoperate
+//! during an upgrade, and a new version opens the old one's database. The encoding has no field
+//! names, so a changed field, a moved variant or a library update could break that.
 //!
-//! A line of `format.txt` never changes. A new variant gets an example here, and a line there.
+//! Lines of `format.txt` never change. A new variant gets an example here and a line there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -28,7 +28,7 @@ use crate::log::Log;
 use crate::message::{Change, Chunk, Done, Failure, Order, Received, Request};
 use crate::open::open_database;
 
-/// Names, each with an encoding in hexadecimal.
+/// Named encodings, in hexadecimal.
 #[derive(Default)]
 struct Examples(String);
 
@@ -38,7 +38,7 @@ impl Examples {
         writeln!(self.0, "{name}: {hex}").unwrap();
     }
 
-    /// Adds values of a type, by their positions.
+    /// Adds values of one type, named by their index.
     fn values<T: Serialize + DeserializeOwned>(&mut self, name: &str, values: impl IntoIterator<Item = T>) {
         for (at, value) in values.into_iter().enumerate() {
             let bytes = encode(&value);
@@ -48,7 +48,7 @@ impl Examples {
     }
 }
 
-// Fields of one type have different values, so that a change of their order shows.
+// Fields of the same type have different values, so that reordering them is detected.
 
 fn key() -> Bytes {
     "key".into()

@@ -1,5 +1,5 @@
-//! The task that passes a follower's transactions to the leader. Those that arrive while others are
-//! on their way share the next message.
+//! The task that forwards a follower's transactions to the leader. Transactions that arrive while
+//! others are in flight are batched into the next message.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::message::Order;
 use crate::propose::unexpected;
 use crate::running::{FORWARDED_MAX, Running};
 
-/// The length of the queue of transactions.
+/// The capacity of the transaction queue.
 pub(crate) const QUEUE_LEN_MAX: usize = 1024;
 const BATCH_LEN_MAX: usize = 256;
-/// A larger transaction has a message of its own.
+/// A larger transaction is sent in its own message.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// So many messages are on their way before further transactions wait.
+/// The number of messages in flight before further transactions wait.
 const PIPELINE_LEN: usize = 2;
-/// They wait no longer than this, because a leader that has died never answers.
+/// The timeout for that wait, since a dead leader never responds.
 const WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// A transaction, and the channel for its result.
@@ -32,7 +32,7 @@ pub(crate) struct Forwarded {
 }
 
 impl Running {
-    /// Like [`Running::lead`], together with other transactions.
+    /// Like [`Running::lead`], but batched with other transactions.
     pub(crate) async fn forward(&self, txn: Txn) -> Result<TxnResult, StoreError> {
         let (reply, result) = oneshot::channel();
         self.forwards.send(Forwarded { txn, reply }).await.map_err(|_| self.ended())?;
@@ -62,8 +62,8 @@ pub(crate) async fn run(running: Arc<Running>, mut queue: mpsc::Receiver<Forward
     }
 }
 
-/// Groups transactions into messages. A leader without space refuses a whole message, so those that
-/// only delete are kept apart.
+/// Groups transactions into messages. A leader that is out of space rejects a whole message, so
+/// delete-only transactions are sent separately.
 fn group(forwarded: impl Iterator<Item = Forwarded>) -> Vec<Vec<Forwarded>> {
     let mut batches = Vec::new();
     let mut open: [(usize, Vec<Forwarded>); 2] = Default::default();
@@ -82,7 +82,7 @@ fn group(forwarded: impl Iterator<Item = Forwarded>) -> Vec<Vec<Forwarded>> {
     batches
 }
 
-/// Sends one message, and passes the results on.
+/// Sends one message and delivers the results.
 async fn send(running: &Running, batch: Vec<Forwarded>) {
     let (txns, replies): (Vec<_>, Vec<_>) = batch.into_iter().map(|one| (one.txn, one.reply)).unzip();
     let results = match running.lead(Order::Write(Command::Txns(txns))).await {

@@ -1,4 +1,4 @@
-//! Fills a new store with data from elsewhere, such as a snapshot.
+//! Imports external data, such as a snapshot, into a new store.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -17,11 +17,11 @@ use crate::{NodeId, OpenError, Options};
 
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Creates the store of a new cluster with one member. It gets these records, sorted by position,
-/// and the header that `records` returns after them. Blocks the thread.
+/// Creates the store of a new single-member cluster. `records` supplies the records, sorted by
+/// position, and then returns the header. Blocks the thread.
 ///
 /// # Errors
-/// The directory has a store already, `records` failed, or the disk did.
+/// [`OpenError::Exists`] if the directory has a store; others if `records` or the disk fails.
 pub fn import(
     options: &Options,
     records: impl FnOnce(&mut dyn FnMut(Position, &Record) -> io::Result<()>) -> io::Result<Header>,
@@ -33,7 +33,7 @@ pub fn import(
         return Err(OpenError::Exists { dir: dir.clone() });
     }
     let failed = |source: io::Error| disk_error(dir, &source);
-    // Only a complete store gets its name.
+    // Import under a temporary name, and rename when complete.
     let unfinished = dir.join("import");
     match fs::remove_dir_all(&unfinished) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
@@ -42,7 +42,7 @@ pub fn import(
     let (db, _) = Db::open(dir, &unfinished)?;
     let fill = || {
         write(&db, options.node_id, records)?;
-        // Members that join need the records, which are not in the log.
+        // Joining members need a snapshot, since the records are not in the log.
         Snapshots::open(dir.join("snapshots"), 0)?.build(&db)?;
         db.flush()
     };
@@ -64,7 +64,7 @@ fn write(
         }
         Ok(())
     })?;
-    // As if the log had existed, and its entries had been removed after a snapshot.
+    // Pretend that the log was purged after a snapshot.
     let log_id = LogId::new(CommittedLeaderId::new(1, node_id), 1);
     let members = openraft::Membership::new(vec![BTreeSet::from([node_id])], ());
     let applied = Applied { header, log_id: Some(log_id), membership: Membership::new(Some(log_id), members) };

@@ -1,4 +1,4 @@
-//! What a member has stored, for tests that compare the members of a cluster.
+//! Access to a member's stored state, for tests that compare members.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,7 +21,7 @@ use crate::{NodeId, Store};
 pub struct EntryId {
     /// The term of the leader that proposed the entry.
     pub term: u64,
-    /// That leader.
+    /// The ID of that leader.
     pub leader: NodeId,
     /// The position in the log.
     pub index: u64,
@@ -42,24 +42,24 @@ impl fmt::Display for EntryId {
 /// An entry of a member's log.
 #[derive(Clone, Debug)]
 pub struct LogEntry {
-    /// Its ID.
+    /// The entry's ID.
     pub id: EntryId,
-    /// Its encoding, with the ID.
+    /// The encoded entry, including the ID.
     pub bytes: Vec<u8>,
     payload: EntryPayload<crate::config::Config>,
 }
 
-/// A member's view of the cluster, and what it has applied.
+/// A member's view of the cluster, and its applied state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberState {
-    /// The term and the candidate for which the member voted last, or whose leadership it accepts.
+    /// The term and the candidate that the member last voted for or accepted as leader.
     pub vote: (u64, NodeId),
     /// Whether that candidate was elected.
     pub is_elected: bool,
-    /// Whether the member leads.
+    /// Whether the member is the leader.
     pub is_leader: bool,
-    /// The voters that the member knows of. While they change, the old and the new ones, and each
-    /// of these sets needs a majority.
+    /// The known voters. A joint configuration has the old and the new set, and needs a majority of
+    /// each.
     pub voters: Vec<BTreeSet<NodeId>>,
     /// The position of the last entry in the log.
     pub last_index: Option<u64>,
@@ -73,7 +73,7 @@ impl Store {
     /// The member's state as it is stored.
     ///
     /// # Errors
-    /// The store is closed or has failed.
+    /// [`StoreError::Stopped`] after shutdown, [`StoreError::Failed`] on a disk error.
     pub fn inspect(&self) -> Result<MemberState, StoreError> {
         let running = self.running()?;
         let database = running.state.db();
@@ -92,10 +92,10 @@ impl Store {
         })
     }
 
-    /// Reads a range of the member's own state, which may be behind that of others.
+    /// Reads a range from the member's local state, which may be stale.
     ///
     /// # Errors
-    /// The store is closed or has failed, or the revision cannot be read.
+    /// [`StoreError::Stopped`], [`StoreError::Failed`], or a compacted or future revision.
     pub fn stored_range(&self, range: &Range) -> Result<RangeResult, StoreError> {
         let running = self.running()?;
         let state = &running.state;
@@ -105,11 +105,11 @@ impl Store {
         })
     }
 
-    /// Requests a snapshot, and removes the entries that the previous one includes. The member does
-    /// so by itself when its log has grown.
+    /// Requests a snapshot, and purges the entries that the previous one covers. This also happens
+    /// automatically as the log grows.
     ///
     /// # Errors
-    /// The store is closed or has failed.
+    /// [`StoreError::Stopped`] after shutdown, [`StoreError::Failed`] if the store has failed.
     pub fn request_snapshot(&self) -> Result<(), StoreError> {
         self.running()?.state.snapshot_due.notify_one();
         Ok(())
@@ -118,7 +118,7 @@ impl Store {
     /// The entries of the member's log, starting at an index.
     ///
     /// # Errors
-    /// The store is closed or has failed.
+    /// [`StoreError::Stopped`] after shutdown, [`StoreError::Failed`] on a disk error.
     pub fn log_from(&self, index: u64) -> Result<Vec<LogEntry>, StoreError> {
         let running = self.running()?;
         let database = running.state.db();
@@ -137,7 +137,7 @@ fn failed(source: io::Error) -> StoreError {
     StoreError::Failed { reason: source.to_string() }
 }
 
-/// A log that is applied in memory. Every member must reach the same state with the same log.
+/// Replays a log in memory. Every member must reach the same state from the same log.
 #[derive(Debug, Default)]
 pub struct Replay {
     machine: StateMachine,
@@ -155,7 +155,7 @@ impl Replay {
     /// Applies the next entry. Returns its changes.
     ///
     /// # Errors
-    /// The entry refers to a version that does not exist.
+    /// Fails if the entry refers to a version that does not exist.
     pub fn apply(&mut self, entry: &LogEntry) -> io::Result<Vec<Arc<WatchBatch>>> {
         let before = self.machine.header().revision;
         if let EntryPayload::Normal(payload) = &entry.payload {

@@ -7,17 +7,17 @@
 //!   the state is a prefix, and the log has the rest.
 //! * Reads and watches see everything that was acknowledged, and nothing that could still be lost.
 //! * Watches pull changes. They have no queues, and never delay a writer.
-//! * Any member answers any request. Writes go to the leader, and return when this member has
-//!   applied them. Reads ask the leader for the index that they must include, and then read here.
-//! * A write is repeated only if it has certainly not happened.
-//! * A lease never ends early. Its end is decided by the leader's clock, and does nothing if it was
-//!   renewed in between: renewals are in the log, too.
+//! * Any member serves any request. Writes go to the leader, and return once this member has
+//!   applied them. Reads get a read index from the leader, and are then served locally.
+//! * A write is retried only if it is known not to have happened.
+//! * A lease never expires early. The leader's clock decides on expiry, which has no effect if the
+//!   lease was renewed in between: renewals are in the log too.
 //!
-//! Tasks: Raft's own, and those of `open::run`: one passes proposals to Raft (from a queue of 1024)
-//! and requests snapshots, one asks the leader for the readers (also 1024), one sends heartbeats
-//! and starts elections, one ends leases and watches the quota. One forwards writes to the leader
-//! (also 1024). With other members, one answers them, and one keeps the list of members in order.
-//! Work that may wait for the disk runs on tokio's blocking threads.
+//! Tasks: Raft's own, and those of `open::run`. One submits proposals to Raft (queue of 1024) and
+//! requests snapshots, one fetches read indexes (1024), one sends heartbeats and starts elections,
+//! one expires leases and enforces the quota, and one forwards writes to the leader (1024). With
+//! peers, one serves their requests and one reconciles the membership. Disk work runs on tokio's
+//! blocking threads.
 
 #![forbid(unsafe_code)]
 

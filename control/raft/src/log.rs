@@ -17,13 +17,13 @@ use crate::config::{Config, Entry, LogId, StorageError, Vote, storage_error};
 use crate::db::{self, Db, LOG, blocking, decode, encode, io_error};
 use crate::state::{State, Tip};
 
-/// The largest size of entries in one read, for a member that catches up.
+/// The maximum size of one read of entries, for a member that is catching up.
 const READ_BYTES_MAX: usize = 4 << 20;
-/// How many entries before those of the last append stay in memory, and their size.
+/// The number and size of entries kept in memory, besides those of the last append.
 const RECENT_LEN_MAX: usize = 8;
 const RECENT_BYTES_MAX: usize = 1 << 20;
 
-/// etcd's name, which people's alerts know.
+/// Uses etcd's metric name, so that existing alerts work.
 static SYNC: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "How long entries of the log take until they are on disk";
     Registry::global().durations("etcd_disk_wal_fsync_duration", help).get_or_create(&Labels::new()).clone()
@@ -34,12 +34,11 @@ static SYNC: LazyLock<Histogram> = LazyLock::new(|| {
 pub(crate) struct Log {
     db: Arc<Db>,
     recent: Arc<Mutex<Recent>>,
-    /// What is applied. Entries are removed only after that.
+    /// The applied state. Entries are purged only after they are applied.
     applied: Option<watch::Receiver<Tip>>,
 }
 
-/// The end of the log, without gaps. Raft reads these entries next, to send them to the other
-/// members and to apply them.
+/// The contiguous tail of the log. Raft reads these entries next, to replicate and apply them.
 #[derive(Default)]
 struct Recent(VecDeque<Entry>);
 
@@ -73,7 +72,7 @@ impl Log {
         Log { db, recent: Arc::default(), applied: None }
     }
 
-    /// The log that Raft writes, beside this state.
+    /// The writable log that belongs to this state.
     pub(crate) fn of(state: &State) -> Log {
         Log { applied: Some(state.tip()), ..Log::new(state.db().clone()) }
     }
@@ -180,9 +179,9 @@ impl RaftLogStorage<Config> for Log {
         .await
     }
 
-    /// Needs no fsync: in the shared write-ahead log, this comes after the state that these entries
-    /// produced. openraft 0.9 asks for it as soon as it has passed a received snapshot on. A crash
-    /// before that is installed would leave neither the entries nor their state, so this waits.
+    /// Needs no fsync: in the shared write-ahead log, the purge follows the state that these
+    /// entries produced. openraft 0.9 purges as soon as it has handed over a received snapshot. A
+    /// crash before the installation would lose both the entries and their state, so this waits.
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         if let Some(applied) = &mut self.applied {
             let tip = applied.wait_for(|tip| tip.index >= log_id.index || tip.failed.is_some()).await;

@@ -105,7 +105,7 @@ impl RaftStateMachine<Config> for Machine {
             snapshots.store_received(*file)?;
             fail_stop("store", || install(&state, &snapshots, limits, &meta))
         };
-        // The log waits for this, and Raft with it.
+        // Log purging waits for this, and so does Raft.
         let installed = blocking(work).await.flatten().inspect_err(|error| self.state.fail(&error.to_string()));
         self.applied = installed.map_err(|source| snapshot_error(ErrorVerb::Write, source))?;
         (self.bytes_since_snapshot, self.entries_since_snapshot) = (0, 0);
@@ -147,8 +147,8 @@ fn apply(state: &State, applied: &mut Applied, entries: Vec<Entry>) -> io::Resul
     Ok(responses)
 }
 
-/// Executes a command. A refused request is a response for the client. After an error, the state
-/// machine must not be used any more.
+/// Executes a command. A rejected request becomes the client's response. After an error, the state
+/// machine must be discarded.
 pub(crate) fn execute<B: BackendMut>(
     machine: &mut StateMachine,
     command: &Command,
@@ -176,7 +176,7 @@ pub(crate) fn execute<B: BackendMut>(
     }
 }
 
-/// Converts an error that stops this member.
+/// Converts a fatal backend error.
 fn backend_error(error: Error<io::Error>) -> io::Error {
     match error {
         Error::Backend(source) => source,

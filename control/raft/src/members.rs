@@ -1,4 +1,4 @@
-//! The members of the cluster, and how they change.
+//! Cluster membership and membership changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,31 +16,31 @@ use crate::message::{Change, Done, Failure, Order, Request};
 use crate::running::{PATIENCE, Running};
 use crate::{NodeId, Store};
 
-/// How many entries a new member may be behind when it becomes a voter.
+/// The maximum lag, in entries, at which a new member is promoted to voter.
 const LAG_MAX: u64 = 64;
-/// How often a member with a full disk gives up the lead. The disks of the others may be full, too.
+/// How often a member with a full disk resigns. The other members' disks may be full too.
 const RESIGN_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its ID.
+    /// The member's ID.
     pub id: NodeId,
-    /// `host:port` for other members.
+    /// The peer address, as `host:port`.
     pub address: String,
-    /// Whether it votes. A new member does when it has caught up.
+    /// Whether the member votes. A new member does once it has caught up.
     pub is_voter: bool,
-    /// Whether it leads, as far as the asked member knows.
+    /// Whether the member is the leader, as far as the queried member knows.
     pub is_leader: bool,
-    /// The index of the last log entry that it has applied. `None` if it does not answer.
+    /// The index of the last applied entry. `None` if the member is unreachable.
     pub applied: Option<u64>,
 }
 
 impl Store {
-    /// The members that this one knows of, by ID. Works without a leader, too.
+    /// Lists the known members, sorted by ID. Works without a leader.
     ///
     /// # Errors
-    /// The store is closed or has failed.
+    /// [`StoreError::Stopped`] after shutdown, [`StoreError::Failed`] if the store has failed.
     pub async fn members(&self) -> Result<Vec<Member>, StoreError> {
         let running = self.running()?;
         let metrics = running.raft.metrics().borrow().clone();
@@ -58,32 +58,32 @@ impl Store {
         Ok(join_all(members).await)
     }
 
-    /// Adds a member that listens at `host:port`. It becomes a voter by itself when it has caught
-    /// up. If it is a member already, its address is corrected.
+    /// Adds a member that listens at `host:port`. The member is promoted to voter once it has
+    /// caught up. For an existing member, updates the address.
     ///
-    /// The ID must be new: a member that has lost its disk comes back with another one, because it
+    /// The ID must be new: a member that has lost its disk must rejoin under another ID, because it
     /// no longer knows how it voted.
     ///
     /// # Errors
-    /// The cluster has no leader, or no majority.
+    /// [`StoreError::Unavailable`] if the cluster has no leader or no quorum.
     pub async fn add_member(&self, id: NodeId, address: &str) -> Result<(), StoreError> {
         self.change(Change::Add(id, address.to_owned())).await
     }
 
-    /// Removes a member. It may be unreachable. If it leads, another one takes over first. To
-    /// replace a member, add the new one first, and wait until it votes.
+    /// Removes a member, which may be unreachable. A leader first transfers leadership. To replace
+    /// a member, add the new one first, and wait until it votes.
     ///
     /// # Errors
-    /// No majority of the other voters answers ([`StoreError::Invalid`]), or the cluster has no
-    /// leader or no majority.
+    /// [`StoreError::Invalid`] if the remaining voters would have no quorum,
+    /// [`StoreError::Unavailable`] if the cluster has no leader or no quorum.
     pub async fn remove_member(&self, id: NodeId) -> Result<(), StoreError> {
         self.change(Change::Remove(id)).await
     }
 
-    /// Makes another member the leader. `None` chooses the one with the newest log.
+    /// Transfers leadership. `None` chooses the member with the most up-to-date log.
     ///
     /// # Errors
-    /// It is no voter ([`StoreError::Invalid`]), or does not take over in time.
+    /// [`StoreError::Invalid`] for a non-voter, [`StoreError::Unavailable`] on timeout.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<(), StoreError> {
         self.change(Change::HandOver(to)).await
     }
@@ -91,15 +91,15 @@ impl Store {
     async fn change(&self, change: Change) -> Result<(), StoreError> {
         let running = self.running()?;
         match change {
-            // It does not learn of its own removal.
+            // A member never applies its own removal.
             Change::Remove(id) if id == running.node_id => running.ask_leader(Order::Change(change)).await.map(|_| ()),
             change => running.lead(Order::Change(change)).await.map(|_| ()),
         }
     }
 }
 
-/// Keeps the membership in order: see [`tend`]. A leader with a full disk refuses the writes of all
-/// members, so it lets another one lead.
+/// Reconciles the membership: see [`tend`]. A leader with a full disk rejects the writes of all
+/// members, so it transfers leadership.
 pub(crate) async fn run(running: Arc<Running>) {
     let mut may_resign = Instant::now();
     loop {
@@ -117,8 +117,8 @@ pub(crate) async fn run(running: Arc<Running>) {
     }
 }
 
-/// Tells the cluster this member's address, if it has changed. As the leader, finishes a change of
-/// voters that another leader began, and lets members vote that have caught up.
+/// Publishes this member's address if it has changed. The leader also finishes a voter change that
+/// another leader began, and promotes learners that have caught up.
 async fn tend(running: &Running) -> Result<(), Failure> {
     let metrics = running.raft.metrics().borrow().clone();
     let membership = metrics.membership_config.membership();
@@ -134,7 +134,7 @@ async fn tend(running: &Running) -> Result<(), Failure> {
     }
     let mut voters = BTreeSet::new();
     for id in membership.learner_ids() {
-        // One that does not answer now might deprive the cluster of its majority.
+        // Promoting an unreachable member could cost the cluster its quorum.
         if lag(&metrics, id).is_some_and(|lag| lag <= LAG_MAX) && running.applied(id).await.is_some() {
             voters.insert(id);
         }
@@ -161,7 +161,7 @@ impl Running {
         timeout(self.timing.election.start, self.call(id, &Request::Applied)).await.ok()?.ok()
     }
 
-    /// Changes the members, if this one leads.
+    /// Changes the membership. Only the leader can.
     pub(crate) async fn change(&self, change: Change) -> Result<Done, Failure> {
         let metrics = self.raft.metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
@@ -198,7 +198,7 @@ impl Running {
         self.change_membership(changes).await
     }
 
-    /// A removal needs a majority of those that stay. Once begun, it cannot be taken back.
+    /// A removal needs a majority of the remaining voters, and cannot be undone once begun.
     async fn has_majority_without(&self, leaving: NodeId, voters: impl Iterator<Item = NodeId>) -> bool {
         let answers = join_all(voters.filter(|id| *id != leaving).map(|id| self.applied(id))).await;
         2 * answers.iter().flatten().count() > answers.len()
@@ -212,8 +212,8 @@ impl Running {
             next.is_some_and(|voters| !voters.contains(&self.node_id))
         };
         if is_leaving {
-            // It became the leader while it was being removed. Raft's library fails if a leader
-            // that is no member changes the members.
+            // This member was elected while it was being removed. openraft fails if a leader that
+            // is not a member changes the membership.
             self.hand_over(None).await?;
             return Err(Failure::Retry("another member leads now".to_owned()));
         }
@@ -231,9 +231,9 @@ impl Running {
         }
     }
 
-    /// Lets another member take over. Raft's library cannot do this, but a follower with the whole
-    /// log that starts an election gets the leader's vote, and soon those of others. Writes wait
-    /// meanwhile, so that there is a follower with the whole log.
+    /// Transfers leadership. openraft cannot do this, but an up-to-date follower that starts an
+    /// election gets the leader's vote, and soon the others'. Writes are blocked meanwhile, so that
+    /// a follower can catch up.
     pub(crate) async fn hand_over(&self, to: Option<NodeId>) -> Result<(), Failure> {
         let _nobody_writes = self.writing.write().await;
         let mut updates = self.raft.metrics();
@@ -252,15 +252,15 @@ impl Running {
         let time_limit = self.timing.election.start;
         let elected = |metrics: &Metrics| metrics.current_leader.is_some_and(|leader| leader != self.node_id);
         for next in others {
-            // It can only win with the whole log.
+            // The candidate can only win with the whole log.
             let has_all = |metrics: &Metrics| !metrics.state.is_leader() || lag(metrics, next) == Some(0);
             if timeout(time_limit, updates.wait_for(has_all)).await.is_err() {
                 continue;
             }
-            // If this fails, Raft has stopped, and nobody answers below.
+            // If this fails, Raft has stopped, and the requests below fail.
             let _stopped = self.raft.trigger().heartbeat().await;
-            // In a large cluster the first attempt fails, because most have just heard this leader.
-            // The second one comes before anybody else misses it.
+            // In a large cluster the first attempt fails, because most members have just heard from
+            // this leader. The second one comes before any election timeout expires.
             for _ in 0..3 {
                 let Ok(Ok(())) = timeout(time_limit, self.call::<()>(next, &Request::Campaign)).await else { break };
                 let pause = self.timing.lease().saturating_add(skep_clock::fraction(self.timing.heartbeat, 1, 2));

@@ -1,5 +1,5 @@
-//! Requests between members. They are encoded like the entries of the log, and members of two
-//! versions must understand each other: new variants go at the end.
+//! Peer requests, encoded like log entries. Members of two versions must interoperate, so new
+//! variants go at the end.
 
 use std::fmt;
 
@@ -13,31 +13,29 @@ use crate::config::{Command, Config, LogId, Response, Vote};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// New entries from the leader, or a sign that it is alive. The answer is an
-    /// `AppendEntriesResponse`.
+    /// New entries from the leader, or a heartbeat. The response is an `AppendEntriesResponse`.
     Append(AppendEntriesRequest<Config>),
-    /// The answer is a `VoteResponse`.
+    /// The response is a `VoteResponse`.
     Vote(VoteRequest<NodeId>),
     /// Asks whether the member would vote for a candidate whose log ends with this entry. The
-    /// answer is a `bool`.
+    /// response is a `bool`.
     PreVote(Option<LogId>),
-    /// The answer is a [`Received`].
+    /// The response is a [`Received`].
     Snapshot(Chunk),
-    /// Tells the member to start an election at once, because the leader wants it to lead. The
-    /// answer is `()`.
+    /// Starts an election immediately, for a leadership transfer. The response is `()`.
     Campaign,
-    /// The answer is the index of the last entry that the member has applied.
+    /// The response is the index of the member's last applied entry.
     Applied,
-    /// The answer is a `Result<Done, Failure>`.
+    /// The response is a `Result<Done, Failure>`.
     Lead(Order),
 }
 
-/// A part of a snapshot file.
+/// A chunk of a snapshot file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Chunk {
-    /// The leader's.
+    /// The leader's vote.
     pub(crate) vote: Vote,
-    /// The last entry that the snapshot includes. It identifies the snapshot.
+    /// The last entry that the snapshot includes, which identifies the snapshot.
     pub(crate) last_log_id: Option<LogId>,
     /// The size of the whole file.
     pub(crate) size: u64,
@@ -46,44 +44,44 @@ pub(crate) struct Chunk {
     pub(crate) data: Bytes,
 }
 
-/// The answer to a [`Chunk`].
+/// The response to a [`Chunk`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Received {
-    /// The member's. If it is higher than the sender's, the sender leads no more.
+    /// The member's vote. If it is higher than the sender's, the sender is no longer the leader.
     pub(crate) vote: Vote,
     /// How much of the file the member has.
     pub(crate) len: u64,
-    /// Whether the member has what is in the snapshot.
+    /// Whether the member's state includes the snapshot.
     pub(crate) is_installed: bool,
 }
 
-/// What only the leader can do.
+/// An operation that only the leader can execute.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Order {
     /// Apply a command.
     Write(Command),
     /// Find the last entry that a linearizable read must include.
     ReadIndex,
-    /// Change who the members are.
+    /// Change the membership.
     Change(Change),
 }
 
-/// A change of the members. Repeating it does no harm.
+/// An idempotent membership change.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Change {
-    /// Adds a member, or corrects its address.
+    /// Adds a member, or updates its address.
     Add(NodeId, String),
-    /// Corrects the address of a member, if it is one.
+    /// Updates the address of an existing member.
     Move(NodeId, String),
     Remove(NodeId),
-    /// Makes another member the leader: this one, or the one that is best prepared.
+    /// Transfers leadership to this member, or to the most up-to-date one.
     HandOver(Option<NodeId>),
 }
 
-/// What the leader has done.
+/// The result of an [`Order`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Done {
-    /// The index of the entry. Who has applied it sees the result.
+    /// The index of the entry. The result is visible on members that have applied it.
     pub(crate) index: u64,
     pub(crate) response: Response,
 }
@@ -91,12 +89,12 @@ pub(crate) struct Done {
 /// Why an order was not executed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Failure {
-    /// Nothing has happened. The order can be given again, perhaps to another member.
+    /// The order had no effect and can be retried, possibly on another member.
     Retry(String),
     Final(StoreError),
 }
 
-/// The error of a write that may be stored all the same.
+/// The error for a write whose outcome is unknown.
 pub(crate) fn unknown(reason: impl fmt::Display) -> StoreError {
     StoreError::Unavailable { reason: format!("{reason}; the write may have been stored") }
 }

@@ -1,4 +1,4 @@
-//! What Raft sends to other members.
+//! Outgoing Raft RPCs.
 
 use std::fs::File;
 use std::io;
@@ -21,23 +21,23 @@ use crate::message::{Chunk, Received, Request};
 use crate::transport::{Peers, TransportError};
 
 const CHUNK_BYTES: u64 = 1 << 20;
-/// The time limit for a part of a snapshot. After the last one, the member checks and installs it.
+/// The timeout for a snapshot chunk. The last one includes verification and installation.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Connects Raft with the other members.
+/// Connects Raft to its peers.
 pub(crate) struct Network {
     pub(crate) peers: Option<Peers>,
-    /// How long Raft waits after a member did not answer.
+    /// The backoff after a peer was unreachable.
     pub(crate) pause: Duration,
 }
 
-/// A member, as the others see it.
+/// The client for one peer.
 pub(crate) struct Peer {
     id: NodeId,
     address: String,
     peers: Option<Peers>,
     pause: Duration,
-    /// Whether the last request was answered. Changes are logged.
+    /// Whether the last request got a response. Changes are logged.
     answers: bool,
 }
 
@@ -68,7 +68,7 @@ impl Peer {
         answer.map_err(|error| Unreachable::new(&error))
     }
 
-    /// Sends a snapshot. The member says how much of it it has, also after an interruption.
+    /// Sends a snapshot. The peer reports how much it has, so an interrupted transfer resumes.
     async fn send(&mut self, vote: Vote, snapshot: Snapshot<Config>) -> Result<SnapshotResponse<NodeId>, Unreachable> {
         let file = Arc::new(*snapshot.snapshot);
         let size = file.metadata().map_err(|error| Unreachable::new(&error))?.len();

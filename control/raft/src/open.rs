@@ -1,5 +1,5 @@
-//! Opens a store: opens the database, finishes what a crash interrupted, and starts Raft. A member
-//! alone waits until it is the leader.
+//! Opens a store: opens the database, recovers from a crash, and starts Raft. A single member waits
+//! until it is the leader.
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -33,7 +33,7 @@ use crate::state::State;
 use crate::{NodeId, OpenError, Options, members, upkeep};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The number of the format on disk. `format.txt` has examples.
+/// The version of the disk format. `format.txt` has examples.
 const FORMAT: u32 = 1;
 
 /// The member that owns the database, and the format.
@@ -90,7 +90,7 @@ pub(crate) async fn open(options: &Options) -> Result<(Arc<Running>, Closing), O
     if let Err(reason) = wait_for_leadership(&running).await {
         closing.stop.cancel();
         drop(running);
-        // The reason matters more than an error in there.
+        // Report the original failure, not the task's.
         let _ = closing.task.await;
         return Err(not_ready(reason));
     }
@@ -146,8 +146,7 @@ pub(crate) fn disk_error(dir: &Path, source: &io::Error) -> OpenError {
     }
 }
 
-/// Starts Raft. A new store founds a cluster, unless it is to join one. The error says why this
-/// failed.
+/// Starts Raft. A new store bootstraps a cluster, unless it is to join one.
 async fn start(options: &Options, log: Log, machine: Machine) -> Result<Raft, String> {
     let peers = options.peers.clone();
     let (address, join) = peers.as_ref().map_or_else(Default::default, |peers| (peers.advertise.clone(), peers.join));
@@ -162,7 +161,7 @@ async fn start(options: &Options, log: Log, machine: Machine) -> Result<Raft, St
     Ok(raft)
 }
 
-/// Waits until a member alone has applied its whole log. Others need not wait.
+/// Waits until a single member has applied its whole log. Members with peers do not wait.
 async fn wait_for_leadership(running: &Running) -> Result<(), String> {
     let node_id = running.node_id;
     let is_alone = running

@@ -1,5 +1,5 @@
-//! The task that passes writes to Raft. Raft runs one append at a time, each with an fsync.
-//! Transactions that arrive meanwhile go into the next entry together.
+//! The task that submits writes to Raft. Raft runs one append at a time, each with an fsync.
+//! Transactions that arrive meanwhile are batched into the next entry.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::message::{Done, Failure};
 use crate::running::Running;
 use crate::space::SpaceUse;
 
-/// The length of the queue of proposals.
+/// The capacity of the proposal queue.
 pub(crate) const QUEUE_LEN_MAX: usize = 1024;
 const BATCH_LEN_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -24,8 +24,8 @@ pub(crate) struct Proposal {
     pub(crate) reply: oneshot::Sender<Result<Done, Failure>>,
 }
 
-/// Passes proposals to Raft until `stop` or until Raft fails. After `stop`, those in the queue are
-/// still written. Requests snapshots when they are due.
+/// Submits proposals to Raft until `stop` or until Raft fails. After `stop`, drains the queue.
+/// Requests snapshots when they are due.
 pub(crate) async fn run(running: &Arc<Running>, mut queue: mpsc::Receiver<Proposal>, stop: &CancellationToken) {
     let mut waiting = Vec::with_capacity(BATCH_LEN_MAX);
     let mut metrics = running.raft.metrics();
@@ -38,7 +38,7 @@ pub(crate) async fn run(running: &Arc<Running>, mut queue: mpsc::Receiver<Propos
             reason = ended(&mut metrics) => {
                 tracing::error!(%reason, "the store failed");
                 running.state.fail(&reason);
-                // Raft's task has caught its own panic. Pass it on, so that the daemon restarts.
+                // Raft's task caught its own panic. Propagate it, so that the daemon restarts.
                 let ended = running.raft.with_raft_state(|_| ()).await;
                 assert!(!matches!(ended, Err(openraft::error::Fatal::Panicked)), "the Raft task panicked");
                 return;
@@ -64,9 +64,9 @@ async fn ended(metrics: &mut watch::Receiver<Metrics>) -> String {
     reason.unwrap_or_else(|| "raft has stopped".to_owned())
 }
 
-/// Requests a snapshot, and removes the entries that the previous one includes. So the log always
-/// reaches back to a snapshot, and a member that was away for a short time needs none. Snapshots
-/// are requested by the size and the number of entries, which limits the log, too.
+/// Requests a snapshot, and purges the entries that the previous one covers. The log thus always
+/// reaches back to a snapshot, and a member that was briefly down needs none. Snapshots are
+/// triggered by the size and number of entries, which also bounds the log.
 async fn compact_log(running: &Running) {
     let previous = running.raft.metrics().borrow().snapshot;
     if let Some(previous) = previous
@@ -79,7 +79,7 @@ async fn compact_log(running: &Running) {
     }
 }
 
-/// Groups proposals into entries, in order. Those for which there is no space are refused.
+/// Groups proposals into entries, in order. Rejects proposals for which there is no space.
 fn group(running: &Running, proposals: impl Iterator<Item = Proposal>) -> Vec<Vec<Proposal>> {
     let mut batches = vec![Vec::new()];
     let (mut bytes, bytes_free) = (0, running.space.free_bytes());
@@ -103,7 +103,7 @@ fn group(running: &Running, proposals: impl Iterator<Item = Proposal>) -> Vec<Ve
     batches
 }
 
-/// Writes one entry, and passes the results on.
+/// Writes one entry and delivers the results.
 async fn write(running: &Running, batch: Vec<Proposal>) {
     let mut txns = Vec::with_capacity(batch.len());
     let mut replies = Vec::with_capacity(batch.len());

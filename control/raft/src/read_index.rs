@@ -1,5 +1,5 @@
-//! The read index: what a linearizable read must include. Only the leader knows it, and only after
-//! a majority has confirmed that it still leads.
+//! The read index: the last entry that a linearizable read must include. Only the leader knows it,
+//! and only after a majority has confirmed its leadership.
 
 use std::sync::Arc;
 
@@ -9,14 +9,14 @@ use tokio::sync::{mpsc, oneshot};
 use crate::message::Order;
 use crate::running::Running;
 
-/// The length of the queue of readers.
+/// The capacity of the reader queue.
 pub(crate) const QUEUE_LEN_MAX: usize = 1024;
 
 /// A read that waits for its index.
 pub(crate) type Reader = oneshot::Sender<Result<u64, StoreError>>;
 
-/// Answers readers. All that wait share one question to the leader; those that come meanwhile share
-/// the next one.
+/// Serves readers. All waiting readers share one request to the leader; readers that arrive
+/// meanwhile share the next one.
 pub(crate) async fn run(running: Arc<Running>, mut queue: mpsc::Receiver<Reader>) {
     let mut waiting = Vec::new();
     while queue.recv_many(&mut waiting, QUEUE_LEN_MAX).await > 0 {

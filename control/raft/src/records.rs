@@ -27,7 +27,7 @@ impl Backend for Records<'_> {
     }
 }
 
-/// The stored records that are in memory. Others are an error of the kind `WouldBlock`.
+/// The stored records that are cached in memory. Reading others fails with `WouldBlock`.
 pub(crate) struct Cached<'a>(pub(crate) &'a Db);
 
 impl Backend for Cached<'_> {
@@ -60,7 +60,7 @@ pub(crate) fn visit_rows(
     Ok(())
 }
 
-/// Changes to the stored records, until [`Db::write`] writes the batch.
+/// Pending changes to the records, until [`Db::write`] writes the batch.
 pub(crate) struct Changes<'a> {
     db: &'a Db,
     pending: HashMap<Position, Record>,

@@ -1,4 +1,4 @@
-//! A member for administrators, backups and etcd's API.
+//! The `Replica` implementation, for administration, backups and the etcd API.
 
 use std::sync::atomic::Ordering;
 

@@ -8,7 +8,7 @@ use skep_store::{Revision, Storage, StoreError};
 pub struct Retention {
     /// The number of revisions.
     pub revisions_max: u64,
-    /// How long ago a revision may have been superseded.
+    /// The maximum time since a revision was superseded.
     pub age_max: Duration,
 }
 
@@ -43,8 +43,7 @@ impl Compactor {
     /// Compacts what the retention no longer covers. Returns the compacted revision, if any.
     ///
     /// # Errors
-    /// As [`Storage::compact`], except that a compaction by somebody else is not an error. Call
-    /// again later.
+    /// Like [`Storage::compact`], except that a concurrent compaction is not an error. Retry later.
     pub async fn compact(&mut self, store: &dyn Storage) -> Result<Option<Revision>, StoreError> {
         let revision = store.read_index().await?;
         let Some(target) = self.plan(Instant::now(), revision) else { return Ok(None) };

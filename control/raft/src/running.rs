@@ -1,4 +1,4 @@
-//! An open store: what its handles and tasks share, and how orders reach the leader.
+//! The shared state of an open store, and the routing of orders to the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,14 +25,14 @@ use crate::space::{Space, SpaceUse};
 use crate::state::State;
 use crate::transport::{Peers, TransportError};
 
-/// How long a request may take, elections included.
+/// The request timeout, including elections.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
-/// A member alone waits for its disk only, however long that takes.
+/// A single member waits only for its disk, which may take arbitrarily long.
 const DISK_PATIENCE: Duration = Duration::from_secs(3600);
 const LATE: &str = "the leader did not answer in time";
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Orders on their way to the leader. A connection takes 250 requests at once, and some must remain
-/// for votes and readers.
+/// Orders in flight to the leader. A connection carries 250 concurrent requests, and some must
+/// remain for votes and reads.
 pub(crate) const FORWARDED_MAX: usize = 200;
 
 pub(crate) struct Running {
@@ -48,13 +48,12 @@ pub(crate) struct Running {
     pub(crate) readers: mpsc::Sender<Reader>,
     pub(crate) forwards: mpsc::Sender<Forwarded>,
     pub(crate) forwarded: Semaphore,
-    /// Writers share it. Who holds it alone knows that nobody writes.
+    /// Writers hold a shared lock. The exclusive lock blocks all writes.
     pub(crate) writing: RwLock<()>,
 }
 
-/// The vote and the end of the log when the store was opened. Raft's library lets a leader go on
-/// after a restart, without an election. Entries that it had acknowledged may then be in its log
-/// only.
+/// The vote and the last log index when the store was opened. openraft lets a leader resume after a
+/// restart without an election. Entries that it had acknowledged may then be in its log only.
 pub(crate) struct Resumed {
     pub(crate) vote: Vote,
     pub(crate) last_index: u64,
@@ -88,12 +87,12 @@ impl Running {
         }
     }
 
-    /// Whether this member leads, as far as it knows.
+    /// Whether this member is the leader, as far as it knows.
     pub(crate) fn leads(&self) -> bool {
         self.raft.metrics().borrow().state.is_leader()
     }
 
-    /// Whether this member leads, and no other one votes.
+    /// Whether this member is the leader and the only voter.
     pub(crate) fn is_alone(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
@@ -105,10 +104,10 @@ impl Running {
         self.state.check().err().unwrap_or(StoreError::Stopped)
     }
 
-    /// Lets the leader execute an order, whoever that is, and waits until the result is visible on
-    /// this member. Waits for an election, if there is one.
+    /// Executes an order on the leader, and waits until the result is visible on this member. Waits
+    /// for an election in progress.
     ///
-    /// After [`StoreError::Unavailable`], a write may have been stored. The reason says so.
+    /// After [`StoreError::Unavailable`], a write may have been stored. If so, the reason says it.
     pub(crate) async fn lead(&self, order: Order) -> Result<Response, StoreError> {
         let done = self.ask_leader(order).await?;
         self.catch_up(done.index).await?;
@@ -167,7 +166,7 @@ impl Running {
         }
     }
 
-    /// Executes an order, if this member leads.
+    /// Executes an order, if this member is the leader.
     pub(crate) async fn execute(&self, order: Order) -> Result<Done, Failure> {
         match order {
             Order::Write(Command::Txns(txns)) => {

@@ -1,4 +1,4 @@
-//! What this member answers to others.
+//! The server side of the peer protocol.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -21,7 +21,7 @@ use crate::snapshot::Snapshots;
 use crate::space::SpaceUse;
 use crate::transport::{Handler, TransportError};
 
-/// Answers requests of other members.
+/// Serves peer requests.
 #[derive(Clone)]
 pub(crate) struct Service {
     running: Arc<Running>,
@@ -29,7 +29,7 @@ pub(crate) struct Service {
     receiving: Arc<Mutex<Option<Receiving>>>,
 }
 
-/// A snapshot that a leader sends.
+/// A snapshot being received from the leader.
 struct Receiving {
     last_log_id: Option<LogId>,
     file: File,
@@ -63,7 +63,7 @@ impl Service {
         &self,
         request: AppendEntriesRequest<Config>,
     ) -> Result<AppendEntriesResponse<NodeId>, TransportError> {
-        // A log that cannot be written would stop this member. So it rather stays behind.
+        // A failed log write would stop this member, so fall behind instead.
         if !request.entries.is_empty() {
             self.running.space.check(SpaceUse::Free).map_err(failed)?;
         }
@@ -81,16 +81,15 @@ impl Service {
     async fn vote(&self, request: VoteRequest<NodeId>) -> Result<VoteResponse<NodeId>, TransportError> {
         let last_log_id = request.last_log_id;
         let response = self.running.raft.vote(request).await.map_err(failed)?;
-        // A candidate with the newest log needs no competition, even if this member cannot vote
-        // yet.
+        // Do not compete with an up-to-date candidate, even if this member cannot vote yet.
         if response.last_log_id <= last_log_id {
             self.running.contact.touch();
         }
         Ok(response)
     }
 
-    /// Stores a part of a snapshot. Installs the snapshot when it is complete. The sender may give
-    /// up at any point, and ask again.
+    /// Stores a snapshot chunk, and installs the snapshot when it is complete. The sender may give
+    /// up and retry at any point.
     async fn receive(&self, chunk: Chunk) -> Result<Received, TransportError> {
         let raft = &self.running.raft;
         let mut receiving = self.receiving.lock().await;
@@ -103,7 +102,7 @@ impl Service {
             Some(current) if current.last_log_id == chunk.last_log_id => current,
             other => {
                 let file = *raft.begin_receiving_snapshot().await.map_err(failed)?;
-                // This had to wait for an installation whose sender had given up.
+                // This request waited for an installation whose sender had given up.
                 if self.has(chunk.last_log_id) {
                     return Ok(Received { vote, len: 0, is_installed: true });
                 }
@@ -141,12 +140,12 @@ impl Service {
         self.running.state.tip().borrow().index >= log_id.map_or(0, |log_id| log_id.index)
     }
 
-    /// Executes another member's order. What ends here may not end there.
+    /// Executes a peer's order. An error that is final here may be retryable for the peer.
     async fn lead(&self, order: Order) -> Result<Done, Failure> {
         self.running.execute(order).await.map_err(|failure| match failure {
             Failure::Final(StoreError::Stopped) => Failure::Retry("the leader is closing".to_owned()),
             Failure::Final(StoreError::Failed { reason }) => Failure::Final(unknown(reason)),
-            // Its encoding is text.
+            // Paths are encoded as UTF-8.
             Failure::Final(StoreError::DiskFull { dir, bytes_free, bytes_needed }) => {
                 let dir = dir.to_string_lossy().into_owned().into();
                 Failure::Final(StoreError::DiskFull { dir, bytes_free, bytes_needed })

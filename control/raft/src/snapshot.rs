@@ -22,7 +22,7 @@ use crate::space::free_bytes;
 use crate::state::Applied;
 
 const LOAD_BATCH_BYTES: usize = 1 << 20;
-/// So many bytes are written between two looks at the free space.
+/// The number of bytes written between two free space checks.
 const LOOK_BYTES: usize = 1 << 20;
 
 /// The directory of snapshots: the current one and unfinished ones.
@@ -31,7 +31,7 @@ pub(crate) struct Snapshots {
     bytes: AtomicU64,
     /// The free space that a new snapshot must leave on the disk.
     spared_bytes: u64,
-    /// Whether the last snapshot was given up, because the disk had no room for it.
+    /// Whether the last snapshot was abandoned for lack of disk space.
     pub(crate) is_owed: AtomicBool,
     /// Held while `current` is replaced.
     replace: Mutex<()>,
@@ -57,7 +57,7 @@ impl Snapshots {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// The current snapshot, with its file at the start. `None` also if it cannot be read: another
+    /// The current snapshot, with its file rewound. `None` if it is missing or unreadable: a new
     /// one will be created.
     pub(crate) fn current(&self) -> Option<(SnapshotMeta, File)> {
         let mut file = File::open(self.path("current")).ok()?;
@@ -90,7 +90,7 @@ impl Snapshots {
         received.sync_all()
     }
 
-    /// What a received snapshot contains. Fails if it is damaged.
+    /// Reads the metadata of a received snapshot. Fails if it is corrupt.
     pub(crate) fn received(&self) -> io::Result<SnapshotMeta> {
         let path = self.path("received");
         verify(&path)?;
@@ -107,8 +107,8 @@ impl Snapshots {
         Ok((meta, File::open(self.path("current"))?))
     }
 
-    /// As [`Snapshots::build`]. If the disk has no room, the former snapshot stays, and with it the
-    /// log: Raft would stop after an error, and it ignores a snapshot that is not newer.
+    /// Like [`Snapshots::build`], but keeps the previous snapshot and the log if the disk is full.
+    /// Raft would stop after an error, but ignores a snapshot that is not newer.
     pub(crate) fn build_if_room(&self, db: &Db) -> io::Result<(SnapshotMeta, File)> {
         let built = self.build(db);
         let is_full = built.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);

@@ -1,5 +1,4 @@
-//! Checks for space before writes: on the disk, because a log that cannot be written would stop the
-//! member, and within the quota.
+//! Checks disk space and the quota before writes. A failed log write would stop the member.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +15,7 @@ pub(crate) struct Space {
     reserve_bytes: u64,
     /// 0 means no limit.
     pub(crate) quota_bytes: u64,
-    /// The size of the data when it was measured last.
+    /// The data size at the last measurement.
     pub(crate) used_bytes: AtomicU64,
 }
 
@@ -52,12 +51,12 @@ impl Space {
         free_bytes(&self.dir)
     }
 
-    /// Whether the disk is so full that the largest writes are refused.
+    /// Whether the disk is so full that the largest writes are rejected.
     pub(crate) fn is_disk_short(&self) -> bool {
         self.free_bytes() < self.needed_bytes(SpaceUse::Grow(TXN_BYTES_MAX as u64))
     }
 
-    /// Like [`Space::check`], for many writes that share one look at the disk.
+    /// Like [`Space::check`], for many writes that share one free space query.
     pub(crate) fn check_with(&self, wanted: SpaceUse, bytes_free: u64) -> Result<(), StoreError> {
         if let (SpaceUse::Grow(more), 1..) = (wanted, self.quota_bytes) {
             let bytes = self.used_bytes.load(Ordering::Relaxed).saturating_add(more);
@@ -83,7 +82,7 @@ impl Space {
     }
 }
 
-/// The free space of a file's disk. Without limit if the file system does not report it.
+/// The free space on a file's file system. Unlimited if the file system does not report it.
 pub(crate) fn free_bytes(path: &Path) -> u64 {
     #[allow(clippy::useless_conversion, reason = "these types differ between platforms")]
     statvfs(path)

@@ -35,12 +35,12 @@ pub(crate) struct State {
     tip: watch::Sender<Tip>,
     /// Notified when the log has grown enough for a snapshot.
     pub(crate) snapshot_due: Notify,
-    /// When leases end.
+    /// Lease expiry deadlines.
     pub(crate) deadlines: Deadlines,
 }
 
 impl State {
-    /// Rebuilds the index from the database. The time is proportional to the size of the state.
+    /// Rebuilds the index from the database, in time proportional to the size of the state.
     pub(crate) fn restore(db: Arc<Db>, limits: WatchLogLimits) -> io::Result<State> {
         let applied = db.meta::<Applied>(db::APPLIED)?.unwrap_or_default();
         let machine = StateMachine::restore(applied.header, limits, &Records(&db))?;
@@ -105,7 +105,7 @@ impl State {
     }
 
     pub(crate) async fn range(self: Arc<Self>, range: Range) -> Result<RangeResult, StoreError> {
-        // One key from memory takes less time than the way to another thread.
+        // Reading one cached key is faster than a switch to another thread.
         if range.end.is_none()
             && let Ok(machine) = self.machine.try_read()
             && let Ok(result) = machine.range(&range, &Cached(&self.db))

@@ -1,4 +1,4 @@
-//! openraft's own tests of a log and a state machine.
+//! openraft's test suite for the log and the state machine.
 
 use openraft::testing::{StoreBuilder, Suite};
 use tempfile::TempDir;

@@ -22,7 +22,7 @@ use crate::transport::Peers;
 use crate::watch::Watcher;
 use crate::{NodeId, OpenError, open};
 
-/// One transaction of the store. A larger one is refused.
+/// The size of one store transaction. A larger one is rejected.
 #[doc(alias = "limit")]
 pub(crate) const TXN_BYTES_MAX: usize = 3 << 20;
 /// How long [`Store::shutdown`] waits for reads in progress before it gives up closing the
@@ -36,20 +36,20 @@ pub struct Options {
     pub dir: PathBuf,
     /// The ID of this member. It must be the same at every start.
     pub node_id: NodeId,
-    /// Disk space to keep free, in bytes. With less, writes are refused.
+    /// Disk space to keep free, in bytes. Below it, writes are rejected.
     pub reserve_bytes: u64,
-    /// The largest size of the data, in bytes. Beyond it, writes are refused. 0 means no limit.
+    /// The maximum data size in bytes. Above it, writes are rejected. 0 means no limit.
     pub quota_bytes: u64,
     /// How much recent history is kept in memory for watches.
     pub watch_log: WatchLogLimits,
-    /// How to reach other members. `None` for a store that has only this one.
+    /// Peer settings. `None` for a single-member store.
     pub peers: Option<Peers>,
-    /// When members give each other up. It should be the same for all.
+    /// Heartbeat interval and election timeout. Should be the same on all members.
     pub timing: Timing,
 }
 
 impl Options {
-    /// Default settings for a directory and its only member.
+    /// Default settings for a single-member store in a directory.
     #[must_use]
     pub fn new(dir: impl Into<PathBuf>, node_id: NodeId) -> Options {
         Options {
@@ -73,18 +73,18 @@ pub struct Store {
 struct Inner {
     /// `None` after the store was shut down.
     running: std::sync::RwLock<Option<Arc<Running>>>,
-    /// The first shutdown takes this. Others wait for it.
+    /// Taken by the first shutdown. Later ones wait for it.
     closing: Mutex<Option<Closing>>,
     /// Closes a store whose handles are all gone.
     _stop: DropGuard,
 }
 
 impl Store {
-    /// Opens the store in a directory. Alone, a member is ready on return. If there are others, it
-    /// only takes part in the cluster then: see [`Store::ready`].
+    /// Opens the store in a directory. A single member is ready on return. A member with peers has
+    /// only started to take part in the cluster: see [`Store::ready`].
     ///
     /// # Errors
-    /// Each error names the directory and what to do.
+    /// An [`OpenError`], whose message names the directory and the remedy.
     pub async fn open(options: Options) -> Result<Store, OpenError> {
         let (running, closing) = open::open(&options).await?;
         let _stop = closing.stop.clone().drop_guard();
@@ -92,11 +92,11 @@ impl Store {
         Ok(Store { inner: Arc::new(inner) })
     }
 
-    /// Waits, without a time limit, until requests can be answered: until this member belongs to a
-    /// cluster that has a leader, and knows what was written before.
+    /// Waits, without a timeout, until requests can be served: this member belongs to a cluster
+    /// that has a leader, and has caught up with earlier writes.
     ///
     /// # Errors
-    /// The store was shut down or has failed.
+    /// [`StoreError::Stopped`] after shutdown, [`StoreError::Failed`] if the store has failed.
     pub async fn ready(&self) -> Result<(), StoreError> {
         loop {
             match self.read_index().await {
@@ -106,8 +106,8 @@ impl Store {
         }
     }
 
-    /// Waits until the store fails, for example on a disk error, and returns why. It then refuses
-    /// all requests until it is opened again.
+    /// Waits until the store fails, for example on a disk error, and returns the cause. The store
+    /// then rejects all requests until it is reopened.
     pub async fn failed(&self) -> StoreError {
         let mut tip = match self.running() {
             Ok(running) => running.state.tip(),
@@ -117,8 +117,8 @@ impl Store {
         failed.unwrap_or(StoreError::Stopped)
     }
 
-    /// Finishes pending writes, closes the database and ends all watches. If this member leads,
-    /// another one takes over first. Further calls only wait for this.
+    /// Finishes pending writes, closes the database and ends all watches. A leader first transfers
+    /// leadership. Further calls only wait for the first.
     ///
     /// # Errors
     /// [`StoreError::Failed`] if the database could not be closed in time.
@@ -128,7 +128,7 @@ impl Store {
             && !running.is_alone()
         {
             match running.hand_over(None).await {
-                // Some still ask this member, and get an answer.
+                // Serve the peers that still send requests to this member.
                 Ok(()) => tokio::time::sleep(running.timing.heartbeat).await,
                 Err(error) => tracing::debug!(?error, "no other member takes over"),
             }

@@ -1,4 +1,4 @@
-//! The transport between machines: gRPC over TLS, in which both sides have a certificate.
+//! The peer transport: gRPC over mutual TLS.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -36,16 +36,16 @@ mod protocol {
 /// The name in the server certificates of all members.
 pub const SERVER_NAME: &str = "store.skep";
 
-/// One message between members of the store. A larger one is refused.
+/// The size of one message between store members. A larger one is rejected.
 #[doc(alias = "limit")]
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The interval of pings, and the time limit for their answers. After a cut in the network, a new
-/// connection is faster than the old one, which would wait for TCP's next attempt.
+/// The keepalive ping interval and timeout. After a network partition, reconnecting is faster than
+/// waiting for TCP to retransmit.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-/// Connections to the store's peer port, and at most 1/32 of the limit of open files. Clients
-/// without a member's certificate can take a quarter of them.
+/// Connections to the store's peer port, and at most 1/32 of the open file limit. Clients without a
+/// member certificate can take a quarter of them.
 #[doc(alias = "limit")]
 const CONNECTIONS_MAX: usize = 2_048;
 
@@ -60,12 +60,12 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// A transport that listens on `listener`. `server` must trust client certificates of members
-    /// only, and `client` only their server certificates. Clients without a certificate are refused
-    /// in any case.
+    /// A transport that listens on `listener`. `server` must trust only the members' client
+    /// certificates, and `client` only their server certificates. Clients without a certificate are
+    /// always rejected.
     ///
     /// # Errors
-    /// The listener cannot be used.
+    /// Fails if the listener cannot be made non-blocking.
     pub fn new(
         listener: std::net::TcpListener,
         server: impl Into<ServerTls>,
@@ -136,7 +136,7 @@ impl Transport for Tls {
     fn call(&self, _: NodeId, address: &str, request: Bytes) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let channel = self.channel(address);
         async move {
-            // The results of transactions have no limit: they include what was read or deleted.
+            // Transaction results are unbounded: they include the keys that were read or deleted.
             let mut client = MemberClient::new(channel?).max_decoding_message_size(usize::MAX);
             let answer = client.call(Message { body: request }).await.map_err(|status| transport_error(&status))?;
             Ok(answer.into_inner().body)
@@ -145,7 +145,7 @@ impl Transport for Tls {
     }
 }
 
-/// Finds out whether the request can have arrived.
+/// Classifies an error by whether the request may have arrived.
 fn transport_error(status: &Status) -> TransportError {
     let reason = status.message().to_owned();
     let mut source = status.source();

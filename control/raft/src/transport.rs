@@ -1,4 +1,4 @@
-//! How members reach each other.
+//! The interface of the peer transport.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,14 +12,14 @@ use crate::NodeId;
 use crate::db::{decode, encode};
 use crate::message::Request;
 
-/// The other members, as this one sees them.
+/// A member's peer settings.
 #[derive(Clone, Debug)]
 pub struct Peers {
-    /// `host:port` at which others reach this member. If it has changed since the last start, the
-    /// cluster is told.
+    /// The `host:port` advertised to peers. If it has changed since the last start, the membership
+    /// is updated.
     pub advertise: String,
-    /// Whether a new store waits until a cluster adds it, and otherwise founds one. Has no effect
-    /// on a directory that has a store.
+    /// Whether a new store waits to be added to a cluster instead of bootstrapping one. Has no
+    /// effect if the directory already has a store.
     pub join: bool,
     /// Carries the requests.
     pub transport: Arc<dyn Transport>,
@@ -31,18 +31,18 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     /// store calls this once.
     fn serve(&self, handler: Arc<dyn Handler>) -> BoxFuture<'static, ()>;
 
-    /// Sends a request to the member `target` at `host:port`, and returns its answer. Whoever waits
-    /// sets the time limit.
+    /// Sends a request to the member `target` at `host:port`, and returns the response. The caller
+    /// sets the timeout.
     fn call(&self, target: NodeId, address: &str, request: Bytes) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 }
 
-/// Answers requests of other members.
+/// Handles peer requests.
 pub trait Handler: Send + Sync + 'static {
-    /// Answers a request.
+    /// Handles one request.
     fn handle(&self, request: Bytes) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 }
 
-/// Why there is no answer.
+/// Why a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TransportError {
     /// The request did not arrive.
@@ -54,7 +54,7 @@ pub enum TransportError {
 }
 
 impl Peers {
-    /// Sends a request to a member, and decodes its answer, whose type belongs to the request.
+    /// Sends a request to a member, and decodes the response, whose type depends on the request.
     pub(crate) async fn call<T: DeserializeOwned>(
         &self,
         target: NodeId,

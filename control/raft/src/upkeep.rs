@@ -1,5 +1,4 @@
-//! What a member does from time to time: it ends leases whose time is over, and makes room when the
-//! data has reached its quota.
+//! Periodic maintenance: expires leases, and reclaims space when the quota is reached.
 
 use std::collections::HashMap;
 use std::io;
@@ -16,16 +15,16 @@ use crate::db::{Db, STATE, blocking, io_error};
 use crate::message::Order;
 use crate::running::Running;
 
-/// Leases end up to this much later than they could.
+/// Leases expire up to this much after their deadline.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// When leases end, by this member's clock: their time after the member learned of the last
-/// renewal. So they never end early, whoever leads.
+/// Lease deadlines by this member's clock: the TTL after it learned of the last renewal. Leases
+/// thus never expire early, whichever member is the leader.
 #[derive(Default)]
 pub(crate) struct Deadlines(Mutex<HashMap<i64, (u64, Instant)>>);
 
 impl Deadlines {
-    /// Compares with the current leases. Returns those whose time is over.
+    /// Syncs with the current leases. Returns the expired ones.
     fn update(&self, leases: impl Iterator<Item = Lease>) -> Vec<Lease> {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (now, mut before) = (Instant::now(), std::mem::take(&mut *known));
@@ -43,7 +42,7 @@ impl Deadlines {
         over
     }
 
-    /// The time until a lease ends.
+    /// The remaining TTL of a lease.
     pub(crate) fn left(&self, lease: &Lease) -> Duration {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match known.get(&lease.id) {
@@ -79,8 +78,7 @@ async fn end(running: &Running, over: Vec<Lease>) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Measures the data. If it has reached the quota, its history goes, and then the space of what was
-/// removed.
+/// Measures the data. At the quota, compacts the history and then reclaims the space.
 async fn make_room(running: &Running, is_leader: bool, rewritten: &mut Revision) -> Result<(), StoreError> {
     let Running { state, space, .. } = running;
     let failed = |source: io::Error| StoreError::Failed { reason: source.to_string() };
@@ -115,7 +113,7 @@ pub(crate) fn used_bytes(db: &Db) -> io::Result<u64> {
     Ok(figure(CUR_SIZE_ALL_MEM_TABLES)?.unwrap_or(0) + figure(LIVE_SST_FILES_SIZE)?.unwrap_or(0))
 }
 
-/// Rewrites the files of these families without what was deleted.
+/// Rewrites the files of these column families without deleted data.
 pub(crate) fn rewrite(db: &Db, families: &[&str]) -> io::Result<()> {
     for family in families {
         db.rocks().flush_cf(db.family(family)).map_err(io_error)?;

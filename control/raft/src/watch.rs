@@ -11,9 +11,9 @@ use crate::state::{State, Tip};
 /// The number of revisions in one read.
 const READ_LEN_MAX: usize = 256;
 
-/// Watches a range of keys. It reads the state machine's history at its own pace and never delays
-/// others. If it falls behind the history in memory, it reads from disk. If it falls behind a
-/// compaction, it ends.
+/// Watches a range of keys. Reads the state machine's history at its own pace and never delays
+/// others. A watcher that falls behind the in-memory history reads from disk; one that falls behind
+/// a compaction ends.
 pub(crate) struct Watcher {
     /// Weak, so that an abandoned watch does not keep a closed store open.
     state: Weak<State>,

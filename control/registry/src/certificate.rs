@@ -1,4 +1,4 @@
-//! What a certificate signing request (PKCS#10) asks for.
+//! Parses certificate signing requests (PKCS#10).
 
 use std::net::IpAddr;
 
@@ -22,15 +22,15 @@ pub enum CertificateRequestError {
     /// The block does not hold a PKCS#10 request.
     #[error("the block is not a PKCS#10 certificate request")]
     Malformed,
-    /// The signature is not by the request's own key.
+    /// The request is not signed by its own key.
     #[error("the request is not signed by its own key")]
     Signature,
-    /// Programs could disagree about what the request asks for.
+    /// Parsers could disagree about what the request asks for.
     #[error("the request is ambiguous: {0}")]
     Ambiguous(&'static str),
 }
 
-/// All that a certificate takes from a request. Admission, the approver and the signer read
+/// The fields that a certificate takes from a request. Admission, the approver and the signer read
 /// requests only through this type.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CertificateRequest {
@@ -55,7 +55,7 @@ impl CertificateRequest {
     /// attributes of the subject, other kinds of names and other extensions are ignored.
     ///
     /// # Errors
-    /// The text is no such block, the request is ambiguous, or its signature is wrong.
+    /// [`CertificateRequestError`] if the request is malformed, ambiguous or wrongly signed.
     pub fn from_pem(pem: &[u8]) -> Result<Self, CertificateRequestError> {
         let (after, block) = parse_x509_pem(pem).map_err(|_| CertificateRequestError::NotPem)?;
         if block.label != LABEL {
@@ -113,7 +113,7 @@ fn address(bytes: &[u8]) -> Result<IpAddr, CertificateRequestError> {
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).or(Err(CertificateRequestError::Malformed))
 }
 
-/// Why a CA bundle (PEM) has no usable certificate, in upstream's words. `None` if it has one.
+/// Upstream's error for a CA bundle (PEM) without a usable certificate. `None` if it has one.
 #[must_use]
 pub fn ca_bundle_fault(bundle: &[u8]) -> Option<String> {
     let mut fault = "unable to parse bytes as PEM block";

@@ -14,19 +14,19 @@ use self::tracked::{Report, root};
 /// The zero value of Go's `time.Time`: the beginning of the year 1. Kubernetes encodes it as null.
 pub(crate) const ZERO_TIME: Timestamp = Timestamp::constant(-62_135_596_800, 0);
 
-/// What strict decoding refuses, as field paths such as `spec.template.spec.containers[0].imagee`.
+/// Strict decoding errors, as field paths such as `spec.template.spec.containers[0].imagee`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StrictErrors {
     /// Fields that the type does not have.
     pub unknown: Vec<String>,
-    /// Fields that an object has twice. The later value counts.
+    /// Duplicate fields. The later value wins.
     pub duplicates: Vec<String>,
 }
 
 /// Decodes, and lists the paths of fields that the type does not have.
 ///
 /// # Errors
-/// A value of the wrong type, with its path.
+/// [`DecodeError`] with the path of a value of the wrong type.
 pub fn decode<T: DeserializeOwned>(value: Value) -> Result<(T, Vec<String>), DecodeError> {
     // Every value is decoded from text, so that each type is compiled for one deserializer only. A
     // tree of JSON always encodes.
@@ -37,14 +37,14 @@ pub fn decode<T: DeserializeOwned>(value: Value) -> Result<(T, Vec<String>), Dec
 /// Decodes JSON text.
 ///
 /// # Errors
-/// A value has the wrong type: the error has its path. The text is no JSON: the error has line and
-/// column.
+/// [`DecodeError`] with the path of a value of the wrong type, or with the line and column of a
+/// syntax error.
 pub fn decode_json<T: DeserializeOwned>(json: &[u8]) -> Result<(T, StrictErrors), DecodeError> {
     decode_at(None, json)
 }
 
-/// Decodes JSON text. With the place of a built-in kind, zeros that Kubernetes does not keep are
-/// left out. Go's clients cannot send them back, which would look like a change.
+/// Decodes JSON text. Given the place of a built-in kind, drops zeros that Kubernetes does not
+/// keep: Go clients cannot send them back, which would look like a change.
 pub(crate) fn decode_at<T: DeserializeOwned>(
     place: Option<Place>,
     json: &[u8],
@@ -66,7 +66,7 @@ pub(crate) fn decode_at<T: DeserializeOwned>(
         (Err(error), _) => error,
     };
     let message = error.to_string();
-    // The path says more than the position in the text.
+    // The path is more useful than the position in the text.
     let position = format!(" at line {} column {}", error.line(), error.column());
     let message = message.strip_suffix(&position).filter(|_| error.is_data()).unwrap_or(&message);
     Err(DecodeError { path: path.unwrap_or_default(), message: message.to_owned() })
@@ -164,7 +164,7 @@ mod tests {
         assert_eq!(serde_json::to_value(decode::<JSONSchemaProps>(schema.clone()).unwrap().0).unwrap(), schema);
     }
 
-    /// As kube-apiserver 1.36 answers.
+    /// Matches the responses of kube-apiserver 1.36.
     #[test]
     fn zeros_stay_only_where_go_has_a_pointer_or_no_omitempty() {
         let decoded = |spec: Value| {

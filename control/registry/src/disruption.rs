@@ -7,11 +7,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 use crate::selector::LabelSelector;
 
-/// The largest number of evictions that the controller has not seen yet.
+/// The maximum number of evictions that the controller has not seen yet.
 const PENDING_MAX: usize = 2_000;
 const ALLOWED: &str = "DisruptionAllowed";
 
-/// Why a budget forbids an eviction, in upstream's words.
+/// Why a budget forbids an eviction, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DisruptionError {
     /// The budget has changed, and the controller has not processed it yet.
@@ -22,7 +22,7 @@ pub enum DisruptionError {
     Broken(String),
 }
 
-/// Whether the pod can be evicted without asking a budget: it does not run.
+/// Whether the pod is not running, and so can be evicted regardless of budgets.
 #[must_use]
 pub fn can_ignore_pdb(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
@@ -49,10 +49,10 @@ pub fn can_evict_unhealthy(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
     policy == Some("AlwaysAllow") || (healthy >= wanted && wanted > 0)
 }
 
-/// Uses up one disruption and records the pod.
+/// Consumes one disruption and records the pod.
 ///
 /// # Errors
-/// No disruption is allowed.
+/// [`DisruptionError`] if the budget allows no disruption.
 pub fn check_and_decrement(budget: &mut PodDisruptionBudget, pod: &str, now: Timestamp) -> Result<(), DisruptionError> {
     let name = budget.metadata.name.clone().unwrap_or_default();
     let generation = budget.metadata.generation;

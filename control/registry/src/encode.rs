@@ -1,4 +1,4 @@
-//! Encodes objects to JSON text in the order in which they are stored, without a tree in between.
+//! Encodes objects to JSON text in storage order, without an intermediate tree.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::ser::{Error as _, Impossible, Serialize, SerializeStruct, Serializer};

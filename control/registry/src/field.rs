@@ -10,8 +10,8 @@ pub(crate) use skep_kubernetes::poddefaults::default_text;
 
 use crate::strategy::{FieldError, FieldErrorKind};
 
-/// A path such as `spec.containers[0].name`. It is a linked list on the stack: nothing is allocated
-/// until an error is written.
+/// A path such as `spec.containers[0].name`. A linked list on the stack: nothing is allocated until
+/// an error is written.
 #[derive(Clone, Copy)]
 pub struct Path<'a> {
     parent: Option<&'a Path<'a>>,
@@ -78,7 +78,7 @@ const MESSAGE_BYTES_MAX: usize = 16 << 10;
 #[derive(Debug, Default)]
 pub struct Errors {
     kept: Vec<FieldError>,
-    /// Includes those that are not kept.
+    /// Includes dropped errors.
     count: usize,
 }
 
@@ -211,7 +211,7 @@ impl Errors {
     }
 }
 
-/// Leaves out the middle of a long text. A message starts with the value and ends with the reason.
+/// Elides the middle of a long text. A message starts with the value and ends with the reason.
 fn abridged(text: String) -> String {
     if text.len() <= MESSAGE_BYTES_MAX {
         return text;
@@ -222,7 +222,7 @@ fn abridged(text: String) -> String {
     format!("{start}...{end}")
 }
 
-/// The indexes of the elements whose key an earlier element has.
+/// The indexes of elements that repeat an earlier element's key.
 pub(crate) fn repeats<T, K: Eq + Hash>(items: impl IntoIterator<Item = T>, key: impl FnMut(T) -> K) -> HashSet<usize> {
     let mut seen = HashSet::new();
     items.into_iter().map(key).enumerate().filter_map(|(index, key)| (!seen.insert(key)).then_some(index)).collect()

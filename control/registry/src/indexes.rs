@@ -5,7 +5,7 @@ use std::fmt;
 /// A set of completion indexes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes {
-    /// First and last index of each range. They are in ascending order, and do not touch.
+    /// First and last index of each range. Ranges are ascending and not adjacent.
     ranges: Vec<(i32, i32)>,
 }
 
@@ -13,7 +13,7 @@ impl Indexes {
     /// Parses a text such as `1,3-5,7`. All indexes must be less than `completions`.
     ///
     /// # Errors
-    /// Upstream's message.
+    /// Upstream's message if an index is malformed, too large or out of order.
     pub fn parse(text: &str, completions: i32) -> Result<Self, String> {
         let mut ranges: Vec<(i32, i32)> = Vec::new();
         for part in text.split(',').filter(|_| !text.is_empty()) {
@@ -32,18 +32,18 @@ impl Indexes {
         Ok(Self { ranges })
     }
 
-    /// How many indexes it contains.
+    /// The number of indexes.
     pub fn len(&self) -> i32 {
         let total: i64 = self.ranges.iter().map(|(first, last)| i64::from(*last) - i64::from(*first) + 1).sum();
         i32::try_from(total).unwrap_or(i32::MAX)
     }
 
-    /// Whether it contains none.
+    /// Whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// Whether it contains this index.
+    /// Whether the set contains this index.
     pub fn contains(&self, index: i32) -> bool {
         self.ranges.get(self.position(index)).is_some_and(|(first, _)| *first <= index)
     }
@@ -70,7 +70,7 @@ impl Indexes {
         }
     }
 
-    /// How many indexes both sets contain.
+    /// The number of indexes in both sets.
     pub fn common(&self, other: &Self) -> i32 {
         let mut total = 0;
         let (mut own, mut others) = (self.ranges.iter().peekable(), other.ranges.iter().peekable());
@@ -85,14 +85,14 @@ impl Indexes {
         total
     }
 
-    /// The indexes less than `completions` that it does not contain.
+    /// The indexes less than `completions` that are not in the set.
     pub fn missing(&self, completions: i32) -> impl Iterator<Item = i32> {
         let starts = std::iter::once(0).chain(self.ranges.iter().map(|(_, last)| last.saturating_add(1)));
         let ends = self.ranges.iter().map(|(first, _)| *first).chain([completions]);
         starts.zip(ends).flat_map(move |(start, end)| start..end.min(completions))
     }
 
-    /// The number of the first range that ends at this index or after it.
+    /// The position of the first range that ends at or after this index.
     fn position(&self, index: i32) -> usize {
         self.ranges.partition_point(|(_, last)| *last < index)
     }

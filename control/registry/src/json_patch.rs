@@ -18,7 +18,7 @@ const SHIFTED_ELEMENTS_MAX: usize = 1 << 25;
 /// Why a patch cannot be applied.
 #[derive(Debug, thiserror::Error)]
 pub enum JsonPatchError {
-    /// An operation does not fit the object.
+    /// An operation does not apply to the object.
     #[error(transparent)]
     Operation(#[from] PatchError),
     /// The patch copies too much.
@@ -27,7 +27,7 @@ pub enum JsonPatchError {
     /// The patch inserts into long arrays, or removes from them, too often.
     #[error("the patch shifts more than {SHIFTED_ELEMENTS_MAX} array elements; replace the array instead")]
     TooSlow,
-    /// The result of an operation would exceed a limit of objects.
+    /// An operation's result would exceed an object limit.
     #[error("operation {0} of the patch: {1}")]
     Excess(usize, Excess),
 }
@@ -36,7 +36,7 @@ pub enum JsonPatchError {
 /// part of the patch may have been applied.
 ///
 /// # Errors
-/// An operation does not fit the object, or exceeds a limit.
+/// [`JsonPatchError`] if an operation does not apply to the object, or exceeds a limit.
 pub fn apply_json_patch(value: &mut Value, patch: &[PatchOperation]) -> Result<(), JsonPatchError> {
     let (mut copied, mut shifted) = (0, 0);
     for (index, operation) in patch.iter().enumerate() {
@@ -71,7 +71,7 @@ fn operate(value: &mut Value, operation: &PatchOperation) -> Result<(), PatchErr
     json_patch::patch(value, std::slice::from_ref(operation))
 }
 
-/// Checks what an operation puts into the value. Returns how many bytes count as copied.
+/// Checks the value that an operation inserts. Returns how many bytes count as copied.
 fn check_operation(value: &Value, operation: &PatchOperation) -> Result<usize, Excess> {
     let path = operation.path();
     if path.back().is_some_and(|key| key.decoded() == RESERVED_KEY) {

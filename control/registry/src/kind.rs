@@ -1,4 +1,4 @@
-//! What a kind implements.
+//! The traits that a kind implements.
 
 use std::time::Duration;
 
@@ -62,11 +62,10 @@ impl<T> ApiObject for T where
 {
 }
 
-/// One kind of object. [`Typed`](crate::Typed) makes a [`Strategy`](crate::Strategy) of it; see
-/// there for what each function does. Group, version, kind, plural and scope come from the object's
-/// type.
+/// One kind of object. [`Typed`](crate::Typed) adapts it to [`Strategy`](crate::Strategy), which
+/// documents each function. Group, version, kind, plural and scope come from the object's type.
 pub trait Kind: Send + Sync + 'static {
-    /// The type of its objects.
+    /// The object type.
     type Object: ApiObject;
 
     /// Lower-case singular.
@@ -79,16 +78,16 @@ pub trait Kind: Send + Sync + 'static {
     const SUBRESOURCES: &'static [Subresource] = &[];
     /// Columns of the table that `kubectl get` prints.
     const COLUMNS: &'static [Column] = table::NAME_AND_AGE;
-    /// Supported field selectors. [`Typed`](crate::Typed) answers those of the metadata,
+    /// Supported field selectors. [`Typed`](crate::Typed) provides the metadata fields,
     /// [`Kind::fields`] the others.
     const FIELDS: &'static [&'static str] = &["metadata.name", "metadata.namespace"];
 
     /// `apiVersion` of the stored objects, if it differs; see [`Conversion`].
     const STORED_API_VERSION: Option<&'static str> = None;
-    /// Whether objects have `metadata.generation`. It starts at 1, and [`Kind::spec_changed`] says
-    /// when it increases.
+    /// Whether objects have `metadata.generation`, which starts at 1 and increases when
+    /// [`Kind::spec_changed`].
     const GENERATIONS: bool = false;
-    /// A warning for everybody who uses the kind.
+    /// A deprecation warning for all clients of the kind.
     const DEPRECATION: Option<&'static str> = None;
     /// Metadata that an update of the status does not change. Most kinds have none.
     const STATUS_RESETS: &'static [MetadataField] = &[];
@@ -98,12 +97,12 @@ pub trait Kind: Send + Sync + 'static {
     const CREATES_ON_UPDATE: bool = false;
     /// Whether clients can only replace an object with its `resourceVersion`.
     const NEEDS_VERSION: bool = false;
-    /// If a deletion without a propagation policy orphans the dependents: the warning about this,
+    /// Set if a deletion without a propagation policy orphans the dependents: the warning for it,
     /// which may be empty.
     const ORPHANS_BY_DEFAULT: Option<&'static str> = None;
-    /// What clients can do with its objects. Without `watch`, objects are not stored.
+    /// The supported verbs. Without `watch`, objects are not stored.
     const VERBS: &'static [&'static str] = ALL_VERBS;
-    /// How long after its last write an object expires. Most kinds do not.
+    /// The TTL of an object since its last write. Most kinds have none.
     const TIME_TO_LIVE: Option<Duration> = None;
 
     /// Sets upstream's defaults.
@@ -140,13 +139,13 @@ pub trait Kind: Send + Sync + 'static {
         new.clone_from(old);
     }
 
-    /// Sets the times that the server records. `old` is `None` on creation.
+    /// Sets the timestamps that the server records. `old` is `None` on creation.
     fn record_times(_new: &mut Self::Object, _old: Option<&Self::Object>, _now: Timestamp) {}
 
     /// Sets values that the server allocates.
     ///
     /// # Errors
-    /// A requested value is taken or out of range, or the pool is exhausted.
+    /// Field errors if a requested value is taken or out of range, or the pool is exhausted.
     fn allocate(_new: &mut Self::Object, _old: Option<&Self::Object>, _pools: &dyn Pools) -> Allocated {
         Ok(())
     }
@@ -210,7 +209,7 @@ pub trait Kind: Send + Sync + 'static {
     /// Binds a pod to a node.
     ///
     /// # Errors
-    /// The object cannot be bound.
+    /// A message if the object cannot be bound.
     fn bind(_object: &mut Self::Object, _node: &str, _now: Timestamp) -> Result<(), String> {
         Err(format!("{} cannot be bound to a node", <Self::Object as k8s_openapi::Resource>::URL_PATH_SEGMENT))
     }
@@ -236,7 +235,7 @@ pub trait Kind: Send + Sync + 'static {
     /// Decodes a stored object.
     ///
     /// # Errors
-    /// The stored value is no such object.
+    /// [`DecodeError`] if the stored value is not an object of this kind.
     fn decode_stored(stored: Value) -> Result<Self::Object, DecodeError> {
         Ok(decode(stored)?.0)
     }

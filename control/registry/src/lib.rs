@@ -1,8 +1,9 @@
 //! All built-in resources, as data and pure functions.
 //!
 //! [`Registry`] is the entry type: a table of [`Resource`]s. The API server has one request path
-//! for all resources, and asks the resource's [`Strategy`] for what differs. To add a resource,
-//! implement [`Kind`], where most methods have defaults, and list it in [`Registry::builtin`].
+//! for all resources, and delegates kind-specific steps to the resource's [`Strategy`]. To add a
+//! resource, implement [`Kind`], where most methods have defaults, and list it in
+//! [`Registry::builtin`].
 //!
 //! Invariants: nothing here reads a clock, a random source or a file. No function panics on input.
 //! A decoded object has the registered type, and its encoding decodes to the same object.

@@ -26,10 +26,10 @@ pub enum MetadataField {
 }
 
 impl MetadataField {
-    /// All of them.
+    /// All fields.
     pub const ALL: &'static [Self] = &[Self::Annotations, Self::Finalizers, Self::Labels, Self::OwnerReferences];
 
-    /// As in JSON.
+    /// The JSON name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -40,7 +40,7 @@ impl MetadataField {
         }
     }
 
-    /// Gives the field its old value.
+    /// Restores the field's old value.
     pub(crate) fn restore(self, new: &mut ObjectMeta, old: &ObjectMeta) {
         match self {
             Self::Annotations => new.annotations.clone_from(&old.annotations),

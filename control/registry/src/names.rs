@@ -1,5 +1,5 @@
-//! Rules for names and other short strings, with upstream's messages. Each returns what is wrong
-//! with a value.
+//! Rules for names and other short strings, as in `k8s.io/apimachinery/pkg/util/validation`. Each
+//! returns upstream's error messages for a value.
 
 use crate::field::{Errors, Path};
 
@@ -10,9 +10,9 @@ const QUALIFIED: &str = "([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]";
 const QUALIFIED_RULE: &str =
     "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character";
 
-/// The longest DNS label.
+/// The maximum length of a DNS label.
 pub(crate) const LABEL_BYTES_MAX: usize = 63;
-/// The longest DNS subdomain.
+/// The maximum length of a DNS subdomain.
 pub(crate) const SUBDOMAIN_BYTES_MAX: usize = 253;
 
 /// Upstream's message for a value that does not match a pattern.
@@ -78,7 +78,7 @@ fn checked(value: &str, max: usize, ok: bool, message: impl FnOnce() -> String) 
     errors
 }
 
-/// A DNS label after RFC 1123.
+/// An RFC 1123 DNS label.
 #[must_use]
 pub fn dns1123_label(value: &str) -> Vec<String> {
     checked(value, LABEL_BYTES_MAX, is_label(value, lower_or_digit), || {
@@ -91,7 +91,7 @@ pub fn dns1123_label(value: &str) -> Vec<String> {
     })
 }
 
-/// A DNS subdomain after RFC 1123: labels joined by dots.
+/// An RFC 1123 DNS subdomain: labels joined by dots.
 #[must_use]
 pub fn dns1123_subdomain(value: &str) -> Vec<String> {
     let ok = value.split('.').all(|label| is_label(label, lower_or_digit));
@@ -105,7 +105,7 @@ pub fn dns1123_subdomain(value: &str) -> Vec<String> {
     })
 }
 
-/// A DNS label after RFC 1035, which begins with a letter.
+/// An RFC 1035 DNS label, which begins with a letter.
 #[must_use]
 pub fn dns1035_label(value: &str) -> Vec<String> {
     checked(value, LABEL_BYTES_MAX, is_label(value, |b| b.is_ascii_lowercase()), || {
@@ -164,7 +164,7 @@ pub(crate) fn label_value(value: &str) -> Vec<String> {
     })
 }
 
-/// An identifier of the C language.
+/// A C identifier.
 #[must_use]
 pub(crate) fn c_identifier(value: &str) -> Vec<String> {
     let ok = !value.starts_with(|c: char| c.is_ascii_digit())
@@ -272,7 +272,7 @@ pub(crate) fn http_header_name(value: &str) -> Vec<String> {
 /// An address: four decimal octets without leading zeros, or IPv6.
 ///
 /// # Errors
-/// Upstream's message.
+/// Upstream's message if the address is malformed.
 pub(crate) fn ip(value: &str) -> Result<std::net::IpAddr, &'static str> {
     value.parse().map_err(|_| "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)")
 }
@@ -280,7 +280,7 @@ pub(crate) fn ip(value: &str) -> Result<std::net::IpAddr, &'static str> {
 /// A network in CIDR form.
 ///
 /// # Errors
-/// Upstream's message.
+/// Upstream's message if the CIDR is malformed.
 pub(crate) fn cidr(value: &str) -> Result<ipnet::IpNet, &'static str> {
     value.parse().map_err(|_| "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)")
 }

@@ -1,5 +1,5 @@
-//! Strategic merge patch. Unlike a merge patch it merges lists by a key, which the fields of the
-//! API's types declare.
+//! Strategic merge patch, as in `k8s.io/apimachinery/pkg/util/strategicpatch`. Unlike a merge
+//! patch, it merges lists by a key that the API types declare.
 
 mod list;
 mod meta;
@@ -50,7 +50,7 @@ pub enum PatchError {
 /// Applies `patch` to `original`, whose type has this shape.
 ///
 /// # Errors
-/// The patch is not an object, or a directive or list element is malformed.
+/// [`PatchError`] if the patch is not an object, or a directive or list element is malformed.
 pub fn strategic_merge(original: Value, patch: &Value, shape: &ObjectShape) -> Result<Value, PatchError> {
     match (original, patch) {
         (Value::Object(original), Value::Object(patch)) => {

@@ -1,4 +1,4 @@
-//! The table of resources. It never changes: a change makes a new snapshot.
+//! The table of resources. The table is immutable: a change creates a new snapshot.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -12,13 +12,13 @@ use crate::kinds;
 use crate::strategy::Resource;
 use crate::typed::Typed;
 
-/// All resources that the server has at one time. Look-ups are by hash. A resource keeps its slot
-/// in all snapshots. A resource that replaces it gets a new slot.
+/// A snapshot of the served resources, with hash lookups. A resource keeps its slot in all
+/// snapshots. A resource that replaces it gets a new slot.
 #[derive(Clone)]
 pub struct Registry {
     /// The built-in resources by group, then the custom ones by group, version and name.
     resources: Vec<Arc<Resource>>,
-    /// The resources of each plural name. These are few.
+    /// The few resources of each plural name.
     plurals: HashMap<Box<str>, Vec<Arc<Resource>>>,
     next_slot: usize,
     generation: u64,
@@ -156,7 +156,7 @@ impl Registry {
         &self.resources
     }
 
-    /// The number of this snapshot. Each one has a higher number than the last.
+    /// The snapshot's generation, which increases with each snapshot.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
@@ -196,7 +196,7 @@ pub fn version_order(a: &str, b: &str) -> std::cmp::Ordering {
     }
 }
 
-/// Stability, major and minor number. `None` if it is no Kubernetes version.
+/// Stability, major and minor number. `None` if it is not a Kubernetes version.
 fn version_rank(version: &str) -> Option<(u8, u64, u64)> {
     let number = |text: &str| {
         let plain = !text.starts_with('0') && text.bytes().all(|b| b.is_ascii_digit());
@@ -251,7 +251,7 @@ mod tests {
         let registry = Registry::builtin();
         let mut names = BTreeSet::new();
         for resource in registry.resources() {
-            // The kinds of metrics have the names of what they measure.
+            // Metrics kinds share their names with the resources that they measure.
             let own = (resource.group != "metrics.k8s.io").then_some([&resource.plural, &resource.singular]);
             for name in own.into_iter().flatten().chain(&resource.short_names) {
                 names.insert((&*resource.group, &**name, &*resource.kind));

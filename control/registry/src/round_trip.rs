@@ -10,7 +10,7 @@ use crate::kind::Kind;
 use crate::kinds;
 use crate::typed::Typed;
 
-/// How deep made objects are nested where nothing is required.
+/// The maximum depth of optional fields in generated objects.
 const DEPTH_MAX: usize = 7;
 
 /// Numbers that depend on the seed only.
@@ -23,7 +23,7 @@ impl Numbers {
     }
 }
 
-/// Makes a value that fits a schema.
+/// Generates a value that matches a schema.
 fn make(schema: &Value, all: &Map<String, Value>, numbers: &mut Numbers, depth: usize) -> Value {
     let reference = schema.get("$ref").or_else(|| schema.pointer("/allOf/0/$ref")).and_then(Value::as_str);
     if let Some(name) = reference.and_then(|reference| reference.rsplit('/').next()) {
@@ -138,7 +138,7 @@ fn holds<K: Kind>(seed: u64) {
     without_fractions(&mut back);
     let text = |field: &str| back[field].as_str().unwrap();
     let place = skep_protobuf::Place::root(text("apiVersion"), text("kind")).unwrap();
-    // The types themselves write the zeros of fields that they demand.
+    // The types themselves write the zeros of required fields.
     place.prune(&mut made);
     place.prune(&mut back);
     let mut differences = Vec::new();
@@ -154,7 +154,7 @@ fn holds<K: Kind>(seed: u64) {
         None => drop(encoded["metadata"].as_object_mut().unwrap().shift_remove("resourceVersion")),
     }
     assert_eq!(encoded.to_string(), value.to_string(), "{name}: encoded in the same order");
-    // Objects in objects have no type in protobuf.
+    // Embedded objects have no type in protobuf.
     let claims = encoded.pointer_mut("/spec/volumeClaimTemplates").and_then(Value::as_array_mut);
     for claim in claims.into_iter().flatten() {
         let claim = claim.as_object_mut().unwrap();

@@ -1,4 +1,4 @@
-//! The API's checks of a pod, for nodes that read it from a manifest.
+//! API validation of static pods, which the kubelet reads from manifests.
 
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ use crate::typed::Typed;
 /// Checks a pod as if it were created. Returns the paths of fields that pods do not have.
 ///
 /// # Errors
-/// All invalid fields, and what is wrong with them.
+/// A message that lists all invalid fields with their errors.
 pub fn check_pod(pod: Value) -> Result<Vec<String>, String> {
     let strategy: &dyn Strategy = &Typed::<Pods>::new();
     let mut decoded = strategy.decode(pod).map_err(|error| error.to_string())?;

@@ -14,7 +14,7 @@ use skep_schema::{Definitions, ObjectShape};
 use crate::decode::{StrictErrors, decode_json};
 use crate::metadata::MetadataField;
 
-/// Whether objects are in a namespace.
+/// Whether objects are namespaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     /// `/api/v1/namespaces/{namespace}/{plural}/{name}`.
@@ -23,7 +23,7 @@ pub enum Scope {
     Cluster,
 }
 
-/// A subresource: what is served below the path of an object.
+/// A subresource, served below the path of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subresource {
     /// Get, update and patch of `status` alone.
@@ -57,7 +57,7 @@ pub enum Subresource {
 }
 
 impl Subresource {
-    /// As in paths.
+    /// The name in paths.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -82,7 +82,7 @@ impl Subresource {
 /// The verbs of most resources.
 pub const ALL_VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 
-/// A served resource: its names, and the strategy for what differs between kinds.
+/// A served resource: its names and its strategy.
 pub struct Resource {
     /// API group; empty for the core group.
     pub group: Cow<'static, str>,
@@ -90,7 +90,7 @@ pub struct Resource {
     pub version: Cow<'static, str>,
     /// CamelCase kind.
     pub kind: Cow<'static, str>,
-    /// The kind of its lists.
+    /// The kind of the resource's lists.
     pub list_kind: Cow<'static, str>,
     /// Lower-case plural, as in paths.
     pub plural: Cow<'static, str>,
@@ -104,25 +104,25 @@ pub struct Resource {
     pub scope: Scope,
     /// The subresources that are served.
     pub subresources: Cow<'static, [Subresource]>,
-    /// The CustomResourceDefinition that defines it; `None` for built-in ones.
+    /// The defining CustomResourceDefinition; `None` for built-in resources.
     pub definition: Option<Arc<str>>,
     /// A number that no other resource of this process has had. [`Registry`](crate::Registry) sets
     /// it.
     pub slot: usize,
-    /// What clients can do with its objects.
+    /// The supported verbs.
     pub verbs: &'static [&'static str],
-    /// What differs between kinds.
+    /// The kind-specific behaviour.
     pub strategy: Box<dyn Strategy>,
 }
 
 impl Resource {
-    /// Whether objects are stored. Others are made for each response.
+    /// Whether objects are stored, rather than generated for each response.
     #[must_use]
     pub fn is_stored(&self) -> bool {
         self.verbs.contains(&"watch")
     }
 
-    /// The group under which its objects are stored.
+    /// The group under which objects are stored.
     #[must_use]
     pub fn stored_group(&self) -> &str {
         match self.strategy.stored_api_version() {
@@ -134,13 +134,13 @@ impl Resource {
 
 /// A decoded API object of any kind.
 pub trait Object: Any + Send + Sync {
-    /// Its metadata.
+    /// The object's metadata.
     fn meta(&self) -> &ObjectMeta;
-    /// Its metadata, mutable.
+    /// The object's metadata, mutable.
     fn meta_mut(&mut self) -> &mut ObjectMeta;
-    /// Its JSON, with `apiVersion`, `kind` and `metadata` first.
+    /// The object as JSON, with `apiVersion`, `kind` and `metadata` first.
     fn to_value(&self) -> Value;
-    /// The same as text. In the metadata, an empty `resourceVersion` comes first.
+    /// The object as JSON text. In the metadata, an empty `resourceVersion` comes first.
     fn to_json(&self) -> Vec<u8>;
     /// A copy.
     fn clone_object(&self) -> Box<dyn Object>;
@@ -164,7 +164,7 @@ pub struct Decoded {
 pub struct DecodeError {
     /// The path of the wrong field; empty for the whole object.
     pub path: String,
-    /// What is wrong, e.g. `invalid type: string "3", expected i32`.
+    /// The message, e.g. `invalid type: string "3", expected i32`.
     pub message: String,
 }
 
@@ -242,7 +242,7 @@ pub trait Pools {
     fn service_cidrs(&self) -> Vec<ipnet::IpNet>;
     /// The range of node ports, inclusive.
     fn node_ports(&self) -> std::ops::RangeInclusive<u16>;
-    /// Where to start searching. It differs from call to call.
+    /// A seed for the start of the search, different on each call.
     fn seed(&self) -> u64;
 }
 
@@ -293,7 +293,7 @@ pub struct Scale {
     pub selector: String,
 }
 
-/// What differs between kinds. Given an object of another kind, each method does nothing.
+/// Kind-specific behaviour. Given an object of another kind, each method does nothing.
 ///
 /// The order on create is `decode`, `default`, `prepare_for_create`, `allocate`, `validate`. On
 /// update it is `decode`, `default`, `prepare_for_update` or `prepare_for_status_update`,
@@ -304,12 +304,12 @@ pub trait Strategy: Send + Sync {
     /// Decodes JSON. Unknown fields are reported, not refused.
     ///
     /// # Errors
-    /// A value has the wrong type. The error has its path.
+    /// [`DecodeError`] with the path of a value of the wrong type.
     fn decode(&self, value: Value) -> Result<Decoded, DecodeError>;
     /// Decodes JSON text.
     ///
     /// # Errors
-    /// A value has the wrong type, or the text is no JSON.
+    /// [`DecodeError`] if a value has the wrong type, or the text is not JSON.
     fn decode_json(&self, json: &[u8]) -> Result<Decoded, DecodeError> {
         let (value, StrictErrors { duplicates, .. }) = decode_json(json)?;
         let mut decoded = self.decode(value)?;
@@ -323,7 +323,7 @@ pub trait Strategy: Send + Sync {
     /// Decodes a stored object.
     ///
     /// # Errors
-    /// The stored value is no object of this resource.
+    /// [`DecodeError`] if the stored value is not an object of this resource.
     fn decode_stored(&self, stored: Value) -> Result<Box<dyn Object>, DecodeError> {
         Ok(self.decode(stored)?.object)
     }
@@ -342,8 +342,8 @@ pub trait Strategy: Send + Sync {
     fn prepare_for_status_update(&self, new: &mut dyn Object, old: &dyn Object);
     /// Metadata that [`Strategy::prepare_for_status_update`] restores.
     fn status_resets(&self) -> &'static [MetadataField];
-    /// Sets the times that the server records in the status. Runs after the object is prepared;
-    /// `old` is `None` on creation.
+    /// Sets the timestamps that the server records in the status. Runs after the object is
+    /// prepared; `old` is `None` on creation.
     fn record_times(&self, _new: &mut dyn Object, _old: Option<&dyn Object>, _now: Timestamp) {}
     /// Restores everything from `old` except what the subresource may change. This is for
     /// subresources other than `status`.
@@ -351,7 +351,7 @@ pub trait Strategy: Send + Sync {
     /// Allocates addresses and ports, or checks those that the client chose.
     ///
     /// # Errors
-    /// A requested value is taken or out of range, or the pool is exhausted.
+    /// Field errors if a requested value is taken or out of range, or the pool is exhausted.
     fn allocate(&self, new: &mut dyn Object, old: Option<&dyn Object>, pools: &dyn Pools) -> Allocated;
     /// Whether [`Strategy::allocate`] changes objects of this kind.
     fn allocates(&self) -> bool {
@@ -376,7 +376,7 @@ pub trait Strategy: Send + Sync {
     fn creates_on_update(&self) -> bool;
     /// Whether clients can only replace an object with its `resourceVersion`.
     fn needs_version(&self) -> bool;
-    /// If a deletion without a propagation policy orphans the dependents: the warning about this,
+    /// Set if a deletion without a propagation policy orphans the dependents: the warning for it,
     /// which may be empty.
     fn orphans_by_default(&self) -> Option<&'static str> {
         None
@@ -385,7 +385,7 @@ pub trait Strategy: Send + Sync {
     fn warnings(&self, _new: &dyn Object, _old: Option<&dyn Object>) -> Vec<String> {
         Vec::new()
     }
-    /// A warning for everybody who uses this version of the resource.
+    /// A deprecation warning for all clients of this version of the resource.
     fn deprecation(&self) -> Option<&str> {
         None
     }
@@ -407,7 +407,7 @@ pub trait Strategy: Send + Sync {
     fn has_converter(&self) -> bool {
         false
     }
-    /// How long after its last write an object expires; `None` means never.
+    /// The TTL of an object since its last write; `None` means that it never expires.
     fn time_to_live(&self) -> Option<Duration>;
     /// The grace period of a deletion in seconds. Only pods have one: the requested one or the
     /// spec's, and 0 without a node.
@@ -422,7 +422,7 @@ pub trait Strategy: Send + Sync {
     /// Binds a pod to a node: sets `spec.nodeName` and the condition `PodScheduled`.
     ///
     /// # Errors
-    /// The pod has another node or is being deleted. This is upstream's message for the 409.
+    /// Upstream's message for the 409, if the pod is already bound or is being deleted.
     fn bind(&self, object: &mut dyn Object, node: &str, now: Timestamp) -> Result<(), String>;
     /// The `scale` subresource, for kinds that have it.
     fn scale(&self, object: &dyn Object) -> Option<Scale>;
@@ -434,7 +434,7 @@ pub trait Strategy: Send + Sync {
     fn row(&self, object: &dyn Object, now: Timestamp) -> Vec<Cell>;
     /// The values for field selectors, with those of the metadata.
     fn fields(&self, object: &dyn Object) -> Vec<(Cow<'static, str>, String)>;
-    /// The supported field selectors. Others are answered with a 400.
+    /// The supported field selectors. Others get a 400.
     fn field_names(&self) -> Vec<&str>;
     /// The shape of the objects, for patches and field ownership.
     fn shape(&self) -> ObjectShape;

@@ -19,7 +19,7 @@ pub const NAME: Column = Column {
     priority: 0,
 };
 pub(crate) const AGE: Column = text("Age", "Time since the object was created.");
-/// The columns of kinds without others.
+/// The columns of kinds that define none of their own.
 pub(crate) const NAME_AND_AGE: &[Column] = &[NAME, AGE];
 
 /// The columns of the `scale` subresource.

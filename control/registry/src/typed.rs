@@ -1,4 +1,4 @@
-//! Makes a [`Strategy`], which knows no types, of a [`Kind`].
+//! Adapts a [`Kind`] to the type-erased [`Strategy`].
 
 use std::any::Any;
 use std::borrow::Cow;
@@ -91,7 +91,7 @@ pub fn typed_mut<T: ApiObject>(object: &mut dyn Object) -> Option<&mut T> {
 
 /// The [`Strategy`] of a [`Kind`]. Given an object of another type, each method does nothing.
 pub struct Typed<K> {
-    /// Made on first use.
+    /// Built on first use.
     shape: OnceLock<ObjectShape>,
     kind: PhantomData<K>,
 }

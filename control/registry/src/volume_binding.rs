@@ -1,5 +1,5 @@
-//! How claims and volumes refer to each other, and which volume fits a claim. The controller that
-//! binds them and the scheduler share these rules.
+//! Matching and binding of claims and volumes. The PersistentVolume controller and the scheduler
+//! share these rules.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,14 +12,14 @@ use skep_kubernetes::Quantity;
 use crate::selector::LabelSelector;
 use crate::volume_claim;
 
-/// An annotation of claims: their binding was completed once.
+/// A claim annotation: the binding has completed at least once.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// An annotation of claims and volumes: their reference to the other was not set by a user.
+/// A claim and volume annotation: the controller, not a user, set the reference.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// An annotation of claims: the node of the first pod that uses the claim. The volume is created
-/// for this node.
+/// A claim annotation: the node of the first pod that uses the claim. The volume is provisioned for
+/// this node.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// The provisioner of classes whose volumes are created by hand.
+/// The provisioner of classes whose volumes are provisioned statically.
 pub const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 const IS_DEFAULT: [&str; 2] =
@@ -45,7 +45,7 @@ pub fn volume_class(volume: &PersistentVolume) -> &str {
     annotated.or_else(|| volume.spec.as_ref()?.storage_class_name.as_deref()).unwrap_or_default()
 }
 
-/// The class of claims that leave theirs open: the newest one that is marked as the default.
+/// The class for claims that specify none: the newest one that is marked as the default.
 pub fn default_class<'a>(classes: impl IntoIterator<Item = &'a StorageClass>) -> Option<&'a StorageClass> {
     let is_default = |class: &&StorageClass| {
         let annotations = class.metadata.annotations.as_ref();
@@ -75,8 +75,7 @@ pub fn is_fully_bound(claim: &PersistentVolumeClaim) -> bool {
     volume_name(claim).is_some() && annotation(claim.metadata.annotations.as_ref(), BIND_COMPLETED).is_some()
 }
 
-/// Whether the volume names this claim. A volume that a user has reserved may not know the claim's
-/// UID.
+/// Whether the volume names this claim. A pre-bound volume may lack the claim's UID.
 #[must_use]
 pub fn is_bound_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let meta = &claim.metadata;
@@ -110,10 +109,10 @@ pub fn bound_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Per
     bound
 }
 
-/// Checks whether a volume has what the claim asks for, except the labels of its selector.
+/// Checks whether a volume satisfies the claim, ignoring its label selector.
 ///
 /// # Errors
-/// What differs, in upstream's words.
+/// Upstream's message for the first mismatch.
 pub fn check_volume(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), String> {
     check_substance(volume, claim)?;
     if volume_class(volume) != claim_class(claim).unwrap_or_default() {
@@ -129,7 +128,7 @@ pub fn check_volume(volume: &PersistentVolume, claim: &PersistentVolumeClaim) ->
     Ok(())
 }
 
-/// What even a volume must have that was reserved for the claim.
+/// The checks that even a pre-bound volume must pass.
 fn check_substance(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(), String> {
     let (spec, wanted) = (volume.spec.as_ref(), claim.spec.as_ref());
     if volume.metadata.deletion_timestamp.is_some() {
@@ -162,7 +161,7 @@ pub fn capacity(volume: &PersistentVolume) -> Quantity {
     capacity.and_then(|capacity| Quantity::try_from(capacity).ok()).unwrap_or_default()
 }
 
-/// The size that a claim asks for.
+/// The size that a claim requests.
 #[must_use]
 pub fn request(claim: &PersistentVolumeClaim) -> Quantity {
     let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
@@ -170,7 +169,7 @@ pub fn request(claim: &PersistentVolumeClaim) -> Quantity {
     request.and_then(|request| Quantity::try_from(request).ok()).unwrap_or_default()
 }
 
-/// The volume that names this claim and has what it asks for. It need not be of the claim's class.
+/// The volume that is pre-bound to this claim and satisfies it. Its class may differ.
 pub fn reserved_volume<'a>(
     claim: &PersistentVolumeClaim,
     volumes: impl IntoIterator<Item = &'a Arc<PersistentVolume>>,
@@ -179,8 +178,7 @@ pub fn reserved_volume<'a>(
     reserved.filter(|volume| check_substance(volume, claim).is_ok()).min_by_key(|volume| rank(volume))
 }
 
-/// The volumes that name no claim and fit this one, the best first: those with the fewest access
-/// modes, and of these the smallest.
+/// The unbound volumes that satisfy the claim, best first: fewest access modes, then smallest.
 pub fn available_volumes<'a>(
     claim: &PersistentVolumeClaim,
     volumes: impl IntoIterator<Item = &'a Arc<PersistentVolume>>,
@@ -208,7 +206,7 @@ fn rank(volume: &PersistentVolume) -> (usize, Quantity, Option<String>) {
 pub struct PodClaim {
     /// The claim's name.
     pub name: String,
-    /// The claim is made for the pod, from the template of an `ephemeral` volume.
+    /// Whether the claim is created for the pod, from the template of an `ephemeral` volume.
     pub is_ephemeral: bool,
 }
 
@@ -228,10 +226,10 @@ pub fn ephemeral_claim(pod: &Pod, volume: &str) -> String {
     format!("{}-{volume}", pod.metadata.name.as_deref().unwrap_or_default())
 }
 
-/// Checks that a claim was made for this pod.
+/// Checks that a claim was created for this pod.
 ///
 /// # Errors
-/// It was not, in upstream's words.
+/// Upstream's message if the pod is not the claim's owner.
 pub fn check_owner(pod: &Pod, claim: &PersistentVolumeClaim) -> Result<(), String> {
     let owners = claim.metadata.owner_references.iter().flatten();
     let mut controllers = owners.filter(|owner| owner.controller == Some(true));

@@ -142,7 +142,7 @@ pub(crate) fn validate_template(errors: &mut Errors, path: &Path<'_>, template: 
     }
 }
 
-/// The warnings for a template. An update that leaves the spec as it is has none.
+/// The warnings for a template. An update that does not change the spec has none.
 pub(crate) fn template_warnings<S: PartialEq>(
     new: &S,
     old: Option<&S>,

@@ -29,7 +29,7 @@ pub fn defaults_fit(object: &Map<String, Value>, schema: &Structural) -> bool {
     added <= SMALL_BYTES || added + object.values().map(size).sum::<usize>() <= DEFAULTED_BYTES_MAX
 }
 
-/// The size of a schema's default, with the defaults inside it. Inexact above the limit.
+/// The size of a schema's default, including nested defaults. Inexact above the limit.
 pub(crate) fn default_bytes(schema: &Structural) -> usize {
     let Some(default) = &schema.default else { return 0 };
     let mut bytes = size(default);
@@ -41,7 +41,7 @@ fn size(value: &Value) -> usize {
     skep_json::measure(value, 0).unwrap_or(DEFAULTED_BYTES_MAX)
 }
 
-/// Adds up what [`fill`] would add, until that exceeds the limit.
+/// Sums the bytes that [`fill`] would add, stopping at the limit.
 fn count_fields(fields: &Map<String, Value>, schema: &Structural, added: &mut usize) {
     let missing = defaulted(schema).filter(|(key, _)| !fields.contains_key(*key));
     *added += missing.map(|(key, property)| key.len() + 4 + property.default_bytes).sum::<usize>();

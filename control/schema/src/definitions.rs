@@ -44,7 +44,7 @@ pub struct Definitions {
     generator: SchemaGenerator,
     /// Schemas that do not come from built-in types.
     custom: Map<String, Value>,
-    /// The kinds of which names are the schemas.
+    /// The kinds that each schema name describes.
     kinds: BTreeMap<String, Value>,
 }
 

@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 use crate::read::reference;
 
-/// How deep schemas can nest. Deeper values have any type.
+/// The maximum nesting depth of schemas. Deeper values have any type.
 const DEPTH_MAX: usize = 30;
 
 /// Keywords that say which type a value has.
@@ -23,11 +23,11 @@ pub fn inline(definitions: &Map<String, Value>, schema: &Value) -> Value {
     value(definitions, schema, &mut Vec::new())
 }
 
-/// `within` are the names of the definitions around the schema.
+/// `within` has the names of the enclosing definitions.
 fn value<'a>(definitions: &'a Map<String, Value>, schema: &'a Value, within: &mut Vec<&'a str>) -> Value {
     if let Some(name) = reference(schema) {
         return match definitions.get(name) {
-            // Types that contain themselves, such as JSON schemas, have any type there.
+            // Recursive types, such as JSON schemas, have any type at the point of recursion.
             Some(schema) if !within.contains(&name) && within.len() < DEPTH_MAX => {
                 within.push(name);
                 let found = value(definitions, schema, within);

@@ -5,8 +5,8 @@
 //! merging needs: the fields, the keys of lists, and the values that are replaced as a whole.
 //! [`Structural`] is the form that validation, defaults and CEL need.
 //!
-//! Invariants: no schema causes a panic. Shapes can contain themselves, as JSON schemas do, so code
-//! that walks a shape must walk a value along with it.
+//! Invariants: no schema causes a panic. Shapes can be recursive, as JSON schemas are, so code that
+//! walks a shape must walk a value along with it.
 
 #![forbid(unsafe_code)]
 

@@ -9,7 +9,7 @@ use crate::shape::{Field, Key, ObjectShape, Patch, PatchStrategy, Shape, ShapeId
 
 const LEAF: ShapeId = ShapeId(0);
 const ANY: ShapeId = ShapeId(1);
-/// How deep schemas can nest. Deeper ones count as missing.
+/// The maximum nesting depth of schemas. Deeper ones count as missing.
 const DEPTH_MAX: usize = 200;
 
 /// The shape of `schema`, which can refer to `definitions`.
@@ -61,11 +61,11 @@ impl<'a> Reader<'a> {
         }
         let definitions = self.definitions;
         let Some(schema) = definitions.get(name) else { return ANY };
-        // The id exists before the shape, since types can contain themselves.
+        // Reserve the ID first, since types can be recursive.
         let id = self.push(Shape::Leaf);
         self.named.insert(name, id);
         let read = self.read(schema, depth + 1);
-        // The struct's own shape was made last. It moves to the reserved id.
+        // The struct's own shape was built last. Move it to the reserved ID.
         let shape = match self.all.len().checked_sub(1) {
             Some(last) if last == read.0 as usize && read != id => self.all.pop(),
             _ => self.all.get(read.0 as usize).cloned(),

@@ -36,9 +36,9 @@ pub enum Shape {
 /// A field of a struct.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Field {
-    /// The shape of its value.
+    /// The shape of the field's value.
     pub shape: ShapeId,
-    /// How a strategic merge patch changes it.
+    /// How a strategic merge patch changes the field.
     pub patch: Patch,
 }
 
@@ -93,7 +93,7 @@ impl Shapes {
 /// The shape of a kind.
 #[derive(Clone, Debug)]
 pub struct ObjectShape {
-    /// All shapes that it refers to.
+    /// All shapes that the kind refers to.
     pub shapes: Arc<Shapes>,
     /// The id of the object's shape.
     pub root: ShapeId,

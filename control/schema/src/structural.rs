@@ -23,7 +23,7 @@ pub struct Structural {
     pub kind: String,
     pub nullable: bool,
     pub default: Option<Value>,
-    /// The size of the default with the defaults inside it, in bytes.
+    /// The size of the default in bytes, including nested defaults.
     pub default_bytes: usize,
     pub properties: BTreeMap<String, Structural>,
     /// The properties that have a default.
@@ -41,7 +41,7 @@ pub struct Structural {
     pub rules: Vec<Value>,
 }
 
-/// The restrictions of a value beside its type.
+/// The value's constraints besides its type.
 #[derive(Debug, Default)]
 #[allow(missing_docs, reason = "the fields are the keywords of OpenAPI and its extensions")]
 pub struct Checks {
@@ -67,7 +67,7 @@ pub struct Checks {
 }
 
 impl Structural {
-    /// Reads a schema from a definition. What is no schema allows everything.
+    /// Reads a schema from a definition. A value that is not a schema allows everything.
     #[must_use]
     pub fn read(schema: &Value) -> Self {
         let Some(fields) = schema.as_object() else { return Self::default() };
@@ -123,7 +123,7 @@ impl Structural {
     /// The schema of the field at a path like `.spec.size` or `.labels['a']`.
     ///
     /// # Errors
-    /// The path is malformed, or names no field.
+    /// A message if the path is malformed or names no field.
     pub fn at(&self, path: &str) -> Result<&Self, String> {
         let mut schema = self;
         let mut rest = path;
@@ -147,7 +147,7 @@ impl Structural {
         Ok(schema)
     }
 
-    /// Whether the test is true for the schema or one inside it.
+    /// Whether the schema or a nested one satisfies the predicate.
     fn any(&self, test: &dyn Fn(&Self) -> bool) -> bool {
         test(self)
             || self.properties.values().any(|s| s.any(test))

@@ -7,7 +7,7 @@ use crate::read;
 /// Keywords that v2 does not have or that upstream leaves out.
 const DROPPED: [&str; 9] = ["anyOf", "default", "nullable", "not", "oneOf", "externalDocs", "example", "$schema", "id"];
 
-/// Names the kinds of which a schema is.
+/// The extension that lists the kinds a schema describes.
 const KIND: &str = "x-kubernetes-group-version-kind";
 
 /// The schemas for a v2 document.
@@ -44,7 +44,7 @@ fn definition(schema: &Value) -> Value {
         out.insert(name.clone(), value);
     }
     if preserves || flag(schema, "nullable") {
-        // kubectl refuses what a value's type, fields and items do not name.
+        // kubectl rejects anything that a value's type, fields and items do not list.
         out.retain(|name, _| !matches!(name.as_str(), "type" | "properties" | "items"));
     }
     if out.get("type").is_some_and(|kind| kind == "array") && !out.contains_key("items") {

@@ -7,7 +7,7 @@ use crate::facts;
 /// The path of schemas in a document.
 pub(crate) const PREFIX: &str = "#/components/schemas/";
 
-/// Types whose JSON has another form than the type. Their schemas are upstream's.
+/// Types with a custom JSON encoding. Their schemas are upstream's.
 fn special(name: &str) -> Option<Value> {
     let last = name.strip_prefix("io.k8s.").and_then(|name| name.rsplit('.').next())?;
     match last {
@@ -18,7 +18,7 @@ fn special(name: &str) -> Option<Value> {
     }
 }
 
-/// Converts the schema that `schemars` makes of a type.
+/// Converts the schema that `schemars` generates for a type.
 pub(crate) fn normalize(name: &str, schema: &mut Value) {
     let Value::Object(fields) = schema else { return };
     if let Some(mut special) = special(name) {

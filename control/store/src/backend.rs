@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{KeyValue, Lease, Revision};
 
-/// No transaction gets revisions from here on: these positions have what is no part of the history.
+/// Revisions from here on are reserved for records that are not part of the history.
 const LEASES: Revision = 1 << 63;
 
 /// The position of a change in the store's history: the revision of the transaction, and the index
@@ -68,7 +68,7 @@ impl fmt::Display for Position {
     }
 }
 
-/// What is stored at a [`Position`].
+/// The value stored at a [`Position`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
     /// A version of a key.
@@ -78,14 +78,14 @@ pub enum Record {
         /// The key.
         key: Bytes,
     },
-    /// A lease. It is no part of the history.
+    /// A lease. Not part of the history.
     Lease(Lease),
-    /// The cluster's ID. It is no part of the history.
+    /// The cluster ID. Not part of the history.
     Cluster(u64),
 }
 
 impl Record {
-    /// The key that changed. `None` if the record is no part of the history.
+    /// The key that changed. `None` if the record is not part of the history.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
         match self {
@@ -98,19 +98,19 @@ impl Record {
 
 /// Reads records.
 pub trait Backend {
-    /// The error of the storage.
+    /// The storage error.
     type Error: std::error::Error + Send + Sync + 'static;
 
     /// The record at a position.
     ///
     /// # Errors
-    /// The storage failed.
+    /// [`Backend::Error`] if the storage fails.
     fn get(&self, at: Position) -> Result<Option<Record>, Self::Error>;
 
     /// Visits the records in order, starting at a position, until `visit` asks to stop.
     ///
     /// # Errors
-    /// The storage failed.
+    /// [`Backend::Error`] if the storage fails.
     fn scan(
         &self,
         from: Position,
@@ -118,8 +118,7 @@ pub trait Backend {
     ) -> Result<(), Self::Error>;
 }
 
-/// An unfinished change. It collects writes, and its reads include them. The owner of the backend
-/// stores all of them or none.
+/// A write batch whose reads include its own writes. The owner of the backend stores it atomically.
 pub trait BackendMut: Backend {
     /// Stores a record.
     fn put(&mut self, at: Position, record: Record);

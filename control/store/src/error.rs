@@ -4,14 +4,13 @@ use thiserror::Error;
 
 use crate::{Position, Revision};
 
-/// An error in a request, which is the same on every member. Nothing has changed.
+/// A rejected request. Every member rejects it in the same way, and nothing has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum Refusal {
     /// The revision was compacted.
     #[error("required revision has been compacted: the oldest that can be read is {compact_revision}")]
     Compacted {
-        /// The revision of the last compaction. It can still be read, and watches can start after
-        /// it.
+        /// The last compacted revision. Reads at it and watches after it still work.
         compact_revision: Revision,
     },
     /// The revision is in the future.
@@ -37,13 +36,13 @@ pub enum Refusal {
         /// The key.
         key: Bytes,
     },
-    /// There is no such lease, or it has ended.
+    /// The lease does not exist or has expired.
     #[error("requested lease {id:x} not found")]
     LeaseNotFound {
         /// The lease.
         id: i64,
     },
-    /// The lease was granted before.
+    /// The lease already exists.
     #[error("lease {id:x} already exists")]
     LeaseExists {
         /// The lease.
@@ -57,10 +56,10 @@ pub enum Error<E: std::error::Error + 'static> {
     /// The request is invalid.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The backend lacks a record of the index: the state is damaged.
+    /// The backend lacks a record that the index refers to: the state is corrupt.
     #[error("record {0} is missing from the state")]
     Missing(Position),
-    /// The backend failed. After a failed change, the state machine must not be used any more.
+    /// The backend failed. After a failed write, the state machine must be discarded.
     #[error("the state cannot be read")]
     Backend(#[source] E),
 }

@@ -36,7 +36,7 @@ impl Version {
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     keys: BTreeMap<Bytes, Vec<Version>>,
-    /// Changes that superseded an older record, in order of revision. A compaction looks at these.
+    /// Changes that superseded an older record, in revision order. Compaction scans these.
     superseding: VecDeque<(Revision, Bytes)>,
 }
 
@@ -89,7 +89,7 @@ impl Index {
         versions.get(before.checked_sub(1)?)?.live()
     }
 
-    /// Removes what no read at `revision` or later can see. Returns the positions of those records.
+    /// Removes versions that no read at `revision` or later can see. Returns their positions.
     pub(crate) fn compact(&mut self, revision: Revision) -> Vec<Position> {
         let mut gone = Vec::new();
         while let Some((superseded, key)) = self.superseding.pop_front_if(|(at, _)| *at <= revision) {

@@ -1,4 +1,4 @@
-//! Leases: keys that are deleted together when nobody renews them any more.
+//! Leases: sets of keys that are deleted together unless they are renewed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,16 +8,16 @@ use serde::{Deserialize, Serialize};
 /// A lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// Its ID. Not 0.
+    /// The lease ID. Never 0.
     pub id: i64,
-    /// How long it lasts after it was granted or renewed, in seconds.
+    /// The TTL in seconds, counted from the grant or the last renewal.
     pub ttl_s: u64,
     /// Identifies the grant or the last renewal.
     pub renewal: u64,
 }
 
-/// A change of a lease. Grants and renewals have a random number, by which others see that the time
-/// started again. The encoding is on disk, so new variants go at the end.
+/// A lease operation. Grants and renewals carry a random number, by which members see that the TTL
+/// restarted. The encoding is stored on disk, so new variants go at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseOp {
     /// Creates a lease.
@@ -29,23 +29,23 @@ pub enum LeaseOp {
         /// A random number.
         renewal: u64,
     },
-    /// Starts its time again.
+    /// Restarts the TTL.
     Renew {
         /// The ID.
         id: i64,
         /// A random number.
         renewal: u64,
     },
-    /// Ends it, and deletes its keys.
+    /// Removes the lease and deletes its keys.
     Revoke {
         /// The ID.
         id: i64,
     },
-    /// The same, because its time is over. Nothing happens if it was renewed meanwhile.
+    /// Revokes an expired lease, unless it was renewed meanwhile.
     Expire {
         /// The ID.
         id: i64,
-        /// The renewal after which its time was over.
+        /// The renewal that expired.
         renewal: u64,
     },
 }

@@ -1,19 +1,19 @@
 //! The replicated state machine, with etcd's data model: multi-version keys, one revision for each
-//! transaction, a watch log and compaction. It is pure and has no Raft, disk or clock.
+//! transaction, a watch log and compaction. The crate is pure: no Raft, disk or clock.
 //!
-//! [`StateMachine`] is the entry. Its index (key to versions) is in memory. The versions are
+//! [`StateMachine`] is the entry type. Its index (key to versions) is in memory. The versions are
 //! [`Record`]s in a [`Backend`], sorted by [`Position`]. The backend is both the store and its
-//! history: a watcher that falls behind the log in memory reads the records from its revision on.
+//! history: a watcher that falls behind the in-memory log reads the records from its revision on.
 //!
-//! [`Storage`] is what the state machine's users see, whoever keeps it. [`Replica`] is for those
-//! who look after a member of a store, or offer it to others.
+//! [`Storage`] is the client interface of any store. [`Replica`] is the interface for administering
+//! a member and for serving it to others.
 //!
 //! * Each transaction that changes something has a revision. Revisions have no gaps.
 //! * A key changes at most once in a revision.
 //! * After a compaction at revision C, reads at C or later and watches from C + 1 or later still
 //!   work.
-//! * A lease that ends takes its keys with it, in one revision. Clocks are the business of others:
-//!   here, leases end on request.
+//! * A lease's keys are deleted with it, in one revision. Leases expire only on request, since the
+//!   caller owns the clock.
 //! * Only the requests determine the results. Members that apply the same requests have the same
 //!   records.
 

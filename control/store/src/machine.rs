@@ -14,7 +14,7 @@ use crate::{
     RangeResult, Record, Refusal, Revision, Txn, TxnResult, WatchBatch, WatchLogLimits,
 };
 
-/// The part of the state machine that is not in its records. It must be stored with each change.
+/// The state that is not in the records. Must be stored with each change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     /// The newest revision.
@@ -48,7 +48,7 @@ impl StateMachine {
     /// Builds the index from the backend's records.
     ///
     /// # Errors
-    /// The backend failed.
+    /// The backend's error if a read fails.
     pub fn restore<B: Backend>(header: Header, limits: WatchLogLimits, backend: &B) -> Result<Self, B::Error> {
         let mut machine = StateMachine { header, ..StateMachine::new(limits) };
         backend.scan(Position::default(), &mut |at, record| {
@@ -86,7 +86,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// After [`Error::Refused`], nothing has changed. After any other error, the state machine must
-    /// not be used any more.
+    /// be discarded.
     pub fn apply<B: BackendMut>(
         &mut self,
         txn: &Txn,
@@ -101,11 +101,11 @@ impl StateMachine {
         Ok((TxnResult { revision: self.header.revision, succeeded, results }, batch))
     }
 
-    /// Applies a change of a lease. Returns the lease, or `None` if it has ended.
+    /// Applies a lease operation. Returns the lease, or `None` if it is gone.
     ///
     /// # Errors
     /// After [`Error::Refused`], nothing has changed. After any other error, the state machine must
-    /// not be used any more.
+    /// be discarded.
     pub fn apply_lease<B: BackendMut>(
         &mut self,
         op: LeaseOp,
@@ -129,8 +129,8 @@ impl StateMachine {
         Ok(Some(lease))
     }
 
-    /// Gives the cluster an ID if it has none, and a revision to a store without any, as etcd has
-    /// from the start: its clients take revision 0 for an error.
+    /// Sets the cluster ID if it is unset, and starts an empty store at revision 1 like etcd, whose
+    /// clients treat revision 0 as an error.
     pub fn found<B: BackendMut>(&mut self, cluster_id: u64, backend: &mut B) {
         if self.cluster_id == 0 {
             self.cluster_id = cluster_id;
@@ -159,7 +159,7 @@ impl StateMachine {
     /// Reads a range.
     ///
     /// # Errors
-    /// The revision was compacted or is in the future, or the backend failed.
+    /// [`Error::Refused`] for a compacted or future revision; others if the backend fails.
     pub fn range<B: Backend>(&self, range: &Range, backend: &B) -> Result<RangeResult, Error<B::Error>> {
         self.check_readable(range.revision)?;
         self.read(range, self.header.revision, backend)
@@ -169,7 +169,7 @@ impl StateMachine {
     /// That revision can still be read, and the changes after it can still be watched.
     ///
     /// # Errors
-    /// The revision was compacted already or is in the future.
+    /// [`Refusal::Compacted`] or [`Refusal::FutureRevision`].
     pub fn compact<B: BackendMut>(&mut self, revision: Revision, backend: &mut B) -> Result<(), Refusal> {
         let Header { revision: current, compact_revision } = self.header;
         if revision <= compact_revision {
@@ -190,8 +190,8 @@ impl StateMachine {
     /// Revision 1 may have no changes: see [`StateMachine::found`].
     ///
     /// # Errors
-    /// The revision is not after the last compaction, which removed the previous versions of its
-    /// keys, or the backend failed.
+    /// [`Refusal::Compacted`] if `from` is not after the last compaction, which removed the
+    /// previous versions of its keys; others if the backend fails.
     pub fn changes<B: Backend>(
         &self,
         from: Revision,
@@ -239,8 +239,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Makes the comparisons of a transaction, and of those within its chosen branch. Adds their
-    /// results to `path`, and checks that the chosen steps can run.
+    /// Evaluates the comparisons of a transaction and of those nested in its chosen branch. Appends
+    /// the results to `path`, and checks that the chosen steps can run.
     fn decide<B: Backend>(&self, txn: &Txn, backend: &B, path: &mut Vec<bool>) -> Result<(), Error<B::Error>> {
         let mut succeeded = true;
         for compare in &txn.compare {
@@ -300,7 +300,7 @@ impl StateMachine {
         })
     }
 
-    /// Runs the steps that `path` says.
+    /// Runs the steps that `path` selects.
     fn run<B: BackendMut>(
         &mut self,
         txn: &Txn,
@@ -326,7 +326,7 @@ impl StateMachine {
         Ok((succeeded, results))
     }
 
-    /// Ends a lease, and deletes its keys in one revision.
+    /// Removes a lease, and deletes its keys in one revision.
     fn end<B: BackendMut>(&mut self, id: i64, backend: &mut B) -> Result<Option<Lease>, Error<B::Error>> {
         let mut change = self.change();
         for key in self.leases.remove(id) {
@@ -411,7 +411,7 @@ impl StateMachine {
         Ok(result)
     }
 
-    /// `None` if the record is no part of the history.
+    /// `None` if the record is not part of the history.
     fn event<B: Backend>(&self, at: Position, record: Record, backend: &B) -> Result<Option<Event>, Error<B::Error>> {
         let Some(key) = record.key() else { return Ok(None) };
         let prev = match self.index.before(key, at) {

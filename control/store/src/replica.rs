@@ -1,5 +1,5 @@
-//! What a member of Skep's own store offers besides its keys: to etcd's API, to backups and to
-//! administrators.
+//! The administrative interface of a member of Skep's store, for the etcd API, backups and
+//! operators.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 
 use crate::{Header, Lease, LeaseOp, Position, Record, Revision, Storage, StoreError};
 
-/// Gets records in order of their positions, until it asks to stop.
+/// A visitor that gets records in position order until it breaks.
 pub type Visit = Box<dyn FnMut(Position, Record) -> ControlFlow<()> + Send>;
 
 /// A member of a replicated store.
@@ -20,29 +20,28 @@ pub trait Replica: Storage {
     /// Raft's term. 0 if the store was shut down.
     fn term(&self) -> u64;
 
-    /// Gives the cluster an ID, unless it has one, and makes sure that its revision is not 0.
+    /// Sets the cluster ID if it is unset, and ensures that the revision is not 0.
     fn found(&self) -> BoxFuture<'_, Result<(), StoreError>>;
 
-    /// Applies a change of a lease. On return it is durable. Returns the lease, or `None` if it has
-    /// ended.
+    /// Applies a lease operation durably. Returns the lease, or `None` if it is gone.
     fn change_lease(&self, op: LeaseOp) -> BoxFuture<'_, Result<Option<Lease>, StoreError>>;
 
     /// A lease, as this member knows it.
     ///
     /// # Errors
-    /// The store was shut down or has failed.
+    /// [`StoreError::Stopped`] after shutdown, [`StoreError::Failed`] if the store has failed.
     fn lease(&self, id: i64) -> Result<Option<LeaseState>, StoreError>;
 
     /// The IDs of all leases that this member knows.
     ///
     /// # Errors
-    /// The store was shut down or has failed.
+    /// [`StoreError::Stopped`] after shutdown, [`StoreError::Failed`] if the store has failed.
     fn leases(&self) -> Result<Vec<i64>, StoreError>;
 
     /// This member and its view of the others.
     fn status(&self) -> BoxFuture<'_, Result<ReplicaStatus, StoreError>>;
 
-    /// Adds a member that others reach at `HOST:PORT`. It votes when it has caught up.
+    /// Adds a member with the peer address `HOST:PORT`. The member votes once it has caught up.
     fn add_member(&self, id: u64, address: String) -> BoxFuture<'_, Result<(), StoreError>>;
 
     /// Removes a member, which may be unreachable.
@@ -51,26 +50,26 @@ pub trait Replica: Storage {
     /// Makes another member the leader.
     fn transfer_leadership(&self, to: u64) -> BoxFuture<'_, Result<(), StoreError>>;
 
-    /// Passes all records of one moment to `visit`, while writes go on. Returns that moment's
-    /// revisions.
+    /// Passes a consistent view of all records to `visit`, while writes continue. Returns the
+    /// view's revisions.
     fn scan(&self, visit: Visit) -> BoxFuture<'_, Result<Header, StoreError>>;
 
-    /// Rewrites the database without what was deleted. Other requests go on, more slowly.
+    /// Rewrites the database without deleted data. Other requests continue, more slowly.
     fn defragment(&self) -> BoxFuture<'_, Result<(), StoreError>>;
 }
 
-/// A lease, and what depends on it.
+/// A lease with its remaining TTL and keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseState {
     /// The lease.
     pub lease: Lease,
-    /// The time until it ends, by this member's clock.
+    /// The remaining TTL, by this member's clock.
     pub left: Duration,
-    /// The keys that end with it.
+    /// The attached keys.
     pub keys: Vec<Bytes>,
 }
 
-/// A member's figures.
+/// A member's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaStatus {
     /// The cluster's ID. 0 before [`Replica::found`].
@@ -87,11 +86,11 @@ pub struct ReplicaStatus {
     pub applied_index: u64,
     /// The size of the database's files, with the log.
     pub size_bytes: u64,
-    /// The part of it that is data.
+    /// The part of `size_bytes` that is data.
     pub used_bytes: u64,
-    /// The largest size of the data. 0 means no limit.
+    /// The maximum data size. 0 means no limit.
     pub quota_bytes: u64,
-    /// Why writes are refused now, if they are.
+    /// Why writes are currently rejected, if they are.
     pub no_space: Option<StoreError>,
     /// All members.
     pub members: Vec<Member>,
@@ -100,10 +99,10 @@ pub struct ReplicaStatus {
 /// A member of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Its ID.
+    /// The member's ID.
     pub id: u64,
-    /// Where the other members reach it, as `HOST:PORT`. Empty if it is alone.
+    /// The peer address, as `HOST:PORT`. Empty for a single member.
     pub address: String,
-    /// Whether it does not vote yet.
+    /// Whether the member is a learner, which does not vote yet.
     pub is_learner: bool,
 }

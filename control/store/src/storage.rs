@@ -1,4 +1,4 @@
-//! What every store offers to its users: the embedded one, and an etcd outside.
+//! The interface of all stores: the embedded one and an external etcd.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ pub trait Storage: Send + Sync + 'static {
     /// read. [`StoreError::Compacted`] says that it was compacted already.
     fn compact(&self, revision: Revision) -> BoxFuture<'_, Result<(), StoreError>>;
 
-    /// Figures for metrics. `None` if the store has none, or was shut down.
+    /// Stats for metrics. `None` if the store has none, or was shut down.
     fn statistics(&self) -> Option<Statistics>;
 }
 
@@ -82,7 +82,7 @@ impl Storage for Arc<dyn Storage> {
     }
 }
 
-/// Figures of a store.
+/// Store stats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
     /// The newest revision.
@@ -93,9 +93,9 @@ pub struct Statistics {
     pub keys: usize,
     /// The size of the database's files, with the log.
     pub size_bytes: u64,
-    /// Whether this member leads.
+    /// Whether this member is the leader.
     pub is_leader: bool,
-    /// Whether this member knows who leads. Without a leader, nothing can be written.
+    /// Whether this member knows the leader. Without a leader, nothing can be written.
     pub has_leader: bool,
 }
 
@@ -106,8 +106,7 @@ pub enum StoreError {
     /// The revision was compacted: read the current state, and watch from there.
     #[error("required revision has been compacted: the oldest that can be read is {compact_revision}")]
     Compacted {
-        /// The revision of the last compaction. It can still be read, and watches can start after
-        /// it.
+        /// The last compacted revision. Reads at it and watches after it still work.
         compact_revision: Revision,
     },
     /// The revision is in the future.
@@ -124,7 +123,7 @@ pub enum StoreError {
     /// The transaction has too many bytes of keys and values.
     #[error("request is too large: {bytes} bytes, of at most {bytes_max}")]
     TooLarge {
-        /// Its size.
+        /// The transaction's size.
         bytes: usize,
         /// The limit.
         bytes_max: usize,
@@ -147,7 +146,7 @@ pub enum StoreError {
         /// The size and its limit.
         reason: String,
     },
-    /// The store cannot be reached, or most of its members cannot. Try again.
+    /// The store is unreachable or has no quorum. Retry.
     #[error("the store does not answer: {reason}")]
     Unavailable {
         /// The cause.
@@ -163,10 +162,10 @@ pub enum StoreError {
         /// The cause.
         reason: String,
     },
-    /// The request makes no sense. Nothing has changed.
+    /// The request is invalid. Nothing has changed.
     #[error("invalid request: {reason}")]
     Invalid {
-        /// What is wrong with it.
+        /// The reason.
         reason: String,
     },
 }

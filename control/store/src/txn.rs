@@ -1,4 +1,4 @@
-//! Checks on transactions before they are applied, and their comparisons.
+//! Validation of transactions, and evaluation of their comparisons.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ impl Txn {
     /// Checks that the transaction is valid, whatever the store contains.
     ///
     /// # Errors
-    /// A branch changes a key twice (deletes may overlap), or a key is empty.
+    /// [`Refusal::DuplicateKey`] (deletes may overlap) or [`Refusal::EmptyKey`].
     pub fn check(&self) -> Result<(), Refusal> {
         check_branch(&self.success)?;
         check_branch(&self.failure)
@@ -21,8 +21,7 @@ impl Txn {
         if succeeded { &self.success } else { &self.failure }
     }
 
-    /// Whether the transaction can add data. One that cannot is allowed when the disk is nearly
-    /// full.
+    /// Whether the transaction can add data. If not, it is allowed on a nearly full disk.
     #[must_use]
     pub fn puts(&self) -> bool {
         self.success.iter().chain(&self.failure).any(|op| match op {
@@ -32,7 +31,7 @@ impl Txn {
         })
     }
 
-    /// The size of the keys and values in it.
+    /// The total size of the keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
@@ -69,7 +68,7 @@ fn check_branch(ops: &[Op]) -> Result<(), Refusal> {
     writes(ops).map(|_| ())
 }
 
-/// What a branch may write, each with the index of its step.
+/// The possible writes of a branch, each with the index of its step.
 #[derive(Default)]
 struct Writes<'a> {
     puts: BTreeMap<&'a Bytes, usize>,

@@ -55,7 +55,7 @@ pub struct Range {
     pub end: Option<Bytes>,
     /// The revision to read. 0 means the newest.
     pub revision: Revision,
-    /// The largest number of pairs. 0 means all.
+    /// The maximum number of pairs. 0 means no limit.
     pub limit: usize,
     /// Leaves out the values.
     pub keys_only: bool,
@@ -76,7 +76,7 @@ pub struct RangeResult {
     pub revision: Revision,
 }
 
-/// What is compared. For a missing key all numbers are 0, and comparisons of the value fail.
+/// The field to compare. For a missing key all numbers are 0, and value comparisons fail.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CompareTarget {
     /// The number of puts since the key was created.
@@ -89,12 +89,12 @@ pub enum CompareTarget {
     Value(Bytes),
     /// The lease.
     Lease(i64),
-    /// Compares each key from the comparison's own up to `end`, which is exclusive as in [`Range`].
-    /// Without any key, as for a missing one.
+    /// Compares each key from the comparison's key up to `end` (exclusive, as in [`Range`]). An
+    /// empty range is treated like a missing key.
     Each {
         /// The end of the range.
         end: Bytes,
-        /// What is compared, and the expected value.
+        /// The field to compare, and the expected value.
         target: Box<CompareTarget>,
     },
 }
@@ -117,7 +117,7 @@ pub enum CompareOp {
 pub struct Compare {
     /// The key.
     pub key: Bytes,
-    /// What is compared, and the expected value.
+    /// The field to compare, and the expected value.
     pub target: CompareTarget,
     /// The operator.
     pub op: CompareOp,
@@ -155,7 +155,7 @@ pub enum Op {
         /// The new lease. 0 means none.
         lease: Option<i64>,
     },
-    /// A transaction within this one. All comparisons are made before the first step.
+    /// A nested transaction. All comparisons are evaluated before the first step.
     Txn(Box<Txn>),
 }
 
@@ -185,7 +185,7 @@ pub enum OpResult {
     },
     /// The result of a read.
     Range(RangeResult),
-    /// The result of a transaction within this one.
+    /// The result of a nested transaction.
     Txn(TxnResult),
 }
 

@@ -56,7 +56,7 @@ pub(super) fn containers(spec: &PodSpec) -> impl Iterator<Item = AnyContainer<'_
     common.chain(ephemeral)
 }
 
-/// The names of the containers for which the test is true.
+/// The names of the containers that satisfy the predicate.
 pub(super) fn names<'a>(spec: &'a PodSpec, mut holds: impl FnMut(&AnyContainer<'a>) -> bool) -> Vec<&'a str> {
     containers(spec).filter(|container| holds(container)).map(|container| container.name).collect()
 }

@@ -1,4 +1,4 @@
-//! Controls for access to the host: namespaces, ports, volumes and kernel parameters.
+//! Controls for host access: namespaces, ports, volumes and sysctls.
 
 use std::collections::BTreeSet;
 
@@ -84,8 +84,8 @@ fn given<'a>(http: Option<&'a HTTPGetAction>, tcp: Option<&'a TCPSocketAction>) 
     hosts.into_iter().flatten().filter(|host| !host.is_empty())
 }
 
-/// Safe kernel parameters, which concern only the pod's own namespaces, with the minor version
-/// since which they are allowed.
+/// Safe sysctls, which affect only the pod's own namespaces, with the first minor version that
+/// allows them.
 const SAFE_SYSCTLS: &[(u32, &str)] = &[
     (0, "kernel.shm_rmid_forced"),
     (0, "net.ipv4.ip_local_port_range"),

@@ -90,7 +90,7 @@ impl fmt::Display for LevelVersion {
 /// The policy of a namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Pods that violate it are refused.
+    /// Violating pods are rejected.
     pub enforce: LevelVersion,
     /// Violations are added to the audit log.
     pub audit: LevelVersion,

@@ -20,7 +20,7 @@ const COMPUTE: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 const DEMANDED: [&str; 6] = ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
 const BY_CLASS: &str = ".storageclass.storage.k8s.io/";
 const BY_DEVICE_CLASS: &str = ".deviceclass.resource.k8s.io/devices";
-/// The most devices that a request for all devices can get.
+/// The maximum number of devices for a request with allocation mode `All`.
 const DEVICES_MAX: i64 = 32;
 
 /// The name of an object count: `count/deployments.apps`, `count/pods`.
@@ -30,7 +30,7 @@ pub fn count_name(resource: GroupResource<'_>) -> String {
     if group.is_empty() { format!("count/{plural}") } else { format!("count/{plural}.{group}") }
 }
 
-/// Whether objects of a resource count to a name in a quota.
+/// Whether objects of a resource count against a quota resource name.
 pub(super) fn counts_to(resource: GroupResource<'_>, name: &str) -> bool {
     if name == count_name(resource) {
         return true;
@@ -55,7 +55,7 @@ pub(super) fn counts_to(resource: GroupResource<'_>, name: &str) -> bool {
     }
 }
 
-/// Whether it is an extended resource, which has a domain that is not Kubernetes' own.
+/// Whether the name is an extended resource: one with a domain outside Kubernetes' own.
 fn is_extended(name: &str) -> bool {
     name.contains('/') && !name.contains("kubernetes.io/") && !name.starts_with("requests.")
 }
@@ -77,7 +77,7 @@ pub(super) fn of(resource: GroupResource<'_>, object: &dyn Object, now: Timestam
     amounts
 }
 
-/// Pods that have ended, or whose grace period has, count as objects but use no resources.
+/// Pods that have terminated or outlived their grace period count as objects but use no resources.
 fn of_one_pod(amounts: &mut Amounts, pod: &Pod, now: Timestamp) {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     if matches!(phase, Some("Failed" | "Succeeded")) || is_past_grace_period(pod, now) {
@@ -112,8 +112,7 @@ fn compute(amounts: &mut Amounts, requests: &Amounts, limits: &Amounts) {
     }
 }
 
-/// The resources for which a container has neither request nor limit but needs one, in upstream's
-/// words.
+/// The resources for which a container lacks a required request or limit, in upstream's format.
 pub(super) fn unspecified(concerned: &[&str], pod: &Pod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let said = |resources| {
@@ -174,7 +173,7 @@ fn of_claim(amounts: &mut Amounts, claim: &PersistentVolumeClaim) {
     }
 }
 
-/// Devices by class. Of a request's alternatives, the largest of each class counts.
+/// Devices by class. Among a request's alternatives, the largest of each class counts.
 fn of_device_claim(amounts: &mut Amounts, claim: &ResourceClaim) {
     let devices = claim.spec.as_ref().and_then(|spec| spec.devices.as_ref());
     for request in devices.into_iter().flat_map(|devices| devices.requests.iter().flatten()) {

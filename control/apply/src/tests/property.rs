@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use super::{World, shape};
 use crate::{Managers, Set, check, compare, created, fields};
 
-/// Names from a small set, so that they often coincide.
+/// Names from a small set, so that they often collide.
 fn name() -> impl Strategy<Value = String> {
     prop::sample::select(vec!["a", "b", "c", "metadata", "spec", "labels", "name", "containers", ""])
         .prop_map(str::to_owned)

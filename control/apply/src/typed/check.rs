@@ -10,10 +10,10 @@ use skep_schema::{ObjectShape, Shape, ShapeId, Shapes};
 use super::{child, is_untyped, item_element, item_shape};
 use crate::element::Element;
 
-/// The number of faults in an error.
+/// The maximum number of errors in a message.
 const FAULTS_MAX: usize = 20;
 
-/// An error in a value, in upstream's words.
+/// An error in a value, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     /// E.g. `.spec.containers[name="a"].imagee`.
@@ -28,7 +28,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Formats several faults.
+/// Formats several errors.
 #[must_use]
 pub fn faults_text(faults: &[Fault]) -> String {
     match faults {

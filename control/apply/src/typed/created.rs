@@ -10,8 +10,8 @@ use super::{child, item_element, item_shape};
 use crate::element::{Element, Scalar};
 use crate::set::{Node, Set};
 
-/// Structs that every built-in object has, and lists that exist whenever the struct does. Nobody
-/// sets them.
+/// Structs that every built-in object has, and lists that exist whenever the struct does. No
+/// manager sets them.
 const ALWAYS: &[&str] = &["metadata", "spec", "status", "template", "strategy", "updateStrategy", "jobTemplate"];
 const ALWAYS_LISTS: &[&str] = &["containers"];
 
@@ -24,7 +24,7 @@ pub fn created(shape: &ObjectShape, json: &[u8], built_in: bool) -> Set {
     found.map(|found| Set::from_nodes(found.nodes)).unwrap_or_default()
 }
 
-/// Where a value is deserialized.
+/// The seed for deserializing a value.
 #[derive(Clone, Copy)]
 struct ValueSeed<'a> {
     shapes: &'a Shapes,

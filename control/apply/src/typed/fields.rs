@@ -16,7 +16,7 @@ pub fn fields(shape: &ObjectShape, value: &Value) -> Set {
     found(&shape.shapes, Some(shape.root), value).1
 }
 
-/// Whether the value itself is a member, and what is below it.
+/// Whether the value itself is a member, and its children.
 fn found(shapes: &Shapes, id: Option<ShapeId>, value: &Value) -> (bool, Set) {
     let leaf = (true, Set::new());
     let Some(shape) = id.map(|id| shapes.shape(id)) else { return leaf };

@@ -9,8 +9,8 @@ use crate::element::Element;
 /// Returns `live` with all values of `config`.
 ///
 /// # Errors
-/// The configuration does not match the shape. Or it has a list, map or struct that is only
-/// replaced as a whole: fields that it does not set would be lost.
+/// A message if the configuration does not match the shape, or contains an atomic list, map or
+/// struct, whose unset fields would be lost.
 pub fn overlay(shape: &ObjectShape, live: &Value, config: &Value) -> Result<Value, String> {
     let faults = check(shape, config);
     if !faults.is_empty() {

@@ -88,13 +88,13 @@ fn root(errors: &mut Errors, path: &Path<'_>, fields: &Map<String, Value>) {
     }
 }
 
-/// What a schema inherits from those around it.
+/// The context that a schema inherits from its ancestors.
 #[derive(Clone, Copy)]
 struct Walk<'a> {
     /// Why a default is forbidden here.
     forbidden_default: Option<&'a str>,
     in_meta: bool,
-    /// The outermost schema within which old and new values cannot be matched.
+    /// The outermost schema within which old and new values cannot be correlated.
     uncorrelatable: Option<&'a str>,
     root: bool,
 }

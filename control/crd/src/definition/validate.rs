@@ -336,8 +336,8 @@ fn webhook(errors: &mut Errors, path: &Path<'_>, webhook: Option<&api::WebhookCo
     skep_registry::validate_review_versions(errors, &path.child("conversionReviewVersions"), versions, "");
 }
 
-/// Refuses a CA bundle without certificates. Until a definition is established, its condition tells
-/// of such a bundle instead, because many operators fill it in later.
+/// Rejects a CA bundle without certificates. Until a definition is established, a condition reports
+/// such a bundle instead, because many operators inject it later.
 fn ca_bundle(
     errors: &mut Errors,
     path: &Path<'_>,
@@ -351,7 +351,7 @@ fn ca_bundle(
     }
 }
 
-/// The CA bundle of the conversion webhook, if it has no certificate, and why.
+/// The conversion webhook's CA bundle and its error, if it has no usable certificate.
 pub(super) fn ca_bundle_fault(spec: &api::CustomResourceDefinitionSpec) -> Option<(&ByteString, String)> {
     let client = spec.conversion.as_ref()?.webhook.as_ref()?.client_config.as_ref()?;
     let bundle = client.ca_bundle.as_ref().filter(|bundle| !bundle.0.is_empty())?;

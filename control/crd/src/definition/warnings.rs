@@ -1,9 +1,9 @@
-//! Warnings for schemas that are valid but doubtful.
+//! Warnings for schemas that are valid but suspicious.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as api;
 use skep_schema::{Additional, Structural};
 
-/// Warns of unknown formats, and of sets whose items are no scalars.
+/// Warns about unknown formats, and about sets of non-scalar items.
 pub(super) fn of_definition(definition: &api::CustomResourceDefinition) -> Vec<String> {
     let mut found = Vec::new();
     for version in &definition.spec.versions {

@@ -23,7 +23,7 @@ use url::Url;
 use crate::etcdserverpb::kv_client::KvClient;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// etcd closes connections with more frequent pings than every five seconds.
+/// etcd closes connections that ping more often than every five seconds.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -33,28 +33,28 @@ pub struct ClientOptions {
     /// The members, e.g. `https://192.0.2.1:2379` or `unix:///var/lib/skep/skep/store.sock`.
     /// Without a scheme, TLS is used if there are credentials.
     pub endpoints: Vec<String>,
-    /// Who may answer, and who asks.
+    /// The CA and the client certificate.
     pub credentials: Credentials,
 }
 
-/// Files in PEM. They are read for each connection, so they can be replaced.
+/// PEM files, reread for each connection so that they can be rotated.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
-    /// The CA of the servers. `None` means the system's.
+    /// The servers' CA. `None` means the system roots.
     pub ca: Option<PathBuf>,
     /// The client's certificate and its key.
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
-/// An endpoint cannot be used.
+/// An invalid endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{endpoint:?} is no endpoint: write https://HOST:PORT")]
 pub struct EndpointError {
-    /// As it was given.
+    /// The endpoint as given.
     pub endpoint: String,
 }
 
-/// The members of a cluster. Requests go to one of them, until it does not answer.
+/// The members of a cluster. Requests go to one member until it stops responding.
 pub(crate) struct Endpoints {
     channels: Vec<(String, Channel)>,
     current: AtomicUsize,
@@ -80,7 +80,7 @@ impl Endpoints {
         (at, self.channels[at].1.clone())
     }
 
-    /// Takes the next endpoint, unless somebody did already.
+    /// Switches to the next endpoint, unless another request already did.
     pub(super) fn leave(&self, at: usize) {
         let next = (at + 1) % self.len();
         let _ = self.current.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
@@ -114,7 +114,7 @@ pub(super) fn was_not_sent(status: &tonic::Status) -> bool {
 /// For the clients in [`crate::etcdserverpb`].
 ///
 /// # Errors
-/// The endpoint is malformed.
+/// [`EndpointError`] if the endpoint is malformed.
 pub fn connect(endpoint: &str, credentials: &Credentials) -> Result<Channel, EndpointError> {
     let malformed = || EndpointError { endpoint: endpoint.to_owned() };
     let timed = |uri: Uri| {

@@ -19,12 +19,12 @@ use crate::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 
 const RETRY: Duration = Duration::from_millis(250);
 
-/// Watches a range, from member to member. 0 means the revision after the newest one when the
-/// stream is first polled.
+/// Watches a range, failing over between members. 0 means the revision after the newest one when
+/// the stream is first polled.
 ///
-/// etcd's notices of progress are taken as they come, and nothing waits for them: etcd 3.5 sends
-/// none for a watch that starts after the newest revision until somebody writes. A watch of all
-/// keys sees each revision anyway.
+/// Progress notifications are used when they arrive, but never awaited: etcd 3.5 sends none for a
+/// watch that starts after the newest revision until the next write. A watch of all keys sees each
+/// revision anyway.
 pub(super) fn watch(
     endpoints: Arc<Endpoints>,
     start: Bytes,
@@ -42,7 +42,7 @@ pub(super) fn watch(
             };
             let current = revision(Some(&header));
             match cluster {
-                // Restored from a backup: what the watcher has may never have happened.
+                // The store was restored from a backup, so the watcher's state may be invalid.
                 Some(before) if before != header.cluster_id => {
                     Err(StoreError::Failed { reason: "another cluster answers at the store's endpoints".to_owned() })?;
                 }
@@ -91,9 +91,9 @@ pub(super) fn watch(
 async fn open(endpoints: &Endpoints, request: WatchCreateRequest) -> (usize, Result<Streaming<WatchResponse>, Status>) {
     let (at, channel) = endpoints.current();
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
-    // The watch ends with the stream of requests.
+    // The watch ends when the request stream does.
     let mut request = Request::new(stream::iter([request]).chain(stream::pending()));
-    // A member that is cut off from the others cancels the watch.
+    // A partitioned member cancels the watch.
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
     let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
     let opened = match tokio::time::timeout(REQUEST_TIMEOUT, client.watch(request)).await {
@@ -103,7 +103,7 @@ async fn open(endpoints: &Endpoints, request: WatchCreateRequest) -> (usize, Res
     (at, opened)
 }
 
-/// One batch for each revision. A response without events says how far the watch has come.
+/// One batch per revision. A response without events reports the watch's progress.
 fn batches(response: WatchResponse, next: Revision) -> VecDeque<WatchBatch> {
     let mut batches: VecDeque<WatchBatch> = VecDeque::new();
     let reached = revision(response.header.as_ref());

@@ -1,4 +1,4 @@
-//! The members of the cluster.
+//! The `Cluster` service.
 
 use tonic::{Request, Response, Status};
 
@@ -64,7 +64,7 @@ impl Front {
                 .map(|address| format!("https://{address}"))
                 .into_iter()
                 .collect(),
-            // Members do not know where the others serve this API.
+            // Members do not know each other's client URLs.
             client_urls: if member.id == self.member_id { vec![self.url.to_string()] } else { Vec::new() },
             is_learner: member.is_learner,
         };

@@ -1,4 +1,4 @@
-//! Keys.
+//! The `KV` service.
 
 use std::cmp::Ordering;
 
@@ -58,7 +58,7 @@ fn unexpected() -> Status {
     Status::internal("the store answered something else")
 }
 
-/// What to read for a request. Where the result is sorted or filtered, that is all of the range.
+/// The range to read for a request. Sorting or filtering requires the whole range.
 pub(crate) fn range_of(request: &RangeRequest) -> Result<Range, Status> {
     if request.key.is_empty() {
         return Err(Status::invalid_argument("etcdserver: key is not provided"));
@@ -83,7 +83,7 @@ fn is_filtered(request: &RangeRequest) -> bool {
     [min_mod_revision, max_mod_revision, min_create_revision, max_create_revision].into_iter().any(|bound| *bound > 0)
 }
 
-/// How to sort. `None` if the order of the store is right.
+/// The sort order. `None` if the store's order is already right.
 fn order(request: &RangeRequest) -> Option<(SortOrder, SortTarget)> {
     match (request.sort_order(), request.sort_target()) {
         (SortOrder::None | SortOrder::Ascend, SortTarget::Key) => None,
@@ -103,7 +103,7 @@ fn compare(target: SortTarget, a: &KeyValue, b: &KeyValue) -> Ordering {
     }
 }
 
-/// Whether a revision is within bounds, of which 0 means none.
+/// Whether a revision is within the bounds. 0 means unbounded.
 fn is_within(revision: u64, min: i64, max: i64) -> bool {
     let revision = revision.cast_signed();
     (min <= 0 || revision >= min) && (max <= 0 || revision <= max)
@@ -119,7 +119,7 @@ impl Front {
         self.step_done(step, result, revision).ok_or_else(unexpected)
     }
 
-    /// The answer to a read: sorted and filtered as requested.
+    /// The response to a read, sorted and filtered as requested.
     fn ranged(&self, request: &RangeRequest, result: RangeResult) -> RangeResponse {
         let RangeResult { mut kvs, mut more, count, revision } = result;
         if is_filtered(request) {
@@ -142,7 +142,7 @@ impl Front {
         RangeResponse { header: self.header(revision), kvs, more, count: size(count) }
     }
 
-    /// The answer to a transaction.
+    /// The response to a transaction.
     fn done(&self, request: TxnRequest, result: TxnResult) -> TxnResponse {
         let TxnResult { revision, succeeded, results } = result;
         let steps = if succeeded { request.success } else { request.failure };

@@ -1,4 +1,4 @@
-//! Leases.
+//! The `Lease` service.
 
 use futures::stream::{BoxStream, StreamExt};
 use skep_store::{LeaseOp, Refusal, StoreError};
@@ -13,7 +13,7 @@ use crate::etcdserverpb::{
     LeaseTimeToLiveResponse,
 };
 
-/// The shortest and the longest lease, as etcd's.
+/// The minimum and maximum TTL, as in etcd.
 const TTL_S_MIN: i64 = 2;
 const TTL_S_MAX: i64 = 9_000_000_000;
 
@@ -24,7 +24,7 @@ impl Lease for Front {
         if ttl > TTL_S_MAX {
             return Err(Status::out_of_range("etcdserver: too large lease TTL"));
         }
-        // Clients take a negative one for an error.
+        // Clients treat a negative ID as an error.
         let id = if id == 0 { rand::random_range(1..i64::MAX) } else { id };
         let ttl = ttl.max(TTL_S_MIN);
         self.change(LeaseOp::Grant { id, ttl_s: ttl.cast_unsigned(), renewal: rand::random() }).await?;

@@ -1,4 +1,4 @@
-//! Figures, alarms, checksums and snapshots.
+//! The `Maintenance` service: status, alarms, checksums and snapshots.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -25,7 +25,7 @@ const CHUNK_LEN: usize = 1 << 20;
 
 #[tonic::async_trait]
 impl Maintenance for Front {
-    /// The only alarm raises and clears itself.
+    /// The only alarm is raised and cleared automatically.
     async fn alarm(&self, _: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         let status = self.store.status().await.map_err(|error| error_status(&error))?;
         let alarm =
@@ -78,7 +78,7 @@ impl Maintenance for Front {
 
     async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         let failed = |source: std::io::Error| Status::internal(format!("cannot write a snapshot: {source}"));
-        // It has no name, so nothing is left of it.
+        // The file is unnamed, so it needs no cleanup.
         let file = tempfile::tempfile_in(&*self.scratch).map_err(failed)?;
         let (file, len) = snapshot::write(&*self.store, file).await.map_err(|error| error_status(&error))?;
         let (header, file) = (self.current(), tokio::fs::File::from_std(file));
@@ -97,8 +97,8 @@ impl Maintenance for Front {
 }
 
 impl Front {
-    /// The checksum of all versions up to a revision, as an etcd with the same history has it. 0
-    /// means the newest revision.
+    /// The checksum of all versions up to a revision, equal to that of an etcd with the same
+    /// history. 0 means the newest revision.
     async fn checksum(&self, revision: u64) -> Result<HashKvResponse, Status> {
         let current = self.store.revision();
         if revision > current {
@@ -112,7 +112,7 @@ impl Front {
         let mut start = Crc32c::default();
         start.update(b"key");
         let checksum = self.fold(last, start, move |checksum, at, record| {
-            // etcd leaves out what the next compaction would remove, but only up to the last one.
+            // etcd skips what the next compaction would remove, but only up to the last one.
             let key = record.key().filter(|key| at.revision > compacted || old.get(&digest(key)) == Some(&at));
             if let Some((key, value)) = key.and_then(|_| snapshot::encode(at, record)) {
                 checksum.update(&key);
@@ -126,13 +126,13 @@ impl Front {
         Ok(HashKvResponse {
             header: self.header(current),
             hash: checksum.finish(),
-            // What etcd says of a store that was never compacted.
+            // etcd reports this for a store that was never compacted.
             compact_revision: if compacted == 0 { -1 } else { compacted.cast_signed() },
             hash_revision: last.cast_signed(),
         })
     }
 
-    /// Where the newest version of each key is at a revision, by the key's digest. And the last
+    /// The position of each key's newest version at a revision, by key digest, and the last
     /// compaction.
     async fn newest_versions(&self, last: u64) -> Result<(HashMap<u64, Position>, u64), Status> {
         self.fold(last, HashMap::new(), |newest, at, record| {

@@ -1,5 +1,5 @@
-//! Watches. All of a client's watches can share a stream of responses. It is computed as the client
-//! reads it, so a slow client holds up nobody.
+//! The `Watch` service. All of a client's watches can share a response stream. Responses are
+//! computed as the client reads them, so a slow client delays nobody.
 
 mod dispatch;
 
@@ -25,13 +25,13 @@ use crate::etcdserverpb::watch_server::Watch;
 use crate::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::mvccpb;
 
-/// How often clients that asked for it learn how far a quiet watch has come.
+/// The interval of progress notifications on quiet watches that request them.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// Revisions in one response.
+/// The maximum number of revisions in one response.
 const REVISIONS_MAX: usize = 64;
-/// Clients that can join fragments get responses up to this size.
+/// The maximum response size for clients that accept fragments.
 const FRAGMENT_BYTES: usize = 2 << 20;
-/// Not a watch, or all of them.
+/// The ID for no watch, or for all watches.
 const NO_ID: i64 = -1;
 
 #[tonic::async_trait]
@@ -53,7 +53,7 @@ struct Watches {
     batches: SelectAll<Batches>,
     watches: HashMap<i64, OneWatch>,
     next_id: i64,
-    /// The revision that all watches must reach before the client gets the progress it asked for.
+    /// The revision that all watches must reach before a progress request is answered.
     progress: Option<Revision>,
 }
 
@@ -61,9 +61,9 @@ struct OneWatch {
     stop: AbortHandle,
     request: WatchCreateRequest,
     interest: Interest,
-    /// The client has all events up to this revision. An idle watch may have come further.
+    /// The client has all events up to this revision. An idle watch may be further ahead.
     reached: Revision,
-    /// Whether it got events since the last report of progress.
+    /// Whether the watch got events since the last progress notification.
     is_busy: bool,
 }
 
@@ -78,12 +78,12 @@ impl Watches {
         requests: Streaming<WatchRequest>,
     ) -> impl stream::Stream<Item = Result<WatchResponse, Status>> {
         stream! {
-            // A client that has nothing more to say still listens.
+            // A client that has closed its request stream still reads responses.
             let mut requests = requests.chain(stream::pending());
             let mut report = tokio::time::interval(PROGRESS_INTERVAL);
             let mut dispatched = self.dispatcher.progress();
             loop {
-                // Polled after the watches, which may have become idle without a word.
+                // Polled after the watches, which may have silently become idle.
                 let progress = poll_fn(|_| {
                     let reached = self.progress.filter(|goal| have_reached(&self.watches, &self.dispatcher, *goal));
                     reached.map_or(Poll::Pending, Poll::Ready)
@@ -107,7 +107,7 @@ impl Watches {
                         break;
                     }
                 }
-                // Under a steady flow of events, the branch above has no turn.
+                // A steady flow of events starves the branch above.
                 if let Some(revision) = self.progress.filter(|goal| have_reached(&self.watches, &self.dispatcher, *goal)) {
                     yield Ok(self.progressed(revision));
                 }
@@ -115,7 +115,7 @@ impl Watches {
         }
     }
 
-    /// The answer to the client's request for progress.
+    /// The response to the client's progress request.
     fn progressed(&mut self, revision: Revision) -> WatchResponse {
         self.progress = None;
         WatchResponse { header: self.front.header(revision), watch_id: NO_ID, ..Default::default() }
@@ -170,20 +170,20 @@ impl Watches {
         }
         let (id, from) = (request.watch_id, if start == 0 { current + 1 } else { start });
         let interest = self.dispatcher.interest(&request.key, until.as_ref());
-        // The request would keep the buffer in which it came.
+        // Copy, because the request would retain its whole buffer.
         (request.key, request.range_end) = Default::default();
         let batches = self.dispatcher.watch(interest.clone(), from).ready_chunks(REVISIONS_MAX);
         let (batches, stop) = stream::abortable(batches.map(move |batches| (id, batches)));
         self.batches.push(batches.boxed());
-        // A watch of the future has missed nothing.
+        // A watch on a future revision has missed nothing.
         self.watches.insert(id, OneWatch { stop, request, interest, reached: from - 1, is_busy: false });
         WatchResponse { header: self.front.header(current), watch_id: id, created: true, ..Default::default() }
     }
 
-    /// The response to some revisions, in fragments if the client takes them. Ends the watch after
-    /// an error of its own, and the stream after one of the store.
+    /// The response for some revisions, fragmented if the client allows it. A watch error ends the
+    /// watch, and a store error ends the stream.
     fn events(&mut self, id: i64, batches: Vec<Result<WatchBatch, StoreError>>) -> Result<Vec<WatchResponse>, Status> {
-        // A cancelled watch may still have some.
+        // A cancelled watch may still have pending events.
         let Some(watch) = self.watches.get_mut(&id) else { return Ok(Vec::new()) };
         let (mut events, mut compacted) = (Vec::new(), None);
         for batch in batches {
@@ -215,7 +215,7 @@ impl Watches {
         let mut responses = Vec::new();
         for (id, watch) in &mut self.watches {
             let reached = (watch.request.progress_notify && !watch.is_busy).then(|| watch.reached(&self.dispatcher));
-            // A watch of the future says nothing yet.
+            // A watch on a future revision reports nothing yet.
             if let Some(reached) = reached.filter(|reached| *reached <= self.front.store.revision()) {
                 responses.push(WatchResponse {
                     header: self.front.header(reached),

@@ -1,13 +1,13 @@
-//! Database files of bbolt, version 2, in which etcd keeps its data.
+//! Version 2 of the bbolt database format (`go.etcd.io/bbolt`), in which etcd stores its data.
 //!
-//! A file consists of pages. Each has a header: its number (8 bytes), its kind (2), the number of
-//! elements (2), and how many further pages it covers (4). Elements follow, and then their keys and
-//! values. An element of a leaf has flags, the distance to its key, and the lengths of key and
-//! value (4 bytes each). One of a branch has the distance to its key, its length (4 each), and the
-//! number of the page below it (8). A bucket is a tree of pages, and an entry in the root bucket:
-//! the number of its root page, and a sequence (8 each). If that number is 0, its only page follows
-//! there. The first two pages say where the root bucket is: the one with the later transaction
-//! counts. All numbers are little-endian.
+//! A file consists of pages. Each has a header: its number (8 bytes), its kind (2), the element
+//! count (2), and the overflow page count (4). Elements follow, and then their keys and values. A
+//! leaf element has flags, the offset of its key, and the lengths of key and value (4 bytes each).
+//! A branch element has the offset and length of its key (4 each), and the number of the child page
+//! (8). A bucket is a tree of pages, and an entry in the root bucket: the number of its root page,
+//! and a sequence (8 each). If that number is 0, its only page follows inline. The first two pages
+//! (meta pages) locate the root bucket; the one with the later transaction wins. All numbers are
+//! little-endian.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -24,16 +24,16 @@ const BRANCH: u16 = 0x01;
 const LEAF: u16 = 0x02;
 const META: u16 = 0x04;
 const FREE_LIST: u16 = 0x10;
-/// The flag of a leaf's element whose value is a bucket.
+/// The flag of a leaf element whose value is a bucket.
 const IS_BUCKET: u32 = 1;
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
-/// The length of the description of the root bucket, without its checksum.
+/// The length of the meta record, without its checksum.
 const META_LEN: usize = 56;
-/// No tree with 64-bit page numbers is as high.
+/// No tree with 64-bit page numbers is this deep.
 const DEPTH_MAX: usize = 64;
 
-/// An element of a page: its head, where the distance to its data belongs in that, and its data.
+/// A page element: its header, the position of the data offset in the header, and its data.
 struct Element {
     head: [u8; ELEMENT_LEN],
     distance_at: usize,
@@ -62,7 +62,7 @@ fn length(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }
 
-/// Writes a file in one pass, bucket after bucket. The keys of each come in order.
+/// Writes a file in one pass, bucket by bucket. The keys of each bucket must be sorted.
 pub(super) struct Writer {
     file: BufWriter<File>,
     next_page: u64,
@@ -201,14 +201,14 @@ pub(super) struct Reader {
     page_len: u64,
     root: u64,
     /// The bytes that the current walk may still read. A tree has each page and each entry once, so
-    /// a walk that reads more than twice the file is in a damaged tree, and might never end.
+    /// a walk that reads more than twice the file is in a corrupt tree, and might never end.
     unread: Cell<u64>,
 }
 
-/// Where a bucket is.
+/// The location of a bucket.
 pub(super) enum Bucket {
     Page(u64),
-    /// A small one, in its only page.
+    /// A small bucket, with its only page.
     Inline(Vec<u8>),
 }
 
@@ -217,7 +217,7 @@ type Visit<'a> = &'a mut dyn FnMut(u32, &[u8], &[u8]) -> io::Result<()>;
 impl Reader {
     pub(super) fn new(file: File) -> io::Result<Reader> {
         let mut newest: Option<(u64, u64, u64)> = None;
-        // The second description is in the second page, whose place depends on the length of pages.
+        // The offset of the second meta page depends on the page size.
         for at in [0, 4096, 8192, 16384, 32768, 65536] {
             let mut meta = [0; META_LEN + 8];
             if file.read_exact_at(&mut meta, at + HEADER_LEN as u64).is_err() {

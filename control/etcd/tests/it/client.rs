@@ -1,4 +1,4 @@
-//! The store's contract, on an etcd.
+//! Tests the store's contract against etcd.
 
 use futures::StreamExt;
 use skep_etcd::{Client, ClientOptions};
@@ -20,7 +20,7 @@ fn client(endpoints: &[&str]) -> Client {
     Client::new(&ClientOptions { endpoints, ..ClientOptions::default() }).unwrap()
 }
 
-/// Runs the same on any store.
+/// Runs the same requests on any store.
 async fn results(store: &dyn Storage) -> Vec<String> {
     let mut results = Vec::new();
     let mut note = |result: Result<TxnResult, StoreError>| results.push(format!("{result:?}"));
@@ -59,7 +59,7 @@ async fn an_etcd_answers_as_the_embedded_store() {
     let embedded = results(&served.store).await;
     assert!(embedded.iter().any(|result| result.contains("DuplicateKey")));
     assert_eq!(results(&client(&[&etcd.endpoint()])).await, embedded);
-    // And through its own protocol, on a store that has served the API from its start.
+    // Also through the etcd protocol, on a store that has served it from the start.
     let second = Served::start().await;
     assert_eq!(results(&client(&[&second.endpoint])).await, embedded);
 }
@@ -67,7 +67,7 @@ async fn an_etcd_answers_as_the_embedded_store() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_goes_on_after_a_crash() {
     let mut etcd = Etcd::start(&programs()).unwrap();
-    // The first one does not exist.
+    // The first endpoint does not exist.
     let store = client(&["http://127.0.0.1:1", &etcd.endpoint()]);
     store.ready().await;
     let first = store.txn(txn(vec![put("a", "0")])).await.unwrap().revision;

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use tokio::net::{TcpListener, UnixListener};
 use tokio_util::sync::CancellationToken;
 
-/// The time limit of all waits. It is long because it only matters in a failure.
+/// The timeout of all waits. Generous, because it only matters when a test fails.
 pub(crate) const BOUND: Duration = Duration::from_secs(60);
 
 /// The directory with `etcd` and `etcdctl`.
@@ -27,9 +27,9 @@ pub(crate) fn programs() -> PathBuf {
 /// A store that serves etcd's API.
 pub(crate) struct Served {
     pub(crate) store: Store,
-    /// On a socket of this machine.
+    /// The Unix socket endpoint.
     pub(crate) endpoint: String,
-    /// For clients with a certificate. It is in `ca.crt`, `tls.crt` and `tls.key` of the directory.
+    /// The mTLS endpoint. The directory has `ca.crt`, `tls.crt` and `tls.key` for clients.
     pub(crate) secure: String,
     stop: CancellationToken,
     _dir: TempDir,
@@ -68,7 +68,7 @@ impl Served {
 /// The directories with the certificates for each port.
 static CERTIFICATES: Mutex<BTreeMap<u16, PathBuf>> = Mutex::new(BTreeMap::new());
 
-/// Writes a CA and a certificate, which servers and clients share. Servers demand it.
+/// Writes a CA, and a certificate that servers and clients share. Servers require it.
 fn mutual_tls(dir: &Path) -> ServerConfig {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -100,7 +100,7 @@ impl Drop for Served {
 
 pub(crate) fn etcdctl(endpoint: &str, args: &[&str]) -> Command {
     let mut command = Command::new(programs().join("etcdctl"));
-    // etcdctl 3.4 has this in the environment for those that also speak version 2.
+    // etcdctl versions that also speak v2 take the API version from the environment.
     command.env("ETCDCTL_API", "3").args(["--endpoints", endpoint]).args(args);
     let port = endpoint.strip_prefix("https://localhost:").and_then(|port| port.parse().ok());
     if let Some(dir) = port.and_then(|port| CERTIFICATES.lock().unwrap().get(&port).cloned()) {
@@ -111,19 +111,19 @@ pub(crate) fn etcdctl(endpoint: &str, args: &[&str]) -> Command {
     command
 }
 
-/// Runs etcdctl to its end.
+/// Runs etcdctl to completion.
 pub(crate) async fn run(endpoint: &str, args: &[&str], input: &str) -> Output {
     let (mut command, input) = (etcdctl(endpoint, args), input.to_owned());
     let work = move || {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        // One that does not read has closed it.
+        // A command that reads no input has closed the pipe.
         let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
         child.wait_with_output().unwrap()
     };
     tokio::task::spawn_blocking(work).await.unwrap()
 }
 
-/// What etcdctl printed. It must succeed.
+/// The output of etcdctl, which must succeed.
 pub(crate) async fn said(endpoint: &str, args: &[&str]) -> String {
     let output = run(endpoint, args, "").await;
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));

@@ -1,4 +1,4 @@
-//! Corners of etcd's behaviour that etcdctl does not reach. Each is checked on an etcd, too.
+//! Edge cases that etcdctl does not reach. Each is also checked against etcd.
 
 use futures::{StreamExt, stream};
 use skep_etcd::etcdserverpb::kv_client::KvClient;

@@ -1,4 +1,4 @@
-//! What etcdctl does not show.
+//! Server behaviour that etcdctl does not show.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ async fn progress_comes_when_all_watches_have_reached_it() {
     let served = Served::start().await;
     let mut watches = Watches::new(&served).await;
     assert_eq!(watches.create("a", |_| {}).await.watch_id, 0);
-    // etcd 3.5 says nothing more on this stream until somebody writes.
+    // etcd 3.5 sends nothing more on this stream until the next write.
     assert_eq!(watches.create("b", |request| request.start_revision = 99).await.watch_id, 1);
     let revision = served.store.txn(put("x", vec![], 0)).await.unwrap().revision;
     watches.ask(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
@@ -87,7 +87,7 @@ async fn watches_that_are_idle_or_behind_get_each_change_once() {
             revisions
         })
     });
-    // Each starts at the same revision when the first one has got some more changes.
+    // All start at the same revision, each after the first watch has got more changes.
     let mut ranges = [("a", ""), ("b", "\0"), ("b", ""), ("a", "c"), ("a", "")].into_iter();
     let mut seen: [Vec<i64>; 5] = Default::default();
     let expected = [1, 2, 1, 2, 1].map(|keys| keys * WRITES / 3);
@@ -195,7 +195,7 @@ async fn a_full_store_says_so_and_makes_room() {
     };
     assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");
     let alarms = MaintenanceClient::new(channel(&served)).alarm(AlarmRequest::default()).await.unwrap().into_inner();
-    // It may have made room by now: what fills it is history.
+    // The store may have reclaimed space by now, since it is full of history.
     assert!(alarms.alarms.iter().all(|alarm| alarm.alarm == 1));
     let again = async {
         while write().await.is_err() {

@@ -1,4 +1,4 @@
-//! etcd's own command-line client prints the same with an etcd and with a store here.
+//! etcdctl prints the same output for etcd and for Skep's store.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -67,9 +67,9 @@ fn comparable(text: &[u8], endpoint: &str) -> String {
     let lines = text
         .lines()
         .filter(|line| !["\"ClusterID\"", "\"MemberID\"", "\"RaftTerm\""].iter().any(|id| line.starts_with(id)));
-    // The time of a health check.
+    // The duration of a health check.
     let lines = lines.map(|line| line.split(": took = ").next().unwrap_or_default());
-    // The client's log has times, and the address.
+    // The client's log has timestamps and the address.
     let lines = lines.map(|line| line.split_once("\"error\":").map_or(line, |(_, error)| error));
     lines.collect::<Vec<_>>().join("\n")
 }
@@ -96,7 +96,7 @@ async fn etcdctl_prints_the_same_as_with_an_etcd() {
     assert!(differences.is_empty(), "{}", differences.join("\n\n"));
 }
 
-/// Reads what a command prints until it has as many lines, then stops it.
+/// Reads this many lines of a command's output, then stops it.
 async fn lines(endpoint: &str, args: &[&str], number: usize) -> Vec<String> {
     let mut command = etcdctl(endpoint, args);
     let work = move || {
@@ -171,7 +171,7 @@ async fn snapshots_move_between_etcd_and_the_store() {
     let pairs = said(&etcd.endpoint(), &["get", "", "--from-key", "--write-out", "json"]).await;
     let pairs = pairs.split_once("kvs").unwrap().1;
 
-    // Theirs here.
+    // Restore etcd's snapshot into Skep.
     let options = skep_raft::Options::new(dir.path().join("store"), 1);
     skep_raft::import(&options, |put| skep_etcd::snapshot::records(&dir.path().join("etcd"), put)).unwrap();
     let restored = Served::open(tempfile::tempdir().unwrap(), options).await;
@@ -181,7 +181,7 @@ async fn snapshots_move_between_etcd_and_the_store() {
     let [theirs, ours] = hashes;
     assert_eq!(theirs.await, ours.await);
 
-    // Ours there.
+    // Restore Skep's snapshot into etcd.
     let (data, file) = (dir.path().join("data"), dir.path().join("skep"));
     said("localhost:1", &["snapshot", "restore", file.to_str().unwrap(), "--data-dir", data.to_str().unwrap()]).await;
     let theirs = Etcd::with_data(&programs(), &data).unwrap();

@@ -1,4 +1,4 @@
-//! Several members: any of them answers, and the loss of one does not matter.
+//! Multi-member clusters: any member serves requests, and the loss of one is tolerated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -81,14 +81,14 @@ impl Load {
         Load { stop, acks, writers }
     }
 
-    /// Ends a writer, who may be waiting for an answer, and drops its handle of the store.
+    /// Aborts a writer, which may be waiting for a response, and drops its store handle.
     async fn abort(&mut self, id: NodeId) {
         let writer = self.writers.remove(&id).unwrap();
         writer.abort();
         assert!(writer.await.unwrap_err().is_cancelled());
     }
 
-    /// Waits until each writer got some more answers.
+    /// Waits until each writer has got more responses.
     async fn progress(&self, fleet: &Fleet) {
         let count = |id: &NodeId| {
             let writer = format!("{id}/");
@@ -99,7 +99,7 @@ impl Load {
         fleet.wait_for("all writers write", async |_| before.iter().all(|(id, before)| count(id) > before + 20)).await;
     }
 
-    /// Stops each writer after its next answer.
+    /// Stops each writer after its next response.
     async fn finish(self) -> Vec<Ack> {
         self.stop.store(true, Ordering::Relaxed);
         try_join_all(self.writers.into_values()).await.unwrap();
@@ -154,18 +154,18 @@ async fn members_that_the_log_cannot_help_get_a_snapshot() {
         assert_eq!(fleet.store(id).range(all(0)).await.unwrap(), expected);
         assert!(first_index(fleet.store(id)) > last + 1, "it began with a snapshot");
     }
-    // One part was lost on the way, or two by two leaders, and some when the members changed.
+    // One chunk was lost in transit (two with two leaders), and some during membership changes.
     let (sent, needed) =
         (fleet.ids().into_iter().map(|id| fleet.line(id).chunks()).sum::<u64>(), parts(&fleet, 3) + parts(&fleet, 4));
     assert!(sent > 10 && sent < needed + 6, "{sent} parts were sent for {needed}: an interrupted transfer goes on");
 
-    // Member 4 replaces member 1, even if that leads.
+    // Member 4 replaces member 1, even if that is the leader.
     fleet.store(4).remove_member(1).await.unwrap();
     fleet.kill(1);
     let members: Vec<_> = fleet.store(4).members().await.unwrap().into_iter().map(|member| member.id).collect();
     assert_eq!(members, [2, 3, 4]);
     fleet.kill(2);
-    // If member 2 led, it may take a write with it.
+    // If member 2 was the leader, a write may be lost with it.
     fleet.wait_for("two of three write", async |fleet| fleet.store(3).txn(put("b", "1")).await.is_ok()).await;
 }
 
@@ -180,8 +180,7 @@ fn first_index(store: &Store) -> u64 {
     store.log_from(0).unwrap().first().map_or(u64::MAX, |entry| entry.id.index)
 }
 
-/// A disk that stalls for a second causes an election, too. So the leader stays in one of some
-/// attempts.
+/// A disk that stalls for a second also causes an election, so the test makes several attempts.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_was_cut_off_does_not_depose_the_leader() {
     let fleet = Fleet::new(3).await;

@@ -18,7 +18,7 @@ const WRITERS: u32 = 4;
 /// Large enough that the rounds together create snapshots and purge the log.
 const VALUE_BYTES: usize = 8 << 10;
 
-/// The child's part. Does nothing in the test process itself.
+/// The child process. Does nothing in the test process itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn child() {
     let Some(dir) = std::env::var_os(CHILD_DIR) else { return };
@@ -43,8 +43,8 @@ pub(crate) fn read_ack(line: &str) -> Option<Ack> {
     Some(Ack { revision: revision.parse().unwrap(), key: key.to_owned(), n: n.parse().unwrap() })
 }
 
-/// Prints a line of its own, whatever the test runner has printed, and flushes it. Without a
-/// reader, the child exits.
+/// Prints a separate line, whatever the test runner has printed, and flushes it. The child exits if
+/// the pipe is closed.
 pub(crate) fn say(line: &str) {
     let mut out = std::io::stdout().lock();
     if out.write_all(format!("\n{line}\n").as_bytes()).and_then(|()| out.flush()).is_err() {
@@ -62,7 +62,7 @@ impl Drop for Killed {
     }
 }
 
-/// What has reached the disk of a write that was not synced.
+/// The part of an unsynced write that reached the disk.
 #[derive(Clone, Copy)]
 pub(crate) enum Tear {
     /// The first half.

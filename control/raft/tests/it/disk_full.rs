@@ -124,7 +124,7 @@ async fn without_a_reserve_the_store_fails_and_can_be_reopened() {
     };
     assert!(matches!(error, StoreError::DiskFull { .. } | StoreError::Failed { .. }), "{error:?}");
     fs::remove_file(ballast).unwrap();
-    // The store may have failed for good. What matters is that no data is lost.
+    // The store may have failed permanently. Only data loss matters here.
     let _ = store.shutdown().await;
     let store = Store::open(options(&disk, 0)).await.unwrap();
     assert!(store.read_index().await.unwrap() >= acknowledged);

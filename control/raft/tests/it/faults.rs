@@ -1,6 +1,6 @@
-//! Each member is a process of its own with a writer. One fault after the other strikes the leader,
-//! and the others must go on. In the end, the test compares what the members have stored with what
-//! they acknowledged.
+//! Each member is a separate process with a writer. Faults are injected into the leader one at a
+//! time, and the others must make progress. Finally, the test compares what the members have stored
+//! with what they acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -32,16 +32,16 @@ const WRITES: usize = 20;
 enum Fault {
     /// `kill -9`.
     Kill,
-    /// The same, and the last record of its log is torn.
+    /// `kill -9`, and the last log record is torn.
     PowerFailure,
-    /// It runs, but no message gets to it or from it.
+    /// A network partition: the member runs, but cannot send or receive messages.
     Cut,
-    /// Its connections stay open and silent, as when its machine is gone.
+    /// Connections stay open and silent, as when the machine is gone.
     Pause,
     FullDisk,
 }
 
-/// A member's part. Does nothing in the test process itself.
+/// A member process. Does nothing in the test process itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member() {
     let Ok(member) = std::env::var(MEMBER) else { return };
@@ -65,7 +65,7 @@ enum News {
     Leads,
 }
 
-/// The members' processes, and what they have said.
+/// The member processes and their output.
 struct Members {
     dir: PathBuf,
     addresses: BTreeMap<NodeId, String>,
@@ -95,7 +95,7 @@ impl Members {
         self.processes.insert(id, child);
     }
 
-    /// Waits until these members have acknowledged some more writes, and one of them leads.
+    /// Waits until these members have acknowledged more writes, and one of them is the leader.
     fn progress(&mut self, ids: &[NodeId]) {
         let mut counts: BTreeMap<NodeId, usize> = ids.iter().map(|id| (*id, 0)).collect();
         let deadline = Instant::now() + BOUND;
@@ -113,7 +113,7 @@ impl Members {
         }
     }
 
-    /// Lets a fault strike the leader until the others have gone on, and then mends it.
+    /// Injects a fault into the leader until the others make progress, then recovers from it.
     fn strike(&mut self, fault: Fault) {
         let id = self.leader;
         let others: Vec<NodeId> = (1..=3).filter(|other| *other != id).collect();
@@ -153,7 +153,7 @@ impl Members {
     }
 }
 
-/// With `disks`, each member has its own.
+/// With `disks`, each member has its own disk.
 async fn survive(faults: &'static [Fault], disks: BTreeMap<NodeId, Disk>) {
     let mut fleet = Fleet::empty();
     for (id, disk) in &disks {

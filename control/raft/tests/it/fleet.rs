@@ -31,7 +31,7 @@ impl Fleet {
         fleet
     }
 
-    /// Members whose leader may be silent for 4 seconds, as on a disk that others keep busy.
+    /// Members with a 4-second election timeout, to tolerate a busy disk.
     pub(crate) async fn calm(size: NodeId) -> Fleet {
         let mut fleet = Fleet::empty();
         fleet.timing.election = Duration::from_secs(4)..Duration::from_secs(6);
@@ -95,7 +95,7 @@ impl Fleet {
         }
     }
 
-    /// What connects a member with the others.
+    /// A member's connection to its peers.
     pub(crate) fn line(&self, id: NodeId) -> &Line {
         &self.lines[&id]
     }
@@ -167,8 +167,7 @@ async fn retry<T>(attempt: impl Fn() -> Option<T>) -> T {
     tokio::time::timeout(BOUND, trying).await.expect("succeeds in time")
 }
 
-/// Cuts a member off from all others, and counts some of its requests. Loses one part of a
-/// snapshot.
+/// Can partition a member from its peers, and counts some requests. Drops one snapshot chunk.
 #[derive(Debug, Default)]
 pub(crate) struct Line {
     is_cut: AtomicBool,
@@ -185,12 +184,12 @@ impl Line {
         self.pre_votes.load(Ordering::Relaxed)
     }
 
-    /// Full parts of snapshots that this member has sent.
+    /// Full snapshot chunks that this member has sent.
     pub(crate) fn chunks(&self) -> u64 {
         self.chunks.load(Ordering::Relaxed)
     }
 
-    /// Counts a request. The first byte is its kind. Returns whether it is to be lost.
+    /// Counts a request, whose first byte is its kind. Returns whether to drop it.
     fn count(&self, request: &[u8]) -> bool {
         match request[0] {
             2 => {

@@ -10,7 +10,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use skep_raft::SERVER_NAME;
 
-/// A certificate authority, and the certificate that all members of a test have. PEM.
+/// A CA, and the certificate that all members of a test share, in PEM.
 pub(crate) struct Pki {
     authority: String,
     certificate: String,

@@ -7,7 +7,7 @@ use skep_raft::{Options, Store};
 use skep_store::{Event, KeyValue, Op, Range, RangeResult, Revision, Storage, StoreError, Txn, TxnResult, WatchBatch};
 use tempfile::TempDir;
 
-/// The time limit of each wait. It is long because it only matters in a failure.
+/// The timeout of each wait. Generous, because it only matters when a test fails.
 pub(crate) const BOUND: Duration = Duration::from_secs(60);
 
 pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {
@@ -61,7 +61,7 @@ impl Fixture {
 
 pub(crate) type Batches = BoxStream<'static, Result<WatchBatch, StoreError>>;
 
-/// The next item of a watch, with a time limit.
+/// The next item of a watch, with a timeout.
 pub(crate) async fn next(watch: &mut Batches) -> Result<WatchBatch, StoreError> {
     tokio::time::timeout(BOUND, watch.next()).await.expect("a watch item in time").expect("no end before an error")
 }
@@ -83,7 +83,7 @@ pub(crate) async fn write_numbers(store: &Store, writer: &str, value_len: usize,
         let key = format!("{writer}/{}", n % 20);
         match store.txn(put(key.clone(), value)).await {
             Ok(result) if !report(Ack { revision: result.revision, key, n }) => return,
-            // Nobody knows whether it was stored.
+            // The outcome of the write is unknown.
             Ok(_) | Err(StoreError::Unavailable { .. }) => {}
             Err(StoreError::DiskFull { .. }) => tokio::task::yield_now().await,
             Err(StoreError::Stopped | StoreError::Failed { .. }) => return,

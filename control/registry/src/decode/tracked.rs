@@ -1,5 +1,5 @@
-//! Wraps a deserializer so that it knows the path of the field it decodes. Paths are written only
-//! when there is something to report. Quantities are brought to their canonical form on the way.
+//! Wraps a deserializer to track the path of the current field. Paths are formatted only when there
+//! is something to report. Quantities are canonicalized along the way.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -16,7 +16,7 @@ use skep_protobuf::Place;
 
 use super::{StrictErrors, ZERO_TIME};
 
-/// Only so many errors of one sort are reported.
+/// The maximum number of reported errors of each kind.
 const PATHS_MAX: usize = 100;
 
 /// The memory for the large list items of a decoded object, such as containers and volumes. Each
@@ -24,27 +24,27 @@ const PATHS_MAX: usize = 100;
 #[doc(alias = "limit")]
 pub(super) const ITEMS_BYTES_MAX: usize = 64 << 20;
 
-/// Smaller items do not count, among them all that a deletion adds to a stored object.
+/// Smaller items do not count. This includes all that a deletion adds to a stored object.
 const LARGE_BYTES: usize = 256;
 
-/// Up to this many keys of an object are compared one by one.
+/// Up to this many keys of an object are searched linearly.
 const FEW: usize = 32;
 
 /// A string, borrowed from the decoded text unless it has escapes.
 #[derive(Deserialize)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// What decoding has found.
+/// The findings of a decode.
 #[derive(Default)]
 pub(super) struct Report {
     strict_errors: RefCell<StrictErrors>,
     /// The path of the innermost field that could not be decoded.
     failed: RefCell<Option<String>>,
-    /// The time that the object to be decoded next cannot lack.
+    /// The required time field of the next object to be decoded.
     time: Cell<Option<&'static str>>,
     /// The size of the large list items so far.
     item_bytes: Cell<usize>,
-    /// The kind, if its zeros are looked at.
+    /// The kind, if its zeros are checked.
     root: Option<Place>,
     /// Whether there is a zero that the kind does not keep.
     pub(super) has_zeros: Cell<bool>,
@@ -75,7 +75,7 @@ impl Report {
     }
 }
 
-/// The field of a type that the crate of the types demands. Go's types have zero values for all.
+/// The time field that `k8s-openapi` requires in a type. Go's types have zero values for all.
 fn required_time(name: &str) -> Option<&'static str> {
     match name {
         "Condition" => Some("lastTransitionTime"),
@@ -347,7 +347,7 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Items<'_, A> {
     }
 }
 
-/// The keys that an object has had so far.
+/// The keys seen so far in an object.
 #[derive(Default)]
 struct Keys<'de> {
     few: Vec<Cow<'de, str>>,
@@ -355,7 +355,7 @@ struct Keys<'de> {
 }
 
 impl<'de> Keys<'de> {
-    /// Returns false if the key was there.
+    /// Returns false for a duplicate key.
     fn insert(&mut self, key: Cow<'de, str>) -> bool {
         if self.few.contains(&key) {
             return false;
@@ -372,9 +372,9 @@ struct Fields<'a, 'de, A> {
     at: Tracked<'a, A>,
     key: Cow<'de, str>,
     keys: Keys<'de>,
-    /// The field that is null if the object does not have it.
+    /// The field that decodes as null if it is missing.
     time: Option<&'static str>,
-    /// Whether the value is that of this field, which the object lacks.
+    /// Whether the current value stands in for that missing field.
     is_lacked: bool,
 }
 

@@ -39,7 +39,7 @@ impl Kind for ApiServices {
 
     with_status!(APIService);
 
-    /// A version that this server serves itself is available at once.
+    /// A local APIService is available immediately.
     fn prepare_for_create(object: &mut APIService) {
         Self::set_status(object, None);
         if object.spec.as_ref().is_some_and(|spec| spec.service.is_some()) {

@@ -1,4 +1,4 @@
-//! ComponentStatus. Objects are not stored: the API server checks the components when it is asked.
+//! ComponentStatus. Objects are not stored: the API server checks the components on each request.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ComponentStatus;

@@ -11,7 +11,7 @@ use crate::table;
 
 /// The limit for all values of a ConfigMap or Secret together.
 pub(super) const DATA_BYTES_MAX: usize = 1024 * 1024;
-/// The message for a change of sealed data.
+/// The message for a change to immutable data.
 pub(super) const SEALED: &str = "field is immutable when `immutable` is set";
 
 pub(crate) struct ConfigMaps;

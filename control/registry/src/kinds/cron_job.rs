@@ -63,7 +63,7 @@ impl Kind for CronJobs {
     }
 
     fn warnings(new: &CronJob, old: Option<&CronJob>) -> Vec<String> {
-        // An update that leaves the spec as it is has no warnings.
+        // An update that does not change the spec has no warnings.
         if old.is_some_and(|old| old.spec == new.spec) {
             return Vec::new();
         }

@@ -1,4 +1,4 @@
-//! The kinds of dynamic resource allocation (KEP-4381), and what their fields have in common.
+//! The kinds of dynamic resource allocation (KEP-4381), and their shared validation.
 
 mod claim;
 mod class;
@@ -17,7 +17,7 @@ pub(crate) use claim::{ResourceClaimTemplates, ResourceClaims};
 pub(crate) use class::DeviceClasses;
 pub(crate) use slice::ResourceSlices;
 
-/// The most selectors, requests, constraints or configurations in a list.
+/// The maximum number of selectors, requests, constraints or configurations in a list.
 const LIST_MAX: usize = 32;
 const CONDITIONS_MAX: usize = 4;
 const DATA_BYTES_MAX: usize = 10 * 1024;
@@ -42,7 +42,7 @@ fn validate_items<T>(
     }
 }
 
-/// Like [`validate_items`]. Each item must have a key of its own, too.
+/// Like [`validate_items`], and each item must have a unique key.
 fn validate_set<T>(
     errors: &mut Errors,
     path: &Path<'_>,
@@ -63,7 +63,7 @@ fn validate_set<T>(
     }
 }
 
-/// Validates the name of a pool: subdomains between slashes.
+/// Validates a pool name: subdomains separated by slashes.
 fn validate_pool(errors: &mut Errors, path: &Path<'_>, name: &str) {
     if name.is_empty() {
         return errors.required(path, "");
@@ -96,7 +96,7 @@ fn validate_qualified_name(errors: &mut Errors, path: &Path<'_>, name: &str) {
     errors.invalid_each(path, identifier, names::c_identifier(identifier));
 }
 
-/// Validates a UUID in its usual form.
+/// Validates a UUID in canonical form.
 fn validate_uid(errors: &mut Errors, path: &Path<'_>, uid: &str) {
     let fits = |(i, byte)| match i {
         8 | 13 | 18 | 23 => byte == b'-',
@@ -131,7 +131,7 @@ fn validate_configuration(errors: &mut Errors, path: &Path<'_>, opaque: Option<&
     validate_data(errors, &path.child("parameters"), &opaque.parameters);
 }
 
-/// Validates data that only a driver understands.
+/// Validates opaque driver data.
 fn validate_data(errors: &mut Errors, path: &Path<'_>, data: &RawExtension) {
     match &data.0 {
         Value::Null => errors.required(path, ""),
@@ -141,7 +141,7 @@ fn validate_data(errors: &mut Errors, path: &Path<'_>, data: &RawExtension) {
     }
 }
 
-/// Validates the conditions for which a binding waits, and those that end it.
+/// Validates the binding conditions and the binding failure conditions.
 fn validate_binding_conditions(
     errors: &mut Errors,
     path: &Path<'_>,

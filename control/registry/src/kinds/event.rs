@@ -27,7 +27,7 @@ impl Kind for Events {
     type Object = Event;
 
     const CREATES_ON_UPDATE: bool = true;
-    /// As upstream's `--event-ttl`.
+    /// The default of upstream's `--event-ttl`.
     const TIME_TO_LIVE: Option<Duration> = Some(Duration::from_secs(3600));
     const SINGULAR: &'static str = "event";
     const SHORT_NAMES: &'static [&'static str] = &["ev"];

@@ -28,7 +28,7 @@ impl Kind for LimitRanges {
 
     fn default(object: &mut LimitRange) {
         for item in object.spec.iter_mut().flat_map(|spec| &mut spec.limits).filter(|item| item.type_ == "Container") {
-            // Each missing bound gets the value of the next stronger one.
+            // `default` falls back to `max`, and `defaultRequest` to `default` or `min`.
             default_from(&mut item.default, &item.max);
             default_from(&mut item.default_request, &item.default);
             default_from(&mut item.default_request, &item.min);

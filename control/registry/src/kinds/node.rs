@@ -56,7 +56,7 @@ impl Kind for Nodes {
     // A node registers together with its status.
     fn prepare_for_create(_object: &mut Node) {}
 
-    /// Two nodes cannot have the same pod range.
+    /// Two nodes cannot have the same pod CIDR.
     fn allocate(new: &mut Node, old: Option<&Node>, pools: &dyn Pools) -> Allocated {
         let held = old.map(Self::claims).unwrap_or_default();
         let path = Path::root("spec.podCIDRs");

@@ -13,7 +13,7 @@ use crate::strategy::{Cell, Column, FieldError, Subresource};
 use crate::table;
 use crate::volume_claim;
 
-/// Fields of the spec that are no volume source.
+/// Spec fields that are not volume sources.
 const NOT_SOURCES: [&str; 9] = [
     "accessModes",
     "capacity",

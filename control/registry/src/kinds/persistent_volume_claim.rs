@@ -132,8 +132,8 @@ fn with_updatable_of(
     spec
 }
 
-/// Validates a change of the requested size. A volume may grow, and a growth that has not happened
-/// may be withdrawn.
+/// Validates a change of the requested size. A volume may be expanded, and a pending expansion may
+/// be withdrawn.
 fn validate_growth(
     errors: &mut Errors,
     new: &PersistentVolumeClaim,

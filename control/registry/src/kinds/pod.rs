@@ -34,7 +34,7 @@ impl Kind for Pods {
         Subresource::Eviction,
         Subresource::Resize,
     ];
-    // Old kubelets broke the owner references, and so the garbage collection.
+    // Old kubelets corrupted owner references, which broke garbage collection.
     const STATUS_RESETS: &'static [MetadataField] = &[MetadataField::OwnerReferences];
     const COLUMNS: &'static [Column] = table::COLUMNS;
     const FIELDS: &'static [&'static str] = &[
@@ -217,7 +217,7 @@ fn phase(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
 }
 
-/// Sets what upstream's admission plugin for service accounts sets.
+/// Sets the defaults of upstream's `ServiceAccount` admission plugin.
 fn admit(spec: &mut PodSpec) {
     if spec.service_account_name.as_deref().unwrap_or_default().is_empty() {
         spec.service_account_name = Some("default".to_owned());

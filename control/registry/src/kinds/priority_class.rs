@@ -10,10 +10,10 @@ use crate::table;
 
 pub(crate) struct PriorityClasses;
 
-/// The highest value for users. Higher ones are for the cluster's own classes.
+/// The highest user-definable value. Higher ones are for system classes.
 const USER_VALUE_MAX: i32 = 1_000_000_000;
 const SYSTEM: &str = "system-";
-/// The cluster's own classes, with their values.
+/// The system classes, with their values.
 const KNOWN: [(&str, i32); 2] = [("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
 
 impl Kind for PriorityClasses {

@@ -1,5 +1,5 @@
-//! `metrics.k8s.io/v1beta1`: what nodes and pods use. Objects are not stored: the API server makes
-//! them from the nodes' measurements.
+//! `metrics.k8s.io/v1beta1`: resource usage of nodes and pods. Objects are not stored: the API
+//! server builds them from the nodes' stats.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ const API_VERSION: &str = "metrics.k8s.io/v1beta1";
 /// Amounts by resource, such as `cpu` in cores and `memory` in bytes.
 pub type ResourceUsage = BTreeMap<String, ApiQuantity>;
 
-/// What is used of the processors, in billionths of a core, and of the memory, in bytes.
+/// CPU usage in nanocores, and memory usage in bytes.
 #[must_use]
 pub fn resource_usage(cpu_nanos: u64, memory_bytes: u64) -> ResourceUsage {
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
@@ -34,12 +34,12 @@ pub fn resource_usage(cpu_nanos: u64, memory_bytes: u64) -> ResourceUsage {
         .into()
 }
 
-/// What a container uses.
+/// The resource usage of a container.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ContainerMetrics {
     /// The container's name.
     pub name: String,
-    /// The amounts.
+    /// The usage.
     pub usage: ResourceUsage,
 }
 
@@ -69,7 +69,7 @@ fn usage_schema(generator: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// The schema of a kind, with the field that only it has.
+/// The schema of a kind, with its kind-specific field.
 fn schema(generator: &mut SchemaGenerator, description: &str, own: (&str, Schema)) -> Schema {
     let mut schema = json_schema!({
         "description": description,
@@ -89,7 +89,7 @@ fn schema(generator: &mut SchemaGenerator, description: &str, own: (&str, Schema
     schema
 }
 
-/// Defines a kind whose objects measure something over a time.
+/// Defines a kind whose objects report usage over a window.
 macro_rules! measured {
     ($(#[$about:meta])* $name:ident, $plural:literal, $scope:ty, $description:literal, $field:ident: $type:ty, $schema:expr) => {
         $(#[$about])*
@@ -98,17 +98,17 @@ macro_rules! measured {
         pub struct $name {
             api_version: String,
             kind: String,
-            /// Name and labels of what was measured.
+            /// The name and labels of the node or pod.
             pub metadata: ObjectMeta,
-            /// When the measured time ended.
+            /// The end of the window.
             pub timestamp: Time,
             window: String,
-            /// What was used.
+            /// The usage.
             pub $field: $type,
         }
 
         impl $name {
-            /// What was used during `window`, which ended at `timestamp`.
+            /// The usage during `window`, which ended at `timestamp`.
             #[must_use]
             pub fn new(metadata: ObjectMeta, timestamp: Timestamp, window: Duration, $field: $type) -> Self {
                 Self { metadata, timestamp: Time(timestamp), window: in_seconds(window), $field, ..Self::default() }
@@ -164,12 +164,12 @@ macro_rules! measured {
 }
 
 measured! {
-    /// What a node uses.
+    /// The resource usage of a node.
     NodeMetrics, "nodes", ClusterResourceScope, "What a node uses.", usage: ResourceUsage, usage_schema
 }
 
 measured! {
-    /// What a pod's containers use.
+    /// The resource usage of a pod's containers.
     PodMetrics, "pods", NamespaceResourceScope, "What a pod's containers use.",
     containers: Vec<ContainerMetrics>, |generator| json_schema!({
         "description": "What each container uses.",
@@ -179,7 +179,7 @@ measured! {
     })
 }
 
-/// A duration as `metav1.Duration` has it below a minute, such as `15.013s`.
+/// Formats a duration below a minute like `metav1.Duration`, such as `15.013s`.
 fn in_seconds(duration: Duration) -> String {
     format!("{}s", duration.as_millis() as f64 / 1e3)
 }

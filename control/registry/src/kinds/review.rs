@@ -1,4 +1,4 @@
-//! Reviews: who is a user, and what may they do? They are answered and never stored.
+//! Authentication and authorization reviews, which are evaluated and never stored.
 
 use k8s_openapi::api::authentication::v1::{SelfSubjectReview, TokenReview};
 use k8s_openapi::api::authorization::v1::{

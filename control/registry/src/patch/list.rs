@@ -35,8 +35,8 @@ pub(super) fn merge(
     Ok(reorder(items, order.unwrap_or(patch), known, strategy))
 }
 
-/// The elements of a list that the object lacks. They stay as they are, even if several have the
-/// same key: a Node can have two addresses of one type.
+/// The elements of a list that the object lacks. They are kept as they are, even with duplicate
+/// keys: a Node can have two addresses of one type.
 fn new_items(patch: &[Value], node: SchemaNode<'_>) -> Result<Vec<Value>, PatchError> {
     let mut items = Vec::with_capacity(patch.len());
     for item in patch {
@@ -51,7 +51,7 @@ fn new_items(patch: &[Value], node: SchemaNode<'_>) -> Result<Vec<Value>, PatchE
     Ok(items)
 }
 
-/// The merged list, and how many of its elements the object already had. Those come first.
+/// The merged list, and the number of leading elements that the object already had.
 fn merge_set(mut old: Vec<Value>, patch: &[Value]) -> (Vec<Value>, usize) {
     let known = old.len();
     let mut seen: HashSet<&Value> = old.iter().collect();
@@ -122,7 +122,7 @@ pub(super) fn remove_primitives(list: Option<&mut Value>, remove: &[Value]) {
     }
 }
 
-/// What tells an element from the others. `None` if it lacks its key.
+/// The identity of an element. `None` if it lacks its key.
 fn identity<'a>(item: &'a Value, strategy: ListStrategy<'_>) -> Option<&'a Value> {
     match strategy {
         ListStrategy::ByKey(key) => item.get(key),
@@ -143,8 +143,8 @@ fn is_in_order(patch: &[Value], order: &[Value], strategy: ListStrategy<'_>) -> 
         .all(|item| identity(item, strategy).is_some_and(|id| order.any(|other| identity(other, strategy) == Some(id))))
 }
 
-/// Sorts the elements by `order`. The others, which only the server knows, keep their position
-/// relative to the `known` first elements. So a new element comes before them.
+/// Sorts the elements by `order`. Server-only elements keep their position relative to the first
+/// `known` elements, so a new element comes before them.
 pub(super) fn reorder(items: Vec<Value>, order: &[Value], known: usize, strategy: ListStrategy<'_>) -> Vec<Value> {
     let (ranks, before) = (positions(order, strategy), positions(items.get(..known).unwrap_or_default(), strategy));
     let place =

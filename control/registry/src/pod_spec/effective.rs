@@ -1,4 +1,4 @@
-//! The requests and limits that count while a pod is resized.
+//! The effective requests and limits of a pod during a resize.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -9,8 +9,8 @@ use skep_kubernetes::Quantity;
 
 type List = Option<BTreeMap<String, ApiQuantity>>;
 
-/// The pod's spec. While the pod is resized, each container has the largest requests and limits of
-/// those that it wants, that its node has given to it, and that it runs with.
+/// The pod's spec. During a resize, each container has the maximum of its desired, allocated and
+/// actual requests and limits.
 #[must_use]
 pub fn effective_spec(pod: &Pod) -> Cow<'_, PodSpec> {
     let Some(spec) = &pod.spec else { return Cow::Owned(PodSpec::default()) };

@@ -1,5 +1,5 @@
-//! `matchLabelKeys` and `mismatchLabelKeys` become a part of their selector when a pod is created
-//! (KEP-3633, KEP-3243). So schedulers need not know them, and later labels change nothing.
+//! `matchLabelKeys` and `mismatchLabelKeys` are merged into their selector when a pod is created
+//! (KEP-3633, KEP-3243). Schedulers can thus ignore them, and later label changes have no effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ pub(crate) fn merge_label_keys(spec: &mut PodSpec, labels: &BTreeMap<String, Str
             return;
         }
         let all = selector.match_expressions.get_or_insert_default();
-        // The copy of a pod has them already.
+        // A copy of an existing pod already has them.
         let same = all.iter().filter(|known| known.operator == operator);
         let mut known: BTreeSet<_> = same.map(|known| (known.key.clone(), known.values.clone())).collect();
         for (key, value) in wanted {

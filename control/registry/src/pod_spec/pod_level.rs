@@ -1,15 +1,15 @@
-//! Requests and limits of a pod as a whole, which its containers share (KEP-2837).
+//! Pod-level requests and limits, which the pod's containers share (KEP-2837).
 
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use skep_kubernetes::{Quantity, aggregate_containers};
 
-/// Whether a pod as a whole can ask for a resource.
+/// Whether a resource is supported at pod level.
 pub(super) fn is_supported(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with("hugepages-")
 }
 
-/// A pod with limits requests what its containers request, or else as much as its limit.
+/// Pod-level requests default to the containers' requests, or else to the pod's limits.
 pub(crate) fn default_pod_level(spec: &mut PodSpec) {
     let Some(mut own) = spec.resources.take() else { return };
     if let Some(limits) = own.limits.as_ref().filter(|limits| !limits.is_empty()) {
@@ -26,7 +26,7 @@ pub(crate) fn default_pod_level(spec: &mut PodSpec) {
     spec.resources = Some(own);
 }
 
-/// The most that the containers request at one time. `None` if none of them names the resource.
+/// The containers' peak aggregate request. `None` if no container names the resource.
 pub(super) fn requested(spec: &PodSpec, name: &str) -> Option<Quantity> {
     let of =
         |container: &Container| Quantity::try_from(container.resources.as_ref()?.requests.as_ref()?.get(name)?).ok();

@@ -106,7 +106,7 @@ fn validate_host_users(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
     }
 }
 
-/// Two containers cannot have the same port of the node.
+/// Two containers cannot use the same host port.
 fn validate_host_ports(errors: &mut Errors, path: &Path<'_>, containers: &[Container]) {
     let mut seen = BTreeSet::new();
     for (i, container) in containers.iter().enumerate() {
@@ -190,7 +190,7 @@ fn validate_security_context(errors: &mut Errors, path: &Path<'_>, context: &Pod
     }
 }
 
-/// Whether a kernel parameter's name is valid. Dots or slashes separate its segments.
+/// Whether a sysctl name is valid. Dots or slashes separate its segments.
 fn is_sysctl(name: &str) -> bool {
     let edge = |b: Option<&u8>| b.is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
     let is_part = |part: &str| {
@@ -202,7 +202,7 @@ fn is_sysctl(name: &str) -> bool {
     name.len() <= names::SUBDOMAIN_BYTES_MAX && name.split(['.', '/']).all(is_part)
 }
 
-/// Validates `os` and what depends on it.
+/// Validates `os` and the fields that depend on it.
 fn validate_platform(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
     match spec.os.as_ref().map(|os| os.name.as_str()) {
         None | Some("linux" | "windows") => {}

@@ -1,4 +1,4 @@
-//! Warnings for pods that are valid but use something deprecated or doubtful.
+//! Warnings for pods that are valid but use something deprecated or suspicious.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -6,7 +6,7 @@ fn time(text: &str) -> Timestamp {
     text.parse().unwrap()
 }
 
-/// The next `count` times after `after`, as the clock in the zone shows them.
+/// The next `count` times after `after`, in the zone's wall-clock time.
 fn times(schedule: &str, zone: &str, after: &str, count: usize) -> Vec<String> {
     let (schedule, zone) = (Schedule::parse(schedule).unwrap(), time_zone(zone).unwrap());
     let next = |at: &Timestamp| schedule.next(*at, &zone);
@@ -56,7 +56,7 @@ fn a_certain_hour_comes_once_when_the_clock_changes() {
         berlin("30 2 * * *", "2026-10-24T12:00:00Z", 2),
         ["Sun 2026-10-25 02:30 CEST", "Mon 2026-10-26 02:30 CET"]
     );
-    // The second time that the clock shows 02:10, the run of 02:30 is over.
+    // At the second 02:10, the 02:30 run has already happened.
     assert_eq!(berlin("30 2 * * *", "2026-10-25T01:10:00Z", 1), ["Mon 2026-10-26 02:30 CET"]);
 }
 
@@ -75,7 +75,7 @@ fn each_real_hour_counts_when_all_hours_do() {
             "Sun 2026-10-25 04:00 CET"
         ]
     );
-    // This clock changes by half an hour.
+    // DST shifts this zone by half an hour.
     assert_eq!(
         times("45 * * * *", "Australia/Lord_Howe", "2026-04-04T14:00:00Z", 3),
         ["Sun 2026-04-05 01:45 +11", "Sun 2026-04-05 01:45 +1030", "Sun 2026-04-05 02:45 +1030"]

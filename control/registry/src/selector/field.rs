@@ -25,7 +25,7 @@ impl FieldSelector {
     /// Parses a field selector. `,`, `=` and `\` in a value are escaped by `\`.
     ///
     /// # Errors
-    /// A term has no operator, or an escape is malformed.
+    /// [`SelectorError`] if a term has no operator, or an escape is malformed.
     pub fn parse(text: &str) -> Result<Self, SelectorError> {
         let mut terms = Vec::new();
         for term in split_terms(text) {

@@ -19,10 +19,10 @@ pub struct Requirement {
 }
 
 impl Requirement {
-    /// Checks and makes a requirement.
+    /// Validates and builds a requirement.
     ///
     /// # Errors
-    /// The key or a value is malformed, or the operator needs another number of values.
+    /// [`SelectorError`] for a malformed key or value, or the wrong number of values.
     pub fn new(key: &str, operator: Operator, values: BTreeSet<String>) -> Result<Self, SelectorError> {
         let invalid = |field: &str, value: &str, detail: &str| {
             Err(SelectorError(format!("{field}: Invalid value: {value}: {detail}")))
@@ -64,7 +64,7 @@ impl Requirement {
         Ok(Self { key: key.to_owned(), operator, values })
     }
 
-    /// Whether a set of labels satisfies it.
+    /// Whether a set of labels satisfies the requirement.
     #[must_use]
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
         self.holds(labels.get(&self.key).map(String::as_str))
@@ -107,7 +107,7 @@ impl LabelSelector {
     /// Parses the string form.
     ///
     /// # Errors
-    /// Upstream's message: what was found, and what was expected.
+    /// [`SelectorError`] with upstream's message: the token found, and those expected.
     pub fn parse(text: &str) -> Result<Self, SelectorError> {
         Parser { tokens: tokens(text), at: 0 }.selector()
     }
@@ -115,7 +115,7 @@ impl LabelSelector {
     /// Converts the API type. An empty selector matches everything.
     ///
     /// # Errors
-    /// The operator is unknown, or a requirement is malformed.
+    /// [`SelectorError`] if an operator is unknown, or a requirement is malformed.
     pub fn from_api(selector: &meta::LabelSelector) -> Result<Self, SelectorError> {
         let mut requirements = Vec::new();
         for (key, value) in selector.match_labels.iter().flatten() {
@@ -134,7 +134,7 @@ impl LabelSelector {
     /// The API type.
     ///
     /// # Errors
-    /// The API type cannot compare numbers.
+    /// [`SelectorError`] for `<` and `>`, which the API type cannot express.
     pub fn to_api(&self) -> Result<meta::LabelSelector, SelectorError> {
         let expression = |requirement: &Requirement| {
             let operator = match requirement.operator {

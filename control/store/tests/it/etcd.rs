@@ -1,4 +1,4 @@
-//! Cases in which etcd made a choice.
+//! Edge cases that follow etcd's behaviour.
 
 use bytes::Bytes;
 use skep_store::{

@@ -1,6 +1,6 @@
-//! Watches that have all events so far are idle: they wait in an index by their keys. One task
-//! follows the store, and wakes those whose keys change. A watch that is behind reads the store's
-//! history itself, at its client's pace, until it can be idle again.
+//! Watches that have caught up are idle: they wait in an index by key. One task follows the store
+//! and wakes watches whose keys change. A watch that is behind reads the store's history itself, at
+//! its client's pace, until it has caught up.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use skep_store::{Event, Replica, Revision, StoreError, WatchBatch};
 use tokio::sync::{oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-/// The dispatcher of a server. It exists while a client has a stream of watches.
+/// A server's dispatcher, which exists while any client has a watch stream.
 #[derive(Clone, Default)]
 pub(in crate::server) struct SharedDispatcher(Arc<Mutex<Weak<Dispatcher>>>);
 
@@ -45,11 +45,11 @@ pub(super) struct Interest {
 /// The idle watches.
 #[derive(Default)]
 struct Idle {
-    /// None of them has missed a change up to this revision.
+    /// No idle watch has missed a change up to this revision.
     reached: Revision,
-    /// Those of one key.
+    /// Single-key watches.
     single: HashMap<Bytes, Sleepers>,
-    /// Those of several keys, by the start and the end.
+    /// Range watches, by start and end.
     ranges: BTreeMap<(Bytes, Option<Bytes>), Sleepers>,
 }
 
@@ -117,7 +117,7 @@ impl Dispatcher {
         idle.sleepers(interest)?.contains_key(&interest.id).then_some(idle.reached)
     }
 
-    /// Changes when idle watches have come further.
+    /// Changes when the idle watches advance.
     pub(super) fn progress(&self) -> watch::Receiver<()> {
         self.progress.clone()
     }
@@ -178,7 +178,7 @@ impl Idle {
         };
         for event in &batch.events {
             self.single.get_mut(key(event)).into_iter().for_each(&mut wake);
-            // Different ranges are few, such as one for each kind of object.
+            // Distinct ranges are few, typically one per kind of object.
             let ranges = self.ranges.iter_mut().take_while(|((start, _), _)| start <= key(event));
             ranges
                 .filter(|((start, end), _)| is_within(key(event), start, end.as_ref()))
@@ -187,7 +187,7 @@ impl Idle {
         woken
     }
 
-    /// Lets all watches read the store themselves, up to a revision.
+    /// Makes all watches read the store themselves, up to a revision.
     fn skip_to(&mut self, revision: Revision) {
         for sleepers in self.single.values_mut().chain(self.ranges.values_mut()) {
             for (_, wake) in std::mem::take(sleepers).into_values() {

@@ -18,7 +18,7 @@ use crate::table;
 const REASONS: [&str; 3] = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
 /// The operations that a mutating policy can match.
 const MUTATED: [&str; 4] = ["*", "CONNECT", "CREATE", "UPDATE"];
-/// Words of CEL, which cannot be names.
+/// Reserved words of CEL.
 const RESERVED: [&str; 21] = [
     "as",
     "break",

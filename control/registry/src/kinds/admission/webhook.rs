@@ -181,8 +181,7 @@ fn validate_webhook(errors: &mut Errors, path: &Path<'_>, hook: &MutatingWebhook
     rules::validate_conditions(errors, &path.child("matchConditions"), conditions);
 }
 
-/// Validates the versions of reviews that a webhook knows. `missing` is the error if there are
-/// none.
+/// Validates a webhook's review versions. `missing` is the error if there are none.
 pub fn validate_review_versions(errors: &mut Errors, path: &Path<'_>, versions: &[String], missing: &str) {
     if versions.is_empty() {
         errors.required(path, missing);
@@ -201,7 +200,7 @@ pub fn validate_review_versions(errors: &mut Errors, path: &Path<'_>, versions: 
     }
 }
 
-/// Validates where a webhook is.
+/// Validates a webhook's client configuration.
 pub fn validate_webhook_client(errors: &mut Errors, path: &Path<'_>, client: &WebhookClientConfig) {
     match (&client.url, &client.service) {
         (Some(url), None) => validate_url(errors, &path.child("url"), url),

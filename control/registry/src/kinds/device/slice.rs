@@ -19,7 +19,7 @@ use crate::strategy::{Cell, Column, FieldError};
 use crate::table;
 
 const DEVICES_MAX: usize = 128;
-/// The most devices if one of them has taints, or consumes counters.
+/// The maximum number of devices if any has taints or consumes counters.
 const DEVICES_WITH_MORE_MAX: usize = 64;
 const COUNTER_SETS_MAX: usize = 8;
 const COUNTERS_MAX: usize = 32;
@@ -164,7 +164,7 @@ struct Nodes<'a> {
     name: Option<&'a str>,
     selector: Option<&'a NodeSelector>,
     all: Option<bool>,
-    /// Whether each device has such fields of its own.
+    /// Whether each device selects its own nodes.
     per_device: Option<bool>,
 }
 
@@ -173,7 +173,7 @@ impl Nodes<'_> {
         self.name.is_none() && self.selector.is_none() && self.all.is_none()
     }
 
-    /// `none` and `several` are the texts of the errors for the wrong number of fields.
+    /// `none` and `several` are the error messages for the wrong number of fields.
     fn validate(&self, errors: &mut Errors, path: &Path<'_>, none: &str, several: &str) {
         let at = path.child("nodeName");
         match self.name {

@@ -1,4 +1,5 @@
-//! The schemas and levels that every cluster has from its start. They are upstream's.
+//! The default flow schemas and priority levels, as in
+//! `k8s.io/apiserver/pkg/apis/flowcontrol/bootstrap`.
 
 use k8s_openapi::api::flowcontrol::v1::{
     ExemptPriorityLevelConfiguration, FlowDistinguisherMethod, FlowSchema, FlowSchemaSpec, GroupSubject, LimitResponse,
@@ -16,7 +17,7 @@ const AUTO_UPDATE: &str = "apf.kubernetes.io/autoupdate-spec";
 const BY_USER: Option<&str> = Some("ByUser");
 const BY_NAMESPACE: Option<&str> = Some("ByNamespace");
 
-/// Levels with a limit: name, shares, how much of them others can borrow, queues and hand size.
+/// Limited levels: name, shares, lendable percent, queues and hand size.
 const LIMITED: [(&str, i32, i32, Option<(i32, i32)>); 7] = [
     (CATCH_ALL, 5, 0, None),
     ("global-default", 20, 50, Some((128, 6))),
@@ -55,7 +56,7 @@ pub fn priority_levels() -> Vec<PriorityLevelConfiguration> {
     all.map(|(name, spec)| PriorityLevelConfiguration { metadata: metadata(name), spec, status: None }).collect()
 }
 
-/// The flow schemas, in the order in which requests are compared with them.
+/// The flow schemas, in matching order.
 #[must_use]
 pub fn flow_schemas() -> Vec<FlowSchema> {
     let everybody = || groups(&["system:unauthenticated", "system:authenticated"]);

@@ -29,7 +29,7 @@ fn rules(rules: &mut HPAScalingRules, policies: impl FnOnce() -> Vec<HPAScalingP
     rules.policies.get_or_insert_with(policies);
 }
 
-/// A metric: processor utilization in percent of the request.
+/// A CPU utilization metric, in percent of the request.
 pub(super) fn cpu(percent: i32) -> MetricSpec {
     let target =
         MetricTarget { type_: "Utilization".to_owned(), average_utilization: Some(percent), ..Default::default() };

@@ -1,7 +1,7 @@
 //! HorizontalPodAutoscaler of `autoscaling/v1`, stored as `autoscaling/v2`.
 //!
-//! `autoscaling/v1` has one metric: processor utilization. All others are in annotations, in
-//! upstream's format, so that a client of this version loses nothing when it writes an object back.
+//! `autoscaling/v1` has one metric: CPU utilization. All others are in annotations, in upstream's
+//! format, so that a client of this version loses nothing when it writes an object back.
 
 use std::collections::BTreeMap;
 
@@ -136,7 +136,7 @@ impl Conversion for HorizontalPodAutoscalersV1 {
     }
 }
 
-/// Splits metrics into the first one with a processor utilization and the others.
+/// Splits metrics into the first CPU utilization metric and the others.
 fn split<T>(metrics: Vec<T>, percent: impl Fn(&T) -> Option<i32>) -> (Option<i32>, Vec<T>) {
     let (mut cpu, mut others) = (None, Vec::new());
     for metric in metrics {
@@ -158,7 +158,7 @@ fn text(value: &impl Serialize) -> Option<String> {
     serde_json::to_string(value).ok()
 }
 
-/// Reads an annotation. Upstream ignores what it cannot read, too.
+/// Reads an annotation. Like upstream, ignores a malformed one.
 fn read<T: DeserializeOwned>(text: Option<&String>) -> Option<T> {
     serde_json::from_value(skep_json::parse(text?.as_bytes()).ok()?).ok()
 }

@@ -173,8 +173,8 @@ pub(super) fn validate_update(errors: &mut Errors, new: &Job, old: &Job) {
     errors.immutable(&path.child("successPolicy"), &spec.success_policy, &was.success_policy);
 }
 
-/// Whether the Job may change where its next pods run and which resources they get: it is
-/// suspended and has no pods (KEP-2926, KEP-5440).
+/// Whether the Job may change its scheduling fields and resources: it is suspended and has no pods
+/// (KEP-2926, KEP-5440).
 fn may_move(job: &Job) -> bool {
     let suspended = job.spec.as_ref().is_some_and(|spec| spec.suspend == Some(true));
     let status = job.status.clone().unwrap_or_default();

@@ -10,7 +10,7 @@ use crate::indexes::Indexes;
 use crate::strategy::FieldError;
 use crate::workload::not_negative;
 
-/// Validates a change of the status. Faults that it already had are no errors.
+/// Validates a status change. Errors that the old status already had are ignored.
 pub(super) fn validate_update(new: &Job, old: &Job) -> Vec<FieldError> {
     let spec = new.spec.clone().unwrap_or_default();
     let (new, old) = (new.status.clone().unwrap_or_default(), old.status.clone().unwrap_or_default());
@@ -58,7 +58,7 @@ fn validate_transition(errors: &mut Errors, spec: &JobSpec, new: &JobStatus, old
     }
 }
 
-/// What is wrong with a status, whatever it was before.
+/// The errors in a status, regardless of the old status.
 fn faults(spec: &JobSpec, status: &JobStatus) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let path = Path::root("status");

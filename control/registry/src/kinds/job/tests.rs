@@ -192,7 +192,7 @@ fn a_status_keeps_what_clients_rely_on() {
             "status.startTime: Required value: startTime is required for finished job",
         ]
     );
-    // A fault that was there before does not stop other changes.
+    // An existing error does not block other changes.
     let mut later = early.clone();
     later["failed"] = json!(1);
     assert_eq!(update(early, later), [""; 0]);

@@ -7,7 +7,7 @@ use crate::pod_spec;
 use crate::strategy::{FieldError, Subresource};
 
 const RESIZABLE: [&str; 2] = ["cpu", "memory"];
-/// Marks the API's copy of a static pod.
+/// Marks a mirror pod.
 pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
 
 /// Restores everything from `old` except what the subresource may change.
@@ -30,8 +30,8 @@ pub(super) fn prepare(part: Subresource, new: &mut Pod, old: &Pod) {
     }
 }
 
-/// Copies resources to the same containers. If these are others or in another order, they stay as
-/// they are, and the validation refuses them.
+/// Copies resources between matching containers. If the containers differ or are reordered, they
+/// are left unchanged, and validation rejects them.
 fn copy_resources(containers: &mut Vec<Container>, from: Vec<Container>) {
     if !containers.iter().map(|held| &held.name).eq(from.iter().map(|wanted| &wanted.name)) {
         *containers = from;
@@ -171,7 +171,7 @@ fn validate_kept(
     }
 }
 
-/// What a resize may not change: the other resources, and the claims.
+/// The fields that a resize may not change: the other resources, and the claims.
 fn other_resources(resources: Option<&ResourceRequirements>) -> ResourceRequirements {
     let mut others = resources.cloned().unwrap_or_default();
     for list in [&mut others.requests, &mut others.limits] {

@@ -53,7 +53,7 @@ fn condition_is_true(status: &PodStatus, kind: &str) -> bool {
     status.conditions.iter().flatten().any(|condition| condition.type_ == kind && condition.status == "True")
 }
 
-/// The states of a pod's containers together.
+/// The aggregate state of a pod's containers.
 #[derive(Default)]
 struct Summary {
     total: usize,

@@ -30,7 +30,7 @@ pub(super) fn create(pod: &Pod) -> Vec<FieldError> {
     errors.into_vec()
 }
 
-/// Whether a pod is a mirror decides what its node may read, so it cannot change.
+/// The mirror annotation is immutable, since it decides what the pod's node may read.
 pub(super) fn mirror_update(new: &Pod, old: &Pod) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let [now, before] = [new, old].map(|pod| pod.metadata.annotations.as_ref().and_then(|all| all.get(MIRROR)));

@@ -20,7 +20,7 @@ use crate::strategy::{Allocated, CLUSTER_IPS, Claim, Pools};
 
 const NODE_PORTS: &str = "nodeports";
 
-/// An address is one claim, however it is written.
+/// An address is one claim, regardless of its notation.
 fn ip_claim(ip: &str) -> Claim {
     let canonical = ip.parse::<IpAddr>().map(|ip| ip.to_string());
     Claim { pool: CLUSTER_IPS, value: canonical.unwrap_or_else(|_| ip.to_owned()) }
@@ -264,7 +264,7 @@ fn free_port(taken: &BTreeSet<i32>, pools: &dyn Pools) -> Option<i32> {
     ports.find(|port| !taken.contains(port) && !pools.is_claimed(&port_claim(*port)))
 }
 
-/// The number of usable addresses: without the network's own and, for IPv4, the broadcast address.
+/// The number of usable addresses: excludes the network and the IPv4 broadcast address.
 fn size_of(range: &IpNet) -> u128 {
     let host_bits = u32::from(range.max_prefix_len() - range.prefix_len());
     let all = 1_u128.checked_shl(host_bits).unwrap_or(u128::MAX);
@@ -276,11 +276,11 @@ fn is_usable(range: &IpNet, ip: IpAddr) -> bool {
 }
 
 fn free_address(range: &IpNet, pools: &dyn Pools) -> Option<IpAddr> {
-    // Upstream searches no more of a large IPv6 range, either.
+    // Upstream has the same cap for large IPv6 ranges.
     const TRIED_MAX: u128 = 1 << 20;
     let size = size_of(range).min(TRIED_MAX);
     let lower = (size / 16).clamp(16, 256).min(size);
-    // The first address is reserved for the Service `kubernetes`, which asks for it.
+    // The first address is reserved for the `kubernetes` Service, which requests it.
     let offsets = offsets(size, lower, pools.seed()).filter(|offset| *offset != 0);
     offsets.map(|offset| nth(range, offset)).find(|ip| !pools.is_claimed(&ip_claim(&ip.to_string())))
 }

@@ -11,7 +11,7 @@ use crate::endpoint::validate_protocol;
 use crate::field::{Errors, Path};
 use crate::names;
 
-/// What the containers of a pod can refer to.
+/// The names that a pod's containers can refer to.
 pub(super) struct Context<'a> {
     pub(super) volumes: &'a BTreeSet<&'a str>,
     pub(super) host_network: bool,
@@ -48,7 +48,7 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, container: &Contain
     }
 }
 
-/// Init containers that are no sidecars run to completion, so they have neither probes nor hooks.
+/// Non-sidecar init containers run to completion, so they have neither probes nor hooks.
 pub(super) fn validate_init(errors: &mut Errors, path: &Path<'_>, container: &Container) {
     if container.restart_policy.as_deref() == Some("Always") {
         return;
@@ -233,7 +233,7 @@ fn validate_devices(errors: &mut Errors, path: &Path<'_>, container: &Container,
     }
 }
 
-/// Validates whether the change of a resource restarts the container.
+/// Validates `resizePolicy`.
 fn validate_resize_policy(errors: &mut Errors, path: &Path<'_>, container: &Container) {
     let mut seen = BTreeSet::new();
     for (i, policy) in container.resize_policy.iter().flatten().enumerate() {
@@ -279,7 +279,7 @@ pub(super) fn validate_app_armor(errors: &mut Errors, path: &Path<'_>, profile: 
     }
 }
 
-/// Validates a relative path that may not lead out of its directory.
+/// Validates a relative path that must not escape its directory.
 pub(super) fn validate_inner_path(errors: &mut Errors, path: &Path<'_>, text: &str) {
     if text.starts_with('/') {
         errors.invalid(path, text, "must be a relative path");

@@ -47,7 +47,7 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, resources: &Resourc
     }
 }
 
-/// Validates `resources` of the pod at `spec_path`: they must have room for its containers'.
+/// Validates the pod-level `resources` at `spec_path`, which must cover the containers'.
 pub(super) fn validate_pod_level(errors: &mut Errors, spec_path: &Path<'_>, spec: &PodSpec) {
     let Some(own) = &spec.resources else { return };
     let path = spec_path.child("resources");
@@ -79,7 +79,7 @@ pub(super) fn validate_pod_level(errors: &mut Errors, spec_path: &Path<'_>, spec
     }
 }
 
-/// Huge pages need a request for CPU or memory beside them.
+/// Huge pages also require a CPU or memory request.
 fn validate_huge_pages(errors: &mut Errors, path: &Path<'_>, resources: &ResourceRequirements) {
     let lists = [&resources.limits, &resources.requests];
     let names = || lists.iter().flat_map(|list| list.iter().flatten()).map(|(name, _)| name.as_str());

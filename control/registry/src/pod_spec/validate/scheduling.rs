@@ -77,7 +77,7 @@ pub(crate) fn validate_tolerations(errors: &mut Errors, path: &Path<'_>, tolerat
     }
 }
 
-/// Validates the affinity to nodes of a pod, or that which a scheduler adds.
+/// Validates a pod's node affinity, or one that a scheduler adds.
 pub fn validate_node_affinity(errors: &mut Errors, path: &Path<'_>, affinity: &NodeAffinity) {
     if let Some(required) = &affinity.required_during_scheduling_ignored_during_execution {
         validate_node_selector(errors, &path.child(REQUIRED), required);

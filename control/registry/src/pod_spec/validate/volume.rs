@@ -37,7 +37,7 @@ pub(super) fn validate_volumes<'a>(errors: &mut Errors, path: &Path<'_>, volumes
 }
 
 fn validate_source(errors: &mut Errors, path: &Path<'_>, volume: &Volume) {
-    // The fields beside the name are the volume's sources. There must be exactly one.
+    // The fields besides the name are the volume's sources. There must be exactly one.
     let value = serde_json::to_value(volume).unwrap_or_default();
     let mut sources = value.as_object().into_iter().flatten().map(|(field, _)| field).filter(|field| *field != "name");
     if sources.next().is_none() {
@@ -88,7 +88,7 @@ fn validate_source(errors: &mut Errors, path: &Path<'_>, volume: &Volume) {
     }
 }
 
-/// Validates a path on the node.
+/// Validates a host path.
 pub(crate) fn validate_host_path(errors: &mut Errors, path: &Path<'_>, source: &HostPathVolumeSource) {
     let at = path.child("path");
     if source.path.is_empty() {

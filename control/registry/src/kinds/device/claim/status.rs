@@ -1,4 +1,4 @@
-//! The devices that a claim has, and who uses them.
+//! The status of a claim: allocated devices and consumers.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ const ADDRESSES_MAX: usize = 16;
 const INTERFACE_BYTES_MAX: usize = 256;
 const HARDWARE_ADDRESS_BYTES_MAX: usize = 128;
 
-/// Driver, pool, device, and the share of it.
+/// Driver, pool, device and share ID.
 type DeviceId<'a> = (&'a str, &'a str, &'a str, Option<&'a str>);
 
 fn allocated(status: Option<&ResourceClaimStatus>) -> BTreeSet<DeviceId<'_>> {
@@ -47,7 +47,7 @@ pub(super) fn default(status: &mut ResourceClaimStatus) {
     results_mut(status).for_each(|result| default_tolerations(&mut result.tolerations));
 }
 
-/// Removes what drivers said of devices that the claim had before and no longer has. Also removes
+/// Removes the driver status of devices that are no longer allocated to the claim. Also removes
 /// fields of features that are off by default.
 pub(super) fn drop_fields(status: &mut ResourceClaimStatus, old: Option<&ResourceClaimStatus>) {
     results_mut(status).for_each(|result| result.skip_node_operations = None);

@@ -1,4 +1,4 @@
-//! How much of a device there is, and how much of it a request can get.
+//! Device capacities and their request policies.
 
 use k8s_openapi::api::resource::v1::{CapacityRequestPolicyRange, DeviceCapacity};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
@@ -9,7 +9,7 @@ use crate::field::{Errors, Path};
 
 const VALUES_MAX: usize = 10;
 
-/// `shared` says whether several claims can have a part of the device.
+/// `shared` says whether the device allows multiple allocations.
 pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, capacity: &DeviceCapacity, shared: bool) {
     let Some(policy) = &capacity.request_policy else { return };
     let path = path.child("requestPolicy");

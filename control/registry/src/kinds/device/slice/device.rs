@@ -28,7 +28,7 @@ pub(super) fn drop_disabled_fields(spec: &mut ResourceSliceSpec) {
     }
 }
 
-/// `per_device` says whether the slice leaves it to its devices which nodes can use them.
+/// `per_device` says whether the slice uses per-device node selection.
 pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, device: &Device, per_device: bool) {
     errors.invalid_each(&path.child("name"), &device.name, names::dns1123_label(&device.name));
     let (attributes, capacities) = (device.attributes.as_ref(), device.capacity.as_ref());
@@ -93,7 +93,7 @@ fn validate_attribute(errors: &mut Errors, path: &Path<'_>, attribute: &DeviceAt
     }
 }
 
-/// Whether a text is a version by semver.org: `1.2.3-alpha.1+build`.
+/// Whether a string is a semantic version (semver.org): `1.2.3-alpha.1+build`.
 fn is_semantic_version(text: &str) -> bool {
     let (text, build) = text.split_once('+').map_or((text, None), |(text, build)| (text, Some(build)));
     let (core, pre_release) = text.split_once('-').map_or((text, None), |(core, rest)| (core, Some(rest)));
