@@ -14,7 +14,7 @@ pub(crate) fn columns(given: &[api::CustomResourceColumnDefinition]) -> (Vec<Col
         name: "Name".into(),
         kind: ColumnType::String,
         format: "name".into(),
-        description: "Unique in its scope.".into(),
+        description: "Name of the object, unique in its scope.".into(),
         priority: 0,
     }];
     let mut cells = Vec::new();

@@ -33,7 +33,7 @@ impl Kind for Definitions {
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const GENERATIONS: bool = true;
     const COLUMNS: &'static [Column] =
-        &[skep_registry::NAME_COLUMN, skep_registry::text_column("Created At", "When the object was created.")];
+        &[skep_registry::NAME_COLUMN, skep_registry::text_column("Created At", "Creation time of the object.")];
 
     fn default(object: &mut Self::Object) {
         let names = &mut object.spec.names;

@@ -162,7 +162,7 @@ impl Endpoints {
             let status = match tokio::time::timeout(connect::REQUEST_TIMEOUT, send(channel)).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => status,
-                Err(_) => tonic::Status::deadline_exceeded("no answer in time"),
+                Err(_) => tonic::Status::deadline_exceeded("request timed out"),
             };
             let error = status_error(&status);
             if !matches!(error, StoreError::Unavailable { .. }) {

@@ -320,7 +320,7 @@ pub(crate) fn status_error(status: &Status) -> StoreError {
     match status.message() {
         COMPACTED => StoreError::Compacted { compact_revision: 0 },
         FUTURE => StoreError::FutureRevision { revision: 0, current: 0 },
-        NO_SPACE => StoreError::QuotaExceeded { reason: "etcd has the alarm NOSPACE".to_owned() },
+        NO_SPACE => StoreError::QuotaExceeded { reason: "etcd has raised the NOSPACE alarm".to_owned() },
         TOO_LARGE => StoreError::TooLarge { bytes: 0, bytes_max: 0 },
         message => {
             let code = status.code();

@@ -114,7 +114,7 @@ fn router(front: Front) -> axum::Router {
         .add_service(ClusterServer::new(front.clone()))
         .add_service(MaintenanceServer::new(front.clone()));
     let no_users = || async {
-        let text = "etcdserver: users and roles are not supported: who has a client certificate may do everything";
+        let text = "etcdserver: users and roles are not supported: a client certificate grants full access";
         Status::unimplemented(text).into_http::<axum::body::Body>()
     };
     let health = || async move {

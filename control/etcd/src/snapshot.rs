@@ -70,14 +70,14 @@ fn revision_key(revision: u64, sub: u32) -> [u8; 17] {
 fn decode(key: &[u8], value: &[u8]) -> io::Result<(Position, Record)> {
     let number = |at: usize| key.get(at..at + 8).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
     let sub = number(9).and_then(|sub| u32::try_from(sub).ok());
-    let (Some(revision), Some(sub)) = (number(0), sub) else { return Err(invalid("a key of it is no revision")) };
-    let kv = KeyValue::from(mvccpb::KeyValue::decode(value).map_err(|_| invalid("a value of it is damaged"))?);
+    let (Some(revision), Some(sub)) = (number(0), sub) else { return Err(invalid("invalid revision key")) };
+    let kv = KeyValue::from(mvccpb::KeyValue::decode(value).map_err(|_| invalid("corrupt value"))?);
     let record = if key.len() > 17 { Record::Delete { key: kv.key } } else { Record::Put(kv) };
     Ok((Position { revision, sub }, record))
 }
 
 fn invalid(reason: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("not a snapshot of a store: {reason}"))
+    io::Error::new(ErrorKind::InvalidData, format!("invalid snapshot: {reason}"))
 }
 
 /// The output, written while the store is scanned.
@@ -127,7 +127,7 @@ impl Output {
 /// # Errors
 /// The store's error, or [`StoreError::Failed`] if the file cannot be written.
 pub async fn write(store: &dyn Replica, file: File) -> Result<(File, u64), StoreError> {
-    let failed = |source: io::Error| StoreError::Failed { reason: format!("cannot write a snapshot: {source}") };
+    let failed = |source: io::Error| StoreError::Failed { reason: format!("failed to write a snapshot: {source}") };
     let file = bolt::Writer::new(file).map_err(failed)?;
     let output = Arc::new(Mutex::new(Some(Output { file, leases: Vec::new(), result: Ok(()) })));
     let shared = Arc::clone(&output);
@@ -138,7 +138,7 @@ pub async fn write(store: &dyn Replica, file: File) -> Result<(File, u64), Store
     let header = store.scan(Box::new(visit)).await?;
     let output = output.lock().unwrap_or_else(PoisonError::into_inner).take();
     let finish = move || {
-        let file = output.ok_or_else(|| invalid("it was written already"))?.finish(header)?;
+        let file = output.ok_or_else(|| invalid("already written"))?.finish(header)?;
         add_hash(file)
     };
     tokio::task::spawn_blocking(finish).await.map_err(io::Error::other).flatten().map_err(failed)
@@ -172,7 +172,7 @@ fn hash(file: &mut File, len_max: u64) -> io::Result<([u8; 32], u64)> {
 /// A gRPC or I/O error, or `InvalidData` if the snapshot is corrupt.
 pub async fn save(member: Channel, path: &Path) -> io::Result<Summary> {
     let mut client = MaintenanceClient::new(member).max_decoding_message_size(usize::MAX);
-    let answered = |status: tonic::Status| io::Error::other(format!("the store does not answer: {}", status.message()));
+    let answered = |status: tonic::Status| io::Error::other(format!("the store is unavailable: {}", status.message()));
     let mut parts = client.snapshot(SnapshotRequest {}).await.map_err(answered)?.into_inner();
     let unfinished = PathBuf::from(format!("{}.part", path.display()));
     // The snapshot has all of the cluster's objects, and a leftover file would keep its mode.
@@ -222,7 +222,7 @@ pub fn records(path: &Path, visit: &mut dyn FnMut(Position, &Record) -> io::Resu
     let buckets = file.buckets()?;
     let bucket = |name: &str| buckets.iter().find(|(found, _)| found == name.as_bytes()).map(|(_, bucket)| bucket);
     let mut header = Header::default();
-    file.visit(bucket("key").ok_or_else(|| invalid("it has no keys"))?, &mut |key, value| {
+    file.visit(bucket("key").ok_or_else(|| invalid("missing key bucket"))?, &mut |key, value| {
         let (at, record) = decode(key, value)?;
         header.revision = at.revision;
         visit(at, &record)
@@ -242,7 +242,7 @@ pub fn records(path: &Path, visit: &mut dyn FnMut(Position, &Record) -> io::Resu
     if let Some(leases) = bucket("lease") {
         let mut found = Vec::new();
         file.visit(leases, &mut |_, value| {
-            let stored = mvccpb::StoredLease::decode(value).map_err(|_| invalid("a lease of it is damaged"))?;
+            let stored = mvccpb::StoredLease::decode(value).map_err(|_| invalid("corrupt lease"))?;
             found.push(Lease { id: stored.id, ttl_s: stored.ttl.cast_unsigned(), renewal: 0 });
             Ok(())
         })?;
@@ -268,10 +268,10 @@ fn open(path: &Path) -> io::Result<bolt::Reader> {
         file.seek(SeekFrom::Start(len - HASH_LEN))?;
         file.read_exact(&mut given)?;
         if hash != given {
-            return Err(io::Error::new(ErrorKind::InvalidData, "the snapshot is damaged: its SHA-256 does not match"));
+            return Err(io::Error::new(ErrorKind::InvalidData, "the snapshot is corrupt: SHA-256 mismatch"));
         }
     } else if len % BLOCK_LEN != 0 {
-        return Err(invalid(&format!("none has {len} bytes; if it was one, its end is missing")));
+        return Err(invalid(&format!("unexpected size of {len} bytes; the file may be truncated")));
     }
     bolt::Reader::new(file)
 }

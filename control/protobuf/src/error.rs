@@ -47,7 +47,7 @@ pub enum Fault {
     #[error(transparent)]
     Wire(#[from] prost::DecodeError),
     /// The field is longer than its message.
-    #[error("the field ends early")]
+    #[error("the field is truncated")]
     Truncated,
     /// The field has the wrong wire type.
     #[error("the field has the wrong wire type")]

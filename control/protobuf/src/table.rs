@@ -107,13 +107,13 @@ impl Table {
             let wrong = |what: &str| format!("{what}: {line:?}");
             if let Some(line) = line.strip_prefix('\t') {
                 let field = field(line, &messages).ok_or_else(|| wrong("not a field"))?;
-                table.messages.last_mut().ok_or_else(|| wrong("a field of no message"))?.fields.push(field);
+                table.messages.last_mut().ok_or_else(|| wrong("field outside a message"))?.fields.push(field);
                 continue;
             }
             let (name, kind) = line.split_once('\t').unwrap_or((line, ""));
             let message = Message(table.messages.len());
             if messages.get(name) != Some(&message) {
-                return Err(wrong("a message that is there twice"));
+                return Err(wrong("duplicate message"));
             }
             match kind {
                 "" | "union" => {}

@@ -74,7 +74,7 @@ impl Db {
     }
 
     pub(crate) fn family(&self, name: &str) -> &ColumnFamily {
-        self.rocks.cf_handle(name).expect("every family is made when the database is opened")
+        self.rocks.cf_handle(name).expect("every column family is created when the database is opened")
     }
 
     /// Writes a batch atomically. With `sync`, the batch and everything before it are on disk on

@@ -22,7 +22,7 @@ use crate::running::Running;
 
 /// Uses etcd's metric name, so that existing alerts work.
 static CHANGES: LazyLock<Counter> = LazyLock::new(|| {
-    let help = "How often another member of the store became the leader";
+    let help = "Number of store leader changes seen";
     Registry::global().counters("etcd_server_leader_changes_seen", help).get_or_create(&Labels::new()).clone()
 });
 
@@ -65,7 +65,7 @@ pub(crate) async fn run(running: Arc<Running>) {
         let _stopped = if is_leader {
             running.raft.trigger().heartbeat().await
         } else if running.contact.age() >= patience && wins_pre_vote(&running, &voters).await {
-            tracing::info!(member = running.node_id, "no leader is heard: this member starts an election");
+            tracing::info!(member = running.node_id, "no heartbeat from the leader; starting an election");
             attempts += 1;
             patience = self::patience(&running, attempts);
             running.contact.touch();

@@ -8,7 +8,7 @@ use thiserror::Error;
 #[non_exhaustive]
 pub enum OpenError {
     /// The directory cannot be created or used.
-    #[error("store directory {} cannot be used: make it a directory that this user may write", dir.display())]
+    #[error("cannot use store directory {}: it must be a directory that this user can write", dir.display())]
     Directory {
         /// The store's directory.
         dir: PathBuf,
@@ -17,25 +17,25 @@ pub enum OpenError {
         source: io::Error,
     },
     /// The directory already contains a store.
-    #[error("store directory {} has a store already: name another directory, or move this one away", dir.display())]
+    #[error("store directory {} already contains a store: choose another directory, or move this one away", dir.display())]
     Exists {
         /// The store's directory.
         dir: PathBuf,
     },
     /// Another process uses the directory.
-    #[error("store directory {} is in use by another process: stop that one, or name another directory", dir.display())]
+    #[error("store directory {} is in use by another process: stop that process, or choose another directory", dir.display())]
     Locked {
         /// The store's directory.
         dir: PathBuf,
     },
     /// The disk is full.
-    #[error("no space left for the store in {}: free some and start again", dir.display())]
+    #[error("no space left for the store in {}: free disk space and restart", dir.display())]
     DiskFull {
         /// The store's directory.
         dir: PathBuf,
     },
     /// The data is corrupt.
-    #[error("the store in {} is damaged ({reason}): restore it from a snapshot, or remove it to start empty", dir.display())]
+    #[error("the store in {} is corrupt ({reason}): restore it from a snapshot, or remove it to start empty", dir.display())]
     Corrupt {
         /// The store's directory.
         dir: PathBuf,
@@ -43,7 +43,7 @@ pub enum OpenError {
         reason: String,
     },
     /// The data belongs to another member, or a newer version wrote it.
-    #[error("the store in {} is not this member's: {reason}", dir.display())]
+    #[error("the store in {} does not match this member: {reason}", dir.display())]
     Mismatch {
         /// The store's directory.
         dir: PathBuf,
@@ -51,7 +51,7 @@ pub enum OpenError {
         reason: String,
     },
     /// The directory cannot be read or written.
-    #[error("the store in {} failed to open: {reason}", dir.display())]
+    #[error("failed to open the store in {}: {reason}", dir.display())]
     Io {
         /// The store's directory.
         dir: PathBuf,

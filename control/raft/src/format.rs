@@ -42,7 +42,7 @@ impl Examples {
     fn values<T: Serialize + DeserializeOwned>(&mut self, name: &str, values: impl IntoIterator<Item = T>) {
         for (at, value) in values.into_iter().enumerate() {
             let bytes = encode(&value);
-            assert_eq!(encode(&decode::<T>(&bytes).unwrap()), bytes, "{name} {at} is not read as it is written");
+            assert_eq!(encode(&decode::<T>(&bytes).unwrap()), bytes, "{name} {at} does not round-trip");
             self.bytes(&format!("{name} {at}"), &bytes);
         }
     }

@@ -25,7 +25,7 @@ const RECENT_BYTES_MAX: usize = 1 << 20;
 
 /// Uses etcd's metric name, so that existing alerts work.
 static SYNC: LazyLock<Histogram> = LazyLock::new(|| {
-    let help = "How long entries of the log take until they are on disk";
+    let help = "Latency of syncing Raft log entries to disk";
     Registry::global().durations("etcd_disk_wal_fsync_duration", help).get_or_create(&Labels::new()).clone()
 });
 

@@ -105,14 +105,14 @@ pub(crate) async fn run(running: Arc<Running>) {
     loop {
         tokio::time::sleep(running.timing.heartbeat).await;
         if running.leads() && !running.is_alone() && may_resign <= Instant::now() && running.space.is_disk_short() {
-            tracing::warn!(dir = %running.space.dir().display(), "the disk is nearly full: another member is to lead");
+            tracing::warn!(dir = %running.space.dir().display(), "disk nearly full; transferring leadership");
             if let Err(error) = running.hand_over(None).await {
-                tracing::warn!(?error, "no other member takes over");
+                tracing::warn!(?error, "failed to transfer leadership");
             }
             may_resign = Instant::now().plus(RESIGN_INTERVAL);
         }
         if let Err(error) = tend(&running).await {
-            tracing::debug!(?error, "the members could not be brought up to date");
+            tracing::debug!(?error, "failed to reconcile store membership; will retry");
         }
     }
 }
@@ -140,7 +140,7 @@ async fn tend(running: &Running) -> Result<(), Failure> {
         }
     }
     if !voters.is_empty() || membership.get_joint_config().len() > 1 {
-        tracing::info!(added = ?voters, "the voters of the store change");
+        tracing::info!(added = ?voters, "changing store voters");
         running.change_membership(ChangeMembers::AddVoterIds(voters)).await?;
     }
     Ok(())
@@ -185,16 +185,16 @@ impl Running {
                 return Err(Failure::Final(StoreError::Invalid { reason: format!("member {id} is the only voter") }));
             }
             Change::Remove(id) if !self.has_majority_without(id, membership.voter_ids()).await => {
-                let reason = format!("without member {id}, no majority would answer: first remove those that do not");
+                let reason = format!("removing member {id} would lose quorum: remove the unreachable members first");
                 return Err(Failure::Final(StoreError::Invalid { reason }));
             }
             Change::Remove(id) if id == self.node_id => {
                 self.hand_over(None).await?;
-                return Err(Failure::Retry("another member leads now".to_owned()));
+                return Err(Failure::Retry("leadership has changed".to_owned()));
             }
             Change::Remove(id) => (id, ChangeMembers::RemoveVoters(BTreeSet::from([id]))),
         };
-        tracing::info!(member = id, ?changes, "the members of the store change");
+        tracing::info!(member = id, ?changes, "changing store membership");
         self.change_membership(changes).await
     }
 
@@ -215,11 +215,11 @@ impl Running {
             // This member was elected while it was being removed. openraft fails if a leader that
             // is not a member changes the membership.
             self.hand_over(None).await?;
-            return Err(Failure::Retry("another member leads now".to_owned()));
+            return Err(Failure::Retry("leadership has changed".to_owned()));
         }
         let _writing = self.writing.read().await;
         let Ok(changed) = timeout(PATIENCE, self.raft.change_membership(changes, false)).await else {
-            return Err(Failure::Retry("a majority of the members does not answer".to_owned()));
+            return Err(Failure::Retry("timed out waiting for a quorum".to_owned()));
         };
         match changed {
             Ok(written) => Ok(Done { index: written.log_id.index, response: written.data }),
@@ -243,7 +243,7 @@ impl Running {
         match to {
             Some(to) if to == self.node_id => return Ok(()),
             Some(to) if !others.contains(&to) => {
-                return Err(Failure::Final(StoreError::Invalid { reason: format!("member {to} is no voter") }));
+                return Err(Failure::Final(StoreError::Invalid { reason: format!("member {to} is not a voter") }));
             }
             Some(to) => others = vec![to],
             None if others.is_empty() => return Ok(()),
@@ -268,13 +268,13 @@ impl Running {
                     Ok(Ok(metrics)) => metrics.current_leader,
                     _ => continue,
                 };
-                tracing::info!(member = leader, "another member of the store took over");
+                tracing::info!(member = leader, "transferred store leadership");
                 return match to {
-                    Some(to) if leader != Some(to) => Err(Failure::Retry("another member was faster".to_owned())),
+                    Some(to) if leader != Some(to) => Err(Failure::Retry("another member won the election".to_owned())),
                     _ => Ok(()),
                 };
             }
         }
-        Err(Failure::Final(StoreError::Unavailable { reason: "no other member takes over".to_owned() }))
+        Err(Failure::Final(StoreError::Unavailable { reason: "failed to transfer leadership".to_owned() }))
     }
 }

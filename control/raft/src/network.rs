@@ -58,9 +58,9 @@ impl Peer {
             None => Err(TransportError::NotSent("this store has no other members".to_owned())),
         };
         match &answer {
-            Ok(_) if !self.answers => tracing::info!(member = self.id, "a member of the store answers again"),
+            Ok(_) if !self.answers => tracing::info!(member = self.id, "store member is reachable again"),
             Err(error) if self.answers => {
-                tracing::warn!(member = self.id, address = self.address, %error, "a member of the store does not answer");
+                tracing::warn!(member = self.id, address = self.address, %error, "store member is unreachable");
             }
             _ => {}
         }

@@ -128,10 +128,10 @@ fn check_identity(db: &Db, dir: &Path, node_id: NodeId) -> Result<(), OpenError>
             db.write(batch, true).map_err(|source| disk_error(dir, &source))
         }
         Some(found) if found.format != FORMAT => {
-            mismatch(format!("its format is {}, and this version knows {FORMAT}", found.format))
+            mismatch(format!("data format is {}, but this version supports {FORMAT}", found.format))
         }
         Some(found) if found.node_id != node_id => {
-            mismatch(format!("it belongs to member {}, and this is member {node_id}", found.node_id))
+            mismatch(format!("it belongs to member {}, but this is member {node_id}", found.node_id))
         }
         Some(_) => Ok(()),
     }
@@ -193,10 +193,10 @@ async fn run(running: Arc<Running>, snapshots: Arc<Snapshots>, queues: Queues, s
     propose::run(&running, queues.proposals, &stop).await;
     tasks.shutdown().await;
     if let Err(error) = running.raft.shutdown().await {
-        tracing::warn!(%error, "raft did not stop");
+        tracing::warn!(%error, "failed to stop Raft");
     }
     let flushed = blocking(move || running.state.db().flush()).await.flatten();
     if let Err(error) = flushed {
-        tracing::warn!(%error, "cannot flush the store's last writes, the log has them");
+        tracing::warn!(%error, "failed to flush the store; the last writes will be replayed from the log");
     }
 }

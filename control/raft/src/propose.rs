@@ -72,10 +72,10 @@ async fn compact_log(running: &Running) {
     if let Some(previous) = previous
         && let Err(error) = running.raft.trigger().purge_log(previous.index).await
     {
-        tracing::warn!(%error, "cannot remove old entries of the log");
+        tracing::warn!(%error, "failed to purge old log entries");
     }
     if let Err(error) = running.raft.trigger().snapshot().await {
-        tracing::warn!(%error, "cannot create a snapshot");
+        tracing::warn!(%error, "failed to create a snapshot");
     }
 }
 

@@ -52,7 +52,7 @@ pub(crate) fn visit_rows(
     for row in rows {
         let (key, value) = row.map_err(io_error)?;
         let at = Position::decode(&key)
-            .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a key of the state is no position"))?;
+            .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "invalid position key in the state"))?;
         if visit(at, decode(&value)?).is_break() {
             break;
         }
@@ -88,7 +88,7 @@ impl Backend for Changes<'_> {
     }
 
     fn scan(&self, _: Position, _: &mut dyn FnMut(Position, Record) -> ControlFlow<()>) -> io::Result<()> {
-        Err(io::Error::new(io::ErrorKind::Unsupported, "a change in the making has no history"))
+        Err(io::Error::new(io::ErrorKind::Unsupported, "an uncommitted batch has no history"))
     }
 }
 

@@ -29,7 +29,7 @@ use crate::transport::{Peers, TransportError};
 pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
 /// A single member waits only for its disk, which may take arbitrarily long.
 const DISK_PATIENCE: Duration = Duration::from_secs(3600);
-const LATE: &str = "the leader did not answer in time";
+const LATE: &str = "timed out waiting for the leader";
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Orders in flight to the leader. A connection carries 250 concurrent requests, and some must
 /// remain for votes and reads.
@@ -117,7 +117,7 @@ impl Running {
     /// Waits until this member has applied an entry.
     async fn catch_up(&self, index: u64) -> Result<(), StoreError> {
         let applied = timeout(PATIENCE, self.state.wait_for(index)).await;
-        let behind = || Err(StoreError::Unavailable { reason: "this member is behind the others".to_owned() });
+        let behind = || Err(StoreError::Unavailable { reason: "timed out catching up with the leader".to_owned() });
         applied.unwrap_or_else(|_| behind())
     }
 
@@ -142,7 +142,7 @@ impl Running {
 
     async fn attempt(&self, order: &Order) -> Result<Done, Failure> {
         let leader = self.raft.metrics().borrow().current_leader;
-        let Some(leader) = leader else { return Err(Failure::Retry("no member leads".to_owned())) };
+        let Some(leader) = leader else { return Err(Failure::Retry("no leader".to_owned())) };
         if leader == self.node_id {
             return self.execute(order.clone()).await;
         }
@@ -153,7 +153,7 @@ impl Running {
             Err(TransportError::Lost(reason)) if matches!(order, Order::Write(_)) => {
                 Err(Failure::Final(unknown(reason)))
             }
-            Err(error) => Err(Failure::Retry(format!("member {leader} leads, but does not answer: {error}"))),
+            Err(error) => Err(Failure::Retry(format!("leader {leader} is unreachable: {error}"))),
         }
     }
 
@@ -192,10 +192,10 @@ impl Running {
                     Ok(Done { index: log_id.map_or(0, |log_id| log_id.index).max(least), response: Response::None })
                 }
                 Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
-                    Err(Failure::Retry("the leader does not reach a majority of the members".to_owned()))
+                    Err(Failure::Retry("the leader cannot reach a quorum".to_owned()))
                 }
                 Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_))) => {
-                    Err(Failure::Retry("this member no longer leads".to_owned()))
+                    Err(Failure::Retry("this member is no longer the leader".to_owned()))
                 }
                 Err(RaftError::Fatal(fatal)) => Err(Failure::Final(StoreError::Failed { reason: fatal.to_string() })),
             },
@@ -212,10 +212,10 @@ impl Running {
             Ok(Ok(written)) => Ok(Done { index: written.log_id.index, response: written.data }),
             Ok(Err(RaftError::Fatal(fatal))) => Err(Failure::Final(StoreError::Failed { reason: fatal.to_string() })),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) if !logged.get() => {
-                Err(Failure::Retry(format!("member {} leads no more", self.node_id)))
+                Err(Failure::Retry(format!("member {} is no longer the leader", self.node_id)))
             }
             Ok(Err(error)) => Err(Failure::Final(unknown(error))),
-            Err(_) => Err(Failure::Final(unknown("a majority of the members does not answer"))),
+            Err(_) => Err(Failure::Final(unknown("timed out waiting for a quorum"))),
         }
     }
 }

@@ -143,7 +143,7 @@ impl Service {
     /// Executes a peer's order. An error that is final here may be retryable for the peer.
     async fn lead(&self, order: Order) -> Result<Done, Failure> {
         self.running.execute(order).await.map_err(|failure| match failure {
-            Failure::Final(StoreError::Stopped) => Failure::Retry("the leader is closing".to_owned()),
+            Failure::Final(StoreError::Stopped) => Failure::Retry("the leader is shutting down".to_owned()),
             Failure::Final(StoreError::Failed { reason }) => Failure::Final(unknown(reason)),
             // Paths are encoded as UTF-8.
             Failure::Final(StoreError::DiskFull { dir, bytes_free, bytes_needed }) => {

@@ -66,7 +66,7 @@ impl Snapshots {
         match applied {
             Ok(applied) => Some((meta_of(&applied), file)),
             Err(error) => {
-                tracing::warn!(dir = %self.dir.display(), %error, "cannot read the snapshot");
+                tracing::warn!(dir = %self.dir.display(), %error, "failed to read the snapshot; a new one will be created");
                 None
             }
         }
@@ -116,7 +116,7 @@ impl Snapshots {
         if !is_full {
             return built;
         }
-        tracing::warn!(dir = %self.dir.display(), "the disk has no room for a snapshot, so the log stays");
+        tracing::warn!(dir = %self.dir.display(), "not enough disk space for a snapshot; keeping the log");
         self.current().map_or_else(|| Ok((SnapshotMeta::default(), File::open(&self.dir)?)), Ok)
     }
 
@@ -125,7 +125,7 @@ impl Snapshots {
         let path = self.path("received");
         let (applied, _) = read_applied(File::open(&path)?)?;
         if applied.log_id != meta.last_log_id {
-            return Err(invalid("the snapshot is not the one that was announced"));
+            return Err(invalid("the received snapshot does not match its metadata"));
         }
         self.replace(&path, meta)
     }
@@ -156,7 +156,7 @@ impl Snapshots {
         let mut batch = WriteBatch::default();
         batch.delete_range_cf(db.family(STATE), [0; Position::LEN], [u8::MAX; Position::LEN]);
         while let Some(frame) = frames.next()? {
-            let (at, record) = frame.split_at_checked(Position::LEN).ok_or_else(|| invalid("a record is cut short"))?;
+            let (at, record) = frame.split_at_checked(Position::LEN).ok_or_else(|| invalid("truncated record"))?;
             batch.put_cf(db.family(STATE), at, record);
             if batch.size_in_bytes() > LOAD_BATCH_BYTES {
                 db.write(std::mem::take(&mut batch), false)?;

@@ -61,7 +61,7 @@ impl Space {
         if let (SpaceUse::Grow(more), 1..) = (wanted, self.quota_bytes) {
             let bytes = self.used_bytes.load(Ordering::Relaxed).saturating_add(more);
             if bytes > self.quota_bytes {
-                let reason = format!("{bytes} bytes of data, of at most {}", self.quota_bytes);
+                let reason = format!("{bytes} bytes of data, quota is {}", self.quota_bytes);
                 return Err(StoreError::QuotaExceeded { reason });
             }
         }

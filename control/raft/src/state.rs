@@ -138,6 +138,6 @@ fn read_error(error: Error<io::Error>) -> StoreError {
     match error {
         Error::Refused(refusal) => refusal.into(),
         Error::Missing(_) => StoreError::Failed { reason: error.to_string() },
-        Error::Backend(source) => StoreError::Failed { reason: format!("the state cannot be read: {source}") },
+        Error::Backend(source) => StoreError::Failed { reason: format!("failed to read the state: {source}") },
     }
 }

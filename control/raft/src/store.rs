@@ -130,7 +130,7 @@ impl Store {
             match running.hand_over(None).await {
                 // Serve the peers that still send requests to this member.
                 Ok(()) => tokio::time::sleep(running.timing.heartbeat).await,
-                Err(error) => tracing::debug!(?error, "no other member takes over"),
+                Err(error) => tracing::debug!(?error, "failed to transfer leadership"),
             }
         }
         drop(self.inner.running.write().unwrap_or_else(std::sync::PoisonError::into_inner).take());

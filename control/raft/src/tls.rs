@@ -83,7 +83,7 @@ impl Tls {
             return Ok(channel.clone());
         }
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| TransportError::NotSent(format!("{address:?} is no address: {error}")))?;
+            .map_err(|error| TransportError::NotSent(format!("invalid address {address:?}: {error}")))?;
         let endpoint =
             endpoint.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE).keep_alive_while_idle(true);
         let (client, to) = (Arc::clone(&self.client), address.to_owned());
@@ -113,7 +113,9 @@ impl Transport for Tls {
         async move {
             let listener = match listener.and_then(TcpListener::from_std) {
                 Ok(listener) => listener,
-                Err(error) => return tracing::error!(%error, "other members cannot reach this one"),
+                Err(error) => {
+                    return tracing::error!(%error, "failed to listen for peers; other members cannot reach this one");
+                }
             };
             let service = move |certificate: Option<&CertificateDer<'_>>| {
                 let answers = Answers { handler: certificate.map(|_| Arc::clone(&handler)) };
@@ -170,7 +172,7 @@ struct Answers {
 impl Member for Answers {
     async fn call(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let Some(handler) = &self.handler else {
-            return Err(Status::unauthenticated("only members of the store may call"));
+            return Err(Status::unauthenticated("a store member certificate is required"));
         };
         match handler.handle(request.into_inner().body).await {
             Ok(body) => Ok(Response::new(Message { body })),

@@ -62,6 +62,6 @@ impl Peers {
         request: &Request,
     ) -> Result<T, TransportError> {
         let answer = self.transport.call(target, address, encode(request).into()).await?;
-        decode(&answer).map_err(|error| TransportError::Lost(format!("member {target} answered strangely: {error}")))
+        decode(&answer).map_err(|error| TransportError::Lost(format!("invalid response from member {target}: {error}")))
     }
 }

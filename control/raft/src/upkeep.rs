@@ -61,12 +61,12 @@ pub(crate) async fn run(running: Arc<Running>) {
         let over = running.state.deadlines.update(running.state.machine().leases());
         let is_leader = running.leads();
         if is_leader && let Err(error) = end(&running, over).await {
-            tracing::warn!(%error, "cannot end leases whose time is over");
+            tracing::warn!(%error, "failed to expire leases; will retry");
         }
         if running.space.quota_bytes > 0
             && let Err(error) = make_room(&running, is_leader, &mut rewritten).await
         {
-            tracing::warn!(%error, "cannot make room in the store");
+            tracing::warn!(%error, "failed to reclaim store space; will retry");
         }
     }
 }
@@ -86,12 +86,12 @@ async fn make_room(running: &Running, is_leader: bool, rewritten: &mut Revision)
     let before = space.used_bytes.swap(used, Ordering::Relaxed);
     if used < space.quota_bytes {
         if before >= space.quota_bytes {
-            tracing::info!(used, quota = space.quota_bytes, "the store has room again");
+            tracing::info!(used, quota = space.quota_bytes, "store is below its quota again; accepting writes");
         }
         return Ok(());
     }
     if before < space.quota_bytes {
-        tracing::warn!(used, quota = space.quota_bytes, "the store has reached its quota, and refuses writes");
+        tracing::warn!(used, quota = space.quota_bytes, "store quota reached; rejecting writes");
     }
     let header = state.machine().header();
     if is_leader && header.revision > header.compact_revision {

@@ -64,7 +64,7 @@ impl CertificateRequest {
         let (trailing, request) =
             X509CertificationRequest::from_der(&block.contents).map_err(|_| CertificateRequestError::Malformed)?;
         if !trailing.is_empty() || parse_x509_pem(after).is_ok() {
-            return Err(Ambiguous("give one PEM block, with nothing after the request"));
+            return Err(Ambiguous("expected one PEM block, with nothing after the request"));
         }
         request.verify_signature().map_err(|_| CertificateRequestError::Signature)?;
         let info = &request.certification_request_info;
@@ -83,7 +83,7 @@ impl CertificateRequest {
             _ => None,
         });
         lists.next().into_iter().flatten().try_for_each(|name| found.add(name))?;
-        lists.next().map_or(Ok(found), |_| Err(Ambiguous("it may have only one list of alternative names")))
+        lists.next().map_or(Ok(found), |_| Err(Ambiguous("only one subject alternative name extension is allowed")))
     }
 
     fn add(&mut self, name: &GeneralName<'_>) -> Result<(), CertificateRequestError> {

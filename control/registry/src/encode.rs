@@ -67,7 +67,7 @@ impl SerializeStruct for Fields {
 macro_rules! refuse {
     ($($method:ident($($argument:ty),*) -> $output:ident;)+) => {
         $(fn $method(self, $(_: $argument),*) -> Result<Self::$output, Error> {
-            Err(Error::custom("it is no struct"))
+            Err(Error::custom("expected a struct"))
         })+
     };
 }
@@ -133,6 +133,6 @@ impl Serializer for Struct {
         _: &'static str,
         _: &T,
     ) -> Result<Vec<u8>, Error> {
-        Err(Error::custom("it is no struct"))
+        Err(Error::custom("expected a struct"))
     }
 }

@@ -15,7 +15,7 @@ pub const NAME: Column = Column {
     name: Cow::Borrowed("Name"),
     kind: ColumnType::String,
     format: Cow::Borrowed("name"),
-    description: Cow::Borrowed("Unique in its scope."),
+    description: Cow::Borrowed("Name of the object, unique in its scope."),
     priority: 0,
 };
 pub(crate) const AGE: Column = text("Age", "Time since the object was created.");
@@ -24,7 +24,7 @@ pub(crate) const NAME_AND_AGE: &[Column] = &[NAME, AGE];
 
 /// The columns of the `scale` subresource.
 pub const SCALE: &[Column] =
-    &[NAME, number("Desired", "How many there should be."), number("Available", "How many there are."), AGE];
+    &[NAME, number("Desired", "Desired number of replicas."), number("Available", "Current number of replicas."), AGE];
 
 /// Cells for [`SCALE`].
 #[must_use]

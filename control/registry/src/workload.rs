@@ -19,7 +19,7 @@ pub(crate) const NOT_NEGATIVE: &str = "must be greater than or equal to 0";
 
 pub(crate) const CONTAINERS: Column = table::wide("Containers", "Names of each container in the template.");
 pub(crate) const IMAGES: Column = table::wide("Images", "Images referenced by each container in the template.");
-pub(crate) const SELECTOR: Column = table::wide("Selector", "Which pods belong to it.");
+pub(crate) const SELECTOR: Column = table::wide("Selector", "Label selector for the pods.");
 
 /// How upstream's messages name a kind.
 #[derive(Clone, Copy)]

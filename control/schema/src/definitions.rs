@@ -124,8 +124,8 @@ fn with_metadata(schema: &Value, meta: &str) -> Value {
     let text = |description: &str| json!({"description": description, "type": "string"});
     let properties = schema["properties"].take();
     let mut properties = if let Value::Object(properties) = properties { properties } else { Map::new() };
-    properties.insert("apiVersion".to_owned(), text("APIVersion defines the schema that this object is in."));
-    properties.insert("kind".to_owned(), text("The name of this object's type."));
+    properties.insert("apiVersion".to_owned(), text("APIVersion defines the versioned schema of this object."));
+    properties.insert("kind".to_owned(), text("The kind of this object."));
     let about = "Standard object's metadata, which all kinds have.";
     let meta = json!({"description": about, "allOf": [{"$ref": format!("{}{meta}", v3::PREFIX)}]});
     properties.insert("metadata".to_owned(), meta);

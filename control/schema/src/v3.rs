@@ -73,14 +73,14 @@ pub(crate) fn list(kind: &str, item: &str, meta: &str) -> Map<String, Value> {
         "type": "object",
         "required": ["items"],
         "properties": {
-            "apiVersion": text("APIVersion defines the schema that this list is in."),
+            "apiVersion": text("APIVersion defines the versioned schema of this list."),
             "items": {
-                "description": format!("The objects, each a {kind}."),
+                "description": format!("The list of {kind} objects."),
                 "type": "array",
                 "items": {"$ref": format!("{PREFIX}{item}")},
             },
-            "kind": text("The name of this list's type."),
-            "metadata": {"description": "The list's own metadata.", "allOf": [{"$ref": format!("{PREFIX}{meta}")}]},
+            "kind": text("The kind of this list."),
+            "metadata": {"description": "Standard list metadata.", "allOf": [{"$ref": format!("{PREFIX}{meta}")}]},
         },
     });
     match schema {

@@ -60,6 +60,6 @@ pub enum Error<E: std::error::Error + 'static> {
     #[error("record {0} is missing from the state")]
     Missing(Position),
     /// The backend failed. After a failed write, the state machine must be discarded.
-    #[error("the state cannot be read")]
+    #[error("failed to read the state")]
     Backend(#[source] E),
 }

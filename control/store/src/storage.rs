@@ -121,7 +121,7 @@ pub enum StoreError {
     #[error("invalid transaction")]
     InvalidTxn(#[source] Refusal),
     /// The transaction has too many bytes of keys and values.
-    #[error("request is too large: {bytes} bytes, of at most {bytes_max}")]
+    #[error("request is too large: {bytes} bytes, limit is {bytes_max}")]
     TooLarge {
         /// The transaction's size.
         bytes: usize,
@@ -147,7 +147,7 @@ pub enum StoreError {
         reason: String,
     },
     /// The store is unreachable or has no quorum. Retry.
-    #[error("the store does not answer: {reason}")]
+    #[error("the store is unavailable: {reason}")]
     Unavailable {
         /// The cause.
         reason: String,

@@ -143,7 +143,7 @@ async fn pod_ranges_of_nodes_are_unique() {
     let server = Server::start().await;
     let nodes: Api<Node> = Api::all(server.client());
     nodes.create(&PostParams::default(), &node("a", "10.42.0.0/24")).await.unwrap();
-    let taken = "the range is allocated to another node";
+    let taken = "the CIDR is allocated to another node";
     let (code, message) = refused(nodes.create(&PostParams::default(), &node("b", "10.42.0.0/24")).await);
     assert_eq!((code, message.contains(taken)), (422, true), "{message}");
     nodes.create(&PostParams::default(), &from_value(json!({"metadata": {"name": "b"}})).unwrap()).await.unwrap();

@@ -48,7 +48,7 @@ pub struct Credentials {
 
 /// An invalid endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{endpoint:?} is no endpoint: write https://HOST:PORT")]
+#[error("invalid endpoint {endpoint:?}: expected https://HOST:PORT")]
 pub struct EndpointError {
     /// The endpoint as given.
     pub endpoint: String,

@@ -44,7 +44,7 @@ pub(super) fn watch(
             match cluster {
                 // The store was restored from a backup, so the watcher's state may be invalid.
                 Some(before) if before != header.cluster_id => {
-                    Err(StoreError::Failed { reason: "another cluster answers at the store's endpoints".to_owned() })?;
+                    Err(StoreError::Failed { reason: "the cluster ID at the store's endpoints has changed".to_owned() })?;
                 }
                 Some(_) if next > current + 1 => Err(StoreError::FutureRevision { revision: next, current })?,
                 _ => cluster = Some(header.cluster_id),
@@ -81,7 +81,7 @@ pub(super) fn watch(
                     }
                 },
             };
-            tracing::info!(reason = why.message(), next, "a watch of the store was interrupted and goes on");
+            tracing::info!(reason = why.message(), next, "store watch interrupted; resuming");
             endpoints.leave(at);
             tokio::time::sleep(RETRY).await;
         }
@@ -98,7 +98,7 @@ async fn open(endpoints: &Endpoints, request: WatchCreateRequest) -> (usize, Res
     let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
     let opened = match tokio::time::timeout(REQUEST_TIMEOUT, client.watch(request)).await {
         Ok(opened) => opened.map(tonic::Response::into_inner),
-        Err(_) => Err(Status::deadline_exceeded("no answer in time")),
+        Err(_) => Err(Status::deadline_exceeded("request timed out")),
     };
     (at, opened)
 }

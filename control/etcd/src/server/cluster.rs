@@ -31,7 +31,7 @@ impl Cluster for Front {
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
         let urls = request.into_inner().peer_urls;
         let [url] = &urls[..] else {
-            return Err(Status::invalid_argument("etcdserver: a member has one peer URL"));
+            return Err(Status::invalid_argument("etcdserver: exactly one peer URL is required"));
         };
         let address = url.split_once("://").map_or(url.as_str(), |(_, address)| address).to_owned();
         let id = rand::random::<u32>().max(2).into();
@@ -45,11 +45,11 @@ impl Cluster for Front {
         &self,
         _: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        Err(Status::unimplemented("etcdserver: a member votes by itself when it has caught up"))
+        Err(Status::unimplemented("etcdserver: learners are promoted automatically once they have caught up"))
     }
 
     async fn member_update(&self, _: Request<MemberUpdateRequest>) -> Result<Response<MemberUpdateResponse>, Status> {
-        Err(Status::unimplemented("etcdserver: a member tells its address itself when it starts"))
+        Err(Status::unimplemented("etcdserver: members advertise their own address at startup"))
     }
 }
 

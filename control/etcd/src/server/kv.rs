@@ -55,7 +55,7 @@ impl Kv for Front {
 }
 
 fn unexpected() -> Status {
-    Status::internal("the store answered something else")
+    Status::internal("unexpected response from the store")
 }
 
 /// The range to read for a request. Sorting or filtering requires the whole range.

@@ -77,7 +77,7 @@ impl Maintenance for Front {
     type SnapshotStream = BoxStream<'static, Result<SnapshotResponse, Status>>;
 
     async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        let failed = |source: std::io::Error| Status::internal(format!("cannot write a snapshot: {source}"));
+        let failed = |source: std::io::Error| Status::internal(format!("failed to write a snapshot: {source}"));
         // The file is unnamed, so it needs no cleanup.
         let file = tempfile::tempfile_in(&*self.scratch).map_err(failed)?;
         let (file, len) = snapshot::write(&*self.store, file).await.map_err(|error| error_status(&error))?;
@@ -121,7 +121,7 @@ impl Front {
         });
         let (checksum, after) = checksum.await?;
         if after != compacted {
-            return Err(Status::unavailable("etcdserver: the history was compacted meanwhile, try again"));
+            return Err(Status::unavailable("etcdserver: the history was compacted concurrently, try again"));
         }
         Ok(HashKvResponse {
             header: self.header(current),
@@ -160,7 +160,7 @@ impl Front {
         }));
         let compacted = header.await.map_err(|error| error_status(&error))?.compact_revision;
         let result = result.lock().unwrap_or_else(PoisonError::into_inner).take();
-        Ok((result.ok_or_else(|| Status::internal("the store was not read"))?, compacted))
+        Ok((result.ok_or_else(|| Status::internal("the store scan returned no result"))?, compacted))
     }
 }
 

@@ -231,9 +231,9 @@ impl Reader {
                 newest = Some((transaction, u64::from(u32_at(&meta, 8)?), u64_at(&meta, 16)?));
             }
         }
-        let (_, page_len, root) = newest.ok_or_else(|| invalid("it has no database"))?;
+        let (_, page_len, root) = newest.ok_or_else(|| invalid("no valid meta page"))?;
         if page_len < HEADER_LEN as u64 {
-            return Err(invalid("its pages are too short"));
+            return Err(invalid("page size too small"));
         }
         let len = file.metadata()?.len();
         Ok(Reader { file, len, page_len, root, unread: Cell::new(0) })
@@ -269,12 +269,12 @@ impl Reader {
     }
 
     fn page(&self, number: u64) -> io::Result<Vec<u8>> {
-        let at = number.checked_mul(self.page_len).ok_or_else(|| invalid("a page does not exist"))?;
+        let at = number.checked_mul(self.page_len).ok_or_else(|| invalid("missing page"))?;
         let mut header = [0; HEADER_LEN];
         self.file.read_exact_at(&mut header, at)?;
         let len = (u64::from(u32_at(&header, 12)?) + 1) * self.page_len;
         if u64_at(&header, 0)? != number || at.saturating_add(len) > self.len {
-            return Err(invalid("a page is damaged"));
+            return Err(invalid("corrupt page"));
         }
         self.count(len)?;
         let mut page = vec![0; usize::try_from(len).map_err(io::Error::other)?];
@@ -283,13 +283,13 @@ impl Reader {
     }
 
     fn count(&self, bytes: u64) -> io::Result<()> {
-        let unread = self.unread.get().checked_sub(bytes).ok_or_else(|| invalid("its pages or entries overlap"))?;
+        let unread = self.unread.get().checked_sub(bytes).ok_or_else(|| invalid("overlapping pages or entries"))?;
         self.unread.set(unread);
         Ok(())
     }
 
     fn walk(&self, page: &[u8], depth_left: usize, visit: Visit<'_>) -> io::Result<()> {
-        let cut = || invalid("an element is cut short");
+        let cut = || invalid("truncated element");
         let kind = u32_at(page, 8)?;
         for number in 0..(kind >> 16) as usize {
             let at = HEADER_LEN + ELEMENT_LEN * number;
@@ -305,7 +305,7 @@ impl Reader {
             } else if kind & u32::from(BRANCH) != 0 && depth_left > 0 {
                 self.walk(&self.page(u64_at(page, at + 8)?)?, depth_left - 1, visit)?;
             } else {
-                return Err(invalid("a page is of another kind"));
+                return Err(invalid("unexpected page type"));
             }
         }
         Ok(())
@@ -314,7 +314,7 @@ impl Reader {
 
 fn u32_at(bytes: &[u8], at: usize) -> io::Result<u32> {
     let bytes = bytes.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
-    bytes.map(u32::from_le_bytes).ok_or_else(|| invalid("a page is cut short"))
+    bytes.map(u32::from_le_bytes).ok_or_else(|| invalid("truncated page"))
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> io::Result<u64> {

@@ -59,7 +59,7 @@ impl<R: Read> Reader<R> {
     pub(super) fn new(file: R) -> io::Result<Reader<R>> {
         let mut reader = Reader { file: BufReader::new(file), hash: Sha256::new() };
         if reader.read(MAGIC.len())? != MAGIC {
-            return Err(invalid("not a snapshot of this version"));
+            return Err(invalid("unsupported snapshot format"));
         }
         Ok(reader)
     }
@@ -69,7 +69,7 @@ impl<R: Read> Reader<R> {
         let len = self.read(size_of::<u32>())?.try_into().expect("as many bytes as were asked for");
         let len = u32::from_le_bytes(len) as usize;
         if len > FRAME_BYTES_MAX {
-            return Err(invalid("a frame of the snapshot is too large"));
+            return Err(invalid("snapshot frame too large"));
         }
         if len > 0 {
             return self.read(len).map(Some);
@@ -77,7 +77,7 @@ impl<R: Read> Reader<R> {
         let mut given = [0; 32];
         self.file.read_exact(&mut given)?;
         if self.hash.finalize_reset().as_slice() != given {
-            return Err(invalid("the snapshot's checksum does not match"));
+            return Err(invalid("snapshot checksum mismatch"));
         }
         Ok(None)
     }

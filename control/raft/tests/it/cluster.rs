@@ -21,7 +21,7 @@ async fn any_member_answers() {
         let store = fleet.store(id);
         let mut watch = store.watch(Bytes::from("a"), None, 0);
         assert_eq!(store.txn(put("a", revision.to_string())).await.unwrap().revision, revision);
-        assert_eq!(next(&mut watch).await.unwrap().revision, revision, "watches follow the own member");
+        assert_eq!(next(&mut watch).await.unwrap().revision, revision, "watches follow the local member");
         for id in fleet.ids() {
             let now = fleet.store(id).range(all(0)).await.unwrap();
             assert_eq!((now.revision, pairs(&now)), (revision, vec![("a".into(), revision.to_string())]));
@@ -50,7 +50,7 @@ async fn any_member_answers() {
         fleet.start(id).await;
     }
     for id in 1..=3 {
-        assert_eq!(fleet.store(id).read_index().await, Ok(15), "all is there after a restart of all");
+        assert_eq!(fleet.store(id).read_index().await, Ok(15), "all data survives a restart of all members");
     }
     assert_eq!(fleet.store(3).txn(put("b", "1")).await.unwrap().revision, 16);
 }
@@ -124,7 +124,7 @@ async fn the_loss_of_the_leader_loses_nothing() {
         fleet.start(leader).await;
     }
     let revisions: BTreeSet<Revision> = acks.iter().map(|ack| ack.revision).collect();
-    assert_eq!(revisions.len(), acks.len(), "a revision was given twice");
+    assert_eq!(revisions.len(), acks.len(), "a revision was assigned twice");
     for id in fleet.ids() {
         check_history(fleet.store(id), &acks).await;
     }
@@ -157,7 +157,10 @@ async fn members_that_the_log_cannot_help_get_a_snapshot() {
     // One chunk was lost in transit (two with two leaders), and some during membership changes.
     let (sent, needed) =
         (fleet.ids().into_iter().map(|id| fleet.line(id).chunks()).sum::<u64>(), parts(&fleet, 3) + parts(&fleet, 4));
-    assert!(sent > 10 && sent < needed + 6, "{sent} parts were sent for {needed}: an interrupted transfer goes on");
+    assert!(
+        sent > 10 && sent < needed + 6,
+        "{sent} chunks were sent for {needed}: an interrupted transfer must resume"
+    );
 
     // Member 4 replaces member 1, even if that is the leader.
     fleet.store(4).remove_member(1).await.unwrap();
@@ -192,7 +195,7 @@ async fn a_member_that_was_cut_off_does_not_depose_the_leader() {
         let refused = fleet.store(other).txn(put("a", "lost")).await;
         assert!(matches!(refused, Err(StoreError::Unavailable { .. })), "{refused:?}");
         let tries = async |fleet: &Fleet| fleet.line(other).pre_votes() > before + 1;
-        fleet.wait_for("it would like an election", tries).await;
+        fleet.wait_for("the member starts a pre-vote", tries).await;
         fleet.line(other).set_cut(false);
         fleet.store(other).ready().await.unwrap();
         fleet.leader().await == leader
@@ -219,7 +222,7 @@ async fn leadership_can_be_transferred() {
         let transfer = async |fleet: &Fleet| {
             fleet.store(1).transfer_leadership(Some(to)).await.is_ok() && fleet.leader().await.0 == to
         };
-        fleet.wait_for("the member leads", transfer).await;
+        fleet.wait_for("the member is the leader", transfer).await;
     }
     let refused = fleet.store(1).transfer_leadership(Some(9)).await;
     assert!(matches!(refused, Err(StoreError::Invalid { .. })), "{refused:?}");
@@ -268,7 +271,14 @@ async fn clients_without_a_certificate_are_refused() {
     let request = Bytes::from_static(&[5]);
     assert!(member.call(1, &address, request.clone()).await.is_ok());
     let stranger = Tls::new(listen(), pki.server(), pki.client_without_certificate()).unwrap();
-    assert!(stranger.call(1, &address, request.clone()).await.unwrap_err().to_string().contains("only members"));
+    assert!(
+        stranger
+            .call(1, &address, request.clone())
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("member certificate is required")
+    );
     let stranger = Tls::new(listen(), pki.server(), Pki::new().client()).unwrap();
     assert!(stranger.call(1, &address, request).await.is_err());
 }

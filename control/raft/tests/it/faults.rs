@@ -101,7 +101,7 @@ impl Members {
         let deadline = Instant::now() + BOUND;
         while counts.values().any(|count| *count < WRITES) {
             let left = deadline.checked_duration_since(Instant::now()).unwrap_or(Duration::ZERO);
-            assert!(!left.is_zero(), "writes do not go on: {counts:?}");
+            assert!(!left.is_zero(), "writes make no progress: {counts:?}");
             match self.news.1.recv_timeout(left) {
                 Ok((id, News::Leads)) => self.leader = id,
                 Ok((id, News::Ack(ack))) => {
@@ -176,7 +176,7 @@ async fn survive(faults: &'static [Fault], disks: BTreeMap<NodeId, Disk>) {
     };
     let (acks, _disks) = tokio::task::spawn_blocking(run).await.unwrap();
     let revisions: BTreeSet<Revision> = acks.iter().map(|ack| ack.revision).collect();
-    assert_eq!(revisions.len(), acks.len(), "a revision was given twice");
+    assert_eq!(revisions.len(), acks.len(), "a revision was assigned twice");
     for id in 1..=3 {
         fleet.start(id).await;
     }

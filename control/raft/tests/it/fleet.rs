@@ -121,7 +121,7 @@ impl Fleet {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(BOUND, waiting).await.unwrap_or_else(|_| panic!("not in time: {what}"));
+        tokio::time::timeout(BOUND, waiting).await.unwrap_or_else(|_| panic!("timed out: {what}"));
     }
 }
 

@@ -26,8 +26,8 @@ impl Kind for ApiServices {
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("Service", "The Service that answers, or Local."),
-        table::text("Available", "Whether requests can be answered."),
+        table::text("Service", "Service that serves the API, or Local."),
+        table::text("Available", "Whether the API is available."),
         table::AGE,
     ];
 

@@ -54,10 +54,10 @@ impl Kind for CertificateSigningRequests {
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::AGE,
-        table::text("SignerName", "Who is to sign it."),
-        table::text("Requestor", "Who asked."),
-        table::text("RequestedDuration", "How long the certificate is to be valid."),
-        table::text("Condition", "What was decided."),
+        table::text("SignerName", "Name of the requested signer."),
+        table::text("Requestor", "User who created the request."),
+        table::text("RequestedDuration", "Requested validity of the certificate."),
+        table::text("Condition", "Approval and issuance status."),
     ];
     const FIELDS: &'static [&'static str] = &["metadata.name", "spec.signerName"];
 

@@ -18,9 +18,9 @@ impl Kind for ComponentStatuses {
     const DEPRECATION: Option<&'static str> = Some("v1 ComponentStatus is deprecated in v1.19+");
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("Status", "Whether it works."),
-        table::text("Message", "What it answered."),
-        table::text("Error", "Why it does not work."),
+        table::text("Status", "Health of the component."),
+        table::text("Message", "Response to the health check."),
+        table::text("Error", "Error from the health check."),
     ];
 
     fn row(object: &ComponentStatus, _: Timestamp) -> Vec<Cell> {

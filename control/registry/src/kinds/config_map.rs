@@ -21,7 +21,7 @@ impl Kind for ConfigMaps {
 
     const SINGULAR: &'static str = "configmap";
     const SHORT_NAMES: &'static [&'static str] = &["cm"];
-    const COLUMNS: &'static [Column] = &[table::NAME, table::number("Data", "How many entries it has."), table::AGE];
+    const COLUMNS: &'static [Column] = &[table::NAME, table::number("Data", "Number of data entries."), table::AGE];
 
     fn validate(object: &ConfigMap) -> Vec<FieldError> {
         let mut errors = Errors::new();

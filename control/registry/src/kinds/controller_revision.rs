@@ -18,7 +18,7 @@ impl Kind for ControllerRevisions {
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::text("Controller", "Controller of the object"),
-        table::text("Revision", "Its place among the revisions of the same controller."),
+        table::text("Revision", "Revision number."),
         table::AGE,
     ];
 

@@ -26,10 +26,10 @@ impl Kind for CronJobs {
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("Schedule", "When it runs, in cron's form."),
-        table::text("Timezone", "The time zone that the schedule is in."),
-        table::boolean("Suspend", "Whether no more Jobs are started."),
-        table::number("Active", "How many Jobs run now."),
+        table::text("Schedule", "Schedule in cron format."),
+        table::text("Timezone", "Time zone of the schedule."),
+        table::boolean("Suspend", "Whether new Jobs are suspended."),
+        table::number("Active", "Number of active Jobs."),
         table::text("Last Schedule", "Time since a Job was last started."),
         table::AGE,
         workload::CONTAINERS,

@@ -21,11 +21,11 @@ impl Kind for CsiDrivers {
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::boolean("AttachRequired", "Whether volumes are attached to nodes before they are mounted."),
-        table::boolean("PodInfoOnMount", "Whether the driver is told about the pod."),
-        table::boolean("StorageCapacity", "Whether the driver says how much storage is left."),
+        table::boolean("PodInfoOnMount", "Whether the driver gets pod information on mount."),
+        table::boolean("StorageCapacity", "Whether the driver reports storage capacity."),
         table::text("TokenRequests", "Audiences of the tokens that the driver gets."),
-        table::boolean("RequiresRepublish", "Whether volumes are published again and again."),
-        table::text("Modes", "What life cycle volumes may have."),
+        table::boolean("RequiresRepublish", "Whether volumes are republished periodically."),
+        table::text("Modes", "Supported volume lifecycle modes."),
         table::AGE,
     ];
 

@@ -22,7 +22,7 @@ impl Kind for CsiNodes {
     const SINGULAR: &'static str = "csinode";
     const NEEDS_VERSION: bool = true;
     const COLUMNS: &'static [Column] =
-        &[table::NAME, table::number("Drivers", "How many drivers the node has."), table::AGE];
+        &[table::NAME, table::number("Drivers", "Number of CSI drivers on the node."), table::AGE];
 
     fn validate(object: &CSINode) -> Vec<FieldError> {
         let mut errors = Errors::new();

@@ -20,8 +20,8 @@ impl Kind for CsiStorageCapacities {
     const NEEDS_VERSION: bool = true;
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("StorageClassName", "The class that it is about."),
-        table::text("Capacity", "How much is left."),
+        table::text("StorageClassName", "Name of the StorageClass."),
+        table::text("Capacity", "Available capacity."),
     ];
 
     fn validate(object: &CSIStorageCapacity) -> Vec<FieldError> {

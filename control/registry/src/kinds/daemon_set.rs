@@ -25,12 +25,12 @@ impl Kind for DaemonSets {
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::number("Desired", "How many nodes should run its pod."),
-        table::number("Current", "How many nodes run its pod and should."),
-        table::number("Ready", "How many nodes have a ready pod."),
-        table::number("Up-to-date", "How many nodes run a pod of the current template."),
-        table::number("Available", "How many nodes have a pod that has been ready for long enough."),
-        table::text("Node Selector", "The nodes that it is for."),
+        table::number("Desired", "Number of nodes that should run the pod."),
+        table::number("Current", "Number of eligible nodes that run the pod."),
+        table::number("Ready", "Number of nodes with a ready pod."),
+        table::number("Up-to-date", "Number of nodes with an up-to-date pod."),
+        table::number("Available", "Number of nodes with an available pod."),
+        table::text("Node Selector", "Node selector of the pod template."),
         table::AGE,
         workload::CONTAINERS,
         workload::IMAGES,

@@ -24,8 +24,8 @@ impl Kind for Deployments {
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::text("Ready", "Number of the pod with ready state."),
-        table::text("Up-to-date", "Pods that have the wanted template."),
-        table::text("Available", "Pods that have been ready for long enough."),
+        table::text("Up-to-date", "Number of pods with the desired template."),
+        table::text("Available", "Number of available pods."),
         table::AGE,
         workload::CONTAINERS,
         workload::IMAGES,

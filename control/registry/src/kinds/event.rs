@@ -32,20 +32,20 @@ impl Kind for Events {
     const SINGULAR: &'static str = "event";
     const SHORT_NAMES: &'static [&'static str] = &["ev"];
     const COLUMNS: &'static [Column] = &[
-        table::text("Last Seen", "When it was seen last."),
+        table::text("Last Seen", "Time since the last occurrence."),
         table::text("Type", "Normal or Warning."),
-        table::text("Reason", "Why, in a word."),
-        table::text("Object", "What it is about."),
-        table::wide("Subobject", "The part of the object that it is about."),
-        table::wide("Source", "Who reports it."),
-        table::text("Message", "What happened."),
-        table::wide("First Seen", "When it was seen first."),
-        table::wide("Count", "How often it was seen."),
+        table::text("Reason", "Short, machine-readable reason."),
+        table::text("Object", "Object that the event is about."),
+        table::wide("Subobject", "Part of the object that the event is about."),
+        table::wide("Source", "Component that reported the event."),
+        table::text("Message", "Description of the event."),
+        table::wide("First Seen", "Time since the first occurrence."),
+        table::wide("Count", "Number of occurrences."),
         Column {
             name: Cow::Borrowed("Name"),
             kind: ColumnType::String,
             format: Cow::Borrowed("name"),
-            description: Cow::Borrowed("Unique in its namespace."),
+            description: Cow::Borrowed("Name of the event, unique in its namespace."),
             priority: 1,
         },
     ];

@@ -27,11 +27,11 @@ impl Kind for HorizontalPodAutoscalers {
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("Reference", "What is scaled."),
-        table::text("Targets", "What is measured, and what it shall be."),
-        table::text("MinPods", "The least number of pods."),
-        table::text("MaxPods", "The greatest number of pods."),
-        table::text("Replicas", "How many pods there are."),
+        table::text("Reference", "Target resource to scale."),
+        table::text("Targets", "Current and target metric values."),
+        table::text("MinPods", "Minimum number of replicas."),
+        table::text("MaxPods", "Maximum number of replicas."),
+        table::text("Replicas", "Current number of pods."),
         table::AGE,
     ];
 

@@ -17,7 +17,7 @@ impl Kind for IpAddresses {
     const SINGULAR: &'static str = "ipaddress";
     const SHORT_NAMES: &'static [&'static str] = &["ip"];
     const COLUMNS: &'static [Column] =
-        &[table::NAME, table::text("ParentRef", "The object that the address is for."), table::AGE];
+        &[table::NAME, table::text("ParentRef", "Object that the address is allocated to."), table::AGE];
 
     fn validate(object: &IPAddress) -> Vec<FieldError> {
         let mut errors = Errors::new();

@@ -17,7 +17,8 @@ impl Kind for Leases {
     const CREATES_ON_UPDATE: bool = true;
     const SINGULAR: &'static str = "lease";
     const NEEDS_VERSION: bool = true;
-    const COLUMNS: &'static [Column] = &[table::NAME, table::text("Holder", "Who holds it."), table::AGE];
+    const COLUMNS: &'static [Column] =
+        &[table::NAME, table::text("Holder", "Identity of the lease holder."), table::AGE];
 
     fn validate(object: &Lease) -> Vec<FieldError> {
         let mut errors = Errors::new();

@@ -24,7 +24,7 @@ impl Kind for LimitRanges {
     const CREATES_ON_UPDATE: bool = true;
     const SINGULAR: &'static str = "limitrange";
     const SHORT_NAMES: &'static [&'static str] = &["limits"];
-    const COLUMNS: &'static [Column] = &[table::NAME, table::text("Created At", "When the object was created.")];
+    const COLUMNS: &'static [Column] = &[table::NAME, table::text("Created At", "Creation time of the object.")];
 
     fn default(object: &mut LimitRange) {
         for item in object.spec.iter_mut().flat_map(|spec| &mut spec.limits).filter(|item| item.type_ == "Container") {

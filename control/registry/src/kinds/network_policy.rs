@@ -22,7 +22,8 @@ impl Kind for NetworkPolicies {
 
     const SINGULAR: &'static str = "networkpolicy";
     const SHORT_NAMES: &'static [&'static str] = &["netpol"];
-    const COLUMNS: &'static [Column] = &[table::NAME, table::text("Pod-Selector", "Which pods it is for."), table::AGE];
+    const COLUMNS: &'static [Column] =
+        &[table::NAME, table::text("Pod-Selector", "Pods that the policy applies to."), table::AGE];
 
     fn default(object: &mut NetworkPolicy) {
         let Some(spec) = &mut object.spec else { return };

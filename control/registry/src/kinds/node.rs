@@ -26,10 +26,10 @@ impl Kind for Nodes {
         table::text("Status", "The status of the node"),
         table::text("Roles", "The roles of the node"),
         table::AGE,
-        table::text("Version", "What the node's daemon reports as its version."),
-        table::wide("Internal-IP", "Its address in the cluster."),
-        table::wide("External-IP", "Its address outside the cluster."),
-        table::wide("OS-Image", "What it runs."),
+        table::text("Version", "Kubelet version reported by the node."),
+        table::wide("Internal-IP", "Internal IP address of the node."),
+        table::wide("External-IP", "External IP address of the node."),
+        table::wide("OS-Image", "OS image reported by the node."),
         table::wide("Kernel-Version", "The kernel's version."),
         table::wide("Container-Runtime", "The container runtime's version."),
     ];
@@ -63,7 +63,7 @@ impl Kind for Nodes {
         let mut errors = Errors::new();
         for (i, claim) in Self::claims(new).into_iter().enumerate() {
             if !held.contains(&claim) && pools.is_claimed(&claim) {
-                errors.invalid(&path.index(i), claim.value, "the range is allocated to another node");
+                errors.invalid(&path.index(i), claim.value, "the CIDR is allocated to another node");
             }
         }
         if errors.is_empty() { Ok(()) } else { Err(errors.into_vec()) }

@@ -36,16 +36,16 @@ impl Kind for PersistentVolumes {
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("Capacity", "How much it holds."),
-        table::text("Access Modes", "How it may be mounted."),
-        table::text("Reclaim Policy", "What becomes of it without its claim."),
-        table::text("Status", "Whether it is bound to a claim."),
-        table::text("Claim", "The claim that it is bound to."),
-        table::text("StorageClass", "The class of storage that it belongs to."),
-        table::text("VolumeAttributesClass", "The class of attributes that it belongs to."),
-        table::text("Reason", "Why it is in this state, in a word."),
+        table::text("Capacity", "Capacity of the volume."),
+        table::text("Access Modes", "Access modes of the volume."),
+        table::text("Reclaim Policy", "Reclaim policy of the volume."),
+        table::text("Status", "Phase of the volume."),
+        table::text("Claim", "Claim that the volume is bound to."),
+        table::text("StorageClass", "StorageClass of the volume."),
+        table::text("VolumeAttributesClass", "VolumeAttributesClass of the volume."),
+        table::text("Reason", "Short reason for the current phase."),
         table::AGE,
-        table::wide("VolumeMode", "A file system or a block device."),
+        table::wide("VolumeMode", "Filesystem or Block."),
     ];
 
     fn default(object: &mut PersistentVolume) {

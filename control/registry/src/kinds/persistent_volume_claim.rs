@@ -24,14 +24,14 @@ impl Kind for PersistentVolumeClaims {
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("Status", "Whether a volume is bound to it."),
-        table::text("Volume", "The volume that is bound to it."),
-        table::text("Capacity", "How much the volume holds."),
-        table::text("Access Modes", "How the volume may be mounted."),
-        table::text("StorageClass", "The class of storage that it asks for."),
-        table::text("VolumeAttributesClass", "The class of attributes that it asks for."),
+        table::text("Status", "Phase of the claim."),
+        table::text("Volume", "Name of the bound volume."),
+        table::text("Capacity", "Capacity of the bound volume."),
+        table::text("Access Modes", "Access modes of the bound volume."),
+        table::text("StorageClass", "Requested StorageClass."),
+        table::text("VolumeAttributesClass", "Requested VolumeAttributesClass."),
         table::AGE,
-        table::wide("VolumeMode", "A file system or a block device."),
+        table::wide("VolumeMode", "Filesystem or Block."),
     ];
 
     fn default(object: &mut PersistentVolumeClaim) {

@@ -24,10 +24,10 @@ impl Kind for PriorityClasses {
     const FIELDS: &'static [&'static str] = &["metadata.name"];
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::number("Value", "The priority of its pods."),
-        table::boolean("Global-Default", "Whether it is for pods that name no class."),
+        table::number("Value", "Priority of pods in this class."),
+        table::boolean("Global-Default", "Whether this is the default priority class."),
         table::AGE,
-        table::text("PreemptionPolicy", "Whether its pods may take the place of others."),
+        table::text("PreemptionPolicy", "Whether pods in this class may preempt others."),
     ];
 
     fn default(object: &mut PriorityClass) {

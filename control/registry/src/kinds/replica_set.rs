@@ -12,9 +12,9 @@ use crate::workload::{self, REPLICAS, not_negative};
 /// The columns of ReplicaSets and ReplicationControllers.
 pub(super) const COLUMNS: &[Column] = &[
     table::NAME,
-    table::number("Desired", "How many pods are wanted."),
-    table::number("Current", "How many pods there are."),
-    table::number("Ready", "How many pods are ready."),
+    table::number("Desired", "Desired number of pods."),
+    table::number("Current", "Current number of pods."),
+    table::number("Ready", "Number of ready pods."),
     table::AGE,
     workload::CONTAINERS,
     workload::IMAGES,

@@ -50,7 +50,7 @@ impl JsonSchema for ContainerMetrics {
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
         json_schema!({
-            "description": "What a container uses.",
+            "description": "Resource usage of a container.",
             "type": "object",
             "properties": {
                 "name": {"description": "The container's name.", "type": "string"},
@@ -63,7 +63,7 @@ impl JsonSchema for ContainerMetrics {
 
 fn usage_schema(generator: &mut SchemaGenerator) -> Schema {
     json_schema!({
-        "description": "Amounts by resource. The memory is the working set.",
+        "description": "Usage by resource. Memory is the working set.",
         "type": "object",
         "additionalProperties": generator.subschema_for::<ApiQuantity>(),
     })
@@ -75,11 +75,11 @@ fn schema(generator: &mut SchemaGenerator, description: &str, own: (&str, Schema
         "description": description,
         "type": "object",
         "properties": {
-            "apiVersion": {"description": "The schema that this object is in.", "type": "string"},
-            "kind": {"description": "The name of this object's type.", "type": "string"},
+            "apiVersion": {"description": "The versioned schema of this object.", "type": "string"},
+            "kind": {"description": "The kind of this object.", "type": "string"},
             "metadata": generator.subschema_for::<ObjectMeta>(),
             "timestamp": generator.subschema_for::<Time>(),
-            "window": {"description": "The time before the timestamp that was measured.", "type": "string"},
+            "window": {"description": "The measurement window, which ends at the timestamp.", "type": "string"},
         },
         "required": ["timestamp", "window", own.0],
     });
@@ -165,14 +165,14 @@ macro_rules! measured {
 
 measured! {
     /// The resource usage of a node.
-    NodeMetrics, "nodes", ClusterResourceScope, "What a node uses.", usage: ResourceUsage, usage_schema
+    NodeMetrics, "nodes", ClusterResourceScope, "Resource usage of a node.", usage: ResourceUsage, usage_schema
 }
 
 measured! {
     /// The resource usage of a pod's containers.
-    PodMetrics, "pods", NamespaceResourceScope, "What a pod's containers use.",
+    PodMetrics, "pods", NamespaceResourceScope, "Resource usage of a pod's containers.",
     containers: Vec<ContainerMetrics>, |generator| json_schema!({
-        "description": "What each container uses.",
+        "description": "Resource usage of each container.",
         "type": "array",
         "items": generator.subschema_for::<ContainerMetrics>(),
         "x-kubernetes-list-type": "atomic",
@@ -187,9 +187,9 @@ fn in_seconds(duration: Duration) -> String {
 /// The columns of upstream's metrics-server.
 const COLUMNS: &[Column] = &[
     table::NAME,
-    table::text("cpu", "Used processor time, in cores."),
-    table::text("memory", "Used memory: the working set."),
-    table::text("Window", "The measured time."),
+    table::text("cpu", "CPU usage, in cores."),
+    table::text("memory", "Memory usage (working set)."),
+    table::text("Window", "Duration of the measurement window."),
 ];
 
 fn row<'a>(metadata: &ObjectMeta, usages: impl Iterator<Item = &'a ResourceUsage> + Clone, window: &str) -> Vec<Cell> {

@@ -38,8 +38,8 @@ impl Kind for ResourceQuotas {
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("Request", "What is used of what may be requested."),
-        table::text("Limit", "What is used of what limits may add up to."),
+        table::text("Request", "Used and hard limit for requests."),
+        table::text("Limit", "Used and hard limit for limits."),
         table::AGE,
     ];
 

@@ -18,8 +18,7 @@ impl Kind for RuntimeClasses {
 
     const SINGULAR: &'static str = "runtimeclass";
     const NEEDS_VERSION: bool = true;
-    const COLUMNS: &'static [Column] =
-        &[table::NAME, table::text("Handler", "What runs its pods on the node."), table::AGE];
+    const COLUMNS: &'static [Column] = &[table::NAME, table::text("Handler", "CRI runtime handler."), table::AGE];
 
     fn validate(object: &RuntimeClass) -> Vec<FieldError> {
         let mut errors = Errors::new();

@@ -21,8 +21,8 @@ impl Kind for Secrets {
     const SINGULAR: &'static str = "secret";
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("Type", "What the data is for."),
-        table::number("Data", "How many entries it has."),
+        table::text("Type", "Type of the secret."),
+        table::number("Data", "Number of data entries."),
         table::AGE,
     ];
     const FIELDS: &'static [&'static str] = &["metadata.name", "metadata.namespace", "type"];

@@ -16,7 +16,7 @@ impl Kind for ServiceAccounts {
     const SHORT_NAMES: &'static [&'static str] = &["sa"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Token];
     const COLUMNS: &'static [Column] =
-        &[table::NAME, table::number("Secrets", "How many secrets its pods may use."), table::AGE];
+        &[table::NAME, table::number("Secrets", "Number of mountable secrets."), table::AGE];
 
     fn row(object: &ServiceAccount, now: Timestamp) -> Vec<Cell> {
         let secrets = object.secrets.iter().flatten().count();

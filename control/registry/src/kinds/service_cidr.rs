@@ -19,8 +19,7 @@ impl Kind for ServiceCidrs {
     const SINGULAR: &'static str = "servicecidr";
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;
-    const COLUMNS: &'static [Column] =
-        &[table::NAME, table::text("CIDRs", "The ranges, one of each address family."), table::AGE];
+    const COLUMNS: &'static [Column] = &[table::NAME, table::text("CIDRs", "CIDRs, one per IP family."), table::AGE];
 
     with_status!(ServiceCIDR);
 

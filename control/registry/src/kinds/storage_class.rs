@@ -27,10 +27,10 @@ impl Kind for StorageClasses {
     const FIELDS: &'static [&'static str] = &["metadata.name"];
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("Provisioner", "Who makes its volumes."),
-        table::text("ReclaimPolicy", "What becomes of a volume that is released."),
-        table::text("VolumeBindingMode", "When a claim gets its volume."),
-        table::boolean("AllowVolumeExpansion", "Whether claims may grow."),
+        table::text("Provisioner", "Provisioner of the volumes."),
+        table::text("ReclaimPolicy", "Reclaim policy for released volumes."),
+        table::text("VolumeBindingMode", "When volumes are provisioned and bound."),
+        table::boolean("AllowVolumeExpansion", "Whether volumes can be expanded."),
         table::AGE,
     ];
 

@@ -23,10 +23,10 @@ impl Kind for VolumeAttachments {
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("Attacher", "What attaches the volume."),
+        table::text("Attacher", "Driver that attaches the volume."),
         table::text("PV", "The volume."),
-        table::text("Node", "The node that it is attached to."),
-        table::boolean("Attached", "Whether it is attached."),
+        table::text("Node", "Node that the volume is attached to."),
+        table::boolean("Attached", "Whether the volume is attached."),
         table::AGE,
     ];
 

@@ -19,8 +19,7 @@ impl Kind for VolumeAttributesClasses {
 
     const SINGULAR: &'static str = "volumeattributesclass";
     const SHORT_NAMES: &'static [&'static str] = &["vac"];
-    const COLUMNS: &'static [Column] =
-        &[table::NAME, table::text("DriverName", "The driver that knows the attributes."), table::AGE];
+    const COLUMNS: &'static [Column] = &[table::NAME, table::text("DriverName", "Name of the CSI driver."), table::AGE];
 
     fn validate(object: &VolumeAttributesClass) -> Vec<FieldError> {
         let mut errors = Errors::new();

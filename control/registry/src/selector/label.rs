@@ -143,7 +143,7 @@ impl LabelSelector {
                 Operator::Exists => "Exists",
                 Operator::DoesNotExist => "DoesNotExist",
                 Operator::GreaterThan | Operator::LessThan => {
-                    return Err(SelectorError(format!("{requirement}: numbers cannot be compared here")));
+                    return Err(SelectorError(format!("{requirement}: numeric comparisons are not supported here")));
                 }
             };
             let values =

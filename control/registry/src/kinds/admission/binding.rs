@@ -15,8 +15,8 @@ use crate::table;
 const ACTIONS: [&str; 3] = ["Audit", "Deny", "Warn"];
 const COLUMNS: &[Column] = &[
     table::NAME,
-    table::text("PolicyName", "The policy that it binds."),
-    table::text("ParamRef", "Where the policy's parameters are."),
+    table::text("PolicyName", "Name of the bound policy."),
+    table::text("ParamRef", "Reference to the policy's parameters."),
     table::AGE,
 ];
 

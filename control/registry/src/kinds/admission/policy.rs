@@ -59,8 +59,8 @@ impl Kind for ValidatingAdmissionPolicies {
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::number("Validations", "How many validations there are."),
-        table::text("ParamKind", "The kind of its parameters."),
+        table::number("Validations", "Number of validations."),
+        table::text("ParamKind", "Kind of the policy's parameters."),
         table::AGE,
     ];
 
@@ -110,8 +110,8 @@ impl Kind for MutatingAdmissionPolicies {
     const CATEGORIES: &'static [&'static str] = &["api-extensions"];
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::number("Mutations", "How many mutations there are."),
-        table::text("ParamKind", "The kind of its parameters."),
+        table::number("Mutations", "Number of mutations."),
+        table::text("ParamKind", "Kind of the policy's parameters."),
         table::AGE,
     ];
 

@@ -20,7 +20,7 @@ const TIMEOUT_SECONDS: i32 = 10;
 const TIMEOUT_SECONDS_MAX: i32 = 30;
 const HTTPS_PORT: i32 = 443;
 const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
-const COLUMNS: &[Column] = &[table::NAME, table::number("Webhooks", "How many webhooks there are."), table::AGE];
+const COLUMNS: &[Column] = &[table::NAME, table::number("Webhooks", "Number of webhooks."), table::AGE];
 
 pub(crate) struct ValidatingWebhookConfigurations;
 

@@ -23,7 +23,7 @@ impl Kind for ResourceClaims {
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;
     const COLUMNS: &'static [Column] =
-        &[table::NAME, table::text("State", "Whether it is allocated and reserved."), table::AGE];
+        &[table::NAME, table::text("State", "Allocation and reservation state."), table::AGE];
 
     fn default(object: &mut ResourceClaim) {
         spec::default(object.spec.get_or_insert_default());

@@ -34,7 +34,7 @@ impl Kind for ResourceSlices {
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::text("Node", "The only node that can use the devices."),
-        table::text("Driver", "Who makes the devices available."),
+        table::text("Driver", "Driver that provides the devices."),
         table::text("Pool", "The pool that the devices belong to."),
         table::AGE,
     ];

@@ -28,9 +28,9 @@ impl Kind for FlowSchemas {
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("PriorityLevel", "The priority level of its requests."),
-        table::text("MatchingPrecedence", "Requests are compared with the lowest number first."),
-        table::text("DistinguisherMethod", "How its requests are divided into flows."),
+        table::text("PriorityLevel", "Priority level of matching requests."),
+        table::text("MatchingPrecedence", "Matching order, lowest first."),
+        table::text("DistinguisherMethod", "How matching requests are divided into flows."),
         table::AGE,
         table::text("MissingPL", "Whether the priority level does not exist."),
     ];

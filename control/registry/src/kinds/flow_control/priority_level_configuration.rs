@@ -28,11 +28,11 @@ impl Kind for PriorityLevelConfigurations {
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("Type", "Whether its requests are limited."),
-        table::text("NominalConcurrencyShares", "Its share of the requests that run at the same time."),
-        table::text("Queues", "How many queues it has."),
-        table::text("HandSize", "How many queues each flow can use."),
-        table::text("QueueLengthLimit", "How many requests can wait in a queue."),
+        table::text("Type", "Limited or Exempt."),
+        table::text("NominalConcurrencyShares", "Share of the server's concurrency limit."),
+        table::text("Queues", "Number of queues."),
+        table::text("HandSize", "Number of queues that each flow can use."),
+        table::text("QueueLengthLimit", "Maximum number of requests in a queue."),
         table::AGE,
     ];
 

@@ -10,7 +10,7 @@ use crate::workload;
 pub(super) const COLUMNS: &[Column] = &[
     table::NAME,
     table::text("Status", "Status of the job."),
-    table::text("Completions", "How many pods have succeeded, of how many."),
+    table::text("Completions", "Succeeded and desired completions."),
     table::text("Duration", "Time required to complete the job."),
     table::AGE,
     workload::CONTAINERS,

@@ -11,12 +11,12 @@ pub(super) const COLUMNS: &[Column] = &[
     table::NAME,
     table::text("Ready", "The aggregate readiness state of this pod for accepting traffic."),
     table::text("Status", "The aggregate status of the containers in this pod."),
-    table::text("Restarts", "How often containers of this pod were restarted, and when last."),
+    table::text("Restarts", "Number of container restarts, and time since the last one."),
     table::AGE,
-    table::wide("IP", "The pod's first address."),
+    table::wide("IP", "Primary IP address of the pod."),
     table::wide("Node", "The node that the pod is bound to."),
-    table::wide("Nominated Node", "The node on which room is being made for the pod."),
-    table::wide("Readiness Gates", "How many of the pod's readiness gates hold."),
+    table::wide("Nominated Node", "Node nominated for the pod by preemption."),
+    table::wide("Readiness Gates", "Number of satisfied readiness gates."),
 ];
 
 pub(super) fn row(pod: &Pod, now: Timestamp) -> Vec<Cell> {

@@ -16,11 +16,11 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 const SERVICE_ACCOUNT: &str = "ServiceAccount";
 const COLUMNS: &[Column] = &[
     table::NAME,
-    table::text("Role", "The role that it grants."),
+    table::text("Role", "Role granted by the binding."),
     table::AGE,
-    table::wide("Users", "Users that have it."),
-    table::wide("Groups", "Groups that have it."),
-    table::wide("ServiceAccounts", "Service accounts that have it."),
+    table::wide("Users", "Users in the binding."),
+    table::wide("Groups", "Groups in the binding."),
+    table::wide("ServiceAccounts", "Service accounts in the binding."),
 ];
 
 /// Implements [`Kind`] for both kinds of bindings.

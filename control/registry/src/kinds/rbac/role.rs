@@ -11,7 +11,7 @@ use crate::metadata::validate_label_selector;
 use crate::strategy::{Cell, Column, FieldError};
 use crate::table;
 
-const COLUMNS: &[Column] = &[table::NAME, table::text("Created At", "When it was created.")];
+const COLUMNS: &[Column] = &[table::NAME, table::text("Created At", "Creation time of the object.")];
 
 pub(crate) struct Roles;
 pub(crate) struct ClusterRoles;

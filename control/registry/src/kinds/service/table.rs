@@ -11,11 +11,11 @@ use crate::table::{self, or_none};
 pub(super) const COLUMNS: &[Column] = &[
     table::NAME,
     table::text("Type", "How the service is exposed."),
-    table::text("Cluster-IP", "Its address inside the cluster."),
-    table::text("External-IP", "Its addresses outside the cluster."),
-    table::text("Port(s)", "Its ports, each with its node port."),
+    table::text("Cluster-IP", "Cluster IP of the service."),
+    table::text("External-IP", "External addresses of the service."),
+    table::text("Port(s)", "Ports of the service, with their node ports."),
     table::AGE,
-    table::wide("Selector", "The labels of its pods."),
+    table::wide("Selector", "Label selector for the service's pods."),
 ];
 
 pub(super) fn row(service: &Service, now: Timestamp) -> Vec<Cell> {
