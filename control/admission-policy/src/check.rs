@@ -77,9 +77,9 @@ fn check(errors: &mut Errors, path: &Path<'_>, text: &str, declarations: &Declar
 /// # Errors
 /// A message if the expression is malformed, uses an undeclared name, or has the wrong type.
 pub fn compile(text: &str, declarations: &Declarations<'_>, types: &[&str]) -> Result<Program, String> {
-    let fault = |why| format!("compilation failed: {why}");
-    let program = Program::read(text).map_err(fault)?;
-    let kind = declarations.check(&program).map_err(fault)?;
+    let error = |why| format!("compilation failed: {why}");
+    let program = Program::read(text).map_err(error)?;
+    let kind = declarations.check(&program).map_err(error)?;
     if types.contains(&kind.as_str()) {
         return Ok(program);
     }
@@ -197,16 +197,16 @@ pub fn type_warnings(
         let message = validation.message_expression.as_deref().filter(|text| !text.is_empty());
         for (field, text) in [("expression", Some(validation.expression.as_str())), ("messageExpression", message)] {
             let Some(text) = text else { continue };
-            let faults: Vec<String> = scopes
+            let problems: Vec<String> = scopes
                 .iter()
                 .filter_map(|(version, declarations)| {
                     let why = Program::read(text).and_then(|program| declarations.check(&program)).err()?;
                     Some(format!("{}/{}, Kind={}: {why}\n", version.group, version.version, version.kind))
                 })
                 .collect();
-            if !faults.is_empty() {
+            if !problems.is_empty() {
                 let field_ref = format!("spec.validations[{i}].{field}");
-                warnings.push(ExpressionWarning { field_ref, warning: faults.join("\n") });
+                warnings.push(ExpressionWarning { field_ref, warning: problems.join("\n") });
             }
         }
     }

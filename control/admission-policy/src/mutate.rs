@@ -147,8 +147,8 @@ impl MutatingPolicy {
             return overlay.map(Some).map_err(|why| format!("error applying patch: {why}"));
         }
         let edited = patched(&document.object, change)?;
-        let faults = edited.as_ref().map(|edited| skep_apply::check(&shape, edited)).unwrap_or_default();
-        if faults.is_empty() { Ok(edited) } else { Err(format!("JSON Patch: {}", skep_apply::faults_text(&faults))) }
+        let errors = edited.as_ref().map(|edited| skep_apply::check(&shape, edited)).unwrap_or_default();
+        if errors.is_empty() { Ok(edited) } else { Err(format!("JSON Patch: {}", skep_apply::errors_text(&errors))) }
     }
 }
 

@@ -39,7 +39,7 @@ pub struct Verdict {
 }
 
 /// A failed validation, or an error.
-struct Fault {
+struct Violation {
     /// The index of the validation in the policy.
     index: usize,
     message: String,
@@ -61,7 +61,7 @@ pub fn validate(selected: Vec<Selected<'_, ValidatingPolicy>>, cluster: &mut dyn
             Ok(all) => all,
             Err(_) if common.ignores_errors => continue,
             Err(message) => {
-                verdict.refuse(&common.name, binding, Fault { index: 0, message, reason: None });
+                verdict.refuse(&common.name, binding, Violation { index: 0, message, reason: None });
                 continue;
             }
         };
@@ -71,13 +71,13 @@ pub fn validate(selected: Vec<Selected<'_, ValidatingPolicy>>, cluster: &mut dyn
             match policy.expressions.conditions.matches_with(&input, &policy.expressions.variables) {
                 Ok(true) => {}
                 Err(message) if !common.ignores_errors => {
-                    verdict.act(&common.name, binding, Fault { index: 0, message, reason: None });
+                    verdict.act(&common.name, binding, Violation { index: 0, message, reason: None });
                     continue;
                 }
                 Ok(false) | Err(_) => continue,
             }
-            for fault in policy.faults(&input) {
-                verdict.act(&common.name, binding, fault);
+            for violation in policy.violations(&input) {
+                verdict.act(&common.name, binding, violation);
             }
             for (key, value) in policy.annotations(&input) {
                 match value {
@@ -88,7 +88,7 @@ pub fn validate(selected: Vec<Selected<'_, ValidatingPolicy>>, cluster: &mut dyn
                         }
                     }
                     Err(message) => {
-                        verdict.refuse(&common.name, Some(binding), Fault { index: 0, message, reason: None });
+                        verdict.refuse(&common.name, Some(binding), Violation { index: 0, message, reason: None });
                     }
                 }
             }
@@ -99,43 +99,43 @@ pub fn validate(selected: Vec<Selected<'_, ValidatingPolicy>>, cluster: &mut dyn
 }
 
 impl Verdict {
-    fn refuse(&mut self, policy: &str, binding: Option<&Binding>, fault: Fault) {
+    fn refuse(&mut self, policy: &str, binding: Option<&Binding>, violation: Violation) {
         let with = binding.map(|binding| format!(" with binding '{}'", binding.name)).unwrap_or_default();
-        let message = format!("ValidatingAdmissionPolicy '{policy}'{with} denied request: {}", fault.message);
-        let reason = fault.reason.unwrap_or_else(|| "Invalid".to_owned());
+        let message = format!("ValidatingAdmissionPolicy '{policy}'{with} denied request: {}", violation.message);
+        let reason = violation.reason.unwrap_or_else(|| "Invalid".to_owned());
         self.refusal.get_or_insert(Refusal { message, reason });
     }
 
     /// Applies the binding's validation actions to a failure.
-    fn act(&mut self, policy: &str, binding: &Binding, fault: Fault) {
+    fn act(&mut self, policy: &str, binding: &Binding, violation: Violation) {
         let name = &binding.name;
         for action in &binding.actions {
             match action.as_str() {
                 "Warn" => self.warnings.push(format!(
                     "Validation failed for ValidatingAdmissionPolicy '{policy}' with binding '{name}': {}",
-                    fault.message
+                    violation.message
                 )),
                 "Audit" => {
-                    let failure = json!([{"message": fault.message, "policy": policy, "binding": name,
-                        "expressionIndex": fault.index, "validationActions": binding.actions}]);
+                    let failure = json!([{"message": violation.message, "policy": policy, "binding": name,
+                        "expressionIndex": violation.index, "validationActions": binding.actions}]);
                     self.annotations.entry(FAILURE_ANNOTATION.to_owned()).or_insert_with(|| failure.to_string());
                 }
                 _ => {}
             }
         }
         if binding.actions.iter().any(|action| action == "Deny") {
-            self.refuse(policy, Some(binding), fault);
+            self.refuse(policy, Some(binding), violation);
         }
     }
 }
 
 impl ValidatingPolicy {
     /// The failed validations. Errors count if the failure policy says so.
-    fn faults(&self, input: &Input<'_>) -> Vec<Fault> {
+    fn violations(&self, input: &Input<'_>) -> Vec<Violation> {
         let common = &self.policy;
-        let error = |index, message| Fault { index, message, reason: None };
+        let error = |index, message| Violation { index, message, reason: None };
         let mut session = input.session(&self.expressions.variables, COST_MAX);
-        let mut faults = Vec::new();
+        let mut violations = Vec::new();
         for (index, validation) in self.expressions.rules.validations.iter().enumerate() {
             let outcome = match &validation.program {
                 Ok(program) => session.evaluate(program),
@@ -145,7 +145,7 @@ impl ValidatingPolicy {
                 Outcome::Value(ResultValue::Bool(true)) => continue,
                 Outcome::Value(_) => match message(validation, &mut session) {
                     Ok(message) => {
-                        faults.push(Fault { index, message, reason: validation.reason.clone() });
+                        violations.push(Violation { index, message, reason: validation.reason.clone() });
                         continue;
                     }
                     Err(why) => why,
@@ -157,10 +157,10 @@ impl ValidatingPolicy {
                 Outcome::Spent => return vec![error(0, SPENT.to_owned())],
             };
             if !common.ignores_errors {
-                faults.push(error(index, why));
+                violations.push(error(index, why));
             }
         }
-        faults
+        violations
     }
 
     /// The annotations for the audit event. An error refuses the request if the failure policy says

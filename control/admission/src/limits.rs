@@ -86,7 +86,7 @@ fn default_container(container: &mut Container, what: &str, requests: &Amounts, 
 #[must_use]
 pub fn check_pod(range: &LimitRange, pod: &Pod) -> Vec<String> {
     let Some(spec) = &pod.spec else { return Vec::new() };
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for item in range.spec.iter().flat_map(|spec| &spec.limits) {
         match item.type_.as_str() {
             "Container" => {
@@ -96,7 +96,7 @@ pub fn check_pod(range: &LimitRange, pod: &Pod) -> Vec<String> {
                         item,
                         &RequestsOrLimits::Requests.of(resources),
                         &RequestsOrLimits::Limits.of(resources),
-                        &mut faults,
+                        &mut violations,
                     );
                 }
             }
@@ -104,12 +104,12 @@ pub fn check_pod(range: &LimitRange, pod: &Pod) -> Vec<String> {
                 item,
                 &of_pod(spec, RequestsOrLimits::Requests),
                 &of_pod(spec, RequestsOrLimits::Limits),
-                &mut faults,
+                &mut violations,
             ),
             _ => {}
         }
     }
-    faults
+    violations
 }
 
 /// A claim's violations of a LimitRange, with upstream's messages.
@@ -117,35 +117,35 @@ pub fn check_pod(range: &LimitRange, pod: &Pod) -> Vec<String> {
 pub fn check_claim(range: &LimitRange, claim: &PersistentVolumeClaim) -> Vec<String> {
     let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
     let requests = Amounts::from_api(resources.and_then(|resources| resources.requests.as_ref()));
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for item in items(range, "PersistentVolumeClaim") {
         let kind = &item.type_;
         for (name, least) in Amounts::from_api(item.min.as_ref()).iter() {
             let usage = Usage::new(item, name, &requests, &Amounts::default());
-            faults.extend(usage.min_constraint(least));
+            violations.extend(usage.min_constraint(least));
         }
         for (name, most) in Amounts::from_api(item.max.as_ref()).iter() {
             match requests.get(name) {
-                None => faults.push(format!("maximum {name} usage per {kind} is {most}.  No request is specified")),
+                None => violations.push(format!("maximum {name} usage per {kind} is {most}.  No request is specified")),
                 Some(asked) if asked.quantity > most.quantity => {
-                    faults.push(format!("maximum {name} usage per {kind} is {most}, but request is {asked}"));
+                    violations.push(format!("maximum {name} usage per {kind} is {most}, but request is {asked}"));
                 }
                 Some(_) => {}
             }
         }
     }
-    faults
+    violations
 }
 
-fn check(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts, faults: &mut Vec<String>) {
+fn check(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts, violations: &mut Vec<String>) {
     for (name, least) in Amounts::from_api(item.min.as_ref()).iter() {
-        faults.extend(Usage::new(item, name, requests, limits).min_constraint(least));
+        violations.extend(Usage::new(item, name, requests, limits).min_constraint(least));
     }
     for (name, most) in Amounts::from_api(item.max.as_ref()).iter() {
-        faults.extend(Usage::new(item, name, requests, limits).max_constraint(most));
+        violations.extend(Usage::new(item, name, requests, limits).max_constraint(most));
     }
     for (name, ratio) in Amounts::from_api(item.max_limit_request_ratio.as_ref()).iter() {
-        faults.extend(Usage::new(item, name, requests, limits).ratio_constraint(ratio));
+        violations.extend(Usage::new(item, name, requests, limits).ratio_constraint(ratio));
     }
 }
 
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn constraint_messages_match_upstream() {
-        let faults = |item: Value, resources: Value| {
+        let violations = |item: Value, resources: Value| {
             let pod = pod(json!([{"name": "a", "resources": resources}]));
             check_pod(&range(json!([item])), &pod).join("; ")
         };
@@ -247,29 +247,32 @@ mod tests {
             item
         };
         let min = || container(json!({"min": {"memory": "100Mi"}}));
-        assert_eq!(faults(min(), json!({})), "minimum memory usage per Container is 100Mi.  No request is specified");
         assert_eq!(
-            faults(min(), json!({"requests": {"memory": "50Mi"}})),
+            violations(min(), json!({})),
+            "minimum memory usage per Container is 100Mi.  No request is specified"
+        );
+        assert_eq!(
+            violations(min(), json!({"requests": {"memory": "50Mi"}})),
             "minimum memory usage per Container is 100Mi, but request is 50Mi"
         );
         let max = || container(json!({"max": {"cpu": "1"}}));
-        assert_eq!(faults(max(), json!({})), "maximum cpu usage per Container is 1.  No limit is specified");
+        assert_eq!(violations(max(), json!({})), "maximum cpu usage per Container is 1.  No limit is specified");
         assert_eq!(
-            faults(max(), json!({"limits": {"cpu": "1500m"}})),
+            violations(max(), json!({"limits": {"cpu": "1500m"}})),
             "maximum cpu usage per Container is 1, but limit is 1500m"
         );
-        assert_eq!(faults(max(), json!({"limits": {"cpu": "1"}, "requests": {"cpu": "1"}})), "");
+        assert_eq!(violations(max(), json!({"limits": {"cpu": "1"}, "requests": {"cpu": "1"}})), "");
         let ratio = || container(json!({"maxLimitRequestRatio": {"cpu": "2"}}));
         assert_eq!(
-            faults(ratio(), json!({"limits": {"cpu": "1"}})),
+            violations(ratio(), json!({"limits": {"cpu": "1"}})),
             "cpu max limit to request ratio per Container is 2, but no request is specified or request is 0"
         );
         assert_eq!(
-            faults(ratio(), json!({"limits": {"cpu": "1"}, "requests": {"cpu": "400m"}})),
+            violations(ratio(), json!({"limits": {"cpu": "1"}, "requests": {"cpu": "400m"}})),
             "cpu max limit to request ratio per Container is 2, but provided ratio is 2.500000"
         );
         assert_eq!(
-            faults(json!({"type": "Pod", "max": {"cpu": "100m"}}), json!({"limits": {"cpu": "200m"}})),
+            violations(json!({"type": "Pod", "max": {"cpu": "100m"}}), json!({"limits": {"cpu": "200m"}})),
             "maximum cpu usage per Pod is 100m, but limit is 200m"
         );
     }

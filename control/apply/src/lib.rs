@@ -27,7 +27,7 @@ pub use last_applied::LAST_APPLIED;
 pub use managers::{ManagerId, Managers, ManagersError, Operation, Owned, is_reset, same_but_for_times};
 pub use merge::{Conflict, Kind, Refusal, Writer, conflicts_text};
 pub use set::Set;
-pub use typed::{Changes, Fault, check, compare, created, faults_text, fields, overlay};
+pub use typed::{Changes, ValidationError, check, compare, created, errors_text, fields, overlay};
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

@@ -10,7 +10,7 @@ use skep_schema::ObjectShape;
 use crate::element::{Element, path_text};
 use crate::managers::{ManagerId, Managers, Operation, Owned};
 use crate::set::Set;
-use crate::typed::{self, Changes, Fault};
+use crate::typed::{self, Changes, ValidationError};
 
 /// Fields that have no owner: those that identify the object, and those that the server maintains.
 static UNOWNED: LazyLock<Set> = LazyLock::new(|| {
@@ -82,7 +82,7 @@ impl Conflict {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// The configuration does not match the kind's shape.
-    Faults(Vec<Fault>),
+    Invalid(Vec<ValidationError>),
     /// Other managers own fields that the configuration changes.
     Conflicts(Vec<Conflict>),
 }
@@ -184,9 +184,9 @@ impl Managers {
         config: &Value,
         allowed: Option<&Set>,
     ) -> Result<Value, Refusal> {
-        let faults = typed::check(kind.shape, config);
-        if !faults.is_empty() {
-            return Err(Refusal::Faults(faults));
+        let errors = typed::check(kind.shape, config);
+        if !errors.is_empty() {
+            return Err(Refusal::Invalid(errors));
         }
         self.reconcile_versions(kind);
         if self.is_empty() {

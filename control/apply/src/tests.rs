@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_schema::ObjectShape;
 
-use crate::{Kind, Managers, Refusal, Set, Writer, conflicts_text, faults_text};
+use crate::{Kind, Managers, Refusal, Set, Writer, conflicts_text, errors_text};
 
 mod property;
 mod shapes;
@@ -204,7 +204,7 @@ fn lists_have_the_configurations_order() {
 #[test]
 fn invalid_configurations_are_refused() {
     let refused = |config: &Value| match World::new().apply("a", config, true) {
-        Err(Refusal::Faults(faults)) => faults_text(&faults),
+        Err(Refusal::Invalid(errors)) => errors_text(&errors),
         other => panic!("{other:?}"),
     };
     let unknown = json!({"spec": {"replica": 1}});

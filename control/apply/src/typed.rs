@@ -16,7 +16,7 @@ mod merge;
 mod overlay;
 mod remove;
 
-pub use check::{Fault, check, faults_text};
+pub use check::{ValidationError, check, errors_text};
 pub use compare::{Changes, compare};
 pub use created::created;
 pub use fields::fields;

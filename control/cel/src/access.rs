@@ -98,8 +98,8 @@ pub(super) fn method<'a>(run: &mut Evaluation<'a>, access: &Access, name: &str, 
         (AccessTarget::Open, "path", [path]) => made(AccessTarget::Path((*path).to_owned())),
         (AccessTarget::Open, "group", [group]) => made(AccessTarget::Group((*group).to_owned())),
         (AccessTarget::Open, "serviceAccount", [namespace, account]) => {
-            let faults = skep_registry::dns1123_subdomain(account);
-            if !faults.is_empty() {
+            let errors = skep_registry::dns1123_subdomain(account);
+            if !errors.is_empty() {
                 return error("Invalid service account name");
             }
             if !skep_registry::dns1123_label(namespace).is_empty() {

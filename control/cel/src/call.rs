@@ -118,11 +118,11 @@ fn expand_macro<'a>(
                 }
                 Ok(_) => no_overload(),
                 // A later element that decides the result overrides the error.
-                Err(fault @ EvalError::Error(_)) if name != "existsOne" => {
-                    failed.get_or_insert(fault);
+                Err(problem @ EvalError::Error(_)) if name != "existsOne" => {
+                    failed.get_or_insert(problem);
                     Ok(true)
                 }
-                Err(fault) => Err(fault),
+                Err(problem) => Err(problem),
             });
             let (value, decided) = match name {
                 "all" => (others == 0, others > 0),

@@ -231,7 +231,7 @@ impl<'a> Evaluation<'a> {
         let result = self.iterate(c, pairs, floor);
         let result = match result {
             Ok(()) => self.eval(&c.result),
-            Err(fault) => Err(fault),
+            Err(problem) => Err(problem),
         };
         self.names.truncate(floor);
         result
@@ -253,14 +253,14 @@ impl<'a> Evaluation<'a> {
                 Ok(next) => *self.accumulator(accu)? = next,
                 // A later element that decides the result overrides the error, as with `&&` and
                 // `||`.
-                Err(fault @ EvalError::Error(_)) if matches!(self.names.get(accu), Some((_, Val::Bool(_)))) => {
-                    failed.get_or_insert(fault);
+                Err(problem @ EvalError::Error(_)) if matches!(self.names.get(accu), Some((_, Val::Bool(_)))) => {
+                    failed.get_or_insert(problem);
                 }
-                Err(fault) => return Err(fault),
+                Err(problem) => return Err(problem),
             }
         }
         match failed {
-            Some(fault) if !matches!(self.eval(&c.loop_cond)?, Val::Bool(false)) => Err(fault),
+            Some(problem) if !matches!(self.eval(&c.loop_cond)?, Val::Bool(false)) => Err(problem),
             _ => Ok(()),
         }
     }
@@ -371,7 +371,7 @@ impl<'a> Evaluation<'a> {
             (_, Ok(Val::Bool(value))) if value == decides => Ok(Val::Bool(decides)),
             (_, Err(EvalError::Spent)) => Err(EvalError::Spent),
             (Ok(Val::Bool(_)), Ok(Val::Bool(_))) => Ok(Val::Bool(!decides)),
-            (Err(fault), _) | (_, Err(fault)) => Err(fault),
+            (Err(problem), _) | (_, Err(problem)) => Err(problem),
             _ => no_overload(),
         }
     }

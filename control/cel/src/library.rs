@@ -111,7 +111,7 @@ pub(super) fn format<'a>(name: &str, args: &[Val<'a>]) -> Result<Val<'a>> {
     }
 }
 
-fn faults(format: &str, text: &str) -> Vec<String> {
+fn errors(format: &str, text: &str) -> Vec<String> {
     let prefix = text.strip_suffix('-').unwrap_or(text);
     match format {
         "dns1123Label" => skep_registry::dns1123_label(text),
@@ -143,10 +143,10 @@ pub(super) fn method<'a>(target: &Val<'a>, name: &str, args: &[Val<'a>]) -> Resu
         Val::Semver(version) => of_semver(version, name, args),
         Val::Format(format) => match (name, args) {
             ("validate", [Val::Text(text)]) => {
-                let faults = faults(format, text);
-                Ok(match faults.is_empty() {
+                let errors = errors(format, text);
+                Ok(match errors.is_empty() {
                     true => Val::Optional(None),
-                    false => Val::some(Val::list(faults.into_iter().map(Val::text).collect())),
+                    false => Val::some(Val::list(errors.into_iter().map(Val::text).collect())),
                 })
             }
             _ => no_overload(),

@@ -39,7 +39,7 @@ const REQUEST_BYTES_MAX: usize = 4 << 20;
 
 /// The state that the services share.
 #[derive(Clone)]
-struct Front {
+struct Frontend {
     store: Arc<dyn Replica>,
     cluster_id: u64,
     member_id: u64,
@@ -50,7 +50,7 @@ struct Front {
     dispatcher: watch::SharedDispatcher,
 }
 
-impl Front {
+impl Frontend {
     fn header(&self, revision: u64) -> Option<ResponseHeader> {
         let (cluster_id, member_id, raft_term) = (self.cluster_id, self.member_id, self.store.term());
         Some(ResponseHeader { cluster_id, member_id, revision: revision.cast_signed(), raft_term })
@@ -83,8 +83,8 @@ impl Server {
         let status = store.status().await?;
         let (cluster_id, member_id) = (status.cluster_id, status.id);
         let (url, scratch, dispatcher) = (url.into(), Arc::new(scratch), watch::SharedDispatcher::default());
-        let front = Front { store, cluster_id, member_id, url, scratch, dispatcher };
-        Ok(Server { router: router(front) })
+        let frontend = Frontend { store, cluster_id, member_id, url, scratch, dispatcher };
+        Ok(Server { router: router(frontend) })
     }
 
     /// Serves until `stop`. `tls` must require client certificates: every client has full access.
@@ -107,18 +107,18 @@ impl Server {
     }
 }
 
-fn router(front: Front) -> axum::Router {
-    let routes = Routes::new(KvServer::new(front.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(WatchServer::new(front.clone()))
-        .add_service(LeaseServer::new(front.clone()))
-        .add_service(ClusterServer::new(front.clone()))
-        .add_service(MaintenanceServer::new(front.clone()));
+fn router(frontend: Frontend) -> axum::Router {
+    let routes = Routes::new(KvServer::new(frontend.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(WatchServer::new(frontend.clone()))
+        .add_service(LeaseServer::new(frontend.clone()))
+        .add_service(ClusterServer::new(frontend.clone()))
+        .add_service(MaintenanceServer::new(frontend.clone()));
     let no_users = || async {
         let text = "etcdserver: users and roles are not supported: a client certificate grants full access";
         Status::unimplemented(text).into_http::<axum::body::Body>()
     };
     let health = || async move {
-        match front.store.read_index().await {
+        match frontend.store.read_index().await {
             Ok(_) => (http::StatusCode::OK, r#"{"health":"true","reason":""}"#.to_owned()),
             Err(error) => {
                 let reason = error.to_string().replace(['"', '\\'], "'");

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::error::{Fault, FieldError};
+use crate::error::{FieldError, Malformed};
 use crate::fields::{Fields, Payload};
 use crate::scalar;
 use crate::table::{Field, Message, Shape, Table, Type, Union};
@@ -23,7 +23,7 @@ pub(crate) fn merge(
     into: &mut Object,
 ) -> Result<(), FieldError> {
     if depth > DEPTH_MAX {
-        return Err(Fault::Depth.into());
+        return Err(Malformed::Depth.into());
     }
     for read in Fields::of(bytes) {
         let (number, payload) = read?;
@@ -72,7 +72,7 @@ fn list(table: &Table, field: &Field, payload: Payload<'_>, depth: usize, into: 
         // Packed repeated numbers.
         (Type::Int | Type::Bool, Payload::Bytes(mut packed)) => {
             while !packed.is_empty() {
-                let number = prost::encoding::decode_varint(&mut packed).map_err(Fault::from)?;
+                let number = prost::encoding::decode_varint(&mut packed).map_err(Malformed::from)?;
                 items.push(value(table, field.of, Payload::Varint(number), depth)?);
             }
         }
@@ -211,8 +211,8 @@ mod tests {
     fn errors_have_paths() {
         let error = decode(b"\x2a\x07\x3a\0\x3a\x03\x0a\x01\xff").unwrap_err();
         assert_eq!(error.path, ".inner.items[1].name");
-        assert!(matches!(error.fault, Fault::Utf8));
-        assert!(matches!(decode(b"\x08\x01").unwrap_err().fault, Fault::WireType));
+        assert!(matches!(error.cause, Malformed::Utf8));
+        assert!(matches!(decode(b"\x08\x01").unwrap_err().cause, Malformed::WireType));
     }
 
     #[test]
@@ -226,6 +226,6 @@ mod tests {
             })
         };
         decode(&nest(DEPTH_MAX)).unwrap();
-        assert!(matches!(decode(&nest(10_000)).unwrap_err().fault, Fault::Depth));
+        assert!(matches!(decode(&nest(10_000)).unwrap_err().cause, Malformed::Depth));
     }
 }

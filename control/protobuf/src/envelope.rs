@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 
 use crate::decode::merge;
 use crate::encode::{self, delimited, text};
-use crate::error::{DecodeError, Fault};
+use crate::error::{DecodeError, Malformed};
 use crate::fields::Fields;
 use crate::table::{Message, Table};
 
@@ -108,7 +108,7 @@ pub fn decode(body: &[u8]) -> Result<Value, DecodeError> {
     merge(table, message, raw, 0, &mut object).map_err(|error| DecodeError::Field {
         kind: kind.to_owned(),
         path: error.path,
-        fault: error.fault,
+        cause: error.cause,
     })?;
     Ok(Value::Object(object))
 }
@@ -122,7 +122,7 @@ struct Unknown<'a> {
 }
 
 impl<'a> Unknown<'a> {
-    fn read(message: &'a [u8]) -> Result<Self, Fault> {
+    fn read(message: &'a [u8]) -> Result<Self, Malformed> {
         let mut unknown = Self::default();
         for field in Fields::of(message) {
             match field? {

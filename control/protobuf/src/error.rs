@@ -12,7 +12,7 @@ pub enum DecodeError {
     Magic,
     /// The envelope around the object is malformed.
     #[error("the protobuf envelope is malformed: {0}")]
-    Envelope(Fault),
+    Envelope(Malformed),
     /// The envelope has no `kind`.
     #[error("Object 'Kind' is missing")]
     NoKind,
@@ -28,21 +28,21 @@ pub enum DecodeError {
         kind: String,
     },
     /// A field of the object is malformed.
-    #[error("{kind}{path}: {fault}")]
+    #[error("{kind}{path}: {cause}")]
     Field {
         /// The object's kind.
         kind: String,
         /// The field's path in the JSON form, with a dot before it; empty for the object itself.
         path: String,
         /// Why the field is malformed.
-        fault: Fault,
+        cause: Malformed,
     },
 }
 
 /// Why a field is malformed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Fault {
+pub enum Malformed {
     /// The bytes are not valid protobuf, or are truncated.
     #[error(transparent)]
     Wire(#[from] prost::DecodeError),
@@ -76,7 +76,7 @@ pub enum Fault {
 #[derive(Debug)]
 pub(crate) struct FieldError {
     pub path: String,
-    pub fault: Fault,
+    pub cause: Malformed,
 }
 
 impl FieldError {
@@ -91,8 +91,8 @@ impl FieldError {
     }
 }
 
-impl<F: Into<Fault>> From<F> for FieldError {
-    fn from(fault: F) -> Self {
-        Self { path: String::new(), fault: fault.into() }
+impl<F: Into<Malformed>> From<F> for FieldError {
+    fn from(cause: F) -> Self {
+        Self { path: String::new(), cause: cause.into() }
     }
 }

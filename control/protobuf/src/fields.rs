@@ -2,7 +2,7 @@
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
-use crate::error::Fault;
+use crate::error::Malformed;
 
 /// The value of a field.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -15,22 +15,22 @@ pub(crate) enum Payload<'a> {
 }
 
 impl<'a> Payload<'a> {
-    pub(crate) fn varint(self) -> Result<u64, Fault> {
+    pub(crate) fn varint(self) -> Result<u64, Malformed> {
         match self {
             Self::Varint(value) => Ok(value),
-            Self::Double(_) | Self::Bytes(_) | Self::Other => Err(Fault::WireType),
+            Self::Double(_) | Self::Bytes(_) | Self::Other => Err(Malformed::WireType),
         }
     }
 
-    pub(crate) fn bytes(self) -> Result<&'a [u8], Fault> {
+    pub(crate) fn bytes(self) -> Result<&'a [u8], Malformed> {
         match self {
             Self::Bytes(bytes) => Ok(bytes),
-            Self::Varint(_) | Self::Double(_) | Self::Other => Err(Fault::WireType),
+            Self::Varint(_) | Self::Double(_) | Self::Other => Err(Malformed::WireType),
         }
     }
 
-    pub(crate) fn text(self) -> Result<&'a str, Fault> {
-        std::str::from_utf8(self.bytes()?).map_err(|_| Fault::Utf8)
+    pub(crate) fn text(self) -> Result<&'a str, Malformed> {
+        std::str::from_utf8(self.bytes()?).map_err(|_| Malformed::Utf8)
     }
 }
 
@@ -44,18 +44,18 @@ impl<'a> Fields<'a> {
         Self { rest: message }
     }
 
-    fn read(&mut self) -> Result<(u32, Payload<'a>), Fault> {
+    fn read(&mut self) -> Result<(u32, Payload<'a>), Malformed> {
         let (number, wire_type) = decode_key(&mut self.rest)?;
         let payload = match wire_type {
             WireType::Varint => Payload::Varint(decode_varint(&mut self.rest)?),
             WireType::LengthDelimited => {
-                let len = usize::try_from(decode_varint(&mut self.rest)?).map_err(|_| Fault::Truncated)?;
-                let (bytes, rest) = self.rest.split_at_checked(len).ok_or(Fault::Truncated)?;
+                let len = usize::try_from(decode_varint(&mut self.rest)?).map_err(|_| Malformed::Truncated)?;
+                let (bytes, rest) = self.rest.split_at_checked(len).ok_or(Malformed::Truncated)?;
                 self.rest = rest;
                 Payload::Bytes(bytes)
             }
             WireType::SixtyFourBit => {
-                let (bytes, rest) = self.rest.split_first_chunk().ok_or(Fault::Truncated)?;
+                let (bytes, rest) = self.rest.split_first_chunk().ok_or(Malformed::Truncated)?;
                 self.rest = rest;
                 Payload::Double(f64::from_le_bytes(*bytes))
             }
@@ -69,7 +69,7 @@ impl<'a> Fields<'a> {
 }
 
 impl<'a> Iterator for Fields<'a> {
-    type Item = Result<(u32, Payload<'a>), Fault>;
+    type Item = Result<(u32, Payload<'a>), Malformed>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.rest.is_empty() {
@@ -88,7 +88,7 @@ impl<'a> Iterator for Fields<'a> {
 mod tests {
     use super::*;
 
-    fn read(message: &[u8]) -> Result<Vec<(u32, Payload<'_>)>, Fault> {
+    fn read(message: &[u8]) -> Result<Vec<(u32, Payload<'_>)>, Malformed> {
         Fields::of(message).collect()
     }
 

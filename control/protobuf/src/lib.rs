@@ -31,5 +31,5 @@ mod scalar;
 mod table;
 
 pub use envelope::{Kind, MEDIA_TYPE, decode, encode, event, head};
-pub use error::{DecodeError, Fault};
+pub use error::{DecodeError, Malformed};
 pub use place::Place;

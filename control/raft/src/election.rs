@@ -47,9 +47,9 @@ impl Contact {
 pub(crate) async fn run(running: Arc<Running>) {
     let Timing { heartbeat, .. } = running.timing;
     let (mut leader, mut attempts) = (None, 0);
-    let mut patience = patience(&running, attempts);
+    let mut election_timeout = election_timeout(&running, attempts);
     loop {
-        let rest = patience.saturating_sub(running.contact.age());
+        let rest = election_timeout.saturating_sub(running.contact.age());
         tokio::time::sleep(if rest.is_zero() { heartbeat } else { rest.min(heartbeat) }).await;
         let (is_leader, now, voters) = {
             let metrics = running.raft.metrics();
@@ -64,10 +64,10 @@ pub(crate) async fn run(running: Arc<Running>) {
         // An error means that Raft has stopped, which also ends this task.
         let _stopped = if is_leader {
             running.raft.trigger().heartbeat().await
-        } else if running.contact.age() >= patience && wins_pre_vote(&running, &voters).await {
+        } else if running.contact.age() >= election_timeout && wins_pre_vote(&running, &voters).await {
             tracing::info!(member = running.node_id, "no heartbeat from the leader; starting an election");
             attempts += 1;
-            patience = self::patience(&running, attempts);
+            election_timeout = self::election_timeout(&running, attempts);
             running.contact.touch();
             running.raft.trigger().elect().await
         } else {
@@ -78,7 +78,7 @@ pub(crate) async fn run(running: Arc<Running>) {
 
 /// The election timeout. The hash spreads it over members and attempts, and keeps simulations
 /// deterministic.
-fn patience(running: &Running, attempt: u64) -> Duration {
+fn election_timeout(running: &Running, attempt: u64) -> Duration {
     let mut hasher = DefaultHasher::new();
     (running.node_id, attempt).hash(&mut hasher);
     let election = &running.timing.election;

@@ -17,13 +17,13 @@ pub enum OpenError {
         source: io::Error,
     },
     /// The directory already contains a store.
-    #[error("store directory {} already contains a store: choose another directory, or move this one away", dir.display())]
+    #[error("directory {} already contains a store: choose another one, or move it away", dir.display())]
     Exists {
         /// The store's directory.
         dir: PathBuf,
     },
     /// Another process uses the directory.
-    #[error("store directory {} is in use by another process: stop that process, or choose another directory", dir.display())]
+    #[error("store directory {} is in use by another process: stop it, or choose another directory", dir.display())]
     Locked {
         /// The store's directory.
         dir: PathBuf,
@@ -35,7 +35,7 @@ pub enum OpenError {
         dir: PathBuf,
     },
     /// The data is corrupt.
-    #[error("the store in {} is corrupt ({reason}): restore it from a snapshot, or remove it to start empty", dir.display())]
+    #[error("the store in {} is corrupt ({reason}): restore a snapshot, or remove it to start empty", dir.display())]
     Corrupt {
         /// The store's directory.
         dir: PathBuf,

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deletes_and_large_transactions_go_apart() {
+    fn deletes_and_large_transactions_are_sent_separately() {
         let put = |len| Op::Put { key: "k".into(), value: vec![0; len].into(), lease: 0 };
         let delete = || Op::Delete { start: "k".into(), end: None };
         let forwarded = [put(1), delete(), put(2), put(2 << 20), delete(), put(3)]

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::config::{Metrics, Response};
 use crate::message::{Change, Done, Failure, Order, Request};
-use crate::running::{PATIENCE, Running};
+use crate::running::{REQUEST_TIMEOUT, Running};
 use crate::{NodeId, Store};
 
 /// The maximum lag, in entries, at which a new member is promoted to voter.
@@ -98,8 +98,8 @@ impl Store {
     }
 }
 
-/// Reconciles the membership: see [`tend`]. A leader with a full disk rejects the writes of all
-/// members, so it transfers leadership.
+/// Reconciles the membership: see [`reconcile`]. A leader with a full disk rejects the writes of
+/// all members, so it transfers leadership.
 pub(crate) async fn run(running: Arc<Running>) {
     let mut may_resign = Instant::now();
     loop {
@@ -111,7 +111,7 @@ pub(crate) async fn run(running: Arc<Running>) {
             }
             may_resign = Instant::now().plus(RESIGN_INTERVAL);
         }
-        if let Err(error) = tend(&running).await {
+        if let Err(error) = reconcile(&running).await {
             tracing::debug!(?error, "failed to reconcile store membership; will retry");
         }
     }
@@ -119,7 +119,7 @@ pub(crate) async fn run(running: Arc<Running>) {
 
 /// Publishes this member's address if it has changed. The leader also finishes a voter change that
 /// another leader began, and promotes learners that have caught up.
-async fn tend(running: &Running) -> Result<(), Failure> {
+async fn reconcile(running: &Running) -> Result<(), Failure> {
     let metrics = running.raft.metrics().borrow().clone();
     let membership = metrics.membership_config.membership();
     let advertised = running.peers.as_ref().map(|peers| &peers.advertise);
@@ -218,7 +218,7 @@ impl Running {
             return Err(Failure::Retry("leadership has changed".to_owned()));
         }
         let _writing = self.writing.read().await;
-        let Ok(changed) = timeout(PATIENCE, self.raft.change_membership(changes, false)).await else {
+        let Ok(changed) = timeout(REQUEST_TIMEOUT, self.raft.change_membership(changes, false)).await else {
             return Err(Failure::Retry("timed out waiting for a quorum".to_owned()));
         };
         match changed {

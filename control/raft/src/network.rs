@@ -38,14 +38,20 @@ pub(crate) struct Peer {
     peers: Option<Peers>,
     pause: Duration,
     /// Whether the last request got a response. Changes are logged.
-    answers: bool,
+    is_reachable: bool,
 }
 
 impl RaftNetworkFactory<Config> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: NodeId, node: &openraft::BasicNode) -> Peer {
-        Peer { id: target, address: node.addr.clone(), peers: self.peers.clone(), pause: self.pause, answers: true }
+        Peer {
+            id: target,
+            address: node.addr.clone(),
+            peers: self.peers.clone(),
+            pause: self.pause,
+            is_reachable: true,
+        }
     }
 }
 
@@ -58,13 +64,13 @@ impl Peer {
             None => Err(TransportError::NotSent("this store has no other members".to_owned())),
         };
         match &answer {
-            Ok(_) if !self.answers => tracing::info!(member = self.id, "store member is reachable again"),
-            Err(error) if self.answers => {
+            Ok(_) if !self.is_reachable => tracing::info!(member = self.id, "store member is reachable again"),
+            Err(error) if self.is_reachable => {
                 tracing::warn!(member = self.id, address = self.address, %error, "store member is unreachable");
             }
             _ => {}
         }
-        self.answers = answer.is_ok();
+        self.is_reachable = answer.is_ok();
         answer.map_err(|error| Unreachable::new(&error))
     }
 

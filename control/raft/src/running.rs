@@ -26,9 +26,9 @@ use crate::state::State;
 use crate::transport::{Peers, TransportError};
 
 /// The request timeout, including elections.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A single member waits only for its disk, which may take arbitrarily long.
-const DISK_PATIENCE: Duration = Duration::from_secs(3600);
+const DISK_TIMEOUT: Duration = Duration::from_secs(3600);
 const LATE: &str = "timed out waiting for the leader";
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Orders in flight to the leader. A connection carries 250 concurrent requests, and some must
@@ -116,14 +116,14 @@ impl Running {
 
     /// Waits until this member has applied an entry.
     async fn catch_up(&self, index: u64) -> Result<(), StoreError> {
-        let applied = timeout(PATIENCE, self.state.wait_for(index)).await;
+        let applied = timeout(REQUEST_TIMEOUT, self.state.wait_for(index)).await;
         let behind = || Err(StoreError::Unavailable { reason: "timed out catching up with the leader".to_owned() });
         applied.unwrap_or_else(|_| behind())
     }
 
     /// Like [`Running::lead`], but the result may not be visible here yet.
     pub(crate) async fn ask_leader(&self, order: Order) -> Result<Done, StoreError> {
-        let deadline = Instant::now().plus(if self.is_alone() { DISK_PATIENCE } else { PATIENCE });
+        let deadline = Instant::now().plus(if self.is_alone() { DISK_TIMEOUT } else { REQUEST_TIMEOUT });
         loop {
             let reason = match timeout_at(deadline, self.attempt(&order)).await {
                 Ok(Ok(done)) => return Ok(done),
@@ -207,8 +207,8 @@ impl Running {
     pub(crate) async fn write(&self, command: Command) -> Result<Done, Failure> {
         let _writing = self.writing.read().await;
         let (payload, logged) = Payload::new(command);
-        let patience = if self.is_alone() { DISK_PATIENCE } else { PATIENCE };
-        match timeout(patience, self.raft.client_write(payload)).await {
+        let write_timeout = if self.is_alone() { DISK_TIMEOUT } else { REQUEST_TIMEOUT };
+        match timeout(write_timeout, self.raft.client_write(payload)).await {
             Ok(Ok(written)) => Ok(Done { index: written.log_id.index, response: written.data }),
             Ok(Err(RaftError::Fatal(fatal))) => Err(Failure::Final(StoreError::Failed { reason: fatal.to_string() })),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) if !logged.get() => {

@@ -23,7 +23,7 @@ use crate::state::Applied;
 
 const LOAD_BATCH_BYTES: usize = 1 << 20;
 /// The number of bytes written between two free space checks.
-const LOOK_BYTES: usize = 1 << 20;
+const SPACE_CHECK_BYTES: usize = 1 << 20;
 
 /// The directory of snapshots: the current one and unfinished ones.
 pub(crate) struct Snapshots {
@@ -66,7 +66,7 @@ impl Snapshots {
         match applied {
             Ok(applied) => Some((meta_of(&applied), file)),
             Err(error) => {
-                tracing::warn!(dir = %self.dir.display(), %error, "failed to read the snapshot; a new one will be created");
+                tracing::warn!(dir = %self.dir.display(), %error, "failed to read the snapshot; will recreate it");
                 None
             }
         }
@@ -216,7 +216,9 @@ fn write(db: &Db, path: &Path, spared_bytes: u64) -> io::Result<Applied> {
     for row in view.iterator_cf(db.family(STATE), IteratorMode::Start) {
         let (at, record) = row.map_err(io_error)?;
         unseen_bytes += at.len() + record.len();
-        if unseen_bytes >= LOOK_BYTES && free_bytes(path) < spared_bytes + std::mem::take(&mut unseen_bytes) as u64 {
+        if unseen_bytes >= SPACE_CHECK_BYTES
+            && free_bytes(path) < spared_bytes + std::mem::take(&mut unseen_bytes) as u64
+        {
             return Err(io::ErrorKind::StorageFull.into());
         }
         out.frame(&[&at, &record])?;

@@ -118,8 +118,8 @@ impl Transport for Tls {
                 }
             };
             let service = move |certificate: Option<&CertificateDer<'_>>| {
-                let answers = Answers { handler: certificate.map(|_| Arc::clone(&handler)) };
-                let server = MemberServer::new(answers).max_decoding_message_size(MESSAGE_BYTES_MAX);
+                let peer_service = PeerService { handler: certificate.map(|_| Arc::clone(&handler)) };
+                let server = MemberServer::new(peer_service).max_decoding_message_size(MESSAGE_BYTES_MAX);
                 TowerToHyperService::new(server)
             };
             let limits = Limits::new("peer connections", within_file_limit(CONNECTIONS_MAX, 32));
@@ -163,13 +163,13 @@ fn transport_error(status: &Status) -> TransportError {
 }
 
 /// The gRPC service of one connection.
-struct Answers {
+struct PeerService {
     /// `None` if the client has no certificate.
     handler: Option<Arc<dyn Handler>>,
 }
 
 #[tonic::async_trait]
-impl Member for Answers {
+impl Member for PeerService {
     async fn call(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let Some(handler) = &self.handler else {
             return Err(Status::unauthenticated("a store member certificate is required"));

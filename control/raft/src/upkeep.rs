@@ -64,7 +64,7 @@ pub(crate) async fn run(running: Arc<Running>) {
             tracing::warn!(%error, "failed to expire leases; will retry");
         }
         if running.space.quota_bytes > 0
-            && let Err(error) = make_room(&running, is_leader, &mut rewritten).await
+            && let Err(error) = reclaim_space(&running, is_leader, &mut rewritten).await
         {
             tracing::warn!(%error, "failed to reclaim store space; will retry");
         }
@@ -79,7 +79,7 @@ async fn end(running: &Running, over: Vec<Lease>) -> Result<(), StoreError> {
 }
 
 /// Measures the data. At the quota, compacts the history and then reclaims the space.
-async fn make_room(running: &Running, is_leader: bool, rewritten: &mut Revision) -> Result<(), StoreError> {
+async fn reclaim_space(running: &Running, is_leader: bool, rewritten: &mut Revision) -> Result<(), StoreError> {
     let Running { state, space, .. } = running;
     let failed = |source: io::Error| StoreError::Failed { reason: source.to_string() };
     let used = used_bytes(state.db()).map_err(failed)?;
@@ -109,8 +109,8 @@ async fn make_room(running: &Running, is_leader: bool, rewritten: &mut Revision)
 /// The size of the state, in memory and on disk.
 pub(crate) fn used_bytes(db: &Db) -> io::Result<u64> {
     use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE};
-    let figure = |name| db.rocks().property_int_value_cf(db.family(STATE), name).map_err(io_error);
-    Ok(figure(CUR_SIZE_ALL_MEM_TABLES)?.unwrap_or(0) + figure(LIVE_SST_FILES_SIZE)?.unwrap_or(0))
+    let property = |name| db.rocks().property_int_value_cf(db.family(STATE), name).map_err(io_error);
+    Ok(property(CUR_SIZE_ALL_MEM_TABLES)?.unwrap_or(0) + property(LIVE_SST_FILES_SIZE)?.unwrap_or(0))
 }
 
 /// Rewrites the files of these column families without deleted data.
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_renewal_starts_the_time_again() {
+    async fn a_renewal_restarts_the_ttl() {
         let deadlines = Deadlines::default();
         let lease = Lease { id: 1, ttl_s: 5, renewal: 7 };
         assert_eq!(deadlines.update([lease].into_iter()), []);

@@ -115,14 +115,14 @@ fn address(bytes: &[u8]) -> Result<IpAddr, CertificateRequestError> {
 
 /// Upstream's error for a CA bundle (PEM) without a usable certificate. `None` if it has one.
 #[must_use]
-pub fn ca_bundle_fault(bundle: &[u8]) -> Option<String> {
-    let mut fault = "unable to parse bytes as PEM block";
+pub fn ca_bundle_error(bundle: &[u8]) -> Option<String> {
+    let mut problem = "unable to parse bytes as PEM block";
     for block in Pem::iter_from_buffer(bundle).flatten() {
-        fault = match block.parse_x509() {
+        problem = match block.parse_x509() {
             _ if block.label != "CERTIFICATE" => "no valid certificate authority data seen",
             Ok(_) => return None,
             Err(_) => "failed to parse certificate: x509: malformed certificate",
         };
     }
-    Some(format!("unable to load root certificates: {fault}"))
+    Some(format!("unable to load root certificates: {problem}"))
 }

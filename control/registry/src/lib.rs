@@ -42,7 +42,7 @@ mod volume_binding;
 mod volume_claim;
 mod workload;
 
-pub use certificate::{CertificateRequest, CertificateRequestError, ca_bundle_fault};
+pub use certificate::{CertificateRequest, CertificateRequestError, ca_bundle_error};
 pub use decode::{StrictErrors, decode, decode_json};
 pub use disruption::{DisruptionError, can_evict_unhealthy, can_ignore_pdb, check_and_decrement, covers_pod};
 pub use encode::encode_metadata;

@@ -66,9 +66,9 @@ pub(crate) fn is_standard_in_quota(name: &str) -> bool {
 
 /// Validates any resource name at the path of its key.
 pub(crate) fn validate(errors: &mut Errors, path: &Path<'_>, name: &str) {
-    let faults = names::qualified_name(name);
-    if !faults.is_empty() {
-        errors.invalid_each(path, name, faults);
+    let problems = names::qualified_name(name);
+    if !problems.is_empty() {
+        errors.invalid_each(path, name, problems);
     } else if !name.contains('/') && !is_standard(name) && !is_huge_pages(name) {
         errors.invalid(path, name, "must be a standard resource type or fully qualified");
     }

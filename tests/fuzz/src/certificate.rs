@@ -26,8 +26,8 @@ fn der(tag: u8, content: &[u8]) -> Vec<u8> {
 /// (RFC 2986). That is signed here, since no mutation would guess a signature.
 pub fn request(input: &[u8]) {
     let _ = CertificateRequest::from_pem(input);
-    let _ = skep_registry::ca_bundle_fault(input);
-    let _ = skep_registry::ca_bundle_fault(pem::encode(&pem::Pem::new("CERTIFICATE", input)).as_bytes());
+    let _ = skep_registry::ca_bundle_error(input);
+    let _ = skep_registry::ca_bundle_error(pem::encode(&pem::Pem::new("CERTIFICATE", input)).as_bytes());
 
     let info = der(0x30, input);
     let signature = der(0x03, &[&[0], &KEY.sign(&info).unwrap()[..]].concat());

@@ -153,17 +153,17 @@ fn se_linux_of(pod: CheckedPod<'_>, allowed: &[&str]) -> Option<Violation> {
     let whole = own.is_some_and(&mut is_bad);
     let bad = names(pod.spec, |container| container.se_linux().is_some_and(&mut is_bad));
     let who = setters(whole, &bad)?;
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if !types.is_empty() {
-        faults.push(format!("{} {}", plural(types.len(), "type", "types"), quoted(&types)));
+        errors.push(format!("{} {}", plural(types.len(), "type", "types"), quoted(&types)));
     }
     if user {
-        faults.push("user may not be set".to_owned());
+        errors.push("user may not be set".to_owned());
     }
     if role {
-        faults.push("role may not be set".to_owned());
+        errors.push("role may not be set".to_owned());
     }
-    violation("seLinuxOptions", format!("{who} set forbidden securityContext.seLinuxOptions: {}", faults.join("; ")))
+    violation("seLinuxOptions", format!("{who} set forbidden securityContext.seLinuxOptions: {}", errors.join("; ")))
 }
 
 const SECCOMP_POD: &str = "seccomp.security.alpha.kubernetes.io/pod";

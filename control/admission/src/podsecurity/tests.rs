@@ -206,12 +206,12 @@ fn policy_follows_labels() {
     let policy = |labels: &[(&str, &str)]| {
         let labels = labels.iter().map(|(k, v)| (format!("pod-security.kubernetes.io/{k}"), (*v).to_owned())).collect();
         let (policy, errors) = Policy::of_labels(&labels);
-        let faults: Vec<String> = errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect();
-        (format!("{} {} {}", policy.enforce, policy.audit, policy.warn), faults.join("; "))
+        let problems: Vec<String> = errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect();
+        (format!("{} {} {}", policy.enforce, policy.audit, policy.warn), problems.join("; "))
     };
     let fine = |labels: &[(&str, &str)]| {
-        let (text, faults) = policy(labels);
-        assert_eq!(faults, "");
+        let (text, problems) = policy(labels);
+        assert_eq!(problems, "");
         text
     };
     assert_eq!(fine(&[]), "privileged:latest privileged:latest privileged:latest");
@@ -222,10 +222,10 @@ fn policy_follows_labels() {
         fine(&[("enforce", "baseline"), ("warn", "privileged"), ("audit", "restricted")]),
         "baseline:latest restricted:latest privileged:latest"
     );
-    let (text, faults) = policy(&[("enforce", "strict"), ("warn", "strict"), ("audit-version", "v1.05")]);
+    let (text, problems) = policy(&[("enforce", "strict"), ("warn", "strict"), ("audit-version", "v1.05")]);
     assert_eq!(text, "restricted:latest privileged:latest privileged:latest");
     assert_eq!(
-        faults,
+        problems,
         "metadata.labels[pod-security.kubernetes.io/enforce]: Invalid value: \"strict\": must be one of privileged, \
          baseline, restricted; metadata.labels[pod-security.kubernetes.io/audit-version]: Invalid value: \"v1.05\": must \
          be \"latest\" or \"v1.x\"; metadata.labels[pod-security.kubernetes.io/warn]: Invalid value: \"strict\": must be \

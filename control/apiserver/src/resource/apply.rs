@@ -5,7 +5,7 @@ use std::sync::Arc;
 use http::{Response, StatusCode};
 use jiff::Timestamp;
 use serde_json::{Map, Value};
-use skep_apply::{Fault, Managers, Refusal, conflicts_text, faults_text};
+use skep_apply::{Managers, Refusal, ValidationError, conflicts_text, errors_text};
 use skep_registry::{DecodeError, MetadataField, Object, Subresource};
 
 use super::Context;
@@ -81,20 +81,22 @@ impl ApplyRequest {
         // there.
         let decoded =
             served.strategy.decode(self.config.clone()).map_err(|error| self.invalid_patch(&[wrong_type(&error)]))?;
-        let unknown =
-            |path: &String| Fault { path: format!(".{path}"), message: "field not declared in schema".into() };
-        let faults: Vec<Fault> = decoded.strict_errors.unknown.iter().map(unknown).collect();
+        let unknown = |path: &String| ValidationError {
+            path: format!(".{path}"),
+            message: "field not declared in schema".into(),
+        };
+        let faults: Vec<ValidationError> = decoded.strict_errors.unknown.iter().map(unknown).collect();
         if faults.is_empty() { Ok(()) } else { Err(self.invalid_patch(&faults)) }
     }
 
-    fn invalid_patch(&self, faults: &[Fault]) -> ApiError {
+    fn invalid_patch(&self, faults: &[ValidationError]) -> ApiError {
         let text = |pointer| self.config.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
         let what = group_version_kind(text("/apiVersion"), text("/kind"));
         let message = format!(
             "failed to create typed patch object ({}/{}; {what}): {}",
             text("/metadata/namespace"),
             text("/metadata/name"),
-            faults_text(faults)
+            errors_text(faults)
         );
         ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "", message)
     }
@@ -116,7 +118,7 @@ impl ApplyRequest {
             managers.apply_configuration(kind, &writer, &live, &config, self.force)
         });
         let value = merged.map_err(|refusal| match refusal {
-            Refusal::Faults(faults) => self.invalid_patch(&faults),
+            Refusal::Invalid(faults) => self.invalid_patch(&faults),
             Refusal::Conflicts(conflicts) => {
                 let causes = conflicts.iter().map(|c| (format!("conflict with {}", c.manager), c.field()));
                 ApiError::apply_conflict(conflicts_text(&conflicts), causes)
@@ -235,7 +237,7 @@ pub(super) fn group_version_kind(api_version: &str, kind: &str) -> String {
 }
 
 /// A type error in the wording of `sigs.k8s.io/structured-merge-diff`.
-fn wrong_type(error: &DecodeError) -> Fault {
+fn wrong_type(error: &DecodeError) -> ValidationError {
     let path = if error.path.is_empty() { String::new() } else { format!(".{}", error.path) };
     let parts = error.message.strip_prefix("invalid type: ").and_then(|rest| rest.rsplit_once(", expected "));
     let message = parts.and_then(|(found, expected)| {
@@ -256,7 +258,7 @@ fn wrong_type(error: &DecodeError) -> Fault {
             _ => None,
         }
     });
-    Fault { path, message: message.unwrap_or_else(|| error.message.clone()) }
+    ValidationError { path, message: message.unwrap_or_else(|| error.message.clone()) }
 }
 
 #[cfg(test)]

@@ -11,18 +11,18 @@ use super::{child, is_untyped, item_element, item_shape};
 use crate::element::Element;
 
 /// The maximum number of errors in a message.
-const FAULTS_MAX: usize = 20;
+const ERRORS_MAX: usize = 20;
 
 /// An error in a value, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault {
+pub struct ValidationError {
     /// E.g. `.spec.containers[name="a"].imagee`.
     pub path: String,
     /// E.g. `field not declared in schema`.
     pub message: String,
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for ValidationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.path.is_empty() { f.write_str(&self.message) } else { write!(f, "{}: {}", self.path, self.message) }
     }
@@ -30,26 +30,26 @@ impl fmt::Display for Fault {
 
 /// Formats several errors.
 #[must_use]
-pub fn faults_text(faults: &[Fault]) -> String {
-    match faults {
+pub fn errors_text(errors: &[ValidationError]) -> String {
+    match errors {
         [one] => one.to_string(),
-        many => many.iter().fold("errors:".to_owned(), |text, fault| format!("{text}\n  {fault}")),
+        many => many.iter().fold("errors:".to_owned(), |text, error| format!("{text}\n  {error}")),
     }
 }
 
 /// Checks a value for unknown fields and for list items that cannot be distinguished.
 #[must_use]
-pub fn check(shape: &ObjectShape, value: &Value) -> Vec<Fault> {
-    let mut faults = Vec::new();
-    walk(&shape.shapes, shape.root, value, String::new(), &mut faults);
-    faults
+pub fn check(shape: &ObjectShape, value: &Value) -> Vec<ValidationError> {
+    let mut errors = Vec::new();
+    walk(&shape.shapes, shape.root, value, String::new(), &mut errors);
+    errors
 }
 
-fn walk(shapes: &Shapes, id: ShapeId, value: &Value, path: String, faults: &mut Vec<Fault>) {
-    if faults.len() >= FAULTS_MAX {
+fn walk(shapes: &Shapes, id: ShapeId, value: &Value, path: String, errors: &mut Vec<ValidationError>) {
+    if errors.len() >= ERRORS_MAX {
         return;
     }
-    let mut fault = |path: String, message: String| faults.push(Fault { path, message });
+    let mut error = |path: String, message: String| errors.push(ValidationError { path, message });
     let shape = shapes.shape(id);
     match (shape, value) {
         (Shape::Leaf, _) | (_, Value::Null) => {}
@@ -57,9 +57,9 @@ fn walk(shapes: &Shapes, id: ShapeId, value: &Value, path: String, faults: &mut 
             for (key, value) in map {
                 let path = cut_path(format!("{path}{}", Element::field(key)));
                 match child(shape, key).0 {
-                    Some(id) => walk(shapes, id, value, path, faults),
-                    None if faults.len() >= FAULTS_MAX => return,
-                    None => faults.push(Fault { path, message: "field not declared in schema".to_owned() }),
+                    Some(id) => walk(shapes, id, value, path, errors),
+                    None if errors.len() >= ERRORS_MAX => return,
+                    None => errors.push(ValidationError { path, message: "field not declared in schema".to_owned() }),
                 }
             }
         }
@@ -69,23 +69,23 @@ fn walk(shapes: &Shapes, id: ShapeId, value: &Value, path: String, faults: &mut 
                 let element = match item_element(shape, item) {
                     Ok(element) => element,
                     Err(why) => {
-                        faults.push(Fault { path, message: format!("element {i}: {why}") });
+                        errors.push(ValidationError { path, message: format!("element {i}: {why}") });
                         return;
                     }
                 };
-                if seen.contains(&element) && faults.len() < FAULTS_MAX {
+                if seen.contains(&element) && errors.len() < ERRORS_MAX {
                     let message = format!("duplicate entries for key {element}");
-                    faults.push(Fault { path: path.clone(), message });
+                    errors.push(ValidationError { path: path.clone(), message });
                 }
                 if let Some(id) = item_shape(shape) {
-                    walk(shapes, id, item, cut_path(format!("{path}{element}")), faults);
+                    walk(shapes, id, item, cut_path(format!("{path}{element}")), errors);
                 }
                 seen.insert(element);
             }
         }
         (Shape::Map { .. }, _) if is_untyped(shapes, id) => {}
-        (Shape::Map { .. }, other) => fault(path, format!("expected map, got &{{{}}}", plain(other))),
-        (_, other) => fault(path, format!("expected list, got &{{{}}}", plain(other))),
+        (Shape::Map { .. }, other) => error(path, format!("expected map, got &{{{}}}", plain(other))),
+        (_, other) => error(path, format!("expected list, got &{{{}}}", plain(other))),
     }
 }
 

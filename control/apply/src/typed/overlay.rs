@@ -3,7 +3,7 @@
 use serde_json::Value;
 use skep_schema::{ObjectShape, Shape, ShapeId, Shapes};
 
-use super::{check, child, faults_text, item_shape, merge};
+use super::{check, child, errors_text, item_shape, merge};
 use crate::element::Element;
 
 /// Returns `live` with all values of `config`.
@@ -12,9 +12,9 @@ use crate::element::Element;
 /// A message if the configuration does not match the shape, or contains an atomic list, map or
 /// struct, whose unset fields would be lost.
 pub fn overlay(shape: &ObjectShape, live: &Value, config: &Value) -> Result<Value, String> {
-    let faults = check(shape, config);
-    if !faults.is_empty() {
-        return Err(format!("failed to convert patch object to typed object: {}", faults_text(&faults)));
+    let errors = check(shape, config);
+    if !errors.is_empty() {
+        return Err(format!("failed to convert patch object to typed object: {}", errors_text(&errors)));
     }
     let mut atomic = Vec::new();
     find_atomic(&shape.shapes, shape.root, config, String::new(), &mut atomic);

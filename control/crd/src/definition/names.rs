@@ -26,7 +26,7 @@ pub(crate) fn status(
     Condition { kind: "NamesAccepted", status: value, reason, message }.set(&mut status, now.clone());
     let established = super::is_true(definition, "Established");
     match conflict {
-        None if !established && super::validate::ca_bundle_fault(&definition.spec).is_some() => Condition {
+        None if !established && super::validate::ca_bundle_error(&definition.spec).is_some() => Condition {
             kind: "Established",
             status: "False",
             reason: "InvalidCABundle",
@@ -125,11 +125,11 @@ fn accept_names(
     }
     let own = had.short_names.as_deref().unwrap_or_default();
     let short = wanted.short_names.iter().flatten();
-    let faults: Vec<String> = short
+    let errors: Vec<String> = short
         .filter(|name| !own.contains(name) && in_use_names.resources.contains(name.as_str()))
         .map(|n| in_use(n))
         .collect();
-    match faults.as_slice() {
+    match errors.as_slice() {
         [] => names.short_names.clone_from(&wanted.short_names),
         [one] => conflict = Some(("ShortNamesConflict", one.clone())),
         several => conflict = Some(("ShortNamesConflict", format!("[{}]", several.join(", ")))),

@@ -82,11 +82,11 @@ pub(crate) fn validate(
 }
 
 fn group(errors: &mut Errors, path: &Path<'_>, group: &str) {
-    let faults = dns1123_subdomain(group);
+    let problems = dns1123_subdomain(group);
     if group.is_empty() {
         errors.required(path, "");
-    } else if !faults.is_empty() {
-        errors.invalid(path, group, &faults.join(","));
+    } else if !problems.is_empty() {
+        errors.invalid(path, group, &problems.join(","));
     } else if !group.contains('.') {
         errors.invalid(path, group, "should be a domain with at least one dot");
     }
@@ -116,9 +116,9 @@ fn versions(
     for (i, version) in all.iter().enumerate() {
         let at = list.index(i);
         unique &= seen.insert(&version.name);
-        let faults = dns1035_label(&version.name);
-        if !faults.is_empty() {
-            errors.invalid(&at.child("name"), version.name.as_str(), &faults.join(","));
+        let problems = dns1035_label(&version.name);
+        if !problems.is_empty() {
+            errors.invalid(&at.child("name"), version.name.as_str(), &problems.join(","));
         }
         deprecation(errors, &at.child("deprecationWarning"), version);
         // A common field is checked only once.
@@ -278,18 +278,18 @@ fn names(errors: &mut Errors, path: &Path<'_>, names: &api::CustomResourceDefini
     }
     for (key, value) in all.iter().filter(|(_, value)| !value.is_empty()) {
         let is_kind = key.ends_with("ind");
-        let faults = if is_kind { dns1035_label(&value.to_lowercase()) } else { dns1035_label(value) };
-        if !faults.is_empty() {
+        let problems = if is_kind { dns1035_label(&value.to_lowercase()) } else { dns1035_label(value) };
+        if !problems.is_empty() {
             let mixed = if is_kind { "may have mixed case, but should otherwise match: " } else { "" };
-            errors.invalid(&path.child(key), *value, &format!("{mixed}{}", faults.join(",")));
+            errors.invalid(&path.child(key), *value, &format!("{mixed}{}", problems.join(",")));
         }
     }
     let listed = |errors: &mut Errors, key: &str, values: Option<&Vec<String>>| {
         let list = path.child(key);
         for (i, value) in values.into_iter().flatten().enumerate() {
-            let faults = dns1035_label(value);
-            if !faults.is_empty() {
-                errors.invalid(&list.index(i), value.as_str(), &faults.join(","));
+            let problems = dns1035_label(value);
+            if !problems.is_empty() {
+                errors.invalid(&list.index(i), value.as_str(), &problems.join(","));
             }
         }
     };
@@ -345,17 +345,17 @@ fn ca_bundle(
     old: Option<&api::CustomResourceDefinition>,
 ) {
     let Some(old) = old.filter(|old| super::is_true(old, "Established")) else { return };
-    if let Some((bundle, fault)) = ca_bundle_fault(spec).filter(|_| ca_bundle_fault(&old.spec).is_none()) {
+    if let Some((bundle, error)) = ca_bundle_error(spec).filter(|_| ca_bundle_error(&old.spec).is_none()) {
         let value = serde_json::to_value(bundle).unwrap_or_default();
-        errors.invalid(&path.child("webhookClientConfig").child("caBundle"), value, &fault);
+        errors.invalid(&path.child("webhookClientConfig").child("caBundle"), value, &error);
     }
 }
 
 /// The conversion webhook's CA bundle and its error, if it has no usable certificate.
-pub(super) fn ca_bundle_fault(spec: &api::CustomResourceDefinitionSpec) -> Option<(&ByteString, String)> {
+pub(super) fn ca_bundle_error(spec: &api::CustomResourceDefinitionSpec) -> Option<(&ByteString, String)> {
     let client = spec.conversion.as_ref()?.webhook.as_ref()?.client_config.as_ref()?;
     let bundle = client.ca_bundle.as_ref().filter(|bundle| !bundle.0.is_empty())?;
-    Some((bundle, skep_registry::ca_bundle_fault(&bundle.0)?))
+    Some((bundle, skep_registry::ca_bundle_error(&bundle.0)?))
 }
 
 fn immutable(

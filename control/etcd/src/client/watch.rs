@@ -44,7 +44,7 @@ pub(super) fn watch(
             match cluster {
                 // The store was restored from a backup, so the watcher's state may be invalid.
                 Some(before) if before != header.cluster_id => {
-                    Err(StoreError::Failed { reason: "the cluster ID at the store's endpoints has changed".to_owned() })?;
+                    Err(StoreError::Failed { reason: "the store's cluster ID has changed".to_owned() })?;
                 }
                 Some(_) if next > current + 1 => Err(StoreError::FutureRevision { revision: next, current })?,
                 _ => cluster = Some(header.cluster_id),

@@ -2,7 +2,7 @@
 
 use tonic::{Request, Response, Status};
 
-use super::Front;
+use super::Frontend;
 use crate::convert::error_status;
 use crate::etcdserverpb::cluster_server::Cluster;
 use crate::etcdserverpb::{
@@ -11,7 +11,7 @@ use crate::etcdserverpb::{
 };
 
 #[tonic::async_trait]
-impl Cluster for Front {
+impl Cluster for Frontend {
     async fn member_list(&self, _: Request<MemberListRequest>) -> Result<Response<MemberListResponse>, Status> {
         Ok(Response::new(MemberListResponse { header: self.current(), members: self.members().await? }))
     }
@@ -53,7 +53,7 @@ impl Cluster for Front {
     }
 }
 
-impl Front {
+impl Frontend {
     async fn members(&self) -> Result<Vec<Member>, Status> {
         let status = self.store.status().await.map_err(|error| error_status(&error))?;
         let member = |member: skep_store::Member| Member {

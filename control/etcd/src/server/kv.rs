@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use skep_store::{KeyValue, Op, OpResult, Range, RangeResult, Txn, TxnResult};
 use tonic::{Request, Response, Status};
 
-use super::Front;
+use super::Frontend;
 use crate::convert::{end, error_status, size};
 use crate::etcdserverpb::kv_server::Kv;
 use crate::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -17,7 +17,7 @@ use crate::etcdserverpb::{
 };
 
 #[tonic::async_trait]
-impl Kv for Front {
+impl Kv for Frontend {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let request = request.into_inner();
         let result = self.store.range(range_of(&request)?).await.map_err(|error| error_status(&error))?;
@@ -109,7 +109,7 @@ fn is_within(revision: u64, min: i64, max: i64) -> bool {
     (min <= 0 || revision >= min) && (max <= 0 || revision <= max)
 }
 
-impl Front {
+impl Frontend {
     /// Runs one step as a transaction.
     async fn step(&self, step: Step) -> Result<Done, Status> {
         let step = RequestOp { request: Some(step) };

@@ -4,7 +4,7 @@ use futures::stream::{BoxStream, StreamExt};
 use skep_store::{LeaseOp, Refusal, StoreError};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::Front;
+use super::Frontend;
 use crate::convert::error_status;
 use crate::etcdserverpb::lease_server::Lease;
 use crate::etcdserverpb::{
@@ -18,7 +18,7 @@ const TTL_S_MIN: i64 = 2;
 const TTL_S_MAX: i64 = 9_000_000_000;
 
 #[tonic::async_trait]
-impl Lease for Front {
+impl Lease for Frontend {
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Result<Response<LeaseGrantResponse>, Status> {
         let LeaseGrantRequest { id, ttl } = request.into_inner();
         if ttl > TTL_S_MAX {
@@ -45,17 +45,17 @@ impl Lease for Front {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let front = self.clone();
+        let frontend = self.clone();
         let renew = move |request: Result<LeaseKeepAliveRequest, Status>| {
-            let front = front.clone();
+            let frontend = frontend.clone();
             async move {
                 let id = request?.id;
-                let ttl = match front.store.change_lease(LeaseOp::Renew { id, renewal: rand::random() }).await {
+                let ttl = match frontend.store.change_lease(LeaseOp::Renew { id, renewal: rand::random() }).await {
                     Ok(lease) => lease.map_or(0, |lease| lease.ttl_s.cast_signed()),
                     Err(StoreError::InvalidTxn(Refusal::LeaseNotFound { .. })) => 0,
                     Err(error) => return Err(error_status(&error)),
                 };
-                Ok(LeaseKeepAliveResponse { header: front.current(), id, ttl })
+                Ok(LeaseKeepAliveResponse { header: frontend.current(), id, ttl })
             }
         };
         Ok(Response::new(request.into_inner().then(renew).boxed()))
@@ -88,7 +88,7 @@ impl Lease for Front {
     }
 }
 
-impl Front {
+impl Frontend {
     async fn change(&self, op: LeaseOp) -> Result<(), Status> {
         self.store.change_lease(op).await.map(|_| ()).map_err(|error| error_status(&error))
     }

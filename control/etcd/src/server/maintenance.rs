@@ -11,7 +11,7 @@ use skep_store::{Position, Record, ReplicaStatus, StoreError};
 use tokio::io::AsyncReadExt;
 use tonic::{Request, Response, Status};
 
-use super::{ETCD_VERSION, Front};
+use super::{ETCD_VERSION, Frontend};
 use crate::convert::error_status;
 use crate::etcdserverpb::maintenance_server::Maintenance;
 use crate::etcdserverpb::{
@@ -24,7 +24,7 @@ use crate::snapshot::{self, Crc32c};
 const CHUNK_LEN: usize = 1 << 20;
 
 #[tonic::async_trait]
-impl Maintenance for Front {
+impl Maintenance for Frontend {
     /// The only alarm is raised and cleared automatically.
     async fn alarm(&self, _: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         let status = self.store.status().await.map_err(|error| error_status(&error))?;
@@ -96,7 +96,7 @@ impl Maintenance for Front {
     }
 }
 
-impl Front {
+impl Frontend {
     /// The checksum of all versions up to a revision, equal to that of an etcd with the same
     /// history. 0 means the newest revision.
     async fn checksum(&self, revision: u64) -> Result<HashKvResponse, Status> {

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 pub(super) use self::dispatch::SharedDispatcher;
 use self::dispatch::{Dispatcher, Interest};
-use super::Front;
+use super::Frontend;
 use crate::convert::{end, error_status};
 use crate::etcdserverpb::watch_create_request::FilterType;
 use crate::etcdserverpb::watch_request::RequestUnion;
@@ -35,7 +35,7 @@ const FRAGMENT_BYTES: usize = 2 << 20;
 const NO_ID: i64 = -1;
 
 #[tonic::async_trait]
-impl Watch for Front {
+impl Watch for Frontend {
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
@@ -48,7 +48,7 @@ type Batches = BoxStream<'static, (i64, Vec<Result<WatchBatch, StoreError>>)>;
 
 /// The watches of a stream.
 struct Watches {
-    front: Front,
+    frontend: Frontend,
     dispatcher: Arc<Dispatcher>,
     batches: SelectAll<Batches>,
     watches: HashMap<i64, OneWatch>,
@@ -68,9 +68,9 @@ struct OneWatch {
 }
 
 impl Watches {
-    fn new(front: Front) -> Watches {
-        let dispatcher = front.dispatcher.get(&front.store);
-        Watches { front, dispatcher, batches: SelectAll::new(), watches: HashMap::new(), next_id: 0, progress: None }
+    fn new(frontend: Frontend) -> Watches {
+        let dispatcher = frontend.dispatcher.get(&frontend.store);
+        Watches { frontend, dispatcher, batches: SelectAll::new(), watches: HashMap::new(), next_id: 0, progress: None }
     }
 
     fn responses(
@@ -118,7 +118,7 @@ impl Watches {
     /// The response to the client's progress request.
     fn progressed(&mut self, revision: Revision) -> WatchResponse {
         self.progress = None;
-        WatchResponse { header: self.front.header(revision), watch_id: NO_ID, ..Default::default() }
+        WatchResponse { header: self.frontend.header(revision), watch_id: NO_ID, ..Default::default() }
     }
 
     fn answer(&mut self, request: WatchRequest) -> Vec<WatchResponse> {
@@ -127,11 +127,11 @@ impl Watches {
             Some(RequestUnion::CancelRequest(cancel)) => {
                 let Some(watch) = self.watches.remove(&cancel.watch_id) else { return Vec::new() };
                 watch.stop.abort();
-                let (header, watch_id) = (self.front.current(), cancel.watch_id);
+                let (header, watch_id) = (self.frontend.current(), cancel.watch_id);
                 vec![WatchResponse { header, watch_id, canceled: true, ..Default::default() }]
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                self.progress = Some(self.front.store.revision());
+                self.progress = Some(self.frontend.store.revision());
                 Vec::new()
             }
             None => Vec::new(),
@@ -139,9 +139,9 @@ impl Watches {
     }
 
     fn create(&mut self, mut request: WatchCreateRequest) -> WatchResponse {
-        let current = self.front.store.revision();
+        let current = self.frontend.store.revision();
         let refused = |reason: &str| WatchResponse {
-            header: self.front.header(current),
+            header: self.frontend.header(current),
             watch_id: NO_ID,
             created: true,
             canceled: true,
@@ -177,7 +177,7 @@ impl Watches {
         self.batches.push(batches.boxed());
         // A watch on a future revision has missed nothing.
         self.watches.insert(id, OneWatch { stop, request, interest, reached: from - 1, is_busy: false });
-        WatchResponse { header: self.front.header(current), watch_id: id, created: true, ..Default::default() }
+        WatchResponse { header: self.frontend.header(current), watch_id: id, created: true, ..Default::default() }
     }
 
     /// The response for some revisions, fragmented if the client allows it. A watch error ends the
@@ -197,7 +197,8 @@ impl Watches {
             }
         }
         watch.is_busy |= !events.is_empty();
-        let response = WatchResponse { header: self.front.header(watch.reached), watch_id: id, ..Default::default() };
+        let response =
+            WatchResponse { header: self.frontend.header(watch.reached), watch_id: id, ..Default::default() };
         let mut responses = match events.is_empty() {
             true => Vec::new(),
             false if watch.request.fragment => fragments(&response, events),
@@ -205,7 +206,7 @@ impl Watches {
         };
         if let Some(first) = compacted {
             self.watches.remove(&id);
-            let (header, compact_revision) = (self.front.current(), first.cast_signed());
+            let (header, compact_revision) = (self.frontend.current(), first.cast_signed());
             responses.push(WatchResponse { header, canceled: true, compact_revision, ..response });
         }
         Ok(responses)
@@ -216,9 +217,9 @@ impl Watches {
         for (id, watch) in &mut self.watches {
             let reached = (watch.request.progress_notify && !watch.is_busy).then(|| watch.reached(&self.dispatcher));
             // A watch on a future revision reports nothing yet.
-            if let Some(reached) = reached.filter(|reached| *reached <= self.front.store.revision()) {
+            if let Some(reached) = reached.filter(|reached| *reached <= self.frontend.store.revision()) {
                 responses.push(WatchResponse {
-                    header: self.front.header(reached),
+                    header: self.frontend.header(reached),
                     watch_id: *id,
                     ..Default::default()
                 });

@@ -5,7 +5,7 @@ use skep_etcd::{Client, ClientOptions};
 use skep_store::{Compare, CompareOp, CompareTarget, Event, Op, Range, Refusal, Storage, StoreError, Txn, TxnResult};
 use skep_testkit::Etcd;
 
-use crate::harness::{BOUND, Served, programs};
+use crate::harness::{BOUND, Served, etcd_bin_dir};
 
 fn put(key: &'static str, value: &'static str) -> Op {
     Op::Put { key: key.into(), value: value.into(), lease: 0 }
@@ -54,8 +54,8 @@ async fn results(store: &dyn Storage) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_etcd_answers_as_the_embedded_store() {
-    let (etcd, served) = (Etcd::start(&programs()).unwrap(), Served::start().await);
+async fn etcd_matches_the_embedded_store() {
+    let (etcd, served) = (Etcd::start(&etcd_bin_dir()).unwrap(), Served::start().await);
     let embedded = results(&served.store).await;
     assert!(embedded.iter().any(|result| result.contains("DuplicateKey")));
     assert_eq!(results(&client(&[&etcd.endpoint()])).await, embedded);
@@ -65,8 +65,8 @@ async fn an_etcd_answers_as_the_embedded_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_goes_on_after_a_crash() {
-    let mut etcd = Etcd::start(&programs()).unwrap();
+async fn a_watch_resumes_after_a_crash() {
+    let mut etcd = Etcd::start(&etcd_bin_dir()).unwrap();
     // The first endpoint does not exist.
     let store = client(&["http://127.0.0.1:1", &etcd.endpoint()]);
     store.ready().await;
@@ -91,7 +91,7 @@ async fn a_watch_goes_on_after_a_crash() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_compacted_watch_ends() {
-    let etcd = Etcd::start(&programs()).unwrap();
+    let etcd = Etcd::start(&etcd_bin_dir()).unwrap();
     let store = client(&[&etcd.endpoint()]);
     for value in ["1", "2", "3"] {
         store.txn(txn(vec![put("a", value)])).await.unwrap();

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) const BOUND: Duration = Duration::from_secs(60);
 
 /// The directory with `etcd` and `etcdctl`.
-pub(crate) fn programs() -> PathBuf {
+pub(crate) fn etcd_bin_dir() -> PathBuf {
     std::env::var_os("SKEP_ETCD").expect("SKEP_ETCD names a directory with etcd and etcdctl: ./x test sets it").into()
 }
 
@@ -73,18 +73,17 @@ fn mutual_tls(dir: &Path) -> ServerConfig {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let key = KeyPair::generate().unwrap();
-    let authority = params.self_signed(&key).unwrap();
+    let ca = params.self_signed(&key).unwrap();
     let issuer = Issuer::new(params, key);
     let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let key = KeyPair::generate().unwrap();
     let certificate = params.signed_by(&key, &issuer).unwrap();
-    for (name, text) in [("ca.crt", authority.pem()), ("tls.crt", certificate.pem()), ("tls.key", key.serialize_pem())]
-    {
+    for (name, text) in [("ca.crt", ca.pem()), ("tls.crt", certificate.pem()), ("tls.key", key.serialize_pem())] {
         std::fs::write(dir.join(name), text).unwrap();
     }
     let mut roots = RootCertStore::empty();
-    roots.add(authority.der().clone()).unwrap();
+    roots.add(ca.der().clone()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build().unwrap();
     let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
@@ -99,7 +98,7 @@ impl Drop for Served {
 }
 
 pub(crate) fn etcdctl(endpoint: &str, args: &[&str]) -> Command {
-    let mut command = Command::new(programs().join("etcdctl"));
+    let mut command = Command::new(etcd_bin_dir().join("etcdctl"));
     // etcdctl versions that also speak v2 take the API version from the environment.
     command.env("ETCDCTL_API", "3").args(["--endpoints", endpoint]).args(args);
     let port = endpoint.strip_prefix("https://localhost:").and_then(|port| port.parse().ok());
@@ -124,7 +123,7 @@ pub(crate) async fn run(endpoint: &str, args: &[&str], input: &str) -> Output {
 }
 
 /// The output of etcdctl, which must succeed.
-pub(crate) async fn said(endpoint: &str, args: &[&str]) -> String {
+pub(crate) async fn output_of(endpoint: &str, args: &[&str]) -> String {
     let output = run(endpoint, args, "").await;
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()

@@ -13,7 +13,7 @@ use skep_etcd::etcdserverpb::{
 use skep_testkit::Etcd;
 use tonic::transport::Channel;
 
-use crate::harness::{BOUND, Served, programs};
+use crate::harness::{BOUND, Served, etcd_bin_dir};
 
 fn put(key: &'static str, lease: i64) -> PutRequest {
     PutRequest { key: key.into(), lease, ..Default::default() }
@@ -64,7 +64,7 @@ async fn check(endpoint: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_etcd_has_these_semantics() {
-    check(&Etcd::start(&programs()).unwrap().endpoint()).await;
+    check(&Etcd::start(&etcd_bin_dir()).unwrap().endpoint()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

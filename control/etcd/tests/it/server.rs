@@ -166,7 +166,7 @@ async fn large_revisions_come_in_fragments() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_keys_of_a_lease_go_when_it_ends() {
+async fn keys_are_deleted_when_their_lease_expires() {
     let served = Served::start().await;
     let mut watches = Watches::new(&served).await;
     watches.create("l", |request| request.range_end = "m".into()).await;
@@ -181,7 +181,7 @@ async fn the_keys_of_a_lease_go_when_it_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_store_says_so_and_makes_room() {
+async fn a_full_store_raises_an_alarm_and_reclaims_space() {
     let served = Served::with(|options| options.quota_bytes = 12 << 20).await;
     let mut kv = KvClient::new(channel(&served));
     let mut write = async || {

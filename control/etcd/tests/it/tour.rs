@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use skep_testkit::{Etcd, Process};
 
-use crate::harness::{BOUND, Served, etcdctl, programs, run, said};
+use crate::harness::{BOUND, Served, etcd_bin_dir, etcdctl, output_of, run};
 
 /// Commands in order, with their input.
 const COMMANDS: &[(&str, &str)] = &[
@@ -76,7 +76,7 @@ fn comparable(text: &[u8], endpoint: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_prints_the_same_as_with_an_etcd() {
-    let (etcd, served) = (Etcd::start(&programs()).unwrap(), Served::start().await);
+    let (etcd, served) = (Etcd::start(&etcd_bin_dir()).unwrap(), Served::start().await);
     let mut differences = Vec::new();
     for (command, input) in COMMANDS {
         let mut args: Vec<&str> = command.split(' ').collect();
@@ -112,31 +112,31 @@ async fn etcdctl_watches_leases_locks_and_elects() {
     let served = Served::start().await;
     let endpoint = &served.secure;
     for (key, value) in [("a", "1"), ("b", "2"), ("a", "3")] {
-        said(endpoint, &["put", key, value]).await;
+        output_of(endpoint, &["put", key, value]).await;
     }
-    said(endpoint, &["del", "a"]).await;
+    output_of(endpoint, &["del", "a"]).await;
     let seen = lines(endpoint, &["watch", "a", "--rev", "1", "--prev-kv"], 11).await;
     assert_eq!(seen.join(" "), "PUT a 1 PUT a 1 a 3 DELETE a 3");
 
-    assert!(said(endpoint, &["lease", "grant", "1"]).await.contains("granted with TTL(2s)"));
-    let granted = said(endpoint, &["lease", "grant", "500"]).await;
+    assert!(output_of(endpoint, &["lease", "grant", "1"]).await.contains("granted with TTL(2s)"));
+    let granted = output_of(endpoint, &["lease", "grant", "500"]).await;
     let lease = granted.split(' ').nth(1).unwrap();
     for key in ["l2", "l1"] {
-        said(endpoint, &["put", key, "v", "--lease", lease]).await;
+        output_of(endpoint, &["put", key, "v", "--lease", lease]).await;
     }
-    assert!(said(endpoint, &["lease", "timetolive", lease, "--keys"]).await.contains("attached keys([l1 l2])"));
-    assert!(said(endpoint, &["lease", "list"]).await.contains(lease));
-    assert!(said(endpoint, &["lease", "keep-alive", "--once", lease]).await.contains("keepalived with TTL(500)"));
-    assert!(said(endpoint, &["lease", "revoke", lease]).await.contains("revoked"));
-    assert!(said(endpoint, &["lease", "timetolive", lease]).await.contains("already expired"));
-    assert_eq!(said(endpoint, &["get", "l", "--prefix"]).await, "");
+    assert!(output_of(endpoint, &["lease", "timetolive", lease, "--keys"]).await.contains("attached keys([l1 l2])"));
+    assert!(output_of(endpoint, &["lease", "list"]).await.contains(lease));
+    assert!(output_of(endpoint, &["lease", "keep-alive", "--once", lease]).await.contains("keepalived with TTL(500)"));
+    assert!(output_of(endpoint, &["lease", "revoke", lease]).await.contains("revoked"));
+    assert!(output_of(endpoint, &["lease", "timetolive", lease]).await.contains("already expired"));
+    assert_eq!(output_of(endpoint, &["get", "l", "--prefix"]).await, "");
 
-    assert_eq!(said(endpoint, &["lock", "mutex", "echo", "held"]).await, "held\n");
+    assert_eq!(output_of(endpoint, &["lock", "mutex", "echo", "held"]).await, "held\n");
     let elected = lines(endpoint, &["elect", "office", "me"], 2).await;
     assert!(elected[0].starts_with("office/") && elected[1] == "me", "{elected:?}");
 
-    assert!(said(endpoint, &["member", "list"]).await.contains("started"));
-    let status = said(endpoint, &["endpoint", "status", "--write-out", "fields"]).await;
+    assert!(output_of(endpoint, &["member", "list"]).await.contains("started"));
+    let status = output_of(endpoint, &["endpoint", "status", "--write-out", "fields"]).await;
     assert!(status.contains("\"Version\" : \"3."), "{status}");
     let users = run(endpoint, &["user", "list"], "").await;
     assert!(String::from_utf8_lossy(&users.stderr).contains("not supported"), "{users:?}");
@@ -145,7 +145,7 @@ async fn etcdctl_watches_leases_locks_and_elects() {
 /// Compares the numbers of etcdctl with ours.
 async fn check_summary(path: &Path) {
     let file = path.to_str().unwrap();
-    let theirs = said("localhost:1", &["snapshot", "status", file]).await;
+    let theirs = output_of("localhost:1", &["snapshot", "status", file]).await;
     let ours = skep_etcd::snapshot::status(path).unwrap();
     let numbers = format!("{:x}, {}, {}, ", ours.hash, ours.revision, ours.total_keys);
     assert!(theirs.starts_with(&numbers), "{theirs} {numbers}");
@@ -153,37 +153,38 @@ async fn check_summary(path: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshots_move_between_etcd_and_the_store() {
-    let (etcd, served) = (Etcd::start(&programs()).unwrap(), Served::start().await);
+    let (etcd, served) = (Etcd::start(&etcd_bin_dir()).unwrap(), Served::start().await);
     let dir = tempfile::tempdir().unwrap();
     for (endpoint, name) in [(etcd.endpoint(), "etcd"), (served.secure.clone(), "skep")] {
         for round in 0..3 {
             for key in 0..20 {
-                said(&endpoint, &["put", &format!("k{key}"), &format!("{round}")]).await;
+                output_of(&endpoint, &["put", &format!("k{key}"), &format!("{round}")]).await;
             }
         }
-        said(&endpoint, &["put", "large", &"v".repeat(20_000)]).await;
-        said(&endpoint, &["del", "k3"]).await;
-        said(&endpoint, &["compaction", "30"]).await;
+        output_of(&endpoint, &["put", "large", &"v".repeat(20_000)]).await;
+        output_of(&endpoint, &["del", "k3"]).await;
+        output_of(&endpoint, &["compaction", "30"]).await;
         let path = dir.path().join(name);
-        said(&endpoint, &["snapshot", "save", path.to_str().unwrap()]).await;
+        output_of(&endpoint, &["snapshot", "save", path.to_str().unwrap()]).await;
         check_summary(&path).await;
     }
-    let pairs = said(&etcd.endpoint(), &["get", "", "--from-key", "--write-out", "json"]).await;
+    let pairs = output_of(&etcd.endpoint(), &["get", "", "--from-key", "--write-out", "json"]).await;
     let pairs = pairs.split_once("kvs").unwrap().1;
 
     // Restore etcd's snapshot into Skep.
     let options = skep_raft::Options::new(dir.path().join("store"), 1);
     skep_raft::import(&options, |put| skep_etcd::snapshot::records(&dir.path().join("etcd"), put)).unwrap();
     let restored = Served::open(tempfile::tempdir().unwrap(), options).await;
-    assert!(said(&restored.secure, &["get", "", "--from-key", "--write-out", "json"]).await.ends_with(pairs));
+    assert!(output_of(&restored.secure, &["get", "", "--from-key", "--write-out", "json"]).await.ends_with(pairs));
     let hashes = [etcd.endpoint(), restored.secure.clone()]
-        .map(|endpoint| async move { said(&endpoint, &["endpoint", "hashkv"]).await.replace(&endpoint, "") });
+        .map(|endpoint| async move { output_of(&endpoint, &["endpoint", "hashkv"]).await.replace(&endpoint, "") });
     let [theirs, ours] = hashes;
     assert_eq!(theirs.await, ours.await);
 
     // Restore Skep's snapshot into etcd.
     let (data, file) = (dir.path().join("data"), dir.path().join("skep"));
-    said("localhost:1", &["snapshot", "restore", file.to_str().unwrap(), "--data-dir", data.to_str().unwrap()]).await;
-    let theirs = Etcd::with_data(&programs(), &data).unwrap();
-    assert!(said(&theirs.endpoint(), &["get", "", "--from-key", "--write-out", "json"]).await.ends_with(pairs));
+    output_of("localhost:1", &["snapshot", "restore", file.to_str().unwrap(), "--data-dir", data.to_str().unwrap()])
+        .await;
+    let theirs = Etcd::with_data(&etcd_bin_dir(), &data).unwrap();
+    assert!(output_of(&theirs.endpoint(), &["get", "", "--from-key", "--write-out", "json"]).await.ends_with(pairs));
 }

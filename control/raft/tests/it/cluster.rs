@@ -15,7 +15,7 @@ use crate::pki::Pki;
 use crate::support::{Ack, Fixture, all, check_history, next, pairs, put, write_numbers};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn any_member_answers() {
+async fn any_member_serves_requests() {
     let mut fleet = Fleet::calm(3).await;
     for (id, revision) in [1, 2, 3, 2, 1].into_iter().zip(1..) {
         let store = fleet.store(id);
@@ -131,7 +131,7 @@ async fn the_loss_of_the_leader_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_that_the_log_cannot_help_get_a_snapshot() {
+async fn members_behind_the_log_get_a_snapshot() {
     let mut fleet = Fleet::new(3).await;
     let last = fleet.store(3).log_from(0).unwrap().last().unwrap().id.index;
     fleet.kill(3);

@@ -114,7 +114,7 @@ impl Members {
     }
 
     /// Injects a fault into the leader until the others make progress, then recovers from it.
-    fn strike(&mut self, fault: Fault) {
+    fn inject(&mut self, fault: Fault) {
         let id = self.leader;
         let others: Vec<NodeId> = (1..=3).filter(|other| *other != id).collect();
         let pid = Pid::from_raw(self.processes[&id].0.id().cast_signed());
@@ -168,7 +168,7 @@ async fn survive(faults: &'static [Fault], disks: BTreeMap<NodeId, Disk>) {
         let mut members = Members { dir, addresses, disks, processes, starts: 0, news, leader: 0, acks };
         (1..=3).for_each(|id| members.start(id));
         members.progress(&[1, 2, 3]);
-        faults.iter().for_each(|fault| members.strike(*fault));
+        faults.iter().for_each(|fault| members.inject(*fault));
         let Members { processes, news: (sender, news), mut acks, disks, .. } = members;
         drop((processes, sender));
         acks.extend(news.into_iter().filter_map(|(_, news)| if let News::Ack(ack) = news { Some(ack) } else { None }));

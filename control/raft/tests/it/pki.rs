@@ -12,7 +12,7 @@ use skep_raft::SERVER_NAME;
 
 /// A CA, and the certificate that all members of a test share, in PEM.
 pub(crate) struct Pki {
-    authority: String,
+    ca: String,
     certificate: String,
     key: String,
 }
@@ -23,23 +23,23 @@ impl Pki {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
         let key = KeyPair::generate().unwrap();
-        let authority = params.self_signed(&key).unwrap().pem();
+        let ca = params.self_signed(&key).unwrap().pem();
         let issuer = Issuer::new(params, key);
         let mut params = CertificateParams::new(vec![SERVER_NAME.to_owned()]).unwrap();
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &issuer).unwrap().pem();
-        Pki { authority, certificate, key: key.serialize_pem() }
+        Pki { ca, certificate, key: key.serialize_pem() }
     }
 
     /// Reads what [`Pki::write`] has written.
     pub(crate) fn read(dir: &Path) -> Pki {
         let read = |name| fs::read_to_string(dir.join(name)).unwrap();
-        Pki { authority: read("ca.crt"), certificate: read("tls.crt"), key: read("tls.key") }
+        Pki { ca: read("ca.crt"), certificate: read("tls.crt"), key: read("tls.key") }
     }
 
     pub(crate) fn write(&self, dir: &Path) {
-        for (name, text) in [("ca.crt", &self.authority), ("tls.crt", &self.certificate), ("tls.key", &self.key)] {
+        for (name, text) in [("ca.crt", &self.ca), ("tls.crt", &self.certificate), ("tls.key", &self.key)] {
             fs::write(dir.join(name), text).unwrap();
         }
     }
@@ -75,7 +75,7 @@ impl Pki {
 
     fn roots(&self) -> RootCertStore {
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(self.authority.as_bytes()).unwrap()).unwrap();
+        roots.add(CertificateDer::from_pem_slice(self.ca.as_bytes()).unwrap()).unwrap();
         roots
     }
 }

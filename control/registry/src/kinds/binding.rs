@@ -36,15 +36,15 @@ mod tests {
 
     #[test]
     fn binding_needs_the_name_of_a_node() {
-        let faults = |kind: Option<&str>, name: Option<&str>| -> Vec<String> {
+        let problems = |kind: Option<&str>, name: Option<&str>| -> Vec<String> {
             let target =
                 ObjectReference { kind: kind.map(Into::into), name: name.map(Into::into), ..Default::default() };
             let errors = Bindings::validate(&Binding { target, ..Binding::default() });
             errors.into_iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
         };
-        assert!(faults(None, Some("n")).is_empty() && faults(Some("Node"), Some("n")).is_empty());
+        assert!(problems(None, Some("n")).is_empty() && problems(Some("Node"), Some("n")).is_empty());
         assert_eq!(
-            faults(Some("Pod"), None),
+            problems(Some("Pod"), None),
             [
                 "target.kind: Unsupported value: \"Pod\": supported values: \"Node\", \"<empty>\"",
                 "target.name: Required value"

@@ -161,32 +161,32 @@ mod tests {
         object
     }
 
-    fn faults(change: impl FnOnce(&mut Value)) -> Vec<String> {
+    fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {
         let errors = CronJobs::validate(&cron_job(change));
         errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
     }
 
     #[test]
     fn errors_match_upstream() {
-        assert_eq!(faults(|_| {}), Vec::<String>::new());
-        assert_eq!(faults(|v| v["spec"]["timeZone"] = json!("Europe/Berlin")), Vec::<String>::new());
+        assert_eq!(problems(|_| {}), Vec::<String>::new());
+        assert_eq!(problems(|v| v["spec"]["timeZone"] = json!("Europe/Berlin")), Vec::<String>::new());
         assert_eq!(
-            faults(|v| v["spec"]["timeZone"] = json!("Mars/Base")),
+            problems(|v| v["spec"]["timeZone"] = json!("Mars/Base")),
             ["spec.timeZone: Invalid value: \"Mars/Base\": unknown time zone Mars/Base"]
         );
         assert_eq!(
-            faults(|v| v["spec"]["schedule"] = json!("TZ=UTC * * * * *")),
+            problems(|v| v["spec"]["schedule"] = json!("TZ=UTC * * * * *")),
             [
                 "spec.schedule: Invalid value: \"TZ=UTC * * * * *\": cannot use TZ or CRON_TZ in schedule, use timeZone field \
               instead"
             ]
         );
         assert_eq!(
-            faults(|v| v["spec"]["concurrencyPolicy"] = json!("x")),
+            problems(|v| v["spec"]["concurrencyPolicy"] = json!("x")),
             ["spec.concurrencyPolicy: Unsupported value: \"x\": supported values: \"Allow\", \"Forbid\", \"Replace\""]
         );
         assert_eq!(
-            faults(|v| v["metadata"]["name"] = json!("n".repeat(53)))[0],
+            problems(|v| v["metadata"]["name"] = json!("n".repeat(53)))[0],
             format!("metadata.name: Invalid value: \"{}\": must be no more than 52 characters", "n".repeat(53))
         );
     }

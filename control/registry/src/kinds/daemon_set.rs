@@ -187,7 +187,7 @@ mod tests {
         object
     }
 
-    fn faults(strategy: Value) -> Vec<String> {
+    fn problems(strategy: Value) -> Vec<String> {
         let errors = DaemonSets::validate(&daemon_set(strategy));
         errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
     }
@@ -197,14 +197,14 @@ mod tests {
         let spec = daemon_set(Value::Null).spec;
         let expected = json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}});
         assert_eq!(serde_json::to_value(spec.update_strategy).unwrap(), expected);
-        assert_eq!(faults(json!({"type": "OnDelete"})), Vec::<String>::new());
+        assert_eq!(problems(json!({"type": "OnDelete"})), Vec::<String>::new());
         assert_eq!(
-            faults(json!({"rollingUpdate": {"maxSurge": 1}})),
+            problems(json!({"rollingUpdate": {"maxSurge": 1}})),
             ["spec.updateStrategy.rollingUpdate.maxSurge: Invalid value: 1: may not be set when maxUnavailable is \
               non-zero"]
         );
         assert_eq!(
-            faults(json!({"rollingUpdate": {"maxUnavailable": "0%"}})),
+            problems(json!({"rollingUpdate": {"maxUnavailable": "0%"}})),
             ["spec.updateStrategy.rollingUpdate.maxUnavailable: Required value: cannot be 0 when maxSurge is 0"]
         );
     }

@@ -97,7 +97,7 @@ mod tests {
         crate::decode::decode(json!({"metadata": {"name": "i"}, "spec": spec})).unwrap().0
     }
 
-    fn faults(spec: &Value) -> Vec<String> {
+    fn problems(spec: &Value) -> Vec<String> {
         let errors = Ingresses::validate(&ingress(spec));
         errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
     }
@@ -109,17 +109,17 @@ mod tests {
     #[test]
     fn errors_match_upstream() {
         let backend = json!({"service": {"name": "s", "port": {"number": 80}}});
-        assert_eq!(faults(&json!({"defaultBackend": backend})), Vec::<String>::new());
+        assert_eq!(problems(&json!({"defaultBackend": backend})), Vec::<String>::new());
         assert_eq!(
-            faults(&rule(&json!({"path": "/", "pathType": "Prefix", "backend": backend}))),
+            problems(&rule(&json!({"path": "/", "pathType": "Prefix", "backend": backend}))),
             Vec::<String>::new()
         );
         assert_eq!(
-            faults(&json!({})),
+            problems(&json!({})),
             ["spec: Invalid value: []: either `defaultBackend` or `rules` must be specified"]
         );
         assert_eq!(
-            faults(&rule(&json!({"path": "a/../b", "pathType": "Exact", "backend": {"service": {"name": "s"}}}))),
+            problems(&rule(&json!({"path": "a/../b", "pathType": "Exact", "backend": {"service": {"name": "s"}}}))),
             [
                 "spec.rules[0].http.paths[0].path: Invalid value: \"a/../b\": must be an absolute path",
                 "spec.rules[0].http.paths[0].path: Invalid value: \"a/../b\": must not contain '/../'",
@@ -127,7 +127,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            faults(&rule(&json!({"pathType": "x", "backend": {}}))),
+            problems(&rule(&json!({"pathType": "x", "backend": {}}))),
             [
                 "spec.rules[0].http.paths[0].pathType: Unsupported value: \"x\": supported values: \"Exact\", \
                  \"ImplementationSpecific\", \"Prefix\"",
@@ -135,10 +135,10 @@ mod tests {
             ]
         );
         let tls = json!({"defaultBackend": backend, "tls": [{"hosts": ["*.a.b", "A"]}], "ingressClassName": "X"});
-        assert_eq!(faults(&tls).len(), 2);
+        assert_eq!(problems(&tls).len(), 2);
         let ip = json!({"rules": [{"host": "1.2.3.4"}]});
         assert_eq!(
-            faults(&ip),
+            problems(&ip),
             ["spec.rules[0].host: Invalid value: \"1.2.3.4\": must be a DNS name, not an IP address"]
         );
     }

@@ -185,7 +185,7 @@ mod tests {
         range
     }
 
-    fn faults(item: Value) -> Vec<String> {
+    fn problems(item: Value) -> Vec<String> {
         LimitRanges::validate(&range(item)).iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
     }
 
@@ -202,9 +202,9 @@ mod tests {
 
     #[test]
     fn contradicting_bounds_are_refused() {
-        assert!(faults(json!({"type": "Pod", "max": {"cpu": "2"}, "min": {"cpu": "2"}})).is_empty());
+        assert!(problems(json!({"type": "Pod", "max": {"cpu": "2"}, "min": {"cpu": "2"}})).is_empty());
         assert_eq!(
-            faults(json!({"type": "Pod", "max": {"cpu": "1"}, "min": {"cpu": "2"}, "default": {"cpu": "1"}})),
+            problems(json!({"type": "Pod", "max": {"cpu": "1"}, "min": {"cpu": "2"}, "default": {"cpu": "1"}})),
             [
                 "spec.limits[0].default: Forbidden: may not be specified when `type` is 'Pod'",
                 "spec.limits[0].min[cpu]: Invalid value: \"2\": min value 2 is greater than max value 1",
@@ -212,7 +212,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            faults(
+            problems(
                 json!({"type": "Container", "max": {"cpu": "1"}, "default": {"cpu": "3"}, "defaultRequest": {"cpu": "2"}})
             ),
             [
@@ -222,7 +222,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            faults(
+            problems(
                 json!({"type": "Container", "max": {"cpu": "2"}, "min": {"cpu": "1"}, "maxLimitRequestRatio": {"cpu": "3"}})
             ),
             [
@@ -230,14 +230,14 @@ mod tests {
             ]
         );
         assert_eq!(
-            faults(json!({"type": "PersistentVolumeClaim"})),
+            problems(json!({"type": "PersistentVolumeClaim"})),
             [
                 "spec.limits[0].limits: Required value: either minimum or maximum storage value is required, but neither \
               was provided"
             ]
         );
         assert_eq!(
-            faults(json!({"type": "Container", "max": {"gadgets": "1"}}))[0],
+            problems(json!({"type": "Container", "max": {"gadgets": "1"}}))[0],
             "spec.limits[0].max[gadgets]: Invalid value: \"gadgets\": must be a standard resource type or fully qualified"
         );
     }

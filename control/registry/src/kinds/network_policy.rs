@@ -177,7 +177,7 @@ mod tests {
         policy
     }
 
-    fn faults(spec: &Value) -> Vec<String> {
+    fn problems(spec: &Value) -> Vec<String> {
         let errors = NetworkPolicies::validate(&policy(spec));
         errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
     }
@@ -190,7 +190,7 @@ mod tests {
             (json!({"podSelector": {}, "egress": [{}]}), json!(["Ingress", "Egress"])),
             (json!({"podSelector": {}, "policyTypes": ["Egress"]}), json!(["Egress"])),
         ] {
-            assert_eq!(faults(&spec), Vec::<String>::new());
+            assert_eq!(problems(&spec), Vec::<String>::new());
             assert_eq!(json!(policy(&spec).spec.unwrap().policy_types), types);
         }
         let spec = policy(&json!({"podSelector": {}, "ingress": [{"ports": [{"port": 80}]}]})).spec.unwrap();
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn errors_match_upstream() {
-        let ports = |ports: Value| faults(&json!({"podSelector": {}, "ingress": [{"ports": ports}]}));
+        let ports = |ports: Value| problems(&json!({"podSelector": {}, "ingress": [{"ports": ports}]}));
         assert_eq!(
             ports(json!([{"protocol": "tcp", "port": 0}, {"port": 80, "endPort": 79}, {"endPort": 9}, {"port": "a b"},
                 {"port": "web", "endPort": 70_000}])),
@@ -213,7 +213,7 @@ mod tests {
                 "spec.ingress[0].ports[4].endPort: Invalid value: 70000: may not be specified when `port` is non-numeric",
             ]
         );
-        let peers = |peers: Value| faults(&json!({"podSelector": {}, "egress": [{"to": peers}]}));
+        let peers = |peers: Value| problems(&json!({"podSelector": {}, "egress": [{"to": peers}]}));
         assert_eq!(
             peers(json!([{}, {"podSelector": {}, "ipBlock": {"cidr": "10.0.0.0/8"}}, {"ipBlock": {"cidr": ""}},
                 {"ipBlock": {"cidr": "10.0.0.0/8", "except": ["11.0.0.0/16", "10.0.0.0/8", "10.1.0.0/16"]}}])),
@@ -226,10 +226,10 @@ mod tests {
             ]
         );
         assert_eq!(
-            faults(&json!({"podSelector": {}, "policyTypes": ["Both"]})),
+            problems(&json!({"podSelector": {}, "policyTypes": ["Both"]})),
             ["spec.policyTypes[0]: Unsupported value: \"Both\": supported values: \"Egress\", \"Ingress\""]
         );
-        assert_eq!(faults(&json!({"podSelector": {"matchExpressions": [{"key": "a", "operator": "Is"}]}})).len(), 1);
+        assert_eq!(problems(&json!({"podSelector": {"matchExpressions": [{"key": "a", "operator": "Is"}]}})).len(), 1);
     }
 
     #[test]

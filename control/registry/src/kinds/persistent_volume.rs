@@ -237,7 +237,7 @@ mod tests {
         object
     }
 
-    fn faults(spec: &Value) -> Vec<String> {
+    fn problems(spec: &Value) -> Vec<String> {
         let errors = PersistentVolumes::validate(&volume(spec));
         errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
     }
@@ -246,9 +246,9 @@ mod tests {
     fn errors_match_upstream() {
         let good =
             json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/a"}});
-        assert_eq!(faults(&good), Vec::<String>::new());
+        assert_eq!(problems(&good), Vec::<String>::new());
         assert_eq!(
-            faults(&json!({"accessModes": [], "capacity": {}})),
+            problems(&json!({"accessModes": [], "capacity": {}})),
             [
                 "spec.accessModes: Required value",
                 "spec.capacity: Required value",
@@ -258,7 +258,7 @@ mod tests {
         let mut two = good;
         two["nfs"] = json!({"server": "s", "path": "p"});
         assert_eq!(
-            faults(&two),
+            problems(&two),
             [
                 "spec.nfs: Forbidden: may not specify more than 1 volume type",
                 "spec.nfs.path: Invalid value: \"p\": must be an absolute path",
@@ -266,7 +266,7 @@ mod tests {
         );
         let local = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "0"}, "local": {"path": "/a"}});
         assert_eq!(
-            faults(&local),
+            problems(&local),
             [
                 "spec.capacity[storage]: Invalid value: \"0\": must be greater than zero",
                 "spec.nodeAffinity: Required value: Local volume requires node affinity",

@@ -106,16 +106,16 @@ mod tests {
         crate::decode::decode(json!({"metadata": {"name": "b"}, "spec": spec})).unwrap().0
     }
 
-    fn faults(spec: &Value) -> Vec<String> {
+    fn problems(spec: &Value) -> Vec<String> {
         let errors = PodDisruptionBudgets::validate(&budget(spec));
         errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
     }
 
     #[test]
     fn errors_match_upstream() {
-        assert_eq!(faults(&json!({"minAvailable": "50%", "selector": {}})), Vec::<String>::new());
+        assert_eq!(problems(&json!({"minAvailable": "50%", "selector": {}})), Vec::<String>::new());
         assert_eq!(
-            faults(&json!({"minAvailable": 1, "maxUnavailable": "101%"})),
+            problems(&json!({"minAvailable": 1, "maxUnavailable": "101%"})),
             [
                 "spec: Invalid value: {\"maxUnavailable\":\"101%\",\"minAvailable\":1}: minAvailable and maxUnavailable \
                  cannot be both set",
@@ -123,7 +123,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            faults(&json!({"unhealthyPodEvictionPolicy": "x"})),
+            problems(&json!({"unhealthyPodEvictionPolicy": "x"})),
             ["spec.unhealthyPodEvictionPolicy: Unsupported value: \"x\": supported values: \"AlwaysAllow\", \
               \"IfHealthyBudget\""]
         );

@@ -115,20 +115,20 @@ mod tests {
 
     #[test]
     fn high_values_and_system_names_are_reserved() {
-        let faults = |class: &PriorityClass| -> Vec<String> {
+        let problems = |class: &PriorityClass| -> Vec<String> {
             PriorityClasses::validate(class).iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
         };
-        assert!(faults(&class("a", 1_000_000_000, json!({}))).is_empty());
-        assert!(faults(&class("system-node-critical", 2_000_001_000, json!({}))).is_empty());
+        assert!(problems(&class("a", 1_000_000_000, json!({}))).is_empty());
+        assert!(problems(&class("system-node-critical", 2_000_001_000, json!({}))).is_empty());
         assert_eq!(
-            faults(&class("a", 1_000_000_001, json!({"preemptionPolicy": "Always"}))),
+            problems(&class("a", 1_000_000_001, json!({"preemptionPolicy": "Always"}))),
             [
                 "value: Forbidden: maximum allowed value of a user defined priority is 1000000000",
                 "preemptionPolicy: Unsupported value: \"Always\": supported values: \"PreemptLowerPriority\", \"Never\"",
             ]
         );
         assert_eq!(
-            faults(&class("system-a", 1, json!({}))),
+            problems(&class("system-a", 1, json!({}))),
             ["metadata.name: Forbidden: priority class names with 'system-' prefix are reserved for system use only. \
               error: system-a is not a known system priority class"]
         );

@@ -199,21 +199,21 @@ mod tests {
 
     #[test]
     fn names_and_amounts_are_validated() {
-        let faults = |hard: Value| text(&ResourceQuotas::validate(&quota(json!({"hard": hard}))));
+        let problems = |hard: Value| text(&ResourceQuotas::validate(&quota(json!({"hard": hard}))));
         let fine = json!({
             "cpu": "100m", "pods": "3", "count/widgets.example.com": "2", "requests.example.com/gpu": "1",
             "gold.storageclass.storage.k8s.io/requests.storage": "1Gi", "requests.hugepages-2Mi": "4Mi",
         });
-        assert_eq!(faults(fine), Vec::<String>::new());
+        assert_eq!(problems(fine), Vec::<String>::new());
         assert_eq!(
-            faults(json!({"pods": "1500m", "memory": "-1"})),
+            problems(json!({"pods": "1500m", "memory": "-1"})),
             [
                 "spec.hard[memory]: Invalid value: \"-1\": must be greater than or equal to 0",
                 "spec.hard[pods]: Invalid value: \"1500m\": must be an integer",
             ]
         );
         assert_eq!(
-            faults(json!({"widgets": "1"})),
+            problems(json!({"widgets": "1"})),
             [
                 "spec.hard[widgets]: Invalid value: \"widgets\": must be a standard resource type or fully qualified",
                 "spec.hard[widgets]: Invalid value: \"widgets\": must be a standard resource for quota",
@@ -223,21 +223,21 @@ mod tests {
 
     #[test]
     fn scopes_must_suit_each_other_and_the_resources() {
-        let faults = |spec: Value| text(&ResourceQuotas::validate(&quota(spec)));
-        assert!(faults(json!({"hard": {"pods": "1"}, "scopes": ["BestEffort", "Terminating"]})).is_empty());
+        let problems = |spec: Value| text(&ResourceQuotas::validate(&quota(spec)));
+        assert!(problems(json!({"hard": {"pods": "1"}, "scopes": ["BestEffort", "Terminating"]})).is_empty());
         assert_eq!(
-            faults(json!({"hard": {"cpu": "1"}, "scopes": ["BestEffort"]})),
+            problems(json!({"hard": {"cpu": "1"}, "scopes": ["BestEffort"]})),
             ["spec.scopes: Invalid value: [\"BestEffort\"]: unsupported scope applied to resource"]
         );
         assert_eq!(
-            faults(json!({"scopes": ["Terminating", "NotTerminating"]})),
+            problems(json!({"scopes": ["Terminating", "NotTerminating"]})),
             ["spec.scopes: Invalid value: [\"Terminating\",\"NotTerminating\"]: conflicting scopes"]
         );
         let selector = |term: Value| json!({"hard": {"pods": "1"}, "scopeSelector": {"matchExpressions": [term]}});
         let high = json!({"scopeName": "PriorityClass", "operator": "In", "values": ["high"]});
-        assert!(faults(selector(high)).is_empty());
+        assert!(problems(selector(high)).is_empty());
         assert_eq!(
-            faults(selector(json!({"scopeName": "PriorityClass", "operator": "In"}))),
+            problems(selector(json!({"scopeName": "PriorityClass", "operator": "In"}))),
             [
                 "spec.scopeSelector.matchExpressions.values: Required value: must be at least one value when `operator` is \
               'In' or 'NotIn' for scope selector"

@@ -84,7 +84,7 @@ fn each_real_hour_counts_when_all_hours_do() {
 
 #[test]
 fn errors_match_upstream() {
-    for (text, fault) in [
+    for (text, error) in [
         ("", "empty spec string"),
         ("a b", "expected exactly 5 fields, found 2: [a b]"),
         ("60 * * * *", "end of range (60) above maximum (59): 60"),
@@ -97,7 +97,7 @@ fn errors_match_upstream() {
         ("@often", "unrecognized descriptor: @often"),
         ("@every x", "failed to parse duration @every x: time: invalid duration \"x\""),
     ] {
-        assert_eq!(Schedule::parse(text), Err(fault.to_owned()), "{text}");
+        assert_eq!(Schedule::parse(text), Err(error.to_owned()), "{text}");
     }
 }
 

@@ -27,9 +27,9 @@ impl Requirement {
         let invalid = |field: &str, value: &str, detail: &str| {
             Err(SelectorError(format!("{field}: Invalid value: {value}: {detail}")))
         };
-        let faults = names::qualified_name(key);
-        if !faults.is_empty() {
-            return invalid("key", &format!("{key:?}"), &faults.join("; "));
+        let errors = names::qualified_name(key);
+        if !errors.is_empty() {
+            return invalid("key", &format!("{key:?}"), &errors.join("; "));
         }
         let listed = || format!("{:?}", values.iter().collect::<Vec<_>>());
         match operator {
@@ -56,9 +56,9 @@ impl Requirement {
                     "for 'Gt', 'Lt' operators, the value must be an integer",
                 );
             }
-            let faults = names::label_value(value);
-            if !faults.is_empty() {
-                return invalid(&format!("values[{i}][{key}]"), &format!("{value:?}"), &faults.join("; "));
+            let errors = names::label_value(value);
+            if !errors.is_empty() {
+                return invalid(&format!("values[{i}][{key}]"), &format!("{value:?}"), &errors.join("; "));
             }
         }
         Ok(Self { key: key.to_owned(), operator, values })

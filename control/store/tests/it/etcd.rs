@@ -145,7 +145,7 @@ fn an_update_keeps_what_it_does_not_name() {
 }
 
 #[test]
-fn the_keys_of_a_lease_go_in_one_revision() {
+fn the_keys_of_a_lease_are_deleted_in_one_revision() {
     let mut store = Store::new();
     let lease = |store: &mut Store, op| store.machine.apply_lease(op, &mut store.backend).unwrap();
     lease(&mut store, LeaseOp::Grant { id: -1, ttl_s: 5, renewal: 3 });

@@ -148,13 +148,13 @@ mod tests {
 
     #[test]
     fn actions_are_required_and_consistent() {
-        let faults = |actions: &[&str]| -> Vec<String> {
+        let problems = |actions: &[&str]| -> Vec<String> {
             let spec = json!({"policyName": "p", "validationActions": actions, "paramRef": {"name": "n", "parameterNotFoundAction": "Deny"}});
             let object = crate::decode::decode(json!({"metadata": {"name": "b"}, "spec": spec})).unwrap().0;
             ValidatingAdmissionPolicyBindings::validate(&object).into_iter().map(|error| error.field).collect()
         };
-        assert_eq!(faults(&["Deny", "Audit"]), Vec::<String>::new());
-        assert_eq!(faults(&[]), ["spec.validationActions"]);
-        assert_eq!(faults(&["Deny", "Warn", "x"]), ["spec.validationActions[2]", "spec.validationActions"]);
+        assert_eq!(problems(&["Deny", "Audit"]), Vec::<String>::new());
+        assert_eq!(problems(&[]), ["spec.validationActions"]);
+        assert_eq!(problems(&["Deny", "Warn", "x"]), ["spec.validationActions[2]", "spec.validationActions"]);
     }
 }

@@ -307,16 +307,16 @@ mod tests {
         object
     }
 
-    fn faults(change: impl FnOnce(&mut Value)) -> Vec<String> {
+    fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {
         let errors = ValidatingAdmissionPolicies::validate(&policy(change));
         errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
     }
 
     #[test]
     fn errors_have_paths() {
-        assert_eq!(faults(|_| {}), Vec::<String>::new());
+        assert_eq!(problems(|_| {}), Vec::<String>::new());
         assert_eq!(
-            faults(|v| {
+            problems(|v| {
                 v["validations"][0]["expression"] = json!(" ");
                 v["validations"][0]["reason"] = json!("x");
                 v["variables"] = json!([{"name": "1", "expression": "a"}, {"name": "if", "expression": "a"}]);
@@ -331,8 +331,9 @@ mod tests {
                  \"RequestEntityTooLarge\"",
             ]
         );
-        assert_eq!(faults(|v| v["validations"][0]["expression"] = json!("true &&\n  true")), Vec::<String>::new());
-        let annotated = |key: &str| faults(|v| v["auditAnnotations"] = json!([{"key": key, "valueExpression": "'a'"}]));
+        assert_eq!(problems(|v| v["validations"][0]["expression"] = json!("true &&\n  true")), Vec::<String>::new());
+        let annotated =
+            |key: &str| problems(|v| v["auditAnnotations"] = json!([{"key": key, "valueExpression": "'a'"}]));
         assert_eq!(annotated("a"), Vec::<String>::new());
         assert!(annotated("a/b")[0].starts_with("spec.auditAnnotations[0].key: Invalid value: \"p/a/b\": "));
         let row = ValidatingAdmissionPolicies::row(

@@ -261,8 +261,8 @@ fn validate_service(errors: &mut Errors, path: &Path<'_>, service: &ServiceRefer
         if step.is_empty() {
             errors.invalid(&at, url, &format!("segment[{i}] may not be empty"));
         }
-        for fault in names::dns1123_subdomain(step).into_iter().filter(|_| !step.is_empty()) {
-            errors.invalid(&at, url, &format!("segment[{i}]: {fault}"));
+        for problem in names::dns1123_subdomain(step).into_iter().filter(|_| !step.is_empty()) {
+            errors.invalid(&at, url, &format!("segment[{i}]: {problem}"));
         }
     }
 }
@@ -274,7 +274,7 @@ mod tests {
 
     use super::*;
 
-    fn faults(change: impl FnOnce(&mut Value)) -> Vec<String> {
+    fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {
         let mut hook = json!({"name": "a.example.com", "sideEffects": "None", "admissionReviewVersions": ["v1"],
             "clientConfig": {"service": {"namespace": "n", "name": "s", "path": "/v"}},
             "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"], "operations": ["CREATE"]}]});
@@ -288,23 +288,23 @@ mod tests {
 
     #[test]
     fn errors_match_upstream() {
-        assert_eq!(faults(|_| {}), Vec::<String>::new());
+        assert_eq!(problems(|_| {}), Vec::<String>::new());
         assert_eq!(
-            faults(|v| v["name"] = json!("a.b")),
+            problems(|v| v["name"] = json!("a.b")),
             [
                 "webhooks[0].name: Invalid value: \"a.b\": should be a domain with at least three segments separated by dots"
             ]
         );
         assert_eq!(
-            faults(|v| v["sideEffects"] = json!("Some")),
+            problems(|v| v["sideEffects"] = json!("Some")),
             ["webhooks[0].sideEffects: Unsupported value: \"Some\": supported values: \"None\", \"NoneOnDryRun\""]
         );
         assert_eq!(
-            faults(|v| v["clientConfig"] = json!({})),
+            problems(|v| v["clientConfig"] = json!({})),
             ["webhooks[0].clientConfig: Required value: exactly one of url or service is required"]
         );
         assert_eq!(
-            faults(|v| v["clientConfig"] = json!({"url": "http://a/b?c"})),
+            problems(|v| v["clientConfig"] = json!({"url": "http://a/b?c"})),
             [
                 "webhooks[0].clientConfig.url: Invalid value: \"http\": 'https' is the only allowed URL scheme; desired \
                  format: https://host[/path]",
@@ -312,13 +312,13 @@ mod tests {
             ]
         );
         assert_eq!(
-            faults(|v| v["rules"][0]["operations"] = json!(["*", "CREATE"])),
+            problems(|v| v["rules"][0]["operations"] = json!(["*", "CREATE"])),
             [
                 "webhooks[0].rules[0].operations: Invalid value: [\"*\",\"CREATE\"]: if '*' is present, must not specify \
                  other operations"
             ]
         );
-        let of_resources = |all: &[&str]| faults(|v| v["rules"][0]["resources"] = json!(all));
+        let of_resources = |all: &[&str]| problems(|v| v["rules"][0]["resources"] = json!(all));
         for fine in [&["pods", "*"][..], &["*", "pods/status"], &["pods/status", "pods/*"]] {
             assert_eq!(of_resources(fine), Vec::<String>::new());
         }
@@ -340,7 +340,7 @@ mod tests {
                  specify pods/status"]
         );
         assert_eq!(
-            faults(|v| v["timeoutSeconds"] = json!(31)),
+            problems(|v| v["timeoutSeconds"] = json!(31)),
             ["webhooks[0].timeoutSeconds: Invalid value: 31: the timeout value must be between 1 and 30 seconds"]
         );
     }

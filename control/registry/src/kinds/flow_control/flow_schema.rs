@@ -214,7 +214,7 @@ fn validate_paths(errors: &mut Errors, path: &Path<'_>, rule: &NonResourcePolicy
     let missing = "nonResourceURLs must contain at least one value";
     let urls = validate_list(errors, &at, &rule.non_resource_urls, missing, "non-resource URLs");
     for (i, url) in urls.iter().enumerate() {
-        let fault = match url.as_str() {
+        let problem = match url.as_str() {
             "" => "must not be empty",
             "/" => continue,
             url if !url.starts_with('/') => "must start with slash",
@@ -223,7 +223,7 @@ fn validate_paths(errors: &mut Errors, path: &Path<'_>, rule: &NonResourcePolicy
             url if url.strip_suffix("/*").unwrap_or(url).contains('*') => "wildcard can only do suffix matching",
             _ => continue,
         };
-        errors.invalid(&at.index(i), url.as_str(), fault);
+        errors.invalid(&at.index(i), url.as_str(), problem);
     }
 }
 

@@ -12,7 +12,7 @@ fn autoscaler(change: impl FnOnce(&mut Value)) -> HorizontalPodAutoscaler {
     object
 }
 
-fn faults(change: impl FnOnce(&mut Value)) -> Vec<String> {
+fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {
     let errors = HorizontalPodAutoscalers::validate(&autoscaler(change));
     errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
 }
@@ -26,18 +26,18 @@ fn defaults_match_upstream() {
     let percent = json!({"type": "Percent", "value": 100, "periodSeconds": 15});
     assert_eq!(spec["behavior"]["scaleDown"], json!({"selectPolicy": "Max", "policies": [percent]}));
     assert_eq!(spec["behavior"]["scaleUp"]["stabilizationWindowSeconds"], 0);
-    assert_eq!(faults(|_| {}), Vec::<String>::new());
+    assert_eq!(problems(|_| {}), Vec::<String>::new());
 }
 
 #[test]
 fn errors_match_upstream() {
     assert_eq!(
-        faults(|v| v["spec"]["minReplicas"] = json!(4)),
+        problems(|v| v["spec"]["minReplicas"] = json!(4)),
         ["spec.maxReplicas: Invalid value: 3: must be greater than or equal to `minReplicas`"]
     );
     let target = json!({"type": "Utilization", "averageUtilization": 0});
     assert_eq!(
-        faults(|v| {
+        problems(|v| {
             v["spec"]["metrics"] = json!([{"type": "Resource", "resource": {"name": "cpu", "target": target}},
                 {"type": "Pods", "resource": {"name": "cpu", "target": {"type": "x", "averageUtilization": 1}}}, {"type": ""}]);
         }),
@@ -50,7 +50,7 @@ fn errors_match_upstream() {
         ]
     );
     assert_eq!(
-        faults(|v| v["spec"]["behavior"] = json!({"scaleUp": {"policies": [], "stabilizationWindowSeconds": 4000}})),
+        problems(|v| v["spec"]["behavior"] = json!({"scaleUp": {"policies": [], "stabilizationWindowSeconds": 4000}})),
         [
             "spec.behavior.scaleUp.stabilizationWindowSeconds: Invalid value: 4000: must be less than or equal to 3600",
             "spec.behavior.scaleUp.policies: Required value: must specify at least one Policy",

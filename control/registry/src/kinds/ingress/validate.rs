@@ -44,8 +44,8 @@ fn validate_tls(errors: &mut Errors, path: &Path<'_>, tls: &IngressTLS) {
 }
 
 fn validate_host(errors: &mut Errors, path: &Path<'_>, host: &str) {
-    let faults = if host.contains('*') { names::wildcard_subdomain(host) } else { names::dns1123_subdomain(host) };
-    errors.invalid_each(path, host, faults);
+    let problems = if host.contains('*') { names::wildcard_subdomain(host) } else { names::dns1123_subdomain(host) };
+    errors.invalid_each(path, host, problems);
 }
 
 fn validate_rule(errors: &mut Errors, path: &Path<'_>, rule: &IngressRule) {

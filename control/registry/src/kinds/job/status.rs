@@ -16,8 +16,8 @@ pub(super) fn validate_update(new: &Job, old: &Job) -> Vec<FieldError> {
     let (new, old) = (new.status.clone().unwrap_or_default(), old.status.clone().unwrap_or_default());
     let mut errors = Errors::new();
     validate_transition(&mut errors, &spec, &new, &old);
-    let known = faults(&spec, &old);
-    errors.extend(faults(&spec, &new).into_iter().filter(|fault| !known.contains(fault)).collect());
+    let known = problems(&spec, &old);
+    errors.extend(problems(&spec, &new).into_iter().filter(|error| !known.contains(error)).collect());
     errors.into_vec()
 }
 
@@ -59,7 +59,7 @@ fn validate_transition(errors: &mut Errors, spec: &JobSpec, new: &JobStatus, old
 }
 
 /// The errors in a status, regardless of the old status.
-fn faults(spec: &JobSpec, status: &JobStatus) -> Vec<FieldError> {
+fn problems(spec: &JobSpec, status: &JobStatus) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let path = Path::root("status");
     for (field, count) in [

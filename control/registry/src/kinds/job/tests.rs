@@ -16,25 +16,25 @@ fn text(errors: &[FieldError]) -> Vec<String> {
     errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
 }
 
-fn faults(change: impl FnOnce(&mut Value)) -> Vec<String> {
+fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {
     text(&Jobs::validate(&job(change)))
 }
 
 #[test]
 fn selector_matches_only_pods_of_the_job() {
     let object = job(|_| {});
-    assert_eq!(faults(|_| {}), Vec::<String>::new());
+    assert_eq!(problems(|_| {}), Vec::<String>::new());
     let spec = serde_json::to_value(object.spec).unwrap();
     assert_eq!(spec["selector"], json!({"matchLabels": {UID: "u"}}));
     assert_eq!(spec["template"]["metadata"]["labels"], json!({UID: "u", NAME: "j", OLD_UID: "u", OLD_NAME: "j"}));
     let defaults = [spec["completions"].clone(), spec["parallelism"].clone(), spec["backoffLimit"].clone()];
     assert_eq!(defaults, [json!(1), json!(1), json!(6)]);
     assert_eq!(
-        faults(|v| v["spec"]["template"]["metadata"] = json!({"labels": {NAME: "k"}})),
+        problems(|v| v["spec"]["template"]["metadata"] = json!({"labels": {NAME: "k"}})),
         ["spec.template.metadata.labels[batch.kubernetes.io/job-name]: Invalid value: \"k\": must be 'j'"]
     );
     assert_eq!(
-        faults(|v| v["spec"]["selector"] = json!({"matchLabels": {"a": "b"}})),
+        problems(|v| v["spec"]["selector"] = json!({"matchLabels": {"a": "b"}})),
         [
             "spec.selector: Invalid value: {\"matchLabels\":{\"a\":\"b\",\"batch.kubernetes.io/controller-uid\":\"u\"}}: \
              `selector` not auto-generated",
@@ -48,18 +48,18 @@ fn selector_matches_only_pods_of_the_job() {
 #[test]
 fn errors_match_upstream() {
     assert_eq!(
-        faults(|v| v["spec"]["template"]["spec"]["restartPolicy"] = Value::Null),
+        problems(|v| v["spec"]["template"]["spec"]["restartPolicy"] = Value::Null),
         ["spec.template.spec.restartPolicy: Required value: valid values: \"OnFailure\", \"Never\""]
     );
     assert_eq!(
-        faults(|v| v["spec"]["maxFailedIndexes"] = json!(1)),
+        problems(|v| v["spec"]["maxFailedIndexes"] = json!(1)),
         [
             "spec.backoffLimitPerIndex: Required value: when maxFailedIndexes is specified",
             "spec.maxFailedIndexes: Invalid value: 1: requires indexed completion mode",
         ]
     );
     assert_eq!(
-        faults(|v| {
+        problems(|v| {
             v["spec"]["completionMode"] = json!("Indexed");
             v["spec"]["completions"] = json!(3);
             v["spec"]["successPolicy"] = json!({"rules": [{"succeededIndexes": "0-2,1"}, {"succeededCount": 4}]});
@@ -73,7 +73,7 @@ fn errors_match_upstream() {
     );
     let codes = json!({"rules": [{"action": "FailJob", "onExitCodes": {"operator": "In", "values": [0], "containerName": "d"}}]});
     assert_eq!(
-        faults(|v| v["spec"]["podFailurePolicy"] = codes),
+        problems(|v| v["spec"]["podFailurePolicy"] = codes),
         [
             "spec.podFailurePolicy.rules[0].onExitCodes.containerName: Invalid value: \"d\": must be one of the container \
              or initContainer names in the pod template",
@@ -85,7 +85,7 @@ fn errors_match_upstream() {
 #[test]
 fn limits_of_indexed_jobs_match_upstream() {
     let indexed = |change: Value| {
-        faults(|v| {
+        problems(|v| {
             let spec = v["spec"].as_object_mut().unwrap();
             spec.insert("completionMode".to_owned(), json!("Indexed"));
             spec.extend(change.as_object().unwrap().clone());

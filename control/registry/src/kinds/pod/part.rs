@@ -210,7 +210,7 @@ mod tests {
     fn ephemeral_containers_can_only_be_added() {
         let old = pod(|_| {});
         let debug = |name: &str, image: &str| json!([{"name": name, "image": image, "targetContainerName": "c"}]);
-        let (with, faults) = update(
+        let (with, problems) = update(
             Subresource::EphemeralContainers,
             |v| {
                 v["spec"]["ephemeralContainers"] = debug("d", "busybox:1");
@@ -218,24 +218,25 @@ mod tests {
             },
             &old,
         );
-        assert_eq!(faults, Vec::<String>::new());
+        assert_eq!(problems, Vec::<String>::new());
         assert_eq!(with.spec.as_ref().unwrap().hostname, None);
-        let (_, faults) = update(
+        let (_, problems) = update(
             Subresource::EphemeralContainers,
             |v| v["spec"]["ephemeralContainers"] = debug("d", "busybox:2"),
             &with,
         );
         assert_eq!(
-            faults,
+            problems,
             ["spec.ephemeralContainers: Forbidden: existing ephemeral containers \"d\" may not be changed\n"]
         );
-        let (_, faults) =
+        let (_, problems) =
             update(Subresource::EphemeralContainers, |v| v["spec"]["ephemeralContainers"] = debug("c", "b:1"), &old);
-        assert_eq!(faults, ["spec.ephemeralContainers[0].name: Duplicate value: \"c\""]);
+        assert_eq!(problems, ["spec.ephemeralContainers[0].name: Duplicate value: \"c\""]);
         let other = json!([{"name": "d", "image": "b:1", "targetContainerName": "x", "ports": [{"containerPort": 1}]}]);
-        let (_, faults) = update(Subresource::EphemeralContainers, |v| v["spec"]["ephemeralContainers"] = other, &old);
+        let (_, problems) =
+            update(Subresource::EphemeralContainers, |v| v["spec"]["ephemeralContainers"] = other, &old);
         assert_eq!(
-            faults,
+            problems,
             [
                 "spec.ephemeralContainers[0].targetContainerName: Not found: \"x\"",
                 "spec.ephemeralContainers[0].ports: Forbidden: cannot be set for an Ephemeral Container",
@@ -248,15 +249,16 @@ mod tests {
         let old = pod(|_| {});
         let requests =
             |requests: Value| move |v: &mut Value| v["spec"]["containers"][0]["resources"]["requests"] = requests;
-        let (grown, faults) =
+        let (grown, problems) =
             update(Subresource::Resize, requests(json!({"cpu": "2", "ephemeral-storage": "1Gi"})), &old);
-        assert_eq!(faults, Vec::<String>::new());
+        assert_eq!(problems, Vec::<String>::new());
         assert!(Pods::spec_changed(&grown, &old));
-        let (_, faults) = update(Subresource::Resize, requests(json!({"cpu": "1", "ephemeral-storage": "2Gi"})), &old);
-        assert_eq!(faults, ["spec: Forbidden: only cpu and memory resources are mutable"]);
-        let (_, faults) = update(Subresource::Resize, requests(json!({"ephemeral-storage": "1Gi"})), &old);
+        let (_, problems) =
+            update(Subresource::Resize, requests(json!({"cpu": "1", "ephemeral-storage": "2Gi"})), &old);
+        assert_eq!(problems, ["spec: Forbidden: only cpu and memory resources are mutable"]);
+        let (_, problems) = update(Subresource::Resize, requests(json!({"ephemeral-storage": "1Gi"})), &old);
         assert_eq!(
-            faults,
+            problems,
             [
                 "spec: Invalid value: \"Burstable\": Pod QOS Class may not change as a result of resizing",
                 "spec.containers[0].resources.requests: Forbidden: resource requests cannot be removed",
@@ -268,16 +270,16 @@ mod tests {
     fn resize_keeps_the_containers() {
         let old = pod(|_| {});
         let rename = |v: &mut Value| v["spec"]["containers"][0]["name"] = json!("d");
-        let (_, faults) = update(Subresource::Resize, rename, &old);
+        let (_, problems) = update(Subresource::Resize, rename, &old);
         assert_eq!(
-            faults,
+            problems,
             ["spec.containers[0].name: Forbidden: containers may not be renamed or reordered on resize"]
         );
         let add = |v: &mut Value| v["spec"]["initContainers"] = json!([{"name": "d", "image": "i:1"}]);
-        let (_, faults) = update(Subresource::Resize, add, &old);
-        assert_eq!(faults, ["spec.initContainers: Forbidden: initContainers may not be added or removed on resize"]);
+        let (_, problems) = update(Subresource::Resize, add, &old);
+        assert_eq!(problems, ["spec.initContainers: Forbidden: initContainers may not be added or removed on resize"]);
         let image = |v: &mut Value| v["spec"]["containers"][0]["image"] = json!("other");
-        let (same, faults) = update(Subresource::Resize, image, &old);
-        assert_eq!((same.spec, faults), (old.spec, Vec::new()));
+        let (same, problems) = update(Subresource::Resize, image, &old);
+        assert_eq!((same.spec, problems), (old.spec, Vec::new()));
     }
 }

@@ -114,7 +114,7 @@ mod tests {
 
     use super::*;
 
-    fn faults(rule: Value) -> Vec<String> {
+    fn problems(rule: Value) -> Vec<String> {
         let object = json!({"metadata": {"name": "a"}, "rules": [rule]});
         let errors = Roles::validate(&crate::decode::decode(object).unwrap().0);
         errors.into_iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
@@ -122,9 +122,9 @@ mod tests {
 
     #[test]
     fn rules_have_either_resources_or_paths() {
-        assert!(faults(json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]})).is_empty());
+        assert!(problems(json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]})).is_empty());
         assert_eq!(
-            faults(json!({"verbs": []})),
+            problems(json!({"verbs": []})),
             [
                 "rules[0].verbs: Required value: verbs must contain at least one value",
                 "rules[0].apiGroups: Required value: resource rules must supply at least one api group",
@@ -132,7 +132,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            faults(json!({"verbs": ["get"], "nonResourceURLs": ["/a"], "resources": ["pods"]})),
+            problems(json!({"verbs": ["get"], "nonResourceURLs": ["/a"], "resources": ["pods"]})),
             [
                 "rules[0].nonResourceURLs: Invalid value: [\"/a\"]: namespaced rules cannot apply to non-resource URLs",
                 "rules[0].nonResourceURLs: Invalid value: [\"/a\"]: rules cannot apply to both regular resources and \

@@ -122,11 +122,11 @@ fn validate_ports(errors: &mut Errors, path: &Path<'_>, ports: &[ContainerPort],
     for (i, port) in ports.iter().enumerate() {
         let path = path.index(i);
         if let Some(name) = port.name.as_deref().filter(|name| !name.is_empty()) {
-            let faults = names::port_name(name);
-            if faults.is_empty() && !seen.insert(name) {
+            let problems = names::port_name(name);
+            if problems.is_empty() && !seen.insert(name) {
                 errors.duplicate(&path.child("name"), name);
             }
-            errors.invalid_each(&path.child("name"), name, faults);
+            errors.invalid_each(&path.child("name"), name, problems);
         }
         match port.container_port {
             0 => errors.required(&path.child("containerPort"), ""),

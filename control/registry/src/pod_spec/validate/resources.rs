@@ -89,9 +89,9 @@ fn validate_huge_pages(errors: &mut Errors, path: &Path<'_>, resources: &Resourc
 }
 
 fn validate_resource_name(errors: &mut Errors, path: &Path<'_>, name: &str) {
-    let faults = names::qualified_name(name);
-    if !faults.is_empty() {
-        errors.invalid_each(&path.key(name), name, faults);
+    let problems = names::qualified_name(name);
+    if !problems.is_empty() {
+        errors.invalid_each(&path.key(name), name, problems);
     } else if !name.contains('/')
         && !matches!(name, "cpu" | "memory" | "ephemeral-storage")
         && !name.starts_with("hugepages-")

@@ -57,9 +57,9 @@ pub(crate) fn validate_tolerations(errors: &mut Errors, path: &Path<'_>, tolerat
         }
         match operator.as_str() {
             "Equal" | "" => {
-                let faults = names::label_value(&value);
-                if !faults.is_empty() {
-                    errors.invalid(&path.child("operator"), value.as_str(), &faults.join(";"));
+                let problems = names::label_value(&value);
+                if !problems.is_empty() {
+                    errors.invalid(&path.child("operator"), value.as_str(), &problems.join(";"));
                 }
             }
             "Exists" => {

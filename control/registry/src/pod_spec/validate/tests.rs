@@ -15,16 +15,16 @@ fn text(change: impl FnOnce(&mut Value)) -> Vec<String> {
 }
 
 /// The errors of a container into which an object was merged.
-fn container(fault: Value) -> Vec<String> {
+fn container(overlay: Value) -> Vec<String> {
     text(|spec| {
         let container = spec["containers"][0].as_object_mut().unwrap();
-        container.extend(fault.as_object().unwrap().clone());
+        container.extend(overlay.as_object().unwrap().clone());
     })
 }
 
 /// The errors of a pod spec into which an object was merged.
-fn spec(fault: Value) -> Vec<String> {
-    text(|spec| spec.as_object_mut().unwrap().extend(fault.as_object().unwrap().clone()))
+fn spec(overlay: Value) -> Vec<String> {
+    text(|spec| spec.as_object_mut().unwrap().extend(overlay.as_object().unwrap().clone()))
 }
 
 #[test]
@@ -142,8 +142,8 @@ fn containers_are_validated() {
             "spec.containers[0].securityContext.runAsUser: Invalid value: -1: must be between 0 and 2147483647, inclusive",
         ),
     ];
-    for (fault, expected) in cases {
-        assert_eq!(container(fault), [expected]);
+    for (overlay, expected) in cases {
+        assert_eq!(container(overlay), [expected]);
     }
 }
 
@@ -196,8 +196,8 @@ fn pod_specs_are_validated() {
             "spec.activeDeadlineSeconds: Invalid value: 0: must be between 1 and 2147483647, inclusive",
         ),
     ];
-    for (fault, expected) in cases {
-        assert_eq!(spec(fault), [expected]);
+    for (overlay, expected) in cases {
+        assert_eq!(spec(overlay), [expected]);
     }
 }
 
@@ -230,14 +230,14 @@ fn volumes_are_validated() {
     ] {
         let mut volume = json!({"name": "v"});
         volume.as_object_mut().unwrap().extend(source.as_object().unwrap().clone());
-        let faults = spec(json!({"volumes": [volume]}));
-        assert!(faults.len() == 1 && faults[0].starts_with(&format!("spec.volumes[0].{expected}")), "{faults:?}");
+        let problems = spec(json!({"volumes": [volume]}));
+        assert!(problems.len() == 1 && problems[0].starts_with(&format!("spec.volumes[0].{expected}")), "{problems:?}");
     }
 }
 
 #[test]
 fn node_requirements_are_validated() {
-    for (fault, expected) in [
+    for (overlay, expected) in [
         (
             json!({"os": {"name": "x"}}),
             "spec.os.name: Unsupported value: \"x\": supported values: \"linux\", \"windows\"",
@@ -258,9 +258,9 @@ fn node_requirements_are_validated() {
              `resourceClaimTemplateName`",
         ),
     ] {
-        assert_eq!(spec(fault), [expected]);
+        assert_eq!(spec(overlay), [expected]);
     }
-    for (fault, expected) in [
+    for (overlay, expected) in [
         (
             json!({"volumeDevices": [{"name": "x", "devicePath": "/d"}]}),
             "spec.containers[0].volumeDevices[0].name: Not found: \"x\"",
@@ -275,7 +275,7 @@ fn node_requirements_are_validated() {
             "spec.containers[0].resources: Forbidden: HugePages require cpu or memory",
         ),
     ] {
-        assert_eq!(container(fault), [expected]);
+        assert_eq!(container(overlay), [expected]);
     }
 }
 
