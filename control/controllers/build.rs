@@ -1,4 +1,4 @@
-//! Compiles the protocol of cloud plugins. Its messages are also JSON, for programs.
+//! Compiles the cloud plugin protocol. Executable plugins use the same messages as JSON.
 
 fn main() -> std::io::Result<()> {
     let json = r#"#[derive(serde::Serialize, serde::Deserialize)]

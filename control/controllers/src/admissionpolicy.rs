@@ -1,5 +1,5 @@
-//! Compares the expressions of ValidatingAdmissionPolicies with the schemas of the resources that
-//! they match, and writes type errors to the status.
+//! Type-checks the expressions of ValidatingAdmissionPolicies against the schemas of the matched
+//! resources, and writes the errors to the status.
 
 use std::sync::Arc;
 
@@ -21,10 +21,9 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects};
 
-/// How many kinds of a policy are checked.
+/// The maximum number of kinds checked per policy.
 const KINDS_MAX: usize = 10;
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let policies = Objects::cluster(&context.informers);
     let controller = Controller { client: context.client.clone(), policies, builtin: Registry::builtin() };
@@ -62,7 +61,7 @@ impl Wanted {
     }
 }
 
-/// The kinds that the rules name, and that of the parameters. Wildcards and subresources name none.
+/// The kinds that the rules name, and the parameter kind. Wildcards and subresources are skipped.
 fn wanted(policy: &ValidatingAdmissionPolicy) -> Vec<Wanted> {
     let Some(spec) = &policy.spec else { return Vec::new() };
     let rules = spec.match_constraints.iter().flat_map(|matches| matches.resource_rules.iter().flatten());
@@ -164,7 +163,7 @@ impl Reconciler for Controller {
         for wanted in wanted(&policy) {
             let mut found = self.find_builtin(&wanted);
             if found.is_none() {
-                // A watch might not have a new definition yet.
+                // A new CRD may not be in the cache yet.
                 if definitions.is_none() {
                     definitions = Some(self.definitions().await?);
                 }

@@ -1,5 +1,5 @@
-//! Attaches volumes of CSI drivers to the nodes of their pods, and detaches them, by
-//! VolumeAttachments. The driver's external-attacher does the work.
+//! Attaches CSI volumes to the nodes of their pods, and detaches them, through VolumeAttachments.
+//! The driver's external-attacher does the work. Upstream: `pkg/controller/volume/attachdetach`.
 
 mod plan;
 mod run;

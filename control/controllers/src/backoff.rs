@@ -1,4 +1,4 @@
-//! Growing delays between attempts, by key.
+//! Exponential backoff per key.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -6,8 +6,8 @@ use std::sync::{Mutex, PoisonError};
 
 use jiff::{SignedDuration, Timestamp};
 
-/// Remembers when something was last tried. The delay until the next attempt doubles each time, and
-/// starts anew after a long pause.
+/// Records the last attempt for each key. The delay doubles with each attempt, and is reset after a
+/// long pause.
 pub(crate) struct Backoff<K> {
     min: SignedDuration,
     max: SignedDuration,
@@ -33,7 +33,6 @@ impl<K: Eq + Hash> Backoff<K> {
         left.unwrap_or_default().max(SignedDuration::ZERO)
     }
 
-    /// Remembers an attempt.
     pub(crate) fn record(&self, key: K, now: Timestamp) {
         let mut attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
         attempts.retain(|_, last| now.duration_since(last.at) <= self.max.saturating_mul(2));
@@ -48,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_delay_doubles_up_to_its_bound_and_starts_anew_after_a_pause() {
+    fn the_delay_doubles_up_to_its_limit_and_resets_after_a_pause() {
         let second = SignedDuration::from_secs(1);
         let backoff = Backoff::new(second, 5 * second);
         let mut now = Timestamp::UNIX_EPOCH;

@@ -1,5 +1,5 @@
 //! Bootstrap tokens: Secrets with which nodes join. Each token signs the `cluster-info` ConfigMap,
-//! and is deleted when it expires.
+//! and is deleted when it expires. Upstream: `pkg/controller/bootstrap`.
 
 mod cleaner;
 mod signer;

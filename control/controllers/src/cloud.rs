@@ -1,5 +1,6 @@
-//! The role of a cloud-controller-manager (ADR 281): a [`Provider`] knows machines, routes and load
-//! balancers. The controllers for nodes and routes are here, that for Services in `loadbalancer`.
+//! The equivalent of cloud-controller-manager (ADR 281). A [`Provider`] manages instances, routes
+//! and load balancers. The node and route controllers are here; the Service controller is in
+//! `loadbalancer`.
 
 pub(crate) mod client;
 pub(crate) mod node;
@@ -17,22 +18,22 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::objects::ObjectKey;
 
-/// The pause before a provider that did not answer is asked again what it can do.
+/// The retry interval after a provider fails to report its capabilities.
 const RETRY: Duration = Duration::from_secs(3);
 
-/// What a Service has got.
+/// The load balancer of a Service.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Balancer {
     pub(crate) ingress: Vec<LoadBalancerIngress>,
-    /// Why it does not have all that it wants.
+    /// Why the Service lacks some of its addresses.
     pub(crate) missing: Option<String>,
 }
 
-/// The place where a cluster runs. Only the methods of its capabilities are called. Each may be
-/// repeated.
+/// A cloud provider, or bare metal. Only methods within its capabilities are called. All must be
+/// idempotent.
 pub(crate) trait Provider: Send + Sync + 'static {
-    /// Whether its load balancers exist outside the cluster. Then Services get a finalizer, and
-    /// several calls may run at once.
+    /// Whether the load balancers are outside the cluster. If so, Services get a finalizer, and
+    /// calls may run concurrently.
     const IS_REMOTE: bool;
 
     fn capabilities(&self) -> impl Future<Output = Result<Capabilities, Error>> + Send;
@@ -53,10 +54,11 @@ pub(crate) trait Provider: Send + Sync + 'static {
         lacks("routes")
     }
 
-    /// Enqueues Services when something else changes on which their load balancers depend.
+    /// Enqueues Services when another input of their load balancers changes.
     fn watch_load_balancers(&self, queue: &WorkQueue<ObjectKey>);
 
-    /// Whether it takes further Services. If not, their addresses come from somewhere else.
+    /// Whether the provider accepts new Services. If not, another controller assigns their
+    /// addresses.
     fn offers_load_balancers(&self) -> bool;
 
     fn ensure_load_balancer(&self, service: &Service) -> impl Future<Output = Result<Balancer, Error>> + Send;
@@ -65,16 +67,16 @@ pub(crate) trait Provider: Send + Sync + 'static {
 }
 
 async fn lacks<T>(what: &str) -> Result<T, Error> {
-    Err(Error::Unusable { object: "the provider".to_owned(), message: format!("it has no {what}") })
+    Err(Error::Unusable { object: "the provider".to_owned(), message: format!("does not support {what}") })
 }
 
-/// Waits until the provider says what it can do. Nothing, if the controllers stop before.
+/// Waits for the provider's capabilities. Returns none if the controllers stop first.
 pub(crate) async fn capabilities(context: &Context, provider: &impl Provider) -> Capabilities {
     let ask = async {
         loop {
             match provider.capabilities().await {
                 Ok(capabilities) => return capabilities,
-                Err(error) => tracing::warn!(%error, "the cloud does not answer; retrying"),
+                Err(error) => tracing::warn!(%error, "failed to get the cloud provider's capabilities; retrying"),
             }
             tokio::time::sleep(RETRY).await;
         }

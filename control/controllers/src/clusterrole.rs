@@ -1,5 +1,5 @@
 //! Aggregated ClusterRoles: `aggregationRule` selects other ClusterRoles by label, and their rules
-//! are copied into the role.
+//! are copied into the role. Upstream: `pkg/controller/clusterroleaggregation`.
 
 use std::sync::Arc;
 
@@ -12,14 +12,12 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects};
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller = Controller { roles: Objects::cluster(&context.informers) };
     let queue = context.queue::<Controller>();
     let (keys, roles) = (queue.clone(), controller.roles.clone());
     controller.roles.informer().on_change(move |_| {
-        // Any role may be selected by an aggregated one, so all aggregated roles are enqueued.
-        // There are only few.
+        // An aggregated role may select any role, so enqueue all aggregated roles. There are few.
         for role in roles.all().into_iter().filter(|role| role.aggregation_rule.is_some()) {
             keys.add(ObjectKey::of(&*role), "ClusterRole");
         }

@@ -1,4 +1,4 @@
-//! What all controllers need.
+//! State shared by all controllers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,6 @@ use skep_reconcile::{CancellationToken, Options, ReconcileError as _, Reconciler
 
 use crate::error::Error;
 
-/// What all controllers need.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) client: Client,
@@ -45,8 +44,7 @@ impl Context {
     }
 }
 
-/// The current time in whole seconds, as the API stores it. So a time that was written equals the
-/// one that is read.
+/// The current time in whole seconds, as the API stores it, so that it survives a round trip.
 pub(crate) fn now() -> Timestamp {
     let now = Timestamp::now();
     Timestamp::from_second(now.as_second()).unwrap_or(now)
@@ -67,7 +65,7 @@ pub(crate) fn warning(recorder: &Recorder, regarding: ObjectReference, reason: &
     recorder.event(EventType::Warning, regarding, reason, message);
 }
 
-/// Records a failure as a warning, unless it was only a race with another writer.
+/// Records a failure as a warning, unless it was a race with another writer.
 pub(crate) fn report(
     recorder: &Recorder,
     object: &impl Resource<DynamicType = ()>,

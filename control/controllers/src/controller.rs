@@ -18,7 +18,7 @@ use crate::{
     replicaset, resourceclaim, resourcequota, rootca, serviceaccount, servicecidr, statefulset, ttlafterfinished,
 };
 
-/// The work of a controller, until it is stopped.
+/// A controller's task, which runs until it is stopped.
 type Task = BoxFuture<'static, ()>;
 
 /// Declares [`Controller`]. A row is a variant, its name, and the function that creates its task.

@@ -1,5 +1,4 @@
-//! IssuedCertificates: the record of the cluster's client certificates, by which they are revoked
-//! (ADR 293).
+//! IssuedCertificates: records of the cluster's client certificates, used to revoke them (ADR 293).
 
 mod api;
 mod plan;

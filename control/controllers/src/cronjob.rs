@@ -1,7 +1,7 @@
-//! CronJobs: they create a Job whenever their schedule says so.
+//! CronJobs: creates Jobs on a schedule. Upstream: `pkg/controller/cronjob`.
 //!
-//! A Job's name and an annotation contain its scheduled time. So no time starts two Jobs, and the
-//! status can be computed from the Jobs, wherever the controller was stopped.
+//! A Job's name and an annotation contain its scheduled time. No scheduled time can therefore start
+//! two Jobs, and the status can be rebuilt from the Jobs after a crash.
 
 mod plan;
 mod run;

@@ -1,5 +1,5 @@
-//! CertificateSigningRequests: requests of nodes are approved, approved requests are signed, old
-//! requests are deleted.
+//! CertificateSigningRequests: approves nodes' requests, signs approved requests, and deletes old
+//! ones. Upstream: `pkg/controller/certificates`.
 
 mod approve;
 mod clean;

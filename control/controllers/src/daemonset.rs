@@ -1,4 +1,4 @@
-//! DaemonSets: one pod on each node that they select.
+//! DaemonSets: one pod on each node that they select. Upstream: `pkg/controller/daemon`.
 
 mod plan;
 mod pods;

@@ -1,4 +1,4 @@
-//! Deployments: rolling updates and recreation of pods.
+//! Deployments: rolling updates and recreation of pods. Upstream: `pkg/controller/deployment`.
 //!
 //! Each reconcile does one step of a rollout. It scales up the new ReplicaSet; if that is not
 //! possible, it scales down old ones; if nothing is left to scale, it deletes old ReplicaSets. Each

@@ -16,7 +16,6 @@ use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, uid};
 use crate::pod;
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let slices: Objects<ResourceSlice> = Objects::cluster(&context.informers);
     let controller = Controller {

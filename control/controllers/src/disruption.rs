@@ -1,5 +1,5 @@
-//! PodDisruptionBudgets: this controller computes how many pods may be evicted. The API server
-//! reduces the number with each eviction.
+//! PodDisruptionBudgets: computes how many pods may be evicted. The API server decrements the count
+//! with each eviction. Upstream: `pkg/controller/disruption`.
 
 mod plan;
 mod run;

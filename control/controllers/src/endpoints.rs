@@ -1,5 +1,5 @@
 //! Endpoints, the predecessor of EndpointSlices: one object per Service, with at most 1000
-//! addresses.
+//! addresses. Upstream: `pkg/controller/endpoint`.
 
 mod plan;
 mod run;

@@ -1,5 +1,5 @@
 //! EndpointSlices of Services: from the pods that a Service selects, or mirrored from Endpoints
-//! that a user manages.
+//! that a user manages. Upstream: `pkg/controller/endpointslice`.
 
 mod build;
 mod mirror;

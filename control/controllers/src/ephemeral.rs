@@ -1,4 +1,4 @@
-//! Creates the claims of `ephemeral` volumes (KEP-1698). They belong to their pod, and the garbage
+//! Creates the claims of `ephemeral` volumes (KEP-1698). The pod owns its claims, so the garbage
 //! collector deletes them with it.
 
 use std::collections::HashMap;
@@ -15,7 +15,6 @@ use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, namespace};
 use crate::owner::{controller_of, controller_reference};
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller = Controller {
         pods: Objects::namespaced(&context.informers),
@@ -55,7 +54,7 @@ struct Observed {
     claims: HashMap<String, Arc<PersistentVolumeClaim>>,
 }
 
-/// For each volume without a claim, its name and the claim to create, or why that cannot be.
+/// For each volume without a claim: its name, and the claim to create or an error.
 type Plan = Vec<(String, Result<PersistentVolumeClaim, String>)>;
 
 fn plan(observed: &Observed) -> Plan {

@@ -1,9 +1,9 @@
-//! Why a reconcile failed.
+//! Reconcile errors.
 
 /// Why a reconcile failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// The API refused the request, or was not reachable.
+    /// The API server rejected the request or was unreachable.
     #[error("{verb} {object}")]
     Api {
         /// The verb, e.g. `create`.
@@ -19,14 +19,14 @@ pub(crate) enum Error {
     Unusable {
         /// The object.
         object: String,
-        /// What is wrong.
+        /// The error message.
         message: String,
     },
-    /// A call of the cloud failed.
+    /// A cloud plugin call failed.
     #[error(transparent)]
     Cloud(#[from] crate::cloud::client::Error),
-    /// Another object has the name. The name contains a hash, so the next `collisionCount` gives
-    /// another one.
+    /// Another object has the name. The name contains a hash, so incrementing `collisionCount`
+    /// yields a new one.
     #[error("the name of {object} is taken")]
     NameTaken {
         /// The object that was to be created.
@@ -35,8 +35,7 @@ pub(crate) enum Error {
 }
 
 impl skep_reconcile::ReconcileError for Error {
-    /// Another write was faster: it changed or deleted the object, or created one with the same
-    /// name.
+    /// Whether a concurrent write changed or deleted the object, or created one with the same name.
     fn is_transient(&self) -> bool {
         self.is_conflict() || self.is_already_exists() || self.is_not_found() || matches!(self, Self::NameTaken { .. })
     }
@@ -78,7 +77,7 @@ impl Error {
             .is_some_and(|details| details.causes.iter().any(|cause| cause.reason == "NamespaceTerminating"))
     }
 
-    /// The message of the API, for conditions and events.
+    /// The API server's message, for conditions and events.
     pub(crate) fn answer(&self) -> String {
         match (self.status(), self) {
             (Some(status), _) => status.message.clone(),

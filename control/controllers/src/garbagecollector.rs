@@ -1,8 +1,9 @@
-//! Garbage collection by owner references, for every resource that the API serves.
+//! Garbage collection by owner references, for every resource that the API serves. Upstream:
+//! `pkg/controller/garbagecollector`.
 //!
-//! Watches of metadata fill a graph of all objects. An object is deleted when none of its owners
-//! exists any more. An owner in foreground deletion waits for its blocking dependents. In orphan
-//! deletion, its dependents first lose their references to it.
+//! Metadata watches fill a graph of all objects. An object is deleted when none of its owners
+//! exists. An owner in foreground deletion waits for its blocking dependents. In orphan deletion,
+//! the dependents' owner references are removed first.
 
 mod graph;
 mod monitors;

@@ -1,6 +1,6 @@
-//! Gateways, HTTPRoutes and Ingresses (ADR 280). The proxies are in the daemons of a few nodes.
-//! This controller chooses these nodes, translates each object into a Secret that they may read,
-//! leads a Service to the ports that they report, and writes the statuses.
+//! Gateways, HTTPRoutes and Ingresses (ADR 280). The proxies run in the daemons of a few nodes.
+//! This controller selects those nodes, translates each object into a Secret that they may read,
+//! points a Service at the ports that they report, and writes the statuses.
 
 mod api;
 mod budget;
@@ -22,5 +22,5 @@ mod write;
 
 pub(crate) use run::run;
 
-/// The controller that a GatewayClass or an IngressClass names to be served by Skep.
+/// The controller name with which a GatewayClass or an IngressClass selects Skep.
 pub const GATEWAY_CONTROLLER: &str = "skep.io/gateway-controller";

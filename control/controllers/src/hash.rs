@@ -8,8 +8,8 @@ use crate::error::Error;
 /// names.
 const SAFE: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
-/// Raises `status.collisionCount` if the name of a new object was taken, so that the next one has
-/// another hash.
+/// Increments `status.collisionCount` if a new object's name was taken, which changes the next
+/// hash.
 pub(crate) fn count_collision(collisions: &mut Option<i32>, applied: &Result<(), Error>) {
     if let Err(Error::NameTaken { .. }) = applied {
         *collisions = Some(collisions.unwrap_or(0) + 1);

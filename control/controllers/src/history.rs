@@ -1,5 +1,5 @@
-//! ControllerRevisions: the history of a workload's pod template. They are as those of upstream's
-//! package `history`, so that `kubectl rollout` finds them.
+//! ControllerRevisions: the history of a workload's pod template. They match those of upstream's
+//! `pkg/controller/history`, so that `kubectl rollout` finds them.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -19,10 +19,10 @@ use crate::objects::{Writable, name, namespace, uid};
 use crate::owned::Owned;
 use crate::owner::{claim, controller_reference, is_controlled_by};
 
-/// The label of a pod that tells its revision.
+/// The pod label with the revision.
 pub(crate) const REVISION: &str = "controller-revision-hash";
-/// A revision's name is also the value of a label, so it has at most 63 characters: these, a dash
-/// and the hash.
+/// A revision's name is also a label value, so this prefix, a dash and the hash must fit into 63
+/// characters.
 const PREFIX_LEN_MAX: usize = 52;
 
 /// A workload whose pod templates are kept as ControllerRevisions.
@@ -56,12 +56,12 @@ pub(crate) struct History {
     delete: Vec<Arc<ControllerRevision>>,
 }
 
-/// What happens to [`History::update`].
+/// The change to [`History::update`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
     None,
     Create,
-    /// The template is that of an older revision, which becomes the newest.
+    /// The template matches an older revision, which becomes the newest.
     Renumber,
 }
 
@@ -132,8 +132,8 @@ fn new_revision<W: Versioned>(workload: &W, number: i64) -> ControllerRevision {
     }
 }
 
-/// The strategic merge patch that restores a template. Some clients compare it as text with what
-/// they make themselves, so its keys are sorted.
+/// The strategic merge patch that restores a template. Its keys are sorted, because some clients
+/// compare it as text with their own.
 fn patch(template: &PodTemplateSpec) -> Value {
     let mut template = json!(template);
     template["$patch"] = json!("replace");
@@ -143,8 +143,8 @@ fn patch(template: &PodTemplateSpec) -> Value {
 }
 
 impl Owned<ControllerRevision> {
-    /// Makes the planned changes. The error is [`Error::NameTaken`] if another object has the name
-    /// of the new revision; then `status.collisionCount` must rise.
+    /// Applies the planned changes. Returns [`Error::NameTaken`] if another object has the new
+    /// revision's name; the caller must then increment `status.collisionCount`.
     pub(crate) async fn apply<W: Versioned>(&self, workload: &W, history: &History) -> Result<(), Error> {
         self.adopt_and_release(workload, &history.adopt, &history.release).await?;
         let update = &history.update;
@@ -177,7 +177,7 @@ pub(crate) mod tests {
     use super::*;
 
     impl History {
-        /// Makes the planned changes without an API.
+        /// Applies the planned changes in memory.
         pub(crate) fn play(&self, revisions: &mut Vec<Arc<ControllerRevision>>) -> bool {
             let gone: Vec<_> = self.delete.iter().map(|revision| name(revision.as_ref())).collect();
             revisions.retain(|revision| !gone.contains(&name(revision.as_ref())));

@@ -1,9 +1,8 @@
-//! Jobs: they run pods until enough of them have succeeded.
+//! Jobs: runs pods until enough of them have succeeded. Upstream: `pkg/controller/job`.
 //!
 //! Each pod has a finalizer, so that it is counted exactly once (KEP-2307). The status first
-//! records the UID of a pod that has ended, then the pod loses its finalizer, then the UID becomes
-//! a part of the counters. Every reconcile does what the last written state allows, so the
-//! controller may stop after any write.
+//! records the UID of a finished pod, then the finalizer is removed, then the UID moves into the
+//! counters. Each step depends only on stored state, so the controller may crash after any write.
 
 mod backoff;
 mod condition;

@@ -20,7 +20,6 @@ const TYPE: &str = "kubernetes.io/service-account-token";
 const NAME: &str = "kubernetes.io/service-account.name";
 const UID: &str = "kubernetes.io/service-account.uid";
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context, signer: TokenSigner, trust: Option<watch::Receiver<ClusterTrust>>) {
     let controller = Controller {
         secrets: Objects::namespaced(&context.informers),
@@ -81,7 +80,7 @@ enum Plan {
     Nothing,
     /// The account does not exist, or another one has its name.
     Delete,
-    /// Data is missing or out of date. `token` says whether the token is.
+    /// Data is missing or stale. `token` is true if the token is.
     Fill {
         token: bool,
     },
@@ -153,7 +152,7 @@ impl Reconciler for Controller {
             match self.signer.0.sign(&key.namespace, (name, uid(&**account)), &key.name) {
                 Ok(token) => set("token", &token),
                 Err(error) => {
-                    tracing::warn!(secret = %key, error, "cannot sign a token");
+                    tracing::warn!(secret = %key, error, "failed to sign a service account token");
                     return Ok(());
                 }
             };

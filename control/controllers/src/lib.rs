@@ -101,7 +101,7 @@ pub async fn run(informers: Informers, options: Options, stop: CancellationToken
 
 async fn supervise(controller: Controller, context: Context, options: Options) {
     let start = || async {
-        // What a failed run has started ends with it.
+        // Tasks that a failed run spawned stop with it.
         let stop = context.stop.child_token();
         let _stop = stop.clone().drop_guard();
         match controller.task(Context { stop, ..context.clone() }, &options) {

@@ -1,8 +1,8 @@
-//! Load balancers for Services of that type: from a cloud's plugin, or else from the cluster's
+//! LoadBalancer Services: addresses come from the cloud plugin, or else from the cluster's
 //! LoadBalancerIPPools.
 //!
-//! Services with another `loadBalancerClass`, and those whose address comes from somebody else, are
-//! left alone.
+//! Services with another `loadBalancerClass`, or with an address from another controller, are left
+//! alone.
 
 mod bare_metal;
 mod choose;
@@ -29,14 +29,14 @@ pub(crate) use self::choose::REQUESTED;
 pub(crate) use self::pool::LoadBalancerIPPool;
 pub use self::pool::definition;
 
-/// The class of Services that want their address from here, besides those without a class.
+/// The `loadBalancerClass` of this controller. Services without a class are served too.
 const CLASS: &str = "skep.io/load-balancer";
-/// The condition by which a Service shows that its address comes from here.
+/// The condition that marks a Service's address as assigned by this controller.
 const CONDITION: &str = "skep.io/LoadBalancerIP";
 /// Keeps a Service until its load balancer in the cloud is deleted.
 const FINALIZER: &str = "skep.io/load-balancer-cleanup";
 
-/// Runs the controller until it is stopped. The pools serve unless the cloud has load balancers.
+/// Runs the controller. Addresses come from the pools unless the cloud has load balancers.
 pub(crate) async fn run(context: Context, plugin: Option<Plugin>) {
     if let Some(plugin) = plugin {
         serve(&context, Cloud::new(&context, plugin)).await;
@@ -58,7 +58,7 @@ async fn serve<P: Provider>(context: &Context, provider: P) {
         }
     });
     provider.watch_load_balancers(&queue);
-    // From the pools one after the other, so that no address is given twice.
+    // Pools use one worker, so that no address is assigned twice.
     let workers = if P::IS_REMOTE { context.reconcile.workers } else { 1 };
     let options = Options { workers, backoff_max: Duration::from_mins(5), ..context.reconcile.clone() };
     let controller = Controller { provider, services, recorder: context.recorder("service-lb-controller") };
@@ -71,7 +71,7 @@ pub(crate) fn enqueue_all(services: &Objects<Service>, queue: &WorkQueue<ObjectK
     balanced.for_each(|service| queue.add(ObjectKey::of(service.as_ref()), cause));
 }
 
-/// Whether a Service wants an address from here.
+/// Whether this controller is responsible for a Service.
 fn is_balanced(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| {
         spec.type_.as_deref() == Some("LoadBalancer")
@@ -116,7 +116,7 @@ struct Controller<P> {
 
 struct Observed {
     service: Arc<Service>,
-    /// Whether the provider takes further Services.
+    /// Whether the provider accepts new Services.
     is_offered: bool,
 }
 
@@ -125,7 +125,7 @@ enum Plan {
     Nothing,
     AddFinalizer,
     Ensure,
-    /// The Service is no longer served from here.
+    /// This controller no longer serves the Service.
     Delete,
 }
 
@@ -133,7 +133,7 @@ fn plan(Observed { service, is_offered }: &Observed, is_remote: bool) -> Plan {
     let is_own = condition(service).is_some() || has_finalizer(service);
     let is_deleted = service.metadata.deletion_timestamp.is_some();
     if has_finalizer(service) && !is_remote {
-        // Only the plugin that made this load balancer can delete it.
+        // Only the plugin that created this load balancer can delete it.
         Plan::Nothing
     } else if is_deleted || !is_balanced(service) {
         if is_own && (is_remote || !is_deleted) { Plan::Delete } else { Plan::Nothing }
@@ -243,7 +243,7 @@ impl<P: Provider> Reconciler for Controller<P> {
         applied: &Result<Self::Applied, Error>,
     ) -> Result<Requeue, Error> {
         match (plan, applied) {
-            // No condition: its change would cut the back-off short.
+            // Set no condition: the update would cut the backoff short.
             (_, Err(error @ Error::Cloud(_))) => {
                 warning(&self.recorder, reference(service.as_ref()), "SyncLoadBalancerFailed", error.answer());
             }

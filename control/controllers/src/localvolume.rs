@@ -1,8 +1,9 @@
 //! Creates and deletes volumes of the driver `local.csi.skep.io`: directories on the node of the
 //! first pod that uses the claim.
 //!
-//! It has the part of a CSI driver's external provisioner. The node does the work: the controller
-//! asks its agent through the Node's `proxy` subresource. So no node needs permissions for volumes.
+//! This controller acts as the driver's external-provisioner. The node does the work: the
+//! controller calls the kubelet through the Node's `proxy` subresource, so nodes need no
+//! permissions for volumes.
 
 mod plan;
 mod run;

@@ -1,5 +1,5 @@
-//! Deletion of namespaces: first their pods are deleted, then their other objects, then the
-//! namespace itself.
+//! Namespace deletion: pods first, then the other objects, then the namespace itself. Upstream:
+//! `pkg/controller/namespace`.
 
 mod plan;
 mod run;

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::Node;
 
-/// An administrator promises with this taint that the node is shut down (KEP-2268).
+/// The taint with which an administrator declares that the node is shut down (KEP-2268).
 pub(crate) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Whether the Ready condition is true.

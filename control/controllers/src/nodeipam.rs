@@ -1,5 +1,5 @@
-//! Allocates a pod CIDR of each address family to every node. The Node objects record what is in
-//! use, and the API server refuses a CIDR that another node has.
+//! Allocates a pod CIDR of each address family to every node. Node objects record the allocations,
+//! and the API server rejects a duplicate CIDR. Upstream: `pkg/controller/nodeipam`.
 
 mod plan;
 mod run;

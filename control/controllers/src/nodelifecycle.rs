@@ -1,4 +1,5 @@
 //! Nodes that stop reporting: their conditions and taints, and the eviction of their pods.
+//! Upstream: `pkg/controller/nodelifecycle`.
 
 mod plan;
 mod run;

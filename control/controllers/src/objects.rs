@@ -17,8 +17,8 @@ use skep_reconcile::WorkQueue;
 
 use crate::error::Error;
 
-/// The concurrent creations of one reconcile. All controllers share a priority level of the API
-/// server, which one object must not fill.
+/// Concurrent create requests of one reconcile. All controllers share one API server priority
+/// level, which one object must not fill.
 const CONCURRENT_CREATES_MAX: usize = 64;
 
 /// A namespace and a name; the namespace is empty for cluster-scoped objects.
@@ -139,7 +139,7 @@ impl<K: Writable> Objects<K> {
         self.informer.names().into_iter().map(|(namespace, name)| ObjectKey { namespace, name }).collect()
     }
 
-    /// Reads an object from the API, for decisions that must not follow from an outdated cache.
+    /// Reads an object from the API server, for decisions that a stale cache must not affect.
     pub(crate) async fn read(&self, key: &ObjectKey) -> Result<Option<Arc<K>>, Error> {
         let read = self.api(&key.namespace).get_opt(&key.name).await;
         read.map(|object| object.map(Arc::new)).map_err(|source| Error::Api {
@@ -158,10 +158,9 @@ impl<K: Writable> Objects<K> {
         self.record_answer("create", object, created)
     }
 
-    /// Creates objects. Each success starts two more requests, and an error none. So if objects
-    /// cannot be created, e.g. because of a quota, few requests fail. Calls `created` for each new
-    /// object. It is no error if the namespace is being deleted, and the owner of the objects with
-    /// it.
+    /// Creates objects with a slow start: each success starts two more requests, and an error none.
+    /// Few requests fail if, for example, a quota is exhausted. Calls `created` for each new
+    /// object. A terminating namespace is not an error: the owner is deleted with it.
     pub(crate) async fn create_all(&self, objects: &[&K], created: impl Fn(&K) + Send) -> Result<(), Error> {
         let mut left = objects.iter().map(|object| self.create(object));
         let mut running: FuturesUnordered<_> = left.next().into_iter().collect();
@@ -219,7 +218,7 @@ impl<K: Writable> Objects<K> {
         unless_gone(self.record_answer("patch status of", object, patched)).map(|patched| patched.is_some())
     }
 
-    /// Deletes the object with this UID. It is no error if the object is already gone.
+    /// Deletes the object with this UID. Succeeds if the object is already gone.
     pub(crate) async fn delete(&self, object: &K, mut params: DeleteParams) -> Result<(), Error> {
         params.preconditions = Some(Preconditions { uid: object.meta().uid.clone(), resource_version: None });
         match self.send_delete(object, &params).await {

@@ -17,17 +17,17 @@ use crate::controller::Controller;
 pub struct NodeHealth {
     /// If a node does not report for this long, its conditions become unknown.
     pub grace: Duration,
-    /// The same for a node that has never reported.
+    /// The grace period for a node that has never reported.
     pub startup_grace: Duration,
     /// How often nodes are checked.
     pub period: Duration,
-    /// One node of a zone that is not ready begins to lose its pods in this time.
+    /// The interval between starting evictions from two unready nodes of a zone.
     pub eviction_interval: Duration,
-    /// The same in an unhealthy zone, if it is large. In a small one, none does.
+    /// The same interval in a large unhealthy zone. Evictions stop in a small unhealthy zone.
     pub slow_eviction_interval: Duration,
-    /// A zone is unhealthy if this share of its nodes is not ready, and at least three.
+    /// A zone is unhealthy if this share of its nodes, and at least three, are not ready.
     pub unhealthy_zone_percent: usize,
-    /// A zone is large if it has more nodes.
+    /// A zone with more nodes than this is large.
     pub large_zone_nodes: usize,
 }
 
@@ -62,7 +62,7 @@ pub struct PodRangeError {
     node_prefix_len: u8,
 }
 
-/// A CIDR has at most 2 to the power of this many blocks, as in Kubernetes.
+/// The base-2 logarithm of the maximum number of blocks in a CIDR, as in Kubernetes.
 const BLOCK_BITS_MAX: u8 = 16;
 
 impl PodRange {
@@ -75,7 +75,8 @@ impl PodRange {
     /// Divides `cluster` into blocks with this prefix length.
     ///
     /// # Errors
-    /// The blocks are larger than the CIDR, smaller than an address, or more than 65,536.
+    /// [`PodRangeError`] if the blocks are larger than the CIDR, smaller than an address, or more
+    /// than 65,536.
     pub fn new(cluster: IpNet, node_prefix_len: u8) -> Result<Self, PodRangeError> {
         let longer = node_prefix_len.checked_sub(cluster.prefix_len());
         let fits = longer.is_some_and(|bits| bits <= BLOCK_BITS_MAX) && node_prefix_len <= cluster.max_prefix_len();
@@ -104,10 +105,10 @@ impl fmt::Display for PodRange {
 
 /// Signs certificate requests.
 pub trait Sign: Send + Sync {
-    /// Returns a certificate, in PEM, with nothing but what `order` has.
+    /// Returns a PEM certificate that contains only what `order` specifies.
     ///
     /// # Errors
-    /// The message for the condition of the request.
+    /// Signing failed. The message goes into the request's condition.
     fn sign(&self, order: &CertificateOrder) -> Result<String, String>;
 }
 
@@ -172,8 +173,8 @@ pub struct Options {
     pub signer: Option<Signer>,
     /// Signs tokens for Secrets. Without it, they get none.
     pub token_signer: Option<TokenSigner>,
-    /// Whether Gateways and Ingresses are served. It needs the definitions of the Gateway API.
+    /// Whether Gateways and Ingresses are served. Requires the Gateway API CRDs.
     pub ingress: bool,
-    /// The plugin of the cloud. Without it, the cluster is on bare metal.
+    /// The cloud provider plugin. `None` on bare metal.
     pub cloud: Option<crate::cloud::client::Plugin>,
 }

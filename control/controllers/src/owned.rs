@@ -1,4 +1,4 @@
-//! Objects that are controlled by others, and those that could be.
+//! Objects that have a controller, and orphans that could be adopted.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::owner::{adopt_patch, controller_of, controller_reference, release_pat
 /// A resource whose objects are controlled by others, e.g. pods.
 pub(crate) struct Owned<K> {
     pub(crate) objects: Objects<K>,
-    /// By the UID of their controller. Those without one by namespace, and also by each label.
+    /// Indexed by controller UID. Orphans are indexed by namespace, and by each label.
     by_controller: Index<K>,
 }
 
@@ -121,8 +121,8 @@ impl<K: Writable> Owned<K> {
     }
 }
 
-/// The index key for the objects of a namespace without a controller: those with a label, or all.
-/// It contains a slash, so it never equals a UID.
+/// The index key for a namespace's orphans: those with a label, or all. It contains a slash, so it
+/// never equals a UID.
 fn orphans(namespace: &str, label: Option<(&String, &String)>) -> String {
     match label {
         Some((label, value)) => format!("{namespace}/{label}={value}"),

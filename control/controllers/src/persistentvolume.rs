@@ -1,8 +1,9 @@
 //! Binds PersistentVolumeClaims to PersistentVolumes, and releases volumes whose claims are gone.
+//! Upstream: `pkg/controller/volume/persistentvolume`.
 //!
-//! A binding is complete when the volume names the claim and the claim names the volume. The volume
-//! is written first, so that no two claims get the same one. Whatever is left halfway is completed
-//! or undone by the next reconcile of either object.
+//! A binding is complete when the volume and the claim name each other. The volume is written
+//! first, so that no two claims get the same one. The next reconcile of either object completes or
+//! undoes a partial binding.
 
 mod claim;
 mod plan;

@@ -53,7 +53,7 @@ pub(crate) fn is_ready(pod: &Pod) -> bool {
     condition(pod, "Ready").is_some_and(|condition| condition.status == "True")
 }
 
-/// The time since when the pod has been ready.
+/// The time at which the pod became ready.
 pub(crate) fn ready_since(pod: &Pod) -> Option<Timestamp> {
     let condition = condition(pod, "Ready").filter(|condition| condition.status == "True")?;
     condition.last_transition_time.as_ref().map(|time| time.0)
@@ -90,7 +90,7 @@ pub(crate) fn by_claim(pods: &Objects<Pod>) -> Index<Pod> {
     })
 }
 
-/// A patch of the status that says why the pod ends, and that this is not its own fault.
+/// A status patch that marks the pod as the target of a disruption, with the reason.
 pub(crate) fn disruption_patch(pod: &Pod, (reason, message): (&str, &str), now: Timestamp) -> Value {
     let mut conditions = pod.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
     conditions.retain(|condition| condition.type_ != "DisruptionTarget");

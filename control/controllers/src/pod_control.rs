@@ -16,7 +16,7 @@ use crate::owner::controller_of;
 use crate::pod::phase;
 
 /// Pending pods of one workload. At the limit its controller records `FailedCreate`, and creates
-/// more as these start.
+/// more as pods start.
 #[doc(alias = "limit")]
 const PENDING_PODS_MAX: usize = 5_000;
 
@@ -29,7 +29,8 @@ const PENDING_BYTES_MAX: usize = 32 << 20;
 #[doc(alias = "limit")]
 const PENDING_CLAIMS_MAX: usize = 10_000;
 
-/// The size of the pods and claims that one reconcile plans. A larger template gives one pod.
+/// The size of the pods and claims that one reconcile plans. With a larger template, it plans one
+/// pod.
 const BURST_BYTES_MAX: usize = 4 << 20;
 
 /// How many pods one reconcile may create from `template`: `count_max`, or fewer if it is large.
@@ -48,7 +49,7 @@ fn json_len(object: &impl Serialize) -> usize {
     serde_json::to_vec(object).map_or(usize::MAX, |json| json.len())
 }
 
-/// Creates and deletes pods, and records events about their owner. As upstream's `PodControl`.
+/// Creates and deletes pods, and records events on their owner, like upstream's `PodControl`.
 pub(crate) struct PodControl {
     pods: Objects<Pod>,
     /// Pending pods by the UID of their controller.
@@ -66,8 +67,8 @@ impl PodControl {
         Self { pods, pending, recorder }
     }
 
-    /// Creates pods, as [`Objects::create_all`], as far as [`PENDING_PODS_MAX`] allows.
-    /// [`crate::pod::from_template`] makes them.
+    /// Creates pods like [`Objects::create_all`], up to [`PENDING_PODS_MAX`]. Build them with
+    /// [`crate::pod::from_template`].
     pub(crate) async fn create<O: Writable>(&self, owner: &O, pods: &[&Pod]) -> Result<(), Error> {
         let Some(limit) = pods.first().map(|pod| pending_max(pod)) else { return Ok(()) };
         let room = limit.saturating_sub(self.pending.len(uid(owner)));
@@ -91,7 +92,7 @@ impl PodControl {
         outcome
     }
 
-    /// Deletes pods, all at once. Pods that are already gone are no error.
+    /// Deletes pods concurrently. Pods that are already gone are ignored.
     pub(crate) async fn delete<O: Writable>(&self, owner: &O, pods: &[Arc<Pod>]) -> Result<(), Error> {
         let results = join_all(pods.iter().map(|pod| self.pods.delete(pod, DeleteParams::default()))).await;
         let mut outcome = Ok(());

@@ -1,5 +1,5 @@
-//! HorizontalPodAutoscalers: the number of replicas follows metrics. The algorithm is that of
-//! kube-controller-manager, with its defaults.
+//! HorizontalPodAutoscalers: scales workloads by metrics. The algorithm and the defaults are those
+//! of upstream's `pkg/controller/podautoscaler`.
 
 mod behavior;
 mod metrics;

@@ -1,6 +1,6 @@
-//! Pod garbage collection: deletes pods of nodes that no longer exist, terminating pods of nodes
-//! that are out of service, pods that were deleted before they were bound, and the oldest ended
-//! pods above a limit.
+//! Pod garbage collection: deletes pods of deleted nodes, terminating pods of out-of-service nodes,
+//! pods that were deleted before they were bound, and the oldest terminated pods above a limit.
+//! Upstream: `pkg/controller/podgc`.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -37,7 +37,6 @@ const KEY: &str = "pods";
 const ENDED: &str = "ended";
 const UNBOUND: &str = "unbound";
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let pods = Objects::namespaced(&context.informers);
     let nodes = Objects::cluster(&context.informers);
@@ -69,7 +68,7 @@ pub(crate) async fn run(context: Context) {
     context.run(controller, queue).await;
 }
 
-/// Whether no agent will confirm the end of the node's pods, and none of them runs.
+/// Whether none of the node's pods runs, and no kubelet will confirm their termination.
 fn is_shut_down(node: &Node) -> bool {
     node::is_out_of_service(node) && !node::is_ready(node)
 }
@@ -87,7 +86,7 @@ struct Controller {
     missing: Mutex<HashMap<String, Instant>>,
 }
 
-/// The index key of a pod that ended, or that was deleted before it was bound.
+/// The index key of a pod that has terminated, or that was deleted before it was bound.
 fn leftover(pod: &Pod) -> Option<&'static str> {
     match pod::node_name(pod) {
         None if pod.metadata.deletion_timestamp.is_some() => Some(UNBOUND),
@@ -98,14 +97,14 @@ fn leftover(pod: &Pod) -> Option<&'static str> {
 struct Observed {
     /// Pods of nodes that no longer exist.
     orphaned: Vec<Arc<Pod>>,
-    /// Terminating pods that no node will end.
+    /// Terminating pods that no kubelet will clean up.
     stranded: Vec<Arc<Pod>>,
-    /// Ended pods; empty while there are not too many.
+    /// Terminated pods; empty while they are below the limit.
     ended: Vec<Arc<Pod>>,
     now: Timestamp,
 }
 
-/// Pods to delete that no disruption ended.
+/// Pods to delete without a disruption condition.
 type Surplus = Vec<Arc<Pod>>;
 
 fn plan(observed: &Observed) -> Surplus {
@@ -167,7 +166,7 @@ impl Reconciler for Controller {
 
     async fn apply(&self, _: &&'static str, observed: &Observed, surplus: &Surplus) -> Result<(), Error> {
         let at_once = || DeleteParams::default().grace_period(0);
-        // Not a part of the plan, since they may not fit into memory together.
+        // Not part of the plan, since they may not all fit into memory.
         for pod in self.leftovers.largest_beyond(ENDED, TERMINATED_BYTES_MAX) {
             self.pods.delete(&pod, at_once()).await?;
         }
@@ -234,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn only_pods_that_nobody_ends_are_left() {
+    fn only_pods_without_a_kubelet_are_leftovers() {
         for (expected, pod) in [
             (None, pod("runs", Some("here"), false, "Running")),
             (None, pod("ends", Some("here"), true, "Running")),
@@ -247,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_that_ended_go() {
+    fn the_oldest_terminated_pods_are_deleted() {
         let mut ended = vec![pod("new", Some("here"), false, "Failed"); TERMINATED_PODS_MAX];
         let mut old = Pod::clone(&pod("old", Some("here"), false, "Failed"));
         old.metadata.creation_timestamp = Some(Time(Timestamp::UNIX_EPOCH));

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_is_held_until_it_is_used_no_more() {
+    fn a_claim_is_protected_while_in_use() {
         let planned = |object: &Arc<PersistentVolumeClaim>, pods: Vec<Arc<Pod>>| {
             plan(&Observed { object: Arc::clone(object), pods })
         };

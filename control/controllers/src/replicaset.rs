@@ -1,4 +1,5 @@
-//! ReplicaSets and ReplicationControllers: they keep the desired number of pods running.
+//! ReplicaSets and ReplicationControllers: keeps the desired number of pods running. Upstream:
+//! `pkg/controller/replicaset`.
 //!
 //! There are no expectations: the cache contains the controller's own writes before the next
 //! reconcile ([`crate::objects`]), so it never creates or deletes a pod twice.

@@ -24,7 +24,6 @@ const DESCRIPTION: (&str, &str) = (
      clusters.",
 );
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context, trust: watch::Receiver<ClusterTrust>) {
     let controller = Controller {
         namespaces: Objects::cluster(&context.informers),

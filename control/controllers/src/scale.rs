@@ -8,7 +8,7 @@ use kube::api::{Api, DynamicObject, PostParams};
 use kube::core::{ApiResource, GroupVersionKind};
 use kube::{Client, Error};
 
-/// The resources of kinds, as discovery names them. Each is asked for once.
+/// Maps kinds to resources through discovery, and caches the result.
 pub(crate) struct Resources {
     client: Client,
     known: Mutex<HashMap<GroupVersionKind, ApiResource>>,
@@ -49,7 +49,7 @@ impl Resources {
     }
 }
 
-/// The words of the API, or what kept them from coming.
+/// The API server's message, or else the transport error.
 pub(crate) fn message(error: &Error) -> String {
     match error {
         Error::Api(status) => status.message.clone(),

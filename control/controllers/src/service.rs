@@ -104,7 +104,7 @@ pub(crate) fn protocol(port: &ServicePort) -> &str {
     port.protocol.as_deref().unwrap_or("TCP")
 }
 
-/// The host name of the pod below the Service's name in DNS.
+/// The pod's hostname in the Service's DNS domain.
 pub(crate) fn endpoint_hostname(service: &Service, pod: &Pod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let below = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;

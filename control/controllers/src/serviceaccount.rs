@@ -12,7 +12,6 @@ use crate::objects::{ObjectKey, Objects};
 
 const NAME: &str = "default";
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller = Controller {
         namespaces: Objects::cluster(&context.informers),

@@ -1,5 +1,5 @@
-//! ServiceCIDRs: they become ready, and remain while a Service has an address that no other range
-//! contains.
+//! ServiceCIDRs: marks them ready, and blocks their deletion while a Service has an address that no
+//! other range contains. Upstream: `pkg/controller/servicecidrs`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,7 +24,6 @@ const GRACE: SignedDuration = SignedDuration::from_secs(10);
 /// The only key: whether a range is needed depends on the others.
 const KEY: &str = "servicecidrs";
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller =
         Controller { ranges: Objects::cluster(&context.informers), addresses: Objects::cluster(&context.informers) };
@@ -62,7 +61,7 @@ enum Change {
 #[derive(Debug, Default, PartialEq)]
 struct Plan {
     changes: Vec<(Arc<ServiceCIDR>, Change)>,
-    /// When a deletion can go on.
+    /// The time until a deletion can proceed.
     wait: Option<SignedDuration>,
 }
 

@@ -1,6 +1,7 @@
-//! StatefulSets: pods with fixed names, each with its own claims.
+//! StatefulSets: pods with fixed names, each with its own claims. Upstream:
+//! `pkg/controller/statefulset`.
 //!
-//! Unlike in upstream, a pod that cannot run does not hold up the update that would repair it.
+//! Unlike upstream, a pod that cannot run does not block the update that would fix it.
 
 mod claims;
 mod plan;

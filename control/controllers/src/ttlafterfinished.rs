@@ -13,7 +13,6 @@ use crate::error::Error;
 use crate::job::finished;
 use crate::objects::{ObjectKey, Objects};
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller = Controller { jobs: Objects::namespaced(&context.informers) };
     let queue = context.queue::<Controller>();
@@ -25,7 +24,7 @@ struct Controller {
     jobs: Objects<Job>,
 }
 
-/// The time until the Job is deleted; zero if it is over. `None` if the Job stays.
+/// The time until the Job is deleted; zero if the TTL has expired. `None` if the Job stays.
 fn time_left(job: &Job, now: Timestamp) -> Option<SignedDuration> {
     let seconds = job.spec.as_ref()?.ttl_seconds_after_finished?;
     let ended = finished(job).filter(|_| job.metadata.deletion_timestamp.is_none())?.last_transition_time.as_ref()?;
@@ -68,7 +67,7 @@ impl Reconciler for Controller {
         left: &Option<SignedDuration>,
     ) -> Result<(), Error> {
         if left.is_some_and(|left| left.is_zero()) {
-            // If the Job has changed, its time may have, too.
+            // If the Job has changed, its TTL may have too.
             self.jobs.delete_unchanged(job, DeleteParams::foreground()).await?;
         }
         Ok(())
@@ -94,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_finished_jobs_with_a_time_are_deleted() {
+    fn only_finished_jobs_with_a_ttl_are_deleted() {
         let now = "2026-01-01T00:01:00Z".parse().unwrap();
         let left = |ttl: Value, kind: &str, deleted: Value| {
             let condition = json!({"type": kind, "status": "True", "lastTransitionTime": "2026-01-01T00:00:30Z"});

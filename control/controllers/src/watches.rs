@@ -24,7 +24,7 @@ pub(crate) struct Watches<K> {
 }
 
 impl<K: Clone + Eq + Hash> Watches<K> {
-    /// No watches yet. All end when `stop` is cancelled.
+    /// Creates an empty set. All watches end when `stop` is cancelled.
     pub(crate) fn new(stop: CancellationToken) -> Self {
         Self { running: HashMap::new(), stop }
     }

@@ -87,7 +87,7 @@ async fn rolled_out(client: &Client, namespace: &str) {
 /// `[sig-api-machinery] Garbage collector should delete RS created by deployment when not
 /// orphaning`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deployment_lives_and_goes() {
+async fn a_deployment_rolls_out_and_is_garbage_collected() {
     let cluster = Cluster::start().await;
     let client = cluster.client();
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
@@ -141,7 +141,7 @@ async fn a_deployment_lives_and_goes() {
 /// namespace is deleted`, `[sig-api-machinery] Namespaces [Serial] should ensure that all services
 /// are removed when a namespace is deleted`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_namespace_is_furnished_and_emptied() {
+async fn a_namespace_is_populated_and_emptied() {
     let cluster = Cluster::start().await;
     let client = cluster.client();
     let namespaces: Api<Namespace> = Api::all(client.clone());
@@ -217,7 +217,7 @@ async fn orphans_stay_and_have_no_owner() {
 /// `[sig-network] EndpointSliceMirroring should mirror a custom Endpoints resource through create
 /// update and delete`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn endpoints_that_somebody_keeps_are_in_slices() {
+async fn custom_endpoints_are_mirrored_to_slices() {
     let cluster = Cluster::start().await;
     let client = cluster.client();
     let service = from_value(json!({"metadata": {"name": "db"}, "spec": {"ports": [{"port": 5432}]}})).unwrap();
@@ -248,7 +248,7 @@ async fn endpoints_that_somebody_keeps_are_in_slices() {
 /// `[sig-scheduling] SchedulerPredicates [Serial] validates resource limits of pods that are
 /// allowed to run`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pod_too_large_is_told_why_and_placed_when_room_comes() {
+async fn an_oversized_pod_is_unschedulable_until_capacity_is_added() {
     let cluster = Cluster::start().await;
     let pods: Api<Pod> = Api::namespaced(cluster.client(), "default");
     let pod: Pod = from_value(json!({

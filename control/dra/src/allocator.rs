@@ -1,4 +1,4 @@
-//! Devices for the claims of one pod.
+//! Allocates devices for the claims of one pod.
 
 use std::sync::Arc;
 
@@ -10,16 +10,16 @@ use crate::request::{Request, claim_key};
 use crate::result::allocation;
 use crate::search::Search;
 
-/// The most devices that a claim can have.
+/// The maximum number of devices per claim.
 pub(crate) const DEVICES_MAX: usize = 32;
 
-/// Why claims get no devices. The texts are upstream's.
+/// Why allocation failed. The messages match upstream.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The node has not enough free devices that fit.
+    /// The node has too few free devices that match.
     #[error("cannot allocate all claims")]
     NoDevices,
-    /// The same, but a driver has published devices that cannot be used.
+    /// Like `NoDevices`, but a driver has published an invalid pool.
     #[error("invalid resource pools were encountered")]
     InvalidPool,
     /// A request for all devices has to wait for a driver.
@@ -39,7 +39,7 @@ pub enum Error {
     /// A claim needs more devices than its status can list.
     #[error("claim {0}: number of requested devices {1} exceeds the claim limit of {DEVICES_MAX}")]
     TooMany(String, usize),
-    /// A selector has no value. This is a fault of the claim or the class, not of one node.
+    /// A selector failed to evaluate. This is an error in the claim or the class, not in one node.
     #[error("{0}")]
     Selector(String),
 }
@@ -48,7 +48,7 @@ pub enum Error {
 #[derive(Debug)]
 pub struct Allocator {
     pub(crate) claims: Vec<Arc<ResourceClaim>>,
-    /// Those of all claims, in order.
+    /// The requests of all claims, in order.
     pub(crate) requests: Vec<Request>,
 }
 
@@ -60,7 +60,7 @@ impl Allocator {
     /// Reads the claims and their classes.
     ///
     /// # Errors
-    /// The claims can get devices on no node.
+    /// A class is missing, or a selector is invalid, so that no node can satisfy the claims.
     pub fn new(inventory: &Inventory, claims: Vec<Arc<ResourceClaim>>) -> Result<Self, Error> {
         let mut requests = Vec::new();
         for (index, claim) in claims.iter().enumerate() {
@@ -87,15 +87,14 @@ impl Allocator {
     /// The allocation of each claim, for a pod on this node.
     ///
     /// # Errors
-    /// Why there is none.
+    /// The node cannot satisfy the claims, the search exceeds its limit, or a selector fails.
     pub fn allocate(&self, inventory: &Inventory, node: &Node) -> Result<Vec<AllocationResult>, Error> {
         let search = Search::run(self, inventory, node)?;
         let of_claim = |(index, claim): (usize, &Arc<ResourceClaim>)| allocation(claim, node, &search.choices(index));
         Ok(self.claims.iter().enumerate().map(of_claim).collect())
     }
 
-    /// How far down their lists of alternatives the requests have to go on this node, together. 0
-    /// is best.
+    /// The sum of the indexes of the alternatives that the requests get on this node. 0 is best.
     ///
     /// # Errors
     /// As for [`Allocator::allocate`].

@@ -1,4 +1,4 @@
-//! What a request takes of a device that several claims share (KEP-5075).
+//! Consumable capacity of devices that several claims share (KEP-5075).
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use k8s_openapi::api::resource::v1::{Device, DeviceCapacity};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use skep_kubernetes::Quantity;
 
-/// Amounts by the names of capacities.
+/// Amounts by capacity name.
 pub(crate) type Amounts<'a> = BTreeMap<&'a str, Quantity>;
 
 /// The API has validated all quantities.
@@ -14,7 +14,7 @@ pub(crate) fn amount(quantity: &ApiQuantity) -> Quantity {
     Quantity::try_from(quantity).unwrap_or_default()
 }
 
-/// How much of each capacity a request takes. `None` if even the unused device cannot give it.
+/// How much of each capacity a request consumes. `None` if even an unused device has too little.
 pub(crate) fn consumption<'a>(
     device: &'a Device,
     requested: Option<&BTreeMap<String, ApiQuantity>>,

@@ -1,4 +1,4 @@
-//! The cluster's classes and devices, and what claims have taken.
+//! The cluster's classes and devices, and their allocations.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -10,28 +10,28 @@ use skep_kubernetes::resourceclaim::results;
 use crate::capacity::amount;
 use crate::pool::{Pool, PoolId};
 
-/// What an [`Allocator`](crate::Allocator) chooses from.
+/// The classes and devices from which an [`Allocator`](crate::Allocator) chooses.
 #[derive(Clone, Debug, Default)]
 pub struct Inventory {
     classes: HashMap<String, Arc<DeviceClass>>,
     /// The pool of each slice, by the slice's name.
     slices: HashMap<String, PoolId>,
     pools: HashMap<PoolId, Pool>,
-    /// The pools with devices of a node. The empty name has those with devices of several nodes.
+    /// The pools with devices of each node. The empty name holds pools with multi-node devices.
     by_node: HashMap<String, BTreeSet<PoolId>>,
-    /// By the claims' uids.
+    /// By claim UID.
     allocations: HashMap<String, Vec<DeviceRequestAllocationResult>>,
     /// By pool and device. A device is here as long as a claim has it, even if no slice does.
     usage: HashMap<PoolId, HashMap<String, Usage>>,
 }
 
-/// What claims have of one device.
+/// The allocations of one device.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Usage {
     /// Allocations of the whole device.
     pub(crate) whole: i32,
     pub(crate) shares: i32,
-    /// What the shares take together.
+    /// The total consumption of the shares.
     pub(crate) consumed: BTreeMap<String, Quantity>,
 }
 
@@ -72,7 +72,7 @@ impl Inventory {
         }
     }
 
-    /// Says which devices the claim with this uid has, instead of those that it had.
+    /// Replaces the allocation of the claim with this UID.
     pub fn set_allocation(&mut self, uid: &str, allocation: Option<&AllocationResult>) {
         for result in self.allocations.remove(uid).unwrap_or_default() {
             self.count(&result, -1);
@@ -84,7 +84,7 @@ impl Inventory {
     }
 
     fn count(&mut self, result: &DeviceRequestAllocationResult, sign: i32) {
-        // Admin access takes nothing from others.
+        // Admin access consumes nothing.
         if result.admin_access == Some(true) {
             return;
         }
@@ -108,7 +108,7 @@ impl Inventory {
         self.classes.get(name)
     }
 
-    /// The pools that may have devices for a node, by their names, and what is taken of each.
+    /// The pools that may have devices for a node, in name order, with their usage.
     pub(crate) fn pools(&self, node: &str) -> impl Iterator<Item = (&Pool, Option<&HashMap<String, Usage>>)> {
         let ids: BTreeSet<&PoolId> =
             [node, ""].into_iter().filter_map(|name| self.by_node.get(name)).flatten().collect();

@@ -1,11 +1,12 @@
-//! Chooses the devices of ResourceClaims (KEP-4381).
+//! Allocates devices to ResourceClaims (KEP-4381), like
+//! `k8s.io/dynamic-resource-allocation/structured`.
 //!
-//! An [`Inventory`] has the cluster's DeviceClasses, the devices of its ResourceSlices, and what
-//! claims have taken of them. It is updated by what changes. An [`Allocator`] has the claims of one
-//! pod, and finds devices for all of them on a node.
+//! An [`Inventory`] holds the cluster's DeviceClasses, the devices of its ResourceSlices, and their
+//! allocations. It is updated incrementally. An [`Allocator`] holds the claims of one pod, and
+//! finds devices for all of them on a node.
 //!
-//! Invariants: an answer for one node looks only at the pools of that node and those of several
-//! nodes. The same input gives the same devices. A search has a limit of steps.
+//! Invariants: allocation for a node reads only that node's pools and the multi-node pools. The
+//! same input gives the same devices. A search has a step limit.
 
 #![forbid(unsafe_code)]
 

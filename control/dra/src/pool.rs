@@ -18,7 +18,7 @@ pub(crate) type CounterId<'a> = (&'a str, &'a str);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pool {
-    /// By name. Only those of the latest generation count.
+    /// By name. Only slices of the latest generation count.
     slices: BTreeMap<String, Arc<ResourceSlice>>,
     generation: i64,
     pub(crate) state: PoolState,
@@ -97,12 +97,12 @@ impl Pool {
         self.slices.values().map(|slice| &slice.spec).filter(|slice| slice.pool.generation == self.generation)
     }
 
-    /// In the order of the slices' names, which is how drivers say what they prefer.
+    /// Ordered by slice name, which is how drivers express their preference.
     pub(crate) fn devices(&self) -> impl Iterator<Item = (&ResourceSliceSpec, &Device)> {
         self.current().flat_map(|slice| slice.devices.iter().flatten().map(move |device| (slice, device)))
     }
 
-    /// What the partitions of a device share (KEP-4815).
+    /// The counters that the partitions of a device share (KEP-4815).
     pub(crate) fn counters(&self) -> HashMap<CounterId<'_>, Quantity> {
         let sets = self.current().flat_map(|slice| slice.shared_counters.iter().flatten());
         sets.flat_map(|set| set.counters.iter().map(|(name, counter)| ((&*set.name, &**name), amount(&counter.value))))
@@ -116,7 +116,7 @@ impl Pool {
     }
 }
 
-/// What a device takes of its pool's counters while it is allocated.
+/// The counters that a device consumes while it is allocated.
 pub(crate) fn consumed_counters(device: &Device) -> impl Iterator<Item = (CounterId<'_>, Quantity)> {
     device.consumes_counters.iter().flatten().flat_map(|set| {
         set.counters.iter().map(|(name, counter)| ((&*set.counter_set, &**name), amount(&counter.value)))

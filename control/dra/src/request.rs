@@ -26,7 +26,7 @@ pub(crate) struct Alternative {
     /// `request` or `request/alternative`.
     pub(crate) name: String,
     pub(crate) class: Arc<DeviceClass>,
-    /// Those of the class and the request, with their places for errors.
+    /// The selectors of the class and the request, with their locations for error messages.
     selectors: Vec<(String, DeviceSelector)>,
     /// `None` asks for all devices that match.
     pub(crate) count: Option<usize>,

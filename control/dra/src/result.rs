@@ -49,13 +49,13 @@ fn result(claim: &ResourceClaim, choice: &Choice<'_>) -> DeviceRequestAllocation
     result
 }
 
-/// `4Gi` rather than `4294967296`.
+/// Formats as `4Gi` rather than `4294967296`.
 fn shortest(amount: Quantity) -> ApiQuantity {
     let (decimal, binary) = (amount.to_string(), amount.in_binary());
     ApiQuantity(if amount.is_whole() && binary.len() < decimal.len() { binary } else { decimal })
 }
 
-/// A UUID that no other share has (RFC 9562, version 8).
+/// A unique UUID for a share (RFC 9562, version 8).
 fn share_id(claim: &ResourceClaim, result: &DeviceRequestAllocationResult) -> String {
     let DeviceRequestAllocationResult { request, driver, pool, device, .. } = result;
     let uid = claim.metadata.uid.as_deref().unwrap_or_default();
@@ -63,7 +63,7 @@ fn share_id(claim: &ResourceClaim, result: &DeviceRequestAllocationResult) -> St
     format!("{}-{}-8{}-8{}-{}", &hex[..8], &hex[8..12], &hex[12..15], &hex[15..18], &hex[18..30])
 }
 
-/// That of the classes, and then that of the claim, which drivers let take precedence.
+/// The configuration of the classes, then that of the claim, which takes precedence in drivers.
 fn config(claim: &ResourceClaim, choices: &[&Choice<'_>]) -> Vec<DeviceAllocationConfiguration> {
     let (mut config, mut seen) = (Vec::new(), BTreeSet::new());
     for class in

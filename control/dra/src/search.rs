@@ -17,7 +17,7 @@ use crate::pool::{CounterId, PoolState, Reach, consumed_counters};
 use crate::request::Alternative;
 use crate::taint;
 
-/// Steps of the search for the devices of a pod's ResourceClaims on one node. Beyond it, the node
+/// Steps of the device search for a pod's ResourceClaims on one node. Beyond the limit, the node
 /// does not fit.
 #[doc(alias = "limit")]
 const STEPS_MAX: u32 = 100_000;
@@ -29,7 +29,7 @@ pub(crate) struct Offer<'a> {
     pub(crate) device: &'a Device,
     /// The index of its pool's counters.
     pool: usize,
-    /// What claims that are already allocated have of it.
+    /// The device's usage by existing allocations.
     usage: Option<&'a Usage>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Choice<'a> {
 pub(crate) struct Search<'a> {
     allocator: &'a Allocator,
     offers: Vec<Offer<'a>>,
-    /// What is left of each pool's counters.
+    /// The remaining counters of each pool.
     counters: Vec<HashMap<CounterId<'a>, Quantity>>,
     /// The states of the pools whose devices are left out.
     left_out: Vec<PoolState>,
@@ -120,7 +120,7 @@ impl<'a> Search<'a> {
         self.alternatives.iter().sum()
     }
 
-    /// Satisfies this request and all later ones. If not, the choices are as before.
+    /// Satisfies this request and all later ones. On failure, the choices are restored.
     fn satisfy(&mut self, request: usize) -> Result<bool, Error> {
         let Some(own) = self.allocator.requests.get(request) else { return Ok(true) };
         for (index, alternative) in own.alternatives.iter().enumerate() {
@@ -140,7 +140,7 @@ impl<'a> Search<'a> {
         Ok(false)
     }
 
-    /// Takes `count` more of the candidates, in their order, and goes on with the next request.
+    /// Takes `count` more of the candidates, in order, and continues with the next request.
     fn choose(
         &mut self,
         request: usize,
@@ -166,8 +166,8 @@ impl<'a> Search<'a> {
             };
             change_counters(self, |left, taken| left - taken);
             self.chosen.push(Choice { claim, index, offer, alternative, consumed: candidate.consumed.clone() });
-            // Devices that a constraint now rules out are dropped at once, so that too few are
-            // noticed before their combinations are tried.
+            // Drop devices that a constraint now rules out, so that a shortage is noticed before
+            // their combinations are tried.
             let later = candidates[at + 1..].iter().copied().filter(|_| count > 1);
             let later: Vec<_> =
                 later.filter(|one| self.meets_constraints(claim, alternative, &self.offers[one.offer])).collect();
@@ -206,7 +206,7 @@ impl<'a> Search<'a> {
         Ok(Rc::clone(self.candidates.entry((request, index)).or_insert(found.into())))
     }
 
-    /// The choices that take something of a device.
+    /// The choices that consume part of a device.
     fn takers(&self, offer: usize) -> impl Iterator<Item = &Choice<'a>> {
         self.chosen.iter().filter(move |choice| choice.index == offer && !choice.alternative.is_admin)
     }

@@ -58,7 +58,7 @@ impl Site {
         self.inventory.set_slice(name, Some(Arc::new(from_value(slice).unwrap())));
     }
 
-    /// Allocates a claim. Its uid is its number.
+    /// Allocates a claim. Its UID is its number.
     fn allocate(&mut self, on: &str, devices: &Value) -> Result<AllocationResult, Error> {
         self.claims += 1;
         let meta = json!({"namespace": "n", "name": "c", "uid": self.claims.to_string()});
@@ -97,7 +97,7 @@ fn a_device_has_one_claim_besides_administrators() {
 }
 
 #[test]
-fn faults_of_a_claim_are_named() {
+fn claim_errors_are_reported() {
     let mut site = Site::new(&json!([gpu("x", 0)]));
     assert_eq!(site.take(&json!({"deviceClassName": "tpu"})), "request r: device class tpu does not exist");
     assert_eq!(

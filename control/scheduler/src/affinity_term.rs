@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm};
 use crate::limits::AFFINITY_TERMS_MAX;
 use crate::selector::{PodSelector, Selector};
 
-/// What a term asks for.
+/// The kind of an affinity term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum TermKind {
     Required,
@@ -17,7 +17,7 @@ pub(crate) enum TermKind {
     Preferred(i64),
 }
 
-/// A term that selects pods and names the label of the nodes that make up a domain.
+/// A term that selects pods, with the node label that defines its topology domains.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct AffinityTerm {
     pub(crate) kind: TermKind,

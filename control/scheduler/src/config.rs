@@ -13,7 +13,7 @@ const KIND: &str = "KubeSchedulerConfiguration";
 /// The `schedulerName` of pods that name none.
 pub(crate) const DEFAULT_SCHEDULER: &str = "default-scheduler";
 
-/// The field of a configuration that cannot be used, and what is wrong with it.
+/// An invalid configuration field, and why it is invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(String);
@@ -35,7 +35,7 @@ pub struct Config {
     pub(crate) pod_max_backoff_seconds: u32,
     pub(crate) profiles: Vec<ProfileConfig>,
     pub(crate) extenders: Vec<ExtenderConfig>,
-    /// These concern upstream's process. Here the server has its own settings.
+    /// These configure the kube-scheduler process. Skep's server has its own settings.
     #[serde(rename = "parallelism")]
     _parallelism: IgnoredAny,
     #[serde(rename = "leaderElection")]
@@ -144,10 +144,10 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Parses YAML or JSON. Plugins are checked when the profiles are made.
+    /// Parses YAML or JSON. Plugins are checked when the profiles are built.
     ///
     /// # Errors
-    /// A field is unknown or has a wrong value.
+    /// [`ConfigError`] if a field is unknown or invalid.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let mut config: Self = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
         if config.profiles.is_empty() {
@@ -170,7 +170,7 @@ impl Config {
             within(&format!("profiles[{index}].percentageOfNodesToScore"), percentage, 0..=100)?;
             let name = profile.scheduler_name.as_deref().or((self.profiles.len() == 1).then_some(DEFAULT_SCHEDULER));
             if name.is_none_or(|name| name.is_empty() || !names.insert(name)) {
-                return Err(format!("profiles[{index}].schedulerName: each profile needs a name of its own"));
+                return Err(format!("profiles[{index}].schedulerName: must be unique and not empty"));
             }
         }
         let mut binders = 0;

@@ -1,5 +1,4 @@
-//! Volumes of CSI drivers: how many a node can have, and where a driver has room for a new one
-//! (KEP-1472).
+//! CSI volumes: attach limits per node, and storage capacity for new volumes (KEP-1472).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,7 +13,7 @@ use crate::handle::Handle;
 use crate::node_info::NodeInfo;
 use crate::pod_info::claim_key;
 
-/// What the API knows of CSI drivers and their volumes.
+/// Informers for CSI drivers and their volumes.
 #[derive(Clone)]
 pub(crate) struct CsiDrivers {
     drivers: Informer<CSIDriver>,
@@ -71,7 +70,7 @@ impl CsiDrivers {
         Some(CsiVolume { driver: class.provisioner.clone(), handle: claim.to_owned() })
     }
 
-    /// Whether the node would have more volumes of a driver with these than the driver can attach.
+    /// Whether these volumes would exceed a driver's attach limit on the node.
     pub(crate) fn is_full(&self, node: &NodeInfo, wanted: &BTreeSet<CsiVolume>) -> bool {
         let Some(held) = Some(node.name()).filter(|_| !wanted.is_empty()).and_then(|name| self.nodes.get("", name))
         else {
@@ -92,7 +91,7 @@ impl CsiDrivers {
         limits.into_iter().any(|(driver, limit)| count(driver) > limit)
     }
 
-    /// Whether the class's driver has room for the claim on the node. Most drivers do not tell.
+    /// Whether the class's driver has capacity for the claim on the node. Most drivers report none.
     pub(crate) fn has_room(&self, claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> bool {
         let driver = self.drivers.get("", &class.provisioner);
         if driver.is_none_or(|driver| driver.spec.storage_capacity != Some(true)) {
@@ -123,8 +122,8 @@ impl CsiDrivers {
     }
 }
 
-/// Capacities are found by the labels of their nodes. Those with other requirements are under one
-/// key for each class.
+/// Capacities are indexed by their node labels. Capacities with other requirements share one key
+/// per class.
 fn topology_keys(capacity: &CSIStorageCapacity) -> Vec<String> {
     let class = &capacity.storage_class_name;
     let Some(selector) = &capacity.node_topology else { return Vec::new() };
@@ -155,7 +154,7 @@ mod tests {
     const DRIVER: &str = "disks.example.com";
 
     fn add<K: skep_informer::Watchable>(to: &Informer<K>, mut object: Value) {
-        // The cache ignores what is older than its list, which has version 0.
+        // The cache ignores objects older than its list, which has version 0.
         object["metadata"]["resourceVersion"] = "1".into();
         to.record(from_value(object).unwrap());
     }

@@ -1,4 +1,4 @@
-//! What each plugin says about each node for one pod.
+//! Explains each plugin's verdict on each node for one pod.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,23 +20,23 @@ use crate::profile::{Point, Profile, profile_of};
 use crate::run::{Options, bound_to, is_terminal, nominated_to};
 use crate::snapshot::Snapshot;
 
-/// What the plugins say about a pod now.
+/// The plugins' current verdicts on a pod.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Explanation {
     /// The profile.
     pub scheduler_name: String,
-    /// The pod's node, if it has one. It is explained as if it had none.
+    /// The pod's node, if any. The pod is explained as if it were unbound.
     pub bound_to: Option<String>,
     /// Why PreEnqueue keeps the pod out of the queue.
     pub gated: Option<String>,
     /// Why no node fits, as in the pod's condition.
     pub unschedulable: Option<String>,
-    /// What preemption would do if no node fits.
+    /// The outcome of preemption if no node fits.
     pub preemption: Option<Preemption>,
     /// The weight of each plugin that has scored.
     pub weights: BTreeMap<&'static str, i64>,
-    /// The best first, and those that do not fit last.
+    /// The best node first, and nodes that do not fit last.
     pub nodes: Vec<NodeExplanation>,
 }
 
@@ -49,12 +49,12 @@ pub struct Preemption {
     pub victims: Vec<String>,
 }
 
-/// What the plugins say about a node.
+/// The plugins' verdicts on a node.
 #[derive(Debug, Default, Serialize)]
 pub struct NodeExplanation {
     /// The name of the node.
     pub name: String,
-    /// The reasons of each plugin that refuses it.
+    /// The reasons of each plugin that rejects the node.
     pub refusals: BTreeMap<&'static str, String>,
     /// The score of each plugin from 0 to 100, if it fits.
     pub scores: BTreeMap<&'static str, i64>,
@@ -62,10 +62,10 @@ pub struct NodeExplanation {
     pub total: Option<i64>,
 }
 
-/// Reads a cluster, and explains one of its pods. Extenders are not asked.
+/// Reads a cluster, and explains one of its pods. Extenders are not called.
 ///
 /// # Errors
-/// The configuration is wrong, the pod does not exist, or no profile has its `schedulerName`.
+/// The configuration is invalid, the pod does not exist, or no profile has its `schedulerName`.
 pub async fn explain_pod(
     informers: &Informers,
     options: &Options,
@@ -78,15 +78,14 @@ pub async fn explain_pod(
     let (pods, nodes) = (informers.get::<Pod>(), informers.get::<Node>());
     let (namespaces, budget_objects) = (informers.get::<Namespace>(), informers.get::<PodDisruptionBudget>());
     if !informers.synced().await {
-        bail!("stopped before the cluster was read");
+        bail!("stopped before the caches synced");
     }
-    let pod =
-        pods.get(namespace, name).with_context(|| format!("there is no pod {name} in the namespace {namespace}"))?;
+    let pod = pods.get(namespace, name).with_context(|| format!("pod {name} not found in namespace {namespace}"))?;
     let profile = profile_of(&profiles, &pod).with_context(|| {
         let named = pod.spec.as_ref().and_then(|spec| spec.scheduler_name.as_deref()).unwrap_or_default();
         format!(
             "the configuration has no profile for the pod's schedulerName {named:?}: \
-             another scheduler has it, or else pass the servers' file as --config"
+             it belongs to another scheduler, or --config must name the servers' file"
         )
     })?;
     let (mut snapshot, mut budgets) = (Snapshot::default(), Budgets::default());

@@ -54,7 +54,7 @@ impl Extenders {
             .is_some()
     }
 
-    /// Lets them filter and score nodes. An extender that cannot score is left out.
+    /// Calls the extenders to filter and score nodes. An extender that fails to score is skipped.
     pub(crate) async fn judge(&self, pod: &PodInfo, mut nodes: Vec<String>) -> Result<Extended, String> {
         let mut extended = Extended::new();
         for (extender, verb) in self.of(pod, |config| &config.filter_verb) {
@@ -76,7 +76,9 @@ impl Extenders {
         let calls = scorers
             .map(async |(extender, verb)| (extender, extender.call(verb, self.args(extender, pod, &nodes)).await));
         for (extender, answer) in futures::future::join_all(calls.collect::<Vec<_>>()).await {
-            let answer = answer.inspect_err(|error| warn!(error, "an extender gave no scores")).unwrap_or_default();
+            let answer = answer
+                .inspect_err(|error| warn!(error, "extender failed to score nodes; ignoring its scores"))
+                .unwrap_or_default();
             for rated in items(&answer) {
                 let score = field(rated, "Score").as_i64().unwrap_or(0).clamp(0, EXTENDER_SCORE_MAX);
                 if let Some(Ok(total)) = field(rated, "Host").as_str().and_then(|node| extended.get_mut(node)) {
@@ -87,8 +89,8 @@ impl Extenders {
         Ok(extended)
     }
 
-    /// Lets them drop candidates and change their victims. `victim` finds a pod of a node by its
-    /// UID.
+    /// Calls the extenders to drop candidates and change their victims. `victim` finds a pod of a
+    /// node by its UID.
     pub(crate) async fn judge_candidates(
         &self,
         pod: &PodInfo,
@@ -130,7 +132,7 @@ impl Extenders {
         Ok(extender.unless_ignorable(extender.call(verb, args).await)?.is_some())
     }
 
-    /// The extenders that have a verb and care about a pod, with that verb.
+    /// The extenders that have a verb and are interested in a pod, with that verb.
     fn of<'a>(
         &'a self,
         pod: &'a PodInfo,
@@ -174,11 +176,11 @@ impl Extender {
         Ok(tokio::time::timeout(timeout, self.client.request(request)).await??)
     }
 
-    /// `Ok(None)` for an error of an extender that may fail.
+    /// Turns the error of an ignorable extender into `Ok(None)`.
     fn unless_ignorable(&self, answer: Result<Value, String>) -> Result<Option<Value>, String> {
         match answer {
             Err(error) if self.config.ignorable => {
-                warn!(error, "an ignorable extender failed");
+                warn!(error, "ignorable extender failed; skipping it");
                 Ok(None)
             }
             answer => answer.map(Some),
@@ -188,7 +190,7 @@ impl Extender {
 
 async fn connect(config: &ExtenderConfig) -> anyhow::Result<Client> {
     let tls = &config.tls_config;
-    // Upstream's meaning of `enableHTTPS` without an authority.
+    // Upstream's meaning of `enableHTTPS` without a CA.
     let is_unchecked = config.enable_https && tls.ca_file.is_none() && tls.ca_data.is_none();
     let cluster = json!({
         "server": config.url_prefix.trim_end_matches('/'),
@@ -212,7 +214,7 @@ async fn connect(config: &ExtenderConfig) -> anyhow::Result<Client> {
     let mut client = kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
     client.proxy_url = None;
     if config.url_prefix.starts_with("http://") {
-        // Otherwise the machine must have authorities.
+        // Otherwise the client requires the host to have CA certificates.
         client.root_cert = Some(Vec::new());
     }
     Ok(Client::try_from(client)?)

@@ -1,4 +1,4 @@
-//! The extension points for plugins.
+//! The extension points for plugins, as in kube-scheduler's scheduling framework (KEP-624).
 
 use std::any::Any;
 use std::borrow::Cow;
@@ -15,16 +15,17 @@ use crate::snapshot::Snapshot;
 /// The best score that a plugin can give a node.
 pub const SCORE_MAX: i64 = 100;
 
-/// A change in the cluster that may make a pod schedulable. The snapshot has it already.
+/// A cluster change that may make a pod schedulable. The snapshot already contains it.
 #[derive(Clone, Copy, Debug)]
 pub enum ClusterEvent<'a> {
     /// A node was added, or its labels, taints, resources or features changed.
     Node(&'a NodeInfo),
     /// A node was removed.
     NodeRemoved,
-    /// A pod got a node, or such a pod has other labels now.
+    /// A pod was assigned to a node, or an assigned pod's labels changed.
     PodAdded(&'a PodResources, &'a NodeInfo),
-    /// A pod left a node or its nomination. Or it has other labels or smaller requests than these.
+    /// A pod left a node or lost its nomination, or its labels changed or its requests shrank from
+    /// these.
     PodRemoved(&'a PodResources, &'a NodeInfo),
     /// An object that a plugin [watches](crate::Handle::watch) was added, changed or deleted.
     Object {
@@ -60,10 +61,10 @@ impl ClusterEvent<'_> {
     }
 }
 
-/// Why a plugin refuses a pod, or a pod on a node.
+/// Why a plugin rejects a pod, or a pod on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// Apart from the others, so that most refusals allocate nothing.
+    /// Stored separately, so that most refusals do not allocate.
     first: Cow<'static, str>,
     others: Vec<Cow<'static, str>>,
     /// Whether the removal of pods from the node may help.
@@ -107,7 +108,7 @@ impl Refusal {
 /// A plugin's decision about a pod, or about a pod on a node.
 pub type Verdict = Result<(), Refusal>;
 
-/// Filter: checks a node, with what PreFilter has found out.
+/// Filter: checks a node, using the results of PreFilter.
 ///
 /// For preemption and for nominated pods, the node is a copy with fewer or more pods than it has in
 /// the snapshot: see [`NodeInfo::supposed`].
@@ -116,15 +117,15 @@ pub type NodeFilter<'a> = Box<dyn Fn(&NodeInfo) -> Verdict + 'a>;
 /// The result of PreFilter. `Ok(None)` means that the pod fits on every node.
 pub type PreFilterResult<'a> = Result<Option<NodeFilter<'a>>, Refusal>;
 
-/// Score: rates a node, with what PreScore has found out. Higher is better.
+/// Score: rates a node, using the results of PreScore. Higher is better.
 pub type NodeScore<'a> = Box<dyn Fn(&NodeInfo) -> i64 + 'a>;
 
-/// What plugins keep for one attempt to schedule a pod: at most one value of each type.
+/// Plugin state for one scheduling attempt: at most one value of each type.
 #[derive(Clone, Default)]
 pub struct CycleState(Vec<Arc<dyn Any + Send + Sync>>);
 
 impl CycleState {
-    /// Keeps a value, instead of an earlier one of its type.
+    /// Stores a value, replacing any earlier one of its type.
     pub fn write<T: Any + Send + Sync>(&mut self, value: T) {
         self.0.retain(|held| !held.is::<T>());
         self.0.push(Arc::new(value));
@@ -141,7 +142,7 @@ impl CycleState {
 pub struct Cycle<'a> {
     /// The pod that needs a node.
     pub pod: &'a PodInfo,
-    /// What the plugins have observed for it.
+    /// The state that the plugins observed for the pod.
     pub state: &'a CycleState,
     /// The nodes and their pods.
     pub snapshot: &'a Snapshot,
@@ -150,11 +151,11 @@ pub struct Cycle<'a> {
 /// The inputs of the extension points that may wait and write.
 #[derive(Clone, Copy)]
 pub struct Attempt<'a> {
-    /// Has the scheduler's rights.
+    /// A client with the scheduler's permissions.
     pub client: &'a Client,
     /// The pod that needs a node.
     pub pod: &'a PodInfo,
-    /// What the plugins have observed and reserved for it.
+    /// The state that the plugins observed and reserved for the pod.
     pub state: &'a CycleState,
 }
 
@@ -175,7 +176,7 @@ pub enum PostFilterResult {
 /// lock.
 #[allow(unused_variables)]
 pub trait Plugin: Send + Sync + 'static {
-    /// The events after which a pod that this plugin refused may fit.
+    /// The events after which a pod that this plugin rejected may fit.
     fn events_to_register(&self) -> &'static [EventKind] {
         &[EventKind::Node]
     }
@@ -188,12 +189,12 @@ pub trait Plugin: Send + Sync + 'static {
     /// PreEnqueue: whether the pod may enter the active queue.
     ///
     /// # Errors
-    /// Why it waits.
+    /// A [`Refusal`] if the pod must wait.
     fn pre_enqueue(&self, pod: &PodInfo) -> Verdict {
         Ok(())
     }
 
-    /// Reads from informers what the later points need to know about the pod. It always runs.
+    /// Reads from informers the state that the later points need for the pod. Always runs.
     fn observe(&self, pod: &PodInfo, state: &mut CycleState) {}
 
     /// PreFilter: the only nodes where the pod can fit, if the plugin knows them.
@@ -204,12 +205,12 @@ pub trait Plugin: Send + Sync + 'static {
     /// PreFilter: checks the pod before any node, and returns the Filter for the nodes.
     ///
     /// # Errors
-    /// Why the pod fits nowhere.
+    /// A [`Refusal`] if the pod fits on no node.
     fn pre_filter<'a>(&'a self, cycle: Cycle<'a>) -> PreFilterResult<'a> {
         Ok(None)
     }
 
-    /// PostFilter: no node fits. The next pod waits for it.
+    /// PostFilter: runs when no node fits. Blocks the next pod.
     fn post_filter<'a>(&'a self, attempt: Attempt<'a>) -> BoxFuture<'a, PostFilterResult> {
         Box::pin(async { PostFilterResult::Unchanged(None) })
     }
@@ -219,13 +220,14 @@ pub trait Plugin: Send + Sync + 'static {
         None
     }
 
-    /// Scales the scores of all nodes to 0 to [`SCORE_MAX`], unless they are already.
+    /// Scales the scores of all nodes to the range from 0 to [`SCORE_MAX`], if needed.
     fn normalize(&self, scores: &mut [i64]) {}
 
-    /// Reserve: keeps what the pod needs besides the node's resources, before the next pod's turn.
+    /// Reserve: reserves what the pod needs besides node resources, before the next pod is
+    /// scheduled.
     ///
     /// # Errors
-    /// Why it cannot be reserved.
+    /// The reservation failed.
     fn reserve(&self, pod: &PodInfo, state: &mut CycleState, node: &NodeInfo) -> Result<(), String> {
         Ok(())
     }
@@ -235,14 +237,14 @@ pub trait Plugin: Send + Sync + 'static {
         Box::pin(async {})
     }
 
-    /// Permit: waits until the pod may be bound. Other pods go on. The future is dropped if the pod
-    /// is deleted, or after a quarter of an hour.
+    /// Permit: waits until the pod may be bound, without blocking other pods. The future is dropped
+    /// if the pod is deleted, or after 15 minutes.
     fn permit<'a>(&'a self, attempt: Attempt<'a>, node: &'a str) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
 
-    /// PreBind: prepares the binding, e.g. a volume. Other pods go on. The future is dropped if the
-    /// pod is deleted.
+    /// PreBind: prepares the binding, e.g. a volume, without blocking other pods. The future is
+    /// dropped if the pod is deleted.
     fn pre_bind<'a>(&'a self, attempt: Attempt<'a>, node: &'a str) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
@@ -256,7 +258,7 @@ pub trait Plugin: Send + Sync + 'static {
     fn post_bind(&self, attempt: Attempt<'_>, node: &str) {}
 }
 
-/// Scales scores so that the highest is [`SCORE_MAX`]: what most plugins' `normalize` does.
+/// Scales scores so that the highest is [`SCORE_MAX`], as most plugins' `normalize` does.
 pub fn scale_to_highest(scores: &mut [i64]) {
     let highest = scores.iter().copied().max().unwrap_or(0);
     if highest > 0 {
@@ -264,10 +266,10 @@ pub fn scale_to_highest(scores: &mut [i64]) {
     }
 }
 
-/// The result of a PreFilter whose Filter has only one reason to refuse a node.
+/// The result of a PreFilter whose Filter has only one reason to reject a node.
 ///
 /// # Errors
-/// None.
+/// Never fails.
 pub fn filter_by<'a>(refusal: Refusal, fits: impl Fn(&NodeInfo) -> bool + 'a) -> PreFilterResult<'a> {
     Ok(Some(Box::new(move |node| if fits(node) { Ok(()) } else { Err(refusal.clone()) })))
 }

@@ -1,4 +1,4 @@
-//! What a plugin gets when it is made.
+//! The handle that a plugin gets when it is created.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -10,8 +10,8 @@ use crate::framework::ClusterEvent;
 
 type Listener = Box<dyn Fn(ClusterEvent<'_>) + Send + Sync>;
 
-/// The informers, and what the plugins of all profiles share. The default has no cluster: its
-/// informers only hold what is recorded in them.
+/// The informers, and state shared by the plugins of all profiles. The default has no cluster: its
+/// informers hold only recorded objects.
 #[derive(Default)]
 pub struct Handle {
     informers: Option<Informers>,
@@ -19,7 +19,7 @@ pub struct Handle {
     listener: Arc<OnceLock<Listener>>,
 }
 
-/// Marks a type whose changes are events already.
+/// Marks a type whose changes already produce events.
 struct Watched<K>(PhantomData<K>);
 
 impl Handle {
@@ -28,7 +28,7 @@ impl Handle {
         Self { informers: Some(informers), ..Self::default() }
     }
 
-    /// The informer of a type. It has its first list before any pod is scheduled.
+    /// The informer of a type. It syncs before any pod is scheduled.
     pub fn informer<K: Watchable<DynamicType = ()>>(&self) -> Informer<K> {
         match &self.informers {
             Some(informers) => informers.get(),
@@ -37,7 +37,7 @@ impl Handle {
     }
 
     /// Like [`Handle::informer`], and each change is a [`ClusterEvent::Object`]. Handlers that the
-    /// plugin has added before run before the event.
+    /// plugin added earlier run before the event.
     pub fn watch<K: Watchable<DynamicType = ()> + k8s_openapi::Resource>(&self) -> Informer<K> {
         let informer = self.informer::<K>();
         self.shared(|| {
@@ -53,8 +53,8 @@ impl Handle {
         informer
     }
 
-    /// The one value of a type, which the first call makes. Each profile has its own plugins, so
-    /// what they reserve must be kept here.
+    /// The singleton of a type, created by the first call. Each profile has its own plugins, so
+    /// their reservations must be kept here.
     pub fn shared<T: Any + Send + Sync>(&self, make: impl FnOnce() -> T) -> Arc<T> {
         let all = || self.shared.lock().unwrap_or_else(PoisonError::into_inner);
         let known = all().iter().find_map(|held| Arc::clone(held).downcast().ok());
@@ -65,7 +65,7 @@ impl Handle {
         })
     }
 
-    /// Tells the queue of the events.
+    /// Forwards the events to the queue.
     pub(crate) fn listen(&self, listener: impl Fn(ClusterEvent<'_>) + Send + Sync + 'static) {
         self.listener.get_or_init(|| Box::new(listener));
     }

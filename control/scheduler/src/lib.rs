@@ -1,16 +1,16 @@
 //! The scheduling and binding cycles, and the plugin framework.
 //!
-//! [`plan`] chooses a node: a pure function of a [`Snapshot`], a pod, and what the plugins have
-//! observed for it. [`run`] is the loop around it. A [`Config`] selects the [`Plugin`]s of each
-//! [`Profile`]. [`explain_pod`] tells what they say about each node.
+//! [`plan`] chooses a node: a pure function of a [`Snapshot`], a pod, and the state that the
+//! plugins observed for it. [`run`] is the loop around it. A [`Config`] selects the [`Plugin`]s of
+//! each [`Profile`]. [`explain_pod`] reports their verdicts on each node.
 //!
 //! Invariants: only one scheduling cycle runs at a time, so two pods never get the same resources.
-//! An assumed pod uses its node's resources in the snapshot until the API confirms or refuses the
-//! binding. Binding cycles run in parallel. The snapshot and the queue are behind one lock, which
-//! is never held while something waits.
+//! An assumed pod uses its node's resources in the snapshot until the API server confirms or
+//! rejects the binding. Binding cycles run in parallel. The snapshot and the queue are behind one
+//! lock, which is never held across an await.
 //!
-//! Tasks: the loop, and one for each binding cycle and each report of a failure; the number of
-//! those that write is bounded. Queues: the scheduling queue holds each pending pod once.
+//! Tasks: the loop, and one for each binding cycle and each failure report; concurrent writes are
+//! bounded. Queues: the scheduling queue holds each pending pod once.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]

@@ -4,7 +4,7 @@
 use crate::pod_info::PodInfo;
 
 /// Pod affinity and anti-affinity terms of a pod. A pod with more stays Pending with a
-/// `FailedScheduling` Event. Of a pod that names its node, further terms are ignored.
+/// `FailedScheduling` Event. If the pod names its node, the excess terms are ignored.
 #[doc(alias = "limit")]
 pub(crate) const AFFINITY_TERMS_MAX: usize = 64;
 
@@ -29,7 +29,7 @@ const CONSTRAINTS_BYTES_MAX: usize = 256 << 10;
 /// Checks that the scheduler can place a pod.
 ///
 /// # Errors
-/// The field that is too large, and its limit.
+/// A field exceeds its limit. The message names both.
 pub(crate) fn check(pod: &PodInfo) -> Result<(), String> {
     let Some(spec) = pod.spec() else { return Ok(()) };
     let spread = &spec.topology_spread_constraints;

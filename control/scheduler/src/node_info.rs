@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Node, Taint};
 use crate::pod_info::PodResources;
 use crate::resources::Resources;
 
-/// The place of a node in the snapshot. A later node can get the place of a removed one.
+/// The index of a node in the snapshot. The index of a removed node can be reused.
 pub(crate) type NodeId = usize;
 
 /// A node and the resources that its pods use.
@@ -25,10 +25,10 @@ pub struct NodeInfo {
     pub(crate) id: NodeId,
     name: Arc<str>,
     pub(crate) is_unschedulable: bool,
-    /// Saves a look into the node, whose memory is elsewhere.
+    /// Avoids a cache miss on the Node object.
     has_taints: bool,
     pods: Vec<Arc<PodResources>>,
-    /// Pending pods for which others make room here.
+    /// Pending pods that are nominated for this node.
     pub(crate) nominated: Vec<Arc<PodResources>>,
     supposed: Vec<(Arc<PodResources>, i32)>,
 }
@@ -82,13 +82,13 @@ impl NodeInfo {
         }
     }
 
-    /// The pods that this copy has more (1) or fewer (-1) than the node in the snapshot. A filter
-    /// that has counted pods of the snapshot corrects its count by these.
+    /// The pods added to (1) or removed from (-1) this copy of the node. A filter that has counted
+    /// the snapshot's pods adjusts its count by these.
     pub fn supposed(&self) -> impl Iterator<Item = (&PodResources, i32)> {
         self.supposed.iter().map(|(pod, change)| (pod.as_ref(), *change))
     }
 
-    /// The nominated pods whose room a pod must not take: the others with at least its priority.
+    /// The nominated pods that a pod must leave room for: the others with at least its priority.
     pub(crate) fn nominated_before<'a>(&'a self, pod: &'a PodResources) -> impl Iterator<Item = &'a Arc<PodResources>> {
         self.nominated.iter().filter(|other| other.priority >= pod.priority && other.uid != pod.uid)
     }

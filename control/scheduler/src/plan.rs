@@ -9,7 +9,7 @@ use crate::profile::{Enabled, Point, Profile};
 
 /// In clusters with fewer nodes, all nodes are evaluated.
 const FEASIBLE_NODES_MIN: usize = 100;
-/// Stands for the plugin in refusals by extenders.
+/// The plugin name in refusals by extenders.
 pub(crate) const EXTENDER: &str = "Extender";
 
 /// Inputs that differ in each cycle. They are arguments, so that the decision itself is
@@ -19,12 +19,12 @@ pub struct Hints {
     /// The index of the first node to evaluate. It moves, so that in a large cluster all nodes are
     /// used.
     pub start: usize,
-    /// Chooses between nodes with equal scores.
+    /// Breaks ties between nodes with equal scores.
     pub seed: u64,
 }
 
 impl Hints {
-    /// The hints for the cycle after one that has evaluated so many nodes.
+    /// The hints for the next cycle, after one that evaluated this many nodes.
     #[must_use]
     pub fn next(self, evaluated: usize) -> Self {
         Self { start: self.start.wrapping_add(evaluated), seed: crate::selector::token(self.seed) }
@@ -49,9 +49,9 @@ pub struct FitError {
     pub nodes: usize,
     /// The number of nodes for each reason.
     pub reasons: BTreeMap<String, usize>,
-    /// Why PreFilter refused the pod.
+    /// Why PreFilter rejected the pod.
     pub pre_filter: Option<String>,
-    /// The plugins that refused the pod.
+    /// The plugins that rejected the pod.
     pub plugins: BTreeSet<&'static str>,
     /// The number of nodes on which preemption may help.
     pub resolvable: usize,
@@ -83,13 +83,13 @@ impl fmt::Display for FitError {
     }
 }
 
-/// What the extenders said about the nodes that fit, by name: a weighted score, or a refusal.
+/// The extenders' result for each feasible node, by name: a weighted score, or a refusal.
 pub(crate) type Extended = HashMap<String, Result<i64, Refusal>>;
 
 /// Chooses a node for a pod.
 ///
 /// # Errors
-/// No node fits.
+/// [`FitError`] if no node fits.
 pub fn plan(profile: &Profile, cycle: Cycle<'_>, hints: Hints) -> Result<ScheduleResult, FitError> {
     let filters = Filters::new(profile, cycle)?;
     if let Some(node) = filters.nominated_node() {
@@ -101,7 +101,7 @@ pub fn plan(profile: &Profile, cycle: Cycle<'_>, hints: Hints) -> Result<Schedul
     Ok(ScheduleResult { node: node.name().to_owned(), evaluated, feasible: feasible.len() })
 }
 
-/// The names of the nodes about which extenders are asked.
+/// The names of the nodes to send to the extenders.
 pub(crate) fn plan_feasible(profile: &Profile, cycle: Cycle<'_>, hints: Hints) -> Vec<String> {
     let Ok(filters) = Filters::new(profile, cycle) else { return Vec::new() };
     let nodes = filters.feasible(profile, hints.start).0.into_iter().chain(filters.nominated_node());
@@ -127,10 +127,10 @@ pub(crate) fn plan_extended(
     Ok(ScheduleResult { node: node.name().to_owned(), evaluated: extended.len(), feasible: feasible.len() })
 }
 
-/// What the PreFilter plugins have found out about a pod.
+/// The results of the PreFilter plugins for a pod.
 pub(crate) struct Filters<'a> {
     cycle: Cycle<'a>,
-    /// The only nodes to evaluate, and the plugins that said so. `None` means all nodes.
+    /// The only nodes to evaluate, and the plugins that restricted them. `None` means all nodes.
     named: Option<(BTreeSet<String>, Vec<&'static str>)>,
     /// With the names of their plugins.
     filters: Vec<(&'static str, NodeFilter<'a>)>,
@@ -157,8 +157,8 @@ impl<'a> Filters<'a> {
         Ok(this)
     }
 
-    /// The first plugin that refuses a node. The pod must fit with the nominated pods, and without
-    /// them, because they may never come.
+    /// The first plugin that rejects a node. The pod must fit both with and without the nominated
+    /// pods, because they may never be bound.
     #[inline]
     pub(crate) fn check(&self, node: &NodeInfo) -> Result<(), (&'static str, Refusal)> {
         if let Some((_, plugins)) = self.named.as_ref().filter(|(names, _)| !names.contains(node.name())) {
@@ -169,7 +169,7 @@ impl<'a> Filters<'a> {
         self.with_nominated(node).map_or(Ok(()), |crowded| self.check_as_it_is(&crowded))
     }
 
-    /// All plugins that refuse a node.
+    /// All plugins that reject a node.
     pub(crate) fn refusals(&self, node: &NodeInfo) -> Vec<(&'static str, Refusal)> {
         let crowded = self.with_nominated(node);
         let refusal =
@@ -187,8 +187,7 @@ impl<'a> Filters<'a> {
         Ok(())
     }
 
-    /// A copy of the node with the nominated pods whose room this one must not take, if there are
-    /// any.
+    /// A copy of the node with the nominated pods that this pod must leave room for, if any.
     #[inline]
     fn with_nominated(&self, node: &NodeInfo) -> Option<Box<NodeInfo>> {
         let mut copy = None;
@@ -198,12 +197,12 @@ impl<'a> Filters<'a> {
         copy
     }
 
-    /// The node on which others have made room for the pod, if it fits there.
+    /// The pod's nominated node, if the pod fits there.
     fn nominated_node(&self) -> Option<&'a NodeInfo> {
         self.cycle.snapshot.nominated_node(self.cycle.pod.uid()).filter(|node| self.check(node).is_ok())
     }
 
-    /// Enough nodes that fit, and how many were evaluated to find them.
+    /// Enough feasible nodes, and how many were evaluated to find them.
     fn feasible(&self, profile: &Profile, start: usize) -> (Vec<&'a NodeInfo>, usize) {
         let snapshot = self.cycle.snapshot;
         if let Some((names, _)) = &self.named {
@@ -250,8 +249,8 @@ impl<'a> Filters<'a> {
     }
 }
 
-/// How many nodes that fit are enough: all nodes in small clusters, and by default a share that
-/// falls from 50 % to 5 % in large ones.
+/// How many feasible nodes are enough: all nodes in small clusters, and by default a share that
+/// falls from 50% to 5% in large ones.
 fn num_feasible_nodes_to_find(nodes: usize, percentage: usize) -> usize {
     let percentage = if percentage == 0 { 50usize.saturating_sub(nodes / 125).max(5) } else { percentage };
     (nodes * percentage / 100).max(FEASIBLE_NODES_MIN).min(nodes)

@@ -29,7 +29,7 @@ pub(crate) use taints::tolerates_node;
 
 /// The name under which a profile enables preemption, which is a step of the loop.
 pub(crate) const PREEMPTION: &str = "DefaultPreemption";
-/// The plugin that leaves out the resources of extenders.
+/// The plugin that ignores resources managed by extenders.
 pub(crate) const RESOURCES_FIT: &str = "NodeResourcesFit";
 
 /// The built-in plugins.
@@ -59,7 +59,7 @@ pub fn default_plugins() -> Vec<Registration> {
     ]
 }
 
-/// The name of something that the queue or the loop does itself.
+/// A placeholder for a plugin that the queue or the loop implements.
 struct BuiltIn;
 
 impl Plugin for BuiltIn {}

@@ -31,11 +31,12 @@ impl HostPort {
     }
 }
 
-/// A disk that a pod names itself, and that two pods of a node can only share for reading.
+/// An inline disk volume, which two pods on a node can share only read-only.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Disk {
     name: String,
-    /// The monitors of a Ceph image, of which two disks must share one. Empty for other disks.
+    /// The monitors of a Ceph image; two disks conflict only if they share one. Empty for other
+    /// disks.
     monitors: BTreeSet<String>,
     is_read_only: bool,
 }
@@ -49,7 +50,7 @@ impl Disk {
     }
 }
 
-/// What selectors and affinity see of a pod. The pods of a workload usually share one class.
+/// The pod fields that selectors and affinity read. The pods of a workload usually share one class.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct PodClass {
     pub(crate) namespace: String,
@@ -65,8 +66,7 @@ impl PodClass {
     }
 }
 
-/// What a pod uses of its node, and what affinity depends on. Of a bound pod, the scheduler keeps
-/// nothing else.
+/// A pod's resource usage and affinity inputs. The scheduler keeps nothing else of a bound pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodResources {
     /// The resource requests.
@@ -81,9 +81,9 @@ pub struct PodResources {
     pub uid: Arc<str>,
     pub(crate) name: String,
     pub(crate) priority: i32,
-    /// When its node accepted it, or the latest time.
+    /// The pod's start time, or the maximum timestamp.
     pub(crate) started: Timestamp,
-    /// Whether it is being deleted to make room for another pod.
+    /// Whether the pod is being deleted by preemption.
     pub(crate) is_preempted: bool,
     pub(crate) class: Arc<PodClass>,
 }
@@ -124,7 +124,7 @@ impl PodResources {
 pub struct PodInfo {
     /// The pod.
     pub pod: Arc<Pod>,
-    /// What it uses of its node.
+    /// The pod's resource usage.
     pub resources: Arc<PodResources>,
 }
 
@@ -156,7 +156,7 @@ impl PodInfo {
     }
 }
 
-/// Whether a scheduler has told the pod that it has to make room.
+/// Whether a scheduler has marked the pod as a preemption victim.
 pub(crate) fn is_marked_as_victim(pod: &Pod) -> bool {
     let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     conditions.any(|held| held.status == "True" && held.reason.as_deref() == Some(PREEMPTED))

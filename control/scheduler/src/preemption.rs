@@ -1,4 +1,4 @@
-//! DefaultPreemption: which pods have to go so that one with a higher priority fits. The pure part.
+//! DefaultPreemption: selects the pods to evict so that one with a higher priority fits. Pure.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeSet, HashMap};
@@ -17,7 +17,7 @@ use crate::profile::{Args, Profile, within};
 
 const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
 
-/// How many nodes with victims are compared: the larger of a share and a number.
+/// The number of candidate nodes to compare: the larger of a percentage and an absolute number.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct PreemptionArgs {
@@ -40,7 +40,7 @@ impl PreemptionArgs {
     }
 }
 
-/// What the PodDisruptionBudgets still allow, by namespace and name.
+/// The remaining disruptions of the PodDisruptionBudgets, by namespace and name.
 #[derive(Default)]
 pub struct Budgets(HashMap<String, HashMap<String, Budget>>);
 
@@ -64,8 +64,7 @@ impl Budgets {
         }
     }
 
-    /// Whether the eviction of a pod exceeds a budget, after the evictions in `used`. It is added
-    /// to these.
+    /// Whether evicting a pod violates a budget, after the evictions in `used`. Adds it to `used`.
     fn protects<'a>(&'a self, pod: &PodResources, used: &mut Vec<&'a Budget>) -> bool {
         let budgets = self.0.get(&pod.class.namespace).into_iter().flat_map(HashMap::values);
         let mut is_protected = false;
@@ -96,7 +95,7 @@ impl Budget {
     }
 }
 
-/// A node, and the pods that make room on it when they go.
+/// A node, and the victims to evict from it.
 #[derive(Debug)]
 pub struct Candidate {
     /// The name of the node.
@@ -122,9 +121,9 @@ impl Candidate {
 /// Why a pod preempts nothing.
 #[derive(Debug, PartialEq, Eq)]
 pub enum NoPreemption {
-    /// It may not, or not yet. It keeps its nomination.
+    /// The pod may not preempt, or not yet. It keeps its nomination.
     NotEligible(&'static str),
-    /// It helps on no node.
+    /// Preemption helps on no node.
     NoCandidate(FitError),
 }
 
@@ -137,11 +136,11 @@ impl std::fmt::Display for NoPreemption {
     }
 }
 
-/// Finds nodes on which a pod fits without some others, after [`plan`](crate::plan) has failed. It
-/// begins at the node with the index `start`. The one with the least [`Candidate::cost`] is best.
+/// Finds nodes on which a pod fits after evictions, once [`plan`](crate::plan) has failed. Starts
+/// at the node with the index `start`. The lowest [`Candidate::cost`] is best.
 ///
 /// # Errors
-/// There is none, or the pod may not preempt others.
+/// [`NoPreemption`] if there is no such node, or the pod may not preempt.
 pub fn plan_preemption(
     profile: &Profile,
     cycle: Cycle<'_>,
@@ -192,7 +191,7 @@ pub fn plan_preemption(
     if candidates.is_empty() { Err(NoPreemption::NoCandidate(error)) } else { Ok(candidates) }
 }
 
-/// The fewest and least important pods that have to leave a node.
+/// The fewest and least important pods to evict from a node.
 fn select_victims(
     filters: &Filters<'_>,
     pod: &PodResources,
@@ -209,7 +208,7 @@ fn select_victims(
     lower.sort_by(|a, b| by_importance(a, b));
     let mut used = Vec::new();
     let mut lower: Vec<_> = lower.into_iter().map(|other| (budgets.protects(other, &mut used), other)).collect();
-    // Those that should stay come back first.
+    // Reprieve the protected pods first.
     lower.sort_by_key(|(is_protected, _)| !is_protected);
     let mut candidate = Candidate { node: node.name().to_owned(), victims: Vec::new(), violations: 0 };
     for (is_protected, other) in lower {
@@ -224,8 +223,8 @@ fn select_victims(
     Ok(candidate)
 }
 
-/// The higher priority first, then the earlier start. The name decides between equal pods, so that
-/// a scheduler that takes over chooses the same victims.
+/// Higher priority first, then earlier start. The name breaks ties, so that a new leader chooses
+/// the same victims.
 fn by_importance(a: &PodResources, b: &PodResources) -> Ordering {
     b.priority.cmp(&a.priority).then(a.started.cmp(&b.started)).then_with(|| a.name.cmp(&b.name))
 }

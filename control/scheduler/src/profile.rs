@@ -47,12 +47,12 @@ const MULTI_POINT: &str = "multiPoint";
 /// Their plugins must exist, but the lists change nothing.
 const OTHER_POINTS: [&str; 4] = ["preFilter", "preScore", "placementGenerate", "placementScore"];
 
-/// A plugin, or the field of its arguments that is wrong.
+/// A plugin, or its invalid argument.
 pub type Made = Result<Arc<dyn Plugin>, String>;
-/// Makes a plugin for a profile.
+/// Creates a plugin for a profile.
 pub type Make = fn(&Args, &Handle) -> Made;
 
-/// A plugin that profiles have, unless they disable it.
+/// A plugin that is enabled in every profile by default.
 #[derive(Clone, Copy)]
 pub struct Registration {
     /// Its name in kube-scheduler.
@@ -61,7 +61,7 @@ pub struct Registration {
     pub points: &'static [Point],
     /// The default weight of its score.
     pub weight: u32,
-    /// Makes it.
+    /// The plugin's constructor.
     pub make: Make,
 }
 
@@ -70,18 +70,18 @@ pub struct Registration {
 pub struct Args(Map<String, Value>);
 
 impl Args {
-    /// The arguments as a type.
+    /// Deserializes the arguments.
     ///
     /// # Errors
-    /// They do not fit it.
+    /// The arguments do not match the type.
     pub fn parse<T: DeserializeOwned>(&self) -> Result<T, String> {
         serde_json::from_value(Value::Object(self.0.clone())).map_err(|error| error.to_string())
     }
 
-    /// A plugin that has no arguments.
+    /// Creates a plugin that takes no arguments.
     ///
     /// # Errors
-    /// There are some.
+    /// Arguments were given.
     pub fn none(&self, plugin: impl Plugin) -> Made {
         match self.0.keys().next() {
             Some(field) => Err(format!("{field}: this plugin has no arguments")),
@@ -90,7 +90,7 @@ impl Args {
     }
 }
 
-/// Checks a number of the configuration.
+/// Checks the range of a configuration value.
 pub(crate) fn within<T: PartialOrd + Display>(field: &str, value: T, range: RangeInclusive<T>) -> Result<(), String> {
     if range.contains(&value) {
         return Ok(());
@@ -110,7 +110,7 @@ pub(crate) struct Enabled {
 pub struct Profile {
     /// `spec.schedulerName` of its pods.
     pub scheduler_name: String,
-    /// 0 lets the size of the cluster decide.
+    /// 0 selects a default by cluster size.
     pub(crate) percentage_of_nodes_to_score: usize,
     /// `None` if its pods preempt no others.
     pub(crate) preemption: Option<PreemptionArgs>,
@@ -120,10 +120,10 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// Makes the profiles of a configuration.
+    /// Builds the profiles of a configuration.
     ///
     /// # Errors
-    /// A plugin is unknown, or its arguments are wrong.
+    /// [`ConfigError`] if a plugin is unknown, or its arguments are invalid.
     pub fn all(config: &Config, registry: &[Registration], handle: &Handle) -> Result<Vec<Self>, ConfigError> {
         let make = |(index, own)| {
             Self::new(config, own, registry, handle).map_err(|fault| format!("profiles[{index}].{fault}").into())
@@ -131,7 +131,7 @@ impl Profile {
         config.profiles.iter().enumerate().map(make).collect()
     }
 
-    /// Lets the plugins read from informers what they need to know about a pod.
+    /// Lets the plugins read the state that they need for a pod from informers.
     pub fn observe(&self, pod: &PodInfo) -> CycleState {
         let mut state = CycleState::default();
         self.plugins.iter().for_each(|enabled| enabled.plugin.observe(pod, &mut state));

@@ -1,8 +1,8 @@
 //! The scheduling queue: the pending pods. It has no locks and no clock; the time is an argument.
 //!
 //! Each pod is in one of five sub-queues: active (ready to be scheduled), backoff (delayed after a
-//! failure), unschedulable (waits for an event that may help), gated (refused by PreEnqueue) or in
-//! flight (in a scheduling cycle). An event only looks at the pods that wait for its kind.
+//! failure), unschedulable (waits for an event that may help), gated (rejected by PreEnqueue) or in
+//! flight (in a scheduling cycle). An event visits only the pods that wait for its kind.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -26,7 +26,7 @@ type Rank = (Reverse<i32>, u64);
 
 enum SubQueue {
     Active,
-    /// Unless it is there after an error, the pod gets its turn early when no pod is active.
+    /// The pod is popped early when no pod is active, unless it is backing off after an error.
     Backoff {
         until: Instant,
     },
@@ -76,11 +76,11 @@ struct QueuedPod {
     sub_queue: SubQueue,
     arrival: u64,
     attempts: u32,
-    /// The end of the back-off after the last failure.
+    /// The end of the backoff after the last failure.
     backoff_end: Option<Instant>,
     /// The last failure was an error, not a refusal.
     has_error: bool,
-    /// The last failure is still being reported. The pod gets no turn until then.
+    /// The last failure is still being reported. The pod is not popped until that is done.
     is_held: bool,
 }
 
@@ -89,7 +89,7 @@ impl QueuedPod {
         (Reverse(self.pod.resources.priority), self.arrival)
     }
 
-    /// Its place in [`SchedulingQueue::ready`].
+    /// The pod's key in [`SchedulingQueue::ready`].
     fn ready_key(&self) -> Option<(bool, Rank)> {
         match self.sub_queue {
             _ if self.is_held => None,
@@ -104,7 +104,7 @@ impl QueuedPod {
         Some((until, Arc::clone(&self.pod.resources.uid)))
     }
 
-    /// Moves it to where it waits for its turn, if PreEnqueue lets it.
+    /// Moves the pod to the active or the backoff queue, if PreEnqueue allows it.
     fn enqueue(&mut self, now: Instant) {
         let gate = self.profile.at(Point::PreEnqueue).iter().find(|gate| gate.plugin.pre_enqueue(&self.pod).is_err());
         self.sub_queue = match (gate, self.backoff_end) {
@@ -116,10 +116,10 @@ impl QueuedPod {
 }
 
 pub(crate) struct SchedulingQueue {
-    /// The first back-off, which doubles up to the second.
+    /// The initial and the maximum backoff.
     backoff: (Duration, Duration),
     pods: HashMap<Uid, QueuedPod>,
-    /// The active pods, and then those that may end their back-off early.
+    /// The active pods, and then those that may end their backoff early.
     ready: BTreeMap<(bool, Rank), Uid>,
     timers: BTreeSet<(Instant, Uid)>,
     waiting: HashMap<EventKind, HashSet<Uid>>,
@@ -187,14 +187,14 @@ impl SchedulingQueue {
         })
     }
 
-    /// Puts back a pod that these plugins refused. It waits for an event that may help, unless one
+    /// Requeues a pod that these plugins rejected. It waits for an event that may help, unless one
     /// came during the cycle. It is held until [`SchedulingQueue::release`].
     pub(crate) fn add_unschedulable(&mut self, uid: &str, refused_by: &BTreeSet<&'static str>, now: Instant) {
         let Some(mut queued) = self.take_failed(uid, now) else { return };
         let all = &queued.profile.plugins;
         let mut plugins: Vec<_> =
             all.iter().filter(|one| refused_by.contains(one.name)).map(|one| Arc::clone(&one.plugin)).collect();
-        // Nobody knows what helps with an extender, or without any node.
+        // After an extender's refusal, or without any node, any event may help.
         if plugins.len() < refused_by.len() || plugins.is_empty() {
             plugins.push(Arc::new(AnyChange));
         }
@@ -208,7 +208,7 @@ impl SchedulingQueue {
         self.put(queued);
     }
 
-    /// Puts back a pod after an error. It is tried again after its back-off, and is held until
+    /// Requeues a pod after an error. It is retried after its backoff, and is held until
     /// [`SchedulingQueue::release`].
     pub(crate) fn retry(&mut self, uid: &str, now: Instant) {
         let Some(mut queued) = self.take_failed(uid, now) else { return };
@@ -217,12 +217,12 @@ impl SchedulingQueue {
         self.put(queued);
     }
 
-    /// Lets a pod have its turn again after its failure was reported.
+    /// Makes a pod eligible again after its failure was reported.
     pub(crate) fn release(&mut self, uid: &str) {
         self.change(uid, |queued| queued.is_held = false);
     }
 
-    /// Ends the wait of a pod for an event.
+    /// Activates a pod that waits for an event.
     pub(crate) fn activate(&mut self, uid: &str, now: Instant) {
         self.change(uid, |queued| match &mut queued.sub_queue {
             SubQueue::InFlight { has_changed, .. } => *has_changed = true,

@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::{Container, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use skep_kubernetes::{Aggregate, Quantity, aggregate_containers};
 
-/// When nodes are scored, a container without a request counts as this much. So such pods are
-/// spread over the nodes.
+/// The default request for scoring a container without one, so that such pods are spread over the
+/// nodes.
 const CPU_MILLIS_UNASKED: i64 = 100;
 const MEMORY_BYTES_UNASKED: i64 = 200 * 1024 * 1024;
 
@@ -41,7 +41,7 @@ pub struct Resources {
 }
 
 impl Resources {
-    /// The amounts of a resource list. An invalid quantity counts as 0; validation refuses it
+    /// The amounts of a resource list. An invalid quantity counts as 0; validation rejects it
     /// earlier.
     pub fn of(list: Option<&BTreeMap<String, ApiQuantity>>) -> Self {
         let mut resources = Self::default();
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn unasked_resources_count_when_nodes_are_compared() {
+    fn missing_requests_get_defaults_for_scoring() {
         let spec: PodSpec = from_value(json!({"containers": [{"name": "a"}, container("0", None)]})).unwrap();
         assert_eq!(pod_non_zero_requests(&spec), [100, 2 * MEMORY_BYTES_UNASKED]);
         assert_eq!(pod_requests(&spec).get("memory"), 0);

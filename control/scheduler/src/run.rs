@@ -37,7 +37,7 @@ use crate::snapshot::Snapshot;
 pub(crate) use event_handlers::{bound_to, is_terminal, nominated_to};
 use state::State;
 
-/// How many pods may be written at once: bindings, and reports of failures.
+/// The maximum number of concurrent writes: bindings and failure reports.
 const WRITES_MAX: usize = 128;
 
 /// Settings of the scheduler.
@@ -45,7 +45,7 @@ const WRITES_MAX: usize = 128;
 pub struct Options {
     /// The profiles and the extenders.
     pub config: Config,
-    /// The plugins that profiles have, unless they disable them.
+    /// The plugins that are enabled in every profile by default.
     pub plugins: Vec<Registration>,
 }
 
@@ -56,11 +56,11 @@ impl Default for Options {
 }
 
 impl Options {
-    /// The default plugins with the configuration of a file, or with the default one. It finds the
-    /// faults at which [`run`] would fail.
+    /// The default plugins with the configuration from a file, or the default one. Detects the
+    /// errors on which [`run`] would fail.
     ///
     /// # Errors
-    /// The file or those of its extenders cannot be read, or a field is wrong.
+    /// The file or an extender's TLS files cannot be read, or a field is invalid.
     pub async fn read(path: Option<&Path>) -> anyhow::Result<Self> {
         let Some(path) = path else { return Ok(Self::default()) };
         let read = async {
@@ -73,7 +73,7 @@ impl Options {
     }
 }
 
-/// What the loop, the event handlers and the binding cycles share.
+/// State shared by the loop, the event handlers and the binding cycles.
 struct Shared {
     client: Client,
     profiles: Vec<Arc<Profile>>,
@@ -112,7 +112,7 @@ struct Turn {
     pod: PodInfo,
     state: CycleState,
     began: Instant,
-    /// Its right to write. It has none while it waits for something else than the API.
+    /// The write permit. It is released while the attempt waits for anything but the API server.
     slot: Option<OwnedSemaphorePermit>,
 }
 
@@ -132,7 +132,7 @@ enum Failure {
 /// may share the informers.
 ///
 /// # Errors
-/// The configuration is wrong. Failures of the API are retried.
+/// The configuration is invalid. API failures are retried.
 pub async fn run(
     client: Client,
     informers: Informers,
@@ -214,7 +214,8 @@ impl Turn {
         0
     }
 
-    /// Drops what a cycle that panicked may have left half done. Returns the message for the pod.
+    /// Discards state that a panicked cycle may have left inconsistent. Returns the message for the
+    /// pod.
     fn recover(&self, panic: &Panic) -> String {
         self.shared.with(|state| {
             state.snapshot.clear_views();

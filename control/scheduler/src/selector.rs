@@ -1,4 +1,4 @@
-//! Selectors of pods and of nodes that can be keys of maps.
+//! Pod and node selectors that can be map keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher};
@@ -13,8 +13,7 @@ use crate::plugins::tolerates_node;
 use crate::pod_info::PodClass;
 use crate::snapshot::Snapshot;
 
-/// The key of an index. Different values can have the same one, so whatever an index returns is
-/// checked again.
+/// An index key. Keys can collide, so index results are always checked again.
 pub(crate) fn token(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
 }
@@ -34,7 +33,7 @@ impl Hash for Selector {
 }
 
 impl Selector {
-    /// `None` if it is invalid; validation refuses it earlier.
+    /// `None` if the selector is invalid; validation rejects it earlier.
     pub(crate) fn new(selector: &ApiSelector) -> Option<Self> {
         let expressions = selector.match_expressions.iter().flatten().filter(|one| one.operator == "In");
         let single = expressions.filter_map(|expression| match expression.values.as_deref() {
@@ -72,7 +71,7 @@ impl PodSelector {
     }
 }
 
-/// Selects nodes by what does not depend on their pods. The default selects all.
+/// Selects nodes by properties that do not depend on their pods. The default selects all.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct NodeQuery {
     /// Labels that a node must have with these values.

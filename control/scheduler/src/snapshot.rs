@@ -1,4 +1,5 @@
-//! The nodes and their pods. A change costs the same in any cluster, and may be applied twice.
+//! The nodes and their pods. Updates are idempotent, and their cost does not depend on cluster
+//! size.
 
 mod images;
 mod journal;
@@ -38,7 +39,7 @@ pub struct Snapshot {
     slots: Vec<NodeInfo>,
     free_slots: Vec<NodeId>,
     ids: HashMap<Arc<str>, NodeId>,
-    /// The nodes that exist, shuffled. So any stretch of it has its share of each zone.
+    /// The existing nodes, shuffled, so that any range of them samples all zones.
     order: Vec<NodeId>,
     /// By UID.
     pods: HashMap<Arc<str>, Placed>,
@@ -67,7 +68,7 @@ impl Snapshot {
         after.iter().chain(before).map(|id| &self.slots[*id])
     }
 
-    /// Drops the memoized views, which are then computed anew.
+    /// Drops the memoized views, which are then recomputed.
     pub(crate) fn clear_views(&mut self) {
         self.views = Views::default();
     }
@@ -89,7 +90,7 @@ impl Snapshot {
         self.pods.get(uid)
     }
 
-    /// The node on which others make room for a pending pod.
+    /// The nominated node of a pending pod.
     pub(crate) fn nominated_node(&self, uid: &str) -> Option<&NodeInfo> {
         self.node_at(self.nominated.get(uid)?.node)
     }
@@ -195,7 +196,7 @@ impl Snapshot {
         self.release(node);
     }
 
-    /// Keeps room for a pending pod on a node, until it is bound or removed.
+    /// Reserves resources for a pending pod on a node, until it is bound or removed.
     pub fn nominate(&mut self, pod: &PodInfo, node: &str) {
         self.remove_pod(pod.uid());
         let (pod, node) = (Arc::clone(&pod.resources), self.slot(node));
@@ -203,7 +204,7 @@ impl Snapshot {
         self.nominated.insert(Arc::clone(&pod.uid), Placed { pod, node, is_assumed: false });
     }
 
-    /// The room that a pod has: on its node, or by its nomination.
+    /// The resources that a pod holds, on its node or by its nomination.
     pub(crate) fn room_of(&self, uid: &str) -> Option<&Placed> {
         self.pods.get(uid).or_else(|| self.nominated.get(uid))
     }
@@ -252,7 +253,7 @@ mod tests {
     use crate::testing::{node, pod};
 
     #[test]
-    fn changes_told_twice_count_once_and_nothing_stays_behind() {
+    fn updates_are_idempotent_and_leak_nothing() {
         let mut snapshot = Snapshot::default();
         let asking = |name, cpu| pod(name, cpu, &json!({}));
         snapshot.assume(&asking("a", "100m"), "n");

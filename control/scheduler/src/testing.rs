@@ -8,7 +8,7 @@ use serde_json::{Value, from_value, json};
 
 use crate::{Config, Cycle, Handle, Hints, PodInfo, Profile, Snapshot, default_plugins, plan};
 
-/// An object with the fields of another one.
+/// Merges the fields of one object into another.
 pub(crate) fn merged(mut object: Value, more: &Value) -> Value {
     for (key, value) in more.as_object().into_iter().flatten() {
         object[key] = if value.is_object() && object[key].is_object() {

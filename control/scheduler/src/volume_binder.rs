@@ -1,7 +1,7 @@
 //! Reads the volumes of pending pods, and binds those that wait for the pod's node.
 //!
-//! A decision counts from the moment when the pod's node is chosen, before it is written. So two
-//! pods never get the same volume.
+//! A decision takes effect when the pod's node is chosen, before it is written, so two pods never
+//! get the same volume.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,7 +26,7 @@ use crate::pod_info::{PodInfo, claim_key};
 use crate::volume_index::VolumeIndex;
 use crate::volumes::{Binding, DelayedClaim, PodVolumes, is_decided, is_reachable};
 
-/// How often a waiting pod looks at its volumes, besides after changes of claims.
+/// The interval at which a waiting pod polls its volumes, in addition to claim events.
 const POLL: Duration = Duration::from_secs(1);
 
 pub(crate) struct VolumeBinder {
@@ -154,7 +154,7 @@ impl VolumeBinder {
         found
     }
 
-    /// Writes what was decided for a pod.
+    /// Writes the decisions for a pod.
     async fn write(&self, client: &Client, binding: &Binding) -> Result<(), String> {
         match binding {
             Binding::Volume(_, volume) => {
@@ -220,7 +220,7 @@ impl VolumeBinder {
         Ok(())
     }
 
-    /// Forgets the decisions for a pod. Those that were written stay in the API.
+    /// Forgets the decisions for a pod. Written ones are not undone.
     pub(crate) fn release(&self, pod: &PodInfo) {
         let mut assumed = self.assumed();
         for binding in assumed.bindings.remove(pod.uid()).unwrap_or_default() {

@@ -1,4 +1,4 @@
-//! The volumes of the cluster, as binding needs them.
+//! An index of the cluster's volumes, for binding.
 
 use std::sync::Arc;
 

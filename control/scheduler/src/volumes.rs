@@ -28,7 +28,7 @@ pub(crate) struct PodVolumes {
     pub(crate) delayed: Vec<DelayedClaim>,
     /// `NAMESPACE/NAME` of claims that only one pod may use.
     pub(crate) exclusive: Vec<String>,
-    /// Those of CSI drivers.
+    /// The pod's CSI volumes.
     pub(crate) csi_volumes: BTreeSet<CsiVolume>,
     /// `None` in tests that need no drivers.
     pub(crate) csi: Option<CsiDrivers>,
@@ -52,7 +52,7 @@ pub(crate) enum Binding {
     Volume(Arc<PersistentVolumeClaim>, Arc<PersistentVolume>),
     /// A new volume. The claim now has the node's name.
     Provision(Arc<PersistentVolumeClaim>),
-    /// It was decided earlier, e.g. for another pod with the same claim.
+    /// The binding was decided earlier, e.g. for another pod with the same claim.
     Decided(Arc<PersistentVolumeClaim>),
 }
 
@@ -65,10 +65,10 @@ impl Binding {
 }
 
 impl PodVolumes {
-    /// What to bind when the pod gets this node.
+    /// The bindings to make if the pod gets this node.
     ///
     /// # Errors
-    /// Why the pod's volumes do not fit the node.
+    /// The pod's volumes do not fit the node.
     pub(crate) fn bindings(&self, node: &Node) -> Result<Vec<Binding>, Vec<String>> {
         let mut reasons = Vec::new();
         if !self.bound.iter().all(|volume| is_reachable(volume, node)) {
@@ -147,7 +147,7 @@ fn allows(class: &StorageClass, node: &Node) -> bool {
         })
 }
 
-/// Whether the claim was given a volume or a node, and waits for the rest.
+/// Whether the claim has a volume or a selected node, and waits for the binding to complete.
 pub(crate) fn is_decided<'a>(
     claim: &PersistentVolumeClaim,
     node: &str,

@@ -1,5 +1,5 @@
-//! The plan against a plain reference, on small random clusters that keep changing. The snapshot
-//! sees each change once and is never rebuilt, so this also tests its indexes and views.
+//! Compares the plan with a simple reference, on small random clusters that keep changing. The
+//! snapshot sees each change once and is never rebuilt, so this also tests its indexes and views.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -27,7 +27,7 @@ struct World {
     pods: Vec<(Value, String)>,
     nominated: Vec<(Value, String)>,
     teams: BTreeMap<&'static str, &'static str>,
-    /// Earlier pods, which come again under other names and meet the views of the earlier ones.
+    /// Earlier pods, which recur under other names and reuse the existing views.
     templates: Vec<Value>,
 }
 
@@ -107,7 +107,7 @@ impl World {
         pod
     }
 
-    /// Compares what both say about a pod, and does what the plan says.
+    /// Compares both results for a pod, and applies the plan.
     fn schedule(&mut self, profile: &Profile, pod: Value, seen: &mut Seen, context: &str) {
         let cluster = reference::Cluster {
             nodes: self.nodes.values().collect(),

@@ -1,4 +1,4 @@
-//! What figures should be, and whether they are.
+//! Targets for measurements, and whether they are met.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,76 +6,76 @@ use crate::results::Results;
 use crate::row::{Row, Settings, describe};
 use crate::summary::Summary;
 
-/// What the median of a figure should be.
+/// A target for the median of a measurement.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Aim {
-    /// Whose figure.
+    /// The subject that is measured.
     pub subject: String,
-    /// Which figure.
+    /// The metric's name.
     pub metric: String,
-    /// The subject by whose figure it is divided, round by round.
+    /// The subject to divide by, round by round.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub over: Option<String>,
-    /// At which settings; at any others too.
+    /// The settings that a measurement must have; it may have more.
     #[serde(default, skip_serializing_if = "Settings::is_empty")]
     pub settings: Settings,
-    /// The least that is good enough.
+    /// The lower bound.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_least: Option<f64>,
-    /// The most that is good enough.
+    /// The upper bound.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_most: Option<f64>,
 }
 
-/// Whether a figure is as it should be, at all settings at which it was measured.
+/// Whether a target is met, over all settings at which it was measured.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Judgement {
-    /// At how many settings it is, and at how many it was measured.
+    /// The number of settings at which the target is met.
     met: usize,
     measured: usize,
-    /// Whether the intervals say the same.
+    /// Whether the confidence intervals agree.
     certain: bool,
-    /// The median that is furthest on the wrong side, or nearest to it.
+    /// The worst median relative to the bounds.
     pub(crate) worst: f64,
     /// Its settings.
     pub(crate) settings: String,
 }
 
 impl Aim {
-    /// An aim for a figure at any settings. Without a bound it is always met.
+    /// A target for a measurement at any settings. Without a bound it is always met.
     pub fn new(subject: &str, metric: &str) -> Aim {
         Aim { subject: subject.to_owned(), metric: metric.to_owned(), ..Aim::default() }
     }
 
-    /// The figure divided by that of another subject.
+    /// Divides the measurement by that of another subject.
     #[must_use]
     pub fn over(mut self, subject: &str) -> Aim {
         self.over = Some(subject.to_owned());
         self
     }
 
-    /// Only at these settings.
+    /// Restricts the target to these settings.
     #[must_use]
     pub fn at(mut self, settings: Settings) -> Aim {
         self.settings = settings;
         self
     }
 
-    /// The least that is good enough.
+    /// Sets the lower bound.
     #[must_use]
     pub fn at_least(mut self, bound: f64) -> Aim {
         self.at_least = Some(bound);
         self
     }
 
-    /// The most that is good enough.
+    /// Sets the upper bound.
     #[must_use]
     pub fn at_most(mut self, bound: f64) -> Aim {
         self.at_most = Some(bound);
         self
     }
 
-    /// Whether it was reached; `None` if the figure was not measured.
+    /// Evaluates the target; `None` if there is no measurement.
     pub(crate) fn judge(&self, results: &Results) -> Option<Judgement> {
         let same = |row: &&Row| row.subject == self.subject && row.metric == self.metric && row.is_at(&self.settings);
         let found = |row: &Row| match &self.over {
@@ -106,7 +106,7 @@ impl Aim {
         self.at_least.is_none_or(|bound| value >= bound) && self.at_most.is_none_or(|bound| value <= bound)
     }
 
-    /// How bad a value is: more than 0 beyond a bound.
+    /// How far a value is beyond a bound; positive if it violates one.
     fn excess(&self, value: f64) -> f64 {
         let share = |over: f64, bound: f64| if bound == 0.0 { over } else { over / bound.abs() };
         let below = self.at_least.map_or(f64::NEG_INFINITY, |bound| share(bound - value, bound));
@@ -115,12 +115,12 @@ impl Aim {
 }
 
 impl Judgement {
-    /// Whether it is at all settings.
+    /// Whether the target is met at all settings.
     pub(crate) fn is_met(&self) -> bool {
         self.met == self.measured
     }
 
-    /// A few words.
+    /// The verdict in a few words.
     pub(crate) fn verdict(&self) -> String {
         let verdict = match self.met {
             met if met == self.measured => "met".to_owned(),

@@ -1,4 +1,4 @@
-//! The scale of a plot's axis, and where its lines are.
+//! The scale and the ticks of a plot's axis.
 
 use crate::quantity::{scaled, short};
 use crate::unit::Unit;
@@ -20,7 +20,7 @@ pub(crate) struct Axis {
 }
 
 impl Axis {
-    /// For figures: from zero, so that small differences look small, or logarithmic if the values
+    /// A value axis: from zero, so that small differences look small, or logarithmic if the values
     /// differ by more than a factor.
     pub(crate) fn of_values(values: &[f64], unit: Unit, span_linear: f64) -> Axis {
         let (least, most) = ends(values);
@@ -41,7 +41,7 @@ impl Axis {
         }
     }
 
-    /// For a setting: a line at each value that was measured.
+    /// An axis for a setting, with a tick at each measured value.
     pub(crate) fn of_setting(values: &[f64]) -> Axis {
         let (least, most) = ends(values);
         let logarithmic = least > 0.0 && most / least > SPAN_LINEAR;
@@ -51,7 +51,7 @@ impl Axis {
         sorted.dedup();
         let width = (position(most) - position(least)).max(f64::MIN_POSITIVE);
         let mut ticks: Vec<(f64, String)> = Vec::new();
-        // From the largest, which matters most.
+        // Start with the largest, which matters most.
         for value in sorted.into_iter().rev() {
             if ticks.last().is_none_or(|(last, _)| (last - position(value)) / width > GAP) {
                 ticks.push((position(value), size(value)));
@@ -60,20 +60,20 @@ impl Axis {
         Axis::around(logarithmic, ticks)
     }
 
-    /// With the same distance between names.
+    /// An axis of evenly spaced names.
     pub(crate) fn of_names(names: impl IntoIterator<Item = String>) -> Axis {
         let ticks: Vec<_> = names.into_iter().enumerate().map(|(index, name)| (index as f64, name)).collect();
         Axis { logarithmic: false, from: -0.5, to: ticks.len() as f64 - 0.5, ticks }
     }
 
-    /// A bit wider than its lines.
+    /// An axis slightly wider than its ticks.
     pub(crate) fn around(logarithmic: bool, ticks: Vec<(f64, String)>) -> Axis {
         let (least, most) = ends(&ticks.iter().map(|(position, _)| *position).collect::<Vec<_>>());
         let margin = if most > least { (most - least) * 0.06 } else { 1.0 };
         Axis { logarithmic, from: least - margin, to: most + margin, ticks }
     }
 
-    /// Lines at each power of ten, and between them if these are few.
+    /// Ticks at each power of ten, and between them if these are few.
     fn logarithmic(from: f64, to: f64, label: impl Fn(f64) -> String) -> Axis {
         let decades = to.log10() - from.log10();
         let (steps, every): (&[f64], i32) = match decades {
@@ -89,24 +89,24 @@ impl Axis {
         Axis { logarithmic: true, from: from.log10(), to: to.log10(), ticks }
     }
 
-    /// The positions of its lines.
+    /// The positions of the ticks.
     pub(crate) fn lines(&self) -> Vec<f64> {
         self.ticks.iter().map(|(position, _)| *position).collect()
     }
 
-    /// The label of one of its lines.
+    /// The label of a tick.
     pub(crate) fn label(&self, position: f64) -> String {
         let tick = self.ticks.iter().find(|(at, _)| *at == position);
         tick.map(|(_, label)| label.clone()).unwrap_or_default()
     }
 
-    /// Where a value is.
+    /// The position of a value.
     pub(crate) fn position(&self, value: f64) -> f64 {
         if self.logarithmic { value.log10() } else { value }
     }
 }
 
-/// A size in little room: `10k`.
+/// A size in short form: `10k`.
 fn size(value: f64) -> String {
     if value >= 10_000.0 && value % 1_000.0 == 0.0 { format!("{}k", short(value / 1_000.0)) } else { short(value) }
 }

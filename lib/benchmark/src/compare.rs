@@ -1,4 +1,4 @@
-//! Which differences between two runs are real.
+//! Finds the significant differences between two runs.
 
 use serde::Serialize;
 use thiserror::Error;
@@ -12,46 +12,46 @@ use crate::summary::{CONFIDENCE, Summary};
 use crate::table::{Column, render};
 use crate::unit::Unit;
 
-/// Two runs of the same benchmark, figure by figure.
+/// A comparison of two runs of the same benchmark.
 #[derive(Debug, Serialize)]
 pub struct Comparison {
-    /// In what the runs differ beside their figures, e.g. the kernel.
+    /// Differences in the runs' environments, e.g. the kernel.
     pub conditions: Vec<String>,
-    /// The figures that both have.
+    /// The measurements that both runs have.
     pub figures: Vec<Difference>,
-    /// How many figures only one of them has.
+    /// The number of measurements that only one run has.
     pub unmatched: usize,
 }
 
-/// A figure of both runs.
+/// A measurement of both runs.
 #[derive(Debug, Serialize)]
 pub struct Difference {
-    /// Who was measured.
+    /// The subject that was measured.
     pub subject: String,
-    /// What was measured.
+    /// The metric's name.
     pub metric: String,
-    /// In what it is counted.
+    /// The metric's unit.
     pub unit: Unit,
-    /// At which settings.
+    /// The settings of the measurement.
     pub settings: Settings,
     /// The median of the first run.
     pub a: f64,
     /// The median of the second run.
     pub b: f64,
-    /// How much more the second one has: the median of the differences between all pairs of samples
-    /// (Hodges and Lehmann).
+    /// The increase in the second run: the median of the differences between all pairs of samples
+    /// (the Hodges-Lehmann estimator).
     pub change: f64,
     /// The lower end of the change's 95 % confidence interval.
     pub low: f64,
     /// The upper end.
     pub high: f64,
-    /// The share of the figure by which the machine moves anyway.
+    /// The host's noise, as a share of the value.
     pub noise: f64,
-    /// What to make of it.
+    /// The interpretation of the change.
     pub verdict: Verdict,
 }
 
-/// What to make of a difference.
+/// The interpretation of a difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
@@ -63,14 +63,14 @@ pub enum Verdict {
     Changed,
     /// The interval contains zero.
     Same,
-    /// The difference is not larger than what the reference subject shows.
+    /// The difference is within the noise of the reference subject.
     Noise,
-    /// No number of samples as small as these makes anybody sure.
+    /// There are too few samples for a conclusion.
     TooFew,
 }
 
 impl Verdict {
-    /// Whether the difference is real.
+    /// Whether the difference is significant.
     pub fn is_real(self) -> bool {
         matches!(self, Verdict::Worse | Verdict::Better | Verdict::Changed)
     }
@@ -90,23 +90,23 @@ impl Verdict {
 /// Why two runs cannot be compared.
 #[derive(Debug, Error)]
 pub enum CompareError {
-    /// They measured different things.
-    #[error("the first is a run of `{a}`, the second of `{b}`: only runs of the same benchmark have common figures")]
+    /// The runs are of different benchmarks.
+    #[error("the first is a run of `{a}`, the second of `{b}`: cannot compare different benchmarks")]
     OtherBench {
         /// The first run's benchmark.
         a: String,
         /// The second run's benchmark.
         b: String,
     },
-    /// They measured the same things at different settings.
-    #[error("no subject and metric has the same settings in both: measure again with those of one of them")]
+    /// The runs have no settings in common.
+    #[error("the runs have no measurement in common: rerun with the same settings")]
     NothingCommon,
 }
 
 /// Compares two runs: `b` is better or worse than `a`.
 ///
 /// # Errors
-/// If they have no figure in common.
+/// [`CompareError`] if the runs have no measurement in common.
 pub fn compare(a: &Results, b: &Results) -> Result<Comparison, CompareError> {
     if a.bench != b.bench {
         return Err(CompareError::OtherBench { a: a.bench.clone(), b: b.bench.clone() });
@@ -161,8 +161,8 @@ fn conditions(a: &Results, b: &Results) -> Vec<String> {
         [
             ("version", run.version.clone()),
             ("kernel", run.host.kernel.clone()),
-            ("processor", run.host.cpu.clone().unwrap_or_default()),
-            ("processors", run.host.cpus.to_string()),
+            ("CPU", run.host.cpu.clone().unwrap_or_default()),
+            ("CPUs", run.host.cpus.to_string()),
             ("memory", format!("{} MiB", run.host.memory_mib)),
             ("settings", describe(&run.settings)),
         ]
@@ -184,8 +184,8 @@ const COLUMNS: [Column; 9] = [
 ];
 
 impl Comparison {
-    /// The table: the real differences, or all figures, the largest change first; then a line that
-    /// sums up.
+    /// A table of the significant differences, or of all measurements, the largest change first,
+    /// followed by a summary line.
     pub fn table(&self, all: bool) -> String {
         let mut shown: Vec<&Difference> =
             self.figures.iter().filter(|figure| all || figure.verdict.is_real()).collect();
@@ -202,13 +202,13 @@ impl Comparison {
         text
     }
 
-    /// How many figures differ, and how many would by chance.
+    /// How many measurements differ, and how many would by chance.
     fn sum(&self) -> String {
         let count =
             |wanted: &dyn Fn(Verdict) -> bool| self.figures.iter().filter(|figure| wanted(figure.verdict)).count();
         let judged = self.figures.len() - count(&|verdict| verdict == Verdict::TooFew);
         let mut text = format!(
-            "{} of {} figures differ; by chance alone, up to {:.0} would. {} have too few samples to tell.",
+            "{} of {} measurements differ; by chance alone, up to {:.0} would. {} have too few samples to tell.",
             count(&Verdict::is_real),
             judged,
             (judged as f64 * (1.0 - CONFIDENCE)).ceil(),
@@ -279,12 +279,12 @@ mod tests {
         assert_eq!((skep.a, skep.b), (10.2, 10.2 * 1.5));
         assert!((skep.change - 5.1).abs() < 0.11 && skep.low < skep.change && skep.change < skep.high, "{skep:?}");
         assert_eq!(compare(&b, &a).unwrap().figures[2].verdict, Verdict::Better);
-        assert!(comparison.table(false).contains("1 of 3 figures differ"));
+        assert!(comparison.table(false).contains("1 of 3 measurements differ"));
         assert_eq!(comparison.unmatched, 1);
     }
 
     #[test]
-    fn runs_without_common_figures_are_refused() {
+    fn runs_without_common_measurements_are_rejected() {
         let a = run("dispatch", vec![row("skep", &[1.0])]);
         let other = compare(&a, &run("smoke", vec![row("skep", &[1.0])])).unwrap_err();
         assert!(matches!(&other, CompareError::OtherBench { b, .. } if b == "smoke"));
@@ -293,7 +293,7 @@ mod tests {
     }
 
     proptest! {
-        /// A figure is never better or worse than itself, whatever its samples are.
+        /// A measurement is never better or worse than itself, whatever its samples are.
         #[test]
         fn a_run_does_not_differ_from_itself(samples in prop::collection::vec(-1e6..1e6, 1..60)) {
             let a = run("dispatch", vec![row("skep", &samples)]);

@@ -1,7 +1,7 @@
 //! Draws plots as SVG.
 //!
-//! Lines differ in colour, dashes and marks, so that they can be told apart in black and white.
-//! Each is labelled at its end, where a reader looks for its name.
+//! Lines differ in colour, dashes and markers, so that they can be told apart in black and white.
+//! Each is labelled at its end.
 
 use std::f64::consts::TAU;
 use std::fmt::Write as _;
@@ -17,24 +17,24 @@ use crate::axis::Axis;
 use crate::picture::{Line, Picture};
 use crate::quantity::scaled;
 
-/// Twice the size at which a browser shows it, because the library only knows whole pixels.
+/// Twice the displayed size, because the library supports only whole pixels.
 const WIDTH: i32 = 1040;
 const HEIGHT: i32 = 740;
 const TEXT: i32 = 26;
-/// How wide a letter is on average, as a share of the text's size.
+/// The average letter width, as a share of the font size.
 const LETTER: f64 = 0.56;
-/// The distance of labels from one below the other.
+/// The vertical distance between labels.
 const LINE: i32 = 36;
 const MARK: i32 = 9;
 
-/// A colour, and the one that takes its place on a dark page.
+/// A colour, and its replacement in dark mode.
 struct Ink(RGBColor, &'static str);
 
 const PAPER: Ink = Ink(RGBColor(0xFF, 0xFF, 0xFF), "#15191E");
 const TITLE: Ink = Ink(RGBColor(0x16, 0x1B, 0x20), "#F1F4F6");
 const NOTE: Ink = Ink(RGBColor(0x55, 0x60, 0x6A), "#A9B4BD");
 const GRID: Ink = Ink(RGBColor(0xDE, 0xE3, 0xE7), "#323A42");
-/// Of the lines. Neighbours also differ in brightness.
+/// Line colours. Neighbours also differ in brightness.
 const LINES: [Ink; 8] = [
     Ink(RGBColor(0x0B, 0x5F, 0xA5), "#6CB4F5"),
     Ink(RGBColor(0xD0, 0x5A, 0x1E), "#FF9A68"),
@@ -45,7 +45,7 @@ const LINES: [Ink; 8] = [
     Ink(RGBColor(0x0D, 0x80, 0x8B), "#56CBD6"),
     Ink(RGBColor(0x45, 0x50, 0x5A), "#C3CCD3"),
 ];
-/// Lengths of dashes and of the gaps between them; the first is a whole line.
+/// Dash and gap lengths; the first is a solid line.
 const DASHES: [(i32, i32); 4] = [(0, 0), (22, 10), (6, 8), (34, 8)];
 
 type Canvas<'a> = DrawingArea<SVGBackend<'a>, Shift>;
@@ -62,7 +62,7 @@ impl Ranged for Axis {
     }
 
     fn key_points<Hint: KeyPointHint>(&self, hint: Hint) -> Vec<f64> {
-        // There are no lines between those with labels.
+        // No minor grid lines.
         if hint.weight().allow_light_points() { Vec::new() } else { self.lines() }
     }
 
@@ -71,7 +71,7 @@ impl Ranged for Axis {
     }
 }
 
-/// Rules for a style sheet that make the pictures fit a dark page.
+/// CSS rules that adapt the plots to dark mode.
 pub(crate) fn dark_rules() -> String {
     let mut rules = String::new();
     for Ink(RGBColor(red, green, blue), dark) in [PAPER, TITLE, NOTE, GRID].iter().chain(&LINES) {
@@ -81,10 +81,10 @@ pub(crate) fn dark_rules() -> String {
     rules
 }
 
-/// The picture as an SVG document.
+/// Renders the plot as an SVG document.
 ///
 /// # Errors
-/// If the library refuses something.
+/// The plotting library fails.
 pub(crate) fn draw(picture: &Picture) -> Result<String, Failure> {
     let mut svg = String::new();
     {
@@ -104,7 +104,7 @@ pub(crate) fn draw(picture: &Picture) -> Result<String, Failure> {
     ))
 }
 
-/// Text for XML and HTML.
+/// Escapes text for XML and HTML.
 pub(crate) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
@@ -144,7 +144,7 @@ fn marks(canvas: &Canvas<'_>, picture: &Picture) -> Result<(), Failure> {
     }
     let mut ends = Vec::new();
     for (index, line) in picture.lines.iter().enumerate() {
-        // Apart from each other, so that intervals do not hide each other.
+        // Offset the lines, so that their intervals do not overlap.
         let aside = (2 * index as i32 + 1 - picture.lines.len() as i32) * if picture.connected { 3 } else { 10 };
         let place = |position, value| {
             let (x, y) = place(position, value);
@@ -195,7 +195,7 @@ fn bar(canvas: &Canvas<'_>, picture: &Picture, line: &Line, place: &dyn Fn(f64, 
     Ok(())
 }
 
-/// A thin line with a short one across each end. Below the size of a mark, it would only be a blot.
+/// An error bar. Omitted if it is smaller than a marker.
 fn interval(canvas: &Canvas<'_>, ends: [Point; 2], ink: RGBColor) -> Result<(), Failure> {
     let [low, high] = ends;
     let (wide, tall) = ((high.0 - low.0).abs(), (high.1 - low.1).abs());
@@ -267,7 +267,7 @@ fn mark(canvas: &Canvas<'_>, (x, y): Point, style: usize) -> Result<(), Failure>
 }
 
 fn font(size: f64) -> TextStyle<'static> {
-    // The back end writes sizes smaller by this factor.
+    // The backend scales font sizes down by this factor.
     let style = if size > 1.0 { FontStyle::Bold } else { FontStyle::Normal };
     ("sans-serif", f64::from(TEXT) * size * 1.24, style).into_font().into()
 }
@@ -284,7 +284,7 @@ fn write(
     Ok(())
 }
 
-/// About how wide the longest text is.
+/// The approximate width of the longest text.
 fn widest<'t>(texts: impl Iterator<Item = &'t String>) -> i32 {
     let letters = texts.map(|text| text.chars().count()).max().unwrap_or(0);
     (letters as f64 * f64::from(TEXT) * LETTER) as i32

@@ -1,4 +1,4 @@
-//! The machine that was measured on.
+//! The host on which a benchmark ran.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde::{Deserialize, Serialize};
 
-/// Kernel settings that change how fast packets and connections are.
+/// Sysctls that affect network performance.
 const SYSCTLS: [&str; 7] = [
     "net.core.bpf_jit_enable",
     "net.core.bpf_jit_harden",
@@ -19,37 +19,37 @@ const SYSCTLS: [&str; 7] = [
 
 const CPU: &str = "/sys/devices/system/cpu";
 
-/// What somebody must know of a machine to argue with figures from it. What the machine does not
-/// tell is absent.
+/// The host properties needed to interpret its results. Properties that the host does not expose
+/// are absent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Host {
     /// The release of the kernel.
     pub kernel: String,
-    /// The model of the processor.
+    /// The CPU model.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu: Option<String>,
-    /// How many processors this process may use.
+    /// The number of CPUs that this process may use.
     pub cpus: usize,
     /// The machine's memory.
     pub memory_mib: u64,
-    /// How the kernel chooses the processor's frequency.
+    /// The CPU frequency governor.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub governor: Option<String>,
-    /// Whether the processor may exceed its nominal frequency.
+    /// Whether turbo boost is enabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub turbo: Option<bool>,
-    /// Whether the machine is a virtual one. Others on the same hardware may then disturb it.
+    /// Whether the host is a VM, which noisy neighbours may disturb.
     pub virtualised: bool,
-    /// How many tasks wanted a processor in the minute before the start.
+    /// The one-minute load average at the start.
     pub load_at_start: f64,
     /// Kernel settings by their sysctl names.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub sysctls: BTreeMap<String, String>,
-    /// Mitigations of the processor's faults that cost time in the kernel, by the fault.
+    /// Mitigations that cost kernel time, by CPU vulnerability.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub mitigations: BTreeMap<String, String>,
-    /// Versions of the programs that took part.
+    /// Versions of the tools that took part.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub tools: BTreeMap<String, String>,
 }
@@ -81,8 +81,8 @@ impl Host {
         }
     }
 
-    /// Adds the version of a program: the first line that it prints with `argument`. Without the
-    /// program nothing is added.
+    /// Records a tool's version: the first line that it prints with `argument`. A missing tool is
+    /// skipped.
     pub fn add_tool(&mut self, program: &str, argument: &str) {
         let Ok(output) = Command::new(program).arg(argument).output() else { return };
         let text = if output.stdout.is_empty() { output.stderr } else { output.stdout };
@@ -93,7 +93,7 @@ impl Host {
     }
 }
 
-/// Those that add work to each system call, context switch or indirect call.
+/// The mitigations that add work to each system call, context switch or indirect call.
 fn mitigations() -> BTreeMap<String, String> {
     let faults = fs::read_dir(format!("{CPU}/vulnerabilities")).into_iter().flatten().flatten();
     let read = |entry: fs::DirEntry| {

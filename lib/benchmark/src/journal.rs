@@ -1,4 +1,4 @@
-//! What a run has measured so far, so that it can be interrupted.
+//! A journal of completed measurements, from which an interrupted run resumes.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -12,8 +12,8 @@ use crate::world::World;
 
 const FILE: &str = "journal.jsonl";
 
-/// A file in the output directory: the run's start, then a line of JSON for each world. When the run
-/// ends, results.json takes its place.
+/// A file in the output directory: the run's header, then a line of JSON for each world. When the
+/// run ends, results.json replaces it.
 #[derive(Debug)]
 pub struct Journal {
     directory: PathBuf,
@@ -22,7 +22,7 @@ pub struct Journal {
     done: Vec<Settings>,
 }
 
-/// Why a run can neither start nor continue.
+/// Why a run cannot start or resume.
 #[derive(Debug, Error)]
 pub enum JournalError {
     /// A file cannot be read or written.
@@ -30,41 +30,41 @@ pub enum JournalError {
     Io {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         #[source]
         source: io::Error,
     },
     /// An interrupted run would be lost.
-    #[error("{} is of an interrupted run: continue it with --resume, or delete it", path.display())]
+    #[error("{} is from an interrupted run: continue it with --resume, or delete it", path.display())]
     Exists {
         /// The journal.
         path: PathBuf,
     },
-    /// There is nothing to continue.
-    #[error("{} does not exist, so there is no run to continue: leave --resume away", path.display())]
+    /// There is no run to resume.
+    #[error("{} does not exist, so there is no run to continue: omit --resume", path.display())]
     Missing {
-        /// Where a journal would be.
+        /// The expected path of the journal.
         path: PathBuf,
     },
-    /// A line is no JSON, or not what belongs there.
-    #[error("{}, line {line}, is damaged: delete the line, or the file to start again", path.display())]
+    /// A line is not valid JSON, or has the wrong schema.
+    #[error("{}, line {line}, is corrupt: delete the line, or the file to start again", path.display())]
     Damaged {
         /// The journal.
         path: PathBuf,
         /// The line's number, from 1.
         line: usize,
-        /// What is wrong.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
-    /// Figures of both runs could not stand side by side.
-    #[error("{} is of a run with {theirs}, not {ours}: continue it with its settings, or delete it", path.display())]
+    /// The runs' results would not be comparable.
+    #[error("{} is from a run with {theirs}, not {ours}: continue it with its settings, or delete it", path.display())]
     Differs {
         /// The journal.
         path: PathBuf,
-        /// What the interrupted run has.
+        /// The interrupted run's value.
         theirs: String,
-        /// What this one has.
+        /// This run's value.
         ours: String,
     },
     /// The results cannot be written.
@@ -76,7 +76,7 @@ impl Journal {
     /// Starts a run in a directory, which is created if necessary.
     ///
     /// # Errors
-    /// If the directory contains an interrupted run, or cannot be written.
+    /// [`JournalError`] if the directory contains an interrupted run, or cannot be written.
     pub fn create(directory: &Path, start: Results) -> Result<Journal, JournalError> {
         let path = directory.join(FILE);
         if path.exists() {
@@ -91,12 +91,12 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Continues the interrupted run in a directory. `start` is as for [`Journal::create`]; the start
-    /// of the interrupted run takes its place. A half-written last line is removed.
+    /// Resumes the interrupted run in a directory. `start` is as for [`Journal::create`], and is
+    /// replaced by the interrupted run's. A partial last line is removed.
     ///
     /// # Errors
-    /// If there is no such run, if it was on another machine or with other settings, or if its file
-    /// is damaged.
+    /// [`JournalError`] if there is no such run, it had another host or other settings, or its file
+    /// is corrupt.
     pub fn resume(directory: &Path, start: &Results) -> Result<Journal, JournalError> {
         let path = directory.join(FILE);
         let failed = |source| JournalError::Io { path: path.clone(), source };
@@ -128,10 +128,10 @@ impl Journal {
         self.done.contains(world)
     }
 
-    /// Records a world, once all of it was measured.
+    /// Records a fully measured world.
     ///
     /// # Errors
-    /// If the file cannot be written.
+    /// [`JournalError::Io`] if the file cannot be written.
     pub fn add(&mut self, world: World) -> Result<(), JournalError> {
         let path = self.directory.join(FILE);
         self.append(&path, serde_json::to_string(&world))?;
@@ -140,7 +140,7 @@ impl Journal {
         Ok(())
     }
 
-    /// What was measured so far.
+    /// The results so far.
     pub fn results(&self) -> &Results {
         &self.results
     }
@@ -148,7 +148,7 @@ impl Journal {
     /// Ends the run: writes results.json, and removes the journal.
     ///
     /// # Errors
-    /// If a file cannot be written; the journal then stays.
+    /// A file cannot be written. The journal is then kept.
     pub fn finish(mut self) -> Result<Results, JournalError> {
         self.results.end();
         self.results.write(&self.directory.join("results.json"))?;
@@ -167,11 +167,11 @@ impl Journal {
     }
 }
 
-/// In what two runs differ so that one cannot continue the other: theirs, then ours.
+/// The difference that prevents resuming a run: theirs, then ours.
 fn difference(theirs: &Results, ours: &Results) -> Option<(String, String)> {
     let pairs = [theirs, ours].map(|run| {
         let settings = format!("the settings {}", describe(&run.settings));
-        let host = format!("kernel {} and {} processors", run.host.kernel, run.host.cpus);
+        let host = format!("kernel {} and {} CPUs", run.host.kernel, run.host.cpus);
         let version = format!("Skep {}", run.version);
         [format!("schema {}", run.schema), version, format!("the bench {}", run.bench), settings, host]
     });
@@ -217,7 +217,7 @@ mod tests {
         assert!(journal.has(&settings([("services", 1)])) && !journal.has(&settings([("services", 100)])));
         assert_eq!(journal.results().seed, seed);
         journal.add(world(100)).unwrap();
-        // What was cut does not harm what follows.
+        // The truncated line does not corrupt later ones.
         drop(journal);
         let results = Journal::resume(directory.path(), &start(5)).unwrap().finish().unwrap();
         assert_eq!(results.rows.len(), 2);

@@ -1,9 +1,9 @@
-//! What every benchmark of Skep uses: the schema of its results, the order of its turns, a journal
-//! from which an interrupted run continues, and statistics.
+//! The library behind Skep's benchmarks: the results schema, the order of turns, a journal from
+//! which an interrupted run resumes, and statistics.
 //!
-//! [`Results`] is a whole run. It consists of [`Row`]s, one for each figure, with a sample for each
-//! turn. A [`World`] is what is measured at once, at one set of [`Settings`]: its subjects take
-//! [`Turns`], so that all of them meet the same machine. Ratios are therefore taken round by round.
+//! [`Results`] is a whole run. It has one [`Row`] per measurement, with a sample for each turn. A
+//! [`World`] is everything measured at one set of [`Settings`]: its subjects take [`Turns`], so
+//! that all of them see the same host conditions. Ratios are therefore taken round by round.
 //!
 //! Nothing here starts threads or measures anything itself.
 

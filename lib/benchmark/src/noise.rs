@@ -1,4 +1,4 @@
-//! How much the machine moves by itself.
+//! Estimates the host's measurement noise.
 
 use std::collections::BTreeMap;
 
@@ -6,17 +6,16 @@ use crate::results::Results;
 use crate::row::{Row, Settings};
 use crate::summary::Summary;
 
-/// By how much the figures of the reference subject differ although nothing of it changed: the
-/// largest of its medians in all worlds of all runs, compared with the smallest. With a single
-/// world it is the width of the median's interval.
+/// The variation of the reference subject, which never changes: the largest of its medians in all
+/// worlds of all runs, compared with the smallest. With a single world it is the width of the
+/// median's interval.
 ///
-/// Sizes, which are settings with numbers, do not matter to the reference. Names do: it may be far
-/// or near.
+/// Numeric settings (sizes) do not affect the reference. Named ones do, e.g. far or near.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Noise(BTreeMap<(String, String), f64>);
 
 impl Noise {
-    /// The noise of runs, all of them taken together.
+    /// The combined noise of several runs.
     pub fn of<'a>(runs: impl IntoIterator<Item = &'a Results>) -> Noise {
         let mut figures: BTreeMap<_, Vec<Summary>> = BTreeMap::new();
         for run in runs {
@@ -36,13 +35,13 @@ impl Noise {
         Noise(figures.into_iter().filter_map(|(key, summaries)| Some((key, share(summaries)?))).collect())
     }
 
-    /// The share by which a figure may differ without a cause, e.g. 0.02. It is 0 if the reference
-    /// does not have this figure.
+    /// The relative noise of a measurement, e.g. 0.02. It is 0 if the reference lacks this
+    /// measurement.
     pub fn share(&self, row: &Row) -> f64 {
         self.0.get(&key(row)).copied().unwrap_or(0.0)
     }
 
-    /// The smallest and the largest noise of any figure; `None` without a reference.
+    /// The smallest and the largest noise of any measurement; `None` without a reference.
     pub fn range(&self) -> Option<(f64, f64)> {
         let least = self.0.values().copied().min_by(f64::total_cmp)?;
         Some((least, self.0.values().copied().max_by(f64::total_cmp)?))
@@ -62,7 +61,7 @@ mod tests {
     use crate::{Results, Row, Unit};
 
     #[test]
-    fn noise_is_how_far_the_reference_moved() {
+    fn noise_is_the_variation_of_the_reference() {
         let row = |services: u32, samples: [f64; 3]| {
             Row::new("direct", "connect_p50", Unit::Microseconds, samples.to_vec()).with("services", services)
         };

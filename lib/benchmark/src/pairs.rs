@@ -1,14 +1,13 @@
-//! Figures that were not taken in the same rounds.
+//! Compares unpaired samples, which were not taken in the same rounds.
 
 use crate::summary::{CONFIDENCE, Summary, middle};
 
-/// With more samples than these together, the normal distribution is close enough.
+/// Above this total number of samples, the normal approximation is close enough.
 const EXACT_MAX: usize = 50;
 
-/// How two figures compare, by the values of all pairs of their samples: the median of these
-/// (Hodges and Lehmann), and an interval by the distribution of Mann and Whitney's U. With few
-/// samples, the interval contains all pairs, and its confidence is less than 95 %. `None` if one
-/// has no samples.
+/// Compares two measurements over all pairs of their samples: the median (the Hodges-Lehmann
+/// estimator), and an interval from the Mann-Whitney U distribution. With few samples, the interval
+/// contains all pairs, and its confidence is below 95%. `None` if one has no samples.
 pub(crate) fn compare_all(a: &[f64], b: &[f64], value: impl Fn(f64, f64) -> f64) -> Option<Summary> {
     let mut values: Vec<f64> = a.iter().flat_map(|a| b.iter().map(|b| value(*a, *b))).collect();
     values.sort_by(f64::total_cmp);
@@ -18,8 +17,8 @@ pub(crate) fn compare_all(a: &[f64], b: &[f64], value: impl Fn(f64, f64) -> f64)
     Some(Summary { median, low, high, confidence, n: a.len().min(b.len()) })
 }
 
-/// How many pairs are outside the interval at each side, and its confidence: the most with which it
-/// is still 95 %.
+/// The most pairs that can lie outside the interval on each side at 95% confidence, and the actual
+/// confidence.
 fn outer_pairs(n: usize, m: usize) -> (usize, f64) {
     if n + m > EXACT_MAX {
         let (n, m) = (n as f64, m as f64);

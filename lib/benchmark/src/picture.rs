@@ -1,4 +1,4 @@
-//! What belongs into a plot: its lines, with their points.
+//! The contents of a plot: its lines and their points.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,35 +16,35 @@ use crate::unit::Unit;
 #[derive(Debug)]
 pub(crate) struct Picture {
     pub(crate) title: String,
-    /// The line below the title: what the marks are.
+    /// The line below the title, which explains the markers.
     pub(crate) subtitle: String,
-    /// The next line: the settings that all figures have.
+    /// The next line: the settings that all measurements have.
     pub(crate) settings: String,
-    /// What the axis below shows; empty for bars.
+    /// The label of the x axis; empty for bars.
     pub(crate) below: String,
     pub(crate) unit: Unit,
     pub(crate) lines: Vec<Line>,
-    /// The axis of the figures.
+    /// The axis of the measured values.
     pub(crate) figures: Axis,
-    /// The axis of what they depend on.
+    /// The axis of the independent variable.
     pub(crate) places: Axis,
     /// Whether there is one place for each line.
     pub(crate) bars: bool,
-    /// Whether points that follow each other are connected.
+    /// Whether consecutive points are connected.
     pub(crate) connected: bool,
 }
 
-/// One subject's figures.
+/// One subject's measurements.
 #[derive(Debug)]
 pub(crate) struct Line {
     pub(crate) name: String,
-    /// Which colour, dashes and marks.
+    /// Selects the colour, dashes and markers.
     pub(crate) style: usize,
     /// Positions on the axis of places, in order.
     pub(crate) points: Vec<(f64, Summary)>,
 }
 
-/// A figure that is shown, and where.
+/// A plotted measurement and its position.
 struct Shown<'a> {
     row: &'a Row,
     place: Value,
@@ -52,7 +52,7 @@ struct Shown<'a> {
 }
 
 impl Picture {
-    /// `None` if the results have no such figures.
+    /// `None` if the results have no such measurements.
     pub(crate) fn new(results: &Results, plot: &Plot) -> Option<Picture> {
         let mut shown: Vec<Shown<'_>> = results.rows.iter().filter_map(|row| select(row, plot)).collect();
         choose_sizes(&mut shown, plot);
@@ -75,8 +75,8 @@ impl Picture {
         let figures = Axis::of_values(&ends, unit, if plot.kind == PlotKind::Bars { 50.0 } else { 5.0 });
         let mut subtitle = vec![spread(&shown).to_owned()];
         match unit.more_is_better() {
-            Some(true) => subtitle.push("more is better".to_owned()),
-            Some(false) => subtitle.push("less is better".to_owned()),
+            Some(true) => subtitle.push("higher is better".to_owned()),
+            Some(false) => subtitle.push("lower is better".to_owned()),
             None => {}
         }
         subtitle.extend(figures.logarithmic.then(|| "logarithmic".to_owned()));
@@ -145,8 +145,8 @@ fn choose_sizes(shown: &mut Vec<Shown<'_>>, plot: &Plot) {
     }
 }
 
-/// The settings that all figures have, and the lines: name, style and figures. Settings that differ
-/// belong to the names of the lines.
+/// The settings that all measurements have, and the lines: name, style and measurements. Settings
+/// that differ belong to the names of the lines.
 fn group(results: &Results, plot: &Plot, shown: &[Shown<'_>]) -> (Settings, Vec<(String, usize, Vec<usize>)>) {
     let mut values: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for (name, value) in shown.iter().flat_map(|shown| &shown.row.settings) {
@@ -187,7 +187,7 @@ fn group(results: &Results, plot: &Plot, shown: &[Shown<'_>]) -> (Settings, Vec<
     (common, lines)
 }
 
-/// What the lines through the marks are.
+/// Describes the error bars.
 fn spread(shown: &[Shown<'_>]) -> &'static str {
     let sure = shown.iter().filter(|shown| shown.summary.is_sure()).count();
     if sure == shown.len() {
@@ -218,7 +218,7 @@ fn against(places: &[&Value]) -> (Axis, bool) {
     }
 }
 
-/// The axis of quantiles, which gives each nine the same room.
+/// A quantile axis, on which each further nine gets the same width.
 fn quantiles(places: &[&Value]) -> Axis {
     let mut percents: Vec<f64> = places.iter().filter_map(|place| place.as_f64()).collect();
     percents.sort_by(f64::total_cmp);
@@ -267,7 +267,7 @@ mod tests {
         assert_eq!(lines, [("skep", 1), ("direct", 0)]);
         assert_eq!(picture.lines[0].points.iter().map(|point| point.0).collect::<Vec<_>>(), [0.0, 2.0, 4.0]);
         assert!(picture.settings == "endpoints=25" && picture.connected, "{picture:?}");
-        assert_eq!(picture.subtitle, "Median and range of few samples · less is better");
+        assert_eq!(picture.subtitle, "Median and range of few samples · lower is better");
         assert!(Picture::new(&run, &Plot { metric: "other".to_owned(), ..plot }).is_none());
     }
 

@@ -1,15 +1,15 @@
-//! How long a run still takes.
+//! Estimates the remaining time of a run.
 
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// The time left of a run, estimated from what its worlds were expected to take and what they took.
+/// The remaining time of a run, from the estimated and the actual durations of its worlds.
 #[derive(Debug)]
 pub struct Progress {
     expected: Vec<Duration>,
     /// How many worlds were done, and how many of these in this process.
     done: usize,
-    /// What the worlds that were measured in this process were expected to take, and took.
+    /// The estimated and the actual duration of the worlds that this process measured.
     measured: Duration,
     took: Duration,
     since: Instant,
@@ -22,13 +22,13 @@ impl Progress {
         Progress { expected, done: 0, measured: Duration::ZERO, took: Duration::ZERO, since: Instant::now() }
     }
 
-    /// The next world was already measured, before the run was interrupted.
+    /// Skips a world that was measured before the run was interrupted.
     pub fn pass(&mut self) {
         self.done += 1;
         self.since = Instant::now();
     }
 
-    /// The next world has been measured.
+    /// Records that the next world has been measured.
     pub fn finish(&mut self) {
         self.finish_after(self.since.elapsed());
         self.since = Instant::now();
@@ -40,7 +40,7 @@ impl Progress {
         self.done += 1;
     }
 
-    /// What the remaining worlds will take: their estimates, corrected by how wrong these were.
+    /// The estimates of the remaining worlds, scaled by the error so far.
     pub fn left(&self) -> Duration {
         let left: Duration = self.expected.iter().skip(self.done).sum();
         if self.measured.is_zero() {
@@ -58,7 +58,7 @@ impl fmt::Display for Progress {
     }
 }
 
-/// A duration to about a tenth.
+/// A duration rounded to about a tenth.
 pub(crate) fn rough(duration: Duration) -> String {
     let seconds = duration.as_secs_f64();
     match seconds {
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn long_times_are_rounded() {
+    fn long_durations_are_rounded() {
         assert_eq!([40, 130, 9_000].map(|seconds| rough(Duration::from_secs(seconds))), ["40 s", "2 min", "2.5 h"]);
     }
 }

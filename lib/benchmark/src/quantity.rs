@@ -1,4 +1,4 @@
-//! Numbers as people read them.
+//! Human-readable numbers.
 
 use crate::unit::Unit;
 
@@ -12,7 +12,7 @@ pub(crate) fn number(value: f64) -> String {
     format!("{value:.decimals$}")
 }
 
-/// Up to three significant digits without zeros at the end, with a comma at each thousand.
+/// Up to three significant digits, without trailing zeros, with thousands separators.
 pub(crate) fn short(value: f64) -> String {
     let magnitude = if value == 0.0 { 0 } else { value.abs().log10().floor() as i32 };
     let decimals = usize::try_from((2 - magnitude).clamp(0, 6)).unwrap_or(0);

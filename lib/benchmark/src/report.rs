@@ -1,4 +1,4 @@
-//! A run as a page that needs nothing else.
+//! Renders a run as a self-contained HTML page.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -15,10 +15,10 @@ use crate::row::describe;
 use crate::table::{AIMS, Column, FIGURES, LEGEND, figures, left_out, ratio_legend};
 
 const STYLE: &str = include_str!("report.css");
-/// More figures than these are folded.
+/// Tables with more rows than this are collapsed.
 const OPEN_MAX: usize = 40;
 
-/// Why there is no report.
+/// Why the report cannot be written.
 #[derive(Debug, Error)]
 pub enum ReportError {
     /// A file cannot be written.
@@ -26,7 +26,7 @@ pub enum ReportError {
     Io {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -35,7 +35,7 @@ pub enum ReportError {
     Draw {
         /// The plot's name.
         plot: String,
-        /// Why.
+        /// The cause.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
@@ -45,7 +45,7 @@ pub enum ReportError {
 /// Returns the page's path.
 ///
 /// # Errors
-/// If a file cannot be written.
+/// [`ReportError`] if a plot cannot be drawn or a file cannot be written.
 pub fn write_report(results: &Results, directory: &Path) -> Result<PathBuf, ReportError> {
     let write = |name: &str, text: &str| {
         let path = directory.join(name);
@@ -84,7 +84,7 @@ fn page(results: &Results, pictures: &[(&Plot, String)]) -> String {
     }
     let missing = left_out(results);
     if !missing.is_empty() {
-        html.push_str("<section>\n<h2>What was left out</h2>\n");
+        html.push_str("<section>\n<h2>Skipped</h2>\n");
         html.push_str(&list(&missing));
         html.push_str("</section>\n");
     }
@@ -94,10 +94,10 @@ fn page(results: &Results, pictures: &[(&Plot, String)]) -> String {
     html
 }
 
-/// When, where and how.
+/// The date, the version, the host and its noise.
 fn summary(results: &Results) -> String {
     let host = &results.host;
-    let cpu = host.cpu.as_deref().unwrap_or("unknown processor");
+    let cpu = host.cpu.as_deref().unwrap_or("unknown CPU");
     let machine = if host.virtualised { "virtual machine" } else { "machine" };
     let text = format!(
         "{}, Skep {}, kernel {}, {machine} with {} × {cpu} and {} of memory.",
@@ -119,12 +119,12 @@ fn summary(results: &Results) -> String {
 fn noise(results: &Results) -> String {
     match (Noise::of([results]).range(), &results.reference) {
         (Some((least, most)), Some(reference)) => format!(
-            "The machine's noise: {reference} never changes, and its figures still differed by {:.1} % to {:.1} %, \
-             depending on the figure.",
+            "Host noise: {reference} never changes, and its results still differed by {:.1} % to {:.1} %, \
+             depending on the metric.",
             100.0 * least,
             100.0 * most
         ),
-        _ => "The machine's noise was not measured.".to_owned(),
+        _ => "Host noise was not measured.".to_owned(),
     }
 }
 
@@ -147,7 +147,7 @@ fn table(results: &Results) -> String {
     let open = if rows.len() > OPEN_MAX { "" } else { " open" };
     let ratio = results.baseline.as_deref().map(ratio_legend).unwrap_or_default();
     let mut html = format!(
-        "<section>\n<h2>Figures</h2>\n<p>{LEGEND} {}</p>\n<details{open}><summary>{} figures</summary>\n\
+        "<section>\n<h2>Results</h2>\n<p>{LEGEND} {}</p>\n<details{open}><summary>{} results</summary>\n\
          <div class=\"wide\"><table>\n{}",
         escape(&ratio),
         rows.len(),
@@ -174,7 +174,7 @@ fn class(column: Column) -> &'static str {
     if let Column::Number(_) = column { " class=\"number\"" } else { "" }
 }
 
-/// What a reader needs to repeat the run, or to argue with it.
+/// The details needed to reproduce or assess the run.
 fn method(results: &Results) -> String {
     let host = &results.host;
     let mut html = "<section>\n<h2>Method</h2>\n".to_owned();
@@ -246,10 +246,10 @@ mod tests {
     }
 
     #[test]
-    fn the_report_needs_nothing_else() {
+    fn the_report_is_self_contained() {
         let directory = tempfile::tempdir().unwrap();
         let page = fs::read_to_string(write_report(&results(), directory.path()).unwrap()).unwrap();
-        // The only address is the name of SVG's namespace, which nobody fetches.
+        // The only URL is the SVG namespace, which is never fetched.
         let page = page.replace("xmlns=\"http://www.w3.org/2000/svg\"", "");
         for reference in ["://", "src=", "href=", "url(", "@import", "<script", "<link"] {
             assert!(!page.contains(reference), "{reference}");

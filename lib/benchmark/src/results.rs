@@ -1,4 +1,4 @@
-//! A whole run, as results.json has it.
+//! A whole run, as stored in results.json.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -15,12 +15,11 @@ use crate::row::{Row, Settings, Skipped};
 use crate::turns::Turns;
 use crate::world::World;
 
-/// The version of results.json that is written and read. It changes with each change that old
-/// readers would misunderstand.
+/// The schema version of results.json. It is incremented for each incompatible change.
 pub const SCHEMA: u64 = 1;
 
-/// Everything that a run measured, and what a reader must know to judge it. `docs/benchmarks.md`
-/// describes the fields for readers of results.json.
+/// All measurements of a run, with the context needed to assess them. `docs/benchmarks.md`
+/// describes the fields of results.json.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Results {
     /// [`SCHEMA`].
@@ -29,7 +28,7 @@ pub struct Results {
     pub bench: String,
     /// The question that it answers.
     pub question: String,
-    /// The command that made this.
+    /// The command that produced the results.
     pub command: String,
     /// Skep's version.
     pub version: String,
@@ -39,45 +38,45 @@ pub struct Results {
     pub ended: Option<Timestamp>,
     /// The machine.
     pub host: Host,
-    /// Decides the order of turns ([`Turns`]).
+    /// Seeds the order of turns ([`Turns`]).
     pub seed: u64,
-    /// What was asked for; those of a row are its own.
+    /// The requested settings. Each row has its own.
     pub settings: Settings,
-    /// How it was measured: a paragraph each.
+    /// The method, one paragraph per entry.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub method: Vec<String>,
     /// The subject that the others are compared with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub baseline: Option<String>,
-    /// The subject that never changes. What its figures move by is the machine's noise.
+    /// The subject that never changes. Its variation is the host's noise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reference: Option<String>,
-    /// What the report shows as pictures.
+    /// The plots of the report.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub plots: Vec<Plot>,
-    /// What figures should be.
+    /// The targets for the measurements.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aims: Vec<Aim>,
-    /// What was left out.
+    /// The skipped measurements.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<Skipped>,
-    /// The figures.
+    /// The measurements.
     pub rows: Vec<Row>,
 }
 
-/// Why something is no results.json, or no figure.
+/// Why results cannot be read or written.
 #[derive(Debug, Error)]
 pub enum ResultsError {
-    /// It cannot be read or written.
+    /// The file cannot be read or written.
     #[error("{}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// It is of another version of Skep.
+    /// The file has another schema version.
     #[error("{} has schema {found}, and this version of Skep reads schema {SCHEMA}: measure again", path.display())]
     Schema {
         /// The file.
@@ -85,29 +84,29 @@ pub enum ResultsError {
         /// Its version.
         found: u64,
     },
-    /// A program that measures printed something else.
-    #[error("no figure: {line:?}")]
+    /// A measuring process printed a line that is not a row.
+    #[error("invalid result line: {line:?}")]
     Line {
-        /// What it printed.
+        /// The line.
         line: String,
-        /// Where it differs from a row.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
-    /// It is something else.
-    #[error("{} is no results.json, as `skep bench` and `./x bench` write it", path.display())]
+    /// The file is not a results.json.
+    #[error("{} is not a results.json from `skep bench` or `./x bench`", path.display())]
     Malformed {
         /// The file.
         path: PathBuf,
-        /// Where it differs.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
 }
 
 impl Results {
-    /// The start of a run on this machine, without figures. `program` is what the user typed before
-    /// the arguments, e.g. `./x`.
+    /// Starts a run on this host, without measurements. `program` is what the user typed before the
+    /// arguments, e.g. `./x`.
     pub fn begin(program: &str, bench: &str, question: &str) -> Results {
         let arguments = std::env::args().skip(1);
         let command: Vec<String> = std::iter::once(program.to_owned()).chain(arguments).collect();
@@ -132,21 +131,22 @@ impl Results {
         }
     }
 
-    /// The run is over.
+    /// Marks the run as finished.
     pub fn end(&mut self) {
         self.ended = Some(Timestamp::now());
     }
 
-    /// Adds what was measured at once.
+    /// Adds the measurements of a world.
     pub fn add(&mut self, world: World) {
         self.rows.extend(world.rows);
         self.skipped.extend(world.skipped);
     }
 
-    /// Adds what a program printed with [`Row::print`]. Rows without a subject get this one.
+    /// Adds the rows that a process printed with [`Row::print`]. Rows without a subject get this
+    /// one.
     ///
     /// # Errors
-    /// If a line is something else.
+    /// [`ResultsError::Line`] if a line is not a row.
     pub fn add_lines(&mut self, subject: &str, text: &str) -> Result<(), ResultsError> {
         for line in text.lines() {
             let mut row: Row =
@@ -162,7 +162,7 @@ impl Results {
     /// Reads a results.json, or the one in a directory.
     ///
     /// # Errors
-    /// If it cannot be read, or is not one of this schema.
+    /// [`ResultsError`] if the file cannot be read, is malformed, or has another schema.
     pub fn read(path: &Path) -> Result<Results, ResultsError> {
         let path = if path.is_dir() { path.join("results.json") } else { path.to_owned() };
         let text = fs::read_to_string(&path).map_err(|source| ResultsError::Io { path: path.clone(), source })?;
@@ -177,7 +177,7 @@ impl Results {
     /// Writes results.json.
     ///
     /// # Errors
-    /// If the file cannot be written.
+    /// [`ResultsError::Io`] if the file cannot be written.
     pub fn write(&self, path: &Path) -> Result<(), ResultsError> {
         let text = serde_json::to_vec_pretty(self)
             .map_err(|source| ResultsError::Malformed { path: path.to_owned(), source })?;
@@ -194,7 +194,7 @@ mod tests {
     use crate::{Unit, World, settings};
 
     #[test]
-    fn what_was_written_is_read() {
+    fn results_round_trip() {
         let directory = tempfile::tempdir().unwrap();
         let mut results = Results::begin("skep", "dispatch", "How fast is a Service?");
         let mut world = World::new(settings([("services", 10)]));

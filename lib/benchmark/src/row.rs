@@ -1,4 +1,4 @@
-//! One figure, and what was left out.
+//! A single measurement, and skipped measurements.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::pairs::compare_all;
 use crate::{Summary, Unit};
 
-/// What a figure was taken at, e.g. `services=10000 endpoints=25`.
+/// The settings of a measurement, e.g. `services=10000 endpoints=25`.
 pub type Settings = BTreeMap<String, Value>;
 
 /// Settings from pairs.
@@ -21,7 +21,7 @@ pub fn settings<V: Into<Value>>(pairs: impl IntoIterator<Item = (&'static str, V
     pairs.into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect()
 }
 
-/// Settings as people read them: `endpoints=25 services=10000`.
+/// Formats settings as `endpoints=25 services=10000`.
 pub(crate) fn describe(settings: &Settings) -> String {
     let pairs: Vec<String> = settings.iter().map(|(name, value)| format!("{name}={}", plain(value))).collect();
     pairs.join(" ")
@@ -32,17 +32,17 @@ pub(crate) fn plain(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// One figure of one subject.
+/// One measurement of one subject.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Row {
-    /// Who was measured, e.g. `skep` or `iptables`.
+    /// The subject, e.g. `skep` or `iptables`.
     pub subject: String,
-    /// What was measured, e.g. `connect_p99`. Quantiles of one distribution have the same name
-    /// before `_p`, and their percentage after it.
+    /// The metric, e.g. `connect_p99`. Quantiles of one distribution have the same name before
+    /// `_p`, and their percentage after it.
     pub metric: String,
-    /// In what the samples are counted.
+    /// The unit of the samples.
     pub unit: Unit,
-    /// What the figure was taken at.
+    /// The settings of the measurement.
     #[serde(default, skip_serializing_if = "Settings::is_empty")]
     pub settings: Settings,
     /// A value for each round, in the order of the rounds.
@@ -50,20 +50,19 @@ pub struct Row {
 }
 
 impl Row {
-    /// A figure without settings.
+    /// A measurement without settings.
     pub fn new(subject: &str, metric: &str, unit: Unit, samples: Vec<f64>) -> Row {
         Row { subject: subject.to_owned(), metric: metric.to_owned(), unit, settings: Settings::new(), samples }
     }
 
-    /// The same figure with one setting more.
+    /// Adds a setting.
     #[must_use]
     pub fn with(mut self, name: &str, value: impl Into<Value>) -> Row {
         self.settings.insert(name.to_owned(), value.into());
         self
     }
 
-    /// Prints the figure as a line of JSON, for the program that started this one
-    /// ([`crate::Results::add_lines`]).
+    /// Prints the row as a line of JSON, for the parent process ([`crate::Results::add_lines`]).
     pub fn print(&self) {
         // A row has only text and numbers.
         println!("{}", serde_json::to_string(self).unwrap_or_default());
@@ -74,8 +73,8 @@ impl Row {
         Summary::of(&self.samples)
     }
 
-    /// This figure divided by another one: round by round, because both met the same machine in a
-    /// round. If they did not take the same number of turns, all samples are compared with all.
+    /// Divides this measurement by another, round by round, because both saw the same host
+    /// conditions in a round. If their numbers of turns differ, all pairs of samples are compared.
     /// `None` if one has no samples, or if the other is ever zero.
     pub fn over(&self, other: &Row) -> Option<Summary> {
         if other.samples.contains(&0.0) {
@@ -88,22 +87,22 @@ impl Row {
         Summary::of(&ratios)
     }
 
-    /// Whether the figure was taken at these settings, and perhaps others beside them.
+    /// Whether the row's settings include these.
     pub fn is_at(&self, settings: &Settings) -> bool {
         settings.iter().all(|(name, value)| self.settings.get(name) == Some(value))
     }
 }
 
-/// What was not measured.
+/// A skipped measurement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Skipped {
-    /// Who; empty if all subjects were left out.
+    /// The subject; empty if all were skipped.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub subject: String,
-    /// At which settings; empty if at all.
+    /// The settings; empty if it was skipped at all settings.
     #[serde(default, skip_serializing_if = "Settings::is_empty")]
     pub settings: Settings,
-    /// Why, as a sentence without a full stop.
+    /// The reason, as a sentence without a full stop.
     pub reason: String,
 }
 

@@ -1,4 +1,4 @@
-//! The median of a figure, and where the true one is.
+//! The median of a measurement, and its confidence interval.
 
 /// The confidence that intervals have if there are enough samples.
 pub(crate) const CONFIDENCE: f64 = 0.95;
@@ -14,8 +14,8 @@ pub struct Summary {
     pub low: f64,
     /// The upper end of the interval.
     pub high: f64,
-    /// How sure it is that the interval contains the true median. It is less than 0.95 with fewer
-    /// than six samples; the interval then contains all of them.
+    /// The probability that the interval contains the true median. It is below 0.95 with fewer than
+    /// six samples; the interval then contains all of them.
     pub confidence: f64,
     /// The number of samples.
     pub n: usize,
@@ -32,7 +32,7 @@ impl Summary {
         Some(Summary { median: middle(&sorted)?, low, high, confidence, n })
     }
 
-    /// Whether the interval is a 95 % one.
+    /// Whether the interval has 95% confidence.
     pub fn is_sure(&self) -> bool {
         self.confidence >= CONFIDENCE
     }
@@ -45,9 +45,9 @@ pub(crate) fn middle(sorted: &[f64]) -> Option<f64> {
     Some(if n % 2 == 1 { upper } else { (sorted[n / 2 - 1] + upper) / 2.0 })
 }
 
-/// How many samples on each side are outside the interval, and its confidence: the most samples
-/// with which it is still a 95 % one. The true median is below the k+1st of n samples if at most k
-/// of them are below it, each with probability 1/2.
+/// The most samples that can lie outside the interval on each side at 95% confidence, and the
+/// actual confidence. The true median is below the k+1st of n samples if at most k of them are
+/// below it, each with probability 1/2.
 fn interval(n: usize) -> (usize, f64) {
     if n == 0 {
         return (0, 0.0);

@@ -1,4 +1,4 @@
-//! Figures as a table, in the terminal and in the report.
+//! Measurements as a table, in the terminal and in the report.
 
 use std::collections::HashMap;
 
@@ -37,15 +37,14 @@ pub(crate) const FIGURES: [Column; 8] = [
     Column::Text("SETTINGS"),
 ];
 
-/// What the columns mean.
+/// Explains the columns.
 pub(crate) const LEGEND: &str = "INTERVAL contains the true median with a confidence of 95 %; with less than six \
                                  samples (N) it is the whole range, and less sure.";
 
 pub(crate) const AIMS: [Column; 4] =
     [Column::Text("VERDICT"), Column::Text("AIM"), Column::Number("WORST"), Column::Text("SETTINGS")];
 
-/// All figures in the terminal's columns, with what they mean, and whether they are as they should
-/// be.
+/// Formats all measurements for the terminal, with a legend and the verdicts on their aims.
 pub fn table(results: &Results) -> String {
     let mut text = render(&FIGURES, figures(results));
     text.push_str(&format!("\n\n{LEGEND}"));
@@ -59,11 +58,11 @@ pub fn table(results: &Results) -> String {
     text
 }
 
-/// What the ratios mean.
+/// Explains the ratios.
 pub(crate) fn ratio_legend(baseline: &str) -> String {
     format!(
-        "RATIO is the figure divided by that of {baseline}, round by round; ≈ where the difference is not certain or \
-         within the machine's noise."
+        "RATIO is the result divided by that of {baseline}, round by round; ≈ where the difference is not certain or \
+         within the host's noise."
     )
 }
 
@@ -77,7 +76,7 @@ pub(crate) fn aims(results: &Results) -> Vec<(bool, [String; 4])> {
     judged.map(cells).collect()
 }
 
-/// The cells of all figures.
+/// The cells of all measurements.
 pub(crate) fn figures(results: &Results) -> Vec<[String; 8]> {
     let noise = Noise::of([results]);
     let baseline = results.baseline.as_deref();
@@ -102,7 +101,7 @@ pub(crate) fn figures(results: &Results) -> Vec<[String; 8]> {
     results.rows.iter().filter_map(cells).collect()
 }
 
-/// Empty with one sample, which has none.
+/// Empty for a single sample.
 fn interval(summary: &Summary) -> String {
     if summary.n < 2 { String::new() } else { format!("{} – {}", number(summary.low), number(summary.high)) }
 }
@@ -130,7 +129,7 @@ pub(crate) fn render<const N: usize>(columns: &[Column; N], rows: Vec<[String; N
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// What was left out, a line each.
+/// The skipped measurements, one per line.
 pub(crate) fn left_out(results: &Results) -> Vec<String> {
     let name = |subject: &str, settings: &Settings| match (subject, settings.is_empty()) {
         ("", true) => "everything".to_owned(),

@@ -1,4 +1,4 @@
-//! Whose turn it is.
+//! The order in which subjects are measured.
 
 use std::ops::Range;
 
@@ -9,14 +9,14 @@ use rand::{RngExt, SeedableRng};
 /// One measurement of one subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Turn {
-    /// The round, from 0; `None` for the warm-up, whose figures do not count.
+    /// The round, from 0; `None` for the warm-up, whose measurements do not count.
     pub round: Option<usize>,
-    /// The subject's place in the bench's list.
+    /// The subject's index in the benchmark's list.
     pub subject: usize,
 }
 
-/// The turns of all subjects: a warm-up, then rounds in which each has one turn, in a random order
-/// of its own. What disturbs the machine for a while thus disturbs all subjects.
+/// The turns of all subjects: a warm-up, then rounds in which each has one turn, in random order. A
+/// temporary disturbance of the host thus affects all subjects.
 #[derive(Debug)]
 pub struct Turns {
     subjects: usize,

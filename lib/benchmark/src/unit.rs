@@ -1,10 +1,10 @@
-//! In what figures are counted.
+//! Units of measurement.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The unit of a figure. Its name in results.json is the one that people read.
+/// The unit of a measurement. Its name in results.json is also its display name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Unit {
     /// Nanoseconds.
@@ -25,16 +25,16 @@ pub enum Unit {
     /// 2^20 bytes.
     #[serde(rename = "MiB")]
     Mebibytes,
-    /// Things, e.g. failed connections or instructions.
+    /// A count, e.g. of failed connections or instructions.
     #[serde(rename = "1")]
     Count,
-    /// Things in a second.
+    /// A count per second.
     #[serde(rename = "1/s")]
     PerSecond,
-    /// 10^9 bits in a second.
+    /// 10^9 bits per second.
     #[serde(rename = "Gbit/s")]
     Gigabits,
-    /// One figure divided by another.
+    /// One measurement divided by another.
     #[serde(rename = "ratio")]
     Ratio,
 }
@@ -56,7 +56,7 @@ impl Unit {
         }
     }
 
-    /// Whether more is better; `None` where it depends on what is counted.
+    /// Whether higher is better; `None` if that depends on the metric.
     pub fn more_is_better(self) -> Option<bool> {
         match self {
             Unit::Nanoseconds | Unit::Microseconds | Unit::Milliseconds | Unit::Seconds => Some(false),

@@ -1,35 +1,35 @@
-//! What is measured at once.
+//! A group of measurements with the same settings.
 
 use serde::{Deserialize, Serialize};
 
 use crate::row::{Row, Settings, Skipped};
 use crate::unit::Unit;
 
-/// The figures that are taken at one set of settings, e.g. with 10,000 Services. An interrupted run
-/// continues after the last complete world.
+/// The measurements that are taken at one set of settings, e.g. with 10,000 Services. An
+/// interrupted run continues after the last complete world.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct World {
-    /// Those of all its rows.
+    /// The settings of all its rows.
     pub settings: Settings,
-    /// What was measured.
+    /// The measurements.
     pub rows: Vec<Row>,
-    /// What was not.
+    /// The skipped measurements.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<Skipped>,
 }
 
 impl World {
-    /// An empty world. Its settings become those of each of its rows.
+    /// An empty world. Its settings apply to each of its rows.
     pub fn new(settings: Settings) -> World {
         World { settings, ..World::default() }
     }
 
-    /// Adds a sample to a figure, which is made if it does not exist.
+    /// Adds a sample to a measurement, creating it if needed.
     pub fn add(&mut self, subject: &str, metric: &str, unit: Unit, sample: f64) {
         self.add_at(subject, metric, unit, &Settings::new(), sample);
     }
 
-    /// Adds a sample to a figure that has settings beside those of the world.
+    /// Adds a sample to a measurement that has settings in addition to the world's.
     pub fn add_at(&mut self, subject: &str, metric: &str, unit: Unit, settings: &Settings, sample: f64) {
         let mut all = self.settings.clone();
         all.extend(settings.clone());
@@ -54,7 +54,7 @@ mod tests {
     use crate::{Unit, settings};
 
     #[test]
-    fn samples_are_collected_by_figure() {
+    fn samples_are_collected_by_metric() {
         let mut world = World::new(settings([("services", 100)]));
         for sample in [1.0, 2.0] {
             world.add("skep", "connect_p50", Unit::Microseconds, sample);

@@ -11,7 +11,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 
-/// Replaces a file, unless it already has this content. So a daemon can restart on a full disk.
+/// Replaces a file, unless it already has this content, so that a daemon can restart on a full
+/// disk.
 ///
 /// # Errors
 /// The directory is missing or not writable, or the disk is full.
@@ -22,10 +23,10 @@ pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     write_with(path, mode, |file| file.write_all(content))
 }
 
-/// Replaces a file by what `fill` writes. The file gets `mode`, whatever the umask is.
+/// Replaces a file with the output of `fill`. The file gets `mode`, regardless of the umask.
 ///
 /// # Errors
-/// Those of `fill`, and of [`write()`].
+/// `fill` fails, or as for [`write()`].
 pub fn write_with(path: &Path, mode: u32, fill: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
     let temporary = path.with_added_extension("new");
     // An existing file would keep its owner, and a symbolic link would be followed.

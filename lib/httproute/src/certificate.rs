@@ -11,17 +11,16 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 /// Reads the PEM of a TLS Secret.
 ///
 /// # Errors
-/// Which of the two is not valid, or that they do not belong together.
+/// The certificate or the key is invalid, or they do not match.
 pub fn certified_key(chain: &str, key: &str) -> Result<CertifiedKey, String> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain.as_bytes()).collect();
-    let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or("tls.crt has no certificate in PEM")?;
-    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| "tls.key has no private key in PEM")?;
+    let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or("tls.crt contains no PEM certificate")?;
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| "tls.key contains no PEM private key")?;
     CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())
         .map_err(|error| format!("tls.crt and tls.key are not a usable pair: {error}"))
 }
 
-/// Whether a client can use a certificate: it has the name, and a kind of key that the client
-/// knows.
+/// Whether a certificate has the name that a client asks for, and a key type that it supports.
 pub(crate) fn suits(key: &Arc<CertifiedKey>, hello: &ClientHello<'_>) -> bool {
     let has_name = |name: &str| {
         let parsed = ParsedCertificate::try_from(key.cert.first()?).ok()?;

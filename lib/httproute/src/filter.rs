@@ -1,4 +1,4 @@
-//! Filters: changes of headers, redirects and rewrites.
+//! Filters: header changes, redirects and rewrites.
 
 use http::header::{HOST, LOCATION};
 use http::request::Parts;
@@ -6,7 +6,7 @@ use http::uri::{Authority, PathAndQuery};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use serde::{Deserialize, Serialize};
 
-/// They say where a message ends. Connections are shared, so no route may change them.
+/// Framing headers. Connections are shared, so no route may change them.
 const FRAMING: [&str; 4] = ["connection", "content-length", "transfer-encoding", "upgrade"];
 
 /// `HTTPRouteFilter`.
@@ -53,14 +53,14 @@ struct PathModifier {
     replace_prefix_match: Option<String>,
 }
 
-/// Where the client has sent a request.
+/// The scheme, host and port to which the client sent a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin<'a> {
     /// `http` or `https`.
     pub scheme: &'static str,
     /// In lower case, without a port.
     pub host: &'a str,
-    /// The listener's.
+    /// The listener's port.
     pub port: u16,
 }
 
@@ -88,8 +88,8 @@ impl Filter {
         paths.any(|path| path.replace_prefix_match.is_some())
     }
 
-    /// Changes a request, of whose path the rule's prefix took `prefix_len` bytes. Returns the
-    /// answer if the request goes no further.
+    /// Modifies a request. The rule's prefix matched `prefix_len` bytes of its path. Returns a
+    /// response if the request is not forwarded.
     pub(crate) fn on_request(
         &self,
         request: &mut Parts,
@@ -104,7 +104,7 @@ impl Filter {
             (None, Some(rewrite)) => rewrite.rewrite(request, prefix_len).map(|()| None),
             (None, None) => Ok(None),
         };
-        // The filter was checked, so the new path is too long.
+        // The filter was validated, so the only possible error is a path that is too long.
         done.unwrap_or_else(|_| Response::builder().status(StatusCode::URI_TOO_LONG).body(()).ok())
     }
 
@@ -125,7 +125,7 @@ impl HeaderModifier {
     fn check(&self) -> Result<(), String> {
         let written = || self.set.iter().chain(&self.add);
         if let Some(header) = written().find(|header| header.parse().is_none()) {
-            return Err(format!("{:?} is no valid header, or its value is not", header.name));
+            return Err(format!("invalid header name or value: {:?}", header.name));
         }
         let mut names = written().map(|header| &header.name).chain(&self.remove);
         let framing = names.find(|name| FRAMING.contains(&name.to_ascii_lowercase().as_str()));
@@ -156,7 +156,7 @@ impl UrlModifier {
             (paths.flatten().all(is_path), "path must begin with /, and have no query"),
             (self.hostname.iter().all(is_host), "hostname must be a name without a port"),
             (matches!(self.scheme.as_deref(), None | Some("http" | "https")), "scheme must be http or https"),
-            (matches!(self.status_code, None | Some(301..=303 | 307 | 308)), "statusCode must be that of a redirect"),
+            (matches!(self.status_code, None | Some(301..=303 | 307 | 308)), "statusCode must be a redirect status"),
         ];
         checks.into_iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, why)| Err(why.to_owned()))
     }

@@ -1,4 +1,4 @@
-//! Hostnames with wildcards. The empty one stands for all.
+//! Hostnames with wildcards. The empty hostname matches all.
 
 /// The hostnames that match a host, the most specific first.
 pub(crate) fn candidates(host: &str) -> impl Iterator<Item = String> {

@@ -1,8 +1,8 @@
-//! The routes of Gateways and Ingresses, and what they do with a request.
+//! The routing rules of Gateways and Ingresses, and their evaluation.
 //!
 //! The control plane translates each Gateway, HTTPRoute and Ingress into a [`Part`]. A proxy holds
 //! all parts in a [`Table`], which finds the rule of a request and the certificate of a connection.
-//! Matches and filters have the fields and the meaning that they have in the Gateway API.
+//! Matches and filters follow the Gateway API.
 //!
 //! Invariants:
 //! * a change of one part touches only the hostnames that it names;

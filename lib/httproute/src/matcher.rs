@@ -1,4 +1,4 @@
-//! Which requests a rule takes.
+//! Matches requests against rules.
 
 use http::request::Parts;
 use http::{HeaderName, Method};
@@ -45,7 +45,7 @@ enum Pattern {
     Prefix(String),
 }
 
-/// A [`Match`] that is ready for requests.
+/// A compiled [`Match`].
 pub(crate) struct Matcher {
     path: Pattern,
     method: Option<Method>,
@@ -53,18 +53,18 @@ pub(crate) struct Matcher {
     query: Vec<(String, Pattern)>,
 }
 
-/// The match with the greatest one wins.
+/// The match with the greatest precedence wins.
 pub(crate) type Precedence = (u8, usize, bool, usize, usize);
 
 impl Pattern {
     fn new(kind: &str, value: &str) -> Result<Self, String> {
         let compile = |text: &str| {
             let compiled = RegexBuilder::new(text).size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build();
-            compiled.map_err(|error| format!("value is no usable regular expression: {error}"))
+            compiled.map_err(|error| format!("value is not a valid regular expression: {error}"))
         };
         match kind {
             "Exact" => Ok(Self::Exact(value.to_owned())),
-            // Alone first, so that its brackets cannot pair with those around it.
+            // Compile it alone first, so that its brackets cannot pair with the wrapping ones.
             "RegularExpression" => compile(value).and_then(|_| compile(&format!("^(?:{value})$"))).map(Self::Regex),
             other => Err(format!("type is {other:?}, but must be Exact or RegularExpression")),
         }
@@ -74,7 +74,7 @@ impl Pattern {
         let normal = || {
             normalize(&path.value)
                 .map(|normal| canonical(&normal).into_owned())
-                .ok_or_else(|| format!("value {:?} is no absolute path", path.value))
+                .ok_or_else(|| format!("value {:?} is not an absolute path", path.value))
         };
         match path.r#type.as_str() {
             "PathPrefix" => Ok(Self::Prefix(normal()?.trim_end_matches('/').to_owned())),
@@ -121,7 +121,7 @@ impl Matcher {
         })
     }
 
-    /// As the Gateway API has it. It leaves the place of regular expressions open.
+    /// The Gateway API's precedence, which leaves the rank of regular expressions unspecified.
     pub(crate) fn precedence(&self) -> Precedence {
         let (kind, len) = match &self.path {
             Pattern::Exact(_) => (3, 0),
@@ -131,12 +131,12 @@ impl Matcher {
         (kind, len, self.method.is_some(), self.headers.len(), self.query.len())
     }
 
-    /// How much of a path the prefix takes.
+    /// The length of the matched path prefix.
     pub(crate) fn prefix_len(&self) -> usize {
         if let Pattern::Prefix(prefix) = &self.path { prefix.len() } else { 0 }
     }
 
-    /// `path` is the canonical form of the request's.
+    /// `path` is the canonical form of the request's path.
     pub(crate) fn matches(&self, path: &str, request: &Parts) -> bool {
         let has_header = |(name, pattern): &(HeaderName, Pattern)| {
             let values = request.headers.get_all(name).iter();

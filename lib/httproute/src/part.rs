@@ -1,4 +1,4 @@
-//! What the control plane tells the proxies, and what they report.
+//! The configuration that the control plane sends to the proxies, and their reports.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,16 +16,16 @@ pub const NAMESPACE: &str = "skep-ingress";
 pub const PART_KEY: &str = "part.json";
 /// A node with this annotation runs the proxy. The annotation gives it no permission.
 pub const PROXY_ANNOTATION: &str = "ingress.skep.io/proxy";
-/// The annotation in which a node has its [`Report`].
+/// The node annotation that holds its [`Report`].
 pub const REPORT_ANNOTATION: &str = "ingress.skep.io/sockets";
 
-/// Where a node listens for each [`Socket`], by the socket's text.
+/// A node's listen addresses for each [`Socket`], by the socket's string form.
 pub type Report = BTreeMap<String, Vec<SocketAddr>>;
 
 /// A port of a Gateway.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Socket {
-    /// `namespace/name`, or a word for what all Ingresses share.
+    /// `namespace/name`, or a fixed name that all Ingresses share.
     pub gateway: String,
     /// The port that clients connect to.
     pub port: u16,
@@ -37,11 +37,11 @@ impl fmt::Display for Socket {
     }
 }
 
-/// What one object adds to the proxies. Its references are resolved and permitted.
+/// One object's contribution to the proxy configuration. Its references are resolved and permitted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Part {
-    /// When the object was created, and its `namespace/name`. Of equal rules, the lowest wins.
+    /// The object's creation time and `namespace/name`. Among equal rules, the lowest rank wins.
     pub rank: (i64, String),
     /// For an Ingress, the hosts that its namespace owns. Only the control plane reads them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -60,25 +60,25 @@ impl Part {
     }
 }
 
-/// Takes the requests of a socket for which no other listener has a more specific hostname.
+/// Handles the requests on a socket for which no other listener has a more specific hostname.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Listener {
-    /// Where it listens.
+    /// The listening socket.
     pub socket: Socket,
     /// A name, a wildcard such as `*.example.com`, or empty for all.
     pub hostname: String,
-    /// The same for all listeners of a socket.
+    /// Whether the socket uses TLS. The same for all its listeners.
     pub tls: bool,
 }
 
 /// A certificate, and the clients that get it.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct Certificate {
-    /// The sockets where it is used, each with a hostname as that of a [`Listener`].
+    /// The sockets where it is used, each with a hostname as in a [`Listener`].
     pub hosts: Vec<(Socket, String)>,
-    /// In PEM.
+    /// The certificate chain, in PEM.
     pub chain: String,
-    /// In PEM.
+    /// The private key, in PEM.
     pub key: String,
 }
 
@@ -94,35 +94,35 @@ impl fmt::Debug for Certificate {
 pub struct Route {
     /// The listeners that it is attached to.
     pub listeners: Vec<Listener>,
-    /// At least one, as that of a [`Listener`].
+    /// At least one hostname, as in a [`Listener`].
     pub hostnames: Vec<String>,
     /// Whether `*` stands for one label, as in an Ingress, instead of one or more.
     pub single_label: bool,
-    /// Of equal ones, the first wins.
+    /// The rules. Among equal ones, the first wins.
     pub rules: Vec<Rule>,
 }
 
-/// What happens to the requests that match.
+/// Matches requests, and says how to handle them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rule {
-    /// One must match. A rule without any takes what no other rule of its hostname takes.
+    /// One must match. A rule without matches is the fallback for its hostname.
     pub matches: Vec<Match>,
-    /// They come before those of the backend.
+    /// Filters that run before the backend's.
     pub filters: Vec<Filter>,
-    /// Without any, the answer is 500, unless a filter redirects.
+    /// Without backends, the response is 500, unless a filter redirects.
     pub backends: Vec<Backend>,
-    /// The limit for the whole exchange with the backend.
+    /// The timeout for the whole exchange with the backend.
     pub timeout: Option<Duration>,
 }
 
-/// Where a share of a rule's requests goes.
+/// A weighted destination for a rule's requests.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Backend {
     /// The share, relative to the rule's other backends.
     pub weight: u32,
-    /// `None` if the reference is not valid. Then the answer is 500.
+    /// `None` if the reference is invalid. The response is then 500.
     pub target: Option<Target>,
     /// Filters for this backend alone.
     pub filters: Vec<Filter>,
@@ -135,15 +135,15 @@ pub struct Target {
     pub service: String,
     /// The port's name, which may be empty.
     pub port: String,
-    /// Whether it speaks HTTP/2 without TLS, instead of HTTP/1.1.
+    /// Whether the port speaks HTTP/2 without TLS, instead of HTTP/1.1.
     pub h2c: bool,
 }
 
 impl Rule {
-    /// Checks that a proxy can do what the rule says.
+    /// Checks that a proxy supports the rule.
     ///
     /// # Errors
-    /// The first field that it cannot use, and why.
+    /// A field is invalid or unsupported. The message names the first one.
     pub fn check(&self) -> Result<(), String> {
         for (index, one) in self.matches.iter().enumerate() {
             Matcher::new(one).map_err(|why| format!("matches[{index}].{why}"))?;
@@ -157,7 +157,7 @@ impl Rule {
         }
         check(&self.filters)?;
         if !self.backends.is_empty() && self.filters.iter().any(|filter| filter.r#type == "RequestRedirect") {
-            return Err("backendRefs must be empty beside a RequestRedirect".to_owned());
+            return Err("backendRefs must be empty with a RequestRedirect filter".to_owned());
         }
         let mut filters = self.filters.iter().chain(self.backends.iter().flat_map(|backend| &backend.filters));
         let mut paths = self.matches.iter().filter_map(|one| one.path.as_ref());

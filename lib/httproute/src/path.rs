@@ -1,4 +1,4 @@
-//! Paths of requests.
+//! Request paths.
 
 use std::borrow::Cow;
 
@@ -35,8 +35,8 @@ pub fn normalize(path: &str) -> Option<String> {
 }
 
 /// The form in which paths are compared, as in nginx: also without escapes of `/` and of other
-/// characters that a path may have, and without repeated slashes. So a backend that decodes more
-/// than the proxy does not get a path that belongs to another rule. `path` is normalized.
+/// characters that a path may have, and without repeated slashes. A backend that decodes more than
+/// the proxy thus never gets a path that belongs to another rule. `path` is normalized.
 pub(crate) fn canonical(path: &str) -> Cow<'_, str> {
     if path.bytes().all(is_plain) && !path.contains("//") {
         return path.into();
@@ -52,7 +52,7 @@ pub(crate) fn canonical(path: &str) -> Cow<'_, str> {
     text.into()
 }
 
-/// How many bytes of `path` are the prefix that takes `prefix_len` bytes of its canonical form.
+/// The length of the prefix of `path` that corresponds to `prefix_len` bytes of its canonical form.
 pub(crate) fn prefix_len_in(path: &str, prefix_len: usize) -> usize {
     let (mut bytes, mut taken, mut follows_slash) = (percent_decode_str(path), 0, false);
     let mut at = 0;

@@ -20,14 +20,14 @@ use crate::path::{canonical, prefix_len_in};
 /// 2^64 divided by the golden ratio. Its multiples are spread evenly, also over a few requests.
 const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// What a proxy serves.
+/// A proxy's routing table.
 #[derive(Default)]
 pub struct Table {
     parts: HashMap<String, Arc<Part>>,
     servers: HashMap<Socket, Server>,
 }
 
-/// What the parts say about one socket. Each list is sorted, the winner first.
+/// The configuration of one socket. Each list is sorted, the winner first.
 #[derive(Default)]
 struct Server {
     listeners: Vec<Held<Listener>>,
@@ -51,7 +51,7 @@ struct Counted {
     requests: AtomicU64,
 }
 
-/// The rule of a request, and the backend whose turn it is. It outlives changes of the table.
+/// The matched rule and the selected backend of a request. It outlives changes of the table.
 pub struct Matched {
     rule: Arc<Counted>,
     backend: Option<usize>,
@@ -59,8 +59,8 @@ pub struct Matched {
 }
 
 impl Table {
-    /// Adds or replaces a part. Returns why some of it is left out. That happens only if it comes
-    /// from another release, since the control plane checks parts.
+    /// Adds or replaces a part. Returns errors for the entries that were skipped. The control plane
+    /// validates parts, so that happens only with a part from another release.
     pub fn insert(&mut self, name: &str, part: Part) -> Vec<String> {
         if self.parts.get(name).is_some_and(|held| **held == part) {
             return Vec::new();
@@ -163,10 +163,10 @@ impl Table {
     }
 
     /// Finds the rule for a request with a normalized path. `host` is in lower case and has no
-    /// port. `server_name` is what the client asked for in TLS, or empty; `None` without TLS.
+    /// port. `server_name` is the client's SNI, or empty; `None` without TLS.
     ///
     /// # Errors
-    /// The status of the answer: no rule matches, or the connection is another listener's.
+    /// The HTTP status to return if no rule matches, or the connection belongs to another listener.
     pub fn route(
         &self,
         socket: &Socket,
@@ -243,18 +243,18 @@ impl Matched {
         &self.rule.rule
     }
 
-    /// Where the request goes. `None` if its backend is not valid, or if the rule has none.
+    /// The request's destination. `None` if its backend is invalid, or if the rule has none.
     #[must_use]
     pub fn target(&self) -> Option<&Target> {
         self.backend()?.target.as_ref()
     }
 
-    /// Lets the filters change a request. Returns the answer if it goes no further.
+    /// Applies the filters to a request. Returns a response if the request is not forwarded.
     pub fn filter_request(&self, request: &mut Parts, origin: Origin<'_>) -> Option<Response<()>> {
         self.filters().find_map(|filter| filter.on_request(request, origin, self.prefix_len))
     }
 
-    /// Lets the filters change the headers of an answer.
+    /// Applies the filters to the response headers.
     pub fn filter_response(&self, headers: &mut HeaderMap) {
         self.filters().for_each(|filter| filter.on_response(headers));
     }

@@ -1,4 +1,4 @@
-//! Who is charged for a connection or a request.
+//! The accounts that are charged for connections and requests.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;

@@ -1,11 +1,11 @@
-//! What servers tell nodes and controllers about the rotation of the cluster's keys (ADR 296).
+//! The key rotation state that servers publish to nodes and controllers (ADR 296).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use x509_parser::pem::parse_x509_pem;
 
-/// Where an API server serves its [`ClusterTrust`], as JSON.
+/// The path at which an API server serves its [`ClusterTrust`], as JSON.
 pub const TRUST_PATH: &str = "/skep/trust";
 /// The annotation of a Node with the [`ClusterTrust::version`] that its certificates and its pods'
 /// tokens follow.
@@ -14,7 +14,7 @@ pub const TRUST_ANNOTATION: &str = "skep.io/ca-rotation";
 /// that a rotation replaced. That token works until its key is dropped.
 pub const PREVIOUS_TOKEN_ANNOTATION: &str = "skep.io/previous-token-sha256";
 
-/// The public side of the cluster's keys. Only the bundle is set until the first rotation.
+/// The cluster's public keys. Only the bundle is set until the first rotation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterTrust {
@@ -37,7 +37,7 @@ impl ClusterTrust {
         issuer.is_some_and(|issuer| self.retired_issuers.contains(&issuer))
     }
 
-    /// Whether a JWT names another key than the one that signs now.
+    /// Whether a JWT names a key other than the current signing key.
     #[must_use]
     pub fn is_stale_token(&self, token: &[u8]) -> bool {
         #[derive(Deserialize)]

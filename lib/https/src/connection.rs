@@ -18,8 +18,8 @@ use crate::account::{Account, Source};
 use crate::pool::Pool;
 use crate::quota::{Permit, Quota, Refusal, count_refusal};
 
-/// Connections of one server port whose client has not authenticated. A new one beyond this closes
-/// the oldest one: that of a source with more than an eighth of them, if there is one.
+/// Unauthenticated connections to one server port. At the limit, a new one evicts the oldest,
+/// preferably from a source that holds more than an eighth of them.
 #[doc(alias = "limit")]
 const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 2_048;
 
@@ -33,7 +33,7 @@ const USER_CONNECTIONS_MAX: usize = 10_000;
 #[doc(alias = "limit")]
 const UNAUTHENTICATED_REQUESTS_MAX: usize = 16;
 
-/// How long to wait after a failed accept, whose cause may persist.
+/// The delay after a failed accept, whose cause may persist.
 const ACCEPT_WAIT: Duration = Duration::from_millis(100);
 
 /// The connections of one or more listeners. Clones share the limits.
@@ -95,17 +95,16 @@ pub struct Socket {
 pub struct Busy(Arc<State>);
 
 impl Connections {
-    /// For a port whose clients authenticate. Up to a quarter of `connections_max` is set aside for
-    /// those that have not done so yet, and the rest is a [`Quota`]. `what` is as in
-    /// [`Quota::new`].
+    /// Limits for a port whose clients authenticate. Up to a quarter of `connections_max` is set
+    /// aside for unauthenticated ones, and the rest is a [`Quota`]. `what` is as in [`Quota::new`].
     #[must_use]
     pub fn new(what: &'static str, connections_max: usize) -> Self {
         let unauthenticated = connections_max.div_ceil(4).min(UNAUTHENTICATED_CONNECTIONS_MAX);
         Self::with(what, unauthenticated, connections_max - unauthenticated, CancellationToken::new())
     }
 
-    /// For a port whose clients never authenticate. Idle connections make room before busy ones.
-    /// `stop` cancels [`Connection::closing`] of all of them.
+    /// Limits for a port whose clients never authenticate. Idle connections are evicted before busy
+    /// ones. `stop` cancels [`Connection::closing`] of all of them.
     #[must_use]
     pub fn public(what: &'static str, connections_max: usize, stop: &CancellationToken) -> Self {
         Self::with(what, connections_max, 0, stop.clone())
@@ -131,7 +130,7 @@ impl Connections {
                 },
                 Err(error) if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection");
+                    tracing::warn!(%error, "failed to accept a connection; retrying");
                     if matches!(error.raw_os_error(), Some(nix::libc::EMFILE | nix::libc::ENFILE)) {
                         self.evict(&mut self.table(), None);
                     }
@@ -163,7 +162,7 @@ impl Connections {
     }
 
     fn evict(&self, table: &mut Table, source: Option<Source>) -> bool {
-        // Where clients authenticate, a slow request must not protect one that does not.
+        // On a port with authentication, a slow request must not protect an unauthenticated client.
         let is_idle = |state: &Arc<State>| !self.0.is_public || state.requests.load(Ordering::Relaxed) == 0;
         let Some(state) = table.unauthenticated.evict(source, is_idle) else { return false };
         state.close();
@@ -183,7 +182,7 @@ impl Connection {
         self.state.peer
     }
 
-    /// Who is charged for the connection. `None` until a client has authenticated.
+    /// The account charged for the connection. `None` until a client has authenticated.
     #[must_use]
     pub fn account(&self) -> Option<&Account> {
         self.state.account.get()
@@ -193,7 +192,7 @@ impl Connection {
     /// not evicted.
     ///
     /// # Errors
-    /// The account has too many connections. This one stays unauthenticated.
+    /// A refusal if the account has too many connections. This one stays unauthenticated.
     pub fn authenticate(&self, account: impl FnOnce() -> Account) -> Result<(), Refusal> {
         if self.account().is_some() {
             return Ok(());
@@ -225,7 +224,7 @@ impl Connection {
     /// Like [`Connection::busy`], for a request that may wait before its client is authenticated.
     ///
     /// # Errors
-    /// The connection is unauthenticated and has too many of them.
+    /// A refusal if the connection is unauthenticated and has too many requests in progress.
     pub fn try_busy(&self) -> Result<Busy, Refusal> {
         let busy = self.busy();
         if self.account().is_none() && self.state.requests.load(Ordering::Relaxed) > UNAUTHENTICATED_REQUESTS_MAX {
@@ -235,8 +234,8 @@ impl Connection {
         Ok(busy)
     }
 
-    /// Cancelled when the connection has to make room for another, or at the stop of a public port.
-    /// Its owner must then drop it.
+    /// Cancelled when the connection is evicted, or when a public port stops. Its owner must then
+    /// drop it.
     #[must_use]
     pub fn closing(&self) -> CancellationToken {
         self.state.closing.clone()

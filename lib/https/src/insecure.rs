@@ -1,4 +1,4 @@
-//! TLS to servers whose certificates no CA of the cluster has signed.
+//! TLS without server certificate verification.
 
 use std::sync::Arc;
 

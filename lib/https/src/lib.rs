@@ -1,19 +1,21 @@
-//! HTTP servers for both planes, and the limits that keep one client from taking a whole port.
+//! HTTP servers for the control plane and nodes, with limits that keep one client from exhausting a
+//! port.
 //!
-//! [`serve`] is the entry. It accepts TLS connections and serves HTTP/1.1 or HTTP/2 on them. The
-//! service may depend on the client's certificate. [`Subject`] is the user in a certificate.
-//! [`serve_health`] is for ports without TLS. Listeners with a protocol loop of their own accept
-//! through [`Connections`]. A [`Quota`] divides anything else among [`Account`]s.
-//! [`insecure_client`] is for requests to pods, [`client`] for requests to webhooks and other
-//! servers whose CA is given.
+//! [`serve`] is the entry point. It accepts TLS connections and serves HTTP/1.1 or HTTP/2 on them.
+//! The service may depend on the client's certificate. [`Subject`] is the user in a certificate.
+//! [`serve_health`] is for ports without TLS. Listeners with their own protocol loop accept through
+//! [`Connections`]. A [`Quota`] divides any other resource among [`Account`]s. [`insecure_client`]
+//! is for requests to pods, [`client`] for requests to webhooks and other servers whose CA is
+//! given.
 //!
 //! Invariants:
 //! * A connection is counted until its socket is closed, also after an upgrade.
-//! * Accepting never pauses at a limit: an unauthenticated connection makes room for a new one.
+//! * Accepting never pauses at a limit: a new connection evicts an unauthenticated one.
 //! * A connection is closed if the client does not finish its handshake, its first request or the
 //!   headers of a later request in time, or if it does not authenticate in time.
 //! * A connection with a [`Revoked`] certificate is closed, and never reaches a service again.
-//! * So is one whose certificate is no longer accepted by the [`ClientCas`], after a short drain.
+//! * A connection whose certificate the [`ClientCas`] no longer accept is closed after a short
+//!   drain.
 //! * A panic in a service fails one request.
 //!
 //! Tasks: one for each connection, which ends with [`serve`], and two that wait for the revocation

@@ -1,4 +1,4 @@
-//! The unauthenticated connections of a listener, and which one makes room for a new one.
+//! The unauthenticated connections of a listener, and their eviction order.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -46,9 +46,9 @@ impl<T> Pool<T> {
         Some(member)
     }
 
-    /// Removes the connection that makes room for one from `source`. In order of preference, it is
-    /// the oldest idle one of the largest source above its share, the oldest idle one of all, or
-    /// the oldest one of that source. There always is one if all connections are idle.
+    /// Evicts a connection in favour of one from `source`. In order of preference: the oldest idle
+    /// one of the largest source above its share, the oldest idle one of all, or the oldest one of
+    /// that source. Always succeeds if all connections are idle.
     pub(crate) fn evict(&mut self, source: Option<Source>, is_idle: impl Fn(&T) -> bool) -> Option<T> {
         let share = self.len_max.div_ceil(SHARES);
         let own = source.and_then(|source| self.sources.get(&source)).map_or(0, BTreeSet::len);
@@ -69,7 +69,7 @@ mod tests {
 
     use super::*;
 
-    /// The index of the connection that makes room. Each letter is a source; capitals are busy.
+    /// The index of the evicted connection. Each letter is a source; capitals are busy.
     fn victim(connections: &str, newcomer: u8) -> Option<u64> {
         let source = |letter: u8| Source::from(IpAddr::from([192, 0, 2, letter.to_ascii_lowercase()]));
         let mut pool = Pool::new(16);

@@ -9,7 +9,7 @@ use skep_telemetry::{Counter, Family, Labels, Registry};
 
 use crate::account::Account;
 
-/// Requests that one source may have at an ingress proxy that is three quarters full. Further ones
+/// Concurrent requests of one source at an ingress proxy that is three quarters full. Further ones
 /// get 429.
 #[doc(alias = "limit")]
 const CROWDED_SOURCE_MAX: usize = 16;
@@ -23,8 +23,8 @@ pub fn count_refusal(limit: &str, reason: &str) {
     REFUSALS.get_or_create(&vec![("limit", limit.replace(' ', "_")), ("reason", reason.to_owned())]).inc();
 }
 
-/// `wanted`, but at most `1 / divisor` of the process's limit of open files. The first call raises
-/// the soft limit to the hard limit, as Go's runtime does.
+/// `wanted`, but at most `1 / divisor` of the process's open file limit. The first call raises the
+/// soft limit to the hard limit, as Go's runtime does.
 #[must_use]
 pub fn within_file_limit(wanted: usize, divisor: usize) -> usize {
     static FILES: LazyLock<u64> = LazyLock::new(|| {
@@ -44,7 +44,7 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// Makes a refusal and counts it. `reason` is the label of the metric.
+    /// Creates a refusal and counts it. `reason` is the metric label.
     #[must_use]
     pub fn new(what: &'static str, reason: &str, whose: &dyn std::fmt::Display, limit: usize) -> Self {
         count_refusal(what, reason);
@@ -70,10 +70,10 @@ pub struct Quota(Arc<Shared>);
 struct Shared {
     what: &'static str,
     total_max: usize,
-    /// What accounts without access to the reserve may use together.
+    /// The combined limit of accounts without access to the reserve.
     users_max: usize,
     account_max: usize,
-    /// What an account may have once three quarters of the total are in use.
+    /// The limit per account once three quarters of the total are in use.
     crowded_max: usize,
     used: Mutex<Used>,
 }
@@ -109,8 +109,8 @@ impl Quota {
         }))
     }
 
-    /// A quota for clients that never authenticate: a source gets half. The last quarter is for
-    /// sources that have little, so a few cannot take everything.
+    /// A quota for clients that never authenticate: a source gets at most half. The last quarter is
+    /// for sources with low usage, so a few cannot take everything.
     #[must_use]
     pub fn public(what: &'static str, total_max: usize) -> Self {
         let (account_max, crowded_max) = (total_max.div_ceil(2), CROWDED_SOURCE_MAX);
@@ -124,10 +124,10 @@ impl Quota {
         }))
     }
 
-    /// Takes `amount`. More than an account's limit takes all of that limit.
+    /// Takes `amount`, capped at the account's limit.
     ///
     /// # Errors
-    /// The account's share or the total is used up.
+    /// A [`Refusal`] if the account's share or the total is exhausted.
     pub fn take(&self, account: &Account, amount: usize) -> Result<Permit, Refusal> {
         let Shared { what, total_max, users_max, account_max, crowded_max, .. } = *self.0;
         let amount = amount.min(account_max);

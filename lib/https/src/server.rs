@@ -27,22 +27,22 @@ use crate::revocation::{Revoked, is_revoked_or_watch, refusal};
 use crate::subject::Credential;
 use crate::tls::{Acceptor, ServerTls};
 
-/// The time for a TLS handshake. Then the connection is closed.
+/// The TLS handshake timeout. The connection is then closed.
 #[doc(alias = "limit")]
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time for a connection's first request, and for the headers of each HTTP/1.1 request. Then
-/// the connection is closed.
+/// The timeout for a connection's first request, and for the headers of each HTTP/1.1 request. The
+/// connection is then closed.
 #[doc(alias = "limit")]
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a connection takes new requests while none has authenticated. After the same time
-/// again, it is closed even if a request is in progress.
+/// How long an unauthenticated connection accepts new requests. After twice this duration, it is
+/// closed even if a request is in progress.
 #[doc(alias = "limit")]
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Requests, including reset ones, that a connection takes while none has authenticated. Then the
-/// client must connect again.
+/// Requests, including reset ones, that an unauthenticated connection accepts. The client must then
+/// reconnect.
 #[doc(alias = "limit")]
 pub(crate) const REQUESTS_BEFORE_AUTHENTICATION_MAX: usize = 500;
 
@@ -55,7 +55,7 @@ const HTTP2_STREAMS_MAX: u32 = 250;
 const HTTP1_HEAD_BYTES_MAX: usize = 256 << 10;
 
 /// Connections to all plain HTTP health and metrics ports of a node together, and at most 1/64 of
-/// the limit of open files. A new one beyond this closes an older one.
+/// the open file limit. At the limit, a new connection evicts an older one.
 #[doc(alias = "limit")]
 const HEALTH_CONNECTIONS_MAX: usize = 1_024;
 
@@ -64,7 +64,7 @@ const HEALTH_CONNECTIONS_MAX: usize = 1_024;
 #[doc(alias = "limit")]
 const UNTRUSTED_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The interval of HTTP/2 pings, and the time limit for their answers.
+/// The interval and the timeout of HTTP/2 pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 /// Limits for clients. Listeners with clones of one value share its connections.
@@ -74,10 +74,9 @@ pub struct Limits {
     pub connections: Connections,
     /// Whether every client with a certificate belongs to the control plane, whatever its subject.
     pub trusts_certificates: bool,
-    /// Client certificates that are refused.
+    /// Revoked client certificates.
     pub revoked: Option<Revoked>,
-    /// The time limit for a connection's first request, and for the headers of each HTTP/1.1
-    /// request.
+    /// The timeout for a connection's first request, and for the headers of each HTTP/1.1 request.
     pub header_timeout: Duration,
     /// How long an unauthenticated connection takes requests, and how long they may then continue.
     pub unauthenticated_timeout: Duration,
@@ -86,7 +85,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The usual timeouts, with the arguments of [`Connections::new`].
+    /// The default timeouts, with the arguments of [`Connections::new`].
     #[must_use]
     pub fn new(what: &'static str, connections_max: usize) -> Self {
         Self {
@@ -106,12 +105,13 @@ impl Default for Limits {
     }
 }
 
-/// Accepts connections until `stop`. Requests in progress may then finish within the drain
-/// timeout. `service` makes the service of a connection from the client's certificate, which `tls`
-/// has verified.
+/// Accepts connections until `stop`. Requests in progress may then finish within the drain timeout.
+/// `service` builds the service of a connection from the client's certificate, which `tls` has
+/// verified.
 ///
 /// Requests have their [`Connection`] as an extension. The service must call
-/// [`Connection::authenticate`] for each authenticated request, and answer its refusal.
+/// [`Connection::authenticate`] for each authenticated request, and respond with its refusal, if
+/// any.
 pub async fn serve<F, S, B>(
     listener: TcpListener,
     tls: impl Into<ServerTls>,
@@ -149,7 +149,7 @@ pub async fn serve<F, S, B>(
                 true => Some(Account::ControlPlane),
                 false => credential.map(|Credential { subject, .. }| Account::of(&subject.user, &subject.groups)),
             });
-            // The service tries again, and can tell the client.
+            // The service retries, and can report the refusal to the client.
             let _refused = account.map(|account| connection.authenticate(|| account));
             let service = (!is_revoked).then(|| service(certificate));
             http(stream, connection, limits, stop, service).await;
@@ -220,19 +220,19 @@ where
     drop(listener);
     tasks.close();
     if tokio::time::timeout(limits.drain_timeout, tasks.wait()).await.is_err() {
-        tracing::debug!(connections = tasks.len(), "closed connections that did not finish in time");
+        tracing::debug!(connections = tasks.len(), "drain timed out; closed the remaining connections");
     }
 }
 
-/// What the requests of a connection tell its task.
+/// State that a connection's requests share with its task.
 #[derive(Default)]
 struct Requests {
     count: AtomicUsize,
     too_many: Notify,
 }
 
-/// Serves a connection to its end. After `stop`, it accepts no further requests. A client whose
-/// certificate is revoked has no service.
+/// Serves a connection until it closes. After `stop`, it accepts no further requests. A client
+/// whose certificate is revoked gets no service.
 async fn http<I, S, B>(stream: I, connection: Connection, limits: Limits, stop: CancellationToken, service: Option<S>)
 where
     I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -249,7 +249,7 @@ where
             counted.too_many.notify_one();
         }
         request.extensions_mut().insert(own.clone());
-        // hyper leaves out the body of an answer to HEAD in HTTP/1.1 only.
+        // hyper omits the body of a HEAD response in HTTP/1.1 only.
         let has_no_body = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         answer(service.as_ref().map(|service| service.call(request)), has_no_body)
     });

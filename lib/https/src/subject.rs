@@ -18,7 +18,7 @@ pub struct Subject {
 /// `AllowParsingUserUIDFromCertAuth`).
 pub const UID_ATTRIBUTE: [u64; 8] = [1, 3, 6, 1, 4, 1, 57_683, 2];
 
-/// A client certificate, as far as it identifies its holder.
+/// The identity in a client certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
     /// The name by which it is revoked, in hexadecimal. Certificates with the same user and UID

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 
-/// A time limit that only matters in a failure.
+/// A timeout that expires only if the test fails.
 const SOON: Duration = Duration::from_secs(60);
 
 /// Answers `hello`. The header `user` authenticates, and `upgrade` makes the connection an echo.
@@ -111,7 +111,7 @@ async fn clients_that_do_not_send_their_headers_are_disconnected() {
         stream.write_all(sent.as_bytes()).await.unwrap();
         assert!(!read(&mut stream).await.contains("hello"), "{protocol} {sent:?}");
     }
-    // The time-out also applies between two requests.
+    // The timeout also applies between two requests.
     let mut stream = server.connect("http/1.1").await;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\nGET / HT").await.unwrap();
     assert_eq!(read(&mut stream).await.matches("hello").count(), 1);
@@ -256,7 +256,7 @@ async fn stopping_the_server_ends_its_connections() {
 }
 
 #[tokio::test]
-async fn answers_to_head_have_no_body() {
+async fn head_responses_have_no_body() {
     let server = Server::start(Limits::default()).await;
     let stream = TokioIo::new(server.connect("h2").await);
     let (mut sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await.unwrap();

@@ -47,7 +47,7 @@ impl ClientCas {
     /// [`Credential::fingerprint`]s are accepted until they expire, whoever signed them.
     ///
     /// # Errors
-    /// The bundle has no certificate.
+    /// The bundle contains no certificate.
     pub fn new(bundle_pem: &str, pinned: HashSet<String>) -> Result<Self, BundleError> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(bundle_pem.as_bytes()).flatten());
@@ -92,7 +92,7 @@ impl From<ServerConfig> for ServerTls {
     }
 }
 
-/// Makes the handshakes of one listener.
+/// Performs the handshakes of one listener.
 pub(crate) struct Acceptor {
     tls: ServerTls,
     current: Mutex<Handshakes>,
@@ -103,7 +103,7 @@ pub(crate) struct Acceptor {
 #[derive(Clone)]
 pub(crate) struct Handshakes {
     pub(crate) acceptor: TlsAcceptor,
-    /// The CAs in use, and where changes arrive.
+    /// The CAs in use, and the channel for their updates.
     cas: Option<(ClientCas, watch::Receiver<ClientCas>)>,
 }
 

@@ -11,7 +11,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// The CA bundle has no certificate that can be used.
+/// The CA bundle contains no usable certificate.
 #[derive(Debug, thiserror::Error)]
 #[error("unable to load root certificates: unable to parse bytes as PEM block")]
 pub struct BundleError;
@@ -21,7 +21,7 @@ pub struct BundleError;
 /// servers that ask for a client certificate.
 ///
 /// # Errors
-/// The bundle has no certificate.
+/// [`BundleError`] if the bundle contains no certificate.
 ///
 /// # Panics
 /// Never: ring has cipher suites for the default versions.
@@ -47,8 +47,8 @@ pub fn client(bundle: &[u8], identity: Option<Arc<dyn ResolvesClientCert>>) -> R
     Ok(config)
 }
 
-/// Like webpki, but also accepts a server's certificate that is itself in the bundle. Those that
-/// `openssl req -x509` makes are CA certificates, which webpki refuses for servers.
+/// Like webpki, but also accepts a server certificate that is itself in the bundle.
+/// `openssl req -x509` creates CA certificates, which webpki rejects for servers.
 #[derive(Debug)]
 struct Verifier {
     webpki: Arc<WebPkiServerVerifier>,

@@ -1,4 +1,4 @@
-//! Objects by namespace and name, and the rules by which they are replaced.
+//! The informer cache: objects by namespace and name, and the rules for replacing them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn an_own_write_is_there_at_once_and_told_once() {
+    fn an_own_write_is_visible_at_once_and_notified_once() {
         let mut cache = Cache::default();
         assert!(cache.record(object("a", 5)).is_some());
         assert_eq!(names(&cache), ["a"]);
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_does_not_bring_back_what_is_gone() {
+    fn a_late_response_does_not_resurrect_a_deleted_object() {
         let mut cache = Cache::default();
         cache.on_apply(raw(&object("a", 5)));
         cache.delete(&raw(&object("a", 7)));

@@ -1,5 +1,4 @@
-//! Limits the events about an object, as upstream's `EventCorrelator`: many similar ones become one
-//! event, and a component cannot write without end about the same object.
+//! Aggregates and rate-limits the events about an object, like client-go's `EventCorrelator`.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -12,29 +11,29 @@ use crate::recorder::{EventType, KNOWN_LEN_MAX, REPEATED_WITHIN};
 
 /// From this number on, events that differ only in their message are combined.
 const SIMILAR_MAX: usize = 10;
-/// How many events about an object may be written at once, and the time until one more may be.
+/// The burst of events about one object, and the refill interval.
 const BURST: u32 = 25;
 const REFILL: Duration = Duration::from_secs(300);
 
-/// What happens to an event.
+/// The correlator's decision about an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// It is written.
+    /// The event is written.
     Alone,
-    /// It becomes the latest message of an event that stands for all similar ones.
+    /// The event becomes the latest message of an aggregate of similar events.
     Combined,
-    /// It is dropped.
+    /// The event is dropped.
     Dropped,
 }
 
-/// The UID, or the name if there is none, and the part of the object.
+/// The object's UID, or its name if there is none, and the field path.
 type Subject = (Option<String>, Option<String>);
 
 /// The recent events of one component.
 #[derive(Default)]
 pub(crate) struct Correlator {
-    /// The time at which an object has its whole burst again. Each type has its own, so that normal
-    /// events do not suppress a warning.
+    /// The time at which an object's burst is fully refilled. Each event type has its own, so that
+    /// normal events do not suppress a warning.
     whole_at: HashMap<(Option<String>, EventType), Instant>,
     /// The messages of similar events, and the time of the last one.
     similar: HashMap<(Subject, EventType, &'static str), (HashSet<String>, Instant)>,

@@ -73,8 +73,10 @@ impl<K: DeserializeOwned> Entry<K> {
         if let Some(object) = recent.find(self.id) {
             return Some(object);
         }
-        let object =
-            json.decode().inspect_err(|error| error!(%error, "cannot decode an object from the watch")).ok()?;
+        let object = json
+            .decode()
+            .inspect_err(|error| error!(%error, "failed to decode an object from the watch; ignoring it"))
+            .ok()?;
         let object = Arc::new(object);
         recent.insert(self.id, &object, json.len());
         Some(object)

@@ -1,4 +1,4 @@
-//! Indexes of a cache: its objects by other keys than their names.
+//! Secondary indexes of a cache.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,8 +6,8 @@ use std::sync::Arc;
 use crate::entry::{Entry, RecentlyDecoded};
 use crate::informer::{Informer, Watchable};
 
-/// The objects of an informer by other keys than their names, e.g. pods by node.
-/// [`Informer::index`] makes one. It changes together with the cache, under the same lock.
+/// A secondary index of an informer, e.g. pods by node. [`Informer::index`] creates one. It is
+/// updated together with the cache, under the same lock.
 pub struct Index<K> {
     pub(crate) informer: Informer<K>,
     pub(crate) number: usize,
@@ -30,7 +30,7 @@ impl<K: Watchable> Index<K> {
         self.informer.read(|cache| cache.entries(self.number).objects.keys().cloned().collect())
     }
 
-    /// The largest objects under a key, as few as it takes to leave at most `bytes_max` of JSON.
+    /// The fewest, largest objects under a key whose removal leaves at most `bytes_max` of JSON.
     /// Writes of this process count once the watch has delivered them.
     pub fn largest_beyond(&self, key: &str, bytes_max: usize) -> impl Iterator<Item = Arc<K>> + Send + use<K> {
         let sized = |entry: &Arc<Entry<K>>| (entry.bytes(), Arc::clone(entry));

@@ -135,7 +135,7 @@ impl<K: Watchable> Informer<K> {
             for handler in handlers.iter() {
                 if let (Err(error), Some(object)) = (catch(|| handler(&change)), change.latest()) {
                     let ObjectMeta { namespace, name, .. } = object.meta();
-                    error!(namespace, name, %error, "event handler failed; it misses this change");
+                    error!(namespace, name, %error, "event handler failed; change skipped for this handler");
                 }
             }
         }

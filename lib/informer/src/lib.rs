@@ -9,7 +9,7 @@
 //! each keep only what they need.
 //!
 //! Invariants:
-//! * a cache never goes back: an object is only replaced by a newer resource version, or by a new
+//! * a cache never regresses: an object is only replaced by a newer resource version, or by a new
 //!   list;
 //! * a component's own writes are in its cache before it decides again ([`Informer::record`]). So a
 //!   controller that counts objects never creates one twice. This requires resource versions that

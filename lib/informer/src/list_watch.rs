@@ -51,7 +51,7 @@ impl RawObject {
     /// third of its size.
     ///
     /// # Errors
-    /// The bytes are not an object of this type.
+    /// The bytes do not decode as this type.
     pub fn decode<K: DeserializeOwned>(&self) -> serde_json::Result<K> {
         self.json.decode()
     }
@@ -111,7 +111,7 @@ struct Meta<'a> {
 enum WatchError {
     #[error("cannot open or read the watch")]
     Client(#[from] kube::Error),
-    #[error("the API refused the watch: {why}")]
+    #[error("the API server rejected the watch: {why}")]
     Refused { code: u16, why: String },
     #[error("the watch sent an invalid event")]
     Malformed(#[from] serde_json::Error),
@@ -141,7 +141,7 @@ struct ListMeta {
     next: String,
 }
 
-/// What is watched.
+/// The collection to watch.
 pub struct ListWatch {
     /// Path of the collection, e.g. `/api/v1/pods`.
     pub path: String,
@@ -151,7 +151,7 @@ pub struct ListWatch {
     pub representation: Representation,
 }
 
-/// What the server sends of an object.
+/// The representation in which the server sends objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Representation {
     /// The whole object.
@@ -174,8 +174,8 @@ impl Representation {
 /// Lists and watches a resource for as long as the stream is polled. It reconnects when the API is
 /// not reachable, and lists again when the resource version has expired.
 ///
-/// The list is the beginning of the watch (KEP-3157). Servers that refuse this, such as older ones
-/// and many extension API servers, are asked for a list in pages.
+/// The watch streams the initial list (KEP-3157). For servers that reject this, such as older ones
+/// and many extension API servers, it falls back to a paginated list.
 pub fn list_and_watch(client: Client, watch: ListWatch) -> impl Stream<Item = WatchEvent> + Send {
     async_stream::stream! {
         // The version to continue from; none until the list is complete.
@@ -428,7 +428,7 @@ pub(crate) mod tests {
         assert!(matches!(error(500), Some(WatchError::Refused { why, .. }) if why == "no"));
     }
 
-    /// Answers like an older API server, which has no streaming lists.
+    /// Responds like an older API server, which has no streaming lists.
     fn answer(uri: &str) -> (u16, serde_json::Value) {
         let object = |name: &str| json!({"metadata": {"name": name, "resourceVersion": "3"}});
         if uri.contains("sendInitialEvents") {
@@ -459,7 +459,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn lines_are_lines_however_they_are_cut() {
+    async fn lines_are_reassembled_across_frames() {
         let whole = Bytes::from_static(b"one\n");
         let frames = [&whole[..], b"tw", b"o\nthree\nfo", b"ur\n"].map(Bytes::copy_from_slice);
         let frames = [whole.clone()].into_iter().chain(frames).map(|data| Ok(http_body::Frame::data(data)));

@@ -53,7 +53,7 @@ struct Emitted {
     at: Timestamp,
 }
 
-/// What makes an event a repeat: the object and the part of it, type, reason and message. Combined
+/// The key that identifies a repeated event: object, field path, type, reason and message. Combined
 /// events have no message of their own.
 type FoldKey = (Option<String>, Option<String>, EventType, &'static str, Option<String>);
 
@@ -70,7 +70,7 @@ impl Recorder {
         Self::spawn_as(client, EventSource { component: Some(component.to_owned()), host: None }, stop)
     }
 
-    /// The same for a component that runs on every node, such as the kubelet.
+    /// Like [`Recorder::spawn`], for a component that runs on every node, such as the kubelet.
     pub fn spawn_as(client: Client, source: EventSource, stop: CancellationToken) -> Self {
         let (queue, receiver) = mpsc::channel(QUEUE_LEN_MAX);
         tokio::spawn(write_all(client, source, receiver, stop));
@@ -86,7 +86,7 @@ impl Recorder {
         }
         let emitted = Emitted { kind, regarding, reason, message, at: Timestamp::now() };
         if self.queue.try_send(emitted).is_err() {
-            debug!(reason, "event dropped: the queue is full");
+            debug!(reason, "event queue full; dropping event");
         }
     }
 }
@@ -124,7 +124,7 @@ async fn write_all(client: Client, source: EventSource, mut queue: mpsc::Receive
             emitted.message.insert_str(0, "(combined from similar events): ");
         }
         if let Err(error) = write(&client, &source, &mut known, &emitted, is_combined).await {
-            debug!(reason = emitted.reason, error = %error, "event not written");
+            debug!(reason = emitted.reason, error = %error, "failed to write event");
         }
     }
 }
@@ -195,7 +195,7 @@ fn build(source: &EventSource, emitted: &Emitted) -> Event {
         count: Some(1),
         source: Some(source.clone()),
         reporting_component: source.component.clone(),
-        // The API wants the field; upstream's recorder leaves it empty too where there is no host.
+        // The API requires the field; upstream's recorder also leaves it empty if there is no host.
         reporting_instance: Some(source.host.clone().unwrap_or_default()),
         ..Event::default()
     }

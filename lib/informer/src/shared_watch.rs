@@ -15,14 +15,14 @@ use tokio_stream::wrappers::ReceiverStream;
 /// Objects per page of a list. This limits memory, since an EndpointSlice holds up to a hundred
 /// endpoints.
 const PAGE: u32 = 100;
-/// How many events a reader may be behind. Then all readers wait for it.
+/// How many events a reader may lag. Beyond that, all readers wait for it.
 const BEHIND_MAX: usize = 1_024;
 
 /// The events of a watch, for one of its readers.
 pub type Events<K> = BoxStream<'static, Event<Arc<K>>>;
 
 /// Watches all objects of a type that `config` selects. The stream logs errors and retries with
-/// back-off, and ends only when it is dropped.
+/// backoff, and ends only when it is dropped.
 pub fn watch<K>(client: &Client, config: Config) -> Events<K>
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
@@ -78,7 +78,7 @@ impl<K: Send + Sync + 'static> SharedWatch<K> {
         ReceiverStream::new(events).boxed()
     }
 
-    /// Passes on the events until the stream ends.
+    /// Forwards the events until the stream ends.
     pub async fn run(self, mut events: Events<K>) {
         while let Some(event) = events.next().await {
             for reader in self.readers.iter().filter(|reader| reader.wants(&event)) {
@@ -123,7 +123,8 @@ impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + S
         Self { shared: Mutex::new(shared), client: client.clone(), config }
     }
 
-    /// The events for one run. They never end: if the shared watch does, an own one takes over.
+    /// The events for one run. The stream never ends: if the shared watch does, a private one takes
+    /// over.
     pub fn events(&self) -> Events<K> {
         let shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner).take();
         futures::stream::iter(shared).flatten().chain(watch(&self.client, self.config.clone())).boxed()

@@ -5,7 +5,7 @@ use crate::{Excess, OBJECT_DEPTH_MAX, RESERVED_KEY};
 /// Checks compact JSON, as `serde_json` writes it.
 ///
 /// # Errors
-/// The text is nested too deeply, or has the reserved key.
+/// [`Excess`] if the text is nested too deeply, or has the reserved key.
 pub fn check_encoded(json: &[u8]) -> Result<(), Excess> {
     if is_plain(json) {
         return Ok(());

@@ -1,4 +1,4 @@
-//! The limits of JSON from clients, and a parser that holds input to them.
+//! Limits for JSON from clients, and a parser that enforces them.
 //!
 //! [`parse`] and [`Bounded`] build a [`Value`] from untrusted input. [`measure`] checks a value
 //! that was built otherwise, and [`check_encoded`] checks the text that is about to be stored.
@@ -17,23 +17,22 @@ use serde_json::Value;
 pub use encoded::check_encoded;
 pub use parse::{Bounded, parse};
 
-/// How deeply the objects and arrays of an API object can be nested. The object itself is the first
-/// level. A deeper request, or a patch with a deeper result, is refused.
+/// The nesting depth of objects and arrays in an API object. The object itself is the first level.
+/// A deeper request, or a patch with a deeper result, is rejected.
 #[doc(alias = "limit")]
 pub const OBJECT_DEPTH_MAX: usize = 100;
 
-/// The size of a value that a request expands to, through YAML aliases or a patch, as JSON. A
-/// request that expands to more is refused.
+/// The size as JSON to which a request expands through YAML aliases or a patch. A request that
+/// expands to more is rejected.
 #[doc(alias = "limit")]
 pub const EXPANDED_BYTES_MAX: usize = 8 << 20;
 
-/// The length of a field's path in errors and warnings about custom resources and applied
-/// configurations. The rest is cut off.
+/// The length of a field path in errors and warnings about custom resources and applied
+/// configurations. Longer paths are truncated.
 #[doc(alias = "limit")]
 const PATH_BYTES_MAX: usize = 1 << 10;
 
-/// `serde_json` gives this key a meaning of its own, so an object with it does not read back as it
-/// was written.
+/// `serde_json` treats this key specially, so an object with it does not round-trip.
 pub const RESERVED_KEY: &str = "$serde_json::private::RawValue";
 
 /// The limit that a value exceeds.
@@ -54,7 +53,7 @@ pub enum Excess {
 /// not counted. `above` is the number of objects and arrays around the value.
 ///
 /// # Errors
-/// The value is too deep at that place, or has the reserved key.
+/// [`Excess`] if the value is nested too deeply at that position, or has the reserved key.
 pub fn measure(value: &Value, above: usize) -> Result<usize, Excess> {
     match value {
         Value::Array(_) | Value::Object(_) if above >= OBJECT_DEPTH_MAX => Err(Excess::Depth),
@@ -68,8 +67,8 @@ pub fn measure(value: &Value, above: usize) -> Result<usize, Excess> {
     }
 }
 
-/// The path of a field, cut to a length that is cheap to copy. A walk copies the path for each
-/// value below it, and a key can have any length.
+/// Truncates a field path, so that it is cheap to copy. A walk copies the path for each value below
+/// it, and a key can have any length.
 #[must_use]
 pub fn cut_path(mut path: String) -> String {
     path.truncate(path.floor_char_boundary(PATH_BYTES_MAX));

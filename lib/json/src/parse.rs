@@ -30,7 +30,7 @@ impl<'de> Deserialize<'de> for Bounded {
 struct Builder<'a> {
     /// The number of objects and arrays around the value.
     above: usize,
-    /// The size of all that has been built.
+    /// The total size built so far.
     bytes: &'a Cell<usize>,
 }
 

@@ -14,7 +14,7 @@ const NANO: i128 = 1_000_000_000;
 /// Why a quantity cannot be parsed, in upstream's words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
-    /// It is no number with a suffix.
+    /// The text is not a number with a suffix.
     #[error("quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'")]
     Format,
     /// The suffix is unknown.
@@ -82,8 +82,8 @@ impl Quantity {
         self.nanos == 0
     }
 
-    /// With the largest binary suffix that keeps the exact value, such as `1536Mi`, rounded up to a
-    /// whole number. Amounts below 1024 are decimal.
+    /// Formats with the largest binary suffix that keeps the exact value, such as `1536Mi`, rounded
+    /// up to a whole number. Amounts below 1024 are decimal.
     #[must_use]
     pub fn in_binary(self) -> String {
         let mut number = self.value();
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn canonical_form_is_upstreams() {
+    fn canonical_form_matches_upstream() {
         let cases = [
             ("1000m", "1"),
             ("0.1", "100m"),

@@ -40,8 +40,8 @@ impl Aggregate for Quantity {
     }
 }
 
-/// What all containers and sidecars need together, or what an init container needs with the
-/// sidecars before it, if that is more. The pod's own resources and its overhead are not included.
+/// The total of all containers and sidecars, or of an init container and the sidecars before it,
+/// whichever is larger. Pod-level resources and overhead are not included.
 pub fn aggregate_containers<T: Aggregate>(spec: &PodSpec, of: impl Fn(&Container) -> T) -> T {
     let (mut total, mut sidecars, mut peak) = (T::default(), T::default(), T::default());
     spec.containers.iter().for_each(|container| total.increase(&of(container)));
@@ -50,7 +50,7 @@ pub fn aggregate_containers<T: Aggregate>(spec: &PodSpec, of: impl Fn(&Container
         if container.restart_policy.as_deref() == Some("Always") {
             sidecars.increase(&step);
         } else {
-            // Of other resources it needs what the sidecars do, which is part of the total.
+            // For other resources it needs only the sidecars' amounts, which are part of the total.
             step.increase_own(&sidecars);
             peak.raise(&step);
         }

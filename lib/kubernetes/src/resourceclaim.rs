@@ -1,5 +1,5 @@
-//! Which ResourceClaims a pod uses, and whether it may (KEP-4381).
-//! Upstream: `k8s.io/dynamic-resource-allocation/resourceclaim`.
+//! Resolves the ResourceClaims of a pod, and checks their ownership (KEP-4381). Upstream:
+//! `k8s.io/dynamic-resource-allocation/resourceclaim`.
 
 use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{
@@ -15,7 +15,7 @@ pub enum Error {
     /// The claim of a template does not exist yet.
     #[error("pod \"{0}/{1}\": ResourceClaim not created yet")]
     NotCreated(String, String),
-    /// The claim has the name of the pod's own, but belongs to something else.
+    /// The claim has the expected name, but another owner.
     #[error("ResourceClaim {0}/{1} was not created for Pod {0}/{2} (Pod is not owner)")]
     NotOwner(String, String, String),
 }
@@ -25,10 +25,10 @@ pub fn pod_claims(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
     pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten())
 }
 
-/// The name of the claim that an entry of a pod stands for. `None` if the pod needs none.
+/// The name of the claim for an entry of a pod. `None` if the pod needs none.
 ///
 /// # Errors
-/// It is still to be made from its template.
+/// [`Error::NotCreated`] if the claim has not been created from its template yet.
 pub fn claim_name<'a>(pod: &'a Pod, entry: &'a PodResourceClaim) -> Result<Option<&'a str>, Error> {
     if let Some(name) = &entry.resource_claim_name {
         return Ok(Some(name));
@@ -46,7 +46,7 @@ pub fn claim_names(pod: &Pod) -> impl Iterator<Item = &str> {
         .chain(extended_claim(pod).map(|made| made.resource_claim_name.as_str()))
 }
 
-/// The claim that the scheduler has made for the pod's extended resources (KEP-5004).
+/// The claim that the scheduler created for the pod's extended resources (KEP-5004).
 #[must_use]
 pub fn extended_claim(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
     pod.status.as_ref()?.extended_resource_claim_status.as_ref()
@@ -55,7 +55,7 @@ pub fn extended_claim(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
 /// Checks that a claim from a template belongs to the pod.
 ///
 /// # Errors
-/// It does not.
+/// [`Error::NotOwner`] if the pod does not own the claim.
 pub fn check_owner(pod: &Pod, entry: &PodResourceClaim, claim: &ResourceClaim) -> Result<(), Error> {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     let is_owned = owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata.uid.as_ref());

@@ -1,8 +1,8 @@
-//! Who gets an external address and port that several Services or pods claim.
+//! Resolves conflicts between Services and pods that claim the same external address and port.
 //!
-//! All claims are kept, so the next one is served when the first goes. The order is the same on
-//! every node: a cluster IP, with all its ports; then addresses of load balancers; then external
-//! IPs; then host ports. Among equals the oldest Service wins, and then the first name.
+//! All claims are kept, so the next one is served when the first is removed. The order is the same
+//! on every node: a cluster IP, with all its ports; then load balancer addresses; then external
+//! IPs; then host ports. Ties go to the oldest Service, then to the first name.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -36,7 +36,7 @@ impl Claims {
         wanted: impl Iterator<Item = &'a ServiceSpec> + Clone,
     ) -> BTreeSet<ObjectName> {
         let mut others = BTreeSet::new();
-        // New ones first, so that an address in both never counts as free.
+        // Add the new ones first, so that an address in both sets never counts as free.
         cluster_ips(wanted.clone()).for_each(|ip| others.extend(self.count_cluster_ip(ip, true)));
         cluster_ips(held).for_each(|ip| others.extend(self.count_cluster_ip(ip, false)));
         let claim = |spec: &ServiceSpec, frontend: &Frontend| {

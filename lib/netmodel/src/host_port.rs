@@ -1,4 +1,4 @@
-//! Node ports of single pods: `hostPort` in Kubernetes, `portMappings` in CNI.
+//! Host ports of pods: `hostPort` in Kubernetes, `portMappings` in CNI.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,7 +26,7 @@ pub struct HostPort {
     pub host_ip: Option<IpAddr>,
     /// The node's port.
     pub host_port: u16,
-    /// The pod's.
+    /// The container's port.
     pub container_port: u16,
     /// `tcp` or `udp`.
     pub protocol: String,

@@ -1,4 +1,4 @@
-//! Identities: numbers for pods that policies cannot tell apart.
+//! Security identities: numeric IDs for pods that policies cannot tell apart.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -15,7 +15,7 @@ pub const ANY_POD: u32 = 1;
 /// Lower ids are wildcards.
 const ID_MIN: u32 = 16;
 
-/// Longest text of an identity that is not cut.
+/// The maximum length of an identity's text before it is truncated.
 const TEXT_LEN_MAX: usize = 240;
 
 /// A pod as policies see it. Every policy treats two pods with the same identity alike.
@@ -67,8 +67,8 @@ pub(crate) fn proto_number(name: Option<&str>) -> Option<u8> {
     }
 }
 
-/// Ids of identities, namespaces, address blocks and policies, by their texts. A daemon never
-/// reuses an id, so entries of the kernel with an old id match nothing new.
+/// IDs of identities, namespaces, address blocks and policies, by their texts. A daemon never
+/// reuses an ID, so stale map entries match nothing new.
 #[derive(Debug)]
 pub(crate) struct Ids {
     by_text: HashMap<String, u32>,
@@ -84,7 +84,7 @@ impl Ids {
         Self { by_text: HashMap::new(), former, next }
     }
 
-    /// The id of a text, which [`shorten`] has made.
+    /// The ID of a text that [`shorten`] returned.
     pub(crate) fn allocate(&mut self, text: &str) -> u32 {
         if let Some(&id) = self.by_text.get(text) {
             return id;
@@ -102,7 +102,7 @@ impl Ids {
     }
 }
 
-/// The text for the kernel's table of names. If it is too long, it is cut and gets a hash (FNV-1a).
+/// The text for the kernel's names map. A long text is truncated and gets a hash (FNV-1a).
 pub(crate) fn shorten(text: String) -> String {
     if text.len() <= TEXT_LEN_MAX {
         return text;

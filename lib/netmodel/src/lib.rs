@@ -9,11 +9,11 @@
 //! blocks and rows of allowed traffic. [`reference`] evaluates the same objects directly, for
 //! tests. [`Nodes`] takes Nodes, and [`plan_routing`] computes routes and prefixes for one of them.
 //!
-//! A field that is not valid is reported as a [`Problem`], and the rest of the object is used. API
-//! servers other than ours may validate less.
+//! An invalid field is reported as a [`Problem`], and the rest of the object is used. Other API
+//! servers may validate less than Skep's.
 //!
-//! No product of two lists is built before a [`Quota`] has admitted its size. An object without
-//! room is reported as a [`Problem`] too, and is served as soon as there is room.
+//! No cross product of two lists is built before a [`Quota`] has admitted its size. An object that
+//! exceeds the quota is also reported as a [`Problem`], and is served as soon as it fits.
 
 #![forbid(unsafe_code)]
 

@@ -1,6 +1,6 @@
-//! Maglev tables, which give a flow from outside the same backend on every node.
+//! Maglev tables, which give an external flow the same backend on every node.
 //!
-//! After "Maglev: A Fast and Reliable Software Network Load Balancer" (NSDI 2016, 3.4): every
+//! Follows "Maglev: A Fast and Reliable Software Network Load Balancer" (NSDI 2016, 3.4): every
 //! backend has its own order of preferred slots, and the backends take turns to claim their next
 //! free slot. If a backend is removed, few other slots change.
 
@@ -109,7 +109,7 @@ mod tests {
         let sizes = [0, 1, 2, 3, 25, 160, 163, 164, 1_000, 1_310, 5_000, 65_535, 65_536].map(maglev_size);
         assert_eq!(sizes, [0, 0, 251, 509, 4_093, 16_381, 16_381, 32_749, 131_071, 131_071, 131_071, 131_071, 0]);
         for size in SIZES {
-            assert!((2..size).take_while(|n| n * n <= size).all(|n| !size.is_multiple_of(n)), "{size} is no prime");
+            assert!((2..size).take_while(|n| n * n <= size).all(|n| !size.is_multiple_of(n)), "{size} is not prime");
         }
     }
 

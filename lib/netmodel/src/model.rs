@@ -17,13 +17,13 @@ use crate::spec::{Backend, BackendState, Frontend, HealthCheck, Scope, ServiceSp
 use crate::traffic::{Locality, NodeIdentity, Policy, select};
 use crate::{Cause, ObjectName, PortName, Problem, Quota, maglev_size};
 
-/// The entries that the Services of one namespace have in the tables of a node. A frontend or a
-/// source range of a port counts as 16, and a backend or four slots of a Maglev table as one.
-/// Beyond the limit, the largest Services of the namespace are not served and get an Event.
+/// Table entries for the Services of one namespace on a node. A frontend or a source range of a
+/// port counts as 16, and a backend or four Maglev slots as one. Beyond the limit, the largest
+/// Services of the namespace are not served and get an Event.
 #[doc(alias = "limit")]
 const NAMESPACE_SERVICE_ENTRIES_MAX: u64 = 1 << 21;
-/// The entries that the Services of all namespaces have in the tables of a node. Beyond the limit,
-/// the largest Services of the cluster are not served and get an Event.
+/// Table entries for the Services of all namespaces on a node. Beyond the limit, the largest
+/// Services of the cluster are not served and get an Event.
 #[doc(alias = "limit")]
 const NODE_SERVICE_ENTRIES_MAX: u64 = 1 << 24;
 /// How many backends take about as much memory as one frontend.
@@ -31,7 +31,7 @@ const FRONTEND_ENTRIES: usize = 16;
 /// Slots of a Maglev table in one entry.
 const MAGLEV_SLOTS: usize = 4;
 
-/// Services and EndpointSlices, and the specs that follow from them.
+/// Services and EndpointSlices, and the specs derived from them.
 #[derive(Debug)]
 pub struct Model {
     node: NodeIdentity,
@@ -62,7 +62,7 @@ pub enum Change {
     Remove(PortName),
 }
 
-/// Consequences of a change.
+/// The effects of a change.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
     /// Service ports that changed, sorted by name.
@@ -72,7 +72,7 @@ pub struct Outcome {
     pub health: Vec<(ObjectName, Option<HealthCheck>)>,
     /// Addresses of endpoints that were added to this node (`true`) or removed.
     pub local: Vec<(IpAddr, bool)>,
-    /// Fields that are not valid, or exceed a limit.
+    /// Fields that are invalid or exceed a limit.
     pub problems: Vec<Problem>,
 }
 
@@ -165,7 +165,7 @@ impl Model {
         outcome
     }
 
-    /// Removes all Services that are not listed, after a new list of a watch.
+    /// Removes all Services that are not listed, after a relist.
     pub fn retain_services(&mut self, listed: &[ObjectName]) -> Outcome {
         let mut all = Outcome::default();
         for name in missing(self.services.keys(), listed) {
@@ -174,7 +174,7 @@ impl Model {
         all
     }
 
-    /// Removes all EndpointSlices that are not listed, after a new list of a watch.
+    /// Removes all EndpointSlices that are not listed, after a relist.
     pub fn retain_slices(&mut self, listed: &[ObjectName]) -> Outcome {
         let mut all = Outcome::default();
         for name in missing(self.slice_service.keys(), listed) {
@@ -229,9 +229,9 @@ impl Model {
         all
     }
 
-    /// While this is on, changes of Services and slices are only recorded. A Service's specs follow
-    /// with its next change that is not deferred, or with [`Model::flush`]. So many changes of a
-    /// large Service cost as much as one.
+    /// Defers changes of Services and slices. A Service's specs are computed on its next change
+    /// that is not deferred, or by [`Model::flush`]. Many changes of a large Service thus cost as
+    /// much as one.
     pub fn defer(&mut self, is_deferring: bool) {
         self.is_deferring = is_deferring;
     }
@@ -278,7 +278,7 @@ impl Model {
         }
     }
 
-    /// Computes the specs of a Service and of those that gain or lose room by its change.
+    /// Computes the specs of a Service, and of those that its change admits or displaces.
     fn refresh(&mut self, service: &ObjectName) -> Outcome {
         if self.is_deferring {
             self.deferred.insert(service.clone());
@@ -308,7 +308,7 @@ impl Model {
             };
             let held = specs_by(&self.specs, &owner).map(|(_, spec)| &**spec);
             let others = self.claims.set((&owner, created_s), held, next.values());
-            // A deferred Service follows with the flush.
+            // A deferred Service is updated by the flush.
             owners.extend(others.into_iter().filter(|other| !self.deferred.contains(other)));
             all.problems.extend(self.remove_taken(&owner, &mut next));
             all.changes.extend(self.replace_specs(&owner, next));
@@ -316,7 +316,7 @@ impl Model {
         all
     }
 
-    /// Removes the frontends that others have. The problem names the first.
+    /// Removes the frontends that other owners hold. The problem names the first.
     fn remove_taken(&self, owner: &ObjectName, specs: &mut BTreeMap<PortName, ServiceSpec>) -> Option<Problem> {
         let mut first = None;
         specs.retain(|_, ServiceSpec { frontends, protocol, .. }| {
@@ -377,7 +377,7 @@ impl Model {
 }
 
 impl Outcome {
-    /// Adds the consequences of another change.
+    /// Adds the effects of another change.
     pub fn extend(&mut self, other: Self) {
         self.changes.extend(other.changes);
         self.health.extend(other.health);

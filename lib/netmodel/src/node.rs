@@ -1,4 +1,4 @@
-//! Addresses and pod ranges of nodes.
+//! Addresses and pod CIDRs of nodes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,14 +13,14 @@ use crate::problem::Problem;
 /// Type of the addresses that other nodes use.
 const INTERNAL: &str = "InternalIP";
 
-/// Addresses and pod ranges of a node.
+/// Addresses and pod CIDRs of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct NodeSpec {
     /// Its name.
     pub name: String,
     /// Addresses for other nodes, the preferred one first.
     pub addresses: Vec<IpAddr>,
-    /// Ranges of its pods' addresses.
+    /// Its pod CIDRs.
     pub pod_cidrs: Vec<IpNet>,
 }
 
@@ -31,7 +31,7 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// Without nodes.
+    /// An empty set of nodes.
     pub fn new() -> Self {
         Self::default()
     }
@@ -41,8 +41,8 @@ impl Nodes {
         self.specs.values()
     }
 
-    /// Adds or updates a Node. Returns whether its addresses or ranges have changed, and fields
-    /// that are not valid.
+    /// Adds or updates a Node. Returns whether its addresses or pod CIDRs changed, and invalid
+    /// fields.
     pub fn upsert(&mut self, node: &Node) -> (bool, Vec<Problem>) {
         let mut problems = Vec::new();
         let Some(spec) = decode_node(node, &mut problems) else { return (false, problems) };
@@ -58,7 +58,7 @@ impl Nodes {
         self.specs.remove(name).is_some()
     }
 
-    /// Sets all Nodes, after a new list of a watch.
+    /// Replaces all Nodes, after a relist.
     pub fn replace<'a>(&mut self, nodes: impl IntoIterator<Item = &'a Node>) -> Vec<Problem> {
         self.specs.clear();
         nodes.into_iter().flat_map(|node| self.upsert(node).1).collect()
@@ -137,12 +137,12 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_named_and_the_rest_is() {
+    fn invalid_fields_are_reported_and_the_rest_is_used() {
         let mut nodes = Nodes::new();
         let bad = node("b", json!({"podCIDR": "10.42.2.7/24"}), json!([{"type": "InternalIP", "address": "b.local"}]));
         let (changed, problems) = nodes.upsert(&bad);
         assert!(changed);
-        assert_eq!(problems[0].to_string(), "Node /b: status.addresses[0].address: unusable value \"b.local\"");
+        assert_eq!(problems[0].to_string(), "Node /b: status.addresses[0].address: invalid value \"b.local\"");
         assert_eq!(nodes.specs().next().unwrap().pod_cidrs, ["10.42.2.0/24".parse::<IpNet>().unwrap()]);
         assert_eq!(nodes.replace([&node("c", json!({}), json!([]))]), []);
         assert_eq!(nodes.specs().map(|spec| spec.name.as_str()).collect::<Vec<_>>(), ["c"]);

@@ -1,4 +1,4 @@
-//! What a node cannot serve of an object.
+//! Problems with object fields that a node cannot serve.
 
 use crate::ObjectName;
 
@@ -19,16 +19,16 @@ pub struct Problem {
 /// Why a field was ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Cause {
-    /// This value is not valid.
-    #[error("unusable value {0:?}")]
+    /// The value is invalid.
+    #[error("invalid value {0:?}")]
     Invalid(String),
-    /// It exceeds a limit, on every node. The text names the limit and the effect.
+    /// The field exceeds a limit on every node. The text names the limit and the effect.
     #[error("{0}")]
     Limit(String),
-    /// It exceeds a limit because of the pods that this node has.
+    /// The field exceeds a limit because of the pods on this node.
     #[error("{0}")]
     LocalLimit(String),
-    /// Another Service or pod has this address and port, and comes first.
+    /// Another Service or pod has this address and port, and takes precedence.
     #[error("{0} is in use by another Service or pod; it is served here once that is gone")]
     Taken(String),
 }

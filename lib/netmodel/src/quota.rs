@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use crate::ObjectName;
 
-/// Decides which objects get room in a table that has a limit for each namespace and one in total.
+/// Admits objects to a table that has a limit per namespace and one in total.
 ///
-/// The smallest objects are admitted first, and equal ones by name. So the result does not depend
-/// on the order of the calls, and an object never displaces a smaller one.
+/// The smallest objects are admitted first, with ties broken by name. The result thus does not
+/// depend on the order of the calls, and an object never displaces a smaller one.
 #[derive(Debug)]
 pub struct Quota {
     namespace_max: u64,
@@ -19,7 +19,7 @@ pub struct Quota {
     total: Level,
 }
 
-/// Why an object has no room.
+/// Why an object was not admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refusal {
     size: u64,
@@ -45,8 +45,8 @@ impl Quota {
         Self { namespace_max, sizes: BTreeMap::new(), namespaces: BTreeMap::new(), total: Level::new(total_max) }
     }
 
-    /// Sets the size of an object; 0 removes it. Returns the other objects that may have gained or
-    /// lost their room.
+    /// Sets the size of an object; 0 removes it. Returns the other objects that may have been
+    /// admitted or displaced.
     pub fn set(&mut self, name: &ObjectName, size: u64) -> BTreeSet<Arc<ObjectName>> {
         if self.sizes.get(name).copied().unwrap_or(0) == size {
             return BTreeSet::new();
@@ -79,7 +79,7 @@ impl Quota {
         moved.into_iter().map(|(_, other)| other).filter(|other| **other != *name).collect()
     }
 
-    /// `None` if the object has room, or needs none.
+    /// `None` if the object is admitted, or needs no entries.
     pub fn refusal(&self, name: &ObjectName) -> Option<Refusal> {
         let (name, &size) = self.sizes.get_key_value(name)?;
         let claim = (size, Arc::clone(name));

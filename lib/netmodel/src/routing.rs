@@ -1,5 +1,4 @@
-//! Computes what a node needs to know of other nodes: routes for its stack, and prefixes for its
-//! programs.
+//! Computes a node's routes to other nodes, and the prefixes for its eBPF programs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +13,7 @@ use crate::NodeSpec;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RoutingMode {
-    /// Unchanged, by routes.
+    /// Native routing, without encapsulation.
     #[default]
     Native,
     /// In a VXLAN tunnel.
@@ -24,7 +23,7 @@ pub enum RoutingMode {
 /// Routes and prefixes of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RoutingSpec {
-    /// Routes of the node's stack, by prefix.
+    /// Routes in the node's routing table, by prefix.
     pub routes: Vec<RouteSpec>,
     /// Prefixes of the cluster, sorted and without duplicates.
     pub remotes: Vec<RemoteSpec>,
@@ -59,7 +58,8 @@ pub struct RemoteSpec {
     pub prefix: IpNet,
     /// Kind of its addresses.
     pub kind: RemoteKind,
-    /// Address of the node that has it, where the tunnel ends. `None` for a listed prefix.
+    /// The tunnel endpoint: the address of the node that owns the prefix. `None` for a listed
+    /// prefix.
     pub node: Option<IpAddr>,
     /// Name of that node; empty for a listed prefix.
     pub name: String,
@@ -96,7 +96,7 @@ pub fn plan_routing<'a>(
         let is_own = node.name == own;
         let tunnel = mode == RoutingMode::Vxlan && !is_own;
         let Some(end) = preferred(&node.addresses, family) else {
-            draft.problems.push(format!("node {} has no address that pods could be reached by", node.name));
+            draft.problems.push(format!("node {} has no address to route its pods through", node.name));
             continue;
         };
         for &address in &node.addresses {
@@ -145,7 +145,7 @@ struct Draft {
 }
 
 impl Draft {
-    /// Whether the node gets the prefix. The first node that claims it does.
+    /// Whether the node gets the prefix. The first claim wins.
     fn claim(&mut self, kind: RemoteKind, prefix: IpNet, node: &NodeSpec, end: IpAddr, tunnel: bool) -> bool {
         if let Some(held) = self.remotes.get(&prefix) {
             self.problems.push(format!("nodes {} and {} both have {prefix}", held.name, node.name));
@@ -183,7 +183,7 @@ impl std::str::FromStr for RoutingMode {
         match text {
             "native" => Ok(Self::Native),
             "vxlan" => Ok(Self::Vxlan),
-            other => Err(format!("{other:?} is no way of routing: native or vxlan")),
+            other => Err(format!("{other:?} is not a routing mode: expected native or vxlan")),
         }
     }
 }

@@ -17,23 +17,24 @@ const SERVICE_PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
 /// Label of Services that no proxy serves.
 const HEADLESS: &str = "service.kubernetes.io/headless";
 
-/// Annotation for the choice of backends for flows from outside: `random` (default) or `maglev`.
+/// Annotation for the backend selection algorithm of external flows: `random` (default) or
+/// `maglev`.
 const ALGORITHM: &str = "service.skep.io/lb-algorithm";
-/// Annotation for flows from outside to backends on other nodes: `snat` (default) or `dsr`.
+/// Annotation for external flows to backends on other nodes: `snat` (default) or `dsr`.
 const FORWARDING_MODE: &str = "service.skep.io/forwarding-mode";
 /// Annotation for TCP connections to removed backends: `keep` (default) or `reset`.
 const REMOVED_BACKENDS: &str = "service.skep.io/removed-backends";
 
-/// Default time-out of session affinity, in seconds.
+/// Default session affinity timeout, in seconds.
 const AFFINITY_TIMEOUT_DEFAULT_S: u32 = 10_800;
 
-/// The number of a Service's ports times that of its external IPs and load balancer addresses, and
-/// separately times that of its `loadBalancerSourceRanges`. Beyond it, these addresses are not
-/// served, and the Service gets an Event. Its cluster IPs and node ports are still served.
+/// A Service's ports times its external IPs and load balancer addresses, and separately its ports
+/// times its `loadBalancerSourceRanges`. Beyond the limit, these addresses are not served, and the
+/// Service gets an Event. Its cluster IPs and node ports are still served.
 #[doc(alias = "limit")]
 pub(crate) const SERVICE_FRONTENDS_MAX: usize = 1 << 14;
 
-/// A Service without its backends. What its ports have in common is stored once.
+/// A Service without its backends. Fields that its ports share are stored once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Decoded {
     /// Its ports, once for each family.
@@ -56,7 +57,7 @@ pub(crate) struct Port {
     number: u16,
     node_port: Option<u16>,
     pub(crate) affinity_timeout_s: u32,
-    /// Whether every node gives a flow from outside the same backend.
+    /// Whether every node gives an external flow the same backend.
     pub(crate) maglev: bool,
     /// Whether TCP connections are reset when their backend is removed.
     pub(crate) reset: bool,
@@ -89,7 +90,7 @@ pub(crate) fn is_for_another_proxy(labels: &BTreeMap<String, String>) -> bool {
 }
 
 /// Whether the node itself is the backend of a Service, at its cluster IP. A Service with a
-/// selector has other backends, such as another name server.
+/// selector has other backends, such as another DNS server.
 pub(crate) fn is_own(service: &Service, own: &[IpAddr]) -> bool {
     let Some(spec) = &service.spec else { return false };
     let has_selector = spec.selector.as_ref().is_some_and(|selector| !selector.is_empty());

@@ -19,7 +19,7 @@ pub struct ServiceSpec {
     pub frontends: Vec<Frontend>,
     /// Its backends: active ones first, then terminating ones, each sorted by address and port.
     pub backends: Vec<Backend>,
-    /// Time-out of session affinity by client address, in seconds; 0 if there is none.
+    /// The timeout of client IP session affinity, in seconds; 0 if there is none.
     pub affinity_timeout_s: u32,
     /// Whether all backends are on other nodes and the traffic policy is `Local`. Packets are then
     /// dropped instead of rejected, so that a load balancer tries another node.
@@ -27,11 +27,11 @@ pub struct ServiceSpec {
     /// Client prefixes that may use the load balancer's addresses, sorted; empty if there is no
     /// limit.
     pub sources: Vec<IpNet>,
-    /// Whether every node gives a flow from outside the same backend, by a Maglev table.
+    /// Whether every node gives an external flow the same backend, through a Maglev table.
     pub maglev: bool,
     /// Whether TCP connections are reset when their backend is removed.
     pub reset: bool,
-    /// Direct server return: whether backends on other nodes answer clients outside themselves.
+    /// Direct server return: whether backends on other nodes reply directly to external clients.
     pub dsr: bool,
 }
 
@@ -89,7 +89,7 @@ impl ServiceSpec {
 }
 
 impl Frontend {
-    /// Whether its clients may use the Maglev table: those outside the cluster.
+    /// Whether its clients may use the Maglev table. Only external clients do.
     pub fn is_by_table(&self) -> bool {
         !self.address.is_internal() && self.scope == Scope::External
     }
@@ -135,9 +135,9 @@ pub struct Backend {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendState {
-    /// It does.
+    /// The backend accepts new connections.
     Active,
-    /// Only if no backend is active: it is terminating and still serves (KEP-1669).
+    /// Terminating but still serving: used only if no backend is active (KEP-1669).
     Terminating,
 }
 

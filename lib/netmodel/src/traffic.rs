@@ -51,7 +51,7 @@ impl Locality {
         self.local
     }
 
-    /// Without the zone, which can change.
+    /// Leaves out the zone, which can change.
     pub(crate) fn of(endpoint: &Endpoint, node: &NodeIdentity) -> Self {
         let hints = endpoint.hints.as_ref();
         let nodes = hints.and_then(|hints| hints.for_nodes.as_deref()).filter(|nodes| !nodes.is_empty());

@@ -1,5 +1,5 @@
-//! Container images made without a registry: OCI image layouts, as tar archives that containerd
-//! imports. [`write`] is the entry.
+//! Builds container images without a registry: OCI image layouts, as tar archives that containerd
+//! imports. [`write`] is the entry point.
 //!
 //! Invariant: equal content gives equal bytes, because owners and times are fixed.
 
@@ -14,7 +14,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
 
-/// The processor that this was built for, as images and Debian name it.
+/// The CPU architecture of this build, as images and Debian name it.
 pub const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 
 /// A part of an image's file system. Paths have no leading slash.
@@ -26,13 +26,13 @@ pub enum Entry {
 }
 
 impl Entry {
-    /// A copy of a file of this machine.
+    /// A copy of a host file.
     pub fn copy(from: &Path, path: &str, mode: u32) -> Result<Self> {
         let bytes = fs::read(from).with_context(|| format!("read {}", from.display()))?;
         Ok(Self::File { path: path.to_owned(), bytes, mode })
     }
 
-    /// A file that everyone may read.
+    /// A world-readable file.
     pub fn text(path: &str, text: &str) -> Self {
         Self::File { path: path.to_owned(), bytes: text.as_bytes().to_vec(), mode: 0o644 }
     }
@@ -50,24 +50,24 @@ pub struct Layer {
     digest: String,
 }
 
-/// One image: its full name, what it runs, and what it holds.
+/// An image: its full name, its command, and its layers.
 #[derive(Clone, Copy, Default)]
 pub struct Image<'a> {
-    /// With registry and tag.
+    /// The name, with registry and tag.
     pub name: &'a str,
-    /// What always runs; a container's arguments follow.
+    /// The entry point; a container's arguments follow it.
     pub entrypoint: &'a [&'a str],
-    /// What runs, or the entry point's arguments, where a container names none.
+    /// The default command, or the entry point's default arguments.
     pub cmd: &'a [&'a str],
     /// Each as `NAME=VALUE`.
     pub env: &'a [&'a str],
-    /// Who runs it; root if empty.
+    /// The user; root if empty.
     pub user: &'a str,
-    /// The lowest first.
+    /// The layers, the lowest first.
     pub layers: &'a [&'a Layer],
 }
 
-/// Writes images into one archive. A layer that they share is in it once.
+/// Writes images into one archive. Shared layers are stored once.
 pub fn write(path: &Path, images: &[Image]) -> Result<()> {
     let (mut layers, mut documents, mut manifests) = (BTreeMap::new(), Vec::new(), Vec::new());
     for image in images {
@@ -77,7 +77,7 @@ pub fn write(path: &Path, images: &[Image]) -> Result<()> {
             "os": "linux",
             "config": {
                 "Entrypoint": image.entrypoint, "Cmd": image.cmd, "Env": image.env, "User": image.user, "WorkingDir": "/",
-                // So that images with the same content are not one image with two names.
+                // Keeps images with the same content from becoming one image with two names.
                 "Labels": {"org.opencontainers.image.title": image.name},
             },
             "rootfs": {"type": "layers", "diff_ids": digests},

@@ -1,4 +1,4 @@
-//! One control loop for all controllers: a work queue, one worker per key, back-off and resync.
+//! One control loop for all controllers: a work queue, one worker per key, backoff and resync.
 //!
 //! A controller implements [`Reconciler`]: four functions, always in this order: `observe`, `plan`
 //! (pure), `apply`, `report`. [`run`] calls them for the keys of a [`WorkQueue`].
@@ -9,10 +9,10 @@
 //! * the controller gets only the key; the cause is only logged;
 //! * the queue holds each key at most once, and at most [`Options::queue_len_max`] keys of a
 //!   namespace; an overflow causes a resync of all [`Reconciler::keys`];
-//! * namespaces take turns, so the keys of one do not delay those of another;
+//! * namespaces are served round-robin, so the keys of one do not delay those of another;
 //! * a failed key is retried after a delay that doubles from [`Options::backoff_min`] to
-//!   [`Options::backoff_max`]. After a panic or a timeout it is set aside: no change ends the
-//!   delay.
+//!   [`Options::backoff_max`]. After a panic or a timeout it is set aside: changes do not cut the
+//!   delay short.
 //!
 //! Tasks: [`run`] dispatches keys and spawns a task for each reconcile, at most
 //! [`Options::workers`] at once. When its token is cancelled, it waits for them or aborts them, and

@@ -16,12 +16,12 @@ pub(crate) struct Metrics {
 pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
     let registry = Registry::global();
     Metrics {
-        depth: registry.gauges("workqueue_depth", "Keys that wait for a worker"),
-        duration: registry.durations("workqueue_work_duration", "Time that one reconcile took"),
+        depth: registry.gauges("workqueue_depth", "Keys waiting for a worker"),
+        duration: registry.durations("workqueue_work_duration", "Reconcile duration"),
         failing: registry.gauges("skep_reconcile_failing_keys", "Keys that keep failing, or are set aside"),
         adds: registry.counters("workqueue_adds", "Keys that were added and reconciled"),
-        retries: registry.counters("workqueue_retries", "Reconciles that are tried again"),
-        results: registry.counters("skep_reconcile_results", "Reconciles by how they ended"),
+        retries: registry.counters("workqueue_retries", "Reconcile retries"),
+        results: registry.counters("skep_reconcile_results", "Reconciles by result"),
     }
 });
 

@@ -13,7 +13,7 @@ pub struct Options {
     pub backoff_min: Duration,
     /// The longest delay.
     pub backoff_max: Duration,
-    /// How often all keys are reconciled without a cause. Zero means never.
+    /// The interval at which all keys are reconciled. Zero means never.
     pub resync: Duration,
     /// A reconcile that takes longer is aborted and counts as failed.
     pub deadline: Duration,

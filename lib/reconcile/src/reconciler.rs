@@ -1,4 +1,4 @@
-//! What a controller implements.
+//! The traits that a controller implements.
 
 use std::fmt::{Debug, Display};
 use std::hash::Hash;
@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::ObjectReference;
 
-/// The identity of what is reconciled. A controller gets no other input.
+/// The identity of a reconciled object. A controller gets no other input.
 pub trait Key: Clone + Debug + Display + Eq + Hash + Send + Sync + 'static {
-    /// The namespace whose turn the key uses. Keys without one share a turn.
+    /// The key's namespace, for fair queueing. Keys without one share a queue.
     fn namespace(&self) -> &str {
         ""
     }
@@ -23,16 +23,16 @@ impl Key for &'static str {}
 pub enum Requeue {
     /// When something adds it to the queue.
     No,
-    /// After this time, or when something adds it earlier. Delays are cut to an hour.
+    /// After this delay, or when something adds it earlier. Delays are capped at an hour.
     After(Duration),
-    /// After the back-off. The reason is not an error, e.g. a name that is already taken.
+    /// After the backoff. The reason is not an error, e.g. a name that is already taken.
     RateLimited(&'static str),
 }
 
 /// Why a reconcile failed.
 pub trait ReconcileError: std::error::Error + Send + Sync + 'static {
-    /// Whether the error is expected and passes, e.g. a conflict with another write. It is retried
-    /// without a warning.
+    /// Whether the error is expected and temporary, e.g. a write conflict. It is retried without a
+    /// warning.
     fn is_transient(&self) -> bool;
 }
 
@@ -46,7 +46,7 @@ pub trait Reconciler: Send + Sync + 'static {
     type Plan: Send + Sync;
     /// The result of `apply`.
     type Applied: Send + Sync;
-    /// Why it failed.
+    /// The error of a failed reconcile.
     type Error: ReconcileError;
 
     /// Name of the controller in spans and metrics, e.g. `deployment`.

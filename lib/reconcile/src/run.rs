@@ -60,7 +60,7 @@ struct Dispatcher<R: Reconciler> {
 enum Failure {
     /// A change of the object or of the cluster may fix it, so the next change is handled at once.
     Error(String),
-    /// It panicked or timed out. Its key is set aside, so that changes cannot make it do so in a
+    /// The reconcile panicked or timed out. Its key is set aside, so that changes cannot cause a
     /// tight loop.
     Aborted(String),
 }
@@ -165,7 +165,7 @@ impl<R: Reconciler> Dispatcher<R> {
         self.queue.with(|state| state.done(&key));
     }
 
-    /// Queues the key after its back-off. Returns the number of consecutive failures.
+    /// Queues the key after its backoff. Returns the number of consecutive failures.
     fn retry(&self, key: &R::Key, now: Instant) -> u32 {
         self.queue.with(|state| {
             let failures = state.count_failure(key);
@@ -203,7 +203,7 @@ impl<R: Reconciler> Dispatcher<R> {
             warn!(
                 kind = self.reconciler.kind(),
                 in_flight = self.tasks.len(),
-                "aborting reconciles that did not end in time"
+                "shutdown grace period expired; aborting reconciles"
             );
             self.tasks.shutdown().await;
         }

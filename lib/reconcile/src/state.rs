@@ -37,7 +37,7 @@ pub(crate) struct State<K> {
     failures: HashMap<K, u32>,
     /// Keys that were reported as failing, until they succeed.
     failing: HashSet<K>,
-    /// Keys that only their timer queues again.
+    /// Keys that only their timer requeues.
     set_aside: HashSet<K>,
     /// Keys of a resync that still have to be processed.
     backlog: Vec<K>,
@@ -181,7 +181,7 @@ impl<K: Key> State<K> {
         self.timers.peek().map(|Reverse((at, _))| *at)
     }
 
-    /// Processing of the key has ended.
+    /// Marks the key as processed.
     pub(crate) fn done(&mut self, key: &K) {
         if let Some(KeyState::ProcessingAndDirty(cause)) = self.keys.remove(key) {
             self.add(key.clone(), cause);

@@ -1,8 +1,8 @@
-//! HTTP connections that switch to another protocol (RFC 9110, 7.8).
+//! Upgraded HTTP connections (RFC 9110, 7.8).
 //!
-//! [`relay`] forwards such a connection to another server without reading its bytes.
-//! [`WebSocketOffer`] is for connections that end here: it selects a subprotocol and returns a
-//! [`WebSocket`]. [`spdy`] has the frames that container runtimes use.
+//! [`relay`] proxies such a connection to another server without parsing it. [`WebSocketOffer`] is
+//! for connections that terminate here: it selects a subprotocol and returns a [`WebSocket`].
+//! [`spdy`] has the frames that container runtimes use.
 //!
 //! Invariant: when one side of a relayed connection closes, the other side is closed too.
 //!

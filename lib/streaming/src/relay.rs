@@ -10,10 +10,10 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
 
-/// The time for the remaining bytes after one side has closed.
+/// The timeout for the remaining bytes after one side has closed.
 const LAST_BYTES: Duration = Duration::from_secs(5);
 
-/// Connects the client with another server that answered 101, until one of them closes or `stop`.
+/// Connects the client to a server that responded with 101, until one of them closes or `stop`.
 /// Returns the response head for the client. Bytes flow once it is sent. `guard` is held until the
 /// connection ends.
 pub fn relay<G: Send + 'static>(
@@ -75,7 +75,7 @@ impl std::fmt::Display for Error {
 /// uses half-closed connections.
 ///
 /// # Errors
-/// The error of the side that failed.
+/// The I/O error of the side that failed.
 pub async fn pipe<A, B>(a: A, b: B) -> io::Result<()>
 where
     A: AsyncRead + AsyncWrite,

@@ -33,8 +33,7 @@ fn connection_tokens(headers: &HeaderMap) -> impl Iterator<Item = String> + '_ {
     headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok()).map(str::to_lowercase)
 }
 
-/// The connection after the request was answered with 101. `None` if it cannot be upgraded, as in
-/// HTTP/2.
+/// The connection after a 101 response. `None` if it cannot be upgraded, as in HTTP/2.
 pub fn take_upgrade<B>(request: &mut Request<B>) -> Option<OnUpgrade> {
     request.extensions_mut().remove::<OnUpgrade>()
 }
@@ -64,11 +63,11 @@ pub(crate) fn protocols(headers: &HeaderMap) -> Vec<String> {
     all.filter(|one| !one.is_empty() && !one.starts_with(BEARER_PREFIX)).map(str::to_owned).collect()
 }
 
-/// Sends one request over a new HTTP/1.1 connection. If the answer is 101, the connection can be
+/// Sends one request over a new HTTP/1.1 connection. If the response is 101, the connection can be
 /// upgraded.
 ///
 /// # Errors
-/// The connection failed before there was an answer.
+/// The connection failed before the response.
 pub async fn send<S, B>(stream: S, request: Request<B>) -> Result<Response<Incoming>, hyper::Error>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,

@@ -29,7 +29,7 @@ pub enum Error {
     Length {
         /// Its type.
         kind: u16,
-        /// The length in its head.
+        /// The length in its header.
         len: usize,
     },
     /// A header block that cannot be decompressed or parsed.

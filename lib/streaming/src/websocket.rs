@@ -21,7 +21,7 @@ const MESSAGE_LEN_MAX: usize = 4 << 20;
 /// The limit for the write buffer.
 const WRITE_LEN_MAX: usize = 8 << 20;
 
-/// The time that a client has to receive the close message.
+/// The timeout for sending the close message.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A WebSocket connection.
@@ -69,10 +69,10 @@ impl WebSocketOffer {
         response
     }
 
-    /// The connection, once the answer is sent.
+    /// The connection, once the response is sent.
     ///
     /// # Errors
-    /// The client closed the connection before.
+    /// The client closed the connection before the upgrade.
     pub async fn open(self, connection: OnUpgrade) -> Result<WebSocket, hyper::Error> {
         let config = WebSocketConfig::default()
             .max_message_size(Some(MESSAGE_LEN_MAX))
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_as_the_example_of_the_rfc() {
+    fn handshake_matches_the_rfc_example() {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             ("connection", "Upgrade"),

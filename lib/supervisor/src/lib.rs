@@ -1,4 +1,4 @@
-//! Keeps a failure where it happened.
+//! Contains panics, and restarts tasks that fail.
 //!
 //! A panic is a bug, but it must cost one request, connection, key or pod, not the daemon. Wrap
 //! each such unit of work in [`catch`] or [`catch_future`], and each long-running task in

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use crate::panic::catch_future;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// A task that ran for longer than this starts again with [`BACKOFF_MIN`].
+/// A task that ran for longer than this restarts with [`BACKOFF_MIN`].
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 static RESTARTS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
@@ -18,7 +18,7 @@ static RESTARTS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
 });
 
 /// Runs the task that `start` creates until `stop` is cancelled and the task has ended. If it
-/// panics or ends before that, it is started again after an exponential back-off.
+/// panics or ends before that, it is started again after an exponential backoff.
 pub async fn supervise<F: Future>(task: &'static str, stop: &CancellationToken, mut start: impl FnMut() -> F) {
     let mut backoff = BACKOFF_MIN;
     loop {

@@ -1,9 +1,9 @@
 //! Logging set-up, traces, and the metric registry.
 //!
-//! A binary calls [`init`] once, and [`finish_traces`] at its end. A process exposes
-//! [`Registry::global`]. Metric families are statics that register themselves there. Figures that
-//! are only made when somebody asks come from its sources, or are written with [`write_metric`].
-//! This crate has no tasks and no channels, unless traces are set up: then one thread sends them.
+//! A binary calls [`init`] once, and [`finish_traces`] on exit. A process exposes
+//! [`Registry::global`]. Metric families are statics that register themselves there. Metrics
+//! computed at scrape time come from its sources, or are written with [`write_metric`]. This crate
+//! has no tasks and no channels, except for one thread that exports traces if they are set up.
 //!
 //! Traces are built from `tracing` spans. OpenTelemetry's own context is thread-local, and would be
 //! lost when a client hands a request to another task.

@@ -16,7 +16,7 @@ pub struct Settings {
     pub json: bool,
     /// Directives of `tracing-subscriber`, e.g. `info,skep_scheduler=debug`. Empty means `info`.
     pub filter: String,
-    /// The `TracingConfiguration` with the collector of traces. Without it, there are none.
+    /// The `TracingConfiguration` that names the trace collector. Without it, tracing is off.
     pub traces: Option<PathBuf>,
     /// The name of the process in traces.
     pub service: &'static str,
@@ -30,7 +30,7 @@ pub enum InitError {
     Filter {
         /// The given filter.
         filter: String,
-        /// What is wrong with it.
+        /// The parse error.
         #[source]
         source: tracing_subscriber::filter::ParseError,
     },
@@ -45,7 +45,8 @@ pub enum InitError {
 /// Installs the subscriber of the process.
 ///
 /// # Errors
-/// The filter or the configuration of traces is invalid, or `init` was called before.
+/// [`InitError`] if the filter or the tracing configuration is invalid, or `init` was called
+/// before.
 pub fn init(settings: &Settings) -> Result<(), InitError> {
     let filter = parse_filter(&settings.filter)?;
     let stderr = std::io::stderr;

@@ -17,7 +17,7 @@ pub type Gauge = prometheus_client::metrics::gauge::Gauge;
 /// A histogram of durations in seconds.
 pub type Histogram = prometheus_client::metrics::histogram::Histogram;
 
-/// Writes metrics that are only made when somebody asks.
+/// Writes metrics that are computed at scrape time.
 type Source = Box<dyn Fn(&mut String) + Send + Sync>;
 
 /// Metric families and their text format.
@@ -38,9 +38,8 @@ impl Registry {
         &GLOBAL
     }
 
-    /// Adds a function that writes metrics with [`write_metric`](crate::write_metric) whenever
-    /// somebody asks. It must be fast, and must not keep anything alive that ends before the
-    /// process.
+    /// Adds a function that writes metrics with [`write_metric`](crate::write_metric) on each
+    /// scrape. It must be fast, and must not keep alive anything that ends before the process.
     pub fn add_source(&self, source: impl Fn(&mut String) + Send + Sync + 'static) {
         self.sources.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(source));
     }

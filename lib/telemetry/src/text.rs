@@ -10,7 +10,7 @@ pub struct Sample {
     pub labels: String,
     /// The value.
     pub value: f64,
-    /// The time of the measurement in milliseconds since 1970, if it is not now.
+    /// The measurement time in milliseconds since the Unix epoch, if it is not now.
     pub at_ms: Option<i64>,
 }
 
@@ -53,7 +53,7 @@ pub fn write_metric(text: &mut String, name: &str, kind: &str, help: &str, sampl
 /// order.
 pub type Distribution = (String, Vec<(f64, u64)>);
 
-/// Writes histograms of which the sum is not known. The last bound must be infinite.
+/// Writes histograms whose sum is unknown. The last bound must be infinite.
 pub fn write_histograms(text: &mut String, name: &str, help: &str, all: &[Distribution]) {
     if all.is_empty() {
         return;
@@ -70,8 +70,7 @@ pub fn write_histograms(text: &mut String, name: &str, help: &str, all: &[Distri
     }
 }
 
-/// Converts OpenMetrics. It names a counter without `_total`, and has lines for units and for the
-/// end.
+/// Converts from OpenMetrics, which names a counter without `_total`, and has UNIT and EOF lines.
 pub(crate) fn of_open_metrics(open: &str) -> String {
     let mut text = String::with_capacity(open.len());
     let mut lines = open.lines().peekable();

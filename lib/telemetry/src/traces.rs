@@ -1,8 +1,8 @@
-//! Traces of requests through several processes, by OpenTelemetry.
+//! Distributed tracing with OpenTelemetry.
 //!
-//! Code makes spans with `tracing`. Those that only traces need have the level TRACE, so that they
-//! cost one comparison while there are no traces. Processes tell each other about their spans by
-//! the header `traceparent` (W3C Trace Context).
+//! Code creates spans with `tracing`. Spans that only traces need have the level TRACE, so that
+//! they cost one comparison while tracing is off. Processes propagate spans in the `traceparent`
+//! header (W3C Trace Context).
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,13 +25,13 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::registry::LookupSpan;
 
-/// Where collectors listen.
+/// The default collector endpoint.
 const ENDPOINT: &str = "localhost:4317";
 const MILLION: u32 = 1_000_000;
-/// How long the process waits at its end for the collector to take the last spans.
+/// The timeout for flushing the last spans on exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether the process makes traces.
+/// Whether tracing is on.
 static IS_ON: AtomicBool = AtomicBool::new(false);
 static EXPORT: OnceLock<Export> = OnceLock::new();
 
@@ -45,12 +45,12 @@ struct Export {
 /// Why traces could not be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum TracesError {
-    /// The file cannot be read, or is no valid `TracingConfiguration`.
+    /// The file cannot be read, or is not a valid `TracingConfiguration`.
     #[error("{}: {reason}", path.display())]
     Config {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The reason.
         reason: String,
     },
     /// The exporter cannot be started.
@@ -83,17 +83,17 @@ impl Config {
         Ok(config)
     }
 
-    /// The part of the traces that this process begins; others go on if their caller's do.
+    /// Samples a share of the traces that start here; others follow their parent's decision.
     fn sampler(&self) -> Sampler {
         let rate = f64::from(self.sampling_rate_per_million.unwrap_or(0)) / f64::from(MILLION);
         Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(rate)))
     }
 }
 
-/// Begins to send spans to the collector that a file names.
+/// Starts exporting spans to the collector that a file names.
 ///
 /// # Errors
-/// The file is not valid.
+/// [`TracesError`] if the file is invalid, or the exporter cannot be started.
 pub(crate) fn start<S>(path: &Path, service: &'static str) -> Result<impl Layer<S> + use<S>, TracesError>
 where
     S: Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
@@ -129,23 +129,23 @@ where
     Ok(layer)
 }
 
-/// Sends the last spans. Call it at the end of the process.
+/// Flushes the last spans. Call it on exit.
 pub fn finish_traces() {
     if let Some(export) = EXPORT.get()
         && let Err(error) = export.spans.shutdown_with_timeout(FLUSH_TIMEOUT)
     {
-        tracing::debug!(%error, "the last spans were not sent");
+        tracing::debug!(%error, "failed to flush the last spans");
     }
 }
 
-/// Makes traces of the spans of this project. The part for tests and for [`crate::init`].
+/// The layer that turns this project's spans into traces, for tests and for [`crate::init`].
 pub fn layer<S>(spans: &SdkTracerProvider) -> impl Layer<S> + use<S>
 where
     S: Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
 {
     IS_ON.store(true, Ordering::Relaxed);
     let is_own = |metadata: &Metadata<'_>| metadata.is_span() && metadata.target().starts_with("skep");
-    // Where a span is in the source says nothing to users, and is as long as all else.
+    // Source locations mean nothing to users, and would double the size of a span.
     tracing_opentelemetry::layer()
         .with_tracer(spans.tracer("skep"))
         .with_location(false)
@@ -167,23 +167,23 @@ impl SpanExporter for RecordedSpans {
 }
 
 impl RecordedSpans {
-    /// Those since the last call.
+    /// The spans since the last call.
     #[must_use]
     pub fn take(&self) -> Vec<SpanData> {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-/// Tells the receiver of a request which span it belongs to. Headers of an earlier sender are
-/// replaced. Without traces, they stay as they are.
+/// Adds the span's context to a request's headers, replacing that of an earlier sender. Does
+/// nothing while tracing is off.
 pub fn send_span(span: &Span, headers: &mut HeaderMap) {
     if IS_ON.load(Ordering::Relaxed) {
         TraceContextPropagator::new().inject_context(&span.context(), &mut Headers(headers));
     }
 }
 
-/// Makes a span a part of its sender's trace. That of a sender who is not trusted is only linked,
-/// because he could fill the collector otherwise.
+/// Makes a span part of its sender's trace. An untrusted sender's span is only linked, because it
+/// could otherwise flood the collector.
 pub fn receive_span(span: &Span, headers: &HeaderMap, is_trusted: bool) {
     if !IS_ON.load(Ordering::Relaxed) {
         return;
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configuration_is_upstreams() {
+    fn the_configuration_matches_upstream() {
         let parse = |text: &str| Config::parse(&format!("kind: TracingConfiguration\napiVersion: {text}"));
         let config = parse("apiserver.config.k8s.io/v1beta1\nendpoint: collector:4317\nsamplingRatePerMillion: 100");
         let config = config.unwrap();

@@ -52,7 +52,7 @@ impl Cgroup {
 impl Drop for Cgroup {
     fn drop(&mut self) {
         if let Err(error) = remove_cgroup_tree(&self.path) {
-            tracing::warn!(cgroup = %self.path.display(), %error, "cgroup not removed");
+            tracing::warn!(cgroup = %self.path.display(), %error, "failed to remove cgroup");
         }
     }
 }

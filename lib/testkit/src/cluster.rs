@@ -22,16 +22,16 @@ pub const PAUSE: &str = "docker.io/library/skep-pause:1";
 /// run no pod on a large disk that is nine tenths full.
 pub const SHARED_DISK: [&str; 2] =
     ["--eviction-hard=nodefs.available<100Mi,nodefs.inodesFree<1000", "--image-gc-high-threshold=100"];
-/// The node's address on its link.
+/// The node's address.
 pub const NODE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
-/// A host outside the cluster on the same link.
+/// A host outside the cluster on the same subnet.
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
 const PREFIX_LEN: u8 = 24;
 const LINK: &str = "eth0";
 const READY_WITHIN: Duration = Duration::from_secs(120);
 const STOP_WITHIN: Duration = Duration::from_secs(60);
 
-/// The programs and images that a cluster needs.
+/// The binaries and images that a cluster needs.
 #[derive(Clone, Debug)]
 pub struct Artifacts {
     /// The skep binary.
@@ -115,7 +115,7 @@ impl Cluster {
     /// Kills `skep up` with SIGKILL. Containers and the BPF programs keep running.
     ///
     /// # Errors
-    /// It had already ended.
+    /// The process has already exited.
     pub fn kill(&mut self) -> Result<()> {
         self.process.signal(Signal::SIGKILL)?;
         self.process.child().wait().context("wait for the killed process")?;
@@ -125,7 +125,7 @@ impl Cluster {
     /// Kills the node's containerd with SIGKILL, and returns when a new one is running.
     ///
     /// # Errors
-    /// There is none, or no new one starts.
+    /// No containerd is running, or no new one starts.
     pub fn kill_containerd(&self) -> Result<()> {
         let record = state_dir(&self.name).join("containerd/process.json");
         let pid = || -> Result<i32> {
@@ -180,7 +180,7 @@ impl Cluster {
     /// Runs kubectl and returns its output.
     ///
     /// # Errors
-    /// The standard error of kubectl.
+    /// kubectl fails. The error contains its stderr.
     pub fn kubectl(&self, args: &[&str]) -> Result<String> {
         read(&mut self.kubectl_command(args))
     }
@@ -196,7 +196,7 @@ impl Cluster {
     /// Runs `skep net …` for this node.
     ///
     /// # Errors
-    /// The standard error of the command.
+    /// The command fails. The error contains its stderr.
     pub fn skep_net(&self, args: &[&str]) -> Result<String> {
         read(&mut self.skep_net_command(args))
     }
@@ -242,7 +242,7 @@ impl Cluster {
     /// Stops `skep up` as Ctrl-C does, and checks that it removed everything.
     ///
     /// # Errors
-    /// It ended with an error.
+    /// The process exited with an error.
     pub fn stop(mut self) -> Result<()> {
         let status = self.process.stop()?;
         if !status.success() {
@@ -257,7 +257,7 @@ impl Cluster {
 /// Kills every process in a node's cgroup.
 pub(crate) fn kill_processes(node: &str) -> Result<()> {
     let cgroup = cgroup2_root()?.join(format!("skep-{node}"));
-    wait_until("the end of the node's processes", STOP_WITHIN, || {
+    wait_until("the node's processes to exit", STOP_WITHIN, || {
         let pids = processes(&cgroup)?;
         for pid in &pids {
             // An error means that the process has ended in the meantime.
@@ -329,7 +329,7 @@ pub(crate) fn tail(log: &Path) -> String {
 /// cgroups, mounts, namespaces and state.
 ///
 /// # Errors
-/// The first part that could not be removed, by name.
+/// A part cannot be removed. The error names the first one.
 pub fn remove(name: &str, skep: &Path) -> Result<()> {
     let state = state_dir(name);
     if state.exists() && skep.exists() {
@@ -348,7 +348,7 @@ pub fn remove(name: &str, skep: &Path) -> Result<()> {
 /// Runs a command and returns its output.
 ///
 /// # Errors
-/// The standard error of the command.
+/// The command fails. The error contains its stderr.
 pub fn read(command: &mut Command) -> Result<String> {
     let output =
         command.stdin(Stdio::null()).output().with_context(|| format!("start {}", command.get_program().display()))?;

@@ -19,7 +19,7 @@ impl Disk {
     /// Mounts a tmpfs of this many MiB at `path`, and creates the directory if necessary.
     ///
     /// # Errors
-    /// The system's error.
+    /// Creating the directory or mounting fails.
     pub fn mount(path: &Path, size_mib: u32) -> Result<Disk> {
         fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
         let options = format!("size={size_mib}m");
@@ -57,14 +57,14 @@ impl Disk {
     /// Fills all free space. A further call fills what was freed since.
     ///
     /// # Errors
-    /// Writing fails for another reason than a full disk.
+    /// A write fails for a reason other than a full disk.
     pub fn fill(&self) -> Result<()> {
         let mut file = File::options().create(true).append(true).open(self.filler())?;
         for size in [1 << 20, 1 << 12, 1] {
             let block = vec![0_u8; size];
             loop {
                 match file.write(&block) {
-                    Ok(0) => bail!("the filler takes no more and does not say why"),
+                    Ok(0) => bail!("write to the filler file stopped without an error"),
                     Ok(_) => {}
                     Err(error) if error.kind() == ErrorKind::StorageFull => break,
                     Err(error) => return Err(error).context("fill the disk"),
@@ -77,7 +77,7 @@ impl Disk {
     /// Frees the space that [`Disk::fill`] used.
     ///
     /// # Errors
-    /// The system's error.
+    /// The filler file cannot be removed.
     pub fn free(&self) -> Result<()> {
         fs::remove_file(self.filler()).context("free the disk")
     }

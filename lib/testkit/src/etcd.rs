@@ -20,18 +20,18 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Starts the program `etcd` of a directory.
+    /// Starts the `etcd` binary in a directory.
     ///
     /// # Errors
-    /// It does not start in time.
+    /// etcd does not start in time.
     pub fn start(directory: &Path) -> Result<Etcd> {
         Etcd::with_data(directory, &std::env::temp_dir().join(format!("skep-etcd-{:x}", rand::random::<u64>())))
     }
 
-    /// The same with a data directory that is there already.
+    /// Like [`Etcd::start`], with an existing data directory.
     ///
     /// # Errors
-    /// It does not start in time.
+    /// etcd does not start in time.
     pub fn with_data(directory: &Path, dir: &Path) -> Result<Etcd> {
         let [client, peer] = free_ports()?.map(|port| (Ipv4Addr::LOCALHOST, port).into());
         let mut etcd = Etcd { program: directory.join("etcd"), dir: dir.to_owned(), client, peer, process: None };
@@ -39,16 +39,16 @@ impl Etcd {
         Ok(etcd)
     }
 
-    /// Where clients connect.
+    /// The client endpoint.
     #[must_use]
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.client)
     }
 
-    /// Ends the process at once, as a crash does.
+    /// Kills the process, as a crash does.
     ///
     /// # Errors
-    /// The system's error.
+    /// The process cannot be killed or reaped.
     pub fn kill(&mut self) -> Result<()> {
         if let Some(mut process) = self.process.take() {
             process.child().kill().context("kill etcd")?;
@@ -57,10 +57,10 @@ impl Etcd {
         Ok(())
     }
 
-    /// Starts it again with its data, and waits until it answers.
+    /// Restarts etcd with its data, and waits until it is healthy.
     ///
     /// # Errors
-    /// It does not start in time.
+    /// etcd does not start in time.
     pub fn resume(&mut self) -> Result<()> {
         let (client, peer) = (self.endpoint(), format!("http://{}", self.peer));
         let mut command = Command::new(&self.program);
@@ -92,7 +92,7 @@ impl Drop for Etcd {
     fn drop(&mut self) {
         drop(self.process.take());
         if let Err(error) = std::fs::remove_dir_all(&self.dir) {
-            tracing::warn!(dir = %self.dir.display(), %error, "etcd's data was not removed");
+            tracing::warn!(dir = %self.dir.display(), %error, "failed to remove etcd's data");
         }
     }
 }

@@ -40,7 +40,7 @@ pub struct Fleet {
     pub ready_after: Duration,
 }
 
-/// Whether there is a cluster with several nodes and this name, or something that it left behind.
+/// Whether a multi-node cluster with this name, or leftovers of one, exist.
 #[must_use]
 pub fn exists(name: &str) -> bool {
     Record::path(name).exists()
@@ -87,7 +87,7 @@ impl Fleet {
     /// Opens the cluster with this name, which an earlier process started.
     ///
     /// # Errors
-    /// There is none.
+    /// No cluster has this name.
     pub fn open(name: &str, artifacts: &Artifacts) -> Result<Fleet> {
         let record = Record::load(name)?;
         Ok(Fleet { record, artifacts: artifacts.clone(), keep: true, ready_after: Duration::ZERO })
@@ -98,7 +98,7 @@ impl Fleet {
         self.keep = true;
     }
 
-    /// Lets the processes that start from now on run another binary.
+    /// Sets the binary for processes that start from now on.
     pub fn use_binary(&mut self, skep: PathBuf) {
         self.artifacts.skep = skep;
     }
@@ -137,15 +137,15 @@ impl Fleet {
     /// Runs kubectl and returns its output.
     ///
     /// # Errors
-    /// The standard error of kubectl.
+    /// kubectl fails. The error contains its stderr.
     pub fn kubectl(&self, args: &[&str]) -> Result<String> {
         read(&mut self.kubectl_command(args))
     }
 
-    /// The same through one of the control planes.
+    /// Like [`Fleet::kubectl`], through one of the control planes.
     ///
     /// # Errors
-    /// The standard error of kubectl.
+    /// kubectl fails. The error contains its stderr.
     pub fn kubectl_at(&self, server: &str, args: &[&str]) -> Result<String> {
         read(self.kubectl_command(args).env("KUBECONFIG", self.kubeconfig(server)))
     }
@@ -168,7 +168,7 @@ impl Fleet {
     /// Runs skep with `args` for this cluster.
     ///
     /// # Errors
-    /// The standard error of skep.
+    /// skep fails. The error contains its stderr.
     pub fn skep(&self, args: &[&str]) -> Result<String> {
         read(&mut self.skep_command(args))
     }
@@ -199,7 +199,7 @@ impl Fleet {
     /// Runs `skep net` for a node, and returns its output.
     ///
     /// # Errors
-    /// The standard error of the command.
+    /// The command fails. The error contains its stderr.
     pub fn net(&self, node: &str, args: &[&str]) -> Result<String> {
         read(self.on_node(node, "skep")?.arg("net").args(args))
     }
@@ -234,7 +234,7 @@ impl Fleet {
     /// Blocks all traffic between two nodes.
     ///
     /// # Errors
-    /// Those of nftables.
+    /// `nft` fails.
     pub fn cut(&self, a: &str, b: &str) -> Result<()> {
         self.switch().cut(self.record.number(a)?, self.record.number(b)?)
     }
@@ -242,7 +242,7 @@ impl Fleet {
     /// Removes all blocks.
     ///
     /// # Errors
-    /// Those of nftables.
+    /// `nft` fails.
     pub fn heal(&self) -> Result<()> {
         self.switch().heal()
     }
@@ -250,7 +250,7 @@ impl Fleet {
     /// Imports an OCI archive on every node.
     ///
     /// # Errors
-    /// Those of containerd.
+    /// `ctr` fails.
     pub fn load_image(&self, archive: &Path) -> Result<()> {
         let archive = archive.to_str().context("the path of the archive")?;
         self.nodes().iter().try_for_each(|node| self.images(node, &["import", archive]).map(drop))
@@ -259,7 +259,7 @@ impl Fleet {
     /// Runs `ctr images …` for a node's containerd, in the node's network namespace.
     ///
     /// # Errors
-    /// Those of containerd.
+    /// `ctr` fails.
     pub fn images(&self, node: &str, args: &[&str]) -> Result<String> {
         let socket = self.node_dir(node).join("run/containerd.sock");
         let mut command = self.on_node(node, "ctr")?;
@@ -309,10 +309,10 @@ impl Fleet {
         self.end(server, Signal::SIGTERM)
     }
 
-    /// Starts a control plane again, and waits until it answers.
+    /// Restarts a control plane, and waits until it responds.
     ///
     /// # Errors
-    /// It ended, or does not answer in time.
+    /// The process exited, or does not respond in time.
     pub fn start_server(&mut self, server: &str) -> Result<()> {
         self.start_server_with(server, &[])
     }
@@ -354,7 +354,7 @@ impl Fleet {
     /// Starts the daemon of a node that has already joined, with `more` arguments.
     ///
     /// # Errors
-    /// The program does not start.
+    /// The binary does not start.
     pub fn start_node(&mut self, node: &str, more: &[&str]) -> Result<()> {
         let mut command = self.node_command(node)?;
         command.args(more);
@@ -383,7 +383,7 @@ impl Fleet {
     /// namespace, until it ends.
     ///
     /// # Errors
-    /// The program does not start.
+    /// The binary does not start.
     pub fn join_unknown_node(&self, dir: &Path, args: &[&str]) -> Result<Output> {
         let first = self.nodes().swap_remove(0);
         let mut command = Command::new(&self.artifacts.skep);
@@ -406,7 +406,7 @@ impl Fleet {
     /// The process of a node's daemon, or of a control plane.
     ///
     /// # Errors
-    /// It was never started.
+    /// The process was never started.
     pub fn node_pid(&self, node: &str) -> Result<i32> {
         Ok(self.running(node)?.pid())
     }
@@ -418,7 +418,7 @@ impl Fleet {
     fn end(&mut self, key: &str, signal: Signal) -> Result<()> {
         let process = self.running(key)?;
         process.signal(signal)?;
-        wait_until(&format!("the end of {key}"), STOP_WITHIN, || Ok(!process.is_alive()))?;
+        wait_until(&format!("{key} to exit"), STOP_WITHIN, || Ok(!process.is_alive()))?;
         self.record.processes.remove(key);
         self.record.save()
     }
@@ -448,7 +448,7 @@ impl Fleet {
     /// those of a control plane.
     ///
     /// # Errors
-    /// The API server does not answer.
+    /// The API server does not respond.
     pub fn join_command(&self, more: &[&str]) -> Result<Vec<String>> {
         let line = self.skep(&[&["token", "create", "--print-join-command"], more].concat())?;
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
@@ -502,7 +502,7 @@ impl Drop for Fleet {
 /// cluster is not an error.
 ///
 /// # Errors
-/// The first part that could not be removed, by name.
+/// A part cannot be removed. The error names the first one.
 pub fn remove(name: &str, skep: &Path) -> Result<()> {
     if !exists(name) {
         return Ok(());
@@ -510,10 +510,10 @@ pub fn remove(name: &str, skep: &Path) -> Result<()> {
     let record = Record::load(name)?;
     let names = record.servers();
     let (servers, nodes): (Vec<_>, Vec<_>) = record.processes.iter().partition(|(key, _)| names.contains(key));
-    // Control planes stop last, because nodes write their last status and the end of their pods.
+    // Control planes stop last, because nodes write their final status and that of their pods.
     for processes in [nodes, servers] {
         processes.iter().for_each(|(_, process)| drop(process.signal(Signal::SIGTERM)));
-        let ended = wait_until("the processes' ends", STOP_WITHIN, || {
+        let ended = wait_until("the processes to exit", STOP_WITHIN, || {
             Ok(processes.iter().all(|(_, process)| !process.is_alive()))
         });
         if ended.is_err() {

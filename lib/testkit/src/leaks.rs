@@ -1,4 +1,4 @@
-//! Finds what a node still has of pods that are gone.
+//! Finds resources that a node leaked from deleted pods.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,11 +14,11 @@ use crate::cluster::{Cluster, processes, read, state_dir};
 use crate::fleet::Fleet;
 
 impl Cluster {
-    /// Describes each directory, mount and cgroup of an unknown pod, and each kind of which there
-    /// are more than pods that need one: veths, addresses, network namespaces and shims.
+    /// Describes each directory, mount and cgroup of an unknown pod, and any surplus of veths,
+    /// addresses, network namespaces and shims over the pods that need one.
     ///
     /// # Errors
-    /// The API server does not answer, or the node does not run.
+    /// The API server does not respond, or the node is not running.
     pub fn leaks(&self) -> Result<Vec<String>> {
         let pods = self.kubectl(&["get", "--raw", "/api/v1/pods"])?;
         find(&self.name, &state_dir(&self.name), self.node.command("ip")?, &pods)
@@ -29,7 +29,7 @@ impl Fleet {
     /// As [`Cluster::leaks`], for all nodes whose daemon runs and that are ready.
     ///
     /// # Errors
-    /// The API server does not answer.
+    /// The API server does not respond.
     pub fn leaks(&self) -> Result<Vec<String>> {
         let get = |what: &[&str]| self.kubectl(&[&["get", "--request-timeout=5s"], what].concat());
         let (nodes, pods) = (get(&["nodes", "--no-headers"])?, get(&["--raw", "/api/v1/pods"])?);
@@ -85,7 +85,7 @@ fn find(node: &str, state: &Path, mut ip: Command, pods: &str) -> Result<Vec<Str
     Ok(leaks)
 }
 
-/// A static pod has another uid than its mirror.
+/// A static pod has another UID than its mirror.
 fn uid_on_node(pod: &Value) -> Option<&str> {
     pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].as_str().or(pod["metadata"]["uid"].as_str())
 }

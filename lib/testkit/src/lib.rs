@@ -1,7 +1,7 @@
 //! Test environments on the host. Each is a guard: dropping it removes what it created.
 //!
 //! * [`Netns`]: a named network namespace that represents a host. [`Netns::enter`] runs code in it,
-//!   [`Netns::command`] a program.
+//!   [`Netns::command`] a process.
 //! * [`connect`]: a veth pair between two namespaces.
 //! * [`Cgroup`]: a directory in the cgroup2 hierarchy.
 //! * [`Disk`]: a small file system that a test can fill.

@@ -22,7 +22,7 @@ impl Netns {
     /// Creates the namespace `name` in `/run/netns`.
     ///
     /// # Errors
-    /// It already exists, or the caller is not root.
+    /// The namespace already exists, or the caller is not root.
     pub fn create(name: &str) -> Result<Netns> {
         ip(&["netns", "add", name])?;
         let netns = Netns { name: name.to_owned(), kept: false };
@@ -49,7 +49,7 @@ impl Netns {
     /// Removes the namespace `name` if an earlier run left one.
     ///
     /// # Errors
-    /// Those of iproute2.
+    /// `ip` fails.
     pub fn remove_stale(name: &str) -> Result<()> {
         if !PathBuf::from("/run/netns").join(name).exists() {
             return Ok(());
@@ -104,7 +104,7 @@ impl Netns {
     /// Runs `ip -n NAME …`.
     ///
     /// # Errors
-    /// Those of iproute2.
+    /// `ip` fails.
     pub fn ip(&self, args: &[&str]) -> Result<()> {
         ip(&[&["-n", self.name.as_str()], args].concat())
     }
@@ -120,7 +120,7 @@ impl Drop for Netns {
             return;
         }
         if let Err(error) = ip(&["netns", "del", &self.name]) {
-            tracing::warn!(netns = self.name, %error, "network namespace not removed");
+            tracing::warn!(netns = self.name, %error, "failed to remove network namespace");
         }
     }
 }
@@ -139,7 +139,7 @@ pub struct VethEnd<'a> {
 /// namespace is removed.
 ///
 /// # Errors
-/// Those of iproute2.
+/// `ip` fails.
 pub fn connect(a: &VethEnd<'_>, b: &VethEnd<'_>) -> Result<()> {
     ip(&[
         "link",

@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_are_the_same_again_and_mostly_whole() {
+    fn packets_are_deterministic_and_mostly_valid() {
         let ends = Ends {
             macs: [[2; 6], [4; 6]],
             addresses: vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],

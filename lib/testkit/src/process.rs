@@ -1,4 +1,4 @@
-//! Child processes that end with their test, and waiting with a time limit.
+//! Child processes that end with their test, and waiting with a timeout.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::process::{Child, Command, ExitStatus};
@@ -18,7 +18,7 @@ impl Process {
     /// Starts `command`.
     ///
     /// # Errors
-    /// The program cannot be started.
+    /// The command cannot be started.
     pub fn spawn(command: &mut Command, grace: Duration) -> Result<Process> {
         let child = command.spawn().with_context(|| format!("start {}", command.get_program().display()))?;
         Ok(Process { child, grace })
@@ -46,7 +46,7 @@ impl Process {
     /// Its exit status, if it has ended.
     ///
     /// # Errors
-    /// The system's error.
+    /// Waiting for the child fails.
     pub fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
         self.child.try_wait().context("wait for child")
     }
@@ -54,13 +54,13 @@ impl Process {
     /// Sends SIGTERM, then SIGKILL if it does not end in time.
     ///
     /// # Errors
-    /// The system's error.
+    /// The child cannot be killed or reaped.
     pub fn stop(&mut self) -> Result<ExitStatus> {
         if let Some(status) = self.try_wait()? {
             return Ok(status);
         }
         self.signal(Signal::SIGTERM)?;
-        if wait_until("the child's end", self.grace, || Ok(self.child.try_wait()?.is_some())).is_err() {
+        if wait_until("the child to exit", self.grace, || Ok(self.child.try_wait()?.is_some())).is_err() {
             self.child.kill().context("kill child")?;
         }
         self.child.wait().context("wait for child")
@@ -74,15 +74,15 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         if let Err(error) = self.stop() {
-            tracing::warn!(pid = self.child.id(), %error, "process not stopped");
+            tracing::warn!(pid = self.child.id(), %error, "failed to stop process");
         }
     }
 }
 
-/// Different ports of the loopback address that are free now, for programs that cannot choose one.
+/// Distinct loopback ports that are free now, for servers that cannot choose their own.
 ///
 /// # Errors
-/// The system's error.
+/// Binding a socket fails.
 pub fn free_ports<const N: usize>() -> Result<[u16; N]> {
     let (mut ports, mut held) = ([0; N], Vec::new());
     for port in &mut ports {

@@ -1,5 +1,5 @@
-//! Random nodes and pods for tests of the scheduler. They have few different values, so that pods
-//! often get in each other's way. An API server accepts all of them.
+//! Random nodes and pods for scheduler tests. They draw from few values, so that pods often
+//! conflict. An API server accepts all of them.
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -18,7 +18,7 @@ const APPS: [&str; 3] = ["a", "b", "c"];
 const ZONES: [&str; 3] = ["east", "west", "north"];
 const IMAGES: [&str; 2] = ["small:1", "large:1"];
 
-/// Makes the same objects for the same seed.
+/// Generates the same objects for the same seed.
 pub struct RandomObjects(StdRng);
 
 impl RandomObjects {

@@ -1,4 +1,4 @@
-//! Signals that ask for the end, so that guards can remove what they created.
+//! Handles termination signals, so that guards can remove what they created.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,7 +10,7 @@ static STOP: AtomicBool = AtomicBool::new(false);
 /// From now on, SIGINT and SIGTERM do not end the process. They only make [`stopping`] true.
 ///
 /// # Errors
-/// The system's error.
+/// A signal handler cannot be installed.
 pub fn stop_on_signals() -> Result<()> {
     extern "C" fn stop(_: i32) {
         STOP.store(true, Ordering::Relaxed);
@@ -23,7 +23,7 @@ pub fn stop_on_signals() -> Result<()> {
     Ok(())
 }
 
-/// Whether a signal has asked for the end.
+/// Whether a termination signal has arrived.
 #[must_use]
 pub fn stopping() -> bool {
     STOP.load(Ordering::Relaxed)

@@ -1,4 +1,4 @@
-//! Which volumes are attached to a node, and which are not any more. Pure.
+//! Decides which volumes to attach to a node and which to detach. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use crate::node::is_out_of_service;
 use crate::objects::name;
 
-/// How long a volume stays attached to a node that does not answer, although no pod needs it.
+/// How long an unused volume stays attached to an unresponsive node.
 const LOST: SignedDuration = SignedDuration::from_mins(6);
 
 /// A volume that a pod on the node uses, and that has to be attached.
@@ -23,7 +23,6 @@ pub(super) struct Wanted {
     pub(super) is_elsewhere: bool,
 }
 
-/// Everything that the decision depends on.
 pub(super) struct Observed {
     pub(super) node_name: String,
     /// `None` if the node is gone.
@@ -38,9 +37,9 @@ pub(super) struct Observed {
 pub(super) struct Plan {
     pub(super) attach: Vec<VolumeAttachment>,
     pub(super) detach: Vec<Arc<VolumeAttachment>>,
-    /// Pods that wait because another node still has their volume, and its name.
+    /// Pods whose volume is still attached to another node, with the volume's name.
     pub(super) blocked: Vec<(Arc<Pod>, String)>,
-    /// When a volume is detached even if the node does not say that it is unmounted.
+    /// The time of the next forced detach, which does not wait for the node to report the unmount.
     pub(super) wake_at: Option<Timestamp>,
 }
 
@@ -108,7 +107,7 @@ fn new_attachment(attachment: &str, volume: &PersistentVolume, node: &str) -> Vo
     }
 }
 
-/// Whether only one node may have the volume.
+/// Whether the volume can be attached to only one node.
 fn is_exclusive(volume: &PersistentVolume) -> bool {
     let modes = volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
     !modes.iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")

@@ -16,10 +16,9 @@ use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, name, namespace};
 use crate::pod;
 
-/// How often a volume that another node has is tried again.
+/// The retry interval for a volume that is attached to another node.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let pods = Objects::namespaced(&context.informers);
     let attachments: Objects<VolumeAttachment> = Objects::cluster(&context.informers);
@@ -57,7 +56,7 @@ struct Controller {
     recorder: Recorder,
 }
 
-/// What decides about a node's volumes: those in use, its taints, and whether it is ready.
+/// The node fields that affect its volumes: volumes in use, taints and readiness.
 fn relevant(node: &Node) -> (Option<&Vec<String>>, Option<&Vec<Taint>>, Option<&str>) {
     let status = node.status.as_ref();
     let mut conditions = status.and_then(|status| status.conditions.as_ref()).into_iter().flatten();
@@ -92,7 +91,7 @@ impl Controller {
                 keys.add(attachment.spec.node_name.clone(), "VolumeAttachment");
             }
         });
-        // A driver can stop to need attachments.
+        // A driver's `attachRequired` can change.
         let (keys, pods, attachments) = (queue.clone(), self.pods_by_node.clone(), self.by_node.clone());
         self.drivers.informer().on_change(move |_| {
             for node in pods.keys().into_iter().chain(attachments.keys()) {

@@ -13,7 +13,6 @@ use crate::context::{self, Context, now};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects};
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller = Controller { secrets: Objects::namespaced(&context.informers) };
     let queue = context.queue::<Controller>();
@@ -97,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_goes_when_its_time_is_over_or_cannot_be_read() {
+    fn expired_or_invalid_tokens_are_deleted() {
         let planned = |expiration: &str| {
             let secret = json!({"data": {"expiration": k8s_openapi::ByteString(expiration.as_bytes().to_vec())}});
             let secret = Arc::new(from_value(secret).unwrap());

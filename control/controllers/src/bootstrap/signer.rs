@@ -24,7 +24,6 @@ const CONTENT: &str = "kubeconfig";
 /// The prefix of a signature's key, before the token's id.
 const SIGNATURE: &str = "jws-kubeconfig-";
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller = Controller {
         config_maps: Objects::namespaced(&context.informers),
@@ -140,9 +139,9 @@ mod tests {
 
     use super::*;
 
-    /// The values are from Kubernetes' own test.
+    /// The values are from the upstream test.
     #[test]
-    fn signatures_are_upstreams() {
+    fn signatures_match_upstream() {
         let content = "Hello from the other side. I must have called a thousand times.";
         assert_eq!(
             sign(content, "joshua", "my voice is my passcode"),
@@ -151,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn each_token_that_may_sign_does_and_others_do_not() {
+    fn only_signing_tokens_sign() {
         let token = |id: &str, signs: &str, expiration: &str| {
             let text = |text: &str| ByteString(text.as_bytes().to_vec());
             Arc::new(

@@ -1,8 +1,8 @@
-//! The protocol of cloud plugins (`proto/cloud.proto`), and their client (ADR 281).
+//! The cloud plugin protocol (`proto/cloud.proto`) and its client (ADR 281).
 //!
-//! [`Plugin`] is the entry. It calls a program or a gRPC server, with the same messages.
+//! [`Plugin`] is the entry point. It sends the same messages to an executable or a gRPC server.
 //!
-//! Invariant: every call has a time limit. A program that exceeds it is killed.
+//! Invariant: every call has a timeout. An executable that exceeds it is killed.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -25,14 +25,14 @@ pub(crate) mod v1 {
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A plugin: the path of a program, `unix:///PATH`, or `http://HOST:PORT`.
+/// A plugin: the path of an executable, `unix:///PATH`, or `http://HOST:PORT`.
 #[derive(Clone, Debug)]
 pub struct Plugin(Transport);
 
 #[derive(Clone, Debug)]
 enum Transport {
     Program(PathBuf),
-    /// The channel needs a runtime, so the first call makes it.
+    /// The channel needs a runtime, so the first call creates it.
     Grpc(Box<Endpoint>, Arc<OnceLock<Channel>>),
 }
 
@@ -42,7 +42,7 @@ enum Transport {
 pub(crate) struct Error {
     /// The method.
     pub(crate) method: &'static str,
-    /// What the plugin said, or what is wrong with its answer.
+    /// The plugin's error message, or why its response is invalid.
     pub(crate) message: String,
 }
 
@@ -50,9 +50,9 @@ impl FromStr for Plugin {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let expected = "expected the absolute path of a program, unix:///PATH or http://HOST:PORT";
+        let expected = "expected the absolute path of an executable, unix:///PATH or http://HOST:PORT";
         if text.starts_with('/') {
-            std::fs::metadata(text).map_err(|error| format!("cannot find this program: {error}"))?;
+            std::fs::metadata(text).map_err(|error| format!("cannot find the executable: {error}"))?;
             return Ok(Self(Transport::Program(text.into())));
         }
         if !text.starts_with("unix:///") && !text.starts_with("http://") {
@@ -67,7 +67,7 @@ impl Plugin {
     /// Calls a method of the service `Cloud`.
     ///
     /// # Errors
-    /// The plugin cannot be reached, fails, takes too long, or gives an answer that is not valid.
+    /// The plugin is unreachable, fails, times out, or returns an invalid response.
     pub(crate) async fn call<Q, A>(&self, method: &'static str, request: Q) -> Result<A, Error>
     where
         Q: prost::Message + Serialize + 'static,
@@ -87,7 +87,9 @@ impl Plugin {
             }
         };
         let answer = tokio::time::timeout(TIMEOUT, call).await;
-        answer.unwrap_or_else(|_| Err(format!("no answer in {TIMEOUT:?}"))).map_err(|message| Error { method, message })
+        answer
+            .unwrap_or_else(|_| Err(format!("timed out after {TIMEOUT:?}")))
+            .map_err(|message| Error { method, message })
     }
 }
 
@@ -98,7 +100,7 @@ async fn run<A: DeserializeOwned + Default>(command: &mut Command, request: impl
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().map_err(failed)?;
     let stdin = child.stdin.take();
-    // A program need not read its input.
+    // The executable need not read stdin.
     let write = async move { stdin?.write_all(input.as_bytes()).await.ok() };
     let output = tokio::join!(write, child.wait_with_output()).1.map_err(failed)?;
     if !output.status.success() {
@@ -107,7 +109,7 @@ async fn run<A: DeserializeOwned + Default>(command: &mut Command, request: impl
     }
     match output.stdout.trim_ascii() {
         [] => Ok(A::default()),
-        json => serde_json::from_slice(json).map_err(|error| format!("the answer is not valid: {error}")),
+        json => serde_json::from_slice(json).map_err(|error| format!("invalid response: {error}")),
     }
 }
 

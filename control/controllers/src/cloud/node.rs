@@ -1,4 +1,4 @@
-//! Gives nodes what the cloud knows of their machines, and deletes those whose machines are gone.
+//! Initializes nodes with the cloud's instance metadata, and deletes nodes whose instance is gone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,11 +20,10 @@ const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 const SHUT_DOWN: &str = "node.cloudprovider.kubernetes.io/shutdown";
 /// The annotation with the addresses that the node itself uses.
 const PROVIDED_IPS: &str = "alpha.kubernetes.io/provided-node-ip";
-/// How often the cloud is asked about a node that is ready, and about one that is not.
+/// The polling intervals for ready and for unready nodes.
 const READY_PERIOD: Duration = Duration::from_mins(5);
 const UNREADY_PERIOD: Duration = Duration::from_secs(10);
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run<P: Provider>(context: Context, provider: P) {
     if !capabilities(&context, &provider).await.instances {
         return;
@@ -62,8 +61,8 @@ fn provided_ips(node: &Node) -> Vec<&str> {
     node.annotations().get(PROVIDED_IPS).into_iter().flat_map(|list| list.split(',')).collect()
 }
 
-/// The cloud's addresses. But the internal ones are those that the node uses, because other nodes
-/// send packets for its pods there.
+/// The cloud's addresses, except that the internal ones are those the node uses: other nodes send
+/// its pods' traffic there.
 fn addresses(node: &Node, instance: &Instance) -> Vec<NodeAddress> {
     let address = |type_: &str, address: &str| NodeAddress { type_: type_.to_owned(), address: address.to_owned() };
     let provided = provided_ips(node);
@@ -79,7 +78,7 @@ fn addresses(node: &Node, instance: &Instance) -> Vec<NodeAddress> {
 fn plan(node: &Node, instance: &Instance) -> Plan {
     let is_new = has_taint(node, UNINITIALIZED);
     if instance.gone {
-        // A cloud may need a moment to know a new machine.
+        // A new instance may not be visible in the cloud's API yet.
         return if is_ready(node) || is_new { Plan::Nothing } else { Plan::Delete };
     }
     let mut wanted = node.clone();
@@ -132,7 +131,7 @@ impl<P: Provider> Reconciler for Controller<P> {
         let instance = self.provider.instance(&node).await.inspect_err(|error| {
             warning(&self.recorder, reference(node.as_ref()), "GetInstanceFailed", error.answer());
         })?;
-        // The call may have taken long.
+        // The node may have changed during the call.
         let node = self.nodes.get(key).filter(|now| now.metadata.uid == node.metadata.uid);
         Ok(node.map(|node| (node, instance)))
     }
@@ -149,7 +148,7 @@ impl<P: Provider> Reconciler for Controller<P> {
                 let message = format!("Deleting node {key} because its machine does not exist in the cloud");
                 normal(&self.recorder, reference(node.as_ref()), "DeletingNode", message);
             }
-            // The addresses first, since pods come when the taint is gone.
+            // Write the addresses first: pods are scheduled as soon as the taint is gone.
             Plan::Become(wanted) if wanted.status != node.status => {
                 self.nodes.update_status(node, |node| node.status.clone_from(&wanted.status)).await?;
             }

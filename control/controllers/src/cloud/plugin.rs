@@ -18,7 +18,7 @@ pub(crate) struct Cloud {
     services: Objects<Service>,
 }
 
-/// A node as plugins see it.
+/// Converts a node to the plugin's message.
 pub(crate) fn describe(node: &Node) -> v1::Node {
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     v1::Node {
@@ -30,8 +30,7 @@ pub(crate) fn describe(node: &Node) -> v1::Node {
     }
 }
 
-/// The node, if load balancers send connections to it. Their health checks find out whether it
-/// works.
+/// The node, if it is a load balancer backend. Its health is left to the load balancer's checks.
 fn as_backend(node: &Node) -> Option<v1::Node> {
     Some(describe(node)).filter(|described| !described.provider_id.is_empty() && takes_load_balancers(node))
 }
@@ -75,7 +74,7 @@ impl Provider for Cloud {
     async fn instance(&self, node: &Node) -> Result<Instance, Error> {
         let instance: Instance = self.plugin.call("GetInstance", describe(node)).await?;
         if instance.provider_id.is_empty() && !instance.gone {
-            let message = "the answer has no providerId".to_owned();
+            let message = "response has no providerId".to_owned();
             return Err(client::Error { method: "GetInstance", message }.into());
         }
         Ok(instance)
@@ -110,7 +109,7 @@ impl Provider for Cloud {
         let status: v1::LoadBalancerStatus =
             self.plugin.call("EnsureLoadBalancer", self.load_balancer(service)).await?;
         if status.ingress.is_empty() {
-            let message = "the answer has no ingress yet".to_owned();
+            let message = "response has no ingress yet".to_owned();
             return Err(client::Error { method: "EnsureLoadBalancer", message }.into());
         }
         let ingress = status.ingress.into_iter().map(|one| LoadBalancerIngress {

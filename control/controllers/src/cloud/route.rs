@@ -19,11 +19,10 @@ use crate::objects::{ObjectKey, Objects, name};
 /// The only key: a cloud lists all routes at once.
 const ALL: &str = "routes";
 const CONDITION: &str = "NetworkUnavailable";
-/// How often routes are listed without a cause.
+/// The resync interval.
 const PERIOD: Duration = Duration::from_mins(5);
 const CALLS_AT_ONCE: usize = 16;
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run<P: Provider>(context: Context, provider: P) {
     if !capabilities(&context, &provider).await.routes {
         return;
@@ -52,7 +51,7 @@ struct Plan {
     create: Vec<(ObjectKey, Vec<Route>)>,
 }
 
-/// The routes that a node needs, once the cloud has told which machine it is.
+/// The routes that a node needs, once it has a provider ID.
 fn routes(node: &Node) -> Vec<Route> {
     let described = describe(node);
     let ranges = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
@@ -136,7 +135,7 @@ impl<P: Provider> Reconciler for Controller<P> {
         plan(nodes, held)
     }
 
-    /// Deletes first, since a pod CIDR may have moved to another node. No failure stops the rest.
+    /// Deletes first, since a pod CIDR may have moved to another node. Continues after failures.
     async fn apply(&self, _: &&'static str, _: &Self::Observed, plan: &Plan) -> Result<(), Error> {
         let deleted = all(plan.delete.iter().map(|route| self.provider.delete_route(route)).collect()).await;
         deleted.and(all(plan.create.iter().map(|(key, routes)| self.create(key, routes)).collect()).await)

@@ -16,7 +16,7 @@ pub struct IssuedCertificate {
     kind: String,
     /// The object's metadata.
     pub metadata: ObjectMeta,
-    /// Whose certificate it is.
+    /// The certificate's subject and validity.
     pub spec: IssuedCertificateSpec,
 }
 
@@ -31,14 +31,14 @@ pub struct IssuedCertificateSpec {
     pub groups: Vec<String>,
     /// When the last renewal expires. The object is deleted a day later.
     pub not_after: Time,
-    /// The [`Credential::fingerprint`]s of the last two renewals, the latest first. A node that is
-    /// offline during a rotation of the CA is recognized by them.
+    /// The [`Credential::fingerprint`]s of the last two renewals, the latest first. They identify a
+    /// node that was offline during a CA rotation.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fingerprints: Vec<String>,
     /// For a node's certificate, the Node that it registered.
     #[serde(default, rename = "nodeUID", skip_serializing_if = "Option::is_none")]
     pub node_uid: Option<String>,
-    /// Whether servers and nodes refuse it.
+    /// Whether servers and nodes reject the certificate.
     #[serde(default)]
     pub revoked: bool,
 }
@@ -65,7 +65,7 @@ impl k8s_openapi::Metadata for IssuedCertificate {
 }
 
 impl IssuedCertificate {
-    /// The record of the first certificate in PEM. `None` if that identifies no user.
+    /// The record for the first certificate in a PEM bundle. `None` if it identifies no user.
     #[must_use]
     pub fn of_pem(pem: &[u8]) -> Option<Self> {
         let Credential { id, subject, not_after_s, fingerprint, .. } = Credential::of_pem(pem)?;
@@ -85,10 +85,10 @@ impl IssuedCertificate {
         })
     }
 
-    /// The definition of the custom resource.
+    /// The CustomResourceDefinition.
     ///
     /// # Errors
-    /// Never: it is a constant.
+    /// Never fails: the definition is a constant.
     pub fn definition() -> serde_json::Result<CustomResourceDefinition> {
         let spec = json!({"type": "object", "required": ["user", "notAfter"], "properties": {
             "user": {"description": "The common name.", "type": "string"},
@@ -96,7 +96,7 @@ impl IssuedCertificate {
             "notAfter": {"description": "When the last renewal expires.", "type": "string", "format": "date-time"},
             "fingerprints": {"description": "SHA-256 of the last renewals.", "type": "array", "items": {"type": "string"}},
             "nodeUID": {"description": "For a node's certificate, the Node that it registered.", "type": "string"},
-            "revoked": {"description": "Whether servers and nodes refuse it.", "type": "boolean", "default": false},
+            "revoked": {"description": "Whether servers and nodes reject it.", "type": "boolean", "default": false},
         }});
         let description = "A client certificate and its renewals. See `skep certificate --help`.";
         serde_json::from_value(json!({

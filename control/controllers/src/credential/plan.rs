@@ -10,7 +10,7 @@ use skep_clock::TimestampExt as _;
 use super::api::IssuedCertificate;
 use crate::csr::{CLIENT, NODE_CLIENT, NODE_PREFIX};
 
-/// A record outlives its certificate by this time, because clocks differ.
+/// How long a record outlives its certificate, to allow for clock skew.
 const KEPT: Duration = Duration::from_hours(24);
 
 #[derive(Debug, PartialEq)]
@@ -37,15 +37,15 @@ pub(super) fn time_left(record: &IssuedCertificate, now: Timestamp) -> SignedDur
 /// How a certificate was requested.
 #[derive(Clone, Debug)]
 pub(super) enum Origin {
-    /// By its holder, or for a person.
+    /// Requested by its holder, or for a user.
     Renewal,
-    /// With a token. The UID is that of the Node with its name.
+    /// Requested with a bootstrap token. Holds the UID of the Node with that name.
     Join(Option<String>),
 }
 
-/// Records a certificate. `held` are the records of its user. A join revokes the earlier
-/// certificates for its name, so nobody can get one in advance and use it later. But if one of them
-/// has registered the Node meanwhile, that one stays, and the new one is revoked.
+/// Records a certificate. `held` are the records of its user. A join revokes earlier certificates
+/// for the same name, so nobody can get one in advance and use it later. If one of those has
+/// registered the Node meanwhile, it stays valid and the new one is revoked.
 pub(super) fn plan_request(record: &IssuedCertificate, origin: &Origin, held: &[Arc<IssuedCertificate>]) -> Vec<Write> {
     if let Some(same) = held.iter().find(|held| held.metadata.name == record.metadata.name) {
         let mut renewed = IssuedCertificate::clone(same);
@@ -65,8 +65,8 @@ pub(super) fn plan_request(record: &IssuedCertificate, origin: &Origin, held: &[
     writes
 }
 
-/// Ties a node's certificate to its Node, and revokes it when that is gone. `node_uid` is that of
-/// the Node with its name.
+/// Ties a node's certificate to its Node, and revokes it when the Node is deleted. `node_uid` is
+/// the UID of the Node with that name.
 pub(super) fn plan_record(record: &IssuedCertificate, node_uid: Option<&str>, now: Timestamp) -> Option<Write> {
     if !time_left(record, now).is_positive() {
         return Some(Write::Delete(record.clone()));
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_ends_with_the_node_that_it_registered() {
+    fn deleting_a_node_revokes_its_certificate() {
         let now = "2029-01-01T00:00:00Z".parse().unwrap();
         let (fresh, bound) = (record("1", 2030, None, false), record("1", 2030, Some("u"), false));
         assert_eq!(plan_record(&fresh, None, now), None);

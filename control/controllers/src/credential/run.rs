@@ -1,4 +1,4 @@
-//! Follows certificate requests, their records, and Nodes.
+//! Watches CSRs, IssuedCertificates and Nodes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -44,9 +44,8 @@ enum Observed {
     Record { record: Arc<IssuedCertificate>, node_uid: Option<String>, now: Timestamp },
 }
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
-    // The definition may be missing, which must not delay other controllers.
+    // The CRD may be missing, which must not delay other controllers.
     let own = Informers::new(context.client.clone(), context.stop.clone());
     let records = Objects::<IssuedCertificate>::cluster(&own);
     let controller = Controller {
@@ -72,7 +71,7 @@ pub(crate) async fn run(context: Context) {
         }
     });
     if own.synced().await {
-        // One after the other, so that two joins with one name see each other.
+        // One worker, so that two joins with the same name see each other.
         context.run_with(controller, queue, Options { workers: 1, ..context.reconcile.clone() }).await;
     }
 }
@@ -161,8 +160,8 @@ impl Reconciler for Controller {
 }
 
 impl Controller {
-    /// The UID of the Node that a certificate is for. The cache may lag behind the record, so it is
-    /// believed only if nothing follows from it.
+    /// The UID of a certificate's Node. The cache may lag behind the record, so it is trusted only
+    /// if it leads to no change.
     async fn node_uid(&self, record: &IssuedCertificate) -> Result<Option<String>, Error> {
         let Some(key) = node_name(record).map(|name| ObjectKey::new("", name)) else { return Ok(None) };
         let cached = self.nodes.get(&key).and_then(|node| node.metadata.uid.clone());

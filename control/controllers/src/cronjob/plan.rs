@@ -17,7 +17,7 @@ use crate::owner::controller_reference;
 
 /// The annotation with the time for which a Job was created.
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// If more times than this were missed, something may be wrong with the clock.
+/// More missed start times than this suggest clock skew.
 const MISSED_MAX: usize = 100;
 
 /// A CronJob and its Jobs.
@@ -25,14 +25,13 @@ pub(crate) struct Observed {
     pub(crate) cron_job: Arc<CronJob>,
     /// The Jobs that it controls.
     pub(crate) jobs: Vec<Arc<Job>>,
-    /// When this process saw a change of the schedule. Earlier times were not missed.
+    /// When this process saw the schedule change. Earlier start times do not count as missed.
     pub(crate) rescheduled: Option<Timestamp>,
-    /// The zone of schedules without one.
+    /// The default time zone.
     pub(crate) local_zone: TimeZone,
     pub(crate) now: Timestamp,
 }
 
-/// What to do.
 #[derive(Default)]
 pub(crate) struct Plan {
     pub(crate) delete: Vec<Arc<Job>>,
@@ -43,7 +42,6 @@ pub(crate) struct Plan {
     pub(crate) next_in: Option<SignedDuration>,
 }
 
-/// Plans one CronJob.
 pub(crate) fn plan(observed: &Observed) -> Plan {
     let cron_job = observed.cron_job.as_ref();
     let mut plan = Plan::default();
@@ -65,8 +63,7 @@ fn scheduled_at(job: &Job) -> Option<Timestamp> {
     job.metadata.annotations.as_ref()?.get(SCHEDULED)?.parse().ok()
 }
 
-/// Whether the schedule created the Job, and it is not finished. Jobs that a user created from the
-/// template are not active ones.
+/// Whether the Job is unfinished and was created by the schedule, not by a user from the template.
 fn is_active(job: &Job) -> bool {
     scheduled_at(job).is_some() && finished(job).is_none()
 }
@@ -171,7 +168,7 @@ fn plan_next(plan: &mut Plan, observed: &Observed, jobs: &[Arc<Job>], zone: &Tim
         }
         _ => {}
     }
-    // Names differ by the minute, and `@every 10s` is possible.
+    // Names have minute resolution, but `@every 10s` is valid.
     plan.create = Some(job_for(cron_job, due)).filter(|new| jobs.iter().all(|job| name(job.as_ref()) != name(new)));
 }
 

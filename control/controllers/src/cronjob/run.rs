@@ -21,11 +21,9 @@ use crate::objects::{ObjectKey, Objects, name, uid};
 use crate::owned::Owned;
 use crate::owner::is_controlled_by;
 
-/// The clock may be set while the controller waits for the next scheduled time. So it looks again
-/// after this time.
+/// The longest wait for the next scheduled time, because the system clock may be changed meanwhile.
 const WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller = Controller {
         cron_jobs: Objects::namespaced(&context.informers),
@@ -112,7 +110,7 @@ impl Reconciler for Controller {
                 normal(&self.recorder, reference::<CronJob>(cron_job), "SuccessfulCreate", message);
                 Ok(())
             }
-            // Somebody else's Job has the name.
+            // A Job with another owner has the name.
             Err(error) if error.is_already_exists() && !self.owns(cron_job, &ObjectKey::of(job)) => Ok(()),
             Err(error) => {
                 let message = format!("Error creating job: {}", error.answer());

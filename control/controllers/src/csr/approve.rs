@@ -33,7 +33,7 @@ pub(super) fn is_decided(csr: &CertificateSigningRequest) -> bool {
     ["Approved", "Denied", "Failed"].iter().any(|condition| has_condition(csr, condition))
 }
 
-/// Decides about a request. `node` is the Node that it is for.
+/// Approves, denies or defers a request. `node` is the requesting Node.
 pub(super) fn approval(csr: &CertificateSigningRequest, node: Option<&Node>) -> Verdict {
     if is_decided(csr) {
         return Verdict::Ignore;

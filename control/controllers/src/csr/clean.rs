@@ -1,13 +1,13 @@
-//! When a request is deleted.
+//! Decides when a request is deleted.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 
 use super::{has_condition, is_issued};
 
-/// A request that was decided stays this long.
+/// The retention of a decided request.
 const DECIDED: SignedDuration = SignedDuration::from_hours(1);
-/// A request without a decision stays this long.
+/// The retention of a pending request.
 const PENDING: SignedDuration = SignedDuration::from_hours(24);
 
 /// The time until the request is deleted; zero or negative if it is due.
@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decided_ones_go_after_an_hour_and_others_after_a_day() {
+    fn decided_requests_expire_after_an_hour_and_pending_after_a_day() {
         let left = |status: Value| {
             let meta = json!({"name": "a", "creationTimestamp": "2026-01-01T00:00:00Z"});
             let csr = serde_json::from_value(json!({"metadata": meta, "spec": {}, "status": status})).unwrap();

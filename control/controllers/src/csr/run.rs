@@ -21,7 +21,6 @@ use crate::error::Error;
 use crate::objects::{ObjectKey, Objects};
 use crate::options::{CertificateOrder, Signer};
 
-/// What a controller does.
 #[derive(Clone, Debug)]
 pub(crate) enum Stage {
     /// Approves requests of nodes.
@@ -61,7 +60,7 @@ struct Observed {
 
 enum Plan {
     Nothing,
-    /// Try again after the back-off.
+    /// Try again after the backoff.
     Later,
     Approve(&'static str),
     Deny(&'static str),
@@ -99,7 +98,8 @@ impl Reconciler for Controller {
         let Some(request) = self.requests.get(key) else { return Ok(None) };
         let is_open = matches!(self.stage, Stage::Approve) && !approve::is_decided(&request);
         let node = match is_open.then(|| approve::node_name(&request)).flatten() {
-            // Not from the cache: a Node that was just deleted or created decides about a token.
+            // Bypass the cache: a Node that was just created or deleted changes what a token may
+            // request.
             Some(name) => self.nodes.read(&ObjectKey::new("", &name)).await?,
             None => None,
         };

@@ -37,7 +37,7 @@ pub(super) fn decide(csr: &CertificateSigningRequest) -> SigningDecision {
         _ => is_plain_client(csr, &request),
     };
     if !fits {
-        return SigningDecision::Refuse("the signer does not sign this subject, these names or these usages");
+        return SigningDecision::Refuse("subject, names or usages not allowed for this signer");
     }
     let seconds = csr.spec.expiration_seconds.and_then(|seconds| u64::try_from(seconds).ok());
     let is_renewal = csr.spec.username.as_ref() == Some(&request.common_name);
@@ -52,7 +52,7 @@ pub(super) fn decide(csr: &CertificateSigningRequest) -> SigningDecision {
     }))
 }
 
-/// Client certificates for anybody but `system:masters`.
+/// Client certificates for any subject outside `system:masters`.
 fn is_plain_client(csr: &CertificateSigningRequest, request: &CertificateRequest) -> bool {
     const USAGES: [&str; 3] = ["client auth", "digital signature", "key encipherment"];
     let usages = usages(csr);

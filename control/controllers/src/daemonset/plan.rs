@@ -27,12 +27,11 @@ pub(crate) struct Observed {
     /// Its revisions, and those without a controller that it may select.
     pub(crate) revisions: Vec<Arc<ControllerRevision>>,
     pub(crate) nodes: Vec<Arc<Node>>,
-    /// Nodes whose failed pods are not replaced yet, and the time until then.
+    /// Nodes that are in backoff after a pod failure, with the remaining delay.
     pub(crate) backoff: HashMap<String, SignedDuration>,
     pub(crate) now: Timestamp,
 }
 
-/// What to do.
 pub(crate) struct Plan {
     pub(crate) adopt: Vec<Arc<Pod>>,
     pub(crate) release: Vec<Arc<Pod>>,
@@ -69,7 +68,7 @@ impl Versioned for DaemonSet {
     }
 }
 
-/// A DaemonSet with what follows from its spec.
+/// A DaemonSet with values derived from its spec.
 pub(super) struct Daemon<'a> {
     pub(super) set: &'a DaemonSet,
     spec: PodSpec,
@@ -93,7 +92,7 @@ impl Daemon<'_> {
     }
 }
 
-/// A node and the pods that are for it.
+/// A node and its daemon pods.
 pub(super) struct DaemonNode<'a> {
     pub(super) name: &'a str,
     pub(super) placement: Placement,
@@ -109,7 +108,6 @@ pub(super) struct Changes<'a> {
     pub(super) delete: Vec<&'a Arc<Pod>>,
 }
 
-/// Plans one DaemonSet.
 pub(crate) fn plan(observed: &Observed) -> Plan {
     let set = observed.daemon_set.as_ref();
     let claims = claim(&set.metadata, &set.spec.selector, &observed.pods);
@@ -119,7 +117,7 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     let daemon = Daemon { set, spec: pod_spec(set), revision, now: observed.now };
 
     let mut by_node: HashMap<&str, Vec<&Arc<Pod>>> = HashMap::new();
-    // Pods that have ended and wait for a finalizer are in nobody's way.
+    // Ignore terminated pods that only wait for a finalizer.
     for pod in claims.owned.iter().filter(|pod| !(pod::is_terminal(pod) && is_terminating(pod))) {
         by_node.entry(target_node(pod).unwrap_or_default()).or_default().push(pod);
     }
@@ -173,7 +171,7 @@ fn plan_node<'a>(
     let mut failed = false;
     for pod in alive {
         match pod::phase(pod) {
-            // The kubelet may refuse each new pod: wait before the next.
+            // The kubelet may reject every new pod, so back off.
             "Failed" if backoff.contains_key(node.name) => failed = true,
             "Failed" | "Succeeded" => changes.delete.push(pod),
             _ => running.push(pod),

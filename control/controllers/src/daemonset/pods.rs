@@ -1,4 +1,4 @@
-//! The pods of a DaemonSet, and the nodes that they are for.
+//! The pods of a DaemonSet, and their placement on nodes.
 
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{
@@ -12,7 +12,7 @@ use crate::history::{REVISION, revision_of};
 use crate::objects::ObjectKey;
 use crate::pod;
 
-/// `apps/v1` has the generation of the template in this annotation.
+/// The annotation in which `apps/v1` stores the template generation.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 /// The label of a pod with the generation of its template.
 const POD_GENERATION: &str = "pod-template-generation";
@@ -20,16 +20,16 @@ const POD_GENERATION: &str = "pod-template-generation";
 /// Whether a node should have a pod of a DaemonSet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placement {
-    /// It should have one.
+    /// The node should have a pod.
     Run,
-    /// It gets no new one, but an existing one may stay.
+    /// The node gets no new pod, but an existing one may stay.
     Stay,
-    /// It should have none.
+    /// The node should have no pod.
     Leave,
 }
 
 impl Placement {
-    /// `spec` is that of [`pod_spec`].
+    /// `spec` comes from [`pod_spec`].
     pub(crate) fn of(spec: &PodSpec, node: &Node) -> Self {
         let is_other = |name: &str| !name.is_empty() && Some(name) != node.metadata.name.as_deref();
         if spec.node_name.as_deref().is_some_and(is_other) || !selects_node(spec, node) {
@@ -69,7 +69,7 @@ pub(crate) fn pod_spec(daemon_set: &DaemonSet) -> PodSpec {
     spec
 }
 
-/// Adds a toleration without a time limit.
+/// Adds a toleration without `tolerationSeconds`.
 fn tolerate(spec: &mut PodSpec, condition: &str, effect: &str) {
     let wanted = Toleration {
         key: Some(format!("node.kubernetes.io/{condition}")),
@@ -104,7 +104,7 @@ pub(crate) fn new_pod(daemon_set: &DaemonSet, spec: &PodSpec, node: &str, revisi
     Pod { spec: Some(spec), ..pod }
 }
 
-/// The node that a pod is for: the one to which it is bound, or the one in its affinity.
+/// A pod's target node: the one it is bound to, or the one in its affinity.
 pub(crate) fn target_node(pod: &Pod) -> Option<&str> {
     pod::node_name(pod).or_else(|| {
         let affinity = pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
@@ -115,7 +115,7 @@ pub(crate) fn target_node(pod: &Pod) -> Option<&str> {
     })
 }
 
-/// The event about a pod that has ended and is deleted to be replaced.
+/// The event for a terminated pod that is deleted to be replaced.
 pub(crate) fn ended(pod: &Pod) -> Option<(EventType, &'static str, String)> {
     let (kind, reason, found, verb) = match pod::phase(pod) {
         "Failed" => (EventType::Warning, "FailedDaemonPod", "failed", "kill"),

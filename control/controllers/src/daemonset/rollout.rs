@@ -14,7 +14,7 @@ use crate::pod::is_ready;
 /// `spec.updateStrategy`, with percentages as numbers of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Strategy {
-    /// New pods are created when somebody deletes old ones.
+    /// New pods are created when a user deletes old ones.
     OnDelete,
     /// Old pods are deleted first. This many nodes may have no available pod.
     Unavailable(usize),
@@ -51,7 +51,7 @@ pub(super) fn desired<'a, 'b>(nodes: &'b [DaemonNode<'a>]) -> impl Iterator<Item
     nodes.iter().filter(|node| node.placement == Placement::Run)
 }
 
-/// Which of the running pods of a node are too many. `running` is sorted by age.
+/// The surplus among a node's running pods. `running` is sorted by age.
 pub(super) fn surplus<'a>(daemon: &Daemon<'_>, strategy: &Strategy, running: Vec<&'a Arc<Pod>>) -> Vec<&'a Arc<Pod>> {
     if !strategy.surges() {
         return all_but_one(running);
@@ -78,7 +78,7 @@ fn all_but_one(mut pods: Vec<&Arc<Pod>>) -> Vec<&Arc<Pod>> {
 /// Plans the next step of a rolling update. Each node has at most one old and one new pod.
 pub(super) fn plan<'a>(daemon: &Daemon<'_>, strategy: &Strategy, nodes: &[DaemonNode<'a>], changes: &mut Changes<'a>) {
     let (Strategy::Unavailable(bound) | Strategy::Surge(bound)) = *strategy else { return };
-    // Nodes where an update is under way.
+    // Nodes with an update in progress.
     let mut busy = 0;
     let mut candidates = Vec::new();
     for node in nodes {
@@ -101,7 +101,7 @@ pub(super) fn plan<'a>(daemon: &Daemon<'_>, strategy: &Strategy, nodes: &[Daemon
         replace(strategy, node, old, changes);
     }
 
-    // Old pods on nodes that get no new ones go once there are enough others.
+    // Old pods on nodes that get no new pod are deleted once enough others are available.
     let available = nodes.iter().filter(|node| alive(node).any(|pod| daemon.is_available(pod))).count();
     let stay = nodes.iter().filter(|node| node.placement == Placement::Stay);
     let old = stay.flat_map(alive).filter(|pod| !daemon.is_updated(pod));

@@ -20,7 +20,6 @@ use crate::owned::Owned;
 use crate::pod;
 use crate::pod_control::PodControl;
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller = Controller {
         daemon_sets: Objects::namespaced(&context.informers),

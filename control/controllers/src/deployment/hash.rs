@@ -1,4 +1,4 @@
-//! The label `pod-template-hash`. It distinguishes the pods of different templates.
+//! The `pod-template-hash` label, which distinguishes the pods of different templates.
 
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 

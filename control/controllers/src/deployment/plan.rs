@@ -23,7 +23,6 @@ pub(crate) struct Observed {
     pub(crate) now: Timestamp,
 }
 
-/// What to do.
 #[derive(Default)]
 pub(crate) struct Plan {
     pub(crate) adopt: Vec<Arc<ReplicaSet>>,
@@ -36,12 +35,11 @@ pub(crate) struct Plan {
     pub(crate) deadline_in: Option<SignedDuration>,
 }
 
-/// Plans one Deployment.
 pub(crate) fn plan(observed: &Observed) -> Plan {
     let deployment = observed.deployment.as_ref();
     let spec = &deployment.spec;
     if selector::is_empty(&spec.selector) {
-        // Validation refuses an empty selector. If there is one anyway, it must not select all
+        // Validation rejects an empty selector. If one gets through, it must not select all
         // ReplicaSets.
         let mut status = deployment.status.clone().unwrap_or_default();
         status.observed_generation = deployment.metadata.generation;

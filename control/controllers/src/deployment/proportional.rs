@@ -53,8 +53,8 @@ fn scale_in_proportion(sets: &mut ReplicaSets<'_>, mut active: Vec<SetIndex>) {
     let total = sum(active.iter().filter_map(|index| set_at(sets, *index)).map(wanted));
     let allowed = if settings.replicas > 0 { settings.replicas + settings.max_surge() } else { 0 };
     let to_add = allowed - total;
-    // Larger ReplicaSets first. Of equal ones, the newer first when scaling up, and the older first
-    // when scaling down.
+    // Larger ReplicaSets first. On a tie, the newer first when scaling up, and the older first when
+    // scaling down.
     let by_age = |index: &SetIndex| {
         set_at(sets, *index).map(|set| {
             let (time, name) = age_order(set);
@@ -102,7 +102,7 @@ fn fraction(set: &ReplicaSet, settings: &Settings, status_replicas: i32) -> i32 
     }
     let max = i64::from(settings.replicas + settings.max_surge());
     let (size, before) = (i64::from(wanted(set)), i64::from(before));
-    // Rounded to the nearest, halves up.
+    // Round half up.
     let target = (2 * size * max + before).div_euclid(2 * before);
     i32::try_from(target - size).unwrap_or(0)
 }

@@ -145,7 +145,7 @@ impl<'a> ReplicaSets<'a> {
     }
 }
 
-/// Which ReplicaSet of a Deployment.
+/// Identifies a ReplicaSet of a Deployment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SetIndex {
     New,

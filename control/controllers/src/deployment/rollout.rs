@@ -66,7 +66,7 @@ fn scale_down_old(sets: &mut ReplicaSets<'_>) -> bool {
     let available_total = sum(sets.all().map(|set| available(set).min(wanted(set))));
 
     let unhealthy = scale_down_each(sets, room, |set| wanted(set) - available(set));
-    // Pods that are not available can go at any time. Available pods can go down to the minimum.
+    // Unavailable pods can always be deleted, available pods only down to the minimum.
     let healthy = scale_down_each(sets, available_total - available_min, wanted);
     unhealthy || healthy
 }

@@ -22,7 +22,6 @@ use crate::objects::{ObjectKey, Objects, name, namespace, uid};
 use crate::owned::Owned;
 use crate::owner::{controller_of, is_controlled_by};
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller = Controller {
         deployments: Objects::namespaced(&context.informers),
@@ -130,7 +129,7 @@ impl Reconciler for Controller {
         if let Some(current) = current {
             let report = |deployment: &mut Deployment| {
                 deployment.status = Some(status);
-                // Written in any other way, an annotation would raise the generation.
+                // Any other way of writing the annotation would increment the generation.
                 if let Some(revision) = plan.revision.filter(|_| applied.is_ok()) {
                     let annotations = deployment.metadata.annotations.get_or_insert_default();
                     annotations.insert(REVISION.to_owned(), revision.to_string());

@@ -10,9 +10,9 @@ pub(crate) enum Strategy {
     Recreate,
     /// Old pods are replaced step by step.
     Rolling {
-        /// How many pods there may be above `spec.replicas`.
+        /// `maxSurge`: pods allowed above `spec.replicas`.
         surge: i32,
-        /// How many pods may be unavailable.
+        /// `maxUnavailable`.
         unavailable: i32,
     },
 }
@@ -76,7 +76,7 @@ fn strategy(spec: &DeploymentSpec, replicas: i32) -> Strategy {
     Strategy::Rolling { surge, unavailable }
 }
 
-/// A number, or a percentage of `total`. An invalid percentage counts as 0; validation refuses it
+/// A number, or a percentage of `total`. An invalid percentage counts as 0; validation rejects it
 /// earlier.
 pub(crate) fn scaled_value(value: &IntOrString, total: i32, round_up: bool) -> i32 {
     match value {
@@ -135,7 +135,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn something_may_always_move(surge in 0..200i64, unavailable in 0..100i64, replicas in 0..1000) {
+        fn a_rollout_can_always_progress(surge in 0..200i64, unavailable in 0..100i64, replicas in 0..1000) {
             let spec: DeploymentSpec = serde_json::from_value(serde_json::json!({
                 "selector": {}, "template": {},
                 "strategy": {"rollingUpdate": {"maxSurge": format!("{surge}%"), "maxUnavailable": format!("{unavailable}%")}},

@@ -1,4 +1,4 @@
-//! A Deployment's status: numbers and conditions.
+//! A Deployment's status: replica counts and conditions.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::{DeploymentStatus, ReplicaSet};

@@ -1,4 +1,4 @@
-//! Computes how many pods a budget allows to evict.
+//! Computes how many disruptions a budget allows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,16 +27,14 @@ pub(crate) struct Observed {
     pub(crate) now: Timestamp,
 }
 
-/// What to write.
 pub(crate) struct Plan {
     pub(crate) status: PodDisruptionBudgetStatus,
     /// The time until the next entry of `disruptedPods` expires.
     pub(crate) forget_in: Option<SignedDuration>,
-    /// Whether it has pods without a controller, and cannot count them.
+    /// Whether the budget selects pods without a controller, which it cannot count.
     pub(crate) has_unmanaged: bool,
 }
 
-/// Plans one budget.
 pub(crate) fn plan(observed: &Observed) -> Plan {
     let known = observed.budget.status.clone().unwrap_or_default();
     let generation = observed.budget.metadata.generation;
@@ -159,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn healthy_pods_beyond_the_share_may_go() {
+    fn healthy_pods_above_the_minimum_may_be_evicted() {
         assert_eq!(numbers(json!({"minAvailable": 2})), [5, 2, 3, 1]);
         assert_eq!(numbers(json!({"minAvailable": "50%"})), [5, 3, 3, 0]);
         assert_eq!(numbers(json!({"maxUnavailable": "50%"})), [5, 2, 3, 1]);
@@ -168,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn an_eviction_counts_until_its_pod_is_gone_or_it_came_to_nothing() {
+    fn an_eviction_counts_until_its_pod_is_gone_or_it_times_out() {
         let plan = plan(&observed(json!({"minAvailable": 2}), Ok(5)));
         assert_eq!(plan.status.disrupted_pods.unwrap().keys().collect::<Vec<_>>(), ["b"]);
         assert_eq!(plan.forget_in, Some(SignedDuration::from_mins(1)));
@@ -182,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_allowed_where_the_whole_is_not_known() {
+    fn no_disruption_is_allowed_if_the_scale_is_unknown() {
         let plan = plan(&observed(json!({"maxUnavailable": 1}), Err("why".to_owned())));
         let condition = &plan.status.conditions.unwrap()[0];
         assert_eq!((condition.reason.as_str(), condition.message.as_str()), ("SyncFailed", "why"));

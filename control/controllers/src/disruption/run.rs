@@ -19,7 +19,6 @@ use crate::owner::controller_of;
 use crate::scale::Resources;
 use crate::selection::PodsByLabel;
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller = Controller {
         budgets: Objects::namespaced(&context.informers),
@@ -130,7 +129,7 @@ impl Controller {
         Ok(by_top.into_values().fold(0, i32::saturating_add))
     }
 
-    /// The UID and the replicas of a custom resource with a scale.
+    /// The UID and the replicas of a custom resource with a `scale` subresource.
     async fn scale(&self, namespace: &str, owner: &OwnerReference) -> Option<(String, i32)> {
         let resource = self.resources.find(&owner.api_version, &owner.kind).await.ok()?;
         let scale = self.resources.scale(&resource, namespace, &owner.name).await.ok()?;

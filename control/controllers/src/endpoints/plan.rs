@@ -18,8 +18,8 @@ pub(crate) const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 /// The name of this controller, the same as in Kubernetes.
 pub(crate) const CONTROLLER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
-/// Addresses in the Endpoints of a Service. It is truncated and annotated as upstream does;
-/// EndpointSlices have all.
+/// Addresses in the Endpoints of a Service. Beyond this the object is truncated and annotated, as
+/// upstream; EndpointSlices list all addresses.
 #[doc(alias = "limit")]
 const ADDRESSES_MAX: usize = 1000;
 
@@ -32,7 +32,6 @@ pub(crate) struct Observed {
     pub(crate) now: Timestamp,
 }
 
-/// What to write.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Plan {
     Nothing,
@@ -203,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_service_left_behind_goes() {
+    fn leftover_endpoints_are_deleted() {
         let Plan::Create(endpoints) = plan(&observed(1)) else { panic!("creates") };
         let endpoints = Arc::new(*endpoints);
         let gone = Observed { service: None, endpoints: Some(Arc::clone(&endpoints)), ..observed(0) };

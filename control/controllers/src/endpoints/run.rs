@@ -10,7 +10,6 @@ use crate::error::Error;
 use crate::objects::{ObjectKey, Objects};
 use crate::selection::Selection;
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller = Controller {
         selection: Selection::new(&context.informers),

@@ -1,4 +1,5 @@
-//! Mirrors Endpoints that a user manages, for a Service without a selector, to EndpointSlices.
+//! Mirrors the user-managed Endpoints of a Service without a selector to EndpointSlices. Upstream:
+//! `pkg/controller/endpointslicemirroring`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +24,6 @@ const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// The annotation of Endpoints that are used for leader election.
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let slices: Objects<EndpointSlice> = Objects::namespaced(&context.informers);
     let controller = Controller {
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_keep_is_left_to_them() {
+    fn endpoints_managed_by_others_are_not_mirrored() {
         assert_eq!(planned(json!({"name": "db"}), json!({"app": "db"})), json!([]));
         assert_eq!(planned(json!({"name": "db", "labels": {SKIP: "true"}}), Value::Null), json!([]));
         assert_eq!(planned(json!({"name": "db", "annotations": {LEADER: "x"}}), Value::Null), json!([]));

@@ -18,7 +18,7 @@ pub(crate) struct Packed {
     pub(crate) emptied: Vec<usize>,
 }
 
-/// What identifies an endpoint. An endpoint with the same identity is updated in its slice.
+/// The identity of an endpoint. An endpoint with the same identity is updated in its slice.
 fn identity(endpoint: &Endpoint) -> (Vec<String>, Option<String>) {
     let uid = endpoint.target_ref.as_ref().and_then(|target| target.uid.clone());
     (endpoint.addresses.clone(), uid)
@@ -108,7 +108,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_that_is_desired_is_there_once(
+        fn each_desired_endpoint_appears_once(
             before in prop::collection::btree_set(0..400u32, 0..300),
             after in prop::collection::btree_set(0..400u32, 0..300),
         ) {

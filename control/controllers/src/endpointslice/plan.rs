@@ -32,7 +32,6 @@ pub(crate) struct Observed {
     pub(crate) now: Timestamp,
 }
 
-/// What to write.
 #[derive(Default)]
 pub(crate) struct Plan {
     pub(crate) create: Vec<EndpointSlice>,
@@ -198,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_slice_as_upstream_makes_it() {
+    fn the_first_slice_matches_upstream() {
         let pods = vec![
             pod("a", "10.42.0.2", true, false),
             pod("b", "10.42.0.3", false, false),
@@ -233,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_look_changes_nothing() {
+    fn a_second_reconcile_changes_nothing() {
         let pods = vec![pod("a", "10.42.0.2", true, false)];
         let first = plan(&observed(web(), pods.clone(), vec![])).create;
         let second = plan(&observed(web(), pods, first));

@@ -16,7 +16,6 @@ use crate::service::managed_selector;
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let slices: Objects<EndpointSlice> = Objects::namespaced(&context.informers);
     let of_service = slices

@@ -25,7 +25,7 @@ pub(crate) struct Meta {
     owner_references: Option<Vec<OwnerReference>>,
 }
 
-/// An object. The graph has a node for each object of the cluster, so a node is small.
+/// An object in the graph. Kept small, because every object in the cluster has one.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub(crate) resource: Arc<ApiResource>,
@@ -193,7 +193,7 @@ impl Graph {
         let owners_changed = old.as_ref().is_none_or(|old| old.owners() != node.owners());
         let began = node.is_deleting()
             && old.as_ref().is_none_or(|old| old.finalizers() != node.finalizers() || !old.is_deleting());
-        // While all its owners exist and none waits for it, there is nothing to do.
+        // Nothing to do while all owners exist and none waits for this object.
         let stays = |owner: &Arc<OwnerReference>| {
             self.find(&owner.uid).is_some_and(|owner| owner.can_own(&node) && !owner.is_foreground())
         };

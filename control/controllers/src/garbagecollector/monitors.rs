@@ -22,7 +22,7 @@ use crate::watches::{Watches, watch_metadata};
 const DISCOVERY_PERIOD: Duration = Duration::from_secs(30);
 /// Delay after discovery failed.
 const DISCOVERY_RETRY: Duration = Duration::from_secs(1);
-/// How long the controller waits for all resources at its start.
+/// The timeout for the initial sync of all resources.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A resource and its scope.
@@ -43,7 +43,7 @@ type Kind = (String, String);
 
 pub(crate) type ResourcesByKind = HashMap<Kind, ServedResource>;
 
-/// The resources whose objects are not all in the graph yet. `None` before the first discovery.
+/// The resources that are not fully in the graph yet. `None` before the first discovery.
 #[derive(Clone)]
 pub(crate) struct Unlisted(Sender<Option<HashSet<Kind>>>);
 
@@ -52,19 +52,19 @@ impl Unlisted {
         Self(Sender::new(None))
     }
 
-    /// Waits until the graph has all objects. Until then, the dependents of an object may be
-    /// missing. A resource that cannot be listed delays this for a limited time, as in upstream.
+    /// Waits until the graph has all objects; until then, dependents may be missing. A resource
+    /// that cannot be listed delays this only until a timeout, as upstream.
     pub(crate) async fn synced(&self) {
         let mut unlisted = self.0.subscribe();
         let all = unlisted.wait_for(|kinds| kinds.as_ref().is_some_and(HashSet::is_empty));
         if tokio::time::timeout(SYNC_TIMEOUT, all).await.is_err() {
-            warn!(kinds = ?*self.0.borrow(), "some resources cannot be listed: their objects do not block the deletion of owners");
+            warn!(kinds = ?*self.0.borrow(), "failed to list resources; their objects do not block owner deletion");
         }
     }
 }
 
-/// All resources that support list, watch and delete, in the version that the API recommends.
-/// Events are left out: they have no owners and own nothing.
+/// All resources that support list, watch and delete, in their preferred version. Events are left
+/// out: they have no owners and own nothing.
 pub(crate) async fn deletable_resources(client: &Client) -> kube::Result<Vec<ServedResource>> {
     let discovery = Discovery::new(client.clone()).run_aggregated().await?;
     Ok(discovery.groups().flat_map(|group| collectable(group.recommended_resources())).collect())
@@ -169,7 +169,8 @@ fn process_event(
     event: WatchEvent,
 ) -> Vec<String> {
     let read = |object: &RawObject| {
-        let why = |error: &_| warn!(kind = resource.kind, name = object.name, %error, "cannot decode the metadata of an object");
+        let why =
+            |error: &_| warn!(kind = resource.kind, name = object.name, %error, "failed to decode object metadata");
         object.decode::<Object>().inspect_err(why).ok().map(|object| object.metadata)
     };
     match event {

@@ -10,13 +10,13 @@ use super::graph::{FOREGROUND, Node, ORPHAN};
 /// The state of an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OwnerState {
-    /// It exists, and does not wait for its dependents.
+    /// The owner exists, and does not wait for its dependents.
     Solid,
-    /// It is in foreground deletion: it waits until its dependents are deleted.
+    /// The owner is in foreground deletion, waiting for its dependents.
     WaitingForDependents,
-    /// It does not exist.
+    /// The owner does not exist.
     Dangling,
-    /// It is in another namespace than the object, or the object is cluster-scoped and it is not.
+    /// The owner is in another namespace, or is namespaced while the object is cluster-scoped.
     InvalidNamespace,
 }
 
@@ -27,7 +27,6 @@ pub(crate) struct Observed {
     pub(crate) dependents: Vec<Arc<Node>>,
 }
 
-/// What to do.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Plan {
     Nothing,
@@ -41,12 +40,12 @@ pub(crate) enum Plan {
     OrphanDependents,
     /// Enqueue its dependents, so that they are deleted first.
     EnqueueDependents,
-    /// It and its dependents wait for each other: set `blockOwnerDeletion` to false in its
-    /// references, which breaks the circle.
+    /// The object and its dependents wait for each other: break the cycle by setting
+    /// `blockOwnerDeletion` to false in its references.
     UnblockOwners,
 }
 
-/// How to delete.
+/// The deletion propagation policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Policy {
     Background,
@@ -64,7 +63,6 @@ impl From<Policy> for PropagationPolicy {
     }
 }
 
-/// Plans one object.
 pub(crate) fn plan(observed: &Observed) -> Plan {
     let node = observed.node.as_ref();
     if node.is_orphaning() {
@@ -178,21 +176,21 @@ mod tests {
     }
 
     #[test]
-    fn an_orphaning_owner_lets_go_first() {
+    fn an_orphaning_owner_releases_its_dependents_first() {
         let owner = node("o", &[], deleting(ORPHAN));
         assert_eq!(decide(&[owner.clone(), node("d", &["o"], Value::Null)], "o"), Plan::OrphanDependents);
         assert_eq!(decide(&[owner], "o"), Plan::RemoveFinalizer(ORPHAN));
     }
 
     #[test]
-    fn a_ring_is_broken() {
+    fn an_ownership_cycle_is_broken() {
         let a = node("a", &["b"], deleting(FOREGROUND));
         let b = node("b", &["a"], Value::Null);
         assert_eq!(decide(&[a, b], "b"), Plan::UnblockOwners);
     }
 
     #[test]
-    fn changes_concern_those_that_wait() {
+    fn changes_enqueue_waiting_objects() {
         let mut graph = Graph::default();
         assert_eq!(graph.set(node("d", &["o"], Value::Null)), ["d"], "its owner is unknown");
         assert!(graph.set(node("d", &["o"], json!({"labels": {"a": "b"}}))).is_empty());

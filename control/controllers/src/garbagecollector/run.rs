@@ -18,7 +18,6 @@ use super::plan::{self, Observed, OwnerState, Plan};
 use crate::context::{Context, warning};
 use crate::error::Error;
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let options = skep_reconcile::Options { workers: 20, ..context.reconcile.clone() };
     let queue = WorkQueue::new(&options);

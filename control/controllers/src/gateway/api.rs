@@ -1,4 +1,4 @@
-//! The kinds of the Gateway API, as far as they are read. Their definitions fill in the defaults.
+//! The Gateway API kinds, with only the fields that are read. Their CRDs fill in the defaults.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +48,7 @@ macro_rules! kind {
 kind!(GatewayClass, ClassSpec, "v1", "gatewayclasses", ClusterResourceScope);
 kind!(Gateway, GatewaySpec, "v1", "gateways", NamespaceResourceScope);
 kind!(HTTPRoute, RouteSpec, "v1", "httproutes", NamespaceResourceScope);
-// The version that all releases of the definitions have.
+// The version that all releases of the CRDs serve.
 kind!(ReferenceGrant, GrantSpec, "v1beta1", "referencegrants", NamespaceResourceScope);
 
 macro_rules! structs {
@@ -96,7 +96,7 @@ structs! {
 
     GrantSpec { from: Vec<Reference>, to: Vec<Reference> }
 
-    /// Any of the API's references. Each has some of these fields.
+    /// Any Gateway API reference. Each kind uses a subset of these fields.
     Reference {
         group: String,
         kind: String,
@@ -114,7 +114,7 @@ impl Reference {
         self.group == group && self.kind == kind
     }
 
-    /// The object, for a reference in this namespace.
+    /// The key of the referenced object, for a reference in this namespace.
     pub(super) fn key(&self, namespace: &str) -> ObjectKey {
         ObjectKey::new(self.namespace.as_deref().unwrap_or(namespace), &self.name)
     }

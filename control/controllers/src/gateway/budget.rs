@@ -1,4 +1,4 @@
-//! Bounds what one Ingress, Gateway or HTTPRoute expands to.
+//! Limits the translated size of one Ingress, Gateway or HTTPRoute.
 
 use std::collections::HashMap;
 
@@ -9,12 +9,12 @@ use super::caches::Caches;
 use super::condition::Fault;
 use crate::objects::ObjectKey;
 
-/// The rules, hosts and certificates of one Ingress, Gateway or HTTPRoute, as the proxies get them.
-/// Those beyond it are not served, and an Event or a condition names the first one.
+/// The translated rules, hosts and certificates of one Ingress, Gateway or HTTPRoute. Entries
+/// beyond the limit are not served, and an Event or a condition names the first one.
 #[doc(alias = "limit")]
 pub(super) const ROUTES_BYTES_MAX: usize = 896 << 10;
 
-/// The bytes that an object's part has used. Once something does not fit, nothing more does.
+/// The bytes that an object's part has used. After the first item that does not fit, all fail.
 #[derive(Default)]
 pub(super) struct Budget {
     used: usize,
@@ -52,7 +52,7 @@ pub(super) struct Certificates {
 }
 
 impl Certificates {
-    /// Reads a Secret, unless that has been done. Returns its number for [`Certificates::serve`].
+    /// Loads a Secret once. Returns its index for [`Certificates::serve`].
     pub(super) fn load(&mut self, caches: &Caches, budget: &mut Budget, secret: &ObjectKey) -> Result<usize, Fault> {
         let load = || {
             budget.check()?;

@@ -1,4 +1,4 @@
-//! The objects that decisions depend on, and the resolution of references between them.
+//! The controller's caches, and reference resolution.
 
 use std::sync::Arc;
 
@@ -17,9 +17,9 @@ use super::{GATEWAY_CONTROLLER, hosts, ingress};
 use crate::loadbalancer::LoadBalancerIPPool;
 use crate::objects::{ObjectKey, Objects, namespace};
 
-/// The field selector of what is in the namespace of the proxies.
+/// The field selector for the proxies' namespace.
 const OWN: &str = "metadata.namespace=skep-ingress";
-/// The index key of all Services that were made here.
+/// The index key of all Services that this controller created.
 pub(super) const MADE: &str = "";
 
 pub(super) struct Caches {
@@ -37,11 +37,11 @@ pub(super) struct Caches {
     pub(super) certificates: Objects<Secret>,
     pub(super) parts: Objects<Secret>,
     pub(super) bindings: Objects<RoleBinding>,
-    /// These three by what they refer to, as `Kind/namespace/name` or `Kind/name`.
+    /// The next three are indexed by reference, as `Kind/namespace/name` or `Kind/name`.
     pub(super) gateways_using: Index<Gateway>,
     pub(super) routes_using: Index<HTTPRoute>,
     pub(super) ingresses_using: Index<Ingress>,
-    /// These two by the key for which they were made.
+    /// The next two are indexed by source key.
     pub(super) services_made: Index<Service>,
     pub(super) slices_made: Index<EndpointSlice>,
     /// The parts of Ingresses, by the hosts that they own.
@@ -49,7 +49,7 @@ pub(super) struct Caches {
 }
 
 impl Caches {
-    /// The informers of custom resources are `own`, because their definitions may be missing.
+    /// Custom resources use the `own` informers, because their CRDs may be missing.
     pub(super) fn new(shared: &Informers, own: &Informers) -> Self {
         let (gateways, routes) = (Objects::<Gateway>::namespaced(own), Objects::<HTTPRoute>::namespaced(own));
         let (services, slices) = (Objects::<Service>::namespaced(shared), Objects::<EndpointSlice>::namespaced(shared));
@@ -92,8 +92,7 @@ impl Caches {
         self.own_class(&gateway.spec.gateway_class_name).map(|_| gateway)
     }
 
-    /// The object that a Gateway or a route refers to. One in another namespace needs a grant
-    /// there.
+    /// Resolves a reference of a Gateway or a route. Crossing namespaces needs a ReferenceGrant.
     pub(super) fn permitted(&self, kind: &str, namespace: &str, reference: &Reference) -> Result<ObjectKey, Fault> {
         let key = reference.key(namespace);
         let is_source = |from: &Reference| from.is(GROUP, kind) && from.namespace.as_deref() == Some(namespace);
@@ -154,7 +153,7 @@ pub(super) fn rank(object: &ObjectMeta) -> (i64, String) {
     (created, format!("{}/{}", text(&object.namespace), text(&object.name)))
 }
 
-/// The object, and the grants that decide about it.
+/// The index keys of the object and of the grants that apply to it.
 fn index_keys(reference: &Reference, namespace: &str) -> [String; 2] {
     let key = reference.key(namespace);
     [format!("{}/{key}", reference.kind), format!("ReferenceGrant/{}", key.namespace)]

@@ -1,4 +1,4 @@
-//! The conditions in statuses of the Gateway API.
+//! Gateway API status conditions.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -15,23 +15,23 @@ impl Fault {
         Self { reason, message: message.into() }
     }
 
-    /// Names the field that the fault is about.
+    /// Prefixes the message with the field path.
     pub(super) fn at(self, field: impl std::fmt::Display) -> Self {
         Self::new(self.reason, format!("{field}: {}", self.message))
     }
 }
 
-/// Makes the conditions of one list.
+/// Builds one list of conditions.
 #[derive(Clone, Copy)]
 pub(super) struct Conditions<'a> {
-    /// What has the list now.
+    /// The object that currently has the list.
     pub(super) held: &'a Value,
     pub(super) generation: Option<i64>,
     pub(super) now: Timestamp,
 }
 
 impl Conditions<'_> {
-    /// A condition that is true, with its type as the reason, unless there is a fault.
+    /// A condition that is true, with its type as the reason, unless there is a problem.
     pub(super) fn unless(&self, kind: &str, fault: Option<&Fault>) -> Value {
         match fault {
             Some(fault) => self.with(kind, false, fault.reason, &fault.message),
@@ -48,7 +48,7 @@ impl Conditions<'_> {
             "observedGeneration": self.generation, "lastTransitionTime": since})
     }
 
-    /// These conditions, and those of other types that others have set.
+    /// These conditions, plus those of other types that other controllers set.
     pub(super) fn list(&self, mut own: Vec<Value>) -> Vec<Value> {
         let is_other = |held: &&Value| own.iter().all(|one| one["type"] != held["type"]);
         let others: Vec<Value> = items(&self.held["conditions"]).filter(is_other).cloned().collect();

@@ -1,4 +1,4 @@
-//! The Service of type LoadBalancer that leads clients to the proxies, and its EndpointSlices.
+//! The LoadBalancer Service in front of the proxies, and its EndpointSlices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,12 +20,12 @@ use crate::node::is_ready;
 use crate::objects::{ObjectKey, name, namespace};
 use crate::owner::controller_reference;
 
-/// The annotation with the keys of the labels and annotations that were set from here.
+/// The annotation that lists the label and annotation keys that this controller set.
 const KEYS: &str = "ingress.skep.io/keys";
-/// Only these ports are opened at the addresses of nodes. Others may be the machine's own.
+/// Only these ports are opened on node addresses. The host may use the others.
 const WEB_PORTS: [u16; 2] = [80, 443];
 
-/// What is wanted of the Service.
+/// The desired state of the Service.
 #[derive(Default)]
 pub(super) struct Exposure {
     pub(super) sockets: BTreeSet<Socket>,
@@ -63,13 +63,13 @@ fn is_pooled(caches: &Caches, service: &Service) -> bool {
     caches.pools.all().iter().any(|pool| pool.is_for(service))
 }
 
-/// Why the pools for the Service of a key do not give it its addresses.
+/// Why the pools did not assign addresses to the Service of a key.
 pub(super) fn refusal(caches: &Caches, key: &Key) -> Option<String> {
     let service = held_service(caches, key).filter(|service| is_pooled(caches, service))?;
     loadbalancer::refusal(&service).map(str::to_owned)
 }
 
-/// Whether a proxy listens for a socket.
+/// Whether a proxy listens on a socket.
 pub(super) fn is_served(caches: &Caches, socket: &Socket) -> bool {
     proxies::current(caches)
         .iter()
@@ -108,7 +108,7 @@ pub(super) fn plan(caches: &Caches, key: &Key, exposure: &Exposure) -> Vec<Write
     writes
 }
 
-/// If nothing gives out addresses, the first one that asks for a web port gets it on the nodes.
+/// Without a load balancer provider, the first key that asks for a web port gets it on the nodes.
 fn may_use_node_addresses(caches: &Caches, key: &Key, nodes: &[Arc<Node>], sockets: &BTreeSet<Socket>) -> bool {
     let is_in_cloud = |node: &Arc<Node>| node.spec.as_ref().is_some_and(|spec| spec.provider_id.is_some());
     let has_same_port = |other: &Arc<Service>| {
@@ -137,7 +137,7 @@ fn service(key: &Key, exposure: &Exposure, external: BTreeSet<String>) -> Servic
         |socket: &Socket| ServicePort { name: port_name(socket), port: socket.port.into(), ..Default::default() };
     let spec = ServiceSpec {
         type_: Some("LoadBalancer".to_owned()),
-        // So the proxies see the addresses of clients.
+        // Preserves the client IP.
         external_traffic_policy: Some("Local".to_owned()),
         ip_family_policy: Some("PreferDualStack".to_owned()),
         ports: Some(exposure.sockets.iter().map(port).collect()),
@@ -147,7 +147,7 @@ fn service(key: &Key, exposure: &Exposure, external: BTreeSet<String>) -> Servic
     Service { metadata, spec: Some(spec), status: None }
 }
 
-/// Keeps the node ports, and what an administrator has changed.
+/// Preserves the node ports and an administrator's changes.
 fn copy_service(wanted: Service, held: &mut Service) {
     let former = held.annotations().get(KEYS).cloned().unwrap_or_default();
     let Service { metadata, spec, .. } = wanted;

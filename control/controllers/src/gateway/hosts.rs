@@ -1,8 +1,8 @@
-//! Which namespace owns a host of the Ingresses, which all share their listeners (ADR 294).
+//! Host ownership among Ingresses, which all share their listeners (ADR 294).
 //!
 //! The first Ingress that is served with a host makes its namespace the owner, for as long as it
-//! has that host. The part of the Ingress records this, so an older Ingress that adds the host
-//! later does not take it. Among Ingresses that arrive together, the oldest wins.
+//! has that host. The Ingress's part records this, so an older Ingress that adds the host later
+//! does not take it over. Among Ingresses that arrive together, the oldest wins.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ pub(super) fn owned(part: &Secret) -> Vec<String> {
     bytes.and_then(|bytes| serde_json::from_slice::<Owned>(&bytes.0).ok()).map(|it| it.owned_hosts).unwrap_or_default()
 }
 
-/// Decides about the hosts of one namespace.
+/// Checks host ownership for one namespace.
 pub(super) struct Owners<'a> {
     pub(super) caches: &'a Caches,
     /// Ingresses of other classes claim nothing.
@@ -62,7 +62,7 @@ pub(super) struct Owners<'a> {
 }
 
 impl Owners<'_> {
-    /// Whether the namespace owns a host. `false` if it may use it all the same.
+    /// Whether the namespace owns a host. `false` if it may use the host without owning it.
     ///
     /// # Errors
     /// Another namespace owns the host, and does not share it.

@@ -25,7 +25,7 @@ const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
 /// The annotation that came before `spec.ingressClassName`.
 const CLASS: &str = "kubernetes.io/ingress.class";
 
-/// How many faults of an Ingress become Events in one reconcile.
+/// The maximum number of warning Events per reconcile of an Ingress.
 const WARNINGS_MAX: usize = 16;
 
 fn listener(tls: bool) -> Listener {
@@ -33,7 +33,7 @@ fn listener(tls: bool) -> Listener {
     Listener { socket, hostname: String::new(), tls }
 }
 
-/// Empty if it has none.
+/// The Ingress's class; empty if it has none.
 pub(super) fn class(ingress: &Ingress) -> &str {
     let named = ingress.spec.as_ref().and_then(|spec| spec.ingress_class_name.as_ref());
     ingress.annotations().get(CLASS).or(named).map_or("", String::as_str)
@@ -94,7 +94,7 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey) -> Vec<Write> {
     };
     let classes = own_classes(caches);
     if !classes.iter().any(|own| own == class(&ingress)) {
-        // Only the part says that the address came from here, so it is removed last.
+        // Only the part records that this controller set the address, so it is removed last.
         let cleared = held_part(caches, &key).and_then(|_| status(Vec::new()));
         return cleared.into_iter().chain(plan_part(caches, &key, None)).collect();
     }
@@ -161,12 +161,13 @@ impl Translator<'_> {
         Ok(())
     }
 
-    /// Whether the namespace owns a host. `None`, with a fault, if it may not use it.
+    /// Whether the namespace owns a host. Records a problem and returns `None` if it may not use
+    /// it.
     fn permit(&mut self, host: &str) -> Option<bool> {
         self.owners.check(host).map_err(|fault| self.faults.push(fault)).ok()
     }
 
-    /// Fails only if the budget is spent.
+    /// Fails only if the budget is exhausted.
     fn tls(&mut self, tls: &IngressTLS, all_hosts: &[String]) -> Result<(), Fault> {
         let message = "spec.tls: secretName is required, as there is no default certificate";
         let secret = tls.secret_name.as_ref().ok_or_else(|| Fault::new("InvalidCertificateRef", message));

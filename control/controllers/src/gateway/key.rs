@@ -1,4 +1,4 @@
-//! What is reconciled, and the marks on the objects that are made for it.
+//! Reconcile keys, and the metadata that marks the objects generated for them.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::objects::ObjectKey;
 
-/// The annotation with the key for which a Secret, a Service or an EndpointSlice was made.
+/// The annotation with the key for which a Secret, Service or EndpointSlice was generated.
 const SOURCE: &str = "ingress.skep.io/source";
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -18,7 +18,7 @@ pub(super) enum Key {
     Ingress(ObjectKey),
     /// The listeners and the Service that all Ingresses share.
     Ingresses,
-    /// Which nodes are proxies.
+    /// The set of proxy nodes.
     Proxies,
 }
 
@@ -45,7 +45,7 @@ impl fmt::Display for Key {
 }
 
 impl Key {
-    /// The key for which an object was made.
+    /// The key for which an object was generated.
     pub(super) fn of(made: &ObjectMeta) -> Option<Self> {
         let words: Vec<&str> = made.annotations.as_ref()?.get(SOURCE)?.split('/').collect();
         match words[..] {
@@ -57,7 +57,7 @@ impl Key {
         }
     }
 
-    /// The metadata of an object that is made for this key.
+    /// The metadata of an object generated for this key.
     pub(super) fn mark(&self, object: &ObjectKey) -> ObjectMeta {
         ObjectMeta {
             namespace: Some(object.namespace.clone()),
@@ -67,7 +67,7 @@ impl Key {
         }
     }
 
-    /// The name of the Secret with this key's part. Nobody can find another key with the same one.
+    /// The name of the Secret with this key's part. Collision-resistant.
     pub(super) fn secret_name(&self) -> String {
         let text = self.to_string();
         let hash: String = Sha256::digest(&text).iter().take(16).map(|byte| format!("{byte:02x}")).collect();

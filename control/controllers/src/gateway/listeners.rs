@@ -1,4 +1,4 @@
-//! Which listeners of a Gateway are valid, and which routes they take.
+//! Validates the listeners of a Gateway, and attaches routes to them.
 
 use skep_httproute::{Socket, intersects};
 use skep_kubernetes::selector;
@@ -9,7 +9,7 @@ use super::caches::Caches;
 use super::condition::Fault;
 use crate::objects::{ObjectKey, namespace};
 
-/// What is wrong with a listener, by the types of its conditions.
+/// A listener's validation result, by condition type.
 pub(super) struct Checked {
     pub(super) unaccepted: Option<Fault>,
     pub(super) conflict: Option<Fault>,
@@ -26,7 +26,10 @@ pub(super) fn refusal(caches: &Caches, gateway: &Gateway) -> Option<Fault> {
         return Some(Fault::new("InvalidParameters", "neither a Gateway nor its class can have a parametersRef"));
     }
     if !spec.tls.is_empty() {
-        return Some(Fault::new("Invalid", "spec.tls: certificates of clients and TLS to backends are not supported"));
+        return Some(Fault::new(
+            "Invalid",
+            "spec.tls: client certificate validation and backend TLS are not supported",
+        ));
     }
     let other = spec.addresses.iter().position(|address| address.r#type != "IPAddress")?;
     Some(Fault::new("UnsupportedAddress", format!("spec.addresses[{other}].type must be IPAddress")))
@@ -130,8 +133,8 @@ pub(super) fn attach<'a>(
         |listener: &Listener| hostnames.is_empty() || hostnames.iter().any(|name| intersects(name, &listener.hostname));
     let steps: [(&dyn Fn(&Listener) -> bool, _, _); 3] = [
         (&is_named, "NoMatchingParent", "no listener has this sectionName and port"),
-        (&allows, "NotAllowedByListeners", "the allowedRoutes of no listener include HTTPRoutes of this namespace"),
-        (&shares_host, "NoMatchingListenerHostname", "the hostname of no listener matches one of spec.hostnames"),
+        (&allows, "NotAllowedByListeners", "no listener's allowedRoutes include HTTPRoutes of this namespace"),
+        (&shares_host, "NoMatchingListenerHostname", "no listener's hostname matches spec.hostnames"),
     ];
     let mut listeners: Vec<&Listener> = gateway.spec.listeners.iter().collect();
     for (keeps, reason, message) in steps {

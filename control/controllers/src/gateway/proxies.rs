@@ -1,4 +1,4 @@
-//! Which nodes are proxies. Only they may read routes and certificates.
+//! Selects the proxy nodes. Only they may read routes and certificates.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,9 +15,9 @@ use super::write::{Change, Write};
 use crate::node::{is_ready, takes_load_balancers};
 use crate::objects::{ObjectKey, name};
 
-/// If nodes have this label, they are the proxies. No node can set it on itself.
+/// Nodes with this label, if any, are the proxies. A node cannot set it on itself.
 const LABEL: &str = "node-role.kubernetes.io/ingress";
-/// The number of proxies otherwise.
+/// The number of proxies if no node has the label.
 const COUNT: usize = 3;
 /// The ClusterRole, and its binding in the namespace.
 const ROLE: &str = "skep:ingress-proxy";
@@ -28,14 +28,14 @@ fn is_cordoned(node: &Node) -> bool {
     node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true))
 }
 
-/// All that decisions read of a node.
+/// The node fields that the plans read.
 pub(super) fn facts(node: &Node) -> impl PartialEq + '_ {
     let annotations = (node.annotations().get(PROXY_ANNOTATION), report(node));
     let provider = node.spec.as_ref().map(|spec| &spec.provider_id);
     (is_ready(node), is_cordoned(node), takes_load_balancers(node), node.labels().get(LABEL), annotations, provider)
 }
 
-/// Where a node says that it listens, as far as that is at its InternalIPs, which admission checks.
+/// The listen addresses that a node reports, limited to its InternalIPs, which admission checks.
 pub(super) fn report(node: &Node) -> Report {
     let text = node.annotations().get(REPORT_ANNOTATION);
     let mut report: Report = text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
@@ -55,7 +55,7 @@ pub(super) fn current(caches: &Caches) -> Vec<Arc<Node>> {
     names.filter_map(|name| caches.nodes.get(&ObjectKey::new("", name))).collect()
 }
 
-/// Proxies stay what they are while they are as fit as any other node.
+/// Keeps the current proxies while no other node is more suitable.
 fn choose(nodes: &[Arc<Node>], current: &[Arc<Node>]) -> BTreeSet<String> {
     let mut chosen: Vec<&Node> =
         nodes.iter().map(Arc::as_ref).filter(|node| node.labels().contains_key(LABEL)).collect();
@@ -89,7 +89,7 @@ pub(super) fn plan(caches: &Caches) -> Vec<Write> {
         let is_chosen = chosen.contains(name(node.as_ref()));
         (node.annotations().contains_key(PROXY_ANNOTATION) != is_chosen).then_some(Write::Node(node, is_chosen))
     });
-    // The permission comes first.
+    // Grant the permission first.
     binding.map(Write::Binding).into_iter().chain(told).collect()
 }
 

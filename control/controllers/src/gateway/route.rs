@@ -15,7 +15,7 @@ use super::write::{Write, changed, plan_part};
 use super::{GATEWAY_CONTROLLER, listeners};
 use crate::objects::{ObjectKey, namespace};
 
-/// This condition is only there while it is true.
+/// This condition is present only while it is true.
 const PARTIALLY_INVALID: &str = "PartiallyInvalid";
 
 /// The references to Gateways.
@@ -27,7 +27,7 @@ fn is_own(parent_status: &Value) -> bool {
     parent_status["controllerName"] == GATEWAY_CONTROLLER
 }
 
-/// Whether the status says that the rules are valid, and that some Gateway has taken them.
+/// Whether the status reports valid rules that some Gateway has accepted.
 pub(super) fn is_accepted(route: &HTTPRoute) -> bool {
     let own = items(&route.status["parents"]).filter(|parent| is_own(parent));
     own.flat_map(|parent| items(&parent["conditions"])).any(|one| one["type"] == "Accepted" && one["status"] == "True")
@@ -75,7 +75,7 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey, now: Timestamp) -> Vec<W
         Part { rank: rank(&route.metadata), routes, ..Part::default() }
     });
     let mut writes = plan_part(caches, &key, part.as_ref());
-    // Other controllers have entries too, and their own idea of the order.
+    // Other controllers also have entries, and may order them differently.
     let (held, others): (Vec<Value>, Vec<Value>) = items(&route.status["parents"]).cloned().partition(is_own);
     if held != own {
         let status = changed(&route.status, json!({"parents": ([others, own].concat())}));
@@ -84,7 +84,7 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey, now: Timestamp) -> Vec<W
     writes
 }
 
-/// The reference as the route has it.
+/// The reference as written in the route.
 fn parent_ref(parent: &Reference) -> Value {
     let mut reference = json!({"group": parent.group, "kind": parent.kind, "namespace": parent.namespace,
         "name": parent.name, "sectionName": parent.section_name, "port": parent.port});
@@ -105,8 +105,8 @@ fn translate(
     let mut translated = Rule { matches, ..Rule::default() };
     let mut filters = rule.filters.iter().chain(rule.backend_refs.iter().flat_map(|backend| &backend.filters));
     if filters.any(|filter: &Filter| filter.r#type == "ExtensionRef") {
-        // It may guard the backends, so it is not skipped.
-        unresolved(Fault::new("InvalidKind", "filters: this controller has no extensions"));
+        // The filter may protect the backends, so it is not skipped.
+        unresolved(Fault::new("InvalidKind", "filters: extensionRef is not supported"));
         return translated.check().map(|()| translated);
     }
     for (index, backend) in rule.backend_refs.iter().enumerate() {
@@ -121,7 +121,7 @@ fn translate(
     translated.filters.clone_from(&rule.filters);
     for text in [&rule.timeouts.request, &rule.timeouts.backend_request].into_iter().flatten() {
         let limit = text.parse::<SignedDuration>().ok().and_then(|limit| Duration::try_from(limit).ok());
-        let limit = limit.ok_or_else(|| format!("timeouts has {text:?}, which is no time such as 1m30s"))?;
+        let limit = limit.ok_or_else(|| format!("timeouts: invalid duration {text:?}, expected e.g. 1m30s"))?;
         translated.timeout = translated.timeout.into_iter().chain((!limit.is_zero()).then_some(limit)).min();
     }
     translated.check().map(|()| translated)

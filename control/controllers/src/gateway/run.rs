@@ -1,4 +1,4 @@
-//! The loop.
+//! The control loop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,6 @@ use crate::context::{Context, now, report, warning};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, Writable};
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let own = Informers::new(context.client.clone(), context.stop.clone());
     let caches = Arc::new(Caches::new(&context.informers, &own));
@@ -27,7 +26,7 @@ pub(crate) async fn run(context: Context) {
     triggers::watch(&caches, &queue);
     if own.synced().await {
         let controller = Controller { caches, recorder: context.recorder("gateway-controller") };
-        // One after the other, so that no port of the nodes is given twice.
+        // One worker, so that no port on the nodes is assigned twice.
         let options = Options { workers: 1, backoff_max: Duration::from_secs(30), ..context.reconcile.clone() };
         context.run_with(controller, queue, options).await;
     }
@@ -51,7 +50,7 @@ pub(super) fn plan(caches: &Caches, key: &Key, now: Timestamp) -> Vec<Write> {
 
 impl Reconciler for Controller {
     type Key = Key;
-    /// References lead anywhere, so the plan reads the caches themselves.
+    /// References can point anywhere, so the plan reads the caches directly.
     type Observed = (Arc<Caches>, Key, Timestamp);
     type Plan = Vec<Write>;
     type Applied = ();
@@ -94,7 +93,7 @@ impl Reconciler for Controller {
     async fn apply(&self, key: &Key, _: &Self::Observed, plan: &Vec<Write>) -> Result<(), Error> {
         for write in plan {
             self.write(write).await.inspect_err(|error| {
-                // A quota or a policy may refuse its Service.
+                // A quota or a policy may reject the Gateway's Service.
                 if let Key::Gateway(key) = key
                     && let Some(gateway) = self.caches.gateways.get(key)
                 {

@@ -1,4 +1,4 @@
-//! GatewayClasses and Gateways: what is made for them, and their statuses.
+//! GatewayClasses and Gateways: their generated objects and statuses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,7 +20,7 @@ use crate::loadbalancer::REQUESTED;
 use crate::objects::{ObjectKey, name, namespace};
 use crate::owner::controller_reference;
 
-/// By the names of the Gateway API's conformance tests, sorted.
+/// Feature names from the Gateway API conformance tests, sorted.
 const FEATURES: [&str; 24] = [
     "Gateway",
     "GatewayAddressEmpty",
@@ -51,10 +51,10 @@ const FEATURES: [&str; 24] = [
 pub(super) fn plan_class(caches: &Caches, name: &str, now: Timestamp) -> Option<Write> {
     let class = caches.own_class(name)?;
     let conditions = Conditions { held: &class.status, generation: class.metadata.generation, now };
-    let fault = Fault::new("InvalidParameters", "spec.parametersRef: this controller has no parameters");
+    let fault = Fault::new("InvalidParameters", "spec.parametersRef is not supported");
     let accepted = conditions.unless("Accepted", class.spec.parameters_ref.is_some().then_some(&fault));
     let mut status = changed(&class.status, json!({"conditions": conditions.list(vec![accepted])}))?;
-    // Not compared, since older definitions drop the field.
+    // Not compared, since older CRDs drop the field.
     status["supportedFeatures"] = FEATURES.iter().map(|name| json!({"name": name})).collect();
     Some(Write::ClassStatus(class, status))
 }
@@ -90,7 +90,7 @@ fn requested_addresses(gateway: &Gateway) -> Vec<&str> {
 fn wanted_exposure(gateway: &Gateway, part: &Part) -> Exposure {
     let infrastructure = gateway.spec.infrastructure.clone();
     let (mut labels, mut annotations) = (infrastructure.labels, infrastructure.annotations);
-    // Longer names are no values of labels.
+    // Longer names are not valid label values.
     labels.extend((name(gateway).len() <= 63).then(|| (format!("{GROUP}/gateway-name"), name(gateway).to_owned())));
     let requested = requested_addresses(gateway).join(",");
     annotations.extend((!requested.is_empty()).then(|| (REQUESTED.to_owned(), requested)));
@@ -137,7 +137,7 @@ fn status(
         let conditions = Conditions { held: held.unwrap_or(&Value::Null), generation, now };
         let unprogrammed = match &one.open {
             Some(open) if exposure::is_served(caches, &open.socket) => None,
-            Some(_) => Some(pending.insert(Fault::new("Pending", "no node listens yet")).clone()),
+            Some(_) => Some(pending.insert(Fault::new("Pending", "no proxy is listening yet")).clone()),
             None => {
                 invalid.push(listener.name.as_str());
                 Some(Fault::new("Invalid", "the listener or its Gateway is not valid"))

@@ -18,7 +18,7 @@ use super::run::plan;
 use super::write::{Change, Write};
 use crate::objects::{ObjectKey, Objects, Writable};
 
-/// Caches without watches, which have our class.
+/// Caches without watches, preloaded with our class.
 fn caches() -> Caches {
     let silent = |_| std::future::pending::<Result<http::Response<kube::client::Body>, Infallible>>();
     let informers = Informers::new(kube::Client::new(tower::service_fn(silent), "a"), CancellationToken::new());
@@ -52,7 +52,7 @@ fn grant(from: &str, to: &str, name: &str) -> Value {
 }
 
 #[tokio::test]
-async fn listeners_say_what_is_wrong_with_them() {
+async fn invalid_listeners_report_conditions() {
     let caches = caches();
     let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap());
     for (key, signer) in [("a/good", &own), ("a/odd", &other), ("b/far", &own), ("b/granted", &own)] {
@@ -97,7 +97,7 @@ async fn listeners_say_what_is_wrong_with_them() {
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     assert_eq!(ports.map(|port| port.port).collect::<Vec<_>>(), [1, 2, 8]);
 
-    // Without the check of clients that it asks for, it is not served at all.
+    // A Gateway that asks for client certificate validation is not served without it.
     gateway["spec"]["tls"] = json!({"frontend": {}});
     put(&caches.gateways, "a/front", gateway);
     assert_eq!(reasons(&status(&caches, &key)), "Invalid Invalid");

@@ -1,4 +1,4 @@
-//! Which keys a change of an object concerns.
+//! Maps object changes to the keys to enqueue.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -59,7 +59,7 @@ impl Waker<'_> {
         self.caches.ingresses.keys().into_iter().for_each(|key| self.key(Key::Ingress(key)));
     }
 
-    /// The proxies, and everything whose Service leads to them.
+    /// The proxies, and every key whose Service points at them.
     fn exposures(&self) {
         self.key(Key::Proxies);
         self.caches.services_made.get(MADE).iter().filter_map(|it| Key::of(&it.metadata)).for_each(|key| self.key(key));
@@ -74,7 +74,7 @@ impl Waker<'_> {
         }
         self.key(key);
         self.key(Key::Proxies);
-        // Another one may wait for its ports on the nodes.
+        // Another Service may be waiting for these ports on the nodes.
         if change.old.as_ref().is_some_and(|old| !exposure::external_ips(old).is_empty()) {
             self.exposures();
         }
@@ -95,7 +95,7 @@ impl Triggers {
     }
 }
 
-/// Whether the object is new or gone, or `differs` holds for its two states.
+/// Whether the object was created or deleted, or `differs` holds for its two versions.
 fn matters<K>(change: &Change<K>, differs: impl Fn(&K, &K) -> bool) -> bool {
     change.old.as_ref().zip(change.new.as_ref()).is_none_or(|(old, new)| differs(old, new))
 }

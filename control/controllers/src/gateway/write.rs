@@ -1,4 +1,4 @@
-//! The changes that a plan consists of.
+//! The writes of a plan.
 
 use std::sync::Arc;
 
@@ -41,7 +41,8 @@ pub(super) enum Change<K> {
 }
 
 impl<K: Resource + Clone + PartialEq> Change<K> {
-    /// What makes `held` as `wanted`. `copy` copies the fields that belong to this controller.
+    /// The write that turns `held` into `wanted`. `copy` copies the fields that this controller
+    /// owns.
     pub(super) fn plan(held: Option<Arc<K>>, wanted: Option<K>, copy: impl FnOnce(K, &mut K)) -> Option<Box<Self>> {
         let change = match (held, wanted) {
             (None, wanted) => Self::Create(wanted?),
@@ -74,7 +75,7 @@ pub(super) fn plan_part(caches: &Caches, key: &Key, part: Option<&Part>) -> Vec<
     lacks_namespace.then_some(Write::Namespace).into_iter().chain(change.map(Write::Secret)).collect()
 }
 
-/// The fields of a status, unless it has them all. A missing list is as good as an empty one.
+/// The status fields to write, unless they are up to date. A missing list equals an empty one.
 pub(super) fn changed(held: &Value, fields: Value) -> Option<Value> {
     let has = |(name, value): (&String, &Value)| held[name] == *value || (held[name].is_null() && *value == json!([]));
     (!fields.as_object()?.iter().all(has)).then_some(fields)

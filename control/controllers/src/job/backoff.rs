@@ -1,5 +1,4 @@
-//! The time that a Job waits after failures: ten seconds after the first, doubled for each further
-//! one.
+//! The backoff after pod failures: ten seconds after the first, doubled for each further one.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
@@ -17,7 +16,7 @@ pub(crate) struct Failures {
 }
 
 impl Failures {
-    /// Adds pods that have ended: when, and whether they succeeded.
+    /// Adds finished pods: their finish time, and whether they succeeded.
     pub(super) fn after(self, ended: impl IntoIterator<Item = (Timestamp, bool)>) -> Self {
         let mut ended: Vec<_> = ended.into_iter().collect();
         ended.sort_unstable();
@@ -39,7 +38,7 @@ pub(super) fn wait(failures: u32, last: Timestamp, now: Timestamp) -> SignedDura
     SignedDuration::from_secs(delay).saturating_sub(now.duration_since(last)).max(SignedDuration::ZERO)
 }
 
-/// When a pod ended, as precisely as it is known.
+/// A pod's finish time, as precisely as it is known.
 pub(super) fn ended_at(pod: &Pod) -> Timestamp {
     let statuses = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
     let containers: Option<Vec<Timestamp>> =

@@ -15,7 +15,7 @@ pub(crate) fn finished(job: &Job) -> Option<&JobCondition> {
     find(status, "Complete").or_else(|| find(status, "Failed"))
 }
 
-/// Sets a condition. One that does not exist is not added as false.
+/// Sets a condition. A missing condition is not added as false.
 pub(super) fn set(status: &mut JobStatus, kind: &str, value: bool, why: (&str, &str), now: Timestamp) {
     let (value, (reason, message)) = (if value { "True" } else { "False" }, why);
     let known = status.conditions.iter().flatten().find(|condition| condition.type_ == kind);

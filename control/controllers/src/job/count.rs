@@ -1,5 +1,5 @@
-//! Counts pods that have ended, in three steps: the status records the pod's UID, the pod loses its
-//! finalizer, and the UID becomes a part of the counters.
+//! Counts finished pods in three steps: the status records the pod's UID, the finalizer is removed,
+//! and the UID moves into the counters.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::pod;
 /// How many UIDs the status may contain, as in upstream.
 const UNCOUNTED_MAX: usize = 500;
 
-/// The next step for each pod that has ended.
+/// The next step for each finished pod.
 pub(super) struct Counting {
     pub(super) status: JobStatus,
     /// Pods that lose their finalizer.

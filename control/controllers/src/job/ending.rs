@@ -1,4 +1,4 @@
-//! Whether a Job ends, and why.
+//! Decides whether a Job finishes, and why.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::{JobCondition, JobStatus};
@@ -8,7 +8,8 @@ use super::policy;
 use super::tally::{Tally, is_suspended};
 use crate::pod;
 
-/// Why a Job ends. Its pods are deleted, and the last condition follows when all are counted.
+/// Why a Job finishes. Its pods are deleted, and the terminal condition follows when all are
+/// counted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Ending {
     pub(super) success: bool,
@@ -36,7 +37,7 @@ impl Ending {
         Some(Self { success: true, reason: reason.to_owned(), message: message.to_owned() })
     }
 
-    /// The types of the first and of the last condition.
+    /// The types of the interim and the terminal condition.
     pub(super) fn conditions(&self) -> (&'static str, &'static str) {
         if self.success { ("SuccessCriteriaMet", "Complete") } else { ("FailureTarget", "Failed") }
     }
@@ -82,7 +83,7 @@ fn restarts_too_often(tally: &Tally<'_>, limit: i32) -> bool {
     policy == Some("OnFailure") && restarts >= limit.max(1)
 }
 
-/// The time until `activeDeadlineSeconds` is over. A suspended Job has no deadline.
+/// The time until `activeDeadlineSeconds` expires. A suspended Job has no deadline.
 pub(super) fn deadline_in(tally: &Tally<'_>, now: Timestamp) -> Option<SignedDuration> {
     let seconds = tally.spec.active_deadline_seconds.filter(|_| !is_suspended(tally.spec))?;
     let start = tally.stored.start_time.as_ref().map_or(now, |start| start.0);
@@ -96,7 +97,7 @@ fn success(tally: &Tally<'_>) -> Option<Ending> {
     if let Some(message) = policy.and_then(|policy| policy::success(policy, completions, &tally.completed)) {
         return Ending::success("SuccessPolicy", &message);
     }
-    // Without a number of completions, one success is enough, and the other pods may finish.
+    // Without `completions`, one success is enough, and the other pods may finish.
     let enough = spec.completions.map_or(tally.succeeded > 0, |all| tally.succeeded >= all);
     if enough && tally.active().next().is_none() {
         return Ending::success("CompletionsReached", "Reached expected number of succeeded pods");

@@ -1,5 +1,5 @@
-//! Pods that still have the finalizer of Jobs, though no Job counts them: theirs is finished or
-//! gone. They lose it, so that they can be deleted.
+//! Removes the tracking finalizer from pods whose Job is finished or gone, so that they can be
+//! deleted.
 
 use std::sync::Arc;
 
@@ -19,7 +19,6 @@ use crate::owner::controller_of;
 /// The only key of the index.
 const TRACKED: &str = "tracked";
 
-/// Runs the controller until it is stopped.
 pub(super) async fn run(context: Context) {
     let pods: Objects<Pod> = Objects::namespaced(&context.informers);
     let tracked =
@@ -48,13 +47,13 @@ fn job_of(jobs: &Objects<Job>, pod: &Pod) -> Option<Arc<Job>> {
     jobs.get(&ObjectKey::new(namespace(pod), &owner.name)).filter(|job| uid(job.as_ref()) == owner.uid)
 }
 
-/// Whether the pod has the finalizer and nobody counts it.
+/// Whether the pod has the finalizer and no Job counts it.
 fn is_orphan(pod: &Pod, job: Option<&Job>) -> bool {
     is_tracked(pod)
         && match (controller_of(&pod.metadata), job) {
             (None, _) => true,
             (Some(_), Some(job)) => finished(job).is_some() && !is_managed_elsewhere(job),
-            // The garbage collector deletes the pods of a Job that is gone. One that is not being
+            // The garbage collector deletes the pods of a deleted Job. A pod that is not being
             // deleted may belong to a Job that is not in the cache yet.
             (Some(owner), None) => owner.kind == "Job" && pod.metadata.deletion_timestamp.is_some(),
         }

@@ -26,12 +26,12 @@ pub(crate) struct Observed {
     pub(crate) job: Arc<Job>,
     /// Its pods, and those without a controller that it may select.
     pub(crate) pods: Vec<Arc<Pod>>,
-    /// The failures until the last reconcile. `None` after a start of the controller.
+    /// The failures up to the last reconcile. `None` after a controller restart.
     pub(crate) failures: Option<Failures>,
     pub(crate) now: Timestamp,
 }
 
-/// What to do, in this order.
+/// The actions, in order.
 #[derive(Default)]
 pub(crate) struct Plan {
     /// Merge patches: owner references and finalizers.
@@ -43,7 +43,7 @@ pub(crate) struct Plan {
     pub(crate) failures: Option<Failures>,
     /// Events about changes of the status.
     pub(crate) events: Vec<(EventType, &'static str, String)>,
-    /// The time until a back-off or the deadline is over.
+    /// The time until a backoff or the deadline expires.
     pub(crate) wake_in: Option<SignedDuration>,
 }
 
@@ -127,7 +127,7 @@ fn uid(job: &Job) -> &str {
 fn claim_pods(job: &Job, spec: &JobSpec, pods: &[Arc<Pod>]) -> Claims<Pod> {
     let none = LabelSelector::default();
     let label_selector = spec.selector.as_ref().unwrap_or(&none);
-    // Validation refuses an empty selector. If there is one anyway, it must not select all pods.
+    // Validation rejects an empty selector. If one gets through, it must not select all pods.
     let candidates = if selector::is_empty(label_selector) { &[][..] } else { pods };
     claim(&job.metadata, label_selector, candidates)
 }
@@ -136,8 +136,8 @@ fn tracking_change(pod: &Arc<Pod>, tracked: bool) -> (Arc<Pod>, Value) {
     (Arc::clone(pod), tracking_patch(&pod.metadata, tracked))
 }
 
-/// The failures since the last success. After a start of the controller, the pods that were counted
-/// before tell them.
+/// The failures since the last success. After a controller restart, they are rebuilt from the pods
+/// that were already counted.
 fn failures(tally: &Tally<'_>, known: Option<Failures>) -> Failures {
     let ended = |counted: bool| {
         let pods = tally.pods.iter().filter(move |member| (member.recorded || !member.tracked) == counted);
@@ -146,8 +146,7 @@ fn failures(tally: &Tally<'_>, known: Option<Failures>) -> Failures {
     known.unwrap_or_else(|| Failures::default().after(ended(true))).after(ended(false))
 }
 
-/// Sets the first condition of an ending, and the last one when all pods have ended and are
-/// counted.
+/// Sets the interim condition, and the terminal one when all pods have finished and are counted.
 fn set_ending(status: &mut JobStatus, ending: &Ending, is_settled: bool, now: Timestamp) {
     let (first, last) = ending.conditions();
     let why = (ending.reason.as_str(), ending.message.as_str());

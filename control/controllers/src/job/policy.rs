@@ -24,7 +24,7 @@ pub(super) fn matching_rule<'a>(policy: &'a PodFailurePolicy, pod: &Pod) -> Opti
     })
 }
 
-/// If the rule applies: what it found.
+/// Describes the match, if the rule applies.
 fn met(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
     let full_name = format!("{}/{}", namespace(pod), name(pod));

@@ -22,7 +22,6 @@ use crate::objects::{ObjectKey, Objects};
 use crate::owned::Owned;
 use crate::pod_control::PodControl;
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let recorder = context.recorder("job-controller");
     let controller = Controller {

@@ -19,11 +19,11 @@ use crate::replicaset::rank::rank_for_deletion;
 pub(super) struct Scaling {
     pub(super) create: Vec<Pod>,
     pub(super) delete: Vec<Arc<Pod>>,
-    /// The time until the back-off of a failure is over.
+    /// The time until the backoff of a failure is over.
     pub(super) wait: Option<SignedDuration>,
 }
 
-/// Plans the pods of a Job that goes on.
+/// Plans the pods of a running Job.
 pub(super) fn plan_scaling(
     job: &Job,
     tally: &Tally<'_>,

@@ -1,4 +1,4 @@
-//! The pods of a Job, and what they add up to.
+//! The pods of a Job, and their totals.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::template::{self, is_tracked};
 use crate::objects::uid;
 use crate::pod;
 
-/// What a pod that has ended adds to the counters.
+/// How a finished pod is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Succeeded,
@@ -28,9 +28,9 @@ pub(super) struct Member<'a> {
     pub(super) pod: Arc<Pod>,
     /// Its completion index, if the Job is indexed.
     pub(super) index: Option<i32>,
-    /// Whether it has the finalizer, so that its end is still to be counted.
+    /// Whether the pod has the finalizer, so that its outcome is not counted yet.
     pub(super) tracked: bool,
-    /// Whether its end is in the stored status.
+    /// Whether its outcome is in the stored status.
     pub(super) recorded: bool,
     /// `None` while it runs.
     pub(super) outcome: Option<Outcome>,
@@ -38,7 +38,7 @@ pub(super) struct Member<'a> {
     pub(super) rule: Option<Match<'a>>,
 }
 
-/// The pods of a Job, and what they add up to.
+/// The pods of a Job, and their totals.
 pub(super) struct Tally<'a> {
     pub(super) spec: &'a JobSpec,
     pub(super) stored: &'a JobStatus,

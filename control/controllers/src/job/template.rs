@@ -1,4 +1,4 @@
-//! The pods that a Job creates, and what their metadata says.
+//! The pods that a Job creates, and their metadata.
 
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Container, EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
@@ -22,7 +22,7 @@ pub(super) fn is_tracked(pod: &Pod) -> bool {
     pod.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == TRACKING)
 }
 
-/// The finalizers of an object, for a merge patch, with or without the one of Jobs.
+/// An object's finalizers with or without the tracking finalizer, for a merge patch.
 pub(super) fn finalizers(meta: &ObjectMeta, tracked: bool) -> Value {
     let mut finalizers = meta.finalizers.clone().unwrap_or_default();
     finalizers.retain(|finalizer| finalizer != TRACKING);

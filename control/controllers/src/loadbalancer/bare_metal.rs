@@ -1,5 +1,5 @@
-//! The provider of a cluster without a cloud: addresses come from LoadBalancerIPPools. The nodes
-//! serve them as soon as they are in a Service's status.
+//! The bare-metal provider: addresses come from LoadBalancerIPPools. The nodes serve them as soon
+//! as they are in a Service's status.
 
 use std::net::IpAddr;
 
@@ -30,7 +30,7 @@ pub(super) struct BareMetal {
 impl BareMetal {
     /// `None` if the controllers stop before the pools are listed.
     pub(super) async fn start(context: &Context) -> Option<Self> {
-        // Only this controller waits if somebody has deleted the definition of the pools.
+        // Only this controller waits if the pools' CRD was deleted.
         let own = Informers::new(context.client.clone(), context.stop.clone());
         let (services, pools) = (Objects::<Service>::namespaced(&context.informers), Objects::cluster(&own));
         let by_address = services.informer().index("load-balancer-address", index);
@@ -57,8 +57,8 @@ fn internal_addresses(node: &Node) -> Vec<String> {
 impl Provider for BareMetal {
     const IS_REMOTE: bool = false;
 
-    /// Nodes know their addresses and route to each other. A cloud-controller-manager outside may
-    /// look after them.
+    /// Nodes know their addresses and route to each other. An external cloud-controller-manager may
+    /// manage them.
     async fn capabilities(&self) -> Result<Capabilities, Error> {
         Ok(Capabilities { load_balancers: true, instances: false, routes: false })
     }
@@ -66,7 +66,7 @@ impl Provider for BareMetal {
     fn watch_load_balancers(&self, queue: &WorkQueue<ObjectKey>) {
         let (keys, waiting) = (queue.clone(), self.by_address.clone());
         self.services.informer().on_change(move |change| {
-            // Somebody may wait for the address that is free now.
+            // Another Service may be waiting for the freed address.
             let (old, new) = (change.old.as_deref().map(addresses), change.new.as_deref().map(addresses));
             if old != new && old.is_some_and(|old| !old.is_empty()) {
                 waiting.get(WAITING).iter().for_each(|service| keys.add(ObjectKey::of(service.as_ref()), "Service"));

@@ -1,4 +1,4 @@
-//! Which addresses a Service gets. Pure.
+//! Chooses the addresses of a Service. Pure.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -32,7 +32,7 @@ fn annotation<'a>(service: &'a Service, name: &str) -> Option<&'a str> {
     annotations.get(name).map(String::as_str).filter(|value| !value.is_empty())
 }
 
-/// Who has an address.
+/// The holder of an address.
 pub(super) enum Holder {
     Service(Arc<Service>),
     /// A Service would take over its ports.
@@ -58,7 +58,7 @@ pub(super) fn choose(
     let mut choice = Choice { given: Vec::new(), missing: None };
     if let Some(requested) = requested {
         for text in requested.split(',').map(str::trim) {
-            // A slip of the hand does not give its address to another Service.
+            // A typo must not release the Service's address to another Service.
             let Ok(ip) = text.parse::<IpAddr>() else {
                 return Choice { given: held, missing: Some(format!("the requested {text:?} is not an IP address")) };
             };
@@ -84,7 +84,7 @@ pub(super) fn choose(
     choice
 }
 
-/// Who it is, and why it cannot share its address with the Service. `None` if it can.
+/// Describes the holder and why it cannot share its address with the Service. `None` if it can.
 fn conflict(service: &Service, holder: &Holder) -> Option<&'static str> {
     let other = match holder {
         Holder::Node => return Some("a node"),
@@ -102,7 +102,7 @@ fn conflict(service: &Service, holder: &Holder) -> Option<&'static str> {
     if key.is_none() || key != annotation(other, SHARED) {
         Some("another Service, and they do not have the same sharing key")
     } else if is_local(service) || is_local(other) {
-        // Their backends may be on different nodes, and only one node can answer at an address.
+        // Their backends may be on different nodes, and only one node can announce an address.
         Some("another Service, and one of them has the externalTrafficPolicy Local")
     } else {
         (!ports(service).is_disjoint(&ports(other))).then_some("another Service with the same port")
@@ -132,7 +132,7 @@ mod tests {
         from_value(service).unwrap()
     }
 
-    /// What a Service gets beside others.
+    /// The addresses that a Service gets, given the other Services.
     fn given(pools: &[Arc<LoadBalancerIPPool>], others: &[Service], wanted: &Service) -> Result<Vec<String>, String> {
         let holders = |address: &IpAddr| -> Vec<Holder> {
             let all = others.iter().chain([wanted]).filter(|other| addresses(other).contains(address));
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_is_no_address_changes_nothing() {
+    fn an_invalid_requested_address_changes_nothing() {
         let pools = [pool("a", json!({"addresses": ["192.0.2.0/29"]}))];
         let typo = service("s", "192.0.2.4", json!({"/metadata/annotations": {REQUESTED: "192.0.2.4x"}}));
         assert_eq!(choose(&typo, &pools, &|_| Vec::new()).given, addresses(&typo));

@@ -1,4 +1,4 @@
-//! `LoadBalancerIPPool`, a custom resource: addresses that the network leads to the nodes.
+//! `LoadBalancerIPPool`, a custom resource: addresses that the network routes to the nodes.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -70,8 +70,7 @@ impl Resource for LoadBalancerIPPool {
 }
 
 impl LoadBalancerIPPool {
-    /// All addresses, in order. Of an IPv4 prefix, the first and the last one are left out, because
-    /// they name the network and everybody in it.
+    /// All addresses, in order. The network and broadcast addresses of an IPv4 prefix are left out.
     pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.spec.addresses.iter().filter_map(|text| range(text)).flatten()
     }
@@ -91,7 +90,7 @@ impl LoadBalancerIPPool {
     }
 }
 
-/// The ends of a range, the lower one first.
+/// The bounds of a range, the lower one first.
 fn bounds(text: &str) -> Option<(IpAddr, IpAddr)> {
     let (a, b) = text.split_once('-')?;
     let (a, b): (IpAddr, IpAddr) = (a.trim().parse().ok()?, b.trim().parse().ok()?);
@@ -106,10 +105,10 @@ fn range(text: &str) -> Option<IpAddrRange> {
     }
 }
 
-/// The definition of the custom resource.
+/// The CustomResourceDefinition.
 ///
 /// # Errors
-/// Never: it is a constant.
+/// Never fails: the definition is a constant.
 pub fn definition() -> serde_json::Result<CustomResourceDefinition> {
     let valid = "isCIDR(self) || (self.contains('-') && size(self.split('-')) == 2 && \
                  self.split('-').all(part, isIP(part.trim())) && \
@@ -130,7 +129,7 @@ pub fn definition() -> serde_json::Result<CustomResourceDefinition> {
         "description": "The labels of the Services that may use the pool. All may by default."});
     let spec = json!({"type": "object", "required": ["addresses"], "properties": {
         "addresses": {"type": "array", "minItems": 1, "maxItems": 64, "items": address,
-            "description": "Prefixes, and ranges of addresses, that the network leads to the nodes."},
+            "description": "Prefixes, and ranges of addresses, that the network routes to the nodes."},
         "serviceSelector": selector,
         "namespaces": {"type": "array", "maxItems": 64, "items": {"type": "string"},
             "description": "The namespaces of these Services. All by default."}}});

@@ -1,4 +1,4 @@
-//! Which volumes are created and deleted. Pure.
+//! Decides which volumes to create and delete. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,9 +26,9 @@ const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 const PENDING: &str = "FileSystemResizePending";
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 
-/// What a key stands for.
+/// The object behind a key.
 pub(super) enum Observed {
-    /// A claim, with the volume that was made for it.
+    /// A claim, with the volume that was provisioned for it.
     Claim {
         claim: Arc<PersistentVolumeClaim>,
         class: Option<Arc<StorageClass>>,
@@ -50,11 +50,11 @@ pub(super) enum Plan {
         nodes: Vec<String>,
         wanted: Value,
     },
-    /// The volume is to begin with data that the driver cannot copy.
+    /// The claim has a data source that the driver cannot copy.
     Refuse {
         why: &'static str,
     },
-    /// Another program creates the volume, with its data (KEP-1495).
+    /// A volume populator creates and fills the volume (KEP-1495).
     LeaveToPopulator,
     /// The volume gets a new capacity. The node enforces it with the next pod, or with a running
     /// one.
@@ -116,7 +116,7 @@ fn plan_claim(claim: &PersistentVolumeClaim, class: &StorageClass, nodes: &[Arc<
     Plan::Create { nodes, wanted }
 }
 
-/// Whether a node runs the driver, takes pods, and is in the class's topology.
+/// Whether a node runs the driver, is schedulable, and is in the class's topology.
 fn is_allowed(node: &Node, class: &StorageClass) -> bool {
     let labels = node.metadata.labels.clone().unwrap_or_default();
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
@@ -130,7 +130,7 @@ fn is_allowed(node: &Node, class: &StorageClass) -> bool {
         && (terms.is_empty() || terms.iter().any(fits))
 }
 
-/// Part of what an external-resizer does. Admission has checked that the class allows it.
+/// Does part of an external-resizer's work. Admission has checked that the class allows expansion.
 fn plan_expansion(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
     let status = claim.status.as_ref();
     let held = status.and_then(|status| status.capacity.as_ref()?.get("storage"));
@@ -148,7 +148,7 @@ fn plan_expansion(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> P
     Plan::Expand { capacity: requested(claim) }
 }
 
-/// The size that the claim asks for, as it is written there.
+/// The requested size, as written in the claim.
 fn requested(claim: &PersistentVolumeClaim) -> Quantity {
     let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
     let requests = resources.and_then(|resources| resources.requests.as_ref());
@@ -189,14 +189,14 @@ fn is_ours(volume: &PersistentVolume) -> bool {
 fn plan_volume(volume: &PersistentVolume, has_node: bool) -> Plan {
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
     let is_deleting = volume.metadata.deletion_timestamp.is_some();
-    // The protection of volumes in use ends first.
+    // Wait until the volume is no longer protected as in use.
     let is_free = phase != Some("Bound");
     let deletes = reclaim_policy(volume) == Some("Delete");
     let has_finalizer = volume.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER);
     if !is_ours(volume) || !is_free || !(is_deleting && has_finalizer || deletes && phase == Some("Released")) {
         return Plan::Nothing;
     }
-    // The data of a node that is gone is gone, too.
+    // The data of a deleted node is gone with it.
     Plan::Delete { node: node_of(volume).filter(|_| deletes && has_node) }
 }
 
@@ -206,7 +206,7 @@ fn reclaim_policy(volume: &PersistentVolume) -> Option<&str> {
 
 /// The key of the label with which the driver names its node.
 impl Created {
-    /// A node is not believed about which volume it has made, or where.
+    /// Does not trust the volume name or location that a node reports.
     pub(super) fn confined(self, volume: &str, node: &str) -> Self {
         Self { handle: volume.to_owned(), topology: vec![[(topology_key(), node.to_owned())].into()], ..self }
     }
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_that_wants_more_gets_more() {
+    fn a_larger_request_expands_the_volume() {
         let mut claim = claim();
         let spec = claim.spec.as_mut().unwrap();
         spec.volume_name = volume().metadata.name;
@@ -366,7 +366,7 @@ mod tests {
         assert_eq!(planned(&claim, other), Plan::Nothing, "another driver's");
         let Plan::Expand { capacity } = planned(&claim, volume()) else { panic!() };
         assert_eq!(capacity, Quantity("2Gi".to_owned()));
-        // The status is written last, so an interrupted expansion goes on.
+        // The status is written last, so an interrupted expansion resumes.
         let mut grown = volume();
         grown.spec.as_mut().unwrap().capacity = Some([("storage".to_owned(), capacity.clone())].into());
         assert!(matches!(planned(&claim, grown.clone()), Plan::Expand { .. }));

@@ -21,7 +21,6 @@ use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, name};
 use crate::persistentvolume::Key;
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller = Controller {
         client: context.client.clone(),
@@ -57,7 +56,7 @@ struct Controller {
 }
 
 impl Controller {
-    /// Sends a request to a node's agent. The error has the driver's answer.
+    /// Sends a request to a node's kubelet. The error contains the driver's response.
     async fn ask(&self, node: &str, method: Method, volume: &str, body: Option<&Value>) -> Result<String, Error> {
         let uri = format!("/api/v1/nodes/{node}/proxy/volumes/{LOCAL_VOLUME_DRIVER}/{volume}");
         let body = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
@@ -96,14 +95,14 @@ impl Controller {
     /// Creates a volume on the first node that has room for it.
     async fn create_on(&self, nodes: &[String], volume: &str, wanted: &Value) -> Result<Created, Error> {
         let unusable = |object: String, message: String| Error::Unusable { object, message };
-        let mut last = unusable(format!("volume {volume}"), "no node with the driver can have the volume".to_owned());
+        let mut last =
+            unusable(format!("volume {volume}"), "no node with the driver is eligible for the volume".to_owned());
         for node in nodes {
             match self.ask(node, Method::PUT, volume, Some(wanted)).await {
                 Err(error) if error.is_out_of_storage() => last = error,
                 answer => {
-                    let created: Created = serde_json::from_str(&answer?).map_err(|error| {
-                        unusable(format!("node {node}"), format!("cannot read its answer: {error}"))
-                    })?;
+                    let created: Created = serde_json::from_str(&answer?)
+                        .map_err(|error| unusable(format!("node {node}"), format!("invalid response: {error}")))?;
                     return Ok(created.confined(volume, node));
                 }
             }

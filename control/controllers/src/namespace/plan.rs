@@ -23,7 +23,7 @@ pub(crate) struct Content {
     pub(crate) finalizers: BTreeMap<String, usize>,
 }
 
-/// What remains of a namespace, and what went wrong.
+/// The remaining contents of a namespace, and any errors.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Remains {
     /// Resources with remaining objects.
@@ -39,7 +39,7 @@ pub(crate) struct Remains {
 }
 
 impl Remains {
-    /// Whether nothing is left for sure.
+    /// Whether the namespace is known to be empty.
     pub(crate) fn is_empty(&self) -> bool {
         self.contents.is_empty()
             && self.discovery_failure.is_none()
@@ -48,14 +48,13 @@ impl Remains {
     }
 }
 
-/// A namespace that is being deleted, and what remains of it.
+/// A terminating namespace and its remaining contents.
 pub(crate) struct Observed {
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) remains: Remains,
     pub(crate) now: Timestamp,
 }
 
-/// What to do.
 pub(crate) struct Plan {
     /// Resources whose objects are deleted.
     pub(crate) delete: Vec<ApiResource>,
@@ -67,7 +66,6 @@ pub(crate) fn is_pods(resource: &ApiResource) -> bool {
     resource.group.is_empty() && resource.plural == "pods"
 }
 
-/// Plans one namespace.
 pub(crate) fn plan(observed: &Observed) -> Plan {
     let Observed { namespace, remains, now } = observed;
     let pods_left = remains.are_pods_unknown || remains.contents.iter().any(|content| is_pods(&content.resource));
@@ -83,7 +81,7 @@ fn known_conditions(namespace: &Namespace) -> &[NamespaceCondition] {
     namespace.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default()
 }
 
-/// The conditions of a namespace of which this remains.
+/// The namespace conditions for these remaining contents.
 pub(crate) fn conditions(namespace: &Namespace, remains: &Remains, now: Timestamp) -> Vec<NamespaceCondition> {
     let mut conditions = known_conditions(namespace).to_vec();
     let undeleted = format!("Failed to delete all resource types, {} remaining", remains.content_failures.len());
@@ -142,7 +140,7 @@ pub(crate) fn conditions(namespace: &Namespace, remains: &Remains, now: Timestam
     conditions
 }
 
-/// `None` if there is nothing to tell.
+/// `None` if there is nothing to report.
 fn told(what: &str, mut list: Vec<String>) -> Option<String> {
     list.sort();
     (!list.is_empty()).then(|| format!("{what}: {}", list.join(", ")))
@@ -202,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_told() {
+    fn conditions_report_remaining_content() {
         let contents = vec![content("apps", "Deployment", 0, 2), content("", "Secret", 1, 1)];
         let remains = Remains { contents, content_failures: vec!["no".to_owned()], ..Default::default() };
         let conditions = conditions(&namespace(), &remains, Timestamp::UNIX_EPOCH);

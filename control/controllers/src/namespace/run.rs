@@ -17,11 +17,10 @@ use crate::context::{Context, now, wait};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, name, namespace};
 
-/// How often a namespace is checked until it is empty. The longer it takes, the more rarely.
+/// The shortest polling interval for a terminating namespace. The interval grows over time.
 const PERIOD_MIN: Duration = Duration::from_millis(500);
 const PERIOD_MAX: Duration = Duration::from_secs(15);
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let namespaces: Objects<Namespace> = Objects::cluster(&context.informers);
     let pods: Objects<Pod> = Objects::namespaced(&context.informers);
@@ -86,7 +85,7 @@ impl Reconciler for Controller {
         plan::plan(observed)
     }
 
-    /// Returns what still remains.
+    /// Returns the remaining contents.
     async fn apply(&self, key: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<Remains, Error> {
         let mut remains = observed.remains.clone();
         for resource in &plan.delete {
@@ -201,7 +200,7 @@ impl Controller {
     }
 }
 
-/// The versions whose server does not answer, in upstream's words. They may have objects in the
+/// The API versions whose server is unavailable, in upstream's words. They may have objects in the
 /// namespace.
 fn unknown_resources(groups: &APIGroupDiscoveryList) -> Option<String> {
     let mut stale = Vec::new();
@@ -222,7 +221,7 @@ fn unknown_resources(groups: &APIGroupDiscoveryList) -> Option<String> {
     })
 }
 
-/// The message of the API, for conditions.
+/// The API server's message, for conditions.
 fn answer(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => status.message.clone(),

@@ -49,10 +49,10 @@ pub(super) fn pod_cidrs(node: &Node) -> Vec<IpNet> {
     cidrs.filter_map(|cidr| cidr.parse().ok()).collect()
 }
 
-/// The first free block from number `from` on. The search continues at the beginning.
+/// The first free block from number `from` on, wrapping around.
 ///
-/// So a released block is reused as late as possible, and other components have time to forget its
-/// old node.
+/// A released block is thus reused as late as possible, which gives other components time to forget
+/// its old node.
 fn free(range: &PodRange, from: u64, used: &[IpNet]) -> Option<(u64, IpNet)> {
     let count = range.blocks();
     // First and last block number of each CIDR in use.

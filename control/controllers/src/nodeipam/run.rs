@@ -14,7 +14,6 @@ use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, uid};
 use crate::options::PodRange;
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context, ranges: Vec<PodRange>) {
     let controller = Controller {
         nodes: Objects::cluster(&context.informers),

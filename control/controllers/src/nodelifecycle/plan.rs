@@ -31,13 +31,12 @@ pub(crate) struct Observed {
     pub(crate) silent: Duration,
     /// Pods bound to it.
     pub(crate) pods: Vec<Arc<Pod>>,
-    /// Whether the node is to have the `NoExecute` taint while it is not ready, by its zone's pace.
+    /// Whether the zone's eviction rate allows the `NoExecute` taint while the node is not ready.
     pub(crate) is_evicting: bool,
     pub(crate) settings: NodeHealth,
     pub(crate) now: Timestamp,
 }
 
-/// What to do.
 pub(crate) struct Plan {
     /// All conditions, if they change.
     pub(crate) conditions: Option<Vec<NodeCondition>>,
@@ -50,7 +49,6 @@ pub(crate) struct Plan {
     pub(crate) evict_in: Option<SignedDuration>,
 }
 
-/// Plans one node.
 pub(crate) fn plan(observed: &Observed) -> Plan {
     let node = observed.node.as_ref();
     let known = node.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
@@ -59,7 +57,7 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     let unschedulable = node.spec.as_ref().and_then(|spec| spec.unschedulable).unwrap_or(false);
     let taints = plan_taints(&old_taints, &conditions, unschedulable, observed);
     let ready = status_of(&conditions, "Ready") == Some("True");
-    // Nobody knows whether the pods of such a node still run, so they are removed from Services.
+    // The pods of such a node may no longer run, so they are removed from Services.
     let not_ready = if ready || conditions.is_empty() {
         Vec::new()
     } else {
@@ -75,13 +73,13 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     }
 }
 
-/// Whether the node's status says that it is not ready. One that has never reported says nothing.
+/// Whether the node's status reports it as not ready. False if the node has never reported.
 pub(super) fn has_failed(node: &Node) -> bool {
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref());
     status_of(conditions.unwrap_or_default(), "Ready").is_some_and(|ready| ready != "True")
 }
 
-/// Whether the node has had its turn to lose its pods.
+/// Whether the node already has the `NoExecute` taint that evicts its pods.
 pub(super) fn has_eviction_taint(node: &Node) -> bool {
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     taints.any(|taint| taint.effect == "NoExecute" && (taint.key == NOT_READY || taint.key == UNREACHABLE))
@@ -228,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_never_reported_has_longer() {
+    fn a_node_that_never_reported_gets_the_startup_grace() {
         let registered = json!({"taints": [{"key": NOT_READY, "effect": "NoSchedule"}]});
         let plan_early = plan(&observed(None, 50, registered.clone()));
         assert!(plan_early.conditions.is_none() && plan_early.taints.is_none());
@@ -236,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taint_that_drives_pods_away_has_a_time() {
+    fn a_no_execute_taint_gets_a_timestamp() {
         let taints = json!([{"key": "a", "effect": "NoExecute"}, {"key": "b", "effect": "NoSchedule"}]);
         let plan = plan(&observed(Some("True"), 0, json!({"taints": taints})));
         let times: Vec<_> = plan.taints.iter().flatten().map(|taint| taint.time_added.is_some()).collect();

@@ -23,7 +23,6 @@ use crate::pod;
 /// The namespace of the nodes' Leases.
 const LEASES: &str = "kube-node-lease";
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context, settings: NodeHealth) {
     let pods: Objects<Pod> = Objects::namespaced(&context.informers);
     let nodes = Objects::cluster(&context.informers);
@@ -142,7 +141,7 @@ impl Reconciler for Controller {
 }
 
 impl Controller {
-    /// Goes by the stored conditions, so that the node itself counts for the state of its zone.
+    /// Uses the stored conditions, so that the node itself counts toward the state of its zone.
     fn is_evicting(&self, node: &Node, name: &str) -> bool {
         if !plan::has_failed(node) {
             return false;

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_leave_when_their_toleration_ends() {
+    fn pods_are_evicted_when_their_toleration_expires() {
         let taint: Taint = from_value(json!({
             "key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "timeAdded": "2026-01-01T00:00:00Z",
         }))

@@ -1,5 +1,5 @@
-//! How fast the nodes of a zone lose their pods. If many nodes fail at once, the fault is more
-//! likely the network's, and evictions would end pods that still work.
+//! The eviction rate of a zone. If many nodes fail at once, a network failure is the likelier
+//! cause, and evictions would kill healthy pods.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -13,9 +13,9 @@ use crate::options::NodeHealth;
 
 /// A node with this label does not count for the state of its zone.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
-/// Stands for the whole cluster in the keys of the index. The name of a zone has a colon.
+/// The index key for the whole cluster. Zone names contain a colon, so they never collide with it.
 const CLUSTER: &str = "";
-/// Fewer nodes that are not ready never make a zone unhealthy.
+/// A zone with fewer unready nodes is never unhealthy.
 const UNREADY_MIN: usize = 3;
 
 /// How many nodes are ready, and how many are not.
@@ -25,12 +25,12 @@ pub(super) struct Count {
     unready: usize,
 }
 
-/// What happens to the `NoExecute` taints of a zone's nodes that are not ready.
+/// The rate at which a zone's unready nodes get `NoExecute` taints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pace {
-    /// One node gets its taint in this time.
+    /// One node is tainted per interval.
     Every(Duration),
-    /// No further node gets one.
+    /// No more nodes are tainted.
     Halted,
     /// No node of the cluster is ready, so pods have nowhere to go. The taints are removed.
     Withdrawn,
@@ -82,12 +82,12 @@ impl Census {
     }
 }
 
-/// The node of each zone that last had its turn, and when.
+/// The node that was last tainted in each zone, and when.
 #[derive(Default)]
 pub(super) struct Turns(HashMap<String, (String, Instant)>);
 
 impl Turns {
-    /// Whether a node may get its taint now. It keeps its turn until the next node's, in case the
+    /// Whether a node may be tainted now. It keeps its turn until the next node's, in case the
     /// write fails.
     pub(super) fn take(&mut self, zone: &str, node: &str, interval: Duration, now: Instant) -> bool {
         match self.0.get(zone) {
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_more_nodes_fail_the_slower_they_lose_their_pods() {
+    fn eviction_slows_as_more_nodes_fail() {
         let (usual, slow) = (Pace::Every(Duration::from_secs(10)), Pace::Every(Duration::from_secs(100)));
         for (ready, unready, ready_elsewhere, expected) in [
             (1, 2, 0, usual),

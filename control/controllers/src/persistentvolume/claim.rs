@@ -1,4 +1,4 @@
-//! Decisions about one claim.
+//! Plans one claim.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ pub(super) struct ClaimState {
     pub(super) pods: Vec<String>,
 }
 
-/// Whether the class binds a claim only when a pod that uses it gets a node.
+/// Whether the class delays binding until a pod that uses the claim is scheduled.
 pub(super) fn is_delayed(class: Option<&StorageClass>) -> bool {
     class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer"))
 }
@@ -125,7 +125,7 @@ fn choose(state: &ClaimState) -> Plan {
     provision(state, class)
 }
 
-/// Tells the class's provisioner to create a volume. It is always another program.
+/// Asks the class's provisioner to create a volume. Provisioners are always external.
 fn provision(state: &ClaimState, class: &str) -> Plan {
     let claim = &state.claim;
     let provisioner = match &state.class {
@@ -178,7 +178,7 @@ fn without_volume(claim: &PersistentVolumeClaim, phase: &str) -> PersistentVolum
     new
 }
 
-/// Binds both to each other, or completes their binding.
+/// Binds the claim and the volume, or completes their binding.
 fn bind(claim: &Arc<PersistentVolumeClaim>, volume: &Arc<PersistentVolume>) -> Plan {
     let mut new_volume = bound_to(volume, claim);
     set_phase(&mut new_volume, "Bound", None);
@@ -192,7 +192,7 @@ fn bind(claim: &Arc<PersistentVolumeClaim>, volume: &Arc<PersistentVolume>) -> P
     let spec = volume.spec.clone().unwrap_or_default();
     let status = new_claim.status.get_or_insert_default();
     status.access_modes = spec.access_modes;
-    // A bound claim may have another capacity than its volume, while its file system grows.
+    // A bound claim's capacity may differ from its volume's while the file system is resized.
     if status.phase.as_deref() != Some("Bound") {
         status.phase = Some("Bound".to_owned());
         status.capacity = spec.capacity;

@@ -1,4 +1,4 @@
-//! What is observed, and what changes.
+//! The observed state and the planned changes.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use skep_informer::EventType;
 use super::claim::{self, ClaimState};
 use super::volume::{self, VolumeState};
 
-/// The state of what a key stands for.
+/// The state of the object behind a key.
 pub(super) enum Observed {
     Claim(ClaimState),
     Volume(VolumeState),
@@ -49,7 +49,7 @@ pub(super) struct Plan {
     pub(super) volume: Option<Change<PersistentVolume>>,
     pub(super) claim: Option<Change<PersistentVolumeClaim>>,
     pub(super) events: Vec<Event>,
-    /// The claim waits for something. Its event is repeated from time to time.
+    /// The claim is pending. Its event is repeated periodically.
     pub(super) waits: bool,
 }
 

@@ -20,10 +20,9 @@ use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, Writable, name};
 use crate::pod;
 
-/// How often a waiting claim gets its event again. Upstream syncs all claims at this interval.
+/// The interval at which a pending claim's event is repeated: upstream's resync period.
 const REPEAT: Duration = Duration::from_secs(15);
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let volumes = Objects::cluster(&context.informers);
     let claims = Objects::namespaced(&context.informers);
@@ -135,7 +134,7 @@ impl Controller {
         let (claims, queue) = (self.claims_by_volume.clone(), queue.clone());
         self.classes.informer().on_change(move |change| {
             let Some(class) = change.latest() else { return };
-            // It may have become the default one.
+            // The class may have become the default.
             for waiting in ["", name(class.as_ref())] {
                 for claim in claims.get(&of_class(waiting)) {
                     queue.add(Key::Claim(ObjectKey::of(claim.as_ref())), "StorageClass");
@@ -183,7 +182,7 @@ impl Controller {
             Some(reference) => {
                 let key = claim_key(reference);
                 match self.claims.get(&key).filter(|claim| claim.metadata.uid == reference.uid) {
-                    // If the cache is only outdated, the volume must not be released.
+                    // A stale cache must not release the volume.
                     None if reference.uid.is_some() => self.claims.read(&key).await?,
                     claim => claim,
                 }

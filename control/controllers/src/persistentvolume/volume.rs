@@ -1,4 +1,4 @@
-//! Decisions about one volume.
+//! Plans one volume.
 
 use std::sync::Arc;
 
@@ -9,10 +9,10 @@ use skep_registry::{BOUND_BY_CONTROLLER, annotation, claim_ref, volume_name};
 use super::plan::{Change, Event, Plan, Subject};
 use crate::objects::name;
 
-/// An annotation of volumes: the program that created them.
+/// The volume annotation that names the provisioner.
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 
-/// A volume, and the claim whose name it has.
+/// A volume, and the claim that it names.
 pub(super) struct VolumeState {
     pub(super) volume: Arc<PersistentVolume>,
     pub(super) claim: Option<Arc<PersistentVolumeClaim>>,
@@ -60,7 +60,7 @@ fn release(volume: &Arc<PersistentVolume>) -> Plan {
     }
 }
 
-/// Only the program that created a volume can delete it.
+/// Only the provisioner that created a volume can delete it.
 fn reclaim(volume: &Arc<PersistentVolume>) -> Plan {
     let has_deleter = provisioner(volume).is_some_and(|provisioner| !provisioner.starts_with("kubernetes.io/"))
         || volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());

@@ -1,17 +1,17 @@
-//! How fast the number of replicas may change: `spec.behavior`. Pure.
+//! Rate limits and stabilization for scaling: `spec.behavior`. Pure.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::{HPAScalingPolicy, HPAScalingRules, HorizontalPodAutoscalerSpec};
 
-/// How long a scale-down waits for a higher recommendation, if the specification does not say it.
+/// The default stabilization window for scaling down.
 const DOWN_WINDOW_S: i32 = 300;
-/// The longest window and period that a specification may have.
+/// The longest window and period that a spec may set.
 const KEPT: SignedDuration = SignedDuration::from_hours(1);
 
-/// What a controller remembers of an autoscaler.
+/// The recent recommendations and scale events of an autoscaler.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct History {
-    /// Replicas that the metrics asked for.
+    /// Recommended replica counts.
     recommended: Vec<(Timestamp, i32)>,
     /// Replicas that were added, or removed if negative.
     changes: Vec<(Timestamp, i32)>,
@@ -20,7 +20,7 @@ pub(super) struct History {
 /// A number of replicas, and the reason and message of a condition.
 pub(super) type Decision = (i32, &'static str, &'static str);
 
-/// What limits a new number of replicas.
+/// The constraints on a new replica count.
 pub(super) struct Limits<'a> {
     pub(super) spec: &'a HorizontalPodAutoscalerSpec,
     pub(super) current: i32,
@@ -28,8 +28,8 @@ pub(super) struct Limits<'a> {
 }
 
 impl History {
-    /// Forgets what no rule can ask for. Without any recommendation, the current number is one, so
-    /// that a controller that has just started does not remove pods at once.
+    /// Drops entries too old for any rule. An empty history starts with the current count, so that
+    /// a restarted controller does not scale down at once.
     pub(super) fn prepare(&mut self, limits: &Limits<'_>) {
         for held in [&mut self.recommended, &mut self.changes] {
             held.retain(|(at, _)| limits.now.duration_since(*at) < KEPT);
@@ -39,12 +39,12 @@ impl History {
         }
     }
 
-    /// Remembers a change of the number of replicas.
+    /// Records a change of the replica count.
     pub(super) fn record(&mut self, now: Timestamp, change: i32) {
         self.changes.push((now, change));
     }
 
-    /// Waits until the metrics have asked for a change during the whole window.
+    /// Delays a change until the metrics have recommended it for the whole window.
     pub(super) fn stabilize(&mut self, desired: i32, limits: &Limits<'_>) -> Decision {
         let window = |seconds: i32| {
             let window = SignedDuration::from_secs(i64::from(seconds));
@@ -125,7 +125,7 @@ impl History {
         .unwrap_or(limits.current)
     }
 
-    /// What each policy allows, from the number of replicas at the start of its period.
+    /// The limit of each policy, based on the replica count at the start of its period.
     fn by_policies<'a>(
         &'a self,
         rules: &'a HPAScalingRules,
@@ -141,7 +141,7 @@ impl History {
     }
 }
 
-/// The rules for more and for fewer replicas.
+/// The scale-up and scale-down rules.
 pub(super) fn rules(spec: &HorizontalPodAutoscalerSpec) -> [Option<&HPAScalingRules>; 2] {
     let behavior = spec.behavior.as_ref();
     [behavior.and_then(|held| held.scale_up.as_ref()), behavior.and_then(|held| held.scale_down.as_ref())]

@@ -1,4 +1,4 @@
-//! Reads the APIs of metrics.
+//! Clients of the metrics APIs.
 
 use http::Request;
 use k8s_openapi::api::autoscaling::v2::{MetricIdentifier, MetricSpec, ObjectMetricSource};
@@ -19,7 +19,7 @@ pub(super) struct Metrics {
 }
 
 impl Metrics {
-    /// What a metric of any source is now.
+    /// The current value of a metric from any source.
     pub(super) async fn read(
         &self,
         namespace: &str,
@@ -42,7 +42,7 @@ impl Metrics {
         }
     }
 
-    /// What the selected pods use of a resource.
+    /// The selected pods' usage of a resource.
     async fn resource(
         &self,
         namespace: &str,
@@ -90,7 +90,7 @@ impl Metrics {
             "" => resource.plural,
             group => format!("{}.{group}", resource.plural),
         };
-        // Namespaces are themselves a metric's scope. An autoscaler may only ask about its own.
+        // A Namespace is itself a metric scope. An autoscaler may query only its own.
         let below = match plural.as_str() {
             "namespaces" => format!("namespaces/{namespace}/metrics/{}", segment(&metric.name)),
             _ => format!("namespaces/{namespace}/{plural}/{}/{}", segment(&described.name), segment(&metric.name)),
@@ -118,7 +118,7 @@ impl Metrics {
         }
     }
 
-    /// The path in the version of the API that is served: adapters have v1beta1, v1beta2 or both.
+    /// The path in the served API version: adapters serve v1beta1, v1beta2 or both.
     async fn custom(&self, below: &str) -> Result<String, String> {
         let group: APIGroup = self.get(&format!("/apis/{CUSTOM}"), &[]).await?;
         let has_second = group.versions.iter().any(|held| held.version == "v1beta2");
@@ -144,7 +144,7 @@ fn encoded(value: &str) -> impl std::fmt::Display + '_ {
     percent_encoding::utf8_percent_encode(value, percent_encoding::NON_ALPHANUMERIC)
 }
 
-/// A name as a part of a path.
+/// A name as a path segment.
 fn segment(name: &str) -> impl std::fmt::Display + '_ {
     const ESCAPED: &percent_encoding::AsciiSet =
         &percent_encoding::NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b':');

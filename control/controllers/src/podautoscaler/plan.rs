@@ -1,4 +1,4 @@
-//! Decides on the number of replicas, and says why in conditions and events. Pure.
+//! Decides the replica count, with conditions and events that explain it. Pure.
 
 use std::sync::Arc;
 
@@ -24,12 +24,12 @@ const ABLE: &str = "AbleToScale";
 const ACTIVE: &str = "ScalingActive";
 const LIMITED: &str = "ScalingLimited";
 
-/// An autoscaler, and what it scales.
+/// An autoscaler and its scale target.
 pub(super) struct Observed {
     pub(super) autoscaler: Arc<HorizontalPodAutoscaler>,
     pub(super) scale: Result<Scale, String>,
-    /// The pods that the scale selects, and what each metric is, in the order of the specification.
-    /// `None` where the number of replicas does not depend on it.
+    /// The pods that the scale selects, and each metric's value, in spec order. `None` if the
+    /// replica count does not depend on metrics.
     pub(super) measured: Option<Result<Measured, Fault>>,
     pub(super) history: History,
     pub(super) now: Timestamp,
@@ -41,17 +41,16 @@ pub(super) struct Measured {
     pub(super) metrics: Vec<Result<Reading, String>>,
 }
 
-/// What a metric is.
+/// A metric's value.
 pub(super) enum Reading {
     Pods(Samples),
     /// In thousandths.
     Value(i64),
 }
 
-/// Why something is not possible: the reason and the message of a condition.
+/// A failure, as the reason and the message of a condition.
 pub(super) type Fault = (&'static str, String);
 
-/// What to do.
 #[derive(Clone)]
 pub(super) struct Plan {
     /// The new number of replicas, and why.
@@ -61,8 +60,8 @@ pub(super) struct Plan {
     pub(super) events: Vec<(EventType, &'static str, String)>,
 }
 
-/// Whether the number of replicas depends on metrics: pods that someone has scaled to none stay
-/// away, and a number out of bounds is put right first.
+/// Whether the replica count depends on metrics: a target scaled to zero stays there, and a count
+/// out of bounds is corrected first.
 pub(super) fn needs_metrics(autoscaler: &HorizontalPodAutoscaler, current: i32) -> bool {
     let least = autoscaler.spec.min_replicas.unwrap_or(1);
     (current != 0 || least == 0) && (least..=autoscaler.spec.max_replicas).contains(&current)
@@ -135,7 +134,7 @@ pub(super) fn plan(observed: &Observed) -> Plan {
 }
 
 impl Plan {
-    /// The plan after the scale was written, or was not.
+    /// Updates the plan with the result of writing the scale.
     pub(super) fn concluded(&self, written: Result<(), String>, now: Timestamp) -> Self {
         let mut plan = self.clone();
         let Some((replicas, reason)) = &self.rescale else { return plan };
@@ -166,13 +165,13 @@ impl Plan {
 
 struct Proposals {
     statuses: Vec<MetricStatus>,
-    /// One for each metric that is not known.
+    /// One for each unavailable metric.
     faults: Vec<Fault>,
-    /// The greatest number of replicas that a metric asks for, and its name.
+    /// The highest replica count that a metric proposes, and the metric's name.
     outcome: Result<(i32, String), Fault>,
 }
 
-/// Asks each metric. One that is not known keeps pods from being removed.
+/// Evaluates each metric. An unavailable metric prevents scaling down.
 fn propose(limits: &Limits<'_>, scale: &Scale, measured: &Measured) -> Proposals {
     let mut statuses = Vec::new();
     let mut best: Option<(i32, String)> = None;
@@ -202,7 +201,7 @@ fn propose(limits: &Limits<'_>, scale: &Scale, measured: &Measured) -> Proposals
             let all = statuses.len();
             Err((reason, format!("invalid metrics ({count} invalid out of {all}), first error is: {message}")))
         }
-        (None, None) => Err(("InvalidMetricSourceType", "there is no metric".to_owned())),
+        (None, None) => Err(("InvalidMetricSourceType", "no metrics specified".to_owned())),
     };
     Proposals { statuses, faults, outcome }
 }
@@ -215,7 +214,7 @@ struct Metric<'a> {
 }
 
 impl Metric<'_> {
-    /// As events name it.
+    /// The metric's name in events.
     fn name(&self) -> String {
         let of_resource = |name: &str, target: &MetricTarget, what: &str| match target.average_utilization {
             Some(_) => format!("{name} {what}utilization (percentage of request)"),
@@ -298,7 +297,7 @@ impl Metric<'_> {
     }
 
     fn of_pods(&self, reading: &Reading, is_cpu: bool, target: &Target) -> Result<Proposal, String> {
-        let Reading::Pods(samples) = reading else { return Err("the metric is not one of pods".to_owned()) };
+        let Reading::Pods(samples) = reading else { return Err("not a per-pod metric".to_owned()) };
         if self.pods.is_empty() {
             return Err("no pods returned by selector while calculating replica count".to_owned());
         }
@@ -307,7 +306,7 @@ impl Metric<'_> {
     }
 
     fn of_value(&self, reading: &Reading, wanted: &MetricTarget) -> Result<(Proposal, MetricValueStatus), String> {
-        let Reading::Value(value) = reading else { return Err("the metric is one of pods".to_owned()) };
+        let Reading::Value(value) = reading else { return Err("unexpected per-pod metric".to_owned()) };
         if let Some(target) = target(wanted.average_value.as_ref()) {
             let replicas = self.scale.status.as_ref().map_or(0, |status| status.replicas);
             let proposal = by_share(*value, target, replicas, self.tolerance());
@@ -331,7 +330,7 @@ impl Metric<'_> {
 }
 
 fn of(target: Option<i64>) -> Result<i64, String> {
-    target.ok_or_else(|| "the target is not above zero".to_owned())
+    target.ok_or_else(|| "the target must be positive".to_owned())
 }
 
 fn average(proposal: Proposal) -> MetricValueStatus {

@@ -1,4 +1,4 @@
-//! How many replicas one metric asks for. Pure.
+//! Computes the replica count that one metric proposes. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use super::sample::{Sample, Samples, millis};
 use crate::objects::name;
 use crate::pod::{condition, phase};
 
-/// Processors are busier than usual while a pod starts. Within this time after it, a pod that is
-/// not ready, or was not for the whole of the sample's window, does not count.
+/// CPU usage is high while a pod starts. During this period after its start, a pod is ignored
+/// unless it has been ready for the sample's whole window.
 const CPU_INITIALIZATION: SignedDuration = SignedDuration::from_mins(5);
-/// A pod that is not ready counts as starting if its readiness changed last within this time.
+/// An unready pod counts as starting if its readiness last changed within this period.
 const INITIAL_READINESS: SignedDuration = SignedDuration::from_secs(30);
 
 /// How far a metric may be from its target before the number of replicas changes.
@@ -29,26 +29,26 @@ impl Tolerance {
     }
 }
 
-/// The pods that a metric is about.
+/// The pods that a metric covers.
 pub(super) struct PodInput<'a> {
     pub(super) pods: &'a [Arc<Pod>],
     pub(super) samples: &'a Samples,
-    /// Whether the metric is processor time.
+    /// Whether the metric is CPU usage.
     pub(super) is_cpu: bool,
     pub(super) replicas: i32,
     pub(super) tolerance: Tolerance,
     pub(super) now: Timestamp,
 }
 
-/// What the pods' metric shall be.
+/// The target of a per-pod metric.
 pub(super) enum Target {
-    /// Percent of what the pods request. The requests are in thousandths, by the names of pods.
+    /// A percentage of the pods' requests. The requests are in thousandths, by pod name.
     Utilization { percent: i32, requests: BTreeMap<String, i64> },
     /// The average, in thousandths.
     Average(i64),
 }
 
-/// What a metric is, and how many replicas it asks for.
+/// A metric's value, and the replica count that it proposes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Proposal {
     pub(super) replicas: i32,
@@ -57,8 +57,7 @@ pub(super) struct Proposal {
     pub(super) utilization: Option<i32>,
 }
 
-/// What pods request of a resource, in thousandths. A utilization is unknown if a container
-/// requests nothing.
+/// The pods' requests for a resource, in thousandths. Fails if a container has no request.
 pub(super) fn requests(
     pods: &[Arc<Pod>],
     resource: &str,
@@ -88,8 +87,8 @@ pub(super) fn requests(
     Ok(requests)
 }
 
-/// Replicas by a metric of the pods. Pods without a sample count against a change: as fully used
-/// when there would be fewer replicas, and as idle when there would be more.
+/// The replica count for a per-pod metric. Pods without a sample dampen the change: they count as
+/// fully used when scaling down, and as idle when scaling up.
 pub(super) fn by_pods(input: &PodInput<'_>, target: &Target) -> Result<Proposal, String> {
     let groups = Groups::new(input);
     let mut values: BTreeMap<&str, i64> =
@@ -122,7 +121,7 @@ pub(super) fn by_pods(input: &PodInput<'_>, target: &Target) -> Result<Proposal,
     Ok(proposal(if stays { input.replicas } else { replicas }))
 }
 
-/// Replicas by one value for all, in proportion to the pods that are ready.
+/// The replica count for a total value, in proportion to the ready pods.
 pub(super) fn by_value(value: i64, target: i64, replicas: i32, ready: usize, tolerance: Tolerance) -> Proposal {
     let ratio = value as f64 / target as f64;
     let wanted = match replicas {
@@ -133,7 +132,7 @@ pub(super) fn by_value(value: i64, target: i64, replicas: i32, ready: usize, tol
     Proposal { replicas: wanted, value, utilization: None }
 }
 
-/// Replicas so that each has this share of one value.
+/// The replica count at which each replica has this share of a total value.
 pub(super) fn by_share(value: i64, target: i64, replicas: i32, tolerance: Tolerance) -> Proposal {
     let ratio = value as f64 / (target as f64 * f64::from(replicas));
     let wanted = if tolerance.covers(ratio) { replicas } else { ceil(value as f64 / target as f64) };
@@ -141,7 +140,7 @@ pub(super) fn by_share(value: i64, target: i64, replicas: i32, tolerance: Tolera
     Proposal { replicas: wanted, value: average.ceil() as i64, utilization: None }
 }
 
-/// Rounds up, without what floating-point numbers add to a whole one.
+/// Rounds up, ignoring floating-point error above a whole number.
 fn ceil(value: f64) -> i32 {
     let rounded = value.round();
     if (value - rounded).abs() < 1e-9 { rounded as i32 } else { value.ceil() as i32 }
@@ -178,7 +177,7 @@ impl Target {
         }
     }
 
-    /// What a pod has if it is used as much as it shall be, or more.
+    /// The value of a fully used pod: the target or more.
     fn full(&self, name: &str) -> i64 {
         match self {
             Self::Utilization { percent, requests } => {
@@ -189,10 +188,10 @@ impl Target {
     }
 }
 
-/// Pods by how they count. Those that end count nowhere.
+/// Pods grouped by how they count. Terminating and failed pods are ignored.
 struct Groups<'a> {
     counted: Vec<&'a str>,
-    /// Pods that start: what they use says nothing.
+    /// Starting pods, whose usage is not representative.
     unready: Vec<&'a str>,
     /// Pods without a sample.
     missing: Vec<&'a str>,
@@ -218,7 +217,7 @@ impl<'a> Groups<'a> {
     }
 }
 
-/// Whether the processor time of a pod is that of its start.
+/// Whether a pod's CPU sample is from its startup.
 fn starts(pod: &Pod, sample: &Sample, now: Timestamp) -> bool {
     let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
     let (Some(ready), Some(started)) = (condition(pod, "Ready"), started) else { return true };
@@ -265,7 +264,7 @@ mod tests {
         pod
     }
 
-    /// Replicas and utilization for pods that request a processor each.
+    /// Replicas and utilization for pods that request one CPU each.
     fn wanted(pods: Vec<Value>, used: &[(&str, i64)], percent: i32) -> (i32, Option<i32>) {
         let pods: Vec<Arc<Pod>> = pods.into_iter().map(|pod| Arc::new(from_value(pod).unwrap())).collect();
         let sample = |value| Sample { value, at: now(), window: SignedDuration::from_secs(15) };

@@ -19,15 +19,14 @@ use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, namespace};
 use crate::scale::Resources;
 
-/// How often each autoscaler asks its metrics.
+/// The interval at which each autoscaler reads its metrics.
 const PERIOD: Duration = Duration::from_secs(15);
 
-/// `spec.metrics` of a HorizontalPodAutoscaler. Each costs a request per interval. One with more
-/// does not scale by metrics, and has the condition and Event `TooManyMetrics`.
+/// `spec.metrics` of a HorizontalPodAutoscaler. Each costs a request per interval. An autoscaler
+/// with more does not scale by metrics, and gets the condition and Event `TooManyMetrics`.
 #[doc(alias = "limit")]
 const METRICS_MAX: usize = 64;
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller = Controller {
         autoscalers: Objects::namespaced(&context.informers),
@@ -40,7 +39,7 @@ pub(crate) async fn run(context: Context) {
     let queue = context.queue::<Controller>();
     let keys = queue.clone();
     controller.autoscalers.informer().on_change(move |change| {
-        // Not the controller's own writes of the status.
+        // Ignore the controller's own status updates.
         let generation = |held: Option<&Arc<HorizontalPodAutoscaler>>| held.map(|held| held.metadata.generation);
         if generation(change.old.as_ref()) != generation(change.new.as_ref())
             && let Some(autoscaler) = change.latest()
@@ -57,14 +56,14 @@ struct Controller {
     resources: Resources,
     metrics: Metrics,
     recorder: Recorder,
-    /// What is known of each autoscaler that exists.
+    /// The in-memory state of each autoscaler.
     memory: Mutex<HashMap<ObjectKey, Memory>>,
 }
 
 #[derive(Default)]
 struct Memory {
     history: History,
-    /// Which pods it counts.
+    /// The selector of its pods.
     selector: Option<LabelSelector>,
 }
 
@@ -184,7 +183,7 @@ impl Controller {
         Ok(Measured { pods, metrics })
     }
 
-    /// Remembers which pods an autoscaler counts, and finds others that count one of them too.
+    /// Records an autoscaler's selector, and finds other autoscalers that select any of its pods.
     fn others(&self, key: &ObjectKey, selector: &LabelSelector, pods: &[Arc<Pod>]) -> Vec<String> {
         let mut memory = self.memory();
         memory.entry(key.clone()).or_default().selector = Some(selector.clone());

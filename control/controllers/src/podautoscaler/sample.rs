@@ -1,4 +1,4 @@
-//! Answers of the metrics APIs.
+//! Responses of the metrics APIs.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 use skep_kubernetes::Quantity;
 
-/// What a pod uses, or how it does by a custom metric.
+/// A pod's resource usage or custom metric value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Sample {
     /// In thousandths.
@@ -18,7 +18,7 @@ pub(super) struct Sample {
     pub(super) window: SignedDuration,
 }
 
-/// Samples by the names of pods.
+/// Samples by pod name.
 pub(super) type Samples = BTreeMap<String, Sample>;
 
 /// A list of the APIs `metrics.k8s.io`, `custom.metrics.k8s.io` or `external.metrics.k8s.io`.
@@ -63,8 +63,8 @@ struct DescribedObject {
     name: String,
 }
 
-/// What pods use of a resource: all their containers, or only one. Pods that do not say it for each
-/// of these are left out.
+/// The pods' usage of a resource, over all containers or one. Pods that lack a value for any of
+/// these containers are left out.
 pub(super) fn of_resource(pods: Vec<PodMetrics>, resource: &str, container: Option<&str>) -> Samples {
     let sample = |pod: PodMetrics| {
         let wanted = pod.containers.iter().filter(|held| container.is_none_or(|name| held.name == name));
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_that_does_not_say_all_is_left_out() {
+    fn a_pod_with_incomplete_metrics_is_left_out() {
         let container = |name: &str, usage: serde_json::Value| json!({"name": name, "usage": usage});
         let pod = |name: &str, containers: Vec<serde_json::Value>| {
             json!({"metadata": {"name": name}, "timestamp": "2026-01-01T00:00:00Z", "window": "15.5s",

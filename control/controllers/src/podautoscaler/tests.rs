@@ -1,4 +1,4 @@
-//! Each source of metrics, from the request to its API up to the number of replicas.
+//! Tests each metric source, from the API request to the replica count.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::scale::Resources;
 
 const NOW: &str = "2026-01-01T01:00:00Z";
 
-/// What the APIs say of the pods `a` and `b` in the namespace `n`.
+/// The APIs' responses for the pods `a` and `b` in the namespace `n`.
 fn answer(path: &str) -> Value {
     let value = |name: &str, value: &str| json!({"describedObject": {"name": name}, "timestamp": NOW, "value": value});
     let usage = |name: &str| {
@@ -74,7 +74,7 @@ async fn replicas(source: &str, metric: Value, behavior: Value) -> i32 {
 }
 
 #[tokio::test]
-async fn each_source_is_asked_as_upstream_asks_it() {
+async fn requests_for_each_source_match_upstream() {
     let utilization = json!({"type": "Utilization", "averageUtilization": 100});
     let (average, value) =
         (json!({"type": "AverageValue", "averageValue": "10"}), json!({"type": "Value", "value": "10"}));
@@ -86,7 +86,7 @@ async fn each_source_is_asked_as_upstream_asks_it() {
         // Five percent above the target.
         ("pods", of_pods.clone(), 2),
         ("object", object("Service", "web", &value), 4),
-        // An autoscaler sees no other namespace than its own.
+        // An autoscaler sees only its own namespace.
         ("object", object("Namespace", "other", &average), 3),
         ("external", json!({"metric": {"name": "queue|jobs left"}, "target": average}), 4),
     ] {

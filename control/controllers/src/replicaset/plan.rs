@@ -27,7 +27,6 @@ pub(crate) struct Observed {
     pub(crate) now: Timestamp,
 }
 
-/// What to do.
 pub(crate) struct Plan {
     pub(crate) adopt: Vec<Arc<Pod>>,
     pub(crate) release: Vec<Arc<Pod>>,
@@ -39,11 +38,10 @@ pub(crate) struct Plan {
     pub(crate) available_in: Option<SignedDuration>,
 }
 
-/// Plans one ReplicaSet.
 pub(crate) fn plan(observed: &Observed) -> Plan {
     let replica_set = observed.replica_set.as_ref();
     let label_selector = &replica_set.spec.selector;
-    // Validation refuses an empty selector. If there is one anyway, it must not select all pods.
+    // Validation rejects an empty selector. If one gets through, it must not select all pods.
     let candidates = if selector::is_empty(label_selector) { &[][..] } else { &observed.pods[..] };
     let claims = claim(&replica_set.metadata, label_selector, candidates);
     let active: Vec<_> = claims.owned.iter().filter(|pod| pod::is_active(pod)).cloned().collect();
@@ -164,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn terminating_and_ended_pods_are_no_replicas() {
+    fn terminating_and_terminated_pods_are_not_replicas() {
         let mut deleting = pod("a", None);
         deleting["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         let mut failed = pod("b", None);

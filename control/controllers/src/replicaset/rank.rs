@@ -1,4 +1,4 @@
-//! Which pods are deleted first when a ReplicaSet is scaled down.
+//! The order in which pods are deleted when a ReplicaSet scales down.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::HashMap;
@@ -38,7 +38,7 @@ struct Rank {
     uid: String,
 }
 
-/// The logarithm to base 2 of an age in nanoseconds; `None` if the time is unknown.
+/// The base-2 logarithm of an age in nanoseconds; `None` if the time is unknown.
 type Age = Option<u32>;
 
 impl Rank {
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_order_is_upstreams() {
+    fn the_order_matches_upstream() {
         let pod = |name: &str, node: Option<&str>, phase: &str, ready: Option<&str>, cost: &str, restarts: i32| {
             let pod = json!({
                 "metadata": {

@@ -1,5 +1,5 @@
-//! Gives pods what they need to start: claims from their templates, and a reservation if no
-//! scheduler makes it. The keys are pods.
+//! Creates a pod's claims from their templates, and reserves them if no scheduler does. The keys
+//! are pods.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,9 +20,9 @@ use crate::objects::{ObjectKey, Objects, name, namespace, uid};
 use crate::owner::{controller_of, controller_reference};
 use crate::pod;
 
-/// Says for which entry of its pod a claim was made.
+/// The annotation that names the pod's entry for which a claim was created.
 const ENTRY: &str = "resource.kubernetes.io/pod-claim-name";
-/// What remains of a name besides two dashes and the random suffix.
+/// The name length left after two dashes and the random suffix.
 const NAMES_LEN_MAX: usize = 56;
 
 pub(super) async fn run(context: &Context) {
@@ -87,13 +87,13 @@ struct Plan {
 }
 
 enum Source {
-    /// It was created, but the pod's status was not written.
+    /// The claim was created, but the pod's status was not written.
     Existing(String),
     New(Box<ResourceClaim>),
     MissingTemplate(String),
 }
 
-/// The entries whose claims are still to be made.
+/// The entries whose claims are not created yet.
 fn missing(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
     pod_claims(pod).filter(|entry| claim_name(pod, entry).is_err())
 }

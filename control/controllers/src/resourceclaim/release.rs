@@ -1,5 +1,4 @@
-//! Takes the reservations of pods that have ended, and the devices of claims that nothing uses any
-//! more. The keys are claims.
+//! Removes the reservations of finished pods, and deallocates unused claims. The keys are claims.
 
 use std::sync::Arc;
 
@@ -55,7 +54,7 @@ struct Observed {
     claim: Arc<ResourceClaim>,
     /// Without the pods that are done or gone.
     consumers: Vec<ResourceClaimConsumerReference>,
-    /// The claim was made for a pod that is done.
+    /// The claim was created for a pod that has finished.
     is_owner_done: bool,
 }
 
@@ -70,8 +69,8 @@ fn plan(observed: &Observed) -> Plan {
     let claim = observed.claim.as_ref();
     let is_deleted = claim.metadata.deletion_timestamp.is_some();
     let has_shrunk = observed.consumers.len() < consumers(claim).len();
-    // Without the finalizer, somebody else has allocated the claim. And the scheduler adds it
-    // before it writes the allocation, so an unused claim keeps it until it is deleted.
+    // A claim without the finalizer was allocated by another component. The scheduler adds the
+    // finalizer before it writes the allocation, so an unused claim keeps it until deletion.
     let is_ours = claim.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER);
     let is_released = is_ours && observed.consumers.is_empty() && (has_shrunk || is_deleted);
     let mut status = claim.status.clone().unwrap_or_default();

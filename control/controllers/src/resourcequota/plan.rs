@@ -31,7 +31,7 @@ pub(crate) fn measure<T: ApiObject>(
     used
 }
 
-/// The same for resources that are only counted. A quota with scopes does not count them.
+/// Like `measure`, for resources that are only counted. A quota with scopes does not count them.
 pub(crate) fn count(quota: &ResourceQuota, resource: GroupResource<'_>, number: i64) -> Amounts {
     let spec = quota.spec.as_ref();
     let scoped = spec.is_some_and(|spec| {
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_no_scope_is_not_counted() {
+    fn objects_out_of_scope_are_not_counted() {
         let quota = quota(json!({"hard": {"pods": "5", "count/secrets": "1"}, "scopes": ["Terminating"]}), json!({}));
         assert_eq!(count(&quota, GroupResource { group: "", plural: "secrets" }, 4).to_string(), "count/secrets=0");
         assert_eq!(measure::<Pod>(&quota, PODS, Vec::new(), Timestamp::UNIX_EPOCH).to_string(), "pods=0");

@@ -19,7 +19,6 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, Writable, namespace};
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let queue = context.queue::<Controller>();
     let quotas: Objects<ResourceQuota> = Objects::namespaced(&context.informers);
@@ -36,7 +35,7 @@ pub(crate) async fn run(context: Context) {
     });
     enqueue_on_release(&Objects::<Pod>::namespaced(&context.informers), PODS, &quotas, &queue);
     enqueue_on_release(&Objects::<Service>::namespaced(&context.informers), SERVICES, &quotas, &queue);
-    // An expansion that is given up releases storage.
+    // A cancelled expansion releases storage.
     enqueue_on_release(&Objects::<PersistentVolumeClaim>::namespaced(&context.informers), CLAIMS, &quotas, &queue);
     let controller = Controller { client: context.client.clone(), quotas, monitor: monitor.clone() };
     tokio::join!(monitor.run(context.stop.clone()), context.run(controller, queue));
@@ -102,7 +101,11 @@ impl Controller {
 }
 
 fn failed(verb: &'static str, quota: &ResourceQuota, source: kube::Error) -> Error {
-    Error::Api { verb, object: format!("what ResourceQuota {} counts", ObjectKey::of(quota)), source: Box::new(source) }
+    Error::Api {
+        verb,
+        object: format!("objects counted by ResourceQuota {}", ObjectKey::of(quota)),
+        source: Box::new(source),
+    }
 }
 
 impl Reconciler for Controller {

@@ -20,8 +20,8 @@ use crate::pod;
 /// How many pods one reconcile may create.
 const BURST: usize = 500;
 
-/// The most pods of this StatefulSet that one reconcile creates. Its spec has the templates of both
-/// pods and claims.
+/// The maximum number of pods that one reconcile creates. The spec has the templates of both pods
+/// and claims.
 pub(super) fn burst(set: &StatefulSet) -> usize {
     let claims = set.spec.volume_claim_templates.as_ref().map_or(0, Vec::len);
     crate::pod_control::burst(&set.spec, (2 * BURST / claims.max(2)).max(1))
@@ -39,7 +39,6 @@ pub(crate) struct Observed {
     pub(crate) now: Timestamp,
 }
 
-/// What to do.
 pub(crate) struct Plan {
     pub(crate) adopt: Vec<Arc<Pod>>,
     pub(crate) release: Vec<Arc<Pod>>,
@@ -97,11 +96,10 @@ pub(super) struct Replicas<'a> {
     now: Timestamp,
 }
 
-/// Plans one StatefulSet.
 pub(crate) fn plan(observed: &Observed) -> Plan {
     let set = observed.set.as_ref();
     let mut claims = claim(&set.metadata, &set.spec.selector, &observed.pods);
-    // Only pods with the right names are its own.
+    // The set owns only pods whose names match.
     let is_member = |pod: &Arc<Pod>| ordinal(set, pod).is_some();
     claims.adopt.retain(is_member);
     let own_uid = set.metadata.uid.as_deref().unwrap_or_default();

@@ -11,7 +11,7 @@ use crate::history::REVISION;
 use crate::objects::name;
 use crate::pod;
 
-/// The ordinal of a pod. `None` if its name is not that of a pod of the set.
+/// The ordinal of a pod. `None` if its name does not match the set.
 pub(super) fn ordinal(set: &StatefulSet, pod: &Pod) -> Option<i32> {
     let digits = name(pod).strip_prefix(name(set))?.strip_prefix('-')?;
     digits.parse().ok().filter(|ordinal| pod_name(set, *ordinal) == name(pod))
@@ -45,7 +45,7 @@ pub(super) fn new_pod(set: &StatefulSet, ordinal: i32, template: &PodTemplateSpe
     let spec = pod.spec.get_or_insert_default();
     spec.hostname = Some(name.clone());
     spec.subdomain.clone_from(&set.spec.service_name);
-    // A claim takes the place of a volume with its name.
+    // A claim replaces the volume with the same name.
     let mut volumes = claims::volumes(set, ordinal);
     let others = spec.volumes.take().unwrap_or_default();
     let claimed: HashSet<&str> = volumes.iter().map(|volume| volume.name.as_str()).collect();

@@ -12,10 +12,10 @@ use crate::deployment::scaled_value;
 use crate::history::{revision_of, template};
 use crate::objects::name;
 
-/// `spec.updateStrategy`, and the revisions between which the update goes.
+/// `spec.updateStrategy`, with the current and the update revision.
 pub(super) struct Rollout<'a> {
     set: &'a StatefulSet,
-    /// Pods are only updated when somebody deletes them.
+    /// Pods are updated only when a user deletes them.
     pub(super) on_delete: bool,
     /// Pods below this ordinal keep the current revision.
     first: i32,
@@ -62,8 +62,8 @@ impl<'a> Rollout<'a> {
         !self.on_delete && ordinal >= self.first && revision_of(pod) != name(self.update)
     }
 
-    /// Whether an outdated pod need not become available before it is replaced: it cannot run, or
-    /// it is from an update that was given up.
+    /// Whether an outdated pod can be replaced before it is available: it cannot run, or it is from
+    /// an abandoned update.
     pub(super) fn is_abandoned(&self, ordinal: i32, pod: &Pod) -> bool {
         self.is_outdated(ordinal, pod) && (is_blocked(pod) || revision_of(pod) != name(self.current))
     }

@@ -17,7 +17,6 @@ use crate::owned::Owned;
 use crate::owner::owners_patch;
 use crate::pod_control::PodControl;
 
-/// Runs the controller until it is stopped.
 pub(crate) async fn run(context: Context) {
     let controller = Controller {
         sets: Objects::namespaced(&context.informers),

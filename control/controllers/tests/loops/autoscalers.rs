@@ -11,7 +11,8 @@ use serde_json::{Value, from_value, json};
 use crate::cluster::{Cluster, eventually};
 use crate::deployment;
 
-/// Serves the external metric `jobs`: a list of custom resources has the form of the API's answer.
+/// Serves the external metric `jobs`: a list of custom resources has the shape of the API's
+/// response.
 async fn serve_metric(client: &Client, value: &str) {
     let names = json!({"plural": "jobs", "singular": "job", "kind": "ExternalMetricValue"});
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});

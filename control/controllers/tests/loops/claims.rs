@@ -121,7 +121,7 @@ async fn a_claim_gets_a_volume_and_gives_it_back() {
     assert_eq!(bound.status.unwrap().capacity.unwrap()["storage"].0, "2Gi");
     storage.claims.delete("data", &DeleteParams::default()).await.unwrap();
     storage.volume_is("disk", "Released").await;
-    // Who wants its data again removes the reference to the former claim.
+    // To reuse the data, a user removes the reference to the former claim.
     let patch = Patch::Merge(json!({"spec": {"claimRef": null}}));
     storage.volumes.patch("disk", &PatchParams::default(), &patch).await.unwrap();
     storage.volume_is("disk", "Available").await;
@@ -156,7 +156,7 @@ async fn a_pod_goes_where_its_volume_is() {
     cluster.stop().await;
 }
 
-/// The test has the part of the provisioner.
+/// The test acts as the provisioner.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_volume_is_made_for_the_pods_node() {
     let cluster = Cluster::start().await;
@@ -181,12 +181,12 @@ async fn a_volume_is_made_for_the_pods_node() {
     storage.claim_is("web-data", "Bound").await;
     storage.pods.delete("web", &DeleteParams::default()).await.unwrap();
     eventually("the claim is gone", async || storage.claims.get_opt("web-data").await.unwrap().is_none()).await;
-    // Nobody here can delete it.
+    // No provisioner runs that could delete it.
     storage.volume_is("made-1", "Failed").await;
     cluster.stop().await;
 }
 
-/// The test has the part of the node that mounts the volume.
+/// The test acts as the node that mounts the volume.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_volume_is_attached_until_no_node_has_mounted_it() {
     let cluster = Cluster::start().await;

@@ -1,4 +1,4 @@
-//! A control plane in this process, with a simulated kubelet: the image says what its pods do.
+//! An in-process control plane with a simulated kubelet. A pod's image selects its behavior.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,7 +63,7 @@ impl Cluster {
         eventually(what, async || {
             let writes = Writes::limited(1);
             self.restart_with(writes.clone()).await;
-            // They may have to wait for the kubelet before they can go on.
+            // They may have to wait for the kubelet before they can continue.
             while !writes.are_done() {
                 if holds().await {
                     return true;
@@ -76,7 +76,7 @@ impl Cluster {
         self.restart().await;
     }
 
-    /// Lets the controllers and the scheduler write nothing until their next restart.
+    /// Blocks all writes of the controllers and the scheduler until their next restart.
     pub(crate) async fn pause(&mut self) {
         self.restart_with(Writes::limited(0)).await;
     }
@@ -128,7 +128,7 @@ impl Control {
                 .1,
             ),
             pod_ranges: vec![range],
-            // These nodes send no heartbeats. In a test, only one node of a zone has its turn.
+            // These nodes send no heartbeats. Within a test, only one node per zone is evicted.
             node_health: skep_controllers::NodeHealth {
                 grace: Duration::from_hours(1),
                 eviction_interval: Duration::from_hours(1),
@@ -147,7 +147,7 @@ impl Control {
     }
 }
 
-/// How many writes clients may make. Later ones wait for ever. Events do not count.
+/// The number of writes that clients may make. Later ones block forever. Events do not count.
 #[derive(Clone)]
 struct Writes(Arc<Semaphore>);
 
@@ -198,7 +198,7 @@ pub(crate) async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool)
             tick.tick().await;
         }
     };
-    assert!(tokio::time::timeout(Duration::from_secs(120), all).await.is_ok(), "not in time: {what}");
+    assert!(tokio::time::timeout(Duration::from_secs(120), all).await.is_ok(), "timed out waiting until: {what}");
 }
 
 /// Containers of this image never become ready.

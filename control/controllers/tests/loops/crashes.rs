@@ -1,5 +1,4 @@
-//! Controllers and a scheduler that are killed after each write. The next ones find what was done
-//! so far, and go on.
+//! Controllers and a scheduler that are killed after each write, and resume from the stored state.
 
 use std::collections::BTreeSet;
 

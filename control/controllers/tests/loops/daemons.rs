@@ -113,7 +113,7 @@ async fn a_surge_starts_the_new_pod_first_and_a_rollback_reuses_the_revision() {
     assert_eq!(known.iter().map(|revision| revision.revision).collect::<Vec<_>>(), [Some(2), Some(3)]);
     assert_eq!(known[1].metadata.uid, first.metadata.uid);
 
-    // Somebody else takes the name of a revision.
+    // Another object takes the name of a revision.
     let api: Api<ControllerRevision> = Api::default_namespaced(client.clone());
     let taken = known[0].metadata.name.clone().unwrap();
     api.delete(&taken, &DeleteParams::default()).await.unwrap();

@@ -132,7 +132,8 @@ async fn a_claim_is_made_allocated_and_deleted_once_despite_crashes() {
     site.has(&["a:1"]).await;
     site.pod("job", None, json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": SUCCEEDS}]})).await;
 
-    // Only a crashing control plane sees the template. A new scheduler knows what is taken.
+    // Only a crashing control plane sees the template. A restarted scheduler knows what is
+    // allocated.
     let mut steps = 0;
     let is_done = async || {
         let (all, job) = (site.allocations().await, site.get("job").await);
@@ -160,7 +161,7 @@ async fn pods_follow_their_shared_claim_until_its_device_is_tainted() {
     let selectors =
         |expression: &str| json!([{"cel": {"expression": format!("device.attributes['gpu.io'].{expression}")}}]);
     site.template(json!({"name": "r", "exactly": {"deviceClassName": "gpu", "selectors": selectors("fast ? device.attributes['a'].b : true")}})).await;
-    // The selector is true on one node, and has no value on the other.
+    // The selector is true on one node, and fails to evaluate on the other.
     site.pod("faulty", None, json!({})).await;
     site.waits("faulty", "CEL runtime error").await;
     site.delete("faulty").await;

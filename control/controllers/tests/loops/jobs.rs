@@ -144,7 +144,7 @@ async fn a_job_is_suspended_resumed_and_scaled() {
     // Until it runs, its pods may get other resources.
     let more = json!([{"name": "c", "image": RUNS, "resources": {"requests": {"cpu": "20m"}}}]);
     patch(json!({"template": {"spec": {"containers": more}}})).await;
-    // Pods that are ending are not active, so they are waited for, too.
+    // Terminating pods are not active, so wait for them too.
     let active = async |count: usize| {
         eventually(&format!("{count} pods run, and no others are left"), async || {
             let status = status(&client, "waits").await;

@@ -41,7 +41,7 @@ async fn one_node_of_a_zone_loses_its_pods_at_a_time_and_none_if_all_fail() {
     }
     set_ready(&nodes, "small", "Unknown").await;
     for name in ["a1", "b1"] {
-        // Otherwise the controller looks at them only after its period.
+        // Otherwise the controller checks them only at its next interval.
         patch(&nodes, name, json!({"metadata": {"annotations": {"a": "b"}}})).await;
     }
     eventually("no node is ready, so pods stay", async || tainted(&nodes, "NoExecute").await.is_empty()).await;

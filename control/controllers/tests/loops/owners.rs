@@ -22,7 +22,7 @@ async fn owned(maps: &Api<ConfigMap>, name: &str, owners: &[&ConfigMap]) -> Conf
 /// `[sig-api-machinery] Garbage collector should not delete dependents that have both valid owner
 /// and owner that's waiting for dependents to be deleted`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn owners_in_a_circle_go_and_other_owners_hold() {
+async fn ownership_cycles_are_deleted_and_other_owners_block() {
     let cluster = Cluster::start().await;
     let maps: Api<ConfigMap> = Api::namespaced(cluster.client(), "default");
     let a = owned(&maps, "a", &[]).await;
@@ -47,7 +47,7 @@ async fn owners_in_a_circle_go_and_other_owners_hold() {
     let owners = maps.get("boths").await.unwrap().metadata.owner_references.unwrap_or_default();
     assert_eq!(owners.iter().map(|owner| owner.name.as_str()).collect::<Vec<_>>(), ["staying"]);
 
-    // The API recommends autoscaling/v2.
+    // The preferred version is autoscaling/v2.
     let owner =
         json!([{"apiVersion": "autoscaling/v1", "kind": "HorizontalPodAutoscaler", "name": "gone", "uid": "1"}]);
     let object = from_value(json!({"metadata": {"name": "of-old-version", "ownerReferences": owner}})).unwrap();
@@ -68,7 +68,7 @@ async fn invalid_namespaces(client: &Client, namespace: &str, kind: &str, name: 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_in_another_namespace_is_told() {
+async fn an_owner_in_another_namespace_is_reported() {
     let cluster = Cluster::start().await;
     let client = cluster.client();
     let namespace: Namespace = from_value(json!({"metadata": {"name": "other"}})).unwrap();

@@ -59,7 +59,7 @@ async fn a_pod_goes_where_its_selector_says() {
 /// [Disruptive]`, `[sig-node] NoExecuteTaintManager Single Pod [Serial] removing taint cancels
 /// eviction [Disruptive]`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pods_leave_a_tainted_node_when_their_time_is_over() {
+async fn pods_leave_a_tainted_node_when_their_toleration_expires() {
     let cluster = Cluster::start().await;
     let client = cluster.client();
     cluster.add_node("other", "8").await;
@@ -91,7 +91,7 @@ async fn pods_leave_a_tainted_node_when_their_time_is_over() {
 /// `[sig-scheduling] SchedulerPreemption [Serial] validates pod disruption condition is added to
 /// the preempted pod`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pod_with_a_higher_priority_gets_the_room_of_another() {
+async fn a_higher_priority_pod_preempts_another() {
     let cluster = Cluster::start().await;
     let client = cluster.client();
     let class = from_value(json!({"metadata": {"name": "high"}, "value": 1000})).unwrap();

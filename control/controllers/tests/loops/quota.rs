@@ -115,8 +115,7 @@ async fn all_sorts_of_objects_are_counted() {
     let cluster = Cluster::start().await;
     let client = cluster.client();
     let config_maps: Api<ConfigMap> = Api::namespaced(client.clone(), "default");
-    eventually("the authority is published", async || config_maps.get_opt("kube-root-ca.crt").await.unwrap().is_some())
-        .await;
+    eventually("the CA is published", async || config_maps.get_opt("kube-root-ca.crt").await.unwrap().is_some()).await;
     let hard = json!({
         "secrets": "1", "configmaps": "5", "count/replicasets.apps": "1", "services": "3", "services.nodeports": "1",
         "services.loadbalancers": "1", "resourcequotas": "2", "count/gadgets.example.com": "1",

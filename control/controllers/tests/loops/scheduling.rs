@@ -71,7 +71,7 @@ async fn each_profile_schedules_its_own_pods() {
     cluster.stop().await;
 }
 
-/// An extender that allows pods with the name `only-NODE` only there, likes the node `other`,
+/// An extender that confines pods named `only-NODE` to that node, prefers the node `other`,
 /// protects its pods from preemption, and binds. Returns its URL, and the pods that it has bound.
 async fn serve_extender(client: Arc<Mutex<Option<Client>>>) -> (String, Arc<Mutex<Vec<String>>>) {
     let bound = Arc::new(Mutex::new(Vec::new()));
@@ -143,7 +143,7 @@ async fn an_extender_filters_scores_chooses_victims_and_binds() {
     cluster.stop().await;
 }
 
-/// What [`Doorman`] was asked.
+/// The calls that [`Doorman`] received.
 static CALLS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Lets a pod wait until there is a ConfigMap with its name, and fails its first PreBind.
@@ -219,7 +219,7 @@ async fn a_pod_keeps_its_room_while_it_waits_for_a_permit_and_loses_it_after_a_f
     cluster.stop().await;
 }
 
-/// Panics over the pod that is named after an extension point.
+/// Panics on the pod that is named after an extension point.
 struct Buggy;
 
 impl Plugin for Buggy {
@@ -235,7 +235,7 @@ impl Plugin for Buggy {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_panic_costs_one_pod_and_none_of_the_node() {
+async fn a_panic_fails_one_pod_and_leaks_no_resources() {
     let mut options = Options::default();
     let points = &[Point::Reserve, Point::PreBind];
     options.plugins.push(Registration { name: "Buggy", points, weight: 1, make: |args, _| args.none(Buggy) });

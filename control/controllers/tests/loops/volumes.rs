@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, eventually};
 /// `[sig-storage] PersistentVolumes CSI Conformance should run through the lifecycle of a PV and a
 /// PVC`, `[sig-storage] PersistentVolumes CSI Conformance should apply changes to a pv/pvc status`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_and_a_claim_go_through_their_lives() {
+async fn volume_and_claim_lifecycle() {
     let cluster = Cluster::start().await;
     let client = cluster.client();
     let shared = json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "none"});

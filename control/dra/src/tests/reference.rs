@@ -1,4 +1,4 @@
-//! The search against one that tries each way to give devices to requests.
+//! Compares the search with a brute-force reference.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

@@ -10,7 +10,7 @@ fn pod(name: &str, spec: &Value) -> PodInfo {
     testing::pod(name, "500m", &json!({"spec": spec}))
 }
 
-/// Nodes with their processors and other fields. Each has its name as the label `zone`.
+/// Nodes with their CPUs and other fields. Each has its name as the label `zone`.
 fn cluster(nodes: &[(&str, &str, Value)]) -> Snapshot {
     let mut snapshot = Snapshot::default();
     for (name, cpu, more) in nodes {
@@ -28,7 +28,7 @@ fn decide(profile: &Profile, snapshot: &Snapshot, pod: &PodInfo, hints: Hints) -
 }
 
 #[test]
-fn the_message_is_upstreams_and_the_plugins_are_known() {
+fn the_error_matches_upstream_and_lists_the_plugins() {
     let tainted = json!({"spec": {"taints": [{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]}});
     let snapshot = cluster(&[
         ("a", "100m", Value::Null),
@@ -132,7 +132,7 @@ fn a_node_with_the_image_comes_first() {
 }
 
 #[test]
-fn of_a_large_cluster_a_moving_share_is_evaluated() {
+fn a_rotating_share_of_a_large_cluster_is_evaluated() {
     let mut snapshot = Snapshot::default();
     for number in 0..1000 {
         snapshot.set_node(&node(&format!("n{number}"), "4", &Value::Null));

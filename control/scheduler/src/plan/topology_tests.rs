@@ -60,7 +60,7 @@ fn pods_run_near_or_apart_from_others() {
         (none_near, required("podAffinity", &elsewhere)),
         (none_near, required("podAffinity", &by_labels)),
         (none_near, required("podAffinity", &term("host", "unknown"))),
-        // Nothing runs yet that it could be near, but itself.
+        // No existing pod matches its affinity, but it matches itself.
         ("a b c", required("podAffinity", &term("zone", "web"))),
     ] {
         let pod = pod("web", "default", &json!({"app": "web", "release": "2"}), &spec);
@@ -72,7 +72,7 @@ fn pods_run_near_or_apart_from_others() {
 }
 
 #[test]
-fn pods_that_run_already_have_a_say() {
+fn terms_of_existing_pods_apply() {
     let mut snapshot = snapshot();
     let web = json!({"app": "web"});
     snapshot.assume(&pod("alone", "default", &json!({}), &required("podAntiAffinity", &term("zone", "web"))), "b");
@@ -102,7 +102,7 @@ fn pods_are_spread_over_domains() {
     let strict = spread("DoNotSchedule", json!({}));
     assert_eq!(choices(&snapshot, &db(&strict)), "c");
     assert_eq!(choices(&snapshot, &db(&spread("ScheduleAnyway", json!({})))), "c");
-    // With a third zone missing, the fewest pods of a zone are none.
+    // With the third zone missing, the global minimum is zero.
     let three_zones = spread("DoNotSchedule", json!({"minDomains": 3}));
     assert_eq!(choices(&snapshot, &db(&three_zones)), "c");
     snapshot.assume(&pod("db-1", "default", &json!({"app": "db"}), &json!({})), "c");

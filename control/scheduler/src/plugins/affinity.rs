@@ -20,7 +20,7 @@ use crate::snapshot::Snapshot;
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 struct NodeAffinity {
-    /// Holds for all pods of the profile.
+    /// Applies to all pods of the profile.
     added_affinity: core::NodeAffinity,
 }
 

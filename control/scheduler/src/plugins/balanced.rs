@@ -36,7 +36,7 @@ impl Plugin for BalancedAllocation {
     }
 }
 
-/// 100 if equal shares of all resources are used, and less by their standard deviation. `pods` is 1
+/// 100 if all resources are equally utilized, and less by their standard deviation. `pods` is 1
 /// with the pod, and 0 without it.
 #[inline]
 fn balance(scored: &[Scored<'_>], node: &NodeInfo, pods: i64) -> i64 {

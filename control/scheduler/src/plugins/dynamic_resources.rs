@@ -29,7 +29,7 @@ use extended::{Provided, plan_claim};
 use ledger::Ledger;
 
 const CLAIM: &str = "ResourceClaim";
-/// The most pods that a claim can be reserved for.
+/// The maximum number of pods that a claim can be reserved for.
 const CONSUMERS_MAX: usize = 256;
 
 pub(super) const POINTS: &[Point] =
@@ -43,28 +43,29 @@ struct DynamicResources(Arc<Ledger>, Arc<Providers>);
 
 /// The claims of the pod, at the start of an attempt.
 struct Claims {
-    /// Those that have devices.
+    /// The claims that have devices.
     allocated: Vec<Arc<ResourceClaim>>,
-    /// For the others.
+    /// The allocator for the other claims.
     allocator: Arc<Allocator>,
     /// The pod's extended resources that classes provide, unless it has a claim for them.
     provided: Provided,
-    /// For the others and a new claim, by the extended resources that nodes have no plugin for.
+    /// Allocators for the other claims plus a new one, by the extended resources for which a node
+    /// has no device plugin.
     extended: Mutex<BTreeMap<Provided, Arc<Allocator>>>,
-    /// One of the first whose devices are in the pod's way, and that no other pod uses.
+    /// An allocated claim whose devices block the pod, and that no other pod uses.
     obstacle: OnceLock<Arc<ResourceClaim>>,
-    /// A selector had no value on some node. The pod gets none, so that the fault is noticed.
+    /// A selector failed on some node. The pod gets no node, so that the error is noticed.
     fault: OnceLock<String>,
 }
 
 type Observed = Result<Claims, Refusal>;
 
-/// What Reserve has chosen.
+/// The allocations that Reserve chose.
 struct Reserved {
     allocator: Arc<Allocator>,
     /// In the order of the allocator's claims.
     chosen: Vec<AllocationResult>,
-    /// If there are any, the last claim is for these, and still to be created.
+    /// If not empty, the last claim is for these resources, and is not created yet.
     provided: Provided,
 }
 
@@ -111,13 +112,13 @@ impl DynamicResources {
         Ok(claims)
     }
 
-    /// The claim that an earlier attempt has made for the pod's extended resources.
+    /// The claim that an earlier attempt created for the pod's extended resources.
     fn extended_claim(&self, pod: &PodInfo) -> Option<Arc<ResourceClaim>> {
         let claim = self.0.claims.get(pod.namespace(), &extended_claim(&pod.pod)?.resource_claim_name)?;
         claim.metadata.deletion_timestamp.is_none().then_some(claim)
     }
 
-    /// For the claims that need devices on a node.
+    /// The allocator for the claims that need devices on a node.
     fn allocator_on(&self, claims: &Claims, pod: &PodInfo, node: &NodeInfo) -> Result<Arc<Allocator>, Error> {
         let provided = claims.provided_on(node);
         if provided.is_empty() {
@@ -254,12 +255,12 @@ impl Plugin for DynamicResources {
         Ok(())
     }
 
-    /// What was written stays, because the pod may have been bound all the same. The next attempt
-    /// uses those devices or gives them back, and so does the controller if the pod is deleted.
+    /// Writes are not undone, because the pod may have been bound anyway. The next attempt uses or
+    /// deallocates those devices, and the controller deallocates them if the pod is deleted.
     fn unreserve<'a>(&'a self, attempt: Attempt<'a>, _: &'a str) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             for claim in attempt.state.read::<Reserved>().into_iter().flat_map(|reserved| reserved.allocator.claims()) {
-                // A write without an answer may have been done.
+                // A write without a response may have succeeded.
                 if claim.metadata.name.is_some() {
                     let _unknown = bind::read(&self.0, attempt.client, claim).await;
                 }

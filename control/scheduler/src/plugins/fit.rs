@@ -19,7 +19,7 @@ use crate::snapshot::Snapshot;
 /// The highest score of a point of a shape.
 const SHAPE_SCORE_MAX: i64 = 10;
 
-/// Filters out nodes without enough free resources, and scores nodes by what they have left.
+/// Filters out nodes without enough free resources, and scores nodes by their free resources.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 struct Fit {
@@ -68,19 +68,19 @@ pub(super) struct Weighted {
     weight: i64,
 }
 
-/// The same for one pod.
+/// A scored resource, for one pod.
 pub(super) struct Scored<'a> {
     pub(super) resource: Resource<'a>,
     pub(super) asked: i64,
     weight: i64,
 }
 
-/// What a pod needs of a resource.
+/// A pod's request for a resource.
 struct Need<'a> {
     resource: Resource<'a>,
     amount: i64,
     reason: Cow<'static, str>,
-    /// A DeviceClass provides it on nodes that do not count it.
+    /// A DeviceClass provides the resource on nodes that do not advertise it.
     has_class: bool,
 }
 
@@ -93,7 +93,7 @@ pub(super) fn make(args: &Args, handle: &Handle) -> Made {
     complete(resources, "scoringStrategy.resources", 100)?;
     let field = "scoringStrategy.requestedToCapacityRatio.shape";
     if shape.is_empty() == (*r#type == StrategyType::RequestedToCapacityRatio) {
-        return Err(format!("{field}: the type RequestedToCapacityRatio needs points, and no other type has any"));
+        return Err(format!("{field}: required for the type RequestedToCapacityRatio, and forbidden for other types"));
     }
     let mut least = 0;
     for (index, point) in shape.iter().enumerate() {
@@ -116,7 +116,7 @@ pub(super) fn complete(resources: &mut Vec<Weighted>, field: &str, weight_max: i
     Ok(())
 }
 
-/// The resources that count for a pod: others than the standard ones only if it asks for them.
+/// The resources to score for a pod. Extended resources count only if the pod requests them.
 pub(super) fn scored<'a>(resources: &'a [Weighted], pod: &PodInfo) -> Vec<Scored<'a>> {
     let scored = resources.iter().map(|Weighted { name, weight }| Scored {
         resource: Resource::named(name),
@@ -237,7 +237,7 @@ impl Strategy {
 }
 
 impl Ratio {
-    /// The score on the straight lines between the points.
+    /// Interpolates the score linearly between the points.
     fn at(&self, utilization: i64) -> Option<i64> {
         let score = |point: &ShapePoint| point.score * (SCORE_MAX / SHAPE_SCORE_MAX);
         let (below, above) = self.shape.split_at(self.shape.partition_point(|point| point.utilization < utilization));

@@ -14,12 +14,12 @@ use crate::profile::{Args, Made, within};
 use crate::selector::NodeQuery;
 use crate::snapshot::{Counts, PodQuery, Snapshot};
 
-/// Filters out nodes in whose domains the pod must not run, and prefers domains with pods that it,
-/// or they, prefer.
+/// Filters out nodes in whose domains the pod must not run, and scores domains by the preferred
+/// terms of the pod and of existing pods.
 #[derive(Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 struct InterPodAffinity {
-    /// How much it counts that another pod requires this one near it.
+    /// The weight of an existing pod's required affinity to this pod.
     hard_pod_affinity_weight: i64,
     /// Only pods with preferred terms of their own are scored.
     ignore_preferred_terms_of_existing_pods: bool,
@@ -51,7 +51,7 @@ impl Plugin for InterPodAffinity {
             ClusterEvent::PodRemoved(other, _) => {
                 selects(own, RequiredAnti, &other.class)
                     || selects(&other.class, RequiredAnti, own)
-                    // It may be the first of its kind now.
+                    // The pod may now be the first that matches its own affinity.
                     || (selects(own, Required, &other.class) && selects(own, Required, own))
             }
             _ => true,
@@ -60,8 +60,8 @@ impl Plugin for InterPodAffinity {
 
     fn pre_filter<'a>(&'a self, Cycle { pod, snapshot, .. }: Cycle<'a>) -> PreFilterResult<'a> {
         let own = pod.resources.class.as_ref();
-        // Pods that this one wants to be near, those from which it wants to be apart, and those
-        // that want to be apart from it.
+        // Pods that match this pod's affinity, pods that match its anti-affinity, and pods whose
+        // anti-affinity matches it.
         let wanted = PodQuery::Selected(own.terms(Required).map(|term| term.pods.clone()).collect());
         let near: Vec<_> = own.terms(Required).map(|term| count(snapshot, wanted.clone(), term)).collect();
         let apart: Vec<_> = own.terms(RequiredAnti).map(|term| count_selected(snapshot, term)).collect();
@@ -70,7 +70,7 @@ impl Plugin for InterPodAffinity {
         let wants_itself = wanted.count(own, snapshot) > 0;
         Ok(Some(Box::new(move |node| {
             let pods = |counts: &Counts<'_>| counts.in_domain_of(node).map(|pods| pods + counts.supposed(node));
-            // The first of several pods that want to be near each other.
+            // The first of several pods with affinity to each other.
             let is_first = || wants_itself && near.iter().all(|counts| counts.total() + counts.supposed(node) == 0);
             if !near.iter().all(|counts| pods(counts).is_some_and(|pods| pods > 0 || is_first())) {
                 return Err(Refusal::unresolvable("node(s) didn't match pod affinity rules"));
@@ -78,7 +78,7 @@ impl Plugin for InterPodAffinity {
             if apart.iter().any(|counts| pods(counts) > Some(0)) {
                 return Err(Refusal::unschedulable("node(s) didn't match pod anti-affinity rules"));
             }
-            // No pod of the snapshot need have the terms of a nominated one.
+            // A nominated pod may have terms that no pod in the snapshot has.
             let added = node.supposed().filter(|(_, change)| *change > 0);
             let mut added_terms = added.flat_map(|(other, _)| other.class.terms(RequiredAnti));
             if refusing.iter().any(|counts| pods(counts) > Some(0))

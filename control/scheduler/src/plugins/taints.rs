@@ -38,7 +38,7 @@ impl Plugin for TaintToleration {
     }
 }
 
-/// Whether no taint of a node keeps a pod with these tolerations away.
+/// Whether these tolerations cover every taint of a node that blocks scheduling.
 pub(crate) fn tolerates_node(tolerations: &[Toleration], node: &NodeInfo) -> bool {
     !untolerated(tolerations, node).any(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"))
 }

@@ -53,7 +53,7 @@ enum Defaulting {
     List,
 }
 
-/// The selector of the default constraints: that of the pod's Services and of its controller.
+/// The selector of the default constraints, from the pod's Services and its controller.
 struct DefaultSelector(LabelSelector);
 
 /// A constraint, and the number of its pods in each domain.
@@ -70,7 +70,7 @@ pub(super) fn make(args: &Args, handle: &Handle) -> Made {
         within(&format!("{field}.maxSkew"), constraint.max_skew, 1..=i32::MAX)?;
         let fault = match constraint {
             _ if defaulting == Defaulting::System => ": needs defaultingType: List",
-            _ if constraint.topology_key.is_empty() => ".topologyKey: must be a label of nodes",
+            _ if constraint.topology_key.is_empty() => ".topologyKey: must not be empty",
             _ if constraint.label_selector.is_some() => ".labelSelector: must not be set; each pod has its own",
             _ if [HARD, SOFT].contains(&constraint.when_unsatisfiable.as_str()) => continue,
             _ => ".whenUnsatisfiable: must be DoNotSchedule or ScheduleAnyway",
@@ -224,7 +224,7 @@ impl PodTopologySpread {
             let selector = default.or(constraint.label_selector.as_ref()).and_then(Selector::new);
             let selects_pod = selector.as_ref().is_some_and(|selector| selector.matches(own_labels));
             let pods = PodQuery::Staying(PodSelector {
-                // As upstream, where an empty selector counts no other pod.
+                // As upstream, an empty selector counts no other pod.
                 labels: selector.filter(|selector| !selector.is_everything()),
                 namespaces: [pod.namespace().to_owned()].into(),
                 namespace_selector: None,
@@ -237,7 +237,7 @@ impl PodTopologySpread {
 }
 
 impl Counted<'_> {
-    /// The fewest pods of any domain, and the same without one domain that has so few.
+    /// The minimum pod count of any domain, and the minimum without one such domain.
     fn fewest(&self) -> (i32, i32) {
         let domains: usize = self.counts.levels().map(|(_, domains)| domains).sum();
         if (domains as i64) < self.constraint.min_domains.unwrap_or(1).into() {
@@ -247,7 +247,7 @@ impl Counted<'_> {
         (sorted.next().unwrap_or(0), sorted.next().unwrap_or(i32::MAX))
     }
 
-    /// How many domains these nodes are in. Those without the label are in one.
+    /// The number of domains that these nodes are in. Nodes without the label count as one domain.
     fn domains_among(&self, nodes: &[&NodeInfo]) -> usize {
         if self.constraint.topology_key == HOSTNAME {
             return nodes.len();

@@ -38,8 +38,8 @@ const EVENTS: &[EventKind] = &[
     Object("CSIStorageCapacity"),
 ];
 
-/// Each of the four plugins. They differ in their filters. Only VolumeBinding is registered for the
-/// points after Filter.
+/// Implements all four plugins, which differ in their filters. Only VolumeBinding is registered for
+/// the points after Filter.
 struct VolumePlugin {
     binder: Arc<VolumeBinder>,
     pre_filter: for<'a> fn(Cycle<'a>) -> PreFilterResult<'a>,

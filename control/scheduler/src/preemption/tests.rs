@@ -11,7 +11,7 @@ fn pod(name: &str, priority: i32, cpu: i32, more: Value) -> PodInfo {
     testing::pod(name, &cpu.to_string(), &merged(own, &more))
 }
 
-/// Nodes with four processors each, and the pods on them.
+/// Nodes with four CPUs each, and the pods on them.
 fn cluster(nodes: &[&[PodInfo]]) -> Snapshot {
     let mut snapshot = Snapshot::default();
     for (number, pods) in nodes.iter().enumerate() {
@@ -47,7 +47,7 @@ fn some(node: &str, victims: &[&str]) -> Option<(String, Vec<String>)> {
 }
 
 #[test]
-fn only_as_many_pods_go_as_must_and_the_lowest_ones() {
+fn the_fewest_and_lowest_pods_are_preempted() {
     let [low, middle, high] =
         [pod("low", 1, 2, Value::Null), pod("middle", 5, 1, Value::Null), pod("high", 9, 1, Value::Null)];
     let snapshot = cluster(&[&[low, middle, high]]);
@@ -99,7 +99,7 @@ fn a_pod_waits_for_its_victims_and_nobody_takes_its_room() {
 }
 
 #[test]
-fn the_remark_says_for_each_node_why_preemption_does_not_help() {
+fn the_message_says_why_preemption_helps_on_no_node() {
     let mut snapshot =
         cluster(&[&[pod("high", 9, 4, Value::Null)], &[pod("a", 9, 3, Value::Null), pod("b", 0, 1, Value::Null)]]);
     snapshot.set_node(&node("small", "1", &Value::Null));

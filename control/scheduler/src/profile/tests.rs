@@ -36,7 +36,7 @@ fn a_point_changes_what_multi_point_says() {
 }
 
 #[test]
-fn a_fault_names_its_field() {
+fn an_error_names_its_field() {
     let plugins = |plugins| json!({"profiles": [{"plugins": plugins}]});
     let args = |name, args| json!({"profiles": [{"pluginConfig": [{"name": name, "args": args}]}]});
     let falling = json!({"shape": [{"utilization": 50, "score": 1}, {"utilization": 50, "score": 2}]});

@@ -13,7 +13,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// With the node `n`, which has one processor.
+    /// With the node `n`, which has one CPU.
     fn new() -> Self {
         let mut snapshot = Snapshot::default();
         snapshot.set_node(&node("n", "1", &Value::Null));
@@ -29,7 +29,7 @@ impl Fixture {
         self.queue.add_or_update(pod(name, cpu, &json!({"spec": spec})), &self.profile, self.now);
     }
 
-    /// The pods that get their turns now.
+    /// Pops all pods that are ready now.
     fn pop_all(&mut self) -> Vec<String> {
         std::iter::from_fn(|| self.queue.pop(self.now)).map(|(pod, _)| pod.name().to_owned()).collect()
     }

@@ -16,7 +16,7 @@ use super::metrics::{self, Outcome};
 use crate::plan::ScheduleResult;
 use crate::profile::{Enabled, Point};
 
-/// How long a Permit plugin may let a pod wait.
+/// The timeout of a Permit plugin.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 impl Turn {

@@ -18,8 +18,8 @@ use crate::profile::profile_of;
 /// An object before and after a change. One of them exists.
 type Handler<K> = fn(&Shared, &mut State, Option<&Arc<K>>, Option<&Arc<K>>);
 
-/// Follows the cluster from now on, and waits until the state has all that exists. Returns false if
-/// the process stops before that.
+/// Starts following the cluster, and waits for the initial sync. Returns false if the process stops
+/// first.
 pub(super) async fn follow(shared: &Arc<Shared>, informers: &Informers, handle: &Handle) -> bool {
     let to = Arc::downgrade(shared);
     handle.listen(move |event| {
@@ -38,7 +38,7 @@ pub(super) async fn follow(shared: &Arc<Shared>, informers: &Informers, handle: 
     is_synced
 }
 
-/// Returns a function that tells the handler of all objects. The informer may have had them before,
+/// Returns a function that replays all objects to the handler. The informer may already have synced
 /// for another component.
 fn add_handler<K: Watchable>(
     shared: &Arc<Shared>,
@@ -54,12 +54,13 @@ fn add_handler<K: Watchable>(
     let shared = Arc::clone(shared);
     Box::new(move || {
         for (namespace, name) in informer.names() {
-            // It is read under the lock, so that it cannot follow the news of a later version.
+            // Read under the lock, so that an object is never replayed after an event for a later
+            // version.
             let replay = |state: &mut State| {
                 informer.get(&namespace, &name).map(|object| handler(&shared, state, None, Some(&object)))
             };
             if let Err(error) = skep_supervisor::catch(|| shared.with(replay)) {
-                tracing::error!(namespace, name, %error, "event handler failed; the scheduler ignores this object");
+                tracing::error!(namespace, name, %error, "event handler failed; ignoring this object");
             }
         }
     })
@@ -90,7 +91,7 @@ fn on_pod(shared: &Shared, state: &mut State, old: Option<&Arc<Pod>>, new: Optio
     fn uid(pod: &Pod) -> &str {
         pod.metadata.uid.as_deref().unwrap_or_default()
     }
-    // It is gone, or another pod has its name and the watch missed the deletion.
+    // The pod is gone, or another pod has its name and the watch missed the deletion.
     if let Some(old) = old.filter(|old| new.is_none_or(|new| uid(new) != uid(old))) {
         state.remove_pod(uid(old));
     }
@@ -101,7 +102,7 @@ fn on_pod(shared: &Shared, state: &mut State, old: Option<&Arc<Pod>>, new: Optio
             state.queue.remove(uid(pod));
             state.set_pod(PodResources::new(pod), node, false);
         }
-        // The news of another component's write can come after that of the binding.
+        // The event for another component's write can arrive after the one for the binding.
         None if state.snapshot.pod(uid(pod)).is_some_and(|placed| !placed.is_assumed) => {}
         None if pod.metadata.deletion_timestamp.is_some() => state.remove_pod(uid(pod)),
         None => {
@@ -113,7 +114,7 @@ fn on_pod(shared: &Shared, state: &mut State, old: Option<&Arc<Pod>>, new: Optio
             if is_known || state.snapshot.pod(uid(pod)).is_none() {
                 state.queue.add_or_update(info.clone(), profile, Instant::now());
             }
-            // An earlier process may have made room for the pod.
+            // An earlier scheduler process may have nominated the pod.
             if let Some(node) = nominated_to(pod).filter(|_| !is_known) {
                 state.nominate(&info, node);
             }

@@ -14,13 +14,13 @@ use super::metrics::{self, Outcome};
 use super::{Turn, bound_to, nominated_to};
 
 pub(super) const UNSCHEDULABLE: &str = "Unschedulable";
-/// How often the status is written if others change the pod meanwhile.
+/// The number of attempts to write the status if the pod changes concurrently.
 const WRITES_MAX: usize = 5;
 
 impl Turn {
-    /// Reports an error, and lets the pod try again after its back-off.
+    /// Reports an error, and lets the pod try again after its backoff.
     pub(super) async fn fail(self, reason: String) {
-        warn!(reason, "cannot schedule the pod");
+        warn!(reason, "failed to schedule pod; retrying after backoff");
         metrics::observe(&self.profile.scheduler_name, Outcome::Error, self.began);
         self.shared.with(|state| state.queue.retry(self.pod.uid(), Instant::now()));
         self.report("SchedulerError", &reason).await;
@@ -32,7 +32,7 @@ impl Turn {
         let (shared, pod) = (&self.shared, &self.pod);
         let is_same = |current: &std::sync::Arc<Pod>| current.metadata.uid == pod.pod.metadata.uid;
         let Some(mut current) = shared.pods.get(pod.namespace(), pod.name()).filter(is_same) else {
-            // The news of its creation can come after that of its deletion.
+            // The pod's creation event can arrive after its deletion event.
             return shared.with(|state| state.remove_pod(pod.uid()));
         };
         self.recorder().event(EventType::Warning, reference(pod.pod.as_ref()), "FailedScheduling", message);
@@ -59,7 +59,7 @@ impl Turn {
             match latest {
                 Ok(latest) => current = latest.into(),
                 // The next attempt writes the condition.
-                Err(error) => return debug!(%error, "cannot write the PodScheduled condition"),
+                Err(error) => return debug!(%error, "failed to write the PodScheduled condition"),
             }
         }
     }

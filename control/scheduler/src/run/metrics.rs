@@ -8,15 +8,15 @@ use tokio::time::Instant;
 static ATTEMPTS: LazyLock<Family<Labels, Counter>> =
     LazyLock::new(|| Registry::global().counters("scheduler_schedule_attempts", "Attempts to schedule a pod"));
 static DURATION: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
-    Registry::global().durations("scheduler_scheduling_attempt_duration", "From the queue to the binding")
+    Registry::global()
+        .durations("scheduler_scheduling_attempt_duration", "Latency of a scheduling attempt, including binding")
 });
 static PENDING: LazyLock<Family<Labels, Gauge>> =
-    LazyLock::new(|| Registry::global().gauges("scheduler_pending_pods", "Pods that wait, by the queue"));
-static PREEMPTIONS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
-    Registry::global().counters("scheduler_preemption_attempts", "Attempts to make room for a pod by evicting others")
-});
+    LazyLock::new(|| Registry::global().gauges("scheduler_pending_pods", "Pending pods, by queue"));
+static PREEMPTIONS: LazyLock<Family<Labels, Counter>> =
+    LazyLock::new(|| Registry::global().counters("scheduler_preemption_attempts", "Preemption attempts"));
 
-/// How an attempt ended: the label `result`.
+/// The outcome of an attempt: the `result` label.
 #[derive(Clone, Copy)]
 pub(super) enum Outcome {
     Scheduled,
@@ -24,7 +24,7 @@ pub(super) enum Outcome {
     Error,
 }
 
-/// Records an attempt that began at a time.
+/// Records an attempt, given its start time.
 pub(super) fn observe(scheduler: &str, outcome: Outcome, began: Instant) {
     let result = match outcome {
         Outcome::Scheduled => "scheduled",
@@ -36,7 +36,7 @@ pub(super) fn observe(scheduler: &str, outcome: Outcome, began: Instant) {
     DURATION.get_or_create(&labels).observe(began.elapsed().as_secs_f64());
 }
 
-/// Counts an attempt to make room for a pod.
+/// Counts a preemption attempt.
 pub(super) fn count_preemption() {
     PREEMPTIONS.get_or_create(&Labels::new()).inc();
 }

@@ -23,8 +23,8 @@ use crate::preemption::{Candidate, NoPreemption, plan_preemption};
 use crate::profile::Point;
 
 impl Turn {
-    /// Tries to make room for a pod that fits nowhere, and puts it back into the queue. The writes
-    /// happen while the next pods have their turns.
+    /// Tries to make room for a pod that fits nowhere, and requeues it. The writes run concurrently
+    /// with the next scheduling cycles.
     pub(super) async fn post_filter(self, mut error: FitError, hints: Hints) {
         let (remarks, chosen) = match skep_supervisor::catch_future(self.find_remedy(&mut error, hints)).await {
             Ok(remedy) => remedy,
@@ -37,7 +37,7 @@ impl Turn {
         metrics::observe(&self.profile.scheduler_name, Outcome::Unschedulable, self.began);
         let message = format!("{error} {}", remarks.join(", ")).trim_end().to_owned();
         Arc::clone(&self.shared).spawn(async move {
-            // The nomination is written first: the next scheduler keeps the room if this one is
+            // Write the nomination first, so that the next scheduler honors it if this one is
             // killed.
             self.report(UNSCHEDULABLE, &message).await;
             if let Some(candidate) = chosen {
@@ -47,7 +47,7 @@ impl Turn {
         });
     }
 
-    /// Runs the PostFilter plugins. Returns their remarks, and the victims if preemption helps.
+    /// Runs the PostFilter plugins. Returns their messages, and the victims if preemption helps.
     async fn find_remedy(&self, error: &mut FitError, hints: Hints) -> (Vec<String>, Option<Candidate>) {
         let (mut remarks, mut is_helped) = (Vec::new(), error.nodes == 0);
         for enabled in self.profile.at(Point::PostFilter) {
@@ -69,7 +69,7 @@ impl Turn {
         (remarks, chosen)
     }
 
-    /// The error is a remark for the pod's condition.
+    /// The error is a message for the pod's condition.
     async fn choose_victims(&self, error: &mut FitError, hints: Hints) -> Result<Candidate, String> {
         metrics::count_preemption();
         let candidates = self.shared.with(|state| {
@@ -91,7 +91,7 @@ impl Turn {
         best.ok_or_else(|| "preemption: no candidate node for preemption".to_owned())
     }
 
-    /// Keeps the room for the pod. Pods with a lower priority lose theirs on that node.
+    /// Nominates the pod. Pods with a lower priority lose their nomination on that node.
     fn nominate(&self, state: &mut State, node: &str) {
         let nominated = state.snapshot.node(node).map(|node| node.nominated.clone()).unwrap_or_default();
         for other in nominated.iter().filter(|other| other.priority < self.pod.resources.priority) {
@@ -102,15 +102,15 @@ impl Turn {
     }
 
     async fn evict_all(&self, Candidate { node, victims, .. }: &Candidate) {
-        info!(node, victims = victims.len(), "making room for a pod");
+        info!(node, victims = victims.len(), "preempting pods");
         let evicted = futures::future::join_all(victims.iter().map(|victim| self.evict(victim, node))).await;
         if let Some(error) = evicted.into_iter().find_map(Result::err) {
-            warn!(%error, node, "cannot delete a pod to make room");
+            warn!(%error, node, "failed to delete a preemption victim");
             self.shared.with(|state| state.queue.retry(self.pod.uid(), Instant::now()));
         }
     }
 
-    /// Says in a victim's status why it ends, and deletes it.
+    /// Records the preemption in a victim's status, and deletes the victim.
     async fn evict(&self, victim: &PodResources, node: &str) -> kube::Result<()> {
         let (namespace, name) = (&victim.class.namespace, &victim.name);
         let is_victim = |pod: &Arc<Pod>| pod.metadata.uid.as_deref() == Some(&victim.uid);

@@ -1,4 +1,4 @@
-//! What the scheduler knows. Each change of the snapshot tells the queue of its events.
+//! The scheduler's state. Each change of the snapshot sends its events to the queue.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -66,14 +66,14 @@ impl State {
         }
     }
 
-    /// Gives up the room of a pending pod: where it is assumed or nominated.
+    /// Releases the resources of a pending pod that is assumed or nominated.
     pub(super) fn forget(&mut self, uid: &str) {
         if self.snapshot.pod(uid).is_none_or(|placed| placed.is_assumed) {
             self.free_room(uid);
         }
     }
 
-    /// Keeps room for a pending pod on a node.
+    /// Nominates a pending pod for a node.
     pub(super) fn nominate(&mut self, pod: &PodInfo, node: &str) {
         if self.queue.contains(pod.uid()) && self.snapshot.pod(pod.uid()).is_none() {
             let old = self.snapshot.room_of(pod.uid()).cloned();

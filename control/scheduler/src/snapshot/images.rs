@@ -9,7 +9,7 @@ use crate::node_info::NodeId;
 
 /// An image that at least one node has.
 pub(crate) struct Image {
-    /// As the first node reported it.
+    /// The size that the first node reported.
     pub(crate) size_bytes: i64,
     /// How many nodes have it.
     pub(crate) nodes: u32,

@@ -1,8 +1,8 @@
-//! The latest changes, for views that catch up.
+//! A log of recent changes, from which views catch up.
 
 use std::collections::VecDeque;
 
-/// A view that is further behind is made anew.
+/// A view that is further behind is rebuilt.
 const LEN_MAX: usize = 256;
 
 pub(super) struct Journal<T> {
@@ -26,13 +26,13 @@ impl<T> Journal<T> {
         self.end += 1;
     }
 
-    /// Notes a change that no view can catch up with.
+    /// Records a change that forces all views to be rebuilt.
     pub(super) fn interrupt(&mut self) {
         self.latest.clear();
         self.end += 1;
     }
 
-    /// The changes since an earlier `end`. `None` if some of them are forgotten.
+    /// The changes since an earlier `end`. `None` if some of them were dropped.
     pub(super) fn since(&self, seen: u64) -> Option<impl Iterator<Item = &T>> {
         let first = self.latest.len().checked_sub(usize::try_from(self.end - seen).ok()?)?;
         Some(self.latest.range(first..))

@@ -1,5 +1,4 @@
-//! Finds the pods that a selector selects, and the terms that select a pod, without looking at
-//! others.
+//! Indexes the pods that a selector selects, and the terms that select a pod.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -10,7 +9,7 @@ use crate::node_info::NodeId;
 use crate::pod_info::PodClass;
 use crate::selector::{PodSelector, token};
 
-/// Stands for the label of terms that require none.
+/// The token of terms that require no label.
 const ANY_LABEL: u64 = 0;
 
 type ClassId = u64;
@@ -18,11 +17,11 @@ type ClassId = u64;
 /// Which pods are counted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum PodQuery {
-    /// Those that all of these select.
+    /// Pods that all of these selectors match.
     Selected(Vec<PodSelector>),
-    /// Those that it selects, unless they are being deleted.
+    /// Pods that the selector matches, except terminating ones.
     Staying(PodSelector),
-    /// Those that have this term.
+    /// Pods that have this term.
     Having(Arc<AffinityTerm>),
 }
 
@@ -55,7 +54,7 @@ impl PodQuery {
 /// The pods of one class.
 pub(super) struct Members {
     pub(super) class: Arc<PodClass>,
-    /// How many each node has.
+    /// The number of these pods on each node.
     pub(super) nodes: HashMap<NodeId, i32>,
 }
 
@@ -91,7 +90,7 @@ impl PodIndex {
         }
     }
 
-    /// The classes that may count for a query: those with the rarest of its tokens.
+    /// The candidate classes for a query: the ones that have its rarest token.
     pub(super) fn candidates(&self, query: &PodQuery) -> Vec<&Members> {
         let sets = query.tokens().into_iter().map(|token| self.by_token.get(&token));
         match sets.min_by_key(|ids| ids.map_or(0, HashSet::len)) {

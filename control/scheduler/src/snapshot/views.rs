@@ -1,8 +1,8 @@
-//! Answers that equal pods share: which nodes a selector selects, the domain of each node, and how
-//! many selected pods each domain has (ADR 260).
+//! Memoized results that equal pods share: the nodes that a selector selects, the domain of each
+//! node, and the number of selected pods per domain (ADR 260).
 //!
-//! A view is made when a plan first asks for it. When it is asked for again, it catches up with the
-//! snapshot's journals. No answer depends on which views exist.
+//! A view is built on first use. On later uses it catches up with the snapshot's journals. No
+//! result depends on which views exist.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
@@ -12,7 +12,7 @@ use super::{PodQuery, Snapshot};
 use crate::node_info::{NodeId, NodeInfo};
 use crate::selector::NodeQuery;
 
-/// With more views of one kind, all are dropped.
+/// When a kind has more views than this, all are dropped.
 const VIEWS_MAX: usize = 512;
 const NO_DOMAIN: u32 = u32::MAX;
 
@@ -104,7 +104,7 @@ struct Tally {
     levels: BTreeMap<i32, usize>,
     /// The ends of the journals of nodes and pods.
     seen: (u64, u64),
-    /// Whose numbers the domains have. The link breaks when those change or are dropped.
+    /// The numbering of the domains. The reference goes stale when that changes or is dropped.
     domains: Weak<Domains>,
 }
 

@@ -1,5 +1,5 @@
-//! A scheduler that is written to be obviously right: it has no index and no state, reads JSON, and
-//! counts everything anew for each node. It knows what `RandomObjects` makes.
+//! A reference scheduler, written to be obviously correct: it has no index and no state, reads
+//! JSON, and recounts everything for each node. It supports what `RandomObjects` generates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -122,13 +122,13 @@ impl<'a> Cluster<'a> {
         nodes.iter().map(|node| (name(node), total(node))).collect()
     }
 
-    /// The pods that leave a node for a pod: all lower ones, of which the most important come back
-    /// as long as the pod fits.
+    /// The victims on a node: all lower-priority pods, of which the most important are reprieved as
+    /// long as the pod fits.
     pub(crate) fn victims(&self, pod: &Value, node: &Value) -> Option<Vec<&'a str>> {
         let mut rest = self.clone();
         let mut lower: Vec<_> =
             rest.pods.extract_if(.., |(other, on)| *on == name(node) && priority(other) < priority(pod)).collect();
-        // A pod that is needed nearby cannot be made to appear by preemption.
+        // Preemption cannot satisfy a required pod affinity.
         if !rest.fits(pod, node)
             || !(self.is_near(pod, node) || !self.has_room(pod, node) || !self.is_spread(pod, node))
         {

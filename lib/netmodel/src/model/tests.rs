@@ -63,7 +63,7 @@ fn service_and_slice_meet_in_any_order() {
 }
 
 #[test]
-fn conditions_decide_who_answers() {
+fn conditions_select_the_backends() {
     let endpoints = json!([
         {"addresses": ["10.42.0.1"], "conditions": {"ready": false, "serving": true, "terminating": true}},
         {"addresses": ["10.42.0.2"], "conditions": {"ready": false, "serving": false, "terminating": true}},
@@ -92,7 +92,7 @@ fn an_endpoint_in_two_slices_counts_once_in_its_best_state() {
 }
 
 #[test]
-fn a_slice_that_changes_hands_leaves_its_former_service() {
+fn a_relabelled_slice_leaves_its_former_service() {
     let mut model = Model::new(node());
     model.upsert_service(&web());
     model.upsert_slice(&slice("web-1", "web", json!([{"addresses": ["10.42.0.1"]}])));
@@ -118,7 +118,7 @@ fn headless_external_and_foreign_services_have_no_tables() {
 }
 
 #[test]
-fn the_nodes_own_name_server_gives_way_to_one_with_a_selector() {
+fn the_node_dns_server_yields_to_a_service_with_a_selector() {
     let mut model = Model::new(node());
     let mut dns = json!({"clusterIP": "10.96.0.53", "ports": [{"port": 53, "protocol": "UDP"}]});
     assert_eq!(text(&model.upsert_service(&service(dns.clone()))), Vec::<String>::new());
@@ -148,10 +148,10 @@ fn unusable_fields_are_named_and_the_rest_is_served() {
     assert_eq!(
         problems,
         [
-            r#"Service shop/web: spec.clusterIPs[1]: unusable value "ten""#,
-            r#"Service shop/web: spec.ports[0].nodePort: unusable value "99999""#,
-            r#"Service shop/web: spec.ports[1].port: unusable value "0""#,
-            r#"Service shop/web: spec.ports[2].protocol: unusable value "SCTP""#,
+            r#"Service shop/web: spec.clusterIPs[1]: invalid value "ten""#,
+            r#"Service shop/web: spec.ports[0].nodePort: invalid value "99999""#,
+            r#"Service shop/web: spec.ports[1].port: invalid value "0""#,
+            r#"Service shop/web: spec.ports[2].protocol: invalid value "SCTP""#,
         ]
     );
     assert_eq!(outcome.changes.len(), 1);
@@ -162,7 +162,7 @@ fn unusable_fields_are_named_and_the_rest_is_served() {
 }
 
 #[test]
-fn annotations_ask_for_what_is_not_the_default() {
+fn annotations_override_the_defaults() {
     let mut model = Model::new(node());
     let mut annotated = |algorithm: &str, removed: &str| {
         let mut object = web();
@@ -174,9 +174,8 @@ fn annotations_ask_for_what_is_not_the_default() {
     };
     assert_eq!(annotated("random", "keep"), (false, false, vec![]));
     assert_eq!(annotated("maglev", "reset"), (true, true, vec![]));
-    let problems = ["lb-algorithm", "removed-backends"].map(|name| {
-        format!(r#"Service shop/web: metadata.annotations[service.skep.io/{name}]: unusable value "drop""#)
-    });
+    let problems = ["lb-algorithm", "removed-backends"]
+        .map(|name| format!(r#"Service shop/web: metadata.annotations[service.skep.io/{name}]: invalid value "drop""#));
     assert_eq!(annotated("drop", "drop"), (false, false, problems.to_vec()));
 }
 
@@ -266,7 +265,7 @@ fn traffic_policies_that_differ_make_two_lists() {
 }
 
 #[test]
-fn hints_count_where_all_have_them_and_one_is_for_here() {
+fn hints_apply_if_complete_and_one_is_local() {
     let endpoint = |host: u8, zone: &str| json!({"addresses": [format!("10.42.0.{host}")], "hints": {"forZones": [{"name": zone}]}});
     let listed = |endpoints: Value| {
         let mut model = Model::new(node());
@@ -334,7 +333,7 @@ fn each_family_of_a_service_has_a_list() {
 }
 
 #[test]
-fn a_load_balancer_is_told_of_this_nodes_backends() {
+fn the_health_check_reports_local_backends() {
     let mut model = Model::new(node());
     let local = json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 30_999});
     let told = |outcome: &Outcome| {
@@ -395,7 +394,7 @@ fn host_ports_stand_beside_services() {
 }
 
 #[test]
-fn host_ports_that_cannot_be_are_named() {
+fn invalid_host_ports_are_reported() {
     let mut model = Model::new(node());
     let odd =
         pod_with(&["10.42.0.5"], &[(Some("198.51.100.9"), 80, "tcp"), (None, 81, "sctp"), (Some("::1"), 82, "tcp")]);
@@ -405,14 +404,14 @@ fn host_ports_that_cannot_be_are_named() {
     assert_eq!(
         told,
         [
-            "Pod a/b: host ports[0].hostIP: unusable value \"198.51.100.9\"",
-            "Pod a/b: host ports[1].protocol: unusable value \"sctp\"",
+            "Pod a/b: host ports[0].hostIP: invalid value \"198.51.100.9\"",
+            "Pod a/b: host ports[1].protocol: invalid value \"sctp\"",
         ]
     );
 }
 
 #[test]
-fn addresses_on_this_node_are_told_once() {
+fn local_addresses_are_reported_once() {
     let local = |outcome: &Outcome| outcome.local.clone();
     let ip = |text: &str| text.parse::<IpAddr>().unwrap();
     let here = |addresses: &[&str]| {
@@ -572,7 +571,7 @@ proptest! {
 }
 
 #[test]
-fn the_loser_of_an_address_is_told() {
+fn an_address_conflict_is_reported() {
     let mut model = Model::new(node());
     model.upsert_service(&claimant("first", 1, ["10.96.0.1", "198.51.100.1", ""]));
     let outcome = model.upsert_service(&claimant("second", 2, ["10.96.0.2", "198.51.100.1", ""]));

@@ -77,7 +77,7 @@ impl GroupKey {
         in_scope && pods.matches(&identity.labels)
     }
 
-    /// Whether an address block is a member. It stands for the addresses that are in no smaller
+    /// Whether an address block is a member. A block covers the addresses that are in no smaller
     /// block.
     pub(crate) fn has_block(&self, net: &IpNet) -> bool {
         let Self::Block { cidr, except } = self else { return false };

@@ -24,7 +24,7 @@ use crate::{ObjectName, Problem, Quota};
 /// The label that every namespace has.
 const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 
-/// NetworkPolicies, Pods and Namespaces, and the tables that follow from them.
+/// NetworkPolicies, Pods and Namespaces, and the tables derived from them.
 #[derive(Debug)]
 pub struct PolicyModel {
     tables: Tables,
@@ -33,7 +33,7 @@ pub struct PolicyModel {
     pods: BTreeMap<ObjectName, PodEntry>,
     identities: BTreeMap<u32, IdentityEntry>,
     identity_ids: BTreeMap<Arc<Identity>, u32>,
-    /// Pods that claim an address. The last one has it.
+    /// Pods that claim an address. The last one owns it.
     owners: BTreeMap<IpAddr, Vec<ObjectName>>,
     /// Pods of this node by address, from the node's own network.
     attached: BTreeMap<IpAddr, ObjectName>,
@@ -44,7 +44,7 @@ pub struct PolicyModel {
     /// Identities whose rows must be compiled again.
     dirty: BTreeMap<u32, Dirty>,
     peer_quota: Quota,
-    /// Policies that `peer_quota` has refused. `policies` has them without their rules.
+    /// Policies that `peer_quota` rejected. `policies` has them without their rules.
     parked: BTreeMap<ObjectName, Policy>,
     row_quota: Quota,
     /// Policies whose size in `row_quota` is out of date.
@@ -79,7 +79,7 @@ struct IdentityEntry {
 struct PolicyEntry {
     id: u32,
     policy: Policy,
-    /// Whether its rows have room.
+    /// Whether its rows fit the quota.
     has_rows: bool,
 }
 
@@ -162,7 +162,7 @@ impl PolicyModel {
         self.attached.get(&address).or_else(|| self.owners.get(&address)?.last())
     }
 
-    /// All objects are known now. From here on, no policy selects an unknown pod.
+    /// Marks the initial sync as complete. From here on, no policy selects an unknown pod.
     pub fn set_complete(&mut self) {
         self.complete = true;
         self.refresh_endpoints(|_| true);
@@ -222,7 +222,7 @@ impl PolicyModel {
         self.tables.delta.problems.extend(problems);
     }
 
-    /// The id of a text. Both are in the tables from now on.
+    /// The ID of a text. Adds both to the tables.
     fn allocate_id(&mut self, text: &str) -> u32 {
         let id = self.ids.allocate(text);
         self.tables.set_name(id, Some(text.to_owned()));

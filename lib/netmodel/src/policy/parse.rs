@@ -43,8 +43,7 @@ impl Faults<'_> {
     }
 }
 
-/// Decodes a policy. Parts that are not valid allow nothing. `None` if its pod selector is not
-/// valid.
+/// Decodes a policy. Invalid parts allow nothing. `None` if its pod selector is invalid.
 pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Vec<Problem>) -> Option<Policy> {
     let mut faults = Faults { name, problems };
     let spec = policy.spec.as_ref()?;
@@ -79,7 +78,7 @@ pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Ve
     Some(parsed)
 }
 
-/// `None` if it is not valid, and `Some(None)` if there is none.
+/// `None` if the selector is invalid, and `Some(None)` if there is none.
 fn selector(
     selector: Option<&k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector>,
     field: &str,
@@ -109,7 +108,7 @@ fn peer(peer: &NetworkPolicyPeer, field: &str, faults: &mut Faults<'_>) -> Optio
         let cidr = net(&block.cidr, || format!("{field}.ipBlock.cidr"), faults)?;
         let mut except = Vec::new();
         for (index, text) in block.except.iter().flatten().enumerate() {
-            // If an exception is not valid, the whole peer is ignored, so that nobody gets in.
+            // An invalid exception drops the whole peer, to fail closed.
             except.push(net(text, || format!("{field}.ipBlock.except[{index}]"), faults)?);
         }
         except.sort_unstable();

@@ -10,16 +10,16 @@ use serde::Serialize;
 pub enum Direction {
     /// To the pod.
     Ingress,
-    /// By the pod.
+    /// From the pod.
     Egress,
 }
 
-/// Directions in which policies select a pod. There, only traffic with a row is allowed.
+/// The directions in which policies select a pod. In these, only traffic with a row is allowed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct Enforcement {
     /// Connections to the pod.
     pub ingress: bool,
-    /// Connections by the pod.
+    /// Connections from the pod.
     pub egress: bool,
 }
 

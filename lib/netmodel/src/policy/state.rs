@@ -46,7 +46,7 @@ pub struct PolicyDelta {
     pub blocks: BTreeMap<IpNet, Option<u32>>,
     /// Pods of this node.
     pub endpoints: BTreeMap<IpAddr, Option<Enforcement>>,
-    /// Fields that are not valid, or exceed a limit.
+    /// Fields that are invalid or exceed a limit.
     pub problems: Vec<Problem>,
 }
 

@@ -13,7 +13,7 @@ use super::*;
 use crate::reference::{Cluster, Party, Target, allowed};
 use crate::{ANY_POD, ANYONE};
 
-/// Reads the tables as the programs do.
+/// Reads the tables as the eBPF programs do.
 fn verdict(state: &PolicyState, from: IpAddr, to: IpAddr, proto: u8, port: u16) -> bool {
     let one = |own: IpAddr, other: IpAddr, direction: Direction| {
         if !state.endpoints.get(&own).is_some_and(|enforced| enforced.is(direction)) {
@@ -252,7 +252,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_gone_leaves_nothing(events in prop::collection::vec(event(), 1..30)) {
+    fn removing_all_objects_empties_the_tables(events in prop::collection::vec(event(), 1..30)) {
         let mut both = Both::new();
         for event in events {
             both.take(event);
@@ -282,7 +282,7 @@ fn a_pod_that_is_not_known_yet_is_shut_off_where_a_policy_may_select_it() {
 }
 
 #[test]
-fn an_address_goes_to_whom_this_node_gave_it() {
+fn a_local_address_belongs_to_the_pod_it_was_assigned_to() {
     let mut model = PolicyModel::new([]);
     model.upsert_pod(&pod(1, "x", "a", 80));
     let first = model.state().peers[&address(1)];

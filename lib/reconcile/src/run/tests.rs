@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use super::*;
 
-/// Records when each key was observed. The answers come from a script.
+/// Records when each key was observed. The results come from a script.
 #[derive(Default)]
 struct Script {
     seen: Mutex<BTreeMap<u32, Vec<Duration>>>,
@@ -146,7 +146,7 @@ async fn a_requeue_comes_when_it_was_asked_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn workers_are_bounded_and_a_key_is_alone() {
+async fn workers_are_bounded_and_a_key_never_runs_concurrently() {
     let second = Duration::from_secs(1);
     let answers: Vec<_> = (0..6).map(|key| (key, vec![Answer::Take(second), Answer::Take(second)])).collect();
     let script = Script::with(&answers);

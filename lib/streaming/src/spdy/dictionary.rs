@@ -1,6 +1,6 @@
 //! The compression dictionary for header blocks (section 2.6.10.1 of the draft).
 
-/// The Adler-32 checksum of the dictionary, from the head of a compressed stream.
+/// The Adler-32 checksum of the dictionary, from the header of a compressed stream.
 pub(crate) const ADLER32: u32 = 0xe3c6_a7c2;
 
 /// These words have their length in front, as in a header block.
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn is_the_one_that_its_checksum_names() {
+    fn dictionary_matches_its_checksum() {
         let all = bytes();
         let (a, b) = all.iter().fold((1_u32, 0_u32), |(a, b), byte| {
             let a = (a + u32::from(*byte)) % 65_521;

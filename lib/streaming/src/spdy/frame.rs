@@ -1,4 +1,4 @@
-//! Frames: a head of eight bytes, then the content.
+//! Frames: an eight-byte header, then the payload.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_stands_as_the_draft_draws_it() {
+    fn frame_layout_matches_the_draft() {
         let mut out = BytesMut::new();
         let mut encoder = Encoder::default();
         encoder.encode(&Frame::Ping { id: 1 }, &mut out);
@@ -310,7 +310,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_written_is_read_however_it_arrives(frames in proptest::collection::vec(frame(), 0..20), step in 1..50_usize) {
+        fn frames_round_trip_in_any_chunking(frames in proptest::collection::vec(frame(), 0..20), step in 1..50_usize) {
             let mut out = BytesMut::new();
             let mut encoder = Encoder::default();
             for frame in &frames {

@@ -1,6 +1,6 @@
 //! Header blocks: names and values. One zlib stream compresses all blocks of a connection.
 //!
-//! The stream starts with zlib's head, which names the dictionary. Plain deflate follows. The
+//! The stream starts with the zlib header, which names the dictionary. Plain deflate follows. The
 //! deflate library cannot preset a dictionary, so each side first compresses or decompresses the
 //! dictionary itself and discards the output.
 
@@ -14,7 +14,7 @@ const BLOCK_LEN_MAX: usize = 64 * 1024;
 /// Deflate with a window of 32 KiB, the default level, and a dictionary.
 const ZLIB_HEAD: [u8; 2] = [0x78, 0xbb];
 const HEAD_LEN: usize = 6;
-/// The compression method and the flag for a dictionary in zlib's head.
+/// The compression method and the dictionary flag in the zlib header.
 const METHOD_MASK: u8 = 0x0f;
 const METHOD_DEFLATE: u8 = 8;
 const DICTIONARY_FLAG: u8 = 0x20;
@@ -69,7 +69,7 @@ fn put_len(block: &mut Vec<u8>, len: usize) {
 
 pub(crate) struct HeaderDecompressor {
     inflate: Decompress,
-    /// zlib's head, until it is complete. `None` once it has been read.
+    /// The zlib header, until it is complete. `None` once it has been read.
     head: Option<Vec<u8>>,
 }
 
@@ -93,7 +93,7 @@ impl HeaderDecompressor {
             block = rest;
             if head.len() < HEAD_LEN {
                 self.head = Some(head);
-                return Err(Error::Headers("the head is incomplete"));
+                return Err(Error::Headers("truncated zlib header"));
             }
             check(&head)?;
         }
@@ -120,10 +120,10 @@ impl HeaderDecompressor {
             input = input.get(taken..).unwrap_or_default();
             all.extend_from_slice(chunk.get(..made).unwrap_or(&chunk));
             match status {
-                Err(_) => return Err(Error::Headers("it cannot be decompressed")),
-                Ok(Status::StreamEnd) => return Err(Error::Headers("it ends the compressed stream")),
+                Err(_) => return Err(Error::Headers("decompression failed")),
+                Ok(Status::StreamEnd) => return Err(Error::Headers("unexpected end of the zlib stream")),
                 Ok(_) if all.len() > BLOCK_LEN_MAX => {
-                    return Err(Error::Headers("it decompresses to more than 64 KiB"));
+                    return Err(Error::Headers("larger than 64 KiB when decompressed"));
                 }
                 // Output for consumed input may need several calls.
                 Ok(_) if made == 0 && taken == 0 => return Ok(all),
@@ -134,28 +134,28 @@ impl HeaderDecompressor {
 }
 
 fn check(head: &[u8]) -> Result<(), Error> {
-    let [method, flags, checksum @ ..] = head else { return Err(Error::Headers("the head is incomplete")) };
+    let [method, flags, checksum @ ..] = head else { return Err(Error::Headers("truncated zlib header")) };
     let whole = u16::from_be_bytes([*method, *flags]);
     if method & METHOD_MASK != METHOD_DEFLATE || !whole.is_multiple_of(31) {
-        return Err(Error::Headers("it is not a zlib stream"));
+        return Err(Error::Headers("not a zlib stream"));
     }
     if flags & DICTIONARY_FLAG == 0 || checksum != dictionary::ADLER32.to_be_bytes() {
-        return Err(Error::Headers("it does not use SPDY's dictionary"));
+        return Err(Error::Headers("not compressed with the SPDY dictionary"));
     }
     Ok(())
 }
 
 fn take_len(rest: &mut &[u8]) -> Result<usize, Error> {
-    let (len, after) = rest.split_first_chunk::<4>().ok_or(Error::Headers("a length is incomplete"))?;
+    let (len, after) = rest.split_first_chunk::<4>().ok_or(Error::Headers("truncated length"))?;
     *rest = after;
     Ok(u32::from_be_bytes(*len) as usize)
 }
 
 fn take_text(rest: &mut &[u8]) -> Result<String, Error> {
     let len = take_len(rest)?;
-    let (text, after) = rest.split_at_checked(len).ok_or(Error::Headers("a text is incomplete"))?;
+    let (text, after) = rest.split_at_checked(len).ok_or(Error::Headers("truncated string"))?;
     *rest = after;
-    String::from_utf8(text.to_vec()).map_err(|_| Error::Headers("a text is not UTF-8"))
+    String::from_utf8(text.to_vec()).map_err(|_| Error::Headers("string is not UTF-8"))
 }
 
 #[cfg(test)]
@@ -184,7 +184,7 @@ mod tests {
     fn other_compression_is_refused() {
         let plain = [0x78, 0x9c, 0, 0, 0, 0, 0];
         let refused = HeaderDecompressor::new().decompress(&plain);
-        assert_eq!(refused, Err(Error::Headers("it does not use SPDY's dictionary")));
+        assert_eq!(refused, Err(Error::Headers("not compressed with the SPDY dictionary")));
     }
 
     #[test]
@@ -194,13 +194,13 @@ mod tests {
         assert!(block.len() < 1_000);
         assert_eq!(
             HeaderDecompressor::new().decompress(&block),
-            Err(Error::Headers("it decompresses to more than 64 KiB"))
+            Err(Error::Headers("larger than 64 KiB when decompressed"))
         );
     }
 
     proptest! {
         #[test]
-        fn what_was_packed_is_unpacked(blocks in proptest::collection::vec(
+        fn header_blocks_round_trip(blocks in proptest::collection::vec(
             proptest::collection::vec(("[a-z0-9:-]{0,20}", ".{0,300}"), 0..5), 0..20)
         ) {
             let (mut compressor, mut decompressor) = (HeaderCompressor::new(), HeaderDecompressor::new());

@@ -5,7 +5,7 @@ use super::Plugin;
 use super::v1::cloud_server::{Cloud, CloudServer};
 use super::v1::{Capabilities, Empty, Instance, LoadBalancer, LoadBalancerStatus, Node, Route, Routes};
 
-/// Has instances, and nothing else.
+/// Implements only instances.
 struct Machines;
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -57,9 +57,9 @@ async fn a_server_is_called_once_it_listens() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_program_is_told() {
+async fn executable_failures_are_reported() {
     for (program, expected) in
-        [("/bin/false", "exit status: 1"), ("/bin/echo", "the answer is not valid"), ("/", "run /: Permission denied")]
+        [("/bin/false", "exit status: 1"), ("/bin/echo", "invalid response"), ("/", "run /: Permission denied")]
     {
         let error = program.parse::<Plugin>().unwrap().call::<_, Routes>("ListRoutes", Empty {}).await.unwrap_err();
         assert!(error.message.starts_with(expected), "{error}");

@@ -110,7 +110,7 @@ fn a_job_that_the_status_does_not_know_is_not_created_again() {
 }
 
 #[test]
-fn a_running_job_holds_back_the_next_is_replaced_or_stays() {
+fn concurrency_policy_forbids_replaces_or_allows() {
     let mut forbids = World::new(json!({"concurrencyPolicy": "Forbid"}));
     forbids.run(time("01:00:00"));
     assert_eq!((forbids.run(time("02:00:00")), forbids.events[0]), (vec![], "JobAlreadyActive"));
@@ -182,7 +182,7 @@ fn jobs_of_users_count_only_for_the_history() {
 }
 
 #[test]
-fn suspended_deleted_and_impossible_ones_create_nothing() {
+fn suspended_deleted_and_invalid_cron_jobs_create_nothing() {
     for (spec, event) in [
         (json!({"suspend": true}), None),
         (json!({"schedule": "0 0 31 2 *"}), Some("InvalidSchedule")),
@@ -199,8 +199,8 @@ fn suspended_deleted_and_impossible_ones_create_nothing() {
 }
 
 proptest! {
-    /// Whenever the controller looks, and wherever it is killed, no time starts two Jobs, and the
-    /// last time starts one.
+    /// No scheduled time starts two Jobs and the last one starts one, whenever the controller runs
+    /// or is killed.
     #[test]
     fn each_time_starts_at_most_one_job(
         policy in prop::sample::select(vec!["Allow", "Forbid", "Replace"]),

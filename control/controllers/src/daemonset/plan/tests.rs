@@ -22,7 +22,7 @@ fn rolled_out(nodes: usize, strategy: Value) -> World {
 }
 
 #[test]
-fn a_pod_is_pinned_to_its_node_and_tolerates_its_troubles() {
+fn a_pod_is_pinned_to_its_node_and_tolerates_condition_taints() {
     let world = rolled_out(2, rolling(0, 1));
     let pod = world.pod_of("node-1");
     assert_eq!(
@@ -38,7 +38,7 @@ fn a_pod_is_pinned_to_its_node_and_tolerates_its_troubles() {
 }
 
 #[test]
-fn taints_keep_new_pods_away_or_drive_them_out() {
+fn taints_block_or_evict_pods() {
     let mut world = rolled_out(3, rolling(0, 1));
     world.taint(0, "NoSchedule");
     world.taint(1, "NoExecute");
@@ -107,7 +107,7 @@ enum Event {
     AddNode,
     RemoveNode(usize),
     Taint(usize, &'static str),
-    /// Somebody deletes a pod.
+    /// A pod is deleted externally.
     Delete(usize),
     Phase(usize, &'static str),
     Unready(usize),

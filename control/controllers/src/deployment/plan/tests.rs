@@ -116,7 +116,7 @@ fn a_rollout_in_flight_is_scaled_in_proportion() {
 }
 
 #[test]
-fn a_rollout_that_stands_still_times_out() {
+fn a_stalled_rollout_times_out() {
     let mut world = rolled_out(3, rolling(1, 0));
     world.set_image(BROKEN);
     world.run();

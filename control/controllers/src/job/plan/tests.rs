@@ -53,7 +53,7 @@ fn without_a_number_of_completions_one_success_ends_the_job() {
 }
 
 #[test]
-fn failed_pods_are_replaced_after_a_growing_time_until_the_limit() {
+fn failed_pods_are_replaced_with_backoff_until_the_limit() {
     let mut world = World::new(json!({"backoffLimit": 2}));
     for (count, wait) in [(1, 10), (2, 20)] {
         world.settle();
@@ -259,7 +259,7 @@ fn matching_pods_are_adopted_and_others_released() {
 }
 
 #[test]
-fn a_deleted_job_lets_go_of_its_pods() {
+fn a_deleted_job_releases_its_pods() {
     let mut world = World::new(json!({"parallelism": 2, "completions": 2, "backoffLimit": 0}));
     world.settle();
     world.end(0, true);

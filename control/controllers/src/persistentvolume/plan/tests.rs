@@ -1,4 +1,4 @@
-//! The plans in a small world, whose controller can end between any two writes.
+//! Runs the plans in a simulated cluster, whose controller can crash between any two writes.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use skep_registry::{available_volumes, claim_class, claim_ref, is_bound_to, volu
 
 use super::*;
 
-/// Its class binds claims when their pods get nodes.
+/// A class that delays binding until the pod is scheduled.
 const LATE: &str = "late";
 
 #[derive(Default)]
@@ -61,7 +61,7 @@ impl World {
         Some(Observed::Volume(VolumeState { volume, claim }))
     }
 
-    /// Makes the first writes of a plan. Returns how many there were.
+    /// Applies the first writes of a plan. Returns their number.
     fn apply(&mut self, plan: Plan, writes_max: usize) -> usize {
         let mut writes = 0;
         if let Some(Change { old, new }) = plan.volume {

@@ -22,7 +22,7 @@ fn rolling(partition: i32, unavailable: i32) -> Value {
 }
 
 #[test]
-fn a_pod_has_its_name_its_claim_and_its_place_in_dns() {
+fn a_pod_gets_its_name_claim_and_hostname() {
     let world = complete(json!({"ordinals": {"start": 0}}));
     let pod = world.pod(1);
     let labels = pod.metadata.labels.as_ref().unwrap();

@@ -1,4 +1,4 @@
-//! Writes allocations and reservations, each only if the claim is as it was read.
+//! Writes allocations and reservations, each only if the claim has not changed since it was read.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::framework::Attempt;
 const READY_WITHIN: SignedDuration = SignedDuration::from_mins(10);
 /// A conflict means that another pod got its reservation, and a claim has room for 256.
 const CONFLICTS_MAX: usize = 256;
-/// How often a pod that waits looks at the clock.
+/// The interval at which a waiting pod checks its timeout.
 const TICK: Duration = Duration::from_secs(5);
 
 fn api(client: &Client, claim: &ResourceClaim) -> Api<ResourceClaim> {
@@ -34,14 +34,14 @@ fn failure(what: &str, claim: &ResourceClaim, error: kube::Error) -> String {
     format!("{what} {}: {why}", named(claim))
 }
 
-/// Brings the cache up to date.
+/// Refreshes the cache.
 pub(super) async fn read(ledger: &Ledger, client: &Client, claim: &ResourceClaim) -> Result<(), String> {
     let read = api(client, claim).get(&claim.name_any()).await;
     read.map(|read| ledger.claims.record(read)).map_err(|error| failure("get", claim, error))
 }
 
-/// Creates the claim for a pod's extended resources. It gets its devices only when the pod's status
-/// names it, so that none are lost if the scheduler ends between two writes.
+/// Creates the claim for a pod's extended resources. Devices are allocated only after the pod's
+/// status names the claim, so that none leak if the scheduler crashes between two writes.
 pub(super) async fn create_extended(
     ledger: &Ledger,
     attempt: Attempt<'_>,
@@ -60,7 +60,7 @@ pub(super) async fn create_extended(
     Ok(created)
 }
 
-/// Reserves a claim for the pod, with the devices that were `chosen` or with those that it had.
+/// Reserves a claim for the pod, with the `chosen` devices or its existing allocation.
 pub(super) async fn reserve(
     ledger: &Ledger,
     attempt: Attempt<'_>,
@@ -85,7 +85,7 @@ pub(super) async fn reserve(
             Err(error) => return Err(failure("add reservation to", claim, error)),
         }
     }
-    Err(format!("{} changes too often", named(claim)))
+    Err(format!("{}: too many conflicts", named(claim)))
 }
 
 async fn write(
@@ -112,7 +112,7 @@ async fn write(
     Ok(())
 }
 
-/// Gives the devices of a claim back, so that it can get others.
+/// Deallocates a claim, so that it can get other devices.
 pub(super) async fn deallocate(ledger: &Ledger, client: &Client, claim: &ResourceClaim) -> Result<(), String> {
     let emptied = ResourceClaim { status: Some(Default::default()), ..claim.clone() };
     let written = api(client, claim).replace_status(&claim.name_any(), &PostParams::default(), &emptied).await;
@@ -122,7 +122,7 @@ pub(super) async fn deallocate(ledger: &Ledger, client: &Client, claim: &Resourc
 /// Whether the drivers have reported all binding conditions of the claim's devices.
 ///
 /// # Errors
-/// One has reported a failure, or the time is over.
+/// A driver reported a failure, or the timeout expired.
 pub(super) fn readiness(claim: &ResourceClaim) -> Result<bool, String> {
     let Some(allocation) = allocation(claim) else { return Err(format!("{} got deallocated", named(claim))) };
     let mut is_ready = true;

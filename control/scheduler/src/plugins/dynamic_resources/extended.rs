@@ -1,5 +1,5 @@
-//! Extended resources that a DeviceClass provides (KEP-5004). A pod asks for them in its limits, as
-//! for those of a device plugin. Where no plugin has them, the pod gets a ResourceClaim.
+//! Extended resources that a DeviceClass provides (KEP-5004). A pod requests them in its limits, as
+//! with a device plugin. On nodes without such a plugin, the pod gets a ResourceClaim.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::resources::Resources;
 const BY_NAME: &str = "deviceclass.resource.kubernetes.io/";
 const ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
 
-/// The names of classes by those of their resources.
+/// Class names by resource name.
 pub(super) type Provided = BTreeMap<String, String>;
 
 /// The classes, by the resources that they provide.
@@ -36,7 +36,7 @@ impl Providers {
         Self { classes, by_resource }
     }
 
-    /// The name of the class that provides a resource. Of several, it is the newest.
+    /// The name of the class that provides a resource; the newest, if several do.
     pub(in crate::plugins) fn class_of(&self, resource: &str) -> Option<String> {
         let mut classes = match resource.strip_prefix(BY_NAME) {
             Some(name) => Vec::from_iter(self.classes.get("", name)),
@@ -52,8 +52,8 @@ impl Providers {
     }
 }
 
-/// The claim for these resources of a pod, and which container gets which of its requests. Until
-/// the claim is created, the pod's uid stands for its own.
+/// The claim for these resources of a pod, and the mapping of its requests to containers. Until the
+/// claim is created, it uses the pod's UID.
 pub(super) fn plan_claim(pod: &Pod, provided: &Provided) -> (ResourceClaim, Vec<ContainerExtendedResourceRequest>) {
     let (mut requests, mut mappings) = (Vec::new(), Vec::new());
     for (resource, class) in provided {
@@ -92,8 +92,8 @@ struct Share<'a> {
     containers: Vec<&'a str>,
 }
 
-/// Containers and sidecars have devices of their own. An init container uses those of containers
-/// that start after it, and further ones only if these are too few.
+/// Containers and sidecars get their own devices. An init container reuses the devices of
+/// containers that start after it, and gets more only if these are too few.
 fn shares<'a>(pod: &'a Pod, resource: &str) -> Vec<Share<'a>> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let inits = spec.init_containers.as_deref().unwrap_or_default();

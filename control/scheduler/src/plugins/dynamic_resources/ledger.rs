@@ -1,5 +1,4 @@
-//! The cluster's devices, and which of them are taken: by what the API says, and by what the
-//! scheduler is about to write.
+//! The cluster's devices and their allocations, both stored in the API and in flight.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Once, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -14,23 +13,23 @@ use tokio::sync::watch;
 
 use crate::handle::Handle;
 
-/// One for all profiles.
+/// Shared by all profiles.
 pub(super) struct Ledger {
     pub(super) claims: Informer<ResourceClaim>,
     classes: Informer<DeviceClass>,
     slices: Informer<ResourceSlice>,
     books: RwLock<Books>,
-    /// Handlers do not hear of objects that were there before them, and hear of a first list only
-    /// after it counts as complete. So the first reader enters all objects.
+    /// Handlers miss objects that predate them, and get the initial list only after it counts as
+    /// synced. The first reader therefore adds all objects.
     is_filled: Once,
-    /// Changes with each claim.
+    /// Signals each change of a claim.
     pub(super) changes: watch::Sender<()>,
 }
 
 #[derive(Default)]
 pub(super) struct Books {
     pub(super) inventory: Inventory,
-    /// Allocations that are chosen and not written yet, by the claims' uids.
+    /// Allocations that are chosen but not written yet, by claim UID.
     in_flight: HashMap<String, AllocationResult>,
 }
 
@@ -104,7 +103,7 @@ impl Ledger {
         self.changes.send_replace(());
     }
 
-    /// The claim as it is now, unless it was deleted.
+    /// The current version of the claim, unless it was deleted.
     pub(super) fn latest(&self, claim: &ResourceClaim) -> Option<Arc<ResourceClaim>> {
         let found = self.claims.get(&claim.namespace().unwrap_or_default(), &claim.name_any());
         found.filter(|found| found.metadata.uid == claim.metadata.uid)
@@ -120,7 +119,7 @@ impl Ledger {
         Ok(chosen)
     }
 
-    /// From now on, only the claim's status says which devices it has.
+    /// Ends the reservation: from now on, only the claim's status determines its devices.
     pub(super) fn land(&self, claim: &ResourceClaim) {
         self.write().in_flight.remove(&claim.uid().unwrap_or_default());
         self.enter_claim(claim);

@@ -1,4 +1,4 @@
-//! Limits of policies. A policy without room still isolates its pods, but allows nothing.
+//! Policy limits. A policy that exceeds one still isolates its pods, but allows nothing.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,7 @@ pub(crate) const NAMESPACE_POLICY_ROWS_MAX: u64 = 1 << 19;
 pub(super) const NODE_POLICY_ROWS_MAX: u64 = 1 << 22;
 
 impl PolicyModel {
-    /// Sets or removes a policy, and updates those that gain or lose room by the change.
+    /// Sets or removes a policy, and updates the policies that the change admits or displaces.
     pub(super) fn admit(&mut self, name: &ObjectName, policy: Option<Policy>) {
         for other in self.peer_quota.set(name, policy.as_ref().map_or(0, peers_len)) {
             let parked = self.parked.remove(&*other);

@@ -34,7 +34,7 @@ impl PolicyModel {
         self.compile();
     }
 
-    /// A pod of this node got an address. Its status has it later, when the pod runs.
+    /// Records that a pod of this node got an address. Its status shows it only when the pod runs.
     pub fn attach(&mut self, address: IpAddr, namespace: &str, name: &str) {
         self.detach_address(address);
         let pod = ObjectName::new(namespace, name);
@@ -47,7 +47,7 @@ impl PolicyModel {
         self.refresh_endpoint(address);
     }
 
-    /// A pod of this node returned an address.
+    /// Records that a pod of this node released an address.
     pub fn detach(&mut self, address: IpAddr) {
         self.detach_address(address);
         self.compile();
@@ -144,8 +144,8 @@ impl PolicyModel {
         self.release_id(id, &entry.text);
     }
 
-    /// A pod claims an address. The latest claim counts, except for addresses that this node has
-    /// assigned.
+    /// Records a pod's claim to an address. The latest claim wins, except for addresses that this
+    /// node has assigned.
     fn claim(&mut self, address: IpAddr, pod: &ObjectName) {
         let owners = self.owners.entry(address).or_default();
         owners.retain(|one| one != pod);

@@ -1,4 +1,4 @@
-//! Complete lists, after a new list of a watch.
+//! Replaces all objects of a kind after a relist.
 
 use std::collections::BTreeSet;
 use std::ops::Deref;

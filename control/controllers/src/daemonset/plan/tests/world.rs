@@ -1,4 +1,4 @@
-//! A DaemonSet, nodes and pods without an API. Each [`World::step`] checks that the plan keeps
+//! A simulated DaemonSet with nodes and pods. Each [`World::step`] checks that the plan stays
 //! within its bounds and touches only its own pods.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -29,7 +29,7 @@ impl World {
                 "template": {"metadata": {"labels": {"app": "logs"}}, "spec": {"containers": [{"name": "c", "image": "a"}]}},
             },
         });
-        // A pod of somebody else with the same labels.
+        // A pod with the same labels and another owner.
         let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "x", "uid": "x", "controller": true});
         let foreign = json!({
             "metadata": {"name": "foreign", "uid": "foreign", "labels": {"app": "logs"}, "ownerReferences": [owner]},
@@ -169,7 +169,7 @@ impl World {
                 return;
             }
         }
-        panic!("goes on for ever: {:?}", self.images());
+        panic!("does not converge: {:?}", self.images());
     }
 
     /// The image of the pod on each node. There must be at most one.
@@ -210,7 +210,7 @@ impl World {
         Arc::make_mut(node).spec = Some(from_value(json!({"taints": taints})).unwrap());
     }
 
-    /// Somebody deletes a pod.
+    /// Deletes a pod externally.
     pub(super) fn delete(&mut self, index: usize) {
         let own = self.pods.iter_mut().filter(|pod| is_controlled_by(&pod.metadata, "d"));
         if let Some(pod) = own.into_iter().nth(index) {

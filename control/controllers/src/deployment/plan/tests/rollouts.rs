@@ -1,4 +1,4 @@
-//! Every rollout ends, whatever interrupts it. [`World::step`] checks that it keeps within
+//! Every rollout finishes, whatever interrupts it. [`World::step`] checks that it stays within
 //! `maxSurge` and `maxUnavailable`.
 
 use proptest::option;
@@ -35,7 +35,7 @@ fn strategy() -> impl Strategy<Value = Value> {
 }
 
 fn event() -> impl Strategy<Value = Event> {
-    // An image that was used before makes an undo.
+    // Reusing an earlier image is a rollback.
     let image = option::of(prop::sample::select(vec!["a", "b", "c", BROKEN]));
     let status = prop::sample::select(vec![("Running", "False"), ("Failed", "False")]);
     prop_oneof![
@@ -94,7 +94,7 @@ fn a_rollout_whose_template_size_and_strategy_change_at_once_ends() {
 }
 
 #[test]
-fn a_deployment_that_waits_for_an_old_pod_in_vain_says_so() {
+fn a_deployment_reports_a_stuck_old_pod() {
     let mut world = rolled_out(1, json!({"type": "Recreate"}));
     world.set_image("b");
     // The pod is deleted, but never terminates.

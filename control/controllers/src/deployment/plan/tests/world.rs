@@ -162,7 +162,7 @@ impl World {
                 return;
             }
         }
-        panic!("goes on for ever: {:?}", self.sizes());
+        panic!("does not converge: {:?}", self.sizes());
     }
 
     /// Like [`World::run`], but also waits for the progress deadline.

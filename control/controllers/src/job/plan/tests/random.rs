@@ -1,5 +1,5 @@
-//! Random histories: pods end or are deleted, the spec changes, and the controller is killed
-//! between its writes. The end is always right.
+//! Random histories: pods finish or are deleted, the spec changes, and the controller is killed
+//! between writes. The final state must be correct.
 
 use proptest::prelude::*;
 

@@ -17,11 +17,11 @@ pub(super) struct World {
     pub(super) pods: Vec<Arc<Pod>>,
     pub(super) clock: Timestamp,
     pub(super) events: Vec<&'static str>,
-    /// How many tracked pods have succeeded and failed, as a witness.
+    /// The oracle: how many tracked pods have succeeded and failed.
     pub(super) ended: (i32, i32),
     /// Running pods whose deletion counts as a failure.
     evicted: HashSet<String>,
-    /// Pods whose containers have ended: only finalizers keep them.
+    /// Pods whose containers have exited: only finalizers keep them.
     released: HashSet<String>,
     failures: Option<Failures>,
     created: usize,
@@ -167,7 +167,7 @@ impl World {
         self.collect();
     }
 
-    /// Somebody else deletes a pod. If it does not have to end first, this is a failure.
+    /// Deletes a pod externally. This counts as a failure unless the pod must terminate first.
     pub(super) fn evict(&mut self, index: usize) {
         let Some(pod) = self.pods.get(index).cloned() else { return };
         let uid = objects::uid(pod.as_ref());
@@ -179,13 +179,13 @@ impl World {
         self.delete(uid);
     }
 
-    /// The containers of a pod end.
+    /// Terminates the containers of a pod.
     pub(super) fn end(&mut self, index: usize, succeeds: bool) {
         let Some(pod) = self.pods.get(index).cloned().filter(|pod| !pod::is_terminal(pod)) else { return };
         let uid = objects::uid(pod.as_ref()).to_owned();
         let uncounted = self.status().uncounted_terminated_pods.and_then(|pods| pods.failed).unwrap_or_default();
         if self.counts(&pod) && !uncounted.contains(&uid) {
-            // Nobody has seen that it was deleted.
+            // The controller never saw the deletion.
             self.ended.1 -= i32::from(self.evicted.remove(&uid));
             if succeeds { self.ended.0 += 1 } else { self.ended.1 += 1 }
         }
@@ -218,7 +218,7 @@ impl World {
                 return;
             }
         }
-        panic!("goes on for ever: {:?}", self.job.status);
+        panic!("does not converge: {:?}", self.job.status);
     }
 
     /// Runs all pods until the Job is finished.

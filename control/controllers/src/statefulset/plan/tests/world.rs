@@ -1,5 +1,5 @@
-//! A StatefulSet with its pods and claims, without an API. Each [`World::step`] checks that the
-//! plan keeps within its bounds and touches only its own pods.
+//! A simulated StatefulSet with its pods and claims. Each [`World::step`] checks that the plan
+//! stays within its bounds and touches only its own pods.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -32,7 +32,7 @@ impl World {
         for (field, value) in spec.as_object().unwrap() {
             set["spec"][field] = value.clone();
         }
-        // Pods of others, with the same labels.
+        // Pods with the same labels and another owner.
         let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "x", "uid": "x", "controller": true});
         let foreign = |name: &str, owners: Value| {
             let labels = json!({"app": "db"});
@@ -170,7 +170,7 @@ impl World {
                 return;
             }
         }
-        panic!("goes on for ever: {:?}", self.images());
+        panic!("does not converge: {:?}", self.images());
     }
 
     /// The ordinals and images of its pods.
@@ -188,7 +188,7 @@ impl World {
         self.set.spec.template.spec.as_mut().unwrap().containers[0].image = Some(image.to_owned());
     }
 
-    /// Somebody deletes a pod.
+    /// Deletes a pod externally.
     pub(super) fn delete(&mut self, ordinal: i32) {
         if let Some(index) = self.index(ordinal) {
             Arc::make_mut(&mut self.pods[index]).metadata.deletion_timestamp = Some(Time(self.clock));
