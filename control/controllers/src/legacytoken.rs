@@ -99,9 +99,9 @@ fn plan(observed: &Observed) -> Plan {
     let data = |key: &str| secret.data.as_ref().and_then(|data| data.get(key)).map(|value| value.0.as_slice());
     let trust = observed.trust.as_ref();
     let token = data("token").is_none_or(|held| held.is_empty() || trust.is_some_and(|now| now.is_stale_token(held)));
-    let authority = trust.is_some_and(|trust| data("ca.crt") != Some(trust.ca_bundle.as_bytes()));
+    let ca = trust.is_some_and(|trust| data("ca.crt") != Some(trust.ca_bundle.as_bytes()));
     let namespace = data("namespace").is_none_or(<[u8]>::is_empty);
-    if token || authority || namespace || bound.is_empty() { Plan::Fill { token } } else { Plan::Nothing }
+    if token || ca || namespace || bound.is_empty() { Plan::Fill { token } } else { Plan::Nothing }
 }
 
 impl Reconciler for Controller {

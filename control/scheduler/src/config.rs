@@ -19,8 +19,8 @@ pub(crate) const DEFAULT_SCHEDULER: &str = "default-scheduler";
 pub struct ConfigError(String);
 
 impl From<String> for ConfigError {
-    fn from(fault: String) -> Self {
-        Self(fault)
+    fn from(problem: String) -> Self {
+        Self(problem)
     }
 }
 
@@ -163,7 +163,7 @@ impl Config {
         }
         within("percentageOfNodesToScore", self.percentage_of_nodes_to_score, 0..=100)?;
         within("podInitialBackoffSeconds", self.pod_initial_backoff_seconds, 1..=self.pod_max_backoff_seconds)
-            .map_err(|fault| format!("{fault}, which is podMaxBackoffSeconds"))?;
+            .map_err(|problem| format!("{problem}, which is podMaxBackoffSeconds"))?;
         let mut names = BTreeSet::new();
         for (index, profile) in self.profiles.iter().enumerate() {
             let percentage = profile.percentage_of_nodes_to_score.unwrap_or(0);
@@ -176,7 +176,7 @@ impl Config {
         let mut binders = 0;
         for (index, extender) in self.extenders.iter().enumerate() {
             binders += usize::from(!extender.bind_verb.is_empty());
-            let fault = if !["http://", "https://"].iter().any(|scheme| extender.url_prefix.starts_with(scheme)) {
+            let problem = if !["http://", "https://"].iter().any(|scheme| extender.url_prefix.starts_with(scheme)) {
                 "urlPrefix: must begin with http:// or https://"
             } else if !extender.prioritize_verb.is_empty() && extender.weight == 0 {
                 "weight: must be above 0 with a prioritizeVerb"
@@ -187,7 +187,7 @@ impl Config {
             } else {
                 continue;
             };
-            return Err(format!("extenders[{index}].{fault}"));
+            return Err(format!("extenders[{index}].{problem}"));
         }
         Ok(())
     }

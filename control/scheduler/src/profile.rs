@@ -126,7 +126,7 @@ impl Profile {
     /// [`ConfigError`] if a plugin is unknown, or its arguments are invalid.
     pub fn all(config: &Config, registry: &[Registration], handle: &Handle) -> Result<Vec<Self>, ConfigError> {
         let make = |(index, own)| {
-            Self::new(config, own, registry, handle).map_err(|fault| format!("profiles[{index}].{fault}").into())
+            Self::new(config, own, registry, handle).map_err(|problem| format!("profiles[{index}].{problem}").into())
         };
         config.profiles.iter().enumerate().map(make).collect()
     }
@@ -145,7 +145,7 @@ impl Profile {
 
     fn new(config: &Config, own: &ProfileConfig, registry: &[Registration], handle: &Handle) -> Result<Self, String> {
         check_names(own, registry)?;
-        let in_args = |name: &str, fault: String| format!("pluginConfig[{name}].args: {fault}");
+        let in_args = |name: &str, problem: String| format!("pluginConfig[{name}].args: {problem}");
         let mut plugins: Vec<Enabled> = Vec::new();
         let mut points: [Vec<Enabled>; POINTS.len()] = Default::default();
         for ((point, point_name), enabled) in POINTS.into_iter().zip(&mut points) {
@@ -153,7 +153,7 @@ impl Profile {
                 let known = plugins.iter().find(|known| known.name == name).map(|known| Arc::clone(&known.plugin));
                 let plugin = match &known {
                     Some(plugin) => Arc::clone(plugin),
-                    None => make(&args_of(config, own, name), handle).map_err(|fault| in_args(name, fault))?,
+                    None => make(&args_of(config, own, name), handle).map_err(|problem| in_args(name, problem))?,
                 };
                 enabled.push(Enabled { name, weight: weight.max(1).into(), plugin });
                 plugins.extend(enabled.last().filter(|_| known.is_none()).cloned());
@@ -163,7 +163,7 @@ impl Profile {
             }
         }
         let preemption =
-            PreemptionArgs::new(&args_of(config, own, PREEMPTION)).map_err(|fault| in_args(PREEMPTION, fault))?;
+            PreemptionArgs::new(&args_of(config, own, PREEMPTION)).map_err(|problem| in_args(PREEMPTION, problem))?;
         let percentage = own.percentage_of_nodes_to_score.unwrap_or(config.percentage_of_nodes_to_score);
         Ok(Self {
             scheduler_name: own.scheduler_name.clone().unwrap_or_else(|| DEFAULT_SCHEDULER.to_owned()),

@@ -87,16 +87,17 @@ impl Aim {
                 row.over(results.rows.iter().find(other)?)
             }
         };
-        let figures: Vec<(&Row, Summary)> =
+        let measurements: Vec<(&Row, Summary)> =
             results.rows.iter().filter(same).filter_map(|row| Some((row, found(row)?))).collect();
-        let (row, worst) = figures.iter().max_by(|a, b| self.excess(a.1.median).total_cmp(&self.excess(b.1.median)))?;
+        let (row, worst) =
+            measurements.iter().max_by(|a, b| self.excess(a.1.median).total_cmp(&self.excess(b.1.median)))?;
         let is_certain = |found: &Summary| {
             found.is_sure() && [found.low, found.high].iter().all(|end| self.allows(*end) == self.allows(found.median))
         };
         Some(Judgement {
-            met: figures.iter().filter(|(_, found)| self.allows(found.median)).count(),
-            measured: figures.len(),
-            certain: figures.iter().all(|(_, found)| is_certain(found)),
+            met: measurements.iter().filter(|(_, found)| self.allows(found.median)).count(),
+            measured: measurements.len(),
+            certain: measurements.iter().all(|(_, found)| is_certain(found)),
             worst: worst.median,
             settings: describe(&row.settings),
         })

@@ -112,7 +112,7 @@ pub(crate) fn escape(text: &str) -> String {
 /// The axes, and everything between them.
 fn marks(canvas: &Canvas<'_>, picture: &Picture) -> Result<(), Failure> {
     let (below, beside) =
-        if picture.bars { (&picture.figures, &picture.places) } else { (&picture.places, &picture.figures) };
+        if picture.bars { (&picture.value_axis, &picture.places) } else { (&picture.places, &picture.value_axis) };
     let left = widest(beside.ticks.iter().map(|(_, label)| label)) + 44;
     let right = if picture.bars { 150 } else { widest(picture.lines.iter().map(|line| &line.name)) + 108 };
     let mut chart = ChartBuilder::on(canvas)
@@ -127,7 +127,7 @@ fn marks(canvas: &Canvas<'_>, picture: &Picture) -> Result<(), Failure> {
     let style = font(1.0).color(&NOTE.0);
     let mut mesh = chart.configure_mesh();
     mesh.light_line_style(TRANSPARENT).bold_line_style(GRID.0.stroke_width(2)).axis_style(NOTE.0.stroke_width(2));
-    if picture.bars && !picture.figures.logarithmic {
+    if picture.bars && !picture.value_axis.logarithmic {
         mesh.disable_y_mesh();
     }
     if !picture.below.is_empty() {
@@ -136,7 +136,7 @@ fn marks(canvas: &Canvas<'_>, picture: &Picture) -> Result<(), Failure> {
     mesh.label_style(style.clone()).axis_desc_style(style);
     mesh.x_label_formatter(&name_below).y_label_formatter(&name_beside).draw()?;
     let place = |position: f64, value: f64| {
-        let value = picture.figures.position(value).clamp(picture.figures.from, picture.figures.to);
+        let value = picture.value_axis.position(value).clamp(picture.value_axis.from, picture.value_axis.to);
         chart.backend_coord(&if picture.bars { (value, position) } else { (position, value) })
     };
     if picture.bars {
@@ -181,7 +181,7 @@ fn bar(canvas: &Canvas<'_>, picture: &Picture, line: &Line, place: &dyn Fn(f64, 
     for (position, summary) in &line.points {
         let [low, at, high] = [summary.low, summary.median, summary.high].map(|value| place(*position, value));
         let half = (360 / picture.lines.len().max(1) as i32).clamp(10, 30) / 2;
-        if !picture.figures.logarithmic {
+        if !picture.value_axis.logarithmic {
             let corner = (place(*position, 0.0).0, at.1 - half);
             canvas.draw(&Rectangle::new([corner, (at.0, at.1 + half)], ink.filled()))?;
             interval(canvas, [low, high], TITLE.0)?;

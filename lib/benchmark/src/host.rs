@@ -57,7 +57,7 @@ pub struct Host {
 impl Host {
     /// Describes this machine.
     pub fn read() -> Host {
-        let processors = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+        let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let memory_kib: u64 = field(&memory, "MemTotal").and_then(|text| text.parse().ok()).unwrap_or(0);
         let load = first_line("/proc/loadavg").unwrap_or_default();
@@ -68,12 +68,12 @@ impl Host {
         };
         Host {
             kernel: first_line("/proc/sys/kernel/osrelease").unwrap_or_default(),
-            cpu: lines(&processors, "model name").next().map(str::to_owned),
+            cpu: lines(&cpuinfo, "model name").next().map(str::to_owned),
             cpus: std::thread::available_parallelism().map_or(1, usize::from),
             memory_mib: memory_kib / 1024,
             governor: first_line(&format!("{CPU}/cpu0/cpufreq/scaling_governor")),
             turbo: turbo.or_else(|| first_line(&format!("{CPU}/cpufreq/boost")).map(|text| text == "1")),
-            virtualised: lines(&processors, "flags").any(|flags| flags.split(' ').any(|flag| flag == "hypervisor")),
+            virtualised: lines(&cpuinfo, "flags").any(|flags| flags.split(' ').any(|flag| flag == "hypervisor")),
             load_at_start: field(&load, "").and_then(|text| text.parse().ok()).unwrap_or(0.0),
             sysctls: SYSCTLS.into_iter().filter_map(sysctl).collect(),
             mitigations: mitigations(),
@@ -95,13 +95,13 @@ impl Host {
 
 /// The mitigations that add work to each system call, context switch or indirect call.
 fn mitigations() -> BTreeMap<String, String> {
-    let faults = fs::read_dir(format!("{CPU}/vulnerabilities")).into_iter().flatten().flatten();
+    let vulnerabilities = fs::read_dir(format!("{CPU}/vulnerabilities")).into_iter().flatten().flatten();
     let read = |entry: fs::DirEntry| {
         let name = entry.file_name().to_string_lossy().into_owned();
         let state = first_line(&entry.path().to_string_lossy())?;
         state.strip_prefix("Mitigation: ").map(|how| (name, how.to_owned()))
     };
-    faults.filter_map(read).collect()
+    vulnerabilities.filter_map(read).collect()
 }
 
 fn first_line(path: &str) -> Option<String> {

@@ -17,11 +17,11 @@ pub struct Noise(BTreeMap<(String, String), f64>);
 impl Noise {
     /// The combined noise of several runs.
     pub fn of<'a>(runs: impl IntoIterator<Item = &'a Results>) -> Noise {
-        let mut figures: BTreeMap<_, Vec<Summary>> = BTreeMap::new();
+        let mut measurements: BTreeMap<_, Vec<Summary>> = BTreeMap::new();
         for run in runs {
             let rows = run.rows.iter().filter(|row| Some(&row.subject) == run.reference.as_ref());
             for row in rows {
-                figures.entry(key(row)).or_default().extend(row.summary());
+                measurements.entry(key(row)).or_default().extend(row.summary());
             }
         }
         let share = |summaries: Vec<Summary>| {
@@ -32,7 +32,7 @@ impl Noise {
             let least = ends.iter().copied().min_by(f64::total_cmp).filter(|least| *least > 0.0)?;
             ends.into_iter().max_by(f64::total_cmp).map(|most| most / least - 1.0)
         };
-        Noise(figures.into_iter().filter_map(|(key, summaries)| Some((key, share(summaries)?))).collect())
+        Noise(measurements.into_iter().filter_map(|(key, summaries)| Some((key, share(summaries)?))).collect())
     }
 
     /// The relative noise of a measurement, e.g. 0.02. It is 0 if the reference lacks this

@@ -25,7 +25,7 @@ pub(crate) struct Picture {
     pub(crate) unit: Unit,
     pub(crate) lines: Vec<Line>,
     /// The axis of the measured values.
-    pub(crate) figures: Axis,
+    pub(crate) value_axis: Axis,
     /// The axis of the independent variable.
     pub(crate) places: Axis,
     /// Whether there is one place for each line.
@@ -72,14 +72,14 @@ impl Picture {
         };
         let ends: Vec<f64> = shown.iter().flat_map(|shown| [shown.summary.low, shown.summary.high]).collect();
         // The length of a bar means something only on a linear axis.
-        let figures = Axis::of_values(&ends, unit, if plot.kind == PlotKind::Bars { 50.0 } else { 5.0 });
+        let value_axis = Axis::of_values(&ends, unit, if plot.kind == PlotKind::Bars { 50.0 } else { 5.0 });
         let mut subtitle = vec![spread(&shown).to_owned()];
         match unit.more_is_better() {
             Some(true) => subtitle.push("higher is better".to_owned()),
             Some(false) => subtitle.push("lower is better".to_owned()),
             None => {}
         }
-        subtitle.extend(figures.logarithmic.then(|| "logarithmic".to_owned()));
+        subtitle.extend(value_axis.logarithmic.then(|| "logarithmic".to_owned()));
         let below = match &plot.kind {
             PlotKind::Bars => String::new(),
             PlotKind::Quantiles => "share of the samples that are faster".to_owned(),
@@ -98,7 +98,7 @@ impl Picture {
             below,
             unit,
             lines: lines.collect(),
-            figures,
+            value_axis,
             places: axis,
             bars: plot.kind == PlotKind::Bars,
             connected,

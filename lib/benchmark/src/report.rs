@@ -12,7 +12,7 @@ use crate::picture::Picture;
 use crate::plot::Plot;
 use crate::results::Results;
 use crate::row::describe;
-use crate::table::{AIMS, Column, FIGURES, LEGEND, figures, left_out, ratio_legend};
+use crate::table::{AIMS, Column, LEGEND, MEASUREMENTS, left_out, measurements, ratio_legend};
 
 const STYLE: &str = include_str!("report.css");
 /// Tables with more rows than this are collapsed.
@@ -143,7 +143,7 @@ fn aims(results: &Results) -> String {
 }
 
 fn table(results: &Results) -> String {
-    let rows = figures(results);
+    let rows = measurements(results);
     let open = if rows.len() > OPEN_MAX { "" } else { " open" };
     let ratio = results.baseline.as_deref().map(ratio_legend).unwrap_or_default();
     let mut html = format!(
@@ -151,10 +151,10 @@ fn table(results: &Results) -> String {
          <div class=\"wide\"><table>\n{}",
         escape(&ratio),
         rows.len(),
-        header(&FIGURES)
+        header(&MEASUREMENTS)
     );
     for cells in rows {
-        html.push_str(&row(&FIGURES, &cells));
+        html.push_str(&row(&MEASUREMENTS, &cells));
     }
     html.push_str("</table></div></details>\n</section>\n");
     html

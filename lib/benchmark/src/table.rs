@@ -26,7 +26,7 @@ impl Column {
     }
 }
 
-pub(crate) const FIGURES: [Column; 8] = [
+pub(crate) const MEASUREMENTS: [Column; 8] = [
     Column::Text("SUBJECT"),
     Column::Text("METRIC"),
     Column::Number("MEDIAN"),
@@ -46,7 +46,7 @@ pub(crate) const AIMS: [Column; 4] =
 
 /// Formats all measurements for the terminal, with a legend and the verdicts on their aims.
 pub fn table(results: &Results) -> String {
-    let mut text = render(&FIGURES, figures(results));
+    let mut text = render(&MEASUREMENTS, measurements(results));
     text.push_str(&format!("\n\n{LEGEND}"));
     if let Some(baseline) = &results.baseline {
         text.push_str(&format!("\n{}", ratio_legend(baseline)));
@@ -77,7 +77,7 @@ pub(crate) fn aims(results: &Results) -> Vec<(bool, [String; 4])> {
 }
 
 /// The cells of all measurements.
-pub(crate) fn figures(results: &Results) -> Vec<[String; 8]> {
+pub(crate) fn measurements(results: &Results) -> Vec<[String; 8]> {
     let noise = Noise::of([results]);
     let baseline = results.baseline.as_deref();
     let key = |row: &Row| (row.metric.clone(), describe(&row.settings));

@@ -220,7 +220,7 @@ fn unit(suffix: &str) -> Result<Unit, QuantityError> {
         "Ei" => Unit::Binary(60),
         _ => match suffix.strip_prefix(['e', 'E']) {
             Some(exponent) => {
-                let exponent: i32 = exponent.parse().map_err(|_| exponent_fault(exponent))?;
+                let exponent: i32 = exponent.parse().map_err(|_| exponent_error(exponent))?;
                 Unit::Decimal(exponent)
             }
             None if suffix.bytes().all(|b| b"eEinumkKMGTP+-0123456789".contains(&b)) => {
@@ -231,7 +231,7 @@ fn unit(suffix: &str) -> Result<Unit, QuantityError> {
     })
 }
 
-fn exponent_fault(exponent: &str) -> QuantityError {
+fn exponent_error(exponent: &str) -> QuantityError {
     let digits = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
     if digits.bytes().all(|b| b.is_ascii_digit()) { QuantityError::Suffix } else { QuantityError::Format }
 }

@@ -98,9 +98,9 @@ pub(crate) fn start<S>(path: &Path, service: &'static str) -> Result<impl Layer<
 where
     S: Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
 {
-    let fault = |reason| TracesError::Config { path: path.to_owned(), reason };
-    let text = std::fs::read_to_string(path).map_err(|error| fault(error.to_string()))?;
-    let config = Config::parse(&text).map_err(fault)?;
+    let invalid = |reason| TracesError::Config { path: path.to_owned(), reason };
+    let text = std::fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
+    let config = Config::parse(&text).map_err(invalid)?;
     let failed = |error: Box<dyn std::error::Error + Send + Sync>| TracesError::Export(error);
     let tasks = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)

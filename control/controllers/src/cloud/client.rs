@@ -31,7 +31,7 @@ pub struct Plugin(Transport);
 
 #[derive(Clone, Debug)]
 enum Transport {
-    Program(PathBuf),
+    Executable(PathBuf),
     /// The channel needs a runtime, so the first call creates it.
     Grpc(Box<Endpoint>, Arc<OnceLock<Channel>>),
 }
@@ -53,7 +53,7 @@ impl FromStr for Plugin {
         let expected = "expected the absolute path of an executable, unix:///PATH or http://HOST:PORT";
         if text.starts_with('/') {
             std::fs::metadata(text).map_err(|error| format!("cannot find the executable: {error}"))?;
-            return Ok(Self(Transport::Program(text.into())));
+            return Ok(Self(Transport::Executable(text.into())));
         }
         if !text.starts_with("unix:///") && !text.starts_with("http://") {
             return Err(expected.to_owned());
@@ -75,7 +75,7 @@ impl Plugin {
     {
         let call = async {
             match &self.0 {
-                Transport::Program(path) => run(Command::new(path).arg(method), request).await,
+                Transport::Executable(path) => run(Command::new(path).arg(method), request).await,
                 Transport::Grpc(endpoint, channel) => {
                     let mut client = tonic::client::Grpc::new(channel.get_or_init(|| endpoint.connect_lazy()).clone());
                     client.ready().await.map_err(|error| error.to_string())?;

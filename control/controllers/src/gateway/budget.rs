@@ -6,7 +6,7 @@ use serde::Serialize;
 use skep_httproute::{Certificate, Socket};
 
 use super::caches::Caches;
-use super::condition::Fault;
+use super::condition::Problem;
 use crate::objects::ObjectKey;
 
 /// The translated rules, hosts and certificates of one Ingress, Gateway or HTTPRoute. Entries
@@ -22,7 +22,7 @@ pub(super) struct Budget {
 
 impl Budget {
     /// Accounts for `item` as an element of a JSON list.
-    pub(super) fn spend(&mut self, item: &impl Serialize) -> Result<(), Fault> {
+    pub(super) fn spend(&mut self, item: &impl Serialize) -> Result<(), Problem> {
         if !self.is_spent() {
             self.used = self.used.saturating_add(serde_json::to_vec(item).map_or(usize::MAX, |json| json.len() + 1));
         }
@@ -33,10 +33,10 @@ impl Budget {
         self.used > ROUTES_BYTES_MAX
     }
 
-    fn check(&self) -> Result<(), Fault> {
+    fn check(&self) -> Result<(), Problem> {
         if self.is_spent() {
             let message = format!("rules, hosts and certificates exceed {ROUTES_BYTES_MAX} bytes; split this object");
-            return Err(Fault::new("LimitExceeded", message));
+            return Err(Problem::new("LimitExceeded", message));
         }
         Ok(())
     }
@@ -47,13 +47,13 @@ impl Budget {
 #[derive(Default)]
 pub(super) struct Certificates {
     /// The index in `list`, or why the Secret cannot be used.
-    by_secret: HashMap<ObjectKey, Result<usize, Fault>>,
+    by_secret: HashMap<ObjectKey, Result<usize, Problem>>,
     list: Vec<Certificate>,
 }
 
 impl Certificates {
     /// Loads a Secret once. Returns its index for [`Certificates::serve`].
-    pub(super) fn load(&mut self, caches: &Caches, budget: &mut Budget, secret: &ObjectKey) -> Result<usize, Fault> {
+    pub(super) fn load(&mut self, caches: &Caches, budget: &mut Budget, secret: &ObjectKey) -> Result<usize, Problem> {
         let load = || {
             budget.check()?;
             let certificate = caches.certificate(secret)?;
@@ -65,7 +65,7 @@ impl Certificates {
     }
 
     /// Uses a loaded certificate for a hostname.
-    pub(super) fn serve(&mut self, budget: &mut Budget, number: usize, host: (Socket, String)) -> Result<(), Fault> {
+    pub(super) fn serve(&mut self, budget: &mut Budget, number: usize, host: (Socket, String)) -> Result<(), Problem> {
         budget.spend(&host)?;
         self.list[number].hosts.push(host);
         Ok(())

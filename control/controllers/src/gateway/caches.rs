@@ -11,7 +11,7 @@ use skep_httproute::{Certificate, Target, certified_key};
 use skep_informer::{Index, Informers};
 
 use super::api::{GROUP, Gateway, GatewayClass, HTTPRoute, Reference, ReferenceGrant};
-use super::condition::Fault;
+use super::condition::Problem;
 use super::key::Key;
 use super::{GATEWAY_CONTROLLER, hosts, ingress};
 use crate::loadbalancer::LoadBalancerIPPool;
@@ -93,7 +93,7 @@ impl Caches {
     }
 
     /// Resolves a reference of a Gateway or a route. Crossing namespaces needs a ReferenceGrant.
-    pub(super) fn permitted(&self, kind: &str, namespace: &str, reference: &Reference) -> Result<ObjectKey, Fault> {
+    pub(super) fn permitted(&self, kind: &str, namespace: &str, reference: &Reference) -> Result<ObjectKey, Problem> {
         let key = reference.key(namespace);
         let is_source = |from: &Reference| from.is(GROUP, kind) && from.namespace.as_deref() == Some(namespace);
         let is_target =
@@ -104,29 +104,30 @@ impl Caches {
             return Ok(key);
         }
         let message = format!("no ReferenceGrant allows a {kind} in {namespace} to use {} {key}", reference.kind);
-        Err(Fault::new("RefNotPermitted", message))
+        Err(Problem::new("RefNotPermitted", message))
     }
 
     /// The certificate in a Secret, without hosts.
-    pub(super) fn certificate(&self, key: &ObjectKey) -> Result<Certificate, Fault> {
-        let fault = |why: String| Fault::new("InvalidCertificateRef", format!("Secret {key}: {why}"));
-        let missing = || fault("it does not exist, or its type is not kubernetes.io/tls".to_owned());
+    pub(super) fn certificate(&self, key: &ObjectKey) -> Result<Certificate, Problem> {
+        let problem = |why: String| Problem::new("InvalidCertificateRef", format!("Secret {key}: {why}"));
+        let missing = || problem("it does not exist, or its type is not kubernetes.io/tls".to_owned());
         let secret = self.certificates.get(key).ok_or_else(missing)?;
         let [chain, key] = ["tls.crt", "tls.key"].map(|name| {
             let bytes = secret.data.as_ref().and_then(|data| data.get(name));
             bytes.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned()).unwrap_or_default()
         });
-        certified_key(&chain, &key).map_err(fault)?;
+        certified_key(&chain, &key).map_err(problem)?;
         Ok(Certificate { hosts: Vec::new(), chain, key })
     }
 
     /// The port of a Service with this number, or else with this name.
-    pub(super) fn target(&self, key: &ObjectKey, number: Option<i32>, name: Option<&str>) -> Result<Target, Fault> {
-        let fault = |why: &str| Fault::new("BackendNotFound", format!("Service {key} {why}"));
+    pub(super) fn target(&self, key: &ObjectKey, number: Option<i32>, name: Option<&str>) -> Result<Target, Problem> {
+        let problem = |why: &str| Problem::new("BackendNotFound", format!("Service {key} {why}"));
         let service = self.services.get(key);
-        let spec = service.as_ref().and_then(|service| service.spec.as_ref()).ok_or_else(|| fault("does not exist"))?;
+        let spec =
+            service.as_ref().and_then(|service| service.spec.as_ref()).ok_or_else(|| problem("does not exist"))?;
         if spec.type_.as_deref() == Some("ExternalName") {
-            return Err(fault("has the type ExternalName, which is not supported"));
+            return Err(problem("has the type ExternalName, which is not supported"));
         }
         let is_wanted = |port: &&ServicePort| {
             matches!(port.protocol.as_deref(), None | Some("TCP"))
@@ -134,12 +135,12 @@ impl Caches {
         };
         let port = spec.ports.iter().flatten().find(is_wanted).ok_or_else(|| {
             let wanted = number.map_or_else(|| name.unwrap_or_default().to_owned(), |number| number.to_string());
-            fault(&format!("has no TCP port {wanted}"))
+            problem(&format!("has no TCP port {wanted}"))
         })?;
         let protocol = port.app_protocol.as_deref().unwrap_or_default();
         if matches!(protocol, "https" | "kubernetes.io/wss") {
             let message = format!("Service {key} has the appProtocol {protocol}, but TLS to backends is not supported");
-            return Err(Fault::new("UnsupportedProtocol", message));
+            return Err(Problem::new("UnsupportedProtocol", message));
         }
         let h2c = protocol == "kubernetes.io/h2c";
         Ok(Target { service: key.to_string(), port: port.name.clone().unwrap_or_default(), h2c })

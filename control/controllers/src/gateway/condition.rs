@@ -5,12 +5,12 @@ use serde_json::{Value, json};
 
 /// Why something is not served.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Fault {
+pub(super) struct Problem {
     pub(super) reason: &'static str,
     pub(super) message: String,
 }
 
-impl Fault {
+impl Problem {
     pub(super) fn new(reason: &'static str, message: impl Into<String>) -> Self {
         Self { reason, message: message.into() }
     }
@@ -32,9 +32,9 @@ pub(super) struct Conditions<'a> {
 
 impl Conditions<'_> {
     /// A condition that is true, with its type as the reason, unless there is a problem.
-    pub(super) fn unless(&self, kind: &str, fault: Option<&Fault>) -> Value {
-        match fault {
-            Some(fault) => self.with(kind, false, fault.reason, &fault.message),
+    pub(super) fn unless(&self, kind: &str, problem: Option<&Problem>) -> Value {
+        match problem {
+            Some(problem) => self.with(kind, false, problem.reason, &problem.message),
             None => self.with(kind, true, kind, ""),
         }
     }

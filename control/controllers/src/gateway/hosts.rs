@@ -14,7 +14,7 @@ use serde::Deserialize;
 use skep_httproute::PART_KEY;
 
 use super::caches::{Caches, rank};
-use super::condition::Fault;
+use super::condition::Problem;
 use super::ingress::class;
 use super::key::Key;
 use crate::objects::{ObjectKey, namespace};
@@ -66,7 +66,7 @@ impl Owners<'_> {
     ///
     /// # Errors
     /// Another namespace owns the host, and does not share it.
-    pub(super) fn check(&self, host: &str) -> Result<bool, Fault> {
+    pub(super) fn check(&self, host: &str) -> Result<bool, Problem> {
         let names = || [Some(host.to_owned()), wildcard(host)].into_iter().flatten();
         let served = names().find_map(|name| Some((self.served_owner(&name)?, name)));
         let claims = || names().flat_map(|name| self.claimants(&name).map(move |claimant| (claimant, name.clone())));
@@ -86,7 +86,7 @@ impl Owners<'_> {
         let message = format!(
             "the host {name} belongs to another namespace, whose Ingress can share it with the annotation {SHARED_WITH}: {own}"
         );
-        Err(Fault::new("HostNotPermitted", message))
+        Err(Problem::new("HostNotPermitted", message))
     }
 
     /// An Ingress whose part says that it owns the host, and that still has it.

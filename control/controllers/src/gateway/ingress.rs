@@ -14,7 +14,7 @@ use skep_httproute::{Backend, Listener, Match, Part, Route, Rule, Socket, ValueM
 use super::GATEWAY_CONTROLLER;
 use super::budget::{Budget, Certificates};
 use super::caches::{Caches, rank};
-use super::condition::Fault;
+use super::condition::Problem;
 use super::exposure::{self, Exposure};
 use super::hosts::{self, Owners};
 use super::key::Key;
@@ -101,14 +101,14 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey) -> Vec<Write> {
     let (budget, certificates) = Default::default();
     let owners = Owners { caches, classes: &classes, namespace: &object.namespace };
     let mut translator =
-        Translator { caches, namespace: &object.namespace, owners, faults: Vec::new(), budget, certificates };
+        Translator { caches, namespace: &object.namespace, owners, problems: Vec::new(), budget, certificates };
     let mut part = Part { rank: rank(&ingress.metadata), ..Part::default() };
     let exceeded = ingress.spec.as_ref().and_then(|spec| translator.translate(spec, &mut part).err());
     part.certificates = translator.certificates.into_used();
     let mut writes = plan_part(caches, &key, Some(&part));
-    let unassigned = exposure::refusal(caches, &Key::Ingresses).map(|why| Fault::new("AddressNotAssigned", why));
-    let faults = exceeded.into_iter().chain(translator.faults.into_iter().take(WARNINGS_MAX)).chain(unassigned);
-    writes.extend(faults.map(|fault| Write::Warning(Arc::clone(&ingress), fault)));
+    let unassigned = exposure::refusal(caches, &Key::Ingresses).map(|why| Problem::new("AddressNotAssigned", why));
+    let problems = exceeded.into_iter().chain(translator.problems.into_iter().take(WARNINGS_MAX)).chain(unassigned);
+    writes.extend(problems.map(|problem| Write::Warning(Arc::clone(&ingress), problem)));
     writes.extend(status(exposure::addresses(caches, &Key::Ingresses)));
     writes
 }
@@ -117,14 +117,14 @@ struct Translator<'a> {
     caches: &'a Caches,
     namespace: &'a str,
     owners: Owners<'a>,
-    faults: Vec<Fault>,
+    problems: Vec<Problem>,
     budget: Budget,
     certificates: Certificates,
 }
 
 impl Translator<'_> {
     /// Adds the routes to `part`, up to the first that exceeds the budget.
-    fn translate(&mut self, spec: &IngressSpec, part: &mut Part) -> Result<(), Fault> {
+    fn translate(&mut self, spec: &IngressSpec, part: &mut Part) -> Result<(), Problem> {
         let rules = spec.rules.as_deref().unwrap_or_default();
         // The default backend and certificates without hosts are for the hosts of this Ingress.
         let mut hosts: BTreeSet<String> = rules.iter().map(|rule| rule.host.clone().unwrap_or_default()).collect();
@@ -135,7 +135,7 @@ impl Translator<'_> {
         let hosts = Vec::from_iter(hosts);
         // First, so that no route is served without its certificate.
         for (index, tls) in spec.tls.iter().flatten().enumerate() {
-            self.tls(tls, &hosts).map_err(|fault| fault.at(format!("spec.tls[{index}]")))?;
+            self.tls(tls, &hosts).map_err(|problem| problem.at(format!("spec.tls[{index}]")))?;
         }
         let route = |hostnames, rules| Route {
             listeners: [false, true].map(listener).into(),
@@ -150,12 +150,12 @@ impl Translator<'_> {
             }
             let paths = rule.http.iter().flat_map(|http| &http.paths).filter_map(|path| self.rule(path)).collect();
             let route = route(vec![host], paths);
-            self.budget.spend(&route).map_err(|fault| fault.at(format!("spec.rules[{index}]")))?;
+            self.budget.spend(&route).map_err(|problem| problem.at(format!("spec.rules[{index}]")))?;
             part.routes.push(route);
         }
         if let Some(backend) = &spec.default_backend {
             let route = route(hosts, vec![Rule { backends: self.backend(backend), ..Rule::default() }]);
-            self.budget.spend(&route).map_err(|fault| fault.at("spec.defaultBackend"))?;
+            self.budget.spend(&route).map_err(|problem| problem.at("spec.defaultBackend"))?;
             part.routes.push(route);
         }
         Ok(())
@@ -164,13 +164,13 @@ impl Translator<'_> {
     /// Whether the namespace owns a host. Records a problem and returns `None` if it may not use
     /// it.
     fn permit(&mut self, host: &str) -> Option<bool> {
-        self.owners.check(host).map_err(|fault| self.faults.push(fault)).ok()
+        self.owners.check(host).map_err(|problem| self.problems.push(problem)).ok()
     }
 
     /// Fails only if the budget is exhausted.
-    fn tls(&mut self, tls: &IngressTLS, all_hosts: &[String]) -> Result<(), Fault> {
+    fn tls(&mut self, tls: &IngressTLS, all_hosts: &[String]) -> Result<(), Problem> {
         let message = "spec.tls: secretName is required, as there is no default certificate";
-        let secret = tls.secret_name.as_ref().ok_or_else(|| Fault::new("InvalidCertificateRef", message));
+        let secret = tls.secret_name.as_ref().ok_or_else(|| Problem::new("InvalidCertificateRef", message));
         let secret = secret.map(|name| ObjectKey::new(self.namespace, name));
         match secret.and_then(|secret| self.certificates.load(self.caches, &mut self.budget, &secret)) {
             Ok(number) => {
@@ -186,8 +186,8 @@ impl Translator<'_> {
                     self.certificates.serve(&mut self.budget, number, (listener(true).socket, host.clone()))?;
                 }
             }
-            Err(fault) if self.budget.is_spent() => return Err(fault),
-            Err(fault) => self.faults.push(fault),
+            Err(problem) if self.budget.is_spent() => return Err(problem),
+            Err(problem) => self.problems.push(problem),
         }
         Ok(())
     }
@@ -198,16 +198,21 @@ impl Translator<'_> {
         let matched = Some(ValueMatch { r#type: kind.to_owned(), value, name: String::new() });
         let matches = vec![Match { path: matched, ..Match::default() }];
         let rule = Rule { matches, backends: self.backend(&path.backend), ..Rule::default() };
-        rule.check().map_err(|why| self.faults.push(Fault::new("UnsupportedValue", why))).ok().map(|()| rule)
+        rule.check().map_err(|why| self.problems.push(Problem::new("UnsupportedValue", why))).ok().map(|()| rule)
     }
 
     fn backend(&mut self, backend: &IngressBackend) -> Vec<Backend> {
-        let service = backend.service.as_ref().ok_or_else(|| Fault::new("InvalidKind", "a backend must be a Service"));
+        let service =
+            backend.service.as_ref().ok_or_else(|| Problem::new("InvalidKind", "a backend must be a Service"));
         let target = service.and_then(|service| {
             let port = service.port.clone().unwrap_or_default();
             let number = port.number.filter(|number| *number != 0);
             self.caches.target(&ObjectKey::new(self.namespace, &service.name), number, port.name.as_deref())
         });
-        vec![Backend { weight: 1, target: target.map_err(|fault| self.faults.push(fault)).ok(), filters: Vec::new() }]
+        vec![Backend {
+            weight: 1,
+            target: target.map_err(|problem| self.problems.push(problem)).ok(),
+            filters: Vec::new(),
+        }]
     }
 }

@@ -6,33 +6,33 @@ use skep_kubernetes::selector;
 use super::api::{GROUP, Gateway, HTTPRoute, Listener, Reference};
 use super::budget::{Budget, Certificates};
 use super::caches::Caches;
-use super::condition::Fault;
+use super::condition::Problem;
 use crate::objects::{ObjectKey, namespace};
 
 /// A listener's validation result, by condition type.
 pub(super) struct Checked {
-    pub(super) unaccepted: Option<Fault>,
-    pub(super) conflict: Option<Fault>,
-    pub(super) unresolved: Option<Fault>,
+    pub(super) unaccepted: Option<Problem>,
+    pub(super) conflict: Option<Problem>,
+    pub(super) unresolved: Option<Problem>,
     /// `None` if it is not opened.
     pub(super) open: Option<skep_httproute::Listener>,
 }
 
 /// Why a whole Gateway is not served.
-pub(super) fn refusal(caches: &Caches, gateway: &Gateway) -> Option<Fault> {
+pub(super) fn refusal(caches: &Caches, gateway: &Gateway) -> Option<Problem> {
     let spec = &gateway.spec;
     let class_has_parameters = caches.own_class(&spec.gateway_class_name)?.spec.parameters_ref.is_some();
     if class_has_parameters || spec.infrastructure.parameters_ref.is_some() {
-        return Some(Fault::new("InvalidParameters", "neither a Gateway nor its class can have a parametersRef"));
+        return Some(Problem::new("InvalidParameters", "neither a Gateway nor its class can have a parametersRef"));
     }
     if !spec.tls.is_empty() {
-        return Some(Fault::new(
+        return Some(Problem::new(
             "Invalid",
             "spec.tls: client certificate validation and backend TLS are not supported",
         ));
     }
     let other = spec.addresses.iter().position(|address| address.r#type != "IPAddress")?;
-    Some(Fault::new("UnsupportedAddress", format!("spec.addresses[{other}].type must be IPAddress")))
+    Some(Problem::new("UnsupportedAddress", format!("spec.addresses[{other}].type must be IPAddress")))
 }
 
 fn is_http(listener: &Listener) -> bool {
@@ -57,14 +57,14 @@ pub(super) fn check(
     tls: &mut (Budget, Certificates),
 ) -> Checked {
     let unaccepted = (!is_http(listener))
-        .then(|| Fault::new("UnsupportedProtocol", "the protocol must be HTTP, or HTTPS with the mode Terminate"));
+        .then(|| Problem::new("UnsupportedProtocol", "the protocol must be HTTP, or HTTPS with the mode Terminate"));
     let others = gateway.spec.listeners.iter().filter(|other| other.name != listener.name);
     let mut rivals = others.filter(|other| other.port == listener.port && is_http(other) && is_http(listener));
     let conflict = rivals.find_map(|other| {
         let message = |what| format!("the listener {} has the same port and {what}", other.name);
         match (other.protocol == listener.protocol, other.hostname == listener.hostname) {
-            (false, _) => Some(Fault::new("ProtocolConflict", message("another protocol"))),
-            (true, true) => Some(Fault::new("HostnameConflict", message("hostname"))),
+            (false, _) => Some(Problem::new("ProtocolConflict", message("another protocol"))),
+            (true, true) => Some(Problem::new("HostnameConflict", message("hostname"))),
             (true, false) => None,
         }
     });
@@ -74,7 +74,7 @@ pub(super) fn check(
     let serve = |number| certificates.serve(budget, number, (own.socket.clone(), own.hostname.clone()));
     let found = loaded.and_then(|numbers| numbers.into_iter().filter(|_| conflict.is_none()).try_for_each(serve));
     let other_kind = listener.allowed_routes.kinds.iter().find(|kind| !kind.is(GROUP, "HTTPRoute")).map(|kind| {
-        Fault::new(
+        Problem::new(
             "InvalidRouteKinds",
             format!("allowedRoutes.kinds has {}, but only HTTPRoute is supported", kind.kind),
         )
@@ -92,8 +92,8 @@ fn load(
     gateway: &Gateway,
     listener: &Listener,
     (budget, certificates): &mut (Budget, Certificates),
-) -> Result<Vec<usize>, Fault> {
-    let invalid = || Fault::new("InvalidCertificateRef", "tls.certificateRefs must name one or more Secrets");
+) -> Result<Vec<usize>, Problem> {
+    let invalid = || Problem::new("InvalidCertificateRef", "tls.certificateRefs must name one or more Secrets");
     let references = &listener.tls.certificate_refs;
     if references.is_empty() || references.iter().any(|reference| !reference.is("", "Secret")) {
         return Err(invalid());
@@ -109,7 +109,7 @@ pub(super) fn attach<'a>(
     gateway: &'a Gateway,
     route: &HTTPRoute,
     parent: &Reference,
-) -> Result<Vec<&'a Listener>, Fault> {
+) -> Result<Vec<&'a Listener>, Problem> {
     let is_named = |listener: &Listener| {
         parent.section_name.as_ref().is_none_or(|name| *name == listener.name)
             && parent.port.is_none_or(|port| port == listener.port)
@@ -140,7 +140,7 @@ pub(super) fn attach<'a>(
     for (keeps, reason, message) in steps {
         listeners.retain(|listener| keeps(listener));
         if listeners.is_empty() {
-            return Err(Fault::new(reason, message));
+            return Err(Problem::new(reason, message));
         }
     }
     Ok(listeners)

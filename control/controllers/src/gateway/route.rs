@@ -9,7 +9,7 @@ use skep_httproute::{Backend, Filter, Match, Part, Route, Rule, Target};
 use super::api::{GROUP, HTTPRoute, Reference, RouteRule};
 use super::budget::Budget;
 use super::caches::{Caches, rank};
-use super::condition::{Conditions, Fault, items};
+use super::condition::{Conditions, Problem, items};
 use super::key::Key;
 use super::write::{Write, changed, plan_part};
 use super::{GATEWAY_CONTROLLER, listeners};
@@ -38,13 +38,13 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey, now: Timestamp) -> Vec<W
     let Some(route) = caches.routes.get(object) else { return plan_part(caches, &key, None) };
     let (mut unresolved, mut budget) = (Vec::new(), Budget::default());
     let rules = route.spec.rules.iter().enumerate().map(|(index, rule)| {
-        let at = |fault: Fault| Fault::new(fault.reason, format!("spec.rules[{index}].{}", fault.message));
-        let rule = translate(caches, &object.namespace, rule, &mut |fault| unresolved.push(at(fault)));
-        let rule = rule.map_err(|why| at(Fault::new("UnsupportedValue", why)))?;
-        budget.spend(&rule).map(|()| rule).map_err(|fault| fault.at(format!("spec.rules[{index}]")))
+        let at = |problem: Problem| Problem::new(problem.reason, format!("spec.rules[{index}].{}", problem.message));
+        let rule = translate(caches, &object.namespace, rule, &mut |problem| unresolved.push(at(problem)));
+        let rule = rule.map_err(|why| at(Problem::new("UnsupportedValue", why)))?;
+        budget.spend(&rule).map(|()| rule).map_err(|problem| problem.at(format!("spec.rules[{index}]")))
     });
     let mut dropped = Vec::new();
-    let rules: Vec<Rule> = rules.filter_map(|rule| rule.map_err(|fault| dropped.push(fault)).ok()).collect();
+    let rules: Vec<Rule> = rules.filter_map(|rule| rule.map_err(|problem| dropped.push(problem)).ok()).collect();
     let unserved = dropped.first().filter(|_| rules.is_empty());
     let (mut attached, mut own) = (Vec::new(), Vec::new());
     for parent in parents(&route) {
@@ -59,8 +59,8 @@ pub(super) fn plan(caches: &Caches, object: &ObjectKey, now: Timestamp) -> Vec<W
         let held = items(&route.status["parents"]).find(|held| is_own(held) && held["parentRef"] == reference);
         let conditions = Conditions { held: held.unwrap_or(&Value::Null), generation: route.metadata.generation, now };
         let refusal = taken.as_ref().err().or(unserved);
-        let partly = dropped.first().filter(|_| refusal.is_none()).map(|fault| {
-            conditions.with(PARTIALLY_INVALID, true, fault.reason, &format!("Dropped Rule: {}", fault.message))
+        let partly = dropped.first().filter(|_| refusal.is_none()).map(|problem| {
+            conditions.with(PARTIALLY_INVALID, true, problem.reason, &format!("Dropped Rule: {}", problem.message))
         });
         let mut conditions = conditions
             .list(vec![conditions.unless("Accepted", refusal), conditions.unless("ResolvedRefs", unresolved.first())]);
@@ -99,14 +99,14 @@ fn translate(
     caches: &Caches,
     namespace: &str,
     rule: &RouteRule,
-    unresolved: &mut dyn FnMut(Fault),
+    unresolved: &mut dyn FnMut(Problem),
 ) -> Result<Rule, String> {
     let matches = if rule.matches.is_empty() { vec![Match::default()] } else { rule.matches.clone() };
     let mut translated = Rule { matches, ..Rule::default() };
     let mut filters = rule.filters.iter().chain(rule.backend_refs.iter().flat_map(|backend| &backend.filters));
     if filters.any(|filter: &Filter| filter.r#type == "ExtensionRef") {
         // The filter may protect the backends, so it is not skipped.
-        unresolved(Fault::new("InvalidKind", "filters: extensionRef is not supported"));
+        unresolved(Problem::new("InvalidKind", "filters: extensionRef is not supported"));
         return translated.check().map(|()| translated);
     }
     for (index, backend) in rule.backend_refs.iter().enumerate() {
@@ -127,11 +127,11 @@ fn translate(
     translated.check().map(|()| translated)
 }
 
-fn target(caches: &Caches, namespace: &str, backend: &Reference) -> Result<Target, Fault> {
+fn target(caches: &Caches, namespace: &str, backend: &Reference) -> Result<Target, Problem> {
     if !backend.is("", "Service") {
-        return Err(Fault::new("InvalidKind", format!("the kind is {}, but must be Service", backend.kind)));
+        return Err(Problem::new("InvalidKind", format!("the kind is {}, but must be Service", backend.kind)));
     }
     let service = caches.permitted("HTTPRoute", namespace, backend)?;
-    let port = backend.port.ok_or_else(|| Fault::new("BackendNotFound", "port is required"))?;
+    let port = backend.port.ok_or_else(|| Problem::new("BackendNotFound", "port is required"))?;
     caches.target(&service, Some(port.into()), None)
 }

@@ -126,8 +126,8 @@ impl Controller {
             Write::GatewayStatus(gateway, status) => set_status(&caches.gateways, gateway, status).await,
             Write::RouteStatus(route, status) => set_status(&caches.routes, route, status).await,
             Write::IngressStatus(ingress, status) => set_status(&caches.ingresses, ingress, status).await,
-            Write::Warning(ingress, fault) => {
-                warning(&self.recorder, reference(ingress.as_ref()), fault.reason, fault.message.clone());
+            Write::Warning(ingress, problem) => {
+                warning(&self.recorder, reference(ingress.as_ref()), problem.reason, problem.message.clone());
                 Ok(())
             }
         }

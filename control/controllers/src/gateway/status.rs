@@ -10,7 +10,7 @@ use skep_httproute::Part;
 
 use super::api::{GROUP, Gateway};
 use super::caches::{Caches, rank};
-use super::condition::{Conditions, Fault, items};
+use super::condition::{Conditions, Problem, items};
 use super::exposure::{self, Exposure};
 use super::key::Key;
 use super::listeners::{self, Checked};
@@ -51,8 +51,8 @@ const FEATURES: [&str; 24] = [
 pub(super) fn plan_class(caches: &Caches, name: &str, now: Timestamp) -> Option<Write> {
     let class = caches.own_class(name)?;
     let conditions = Conditions { held: &class.status, generation: class.metadata.generation, now };
-    let fault = Fault::new("InvalidParameters", "spec.parametersRef is not supported");
-    let accepted = conditions.unless("Accepted", class.spec.parameters_ref.is_some().then_some(&fault));
+    let problem = Problem::new("InvalidParameters", "spec.parametersRef is not supported");
+    let accepted = conditions.unless("Accepted", class.spec.parameters_ref.is_some().then_some(&problem));
     let mut status = changed(&class.status, json!({"conditions": conditions.list(vec![accepted])}))?;
     // Not compared, since older CRDs drop the field.
     status["supportedFeatures"] = FEATURES.iter().map(|name| json!({"name": name})).collect();
@@ -111,7 +111,7 @@ fn attached_routes<'a>(caches: &Caches, gateway: &'a Gateway) -> BTreeMap<&'a st
     counts
 }
 
-fn address_fault(caches: &Caches, key: &Key, gateway: &Gateway, addresses: &[String]) -> Option<Fault> {
+fn address_problem(caches: &Caches, key: &Key, gateway: &Gateway, addresses: &[String]) -> Option<Problem> {
     let has = |wanted: &&str| wanted.parse::<IpAddr>().is_ok_and(|ip| addresses.contains(&ip.to_string()));
     let (reason, what) = match requested_addresses(gateway).into_iter().find(|wanted| !has(wanted)) {
         Some(missing) => ("AddressNotUsable", format!("did not get the address {missing}")),
@@ -119,14 +119,14 @@ fn address_fault(caches: &Caches, key: &Key, gateway: &Gateway, addresses: &[Str
         None => return None,
     };
     let why = exposure::refusal(caches, key).unwrap_or_else(|| "it needs a LoadBalancerIPPool or a cloud".to_owned());
-    Some(Fault::new(reason, format!("the Service {} {what}: {why}", exposure::service_key(key))))
+    Some(Problem::new(reason, format!("the Service {} {what}: {why}", exposure::service_key(key))))
 }
 
 fn status(
     caches: &Caches,
     key: &Key,
     gateway: &Gateway,
-    refusal: Option<Fault>,
+    refusal: Option<Problem>,
     checked: &[Checked],
     now: Timestamp,
 ) -> Value {
@@ -137,14 +137,14 @@ fn status(
         let conditions = Conditions { held: held.unwrap_or(&Value::Null), generation, now };
         let unprogrammed = match &one.open {
             Some(open) if exposure::is_served(caches, &open.socket) => None,
-            Some(_) => Some(pending.insert(Fault::new("Pending", "no proxy is listening yet")).clone()),
+            Some(_) => Some(pending.insert(Problem::new("Pending", "no proxy is listening yet")).clone()),
             None => {
                 invalid.push(listener.name.as_str());
-                Some(Fault::new("Invalid", "the listener or its Gateway is not valid"))
+                Some(Problem::new("Invalid", "the listener or its Gateway is not valid"))
             }
         };
         let conflicted = match &one.conflict {
-            Some(fault) => conditions.with("Conflicted", true, fault.reason, &fault.message),
+            Some(problem) => conditions.with("Conflicted", true, problem.reason, &problem.message),
             None => conditions.with("Conflicted", false, "NoConflicts", ""),
         };
         let kind = listeners::takes_http_routes(listener).then(|| json!({"group": GROUP, "kind": "HTTPRoute"}));
@@ -169,8 +169,8 @@ fn status(
         refusal => conditions.unless("Accepted", refusal.as_ref()),
     };
     let addresses = exposure::addresses(caches, key);
-    let closed = (!is_open).then(|| Fault::new("Invalid", "no listener is open"));
-    let unprogrammed = closed.or(pending).or_else(|| address_fault(caches, key, gateway, &addresses));
+    let closed = (!is_open).then(|| Problem::new("Invalid", "no listener is open"));
+    let unprogrammed = closed.or(pending).or_else(|| address_problem(caches, key, gateway, &addresses));
     let kind = |address: &str| if address.parse::<IpAddr>().is_ok() { "IPAddress" } else { "Hostname" };
     json!({
         "addresses": addresses.iter().take(16).map(|it| json!({"type": kind(it), "value": it})).collect::<Value>(),

@@ -171,7 +171,7 @@ fn translated(caches: &Caches, spec: &Value) -> (Part, Vec<String>) {
                 assert!(json.len() < 1 << 20, "it must fit into a Secret");
                 part = Some(serde_json::from_slice(json).unwrap());
             }
-            Write::Warning(_, fault) if fault.reason != "AddressNotAssigned" => warnings.push(fault.message),
+            Write::Warning(_, problem) if problem.reason != "AddressNotAssigned" => warnings.push(problem.message),
             _ => {}
         }
     }

@@ -13,7 +13,7 @@ use skep_httproute::{NAMESPACE, PART_KEY, Part};
 
 use super::api::{Gateway, GatewayClass, HTTPRoute};
 use super::caches::Caches;
-use super::condition::Fault;
+use super::condition::Problem;
 use super::key::Key;
 use crate::objects::ObjectKey;
 
@@ -31,7 +31,7 @@ pub(super) enum Write {
     RouteStatus(Arc<HTTPRoute>, Value),
     IngressStatus(Arc<Ingress>, Value),
     /// An event, since an Ingress has no conditions.
-    Warning(Arc<Ingress>, Fault),
+    Warning(Arc<Ingress>, Problem),
 }
 
 pub(super) enum Change<K> {

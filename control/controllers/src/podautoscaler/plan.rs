@@ -30,7 +30,7 @@ pub(super) struct Observed {
     pub(super) scale: Result<Scale, String>,
     /// The pods that the scale selects, and each metric's value, in spec order. `None` if the
     /// replica count does not depend on metrics.
-    pub(super) measured: Option<Result<Measured, Fault>>,
+    pub(super) measured: Option<Result<Measured, Failure>>,
     pub(super) history: History,
     pub(super) now: Timestamp,
 }
@@ -49,7 +49,7 @@ pub(super) enum Reading {
 }
 
 /// A failure, as the reason and the message of a condition.
-pub(super) type Fault = (&'static str, String);
+pub(super) type Failure = (&'static str, String);
 
 #[derive(Clone)]
 pub(super) struct Plan {
@@ -93,7 +93,8 @@ pub(super) fn plan(observed: &Observed) -> Plan {
             let proposed = measured.as_ref().map_err(Clone::clone).and_then(|measured| {
                 let proposal = propose(&limits, scale, measured);
                 plan.status.current_metrics = Some(proposal.statuses);
-                plan.events.extend(proposal.faults.into_iter().map(|(reason, why)| (EventType::Warning, reason, why)));
+                plan.events
+                    .extend(proposal.failures.into_iter().map(|(reason, why)| (EventType::Warning, reason, why)));
                 proposal.outcome
             });
             match proposed {
@@ -166,16 +167,16 @@ impl Plan {
 struct Proposals {
     statuses: Vec<MetricStatus>,
     /// One for each unavailable metric.
-    faults: Vec<Fault>,
+    failures: Vec<Failure>,
     /// The highest replica count that a metric proposes, and the metric's name.
-    outcome: Result<(i32, String), Fault>,
+    outcome: Result<(i32, String), Failure>,
 }
 
 /// Evaluates each metric. An unavailable metric prevents scaling down.
 fn propose(limits: &Limits<'_>, scale: &Scale, measured: &Measured) -> Proposals {
     let mut statuses = Vec::new();
     let mut best: Option<(i32, String)> = None;
-    let mut faults: Vec<Fault> = Vec::new();
+    let mut failures: Vec<Failure> = Vec::new();
     let specs = limits.spec.metrics.iter().flatten();
     for (spec, reading) in specs.zip(&measured.metrics) {
         let metric = Metric { spec, limits, scale, pods: &measured.pods };
@@ -188,12 +189,12 @@ fn propose(limits: &Limits<'_>, scale: &Scale, measured: &Measured) -> Proposals
             }
             Err(why) => {
                 statuses.push(MetricStatus::default());
-                faults.push(metric.fault(&why));
+                failures.push(metric.failure(&why));
             }
         }
     }
-    let count = faults.len();
-    let first = faults.first().cloned();
+    let count = failures.len();
+    let first = failures.first().cloned();
     let outcome = match (best, first) {
         (Some(best), None) => Ok(best),
         (Some(best), Some(_)) if best.0 >= limits.current => Ok(best),
@@ -203,7 +204,7 @@ fn propose(limits: &Limits<'_>, scale: &Scale, measured: &Measured) -> Proposals
         }
         (None, None) => Err(("InvalidMetricSourceType", "no metrics specified".to_owned())),
     };
-    Proposals { statuses, faults, outcome }
+    Proposals { statuses, failures, outcome }
 }
 
 struct Metric<'a> {
@@ -235,7 +236,7 @@ impl Metric<'_> {
         }
     }
 
-    fn fault(&self, why: &str) -> Fault {
+    fn failure(&self, why: &str) -> Failure {
         let (reason, what) = if let Some(held) = &self.spec.resource {
             let what = if held.target.average_utilization.is_some() { "utilization" } else { "usage" };
             ("FailedGetResourceMetric", format!("failed to get {} {what}", held.name))
@@ -342,7 +343,13 @@ fn average(proposal: Proposal) -> MetricValueStatus {
 }
 
 /// Sets a condition. Its time changes with its status.
-fn set(status: &mut HorizontalPodAutoscalerStatus, kind: &str, holds: bool, (reason, message): Fault, now: Timestamp) {
+fn set(
+    status: &mut HorizontalPodAutoscalerStatus,
+    kind: &str,
+    holds: bool,
+    (reason, message): Failure,
+    now: Timestamp,
+) {
     let conditions = status.conditions.get_or_insert_default();
     let state = if holds { "True" } else { "False" };
     let position = conditions.iter().position(|held| held.type_ == kind);

@@ -13,7 +13,7 @@ use skep_registry::LabelSelector;
 
 use super::behavior::History;
 use super::metrics::Metrics;
-use super::plan::{self, Fault, Measured, Observed, Plan};
+use super::plan::{self, Failure, Measured, Observed, Plan};
 use crate::context::{Context, now};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, namespace};
@@ -157,7 +157,7 @@ impl Controller {
         key: &ObjectKey,
         autoscaler: &HorizontalPodAutoscaler,
         scale: &Scale,
-    ) -> Result<Measured, Fault> {
+    ) -> Result<Measured, Failure> {
         let text = scale.status.as_ref().and_then(|status| status.selector.as_deref()).unwrap_or_default();
         if text.is_empty() {
             return Err(("InvalidSelector", "the HPA target's scale is missing a selector".to_owned()));

@@ -55,7 +55,7 @@ struct Claims {
     /// An allocated claim whose devices block the pod, and that no other pod uses.
     obstacle: OnceLock<Arc<ResourceClaim>>,
     /// A selector failed on some node. The pod gets no node, so that the error is noticed.
-    fault: OnceLock<String>,
+    problem: OnceLock<String>,
 }
 
 type Observed = Result<Claims, Refusal>;
@@ -149,9 +149,9 @@ impl DynamicResources {
             )));
         }
         let allocator = Arc::new(Allocator::new(&books.inventory, pending).map_err(refusal)?);
-        let (extended, obstacle, fault) = Default::default();
+        let (extended, obstacle, problem) = Default::default();
         let provided = if self.extended_claim(pod).is_some() { Provided::new() } else { provided };
-        let claims = Claims { allocated, allocator, provided, extended, obstacle, fault };
+        let claims = Claims { allocated, allocator, provided, extended, obstacle, problem };
         if let Some(failed) = claims.allocated.iter().find(|claim| bind::readiness(claim).is_err()) {
             claims.note_obstacle(failed, pod);
         }
@@ -173,7 +173,7 @@ impl DynamicResources {
         }
         allocator.allocate(&self.0.read().inventory, node).map(drop).map_err(|error| {
             if let Error::Selector(why) = &error {
-                claims.fault.get_or_init(|| why.clone());
+                claims.problem.get_or_init(|| why.clone());
             }
             refusal(error)
         })
@@ -245,8 +245,8 @@ impl Plugin for DynamicResources {
 
     fn reserve(&self, pod: &PodInfo, state: &mut CycleState, info: &NodeInfo) -> Result<(), String> {
         let (Some(claims), Some(node)) = (observed(state), &info.node) else { return Ok(()) };
-        if let Some(fault) = claims.fault.get() {
-            return Err(fault.clone());
+        if let Some(problem) = claims.problem.get() {
+            return Err(problem.clone());
         }
         let allocator = self.allocator_on(claims, pod, info).map_err(|error| error.to_string())?;
         let chosen = self.0.reserve(&allocator, node).map_err(|error| error.to_string())?;

@@ -68,14 +68,14 @@ pub(super) fn make(args: &Args, handle: &Handle) -> Made {
     for (index, constraint) in defaults.iter().enumerate() {
         let field = format!("defaultConstraints[{index}]");
         within(&format!("{field}.maxSkew"), constraint.max_skew, 1..=i32::MAX)?;
-        let fault = match constraint {
+        let problem = match constraint {
             _ if defaulting == Defaulting::System => ": needs defaultingType: List",
             _ if constraint.topology_key.is_empty() => ".topologyKey: must not be empty",
             _ if constraint.label_selector.is_some() => ".labelSelector: must not be set; each pod has its own",
             _ if [HARD, SOFT].contains(&constraint.when_unsatisfiable.as_str()) => continue,
             _ => ".whenUnsatisfiable: must be DoNotSchedule or ScheduleAnyway",
         };
-        return Err(format!("{field}{fault}"));
+        return Err(format!("{field}{problem}"));
     }
     if defaulting == Defaulting::System {
         defaults.extend(SYSTEM_DEFAULTS.map(|(key, max_skew)| TopologySpreadConstraint {

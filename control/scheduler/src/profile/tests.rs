@@ -64,7 +64,7 @@ fn an_error_names_its_field() {
     ] {
         let profiles =
             |config| Profile::all(&config, &default_plugins(), &Handle::default()).map_err(|e| e.to_string());
-        let fault = config(&fields).and_then(profiles).err().unwrap_or_default();
-        assert!(fault.contains(expected), "{fields}: {fault}");
+        let problem = config(&fields).and_then(profiles).err().unwrap_or_default();
+        assert!(problem.contains(expected), "{fields}: {problem}");
     }
 }

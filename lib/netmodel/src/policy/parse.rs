@@ -32,12 +32,12 @@ pub(crate) struct PolicyRule {
 }
 
 /// Collects problems of a policy.
-struct Faults<'a> {
+struct Reporter<'a> {
     name: &'a ObjectName,
     problems: &'a mut Vec<Problem>,
 }
 
-impl Faults<'_> {
+impl Reporter<'_> {
     fn add(&mut self, field: String, value: &str) {
         self.problems.push(Problem::new("NetworkPolicy", self.name, field, value));
     }
@@ -45,9 +45,9 @@ impl Faults<'_> {
 
 /// Decodes a policy. Invalid parts allow nothing. `None` if its pod selector is invalid.
 pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Vec<Problem>) -> Option<Policy> {
-    let mut faults = Faults { name, problems };
+    let mut reporter = Reporter { name, problems };
     let spec = policy.spec.as_ref()?;
-    let pods = selector(spec.pod_selector.as_ref(), "spec.podSelector", &mut faults)?.unwrap_or_default();
+    let pods = selector(spec.pod_selector.as_ref(), "spec.podSelector", &mut reporter)?.unwrap_or_default();
     let (ingress, egress) = (spec.ingress.as_deref().unwrap_or_default(), spec.egress.as_deref().unwrap_or_default());
     let enforced = match spec.policy_types.as_deref() {
         None | Some([]) => Enforcement { ingress: true, egress: !egress.is_empty() },
@@ -59,16 +59,16 @@ pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Ve
     let mut parsed = Policy { pods, enforced, ingress: Vec::new(), egress: Vec::new() };
     for (index, rule) in ingress.iter().enumerate().filter(|_| enforced.ingress) {
         let at = format!("spec.ingress[{index}]");
-        let peers = peers(rule.from.as_deref(), &format!("{at}.from"), &mut faults);
-        let mut rule = ports(rule.ports.as_deref(), &at, &mut faults);
+        let peers = peers(rule.from.as_deref(), &format!("{at}.from"), &mut reporter);
+        let mut rule = ports(rule.ports.as_deref(), &at, &mut reporter);
         rule.named_peers.clone_from(&peers);
         rule.peers = peers;
         parsed.ingress.push(rule);
     }
     for (index, rule) in egress.iter().enumerate().filter(|_| enforced.egress) {
         let at = format!("spec.egress[{index}]");
-        let peers = peers(rule.to.as_deref(), &format!("{at}.to"), &mut faults);
-        let mut rule = ports(rule.ports.as_deref(), &at, &mut faults);
+        let peers = peers(rule.to.as_deref(), &format!("{at}.to"), &mut reporter);
+        let mut rule = ports(rule.ports.as_deref(), &at, &mut reporter);
         if !rule.named.is_empty() {
             rule.named_peers = peers.iter().filter_map(Peer::by_identity).collect();
         }
@@ -82,66 +82,66 @@ pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Ve
 fn selector(
     selector: Option<&k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector>,
     field: &str,
-    faults: &mut Faults<'_>,
+    reporter: &mut Reporter<'_>,
 ) -> Option<Option<Selector>> {
     let Some(selector) = selector else { return Some(None) };
     let parsed = Selector::parse(selector);
     if parsed.is_none() {
-        faults.add(format!("{field}.matchExpressions"), "operator");
+        reporter.add(format!("{field}.matchExpressions"), "operator");
     }
     parsed.map(Some)
 }
 
 /// A missing or empty list means all peers.
-fn peers(list: Option<&[NetworkPolicyPeer]>, field: &str, faults: &mut Faults<'_>) -> Vec<Peer> {
+fn peers(list: Option<&[NetworkPolicyPeer]>, field: &str, reporter: &mut Reporter<'_>) -> Vec<Peer> {
     match list {
         None | Some([]) => vec![Peer::Anyone],
         Some(list) => {
-            let parse = |(index, one)| peer(one, &format!("{field}[{index}]"), faults);
+            let parse = |(index, one)| peer(one, &format!("{field}[{index}]"), reporter);
             list.iter().enumerate().filter_map(parse).collect()
         }
     }
 }
 
-fn peer(peer: &NetworkPolicyPeer, field: &str, faults: &mut Faults<'_>) -> Option<Peer> {
+fn peer(peer: &NetworkPolicyPeer, field: &str, reporter: &mut Reporter<'_>) -> Option<Peer> {
     if let Some(block) = &peer.ip_block {
-        let cidr = net(&block.cidr, || format!("{field}.ipBlock.cidr"), faults)?;
+        let cidr = net(&block.cidr, || format!("{field}.ipBlock.cidr"), reporter)?;
         let mut except = Vec::new();
         for (index, text) in block.except.iter().flatten().enumerate() {
             // An invalid exception drops the whole peer, to fail closed.
-            except.push(net(text, || format!("{field}.ipBlock.except[{index}]"), faults)?);
+            except.push(net(text, || format!("{field}.ipBlock.except[{index}]"), reporter)?);
         }
         except.sort_unstable();
         except.dedup();
         return Some(Peer::Group(GroupKey::Block { cidr, except }));
     }
-    let namespaces = selector(peer.namespace_selector.as_ref(), &format!("{field}.namespaceSelector"), faults)?;
-    let pods = selector(peer.pod_selector.as_ref(), &format!("{field}.podSelector"), faults)?;
+    let namespaces = selector(peer.namespace_selector.as_ref(), &format!("{field}.namespaceSelector"), reporter)?;
+    let pods = selector(peer.pod_selector.as_ref(), &format!("{field}.podSelector"), reporter)?;
     if namespaces.is_none() && pods.is_none() {
-        faults.add(field.to_owned(), "");
+        reporter.add(field.to_owned(), "");
         return None;
     }
     let pods = pods.unwrap_or_default();
     Some(match (namespaces, pods.is_empty()) {
         (Some(namespaces), true) if namespaces.is_empty() => Peer::AnyPod,
         (Some(namespaces), true) => Peer::Group(GroupKey::Namespaces(namespaces)),
-        (None, true) => Peer::Group(GroupKey::Namespace(faults.name.namespace.clone())),
+        (None, true) => Peer::Group(GroupKey::Namespace(reporter.name.namespace.clone())),
         (Some(namespaces), false) => Peer::Group(GroupKey::Pods { scope: Scope::Selected(namespaces), pods }),
-        (None, false) => Peer::Group(GroupKey::Pods { scope: Scope::Own(faults.name.namespace.clone()), pods }),
+        (None, false) => Peer::Group(GroupKey::Pods { scope: Scope::Own(reporter.name.namespace.clone()), pods }),
     })
 }
 
 /// The network, without bits after its prefix.
-fn net(text: &str, field: impl FnOnce() -> String, faults: &mut Faults<'_>) -> Option<IpNet> {
+fn net(text: &str, field: impl FnOnce() -> String, reporter: &mut Reporter<'_>) -> Option<IpNet> {
     let parsed = text.parse::<IpNet>().ok().map(|net| net.trunc());
     if parsed.is_none() {
-        faults.add(field(), text);
+        reporter.add(field(), text);
     }
     parsed
 }
 
 /// The ports of a rule. A missing or empty list means all ports of all protocols.
-fn ports(list: Option<&[NetworkPolicyPort]>, at: &str, faults: &mut Faults<'_>) -> PolicyRule {
+fn ports(list: Option<&[NetworkPolicyPort]>, at: &str, reporter: &mut Reporter<'_>) -> PolicyRule {
     let mut rule = PolicyRule::default();
     let Some(list) = list.filter(|list| !list.is_empty()) else {
         rule.blocks.push(Ports::ANY);
@@ -150,7 +150,7 @@ fn ports(list: Option<&[NetworkPolicyPort]>, at: &str, faults: &mut Faults<'_>) 
     for (index, port) in list.iter().enumerate() {
         let field = |name: &str| format!("{at}.ports[{index}].{name}");
         let Some(proto) = proto_number(port.protocol.as_deref()) else {
-            faults.add(field("protocol"), port.protocol.as_deref().unwrap_or_default());
+            reporter.add(field("protocol"), port.protocol.as_deref().unwrap_or_default());
             continue;
         };
         match &port.port {
@@ -160,7 +160,7 @@ fn ports(list: Option<&[NetworkPolicyPort]>, at: &str, faults: &mut Faults<'_>) 
                 let last = port.end_port.unwrap_or(*number);
                 match (u16::try_from(*number), u16::try_from(last)) {
                     (Ok(first), Ok(last)) if first > 0 => rule.blocks.extend(Ports::range(proto, first, last)),
-                    _ => faults.add(field("port"), &format!("{number}-{last}")),
+                    _ => reporter.add(field("port"), &format!("{number}-{last}")),
                 }
             }
         }
