@@ -1,7 +1,7 @@
 //! Compiles the protocols.
 
 fn main() -> std::io::Result<()> {
-    // The agent keeps these answers in files.
+    // The kubelet checkpoints these responses.
     const KEPT: [&str; 5] = [
         "v1beta1.ContainerAllocateResponse",
         "v1beta1.Mount",

@@ -26,17 +26,17 @@ use crate::{Community, Settings};
 /// Stands for an AS number that needs four octets (RFC 6793).
 const AS_TRANS: u16 = 23_456;
 const LOCAL_PREFERENCE: u32 = 100;
-/// So many routes of IPv6 fit into a message of 4,096 bytes, beside a hundred large communities.
+/// The number of IPv6 routes that fit into a 4,096-byte message with 100 large communities.
 const ROUTES_MAX: usize = 150;
 const HEADER_LEN: usize = 19;
 const UPDATE: u8 = 2;
 
-/// What both sides have agreed on.
+/// The negotiated session parameters.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Agreement {
-    /// 0 if nobody waits for signs of life.
+    /// 0 disables keepalives.
     pub(crate) hold_time_s: u16,
-    /// One for each family that both have.
+    /// One for each address family that both sides support.
     pub(crate) next_hops: Vec<IpAddr>,
     has_four_octets: bool,
 }
@@ -73,7 +73,7 @@ pub(crate) fn open(settings: &Settings, next_hops: &[IpAddr], is_restarting: boo
     capabilities.push(BgpCapability::RouteRefresh);
     capabilities.push(BgpCapability::FourOctetAs(FourOctetAsCapability::new(settings.local_asn)));
     if settings.restart_time_s > 0 {
-        // The kernel forwards without the daemon.
+        // The kernel keeps forwarding while the daemon is down.
         let kept: Vec<_> = families().map(|one| GracefulRestartAddressFamily::new(true, one)).collect();
         let restart = GracefulRestartCapability::new(is_restarting, false, settings.restart_time_s, kept);
         capabilities.push(BgpCapability::GracefulRestartCapability(restart));
@@ -83,7 +83,7 @@ pub(crate) fn open(settings: &Settings, next_hops: &[IpAddr], is_restarting: boo
     BgpMessage::Open(BgpOpenMessage::new(asn, settings.hold_time_s, settings.router_id, parameters))
 }
 
-/// Compares the router's OPEN with ours. A refusal is for the router, and has a text for people.
+/// Validates the router's OPEN against ours. An error has a NOTIFICATION code and a log message.
 pub(crate) fn agree(
     settings: &Settings,
     mut next_hops: Vec<IpAddr>,
@@ -96,17 +96,20 @@ pub(crate) fn agree(
         return Err((OpenMessageError::BadPeerAs { value }, why));
     }
     if matches!(theirs.hold_time(), 1 | 2) {
-        let why = "the router wants a hold time below 3 s".to_owned();
+        let why = "the router requests a hold time below 3 s".to_owned();
         return Err((OpenMessageError::UnacceptableHoldTime { value }, why));
     }
     if !has_four_octets && u16::try_from(settings.local_asn).is_err() {
-        return Err((OpenMessageError::Unspecific { value }, "the router knows no AS numbers above 65535".to_owned()));
+        return Err((
+            OpenMessageError::Unspecific { value },
+            "the router does not support 4-octet AS numbers".to_owned(),
+        ));
     }
     let families = capabilities.iter().filter_map(|one| match one {
         BgpCapability::MultiProtocolExtensions(one) => Some(one.address_type()),
         _ => None,
     });
-    // Who names no family has IPv4.
+    // A peer that announces no address family supports IPv4.
     let families = Some(families.collect::<Vec<_>>()).filter(|all| !all.is_empty());
     let families = families.unwrap_or_else(|| vec![AddressType::Ipv4Unicast]);
     next_hops.retain(|hop| families.contains(&family(hop)));
@@ -142,7 +145,7 @@ pub(crate) fn withdraw(hop: IpAddr, addresses: &[IpAddr]) -> Vec<BgpMessage> {
     of_family(hop, addresses).chunks(ROUTES_MAX).map(|chunk| withdrawal(hop, chunk)).collect()
 }
 
-/// Says that the router has all routes of a next hop's family (RFC 4724, 2).
+/// The End-of-RIB marker for a next hop's family (RFC 4724, 2).
 pub(crate) fn end_of_rib(hop: IpAddr) -> BgpMessage {
     withdrawal(hop, &[])
 }
@@ -199,7 +202,7 @@ fn communities(all: &[Community]) -> impl Iterator<Item = Value> {
 fn attribute(value: Value) -> PathAttribute {
     let is_routes = matches!(value, Value::MpReach(_) | Value::MpUnreach(_));
     let is_optional = is_routes || matches!(value, Value::Communities(_) | Value::LargeCommunities(_));
-    // Only optional ones can be longer than 255 bytes.
+    // Only optional attributes can be longer than 255 bytes.
     PathAttribute::from(is_optional, !is_routes, false, is_optional, value).expect("these are the flags of the RFCs")
 }
 

@@ -23,40 +23,40 @@ use tokio_util::sync::CancellationToken;
 use crate::message::{self, Agreement, Reader};
 use crate::{Settings, socket};
 
-/// The time for a connection, and for each step of the opening.
+/// The timeout for connecting, and for each step of the OPEN exchange.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for a last message.
+/// The timeout for sending the last message.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(16);
-/// Stands for a hold time of 0, which never ends.
+/// Stands for a hold time of 0, which never expires.
 const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 86_400);
 
 /// The states of RFC 4271, 8.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It waits for the next attempt.
+    /// Waiting for the next attempt.
     Idle,
-    /// It waits for the connection.
+    /// Waiting for the TCP connection.
     Connect,
-    /// It waits for the router's OPEN.
+    /// Waiting for the router's OPEN.
     OpenSent,
-    /// It waits until the router accepts ours.
+    /// Waiting for the router to accept our OPEN.
     OpenConfirm,
-    /// The router gets routes.
+    /// Routes are being announced.
     Established,
 }
 
-/// How a session is.
+/// The status of a session.
 #[derive(Clone, Debug)]
 pub struct Status {
-    /// Its state.
+    /// The state.
     pub state: State,
-    /// When it was last established, or stopped being so.
+    /// When the session last entered or left the established state.
     pub since: Instant,
-    /// The addresses that the router has.
+    /// The addresses announced to the router.
     pub announced: BTreeSet<IpAddr>,
-    /// Why the last attempt has ended. Empty while it is established.
+    /// Why the last attempt failed. Empty while the session is established.
     pub error: String,
 }
 
@@ -70,7 +70,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Announces the addresses from now on, within a Tokio runtime.
+    /// Starts announcing the addresses. Must be called inside a Tokio runtime.
     #[must_use]
     pub fn start(settings: Settings, addresses: watch::Receiver<BTreeSet<IpAddr>>) -> Self {
         let first =
@@ -80,7 +80,7 @@ impl Session {
         Self { status, task: tokio::spawn(speaker.run(cease.clone())), cease }
     }
 
-    /// How it is, now and later.
+    /// Watches the session's status.
     #[must_use]
     pub fn status(&self) -> watch::Receiver<Status> {
         self.status.clone()
@@ -99,7 +99,7 @@ impl Drop for Session {
     }
 }
 
-/// Why a connection ends, and what the router is told.
+/// Why a connection closes, and the NOTIFICATION for the router.
 struct End {
     why: String,
     notice: Option<Notification>,
@@ -120,7 +120,7 @@ struct Connection {
 impl Connection {
     async fn open(settings: &Settings) -> Result<Self, End> {
         let stream = timeout(OPEN_TIMEOUT, socket::connect(settings.peer, &settings.password)).await;
-        let stream = stream.map_err(|_| "the router does not answer: check its address, and the password")??;
+        let stream = stream.map_err(|_| "connection timed out: check the router's address and the password")??;
         let local = stream.local_addr()?.ip();
         let (reads, writes) = stream.into_split();
         let writer = FramedWrite::new(writes, BgpCodec::default());
@@ -129,21 +129,23 @@ impl Connection {
 
     async fn send(&mut self, messages: Vec<BgpMessage>, until: Instant) -> Result<(), End> {
         let mut messages = futures::stream::iter(messages.into_iter().map(Ok));
-        Ok(timeout_at(until, self.writer.send_all(&mut messages)).await.map_err(|_| "the router does not read")??)
+        Ok(timeout_at(until, self.writer.send_all(&mut messages))
+            .await
+            .map_err(|_| "timed out sending to the router")??)
     }
 
-    /// The next message that is no notification. It can be cancelled.
+    /// The next message other than a NOTIFICATION. Cancel-safe.
     async fn receive(&mut self, until: Instant) -> Result<BgpMessage, End> {
         let Ok(next) = timeout_at(until, self.reader.next()).await else {
             let expired = HoldTimerExpiredError::Unspecific { sub_code: 0, value: Box::default() };
             let notice = Some(Notification::HoldTimerExpiredError(expired));
-            return Err(End { why: "the router was silent for the hold time".to_owned(), notice });
+            return Err(End { why: "hold timer expired".to_owned(), notice });
         };
         match next.ok_or("the router has closed the connection")? {
-            Ok(BgpMessage::Notification(notice)) => Err(format!("the router says {notice:?}").into()),
+            Ok(BgpMessage::Notification(notice)) => Err(format!("the router sent NOTIFICATION {notice:?}").into()),
             Ok(message) => Ok(message),
             Err(BgpCodecDecoderError::BgpMessageParsingError(error)) => {
-                Err(End { why: format!("a message is not valid: {error}"), notice: Some(error.into()) })
+                Err(End { why: format!("invalid message: {error}"), notice: Some(error.into()) })
             }
             Err(error) => Err(error.into()),
         }
@@ -152,7 +154,7 @@ impl Connection {
 
 fn unexpected() -> End {
     let notice = Notification::FiniteStateMachineError(FiniteStateMachineError::Unspecific { value: Box::default() });
-    End { why: "the router has sent a message out of order".to_owned(), notice: Some(notice) }
+    End { why: "the router sent an unexpected message".to_owned(), notice: Some(notice) }
 }
 
 struct Speaker {
@@ -169,7 +171,7 @@ impl Speaker {
         while let Some(why) = catch_future(self.attempt(&cease)).await.unwrap_or_else(|panic| Some(panic.to_string())) {
             let before = self.status.borrow().clone();
             if why != before.error {
-                tracing::warn!(peer = %self.settings.peer, error = why, "no BGP session");
+                tracing::warn!(peer = %self.settings.peer, error = why, "BGP session down");
             }
             let was_up = before.state == State::Established;
             pause = if was_up { RETRY_MIN } else { pause.saturating_mul(2).min(RETRY_MAX) };
@@ -246,7 +248,7 @@ impl Speaker {
         }
     }
 
-    /// What makes the router's routes those of now. With `repeats`, it gets all of them again.
+    /// The updates that sync the router with the current addresses. `repeats` resends all routes.
     fn updates(&mut self, agreed: &Agreement, repeats: bool) -> Vec<BgpMessage> {
         let mut wanted = self.addresses.borrow_and_update().clone();
         wanted.retain(|address| agreed.next_hops.iter().any(|hop| hop.is_ipv4() == address.is_ipv4()));

@@ -1,4 +1,4 @@
-//! What a session is told.
+//! Session settings.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr;
@@ -8,21 +8,21 @@ use std::str::FromStr;
 pub struct Settings {
     /// The router.
     pub peer: SocketAddr,
-    /// Its autonomous system.
+    /// The router's AS number.
     pub peer_asn: u32,
-    /// Ours. If it is the same, the session is internal.
+    /// The local AS number. If it equals the router's, the session is iBGP.
     pub local_asn: u32,
     /// Our BGP identifier.
     pub router_id: Ipv4Addr,
     /// Next hops for routes of the other family than the connection's. Routes of a family without
     /// one are not announced.
     pub next_hops: Vec<IpAddr>,
-    /// How long each side may be silent, in seconds, unless the router wants less. At least 3.
+    /// The hold time in seconds, unless the router requests less. At least 3.
     pub hold_time_s: u16,
     /// How long the router keeps the routes after it has lost the connection, in seconds. At most
     /// 4,095; 0 switches graceful restart off.
     pub restart_time_s: u16,
-    /// Those of all routes.
+    /// The communities attached to all routes.
     pub communities: Vec<Community>,
     /// The key of TCP MD5 signatures, of at most 80 bytes. Empty for none.
     pub password: Vec<u8>,
@@ -34,7 +34,7 @@ impl std::fmt::Debug for Settings {
     }
 }
 
-/// A mark of routes, which routers' policies match.
+/// A BGP community, which router policies match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Community {
     /// `AS:VALUE`, of 16 bits each.
@@ -43,9 +43,9 @@ pub enum Community {
     Large(u32, u32, u32),
 }
 
-/// A text is not a community.
+/// The text is not a valid community.
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is no community: write two numbers below 65536 or three below 2^32, such as 64512:100")]
+#[error("invalid community {0:?}: expected two numbers below 65536 or three below 2^32, such as 64512:100")]
 pub struct CommunityError(String);
 
 impl FromStr for Community {

@@ -31,7 +31,7 @@ pub enum CgroupError {
     Systemd {
         /// The slice's name.
         unit: String,
-        /// What systemd answered.
+        /// systemd's error message.
         reason: String,
     },
     /// Processes survived SIGKILL.
@@ -47,12 +47,12 @@ pub enum CgroupError {
 /// One mounted hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hierarchy {
-    /// Where it is mounted.
+    /// The mount point.
     pub mount: PathBuf,
     /// Version 1: the controllers and the name (`name=systemd`) in its mount options. Empty for
     /// version 2.
     pub controllers: Vec<String>,
-    /// Whether it is of version 2.
+    /// Whether this is cgroup2.
     pub unified: bool,
 }
 
@@ -91,7 +91,7 @@ impl Cgroups {
         &self.hierarchies
     }
 
-    /// The hierarchy of version 2.
+    /// The cgroup2 hierarchy.
     #[must_use]
     pub fn unified(&self) -> &Hierarchy {
         self.hierarchies.iter().find(|hierarchy| hierarchy.unified).expect("detect refuses a host without one")
@@ -142,7 +142,7 @@ impl Cgroups {
                 return Err(CgroupError::Survivors { cgroup: cgroup.to_owned(), pids });
             }
             for pid in pids {
-                // An error means that the process has ended in the meantime.
+                // An error means that the process has exited in the meantime.
                 let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -232,7 +232,7 @@ fn enable_controllers(dir: &Path) {
     let Ok(controllers) = fs::read_to_string(dir.join("cgroup.controllers")) else { return };
     for controller in controllers.split_ascii_whitespace() {
         if let Err(error) = fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}")) {
-            tracing::debug!(controller, ?dir, %error, "cgroup controller not enabled");
+            tracing::debug!(controller, ?dir, %error, "failed to enable cgroup controller");
         }
     }
 }

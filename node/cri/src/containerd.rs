@@ -28,10 +28,10 @@ const STOP_GRACE: Duration = Duration::from_secs(10);
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// After running this long, a containerd that ends is restarted with the shortest backoff.
+/// After this much uptime, the restart backoff is reset.
 const HEALTHY_AFTER: Duration = Duration::from_secs(60);
 
-/// Where containerd keeps its files and which resources it uses.
+/// containerd's paths and settings.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// The node's directory. `containerd/` and `run/containerd.sock` are created in it.
@@ -46,9 +46,9 @@ pub struct Options {
     pub sandbox_image: String,
     /// The snapshotter, normally `overlayfs`.
     pub snapshotter: String,
-    /// The handlers of RuntimeClasses besides `runc`, each with a program that is used like runc.
+    /// RuntimeClass handlers besides `runc`, each with a runc-compatible binary.
     pub handlers: BTreeMap<String, PathBuf>,
-    /// Registries, each with the URL of a mirror. Mirrors are tried in this order, before it.
+    /// Registries, each with a mirror URL. Mirrors are tried in order, before the registry.
     pub mirrors: Vec<(String, String)>,
     /// A socket that must stay open while no daemon runs. containerd gets it as its standard input,
     /// and never reads from it.
@@ -82,10 +82,10 @@ impl Options {
 /// Why containerd could not be started or used.
 #[derive(Debug, thiserror::Error)]
 pub enum ContainerdError {
-    /// A program is not installed.
+    /// A binary is not installed.
     #[error("{program} is not installed: apt-get install containerd runc")]
     Missing {
-        /// The program's name.
+        /// The binary's name.
         program: &'static str,
     },
     /// The state directory's path is too long.
@@ -103,13 +103,13 @@ pub enum ContainerdError {
         #[source]
         source: std::io::Error,
     },
-    /// The program did not start, or could not be signalled.
+    /// The process did not start, or could not be signalled.
     #[error("containerd's process")]
     Process(#[source] std::io::Error),
     /// containerd started, but did not become ready.
     #[error("containerd did not become ready ({reason}); its log {log:?} ends with: {tail}")]
     NotReady {
-        /// What happened instead.
+        /// The cause.
         reason: String,
         /// The path of its log.
         log: PathBuf,
@@ -149,7 +149,7 @@ impl Containerd {
     /// CRI answers. containerd inherits the caller's namespaces.
     ///
     /// # Errors
-    /// A program is missing, a directory is not writable, or containerd does not become ready.
+    /// A binary is missing, a directory is not writable, or containerd does not become ready.
     pub async fn start(options: Options) -> Result<Self, ContainerdError> {
         let launch = Arc::new(Launch::prepare(options)?);
         let client = Client::connect(launch.socket())?;
@@ -195,7 +195,7 @@ impl Containerd {
     /// Stops containerd, its shims and all remaining containers.
     ///
     /// # Errors
-    /// Some processes do not end.
+    /// Some processes do not exit.
     pub async fn stop(mut self) -> Result<(), ContainerdError> {
         self.supervisor.abort();
         // Waits for the supervisor, so that it cannot restart containerd after this.
@@ -224,7 +224,7 @@ impl Containerd {
     /// The names of all images in containerd.
     ///
     /// # Errors
-    /// CRI does not answer.
+    /// The CRI call fails.
     pub async fn list_images(&self) -> Result<Vec<String>, ContainerdError> {
         let answer = self.client.list_images(v1::ListImagesRequest::default()).await?;
         let mut names: Vec<String> = answer.images.into_iter().flat_map(|image| image.repo_tags).collect();
@@ -281,7 +281,7 @@ async fn wait_ready(launch: &Launch, client: &Client, process: &Process) -> Resu
         let answer = tokio::select! {
             ended = process.exited() => {
                 ended.map_err(ContainerdError::Process)?;
-                return Err(not_ready("it ended".to_owned()));
+                return Err(not_ready("it exited".to_owned()));
             }
             answer = client.version(v1::VersionRequest::default()) => answer,
         };
@@ -293,7 +293,7 @@ async fn wait_ready(launch: &Launch, client: &Client, process: &Process) -> Resu
     }
 }
 
-/// Restarts containerd whenever it ends. The task ends when its [`Containerd`] is dropped.
+/// Restarts containerd whenever it exits. The task ends when its [`Containerd`] is dropped.
 async fn supervise(launch: Arc<Launch>, current: Arc<Mutex<Arc<Process>>>, client: Client) {
     skep_supervisor::supervise("containerd", &CancellationToken::new(), || keep_running(&launch, &current, &client))
         .await;
@@ -310,10 +310,10 @@ async fn keep_running(launch: &Launch, current: &Mutex<Arc<Process>>, client: &C
             never = shims::remove_orphans_forever(launch, client) => match never {},
         };
         if let Err(error) = exited {
-            tracing::error!(%error, "failed to wait for containerd to end");
+            tracing::error!(%error, "failed to wait for containerd to exit");
             return;
         }
-        tracing::warn!(pid = process.pid(), tail = launch.log_tail(), "containerd ended; restarting it");
+        tracing::warn!(pid = process.pid(), tail = launch.log_tail(), "containerd exited; restarting it");
         if began.elapsed() > HEALTHY_AFTER {
             backoff = BACKOFF_MIN;
         }
@@ -326,7 +326,7 @@ async fn keep_running(launch: &Launch, current: &Mutex<Arc<Process>>, client: &C
                     break;
                 }
                 Err(error) => {
-                    tracing::error!(error = &error as &dyn std::error::Error, "containerd did not start; retrying");
+                    tracing::error!(error = &error as &dyn std::error::Error, "failed to start containerd; retrying");
                 }
             }
         }
@@ -348,7 +348,7 @@ async fn rotate_log(log: &Path) -> std::convert::Infallible {
 /// for a node whose daemon is dead. The caller is not killed, even if it is in the cgroup.
 ///
 /// # Errors
-/// Some processes do not end, or something cannot be removed.
+/// Some processes do not exit, or something cannot be removed.
 pub fn kill_all(state_dir: &Path, cgroup: &str) -> Result<(), ContainerdError> {
     if let Some(process) = launch::recorded(state_dir)? {
         process.terminate(STOP_GRACE).map_err(ContainerdError::Process)?;

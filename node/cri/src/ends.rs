@@ -1,4 +1,4 @@
-//! The runtime's notices that a container or a sandbox has ended.
+//! Runtime events for container and sandbox exits.
 
 use tonic::{Code, Status};
 
@@ -6,13 +6,13 @@ use crate::client::{Client, Error};
 use crate::events::SubscribeRequest;
 use crate::v1::{ContainerEventType, GetEventsRequest};
 
-/// CRI deletes a task as soon as it has ended. `/tasks/exit` would also tell of each probe.
+/// CRI deletes a task as soon as it exits. `/tasks/exit` would also fire for each exec probe.
 const DELETED_TASKS: &str = r#"namespace=="k8s.io",topic=="/tasks/delete""#;
 
 impl Client {
-    /// Calls `on_end` for each end, shortly before or after lists show it. Uses CRI's events
-    /// (KEP-3386), or else those of containerd, whose CRI has none before 1.7. Returns when the
-    /// runtime closes the stream, as CRI-O does at once if its events are switched off.
+    /// Calls `on_end` for each exit, shortly before or after lists show it. Uses CRI events
+    /// (KEP-3386), or else containerd's own, since its CRI has none before 1.7. Returns when the
+    /// runtime closes the stream, as CRI-O does at once if its events are disabled.
     ///
     /// # Errors
     /// The runtime has no events, or the connection broke.

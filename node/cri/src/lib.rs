@@ -2,7 +2,7 @@
 //!
 //! [`Client`] speaks CRI v1 to any runtime that listens on a unix socket. [`Containerd`] is the
 //! node's own runtime. It runs in its own session, so it outlives the daemon, and the next daemon
-//! adopts it. While a daemon runs, it restarts containerd when it ends. [`clean`] removes what a
+//! adopts it. While a daemon runs, it restarts containerd when it exits. [`clean`] removes what a
 //! dead node left behind. [`walk_tree`] is the only way to walk a directory that a pod wrote.
 //!
 //! Invariants: this crate only kills processes that are recorded in the node's state directory or

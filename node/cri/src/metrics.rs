@@ -11,7 +11,7 @@ static ERRORS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
     Registry::global().counters("kubelet_runtime_operations_errors", "Calls to the container runtime that failed")
 });
 static DURATION: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
-    Registry::global().durations("kubelet_runtime_operations_duration", "Time of calls to the container runtime")
+    Registry::global().durations("kubelet_runtime_operations_duration", "Duration of calls to the container runtime")
 });
 
 pub(crate) fn observe(operation: &str, took: Duration, succeeded: bool) {

@@ -25,8 +25,8 @@ fn point(line: &[u8]) -> Option<PathBuf> {
     Some(PathBuf::from(OsStr::from_bytes(&decode_octal(field))))
 }
 
-/// Lets containers pass mounts in a directory on to the node (`mountPropagation: Bidirectional`).
-/// On most hosts all mounts are shared, and nothing has to be done.
+/// Makes a directory a shared mount, for `mountPropagation: Bidirectional`. On most hosts all
+/// mounts are already shared.
 ///
 /// # Errors
 /// The directory cannot be mounted on itself, or something is mounted in it already.
@@ -45,8 +45,8 @@ pub fn make_shared(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the mount with this path gets what is mounted on the host later: whether it is shared or
-/// a slave. `path` must not contain symlinks.
+/// Whether the mount that holds this path receives mounts from the host: whether it is shared or a
+/// slave. `path` must not contain symlinks.
 ///
 /// # Errors
 /// `/proc` is not readable.

@@ -56,7 +56,7 @@ fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
-/// A handle (pidfd) for one process, running or ended.
+/// A handle (pidfd) for one process, running or exited.
 #[derive(Debug)]
 pub(crate) struct Process {
     identity: Identity,
@@ -64,7 +64,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// A handle for the process with exactly this identity. `None` if it has ended.
+    /// A handle for the process with exactly this identity. `None` if it has exited.
     pub(crate) fn open(identity: &Identity) -> io::Result<Option<Self>> {
         // SAFETY: pidfd_open takes two integers and touches no memory.
         let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, identity.pid, 0) };
@@ -90,7 +90,7 @@ impl Process {
         &self.identity
     }
 
-    /// Sends `signal`. A process that has ended is not an error.
+    /// Sends `signal`. A process that has exited is not an error.
     pub(crate) fn signal(&self, signal: Signal) -> io::Result<()> {
         // SAFETY: the descriptor is a pidfd held by self; a null siginfo is allowed and means
         // kill(2)'s.
@@ -104,7 +104,7 @@ impl Process {
         if gone(&error) { Ok(()) } else { Err(error) }
     }
 
-    /// Waits until the process has ended. Reaps it if it is a child of this process.
+    /// Waits until the process has exited. Reaps it if it is a child of this process.
     pub(crate) async fn exited(&self) -> io::Result<()> {
         // SAFETY: the borrowed descriptor is open and the same for as long as self, which outlives
         // the registration.
@@ -114,7 +114,7 @@ impl Process {
         Ok(())
     }
 
-    /// Blocks this thread until the process ends or the timeout expires. Returns whether it ended.
+    /// Blocks until the process exits or the timeout expires. Returns whether it exited.
     pub(crate) fn wait_exit(&self, timeout: Duration) -> io::Result<bool> {
         let ended = poll_readable(self.fd.as_fd(), timeout)?;
         if ended {
@@ -123,7 +123,7 @@ impl Process {
         Ok(ended)
     }
 
-    /// Sends SIGTERM, then SIGKILL if the process has not ended within `grace`.
+    /// Sends SIGTERM, then SIGKILL if the process has not exited within `grace`.
     pub(crate) fn terminate(&self, grace: Duration) -> io::Result<()> {
         self.signal(Signal::SIGTERM)?;
         if self.wait_exit(grace)? {

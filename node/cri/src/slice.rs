@@ -12,7 +12,7 @@ const SUFFIX: &str = ".slice";
 const MANAGER: [&str; 4] =
     ["call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager"];
 
-/// Who creates the cgroups of containers. The node and its runtime must agree on it.
+/// The cgroup driver. The node and its runtime must agree on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum CgroupDriver {
     /// The runtime creates directories.
@@ -23,7 +23,7 @@ pub enum CgroupDriver {
 }
 
 impl CgroupDriver {
-    /// Its name in the settings of the kubelet and of runtimes.
+    /// The driver's name in kubelet and runtime settings.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -73,7 +73,7 @@ pub fn container_cgroup(pod: &str, runtime: &str, id: &str) -> String {
 /// `u64::MAX` means no limit. systemd overwrites limits that it was not told of.
 ///
 /// # Errors
-/// systemd refuses, or does not run.
+/// systemd rejects the request, or is not running.
 pub fn ensure_slice(cgroup: &str, properties: &[(&str, u64)]) -> Result<(), CgroupError> {
     let each = properties.iter().flat_map(|(name, value)| [(*name).to_owned(), "t".to_owned(), value.to_string()]);
     let list: Vec<String> = std::iter::once(properties.len().to_string()).chain(each).collect();
@@ -83,7 +83,7 @@ pub fn ensure_slice(cgroup: &str, properties: &[(&str, u64)]) -> Result<(), Cgro
         .or_else(|_exists| call(unit, &[&["SetUnitProperties", "sba(sv)", unit, "true"], &list[..]].concat()))
 }
 
-/// Has systemd stop a slice with all that is below it. Does nothing for other cgroups.
+/// Stops a slice and its descendants through systemd. Does nothing for other cgroups.
 pub(crate) fn stop(cgroup: &str) -> Result<(), CgroupError> {
     if CgroupDriver::of(cgroup) == CgroupDriver::Cgroupfs || !has_systemd() {
         return Ok(());
@@ -95,7 +95,7 @@ pub(crate) fn stop(cgroup: &str) -> Result<(), CgroupError> {
     })
 }
 
-/// Whether systemd is the machine's first process, as sd_booted(3) tells it.
+/// Whether systemd is the init process, as in sd_booted(3).
 #[must_use]
 pub fn has_systemd() -> bool {
     Path::new("/run/systemd/system").exists()

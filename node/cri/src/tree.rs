@@ -35,11 +35,11 @@ pub struct TreeEntry<'a> {
     name: &'a CStr,
     /// Opened without following a link. It stays the same file if the name is replaced.
     file: &'a File,
-    /// As `lstat(2)` has it.
+    /// The result of `lstat(2)`.
     pub metadata: &'a Metadata,
 }
 
-/// The space that a tree takes. A file with several names counts once.
+/// The disk usage of a tree. A file with several hard links counts once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TreeUsage {
     /// Allocated bytes.
@@ -50,7 +50,7 @@ pub struct TreeUsage {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mounts {
-    /// The root may be a mount point. Those below it are left out.
+    /// The root may be a mount point. Mounts below it are skipped.
     Skip,
     /// For a removal: mount points are unmounted, and what they covered is walked. Directories that
     /// are too deep are moved up into the root.
@@ -68,7 +68,7 @@ struct Frame {
 /// Visits everything in a tree, each directory after its content, and `root` last.
 ///
 /// # Errors
-/// Those of `visit` and of the file system. `Interrupted` if a directory was moved meanwhile.
+/// `visit` or a file system call fails. `Interrupted` if a directory was moved meanwhile.
 /// `InvalidData` if the tree is too deep.
 pub fn walk_tree(root: &Path, mut visit: impl FnMut(&TreeEntry<'_>) -> io::Result<()>) -> io::Result<()> {
     walk(root, Mounts::Skip, &mut visit)
@@ -77,18 +77,18 @@ pub fn walk_tree(root: &Path, mut visit: impl FnMut(&TreeEntry<'_>) -> io::Resul
 /// Measures a tree. If a directory is moved meanwhile, the result is what was counted until then.
 ///
 /// # Errors
-/// Those of the file system.
+/// A file system call fails.
 pub fn tree_usage(root: &Path) -> io::Result<TreeUsage> {
     let (mut blocks, mut inodes) = (0.0_f64, 0.0_f64);
     let walked = walk_tree(root, |TreeEntry { metadata, .. }| {
-        // Each name has its share, so that no set of inodes is needed.
+        // Each hard link counts a share of the file, so that no set of inodes is needed.
         let names = if metadata.is_dir() { 1.0 } else { metadata.nlink().max(1) as f64 };
         blocks += metadata.blocks() as f64 / names;
         inodes += 1.0 / names;
         Ok(())
     });
     match walked {
-        // Nothing smaller is known to be true, and a pod must not hide its use from eviction.
+        // Use the upper bound: a pod must not hide its usage from eviction.
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             let all = statvfs(root)?;
             let bytes = all.f_blocks.saturating_sub(all.f_bfree).saturating_mul(all.f_frsize);
@@ -103,7 +103,7 @@ pub fn tree_usage(root: &Path) -> io::Result<TreeUsage> {
 /// Unmounts everything at and below `root`, and removes the tree. It need not exist.
 ///
 /// # Errors
-/// Those of the file system.
+/// An unmount or a removal fails.
 pub fn remove_tree(root: &Path) -> io::Result<()> {
     loop {
         let (mut has_removed, mut is_left) = (false, false);
@@ -130,7 +130,7 @@ impl TreeEntry<'_> {
     /// Changes the group, also of a link.
     ///
     /// # Errors
-    /// Those of `chown(2)`.
+    /// `chown(2)` fails.
     pub fn set_group(&self, group: u32) -> io::Result<()> {
         Ok(chownat(self.file, c"", None, Some(Gid::from_raw_unchecked(group)), AtFlags::EMPTY_PATH)?)
     }
@@ -138,7 +138,7 @@ impl TreeEntry<'_> {
     /// Changes the permissions. A link has none, and stays as it is.
     ///
     /// # Errors
-    /// Those of `chmod(2)`.
+    /// `chmod(2)` fails.
     pub fn set_mode(&self, mode: u32) -> io::Result<()> {
         if self.metadata.is_symlink() {
             return Ok(());
@@ -228,7 +228,7 @@ fn scan<T>(
     Ok(None)
 }
 
-/// `None` if the entry is gone or is left out. With `O_PATH`, a FIFO or a device does not block.
+/// `None` if the entry is gone or skipped. With `O_PATH`, a FIFO or a device does not block.
 fn open_entry(dir: &File, name: &CStr, mounts: Mounts) -> io::Result<Option<File>> {
     loop {
         match open(dir, name, OFlags::PATH, ResolveFlags::NO_XDEV) {

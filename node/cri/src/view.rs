@@ -12,13 +12,13 @@ use crate::v1;
 
 pub use crate::snapshots::Mount;
 
-/// Where containerd keeps what belongs to CRI.
+/// containerd's namespace for CRI.
 const NAMESPACE: &str = "k8s.io";
-/// Keeps a snapshot although containerd knows nothing that uses it.
+/// Protects an unreferenced snapshot from containerd's garbage collection.
 const ROOT_LABEL: &str = "containerd.io/gc.root";
 const SNAPSHOTTER: &str = "overlayfs";
 
-/// What containerd says of an image besides CRI's fields.
+/// containerd's image information beyond the CRI fields.
 #[derive(Deserialize)]
 struct ImageInfo {
     #[serde(rename = "chainID")]
@@ -32,8 +32,7 @@ pub(crate) fn in_namespace<T>(message: T) -> Request<T> {
 }
 
 impl Client {
-    /// Makes a view of an image that is on the node, or finds it by its key, and says how to mount
-    /// it.
+    /// Creates a view of a local image, or finds it by its key, and returns its mounts.
     ///
     /// # Errors
     /// The runtime is not containerd, or has no such image.
@@ -61,7 +60,7 @@ impl Client {
     /// Removes a view that is not mounted any more.
     ///
     /// # Errors
-    /// It is still in use. It is none if there is no such view.
+    /// The view is still in use. A missing view is not an error.
     pub async fn remove_view(&self, key: &str) -> Result<(), Error> {
         let request = RemoveSnapshotRequest { snapshotter: SNAPSHOTTER.to_owned(), key: key.to_owned() };
         match self.snapshots.clone().remove(in_namespace(request)).await {

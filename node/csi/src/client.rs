@@ -14,7 +14,7 @@ use crate::v1::node_client::NodeClient;
 use crate::v1::node_service_capability::rpc::Type as Capability;
 use crate::v1::node_service_capability::{Rpc, Type};
 
-/// The kubelet's time limit for a call.
+/// The timeout of a call, as upstream.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -36,8 +36,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the driver has refused the call. After other errors, it may still do what it was
-    /// asked to, or may have done it.
+    /// Whether the driver has rejected the call. After other errors, the operation may still be in
+    /// progress, or may have succeeded.
     #[must_use]
     pub fn is_refusal(&self) -> bool {
         let Self::Call(status) = self else { return true };
@@ -46,7 +46,7 @@ impl Error {
         !may_go_on.contains(&status.code())
     }
 
-    /// Whether the driver will never do what it was asked to.
+    /// Whether a retry can never succeed.
     #[must_use]
     pub fn is_infeasible(&self) -> bool {
         let Self::Call(status) = self else { return false };
@@ -70,7 +70,7 @@ pub fn channel(socket: &Path) -> Result<Channel, Error> {
     Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT).connect_lazy())
 }
 
-/// The message in the answer to a call.
+/// Extracts the message from a response.
 ///
 /// # Errors
 /// The call failed.
@@ -91,7 +91,7 @@ impl Registrar {
         Ok(Self(RegistrationClient::new(channel(socket)?)))
     }
 
-    /// What wants to be registered.
+    /// The plugin's registration information.
     ///
     /// # Errors
     /// The call failed.
@@ -126,7 +126,7 @@ impl Driver {
         Ok(Self { node: NodeClient::new(channel.clone()), controller: ControllerClient::new(channel) })
     }
 
-    /// The driver's name for this node, and the node's limits and topology.
+    /// The driver's node ID, volume limit and topology.
     ///
     /// # Errors
     /// The call failed.
@@ -134,7 +134,7 @@ impl Driver {
         answer(self.node.clone().node_get_info(v1::NodeGetInfoRequest {}).await)
     }
 
-    /// What the node service can do.
+    /// The capabilities of the node service.
     ///
     /// # Errors
     /// The call failed.
@@ -147,7 +147,7 @@ impl Driver {
         Ok(types.collect())
     }
 
-    /// Mounts a volume once for the whole node.
+    /// Stages a volume: mounts it once per node.
     ///
     /// # Errors
     /// The call failed.
@@ -179,7 +179,7 @@ impl Driver {
         answer(self.node.clone().node_unpublish_volume(request).await).map(drop)
     }
 
-    /// How much of a mounted volume is used.
+    /// The usage of a mounted volume.
     ///
     /// # Errors
     /// The call failed.
@@ -187,7 +187,7 @@ impl Driver {
         answer(self.node.clone().node_get_volume_stats(request).await).map(|stats| stats.usage)
     }
 
-    /// Lets the file system of a mounted volume follow when the volume has grown.
+    /// Expands the file system of a mounted volume that has grown.
     ///
     /// # Errors
     /// The call failed.
@@ -204,7 +204,7 @@ impl Driver {
         Ok(created.volume.unwrap_or_default())
     }
 
-    /// Deletes a volume with its data. It is no error if it is already gone.
+    /// Deletes a volume with its data. A missing volume is not an error.
     ///
     /// # Errors
     /// The call failed.

@@ -21,7 +21,7 @@ pub enum CdiError {
     Unknown {
         /// As `vendor.com/class=name`.
         name: String,
-        /// Where the files are.
+        /// The CDI spec directories.
         dirs: Vec<PathBuf>,
         /// The files that could not be read, with the reasons.
         skipped: Vec<String>,
@@ -34,13 +34,13 @@ pub enum CdiError {
     DeviceNode(PathBuf, #[source] std::io::Error),
 }
 
-/// A file.
+/// A CDI spec file.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Spec {
     kind: String,
     devices: Vec<Device>,
-    /// For a container with any of the devices.
+    /// Edits for a container with any of the devices.
     #[serde(default)]
     container_edits: Edits,
 }
@@ -118,7 +118,7 @@ enum Stage {
     Poststop,
 }
 
-/// What some CDI devices change in a container.
+/// The edits that a set of CDI devices makes to a container.
 #[derive(Debug, Default)]
 pub struct CdiEdits(Vec<Edits>);
 
@@ -127,7 +127,7 @@ impl CdiEdits {
     /// an earlier one. `on_node` translates the paths of the node that the files name.
     ///
     /// # Errors
-    /// A device is not described, or twice, or its device file is missing.
+    /// A device is unknown or described twice, or its device file is missing.
     pub fn resolve(dirs: &[PathBuf], names: &[String], on_node: impl Fn(&Path) -> PathBuf) -> Result<Self, CdiError> {
         let mut skipped = Vec::new();
         let specs: Vec<BTreeMap<PathBuf, Spec>> = dirs.iter().map(|dir| read_dir(dir, &mut skipped)).collect();

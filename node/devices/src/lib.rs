@@ -1,4 +1,4 @@
-//! What a node and the drivers of its devices say to each other.
+//! The protocols between a node and its device drivers.
 //!
 //! [`plugin`] is the protocol of device plugins, and [`dra`] that of DRA drivers. Both may name
 //! devices of the Container Device Interface, which [`CdiEdits`] adds to a container.
@@ -22,19 +22,19 @@ pub mod dra {
     tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1");
 }
 
-/// Their service before Kubernetes 1.34, generated from `proto/dra_v1beta1.proto`.
+/// The DRA service before Kubernetes 1.34, generated from `proto/dra_v1beta1.proto`.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod dra_v1beta1 {
     tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1beta1");
 }
 
-/// Their reports of health, generated from `proto/dra_health.proto`.
+/// DRA health reports, generated from `proto/dra_health.proto`.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 pub mod health {
     tonic::include_proto!("v1alpha1");
 }
 
-// By this name, the generated code of the older service finds the messages.
+// The generated code of the older service finds the messages under this name.
 use dra as v1;
 
 pub use cdi::{CdiEdits, CdiError};

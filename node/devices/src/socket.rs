@@ -1,7 +1,7 @@
 //! Connections of gRPC clients that are written in Go.
 //!
-//! Most device plugins send the path of the socket as `:authority`. That is no valid authority, so
-//! the HTTP/2 library would refuse their requests. The value is replaced on its way to the library.
+//! Most device plugins send the socket's path as `:authority`. That is not a valid authority, so
+//! the HTTP/2 library would reject their requests. The value is replaced first.
 
 use std::io;
 
@@ -38,7 +38,7 @@ pub fn incoming(listener: UnixListener) -> impl Stream<Item = io::Result<DuplexS
 async fn relay(mut client: UnixStream, server: DuplexStream) {
     let (from_client, mut to_client) = client.split();
     let (mut from_server, to_server) = tokio::io::split(server);
-    // Whichever side ends the connection, the other one sees its end.
+    // When either side closes the connection, the other side sees EOF.
     tokio::select! {
         _ = copy_frames(from_client, to_server) => {}
         _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
@@ -70,7 +70,7 @@ async fn copy_frames(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite +
     }
 }
 
-/// Where a block of header fields spells out the value of `:authority` (RFC 7541, section 6).
+/// Finds the literal value of `:authority` in a header block (RFC 7541, section 6).
 fn find_authority(block: &[u8]) -> Option<std::ops::Range<usize>> {
     let mut at = 0;
     loop {

@@ -1,11 +1,11 @@
-//! Encoded answers. Programs ask for the same names again and again, and decoding their questions
-//! takes longer than answering them.
+//! A cache of encoded answers. Clients repeat the same queries, and decoding a query takes longer
+//! than answering it.
 
 use std::collections::HashMap;
 
-/// How many answers are kept. A usual one takes about 250 bytes.
+/// The maximum number of cached answers. A typical one takes about 250 bytes.
 const LEN_MAX: usize = 4_096;
-/// The longest query whose answer is kept.
+/// The longest query whose answer is cached.
 const QUERY_LEN_MAX: usize = 512;
 /// The length of the id with which each message begins.
 const ID_LEN: usize = 2;
@@ -19,14 +19,14 @@ pub(crate) struct AnswerCache {
 }
 
 impl AnswerCache {
-    /// The answer to a query that is the same but for its id.
+    /// The cached answer to a query that differs only in its id.
     pub(crate) fn get(&self, query: &[u8], version: u32) -> Option<Vec<u8>> {
         let (id, rest) = query.split_at_checked(ID_LEN)?;
         let answer = self.answers.get(rest).filter(|_| self.version == version)?;
         Some([id, answer].concat())
     }
 
-    /// Keeps an answer that was made with this version of the zone.
+    /// Caches an answer from this version of the zone.
     pub(crate) fn insert(&mut self, query: &[u8], answer: &[u8], version: u32) {
         let (Some(query), Some(answer)) = (query.get(ID_LEN..), answer.get(ID_LEN..)) else { return };
         if query.len() > QUERY_LEN_MAX {
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_has_the_id_of_its_query_and_ends_with_the_zones_version() {
+    fn an_answer_has_the_id_of_its_query_and_expires_with_the_zone_version() {
         let mut cache = AnswerCache::default();
         cache.insert(b"12question", b"12answer", 7);
         assert_eq!(cache.get(b"34question", 7).as_deref(), Some(&b"34answer"[..]));

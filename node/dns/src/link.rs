@@ -1,7 +1,6 @@
-//! The name server on one link: the loopback, or that of a pod.
+//! The DNS server on one interface: loopback, or a pod's.
 //!
-//! Each pod has sockets of its own, so that it can neither fill the queue of another one nor take
-//! its turn.
+//! Each pod has its own sockets, so that it can neither fill another pod's queue nor starve it.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -24,28 +23,28 @@ use crate::message::{Decoded, Reply, Request, Transport, decode, encode};
 use crate::outbox::{Outbox, send};
 use crate::resolver::Resolver;
 
-/// The longest question over UDP.
+/// The longest query over UDP.
 const QUESTION_LEN_MAX: usize = 4_096;
-/// How many questions of a link are answered before those of another one.
+/// The number of queries answered on one interface before yielding to others.
 const TURN_LEN_MAX: usize = 32;
-/// How many questions of a link may wait for other servers. More fail at once.
+/// The number of queries per interface that may wait for upstream servers. More fail at once.
 const WAITING_MAX: usize = 64;
 /// TCP connections to a node's DNS server, and at most 1/32 of the limit of open files. A new one
 /// beyond this closes the oldest one of the source that has the most.
 #[doc(alias = "limit")]
 const CONNECTIONS_MAX: usize = 1_024;
-/// After this time without a question, a TCP connection is closed (RFC 7766).
+/// The idle timeout of a TCP connection (RFC 7766).
 const IDLE_MAX: Duration = Duration::from_secs(10);
 const BACKLOG: u32 = 64;
 
-/// The sockets on a link, for one address of the server.
+/// The sockets on an interface, for one address of the server.
 pub(crate) struct Link {
     udp: Arc<UdpSocket>,
     tcp: TcpListener,
     client: Arc<Client>,
 }
 
-/// Who asks on a link.
+/// The client on an interface.
 struct Client {
     resolver: Arc<Resolver>,
     search: Vec<Name>,
@@ -53,10 +52,10 @@ struct Client {
 }
 
 impl Link {
-    /// Opens the sockets. Only packets that come in on the link reach them.
+    /// Opens the sockets. Only packets that come in on the interface reach them.
     ///
     /// # Errors
-    /// The link or the address does not exist, or another program uses the port.
+    /// The interface or the address does not exist, or another process uses the port.
     pub(crate) fn open(name: &str, address: IpAddr, resolver: Arc<Resolver>, search: Vec<Name>) -> io::Result<Self> {
         let address = SocketAddr::from((address, PORT));
         let client = Client { resolver, search, waiting: Semaphore::new(WAITING_MAX) };
@@ -70,10 +69,10 @@ impl Link {
     }
 }
 
-/// A socket at an address of the server that gets the queries for which no link has a socket.
+/// A fallback socket at a server address, for queries on interfaces without their own socket.
 ///
 /// # Errors
-/// The address does not exist, or another program uses the port.
+/// The address does not exist, or another process uses the port.
 pub fn reserve(address: IpAddr) -> io::Result<OwnedFd> {
     bind_udp(None, (address, PORT).into())
 }
@@ -85,8 +84,8 @@ fn bind_udp(link: Option<&str>, address: SocketAddr) -> io::Result<OwnedFd> {
     if let Some(link) = link {
         setsockopt(&socket, sockopt::BindToDevice, &link.into())?;
     }
-    // Several sockets have the address, and another name server of the node may use the port at all
-    // addresses. The kernel prefers the socket that is bound to the packet's link.
+    // Several sockets share the address, and another DNS server on the node may use the port on all
+    // addresses. The kernel prefers the socket that is bound to the packet's interface.
     setsockopt(&socket, sockopt::ReuseAddr, &true)?;
     bind(socket.as_raw_fd(), &SockaddrStorage::from(address))?;
     Ok(socket)
@@ -103,7 +102,7 @@ fn bind_tcp(link: &str, address: SocketAddr) -> io::Result<TcpListener> {
 async fn serve_udp(socket: &Arc<UdpSocket>, client: &Arc<Client>) {
     let mut buffer = vec![0; QUESTION_LEN_MAX];
     let (mut outbox, mut waiting) = (Outbox::default(), JoinSet::new());
-    // Whether several questions waited last time. If not, the answer does not wait for others.
+    // Whether several queries were queued last time. If not, the answer is not batched.
     let mut is_busy = false;
     loop {
         while waiting.try_join_next().is_some() {}
@@ -132,13 +131,13 @@ async fn serve_udp(socket: &Arc<UdpSocket>, client: &Arc<Client>) {
         outbox.send(socket).await;
         is_busy = answered > 1;
         match received {
-            // There may be more. Others have their turn first.
+            // More queries may be queued. Yield to other interfaces first.
             Ok(_) => tokio::task::yield_now().await,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => {
-                // The client of an earlier answer has closed its socket, or the link is about to
-                // go.
-                tracing::debug!(%error, "no question received");
+                // The client of an earlier answer has closed its socket, or the interface is about
+                // to go.
+                tracing::debug!(%error, "failed to receive a query");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
@@ -156,7 +155,7 @@ async fn serve_tcp(listener: &TcpListener, client: &Arc<Client>) {
                 let (client, closing) = (Arc::clone(client), stream.connection().closing());
                 connections.spawn(closing.run_until_cancelled_owned(async move {
                     if let Err(error) = serve_connection(stream, &client).await {
-                        tracing::debug!(%error, "TCP connection of a DNS client ended");
+                        tracing::debug!(%error, "DNS client's TCP connection closed");
                     }
                 }));
             }
@@ -165,7 +164,7 @@ async fn serve_tcp(listener: &TcpListener, client: &Arc<Client>) {
     }
 }
 
-/// Answers one question after the other. Each message has its length before it.
+/// Answers queries in sequence. Each message has a length prefix.
 async fn serve_connection(mut stream: Socket, client: &Client) -> io::Result<()> {
     loop {
         let read = async {
@@ -189,10 +188,10 @@ async fn serve_connection(mut stream: Socket, client: &Client) -> io::Result<()>
     }
 }
 
-/// What follows from a message.
+/// The next step for a message.
 enum Step {
     Send(Vec<u8>),
-    /// Other servers must be asked first.
+    /// The query must be forwarded to upstream servers.
     Ask(Request),
     Nothing,
 }
@@ -217,8 +216,8 @@ impl Client {
             Decoded::Nothing => return Step::Nothing,
         };
         let Some(reply) = self.resolver.answer(&request.query, &self.search) else { return Step::Ask(request) };
-        // A name that does not exist may exist for a pod with another search list. Several records
-        // take turns.
+        // A missing name may exist for a pod with another search list. Multiple records are
+        // rotated.
         let is_constant = reply.code == ResponseCode::NoError && reply.answers.len() < 2;
         let Some(answer) = encode(&request, reply) else { return Step::Nothing };
         if transport == Transport::Udp && is_constant {

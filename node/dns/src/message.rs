@@ -1,4 +1,4 @@
-//! Questions and answers on the wire (RFC 1035, EDNS: RFC 6891).
+//! The DNS wire format (RFC 1035, EDNS: RFC 6891).
 
 use hickory_proto::op::{Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Record, RecordType};
@@ -9,7 +9,7 @@ const PAYLOAD_MAX: u16 = 1_232;
 /// The largest answer to a client without EDNS.
 const PAYLOAD_MIN: u16 = 512;
 
-/// How a message came.
+/// The transport of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transport {
     /// Answers have a limited length.
@@ -18,17 +18,17 @@ pub(crate) enum Transport {
     Tcp,
 }
 
-/// A question of a client.
+/// A client's query.
 #[derive(Debug)]
 pub(crate) struct Request {
-    /// What is asked.
+    /// The question section.
     pub(crate) query: Query,
     metadata: Metadata,
     has_edns: bool,
     answer_len_max: u16,
 }
 
-/// The answer to a question.
+/// The answer to a query.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Reply {
     /// `NoError` if the name exists.
@@ -37,7 +37,7 @@ pub(crate) struct Reply {
     pub(crate) authoritative: bool,
     /// The records that were asked for, with the aliases that lead to them.
     pub(crate) answers: Vec<Record>,
-    /// For a negative answer, how long it is valid.
+    /// The authority section. It holds the TTL of a negative answer.
     pub(crate) authorities: Vec<Record>,
     /// Addresses of names in `answers`.
     pub(crate) additionals: Vec<Record>,
@@ -50,12 +50,12 @@ impl Reply {
     }
 }
 
-/// What to do with a message.
+/// The result of decoding a message.
 #[derive(Debug)]
 pub(crate) enum Decoded {
-    /// Answer a question.
+    /// Answer a query.
     Request(Request),
-    /// Send this answer: the message is malformed, or it asks for something that we do not do.
+    /// Send this answer: the message is malformed or unsupported.
     Refusal(Vec<u8>),
     /// Send nothing: the message is too short for an answer, or is an answer itself.
     Nothing,
@@ -91,8 +91,8 @@ pub(crate) fn decode(bytes: &[u8], transport: Transport) -> Decoded {
     Decoded::Request(Request { query, metadata, has_edns, answer_len_max })
 }
 
-/// Encodes the answer to a request. If it is too long, it lacks records and says so, and the client
-/// asks again over TCP. `None` if the records cannot be encoded.
+/// Encodes the answer to a request. An answer that is too long is truncated, and the client retries
+/// over TCP. `None` if the records cannot be encoded.
 pub(crate) fn encode(request: &Request, reply: Reply) -> Option<Vec<u8>> {
     let mut message = response(&request.metadata, reply.code);
     message.metadata.authoritative = reply.authoritative;
@@ -118,7 +118,7 @@ fn emit(message: &Message, len_max: u16) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Whether the third byte has the bit TC.
+/// Whether the TC bit is set.
 fn is_truncated(bytes: &[u8]) -> bool {
     bytes.get(2).is_some_and(|flags| flags & 0x02 != 0)
 }

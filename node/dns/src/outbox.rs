@@ -1,4 +1,4 @@
-//! Answers that leave together.
+//! Batches answers.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -8,9 +8,9 @@ use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-/// Answers to the questions that waited in a socket's queue. Those of the same length to the same
-/// client are sent as one packet, which the kernel divides only at the client's socket (UDP
-/// segmentation offload). This saves most of the time that an answer takes.
+/// Answers to the queries in a socket's queue. Answers of the same length to the same client are
+/// sent as one packet, which the kernel splits only at the client's socket (UDP segmentation
+/// offload). This saves most of the cost of an answer.
 #[derive(Default)]
 pub(crate) struct Outbox(Vec<Group>);
 
@@ -44,7 +44,7 @@ impl Outbox {
 
 impl Group {
     /// # Errors
-    /// The link cannot do it, or the socket's queue is full. Then nothing was sent.
+    /// The interface lacks segmentation offload, or the socket's queue is full. Nothing was sent.
     fn send_as_one(&self, socket: &UdpSocket) -> io::Result<()> {
         let len = u16::try_from(self.len).map_err(io::Error::other)?;
         let (answers, divide) = ([IoSlice::new(&self.answers)], [ControlMessage::UdpGsoSegments(&len)]);
@@ -57,7 +57,7 @@ impl Group {
 /// Sends one answer.
 pub(crate) async fn send(socket: &UdpSocket, answer: &[u8], to: SocketAddr) {
     if let Err(error) = socket.send_to(answer, to).await {
-        tracing::debug!(%error, client = %to, "answer not sent");
+        tracing::debug!(%error, client = %to, "failed to send an answer");
     }
 }
 

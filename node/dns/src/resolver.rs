@@ -1,4 +1,4 @@
-//! Answers questions from the zone, and asks other servers for the rest.
+//! Answers queries from the zone, and forwards the rest.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,25 +14,25 @@ use crate::message::Reply;
 use crate::upstream::{Stub, Upstreams};
 use crate::zone::{Answer, Found};
 
-/// How many aliases an answer may follow.
+/// The maximum length of a CNAME chain.
 const ALIASES_MAX: usize = 8;
-/// How long clients may keep the alias of a name that the search list has found, in seconds.
+/// The TTL of the CNAME for a name found through the search list, in seconds.
 const SEARCH_TTL_S: u32 = 5;
 
-/// Answers all questions of a node.
+/// Answers all queries of a node.
 pub(crate) struct Resolver {
     zone: Arc<RwLock<Zone>>,
     domain: Name,
     upstreams: RwLock<Arc<Upstreams>>,
     stubs: Vec<Stub>,
-    /// The number of answers with several records. Each begins with another one.
+    /// Counts answers with several records, to rotate them round-robin.
     turn: AtomicUsize,
     known: Mutex<AnswerCache>,
 }
 
 impl Resolver {
-    /// Answers from `zone`, and without other servers. `stubs` are domains with servers of their
-    /// own.
+    /// Creates a resolver for `zone`, without upstream servers. `stubs` are domains with their own
+    /// servers.
     pub(crate) fn new(zone: Arc<RwLock<Zone>>, stubs: Vec<Stub>) -> Self {
         let upstreams = RwLock::new(Arc::new(Upstreams::new(&[], &stubs)));
         let domain = zone.read().unwrap_or_else(PoisonError::into_inner).domain().clone();
@@ -45,7 +45,7 @@ impl Resolver {
         *self.upstreams.write().unwrap_or_else(PoisonError::into_inner) = upstreams;
     }
 
-    /// The zone's version, and the answers that were made with it.
+    /// The zone's version, and the answers cached for it.
     pub(crate) fn known(&self) -> (u32, MutexGuard<'_, AnswerCache>) {
         let version = self.zone.read().unwrap_or_else(PoisonError::into_inner).version();
         (version, self.known.lock().unwrap_or_else(PoisonError::into_inner))
@@ -58,7 +58,7 @@ impl Resolver {
         is_final.then_some(reply)
     }
 
-    /// The answer, wherever it comes from.
+    /// Resolves a query from the zone or through upstream servers.
     ///
     /// A client asks for a name with each domain of its search list in turn. If the name does not
     /// exist in the first one, the answer is the one that the client would find in the end, with an
@@ -78,7 +78,7 @@ impl Resolver {
                     return found;
                 }
                 ResponseCode::NXDomain => {}
-                // The client goes on by itself.
+                // The client continues the search by itself.
                 _ => break,
             }
         }
@@ -113,7 +113,7 @@ impl Resolver {
         }))
     }
 
-    /// Follows the aliases of the zone. Other servers follow their own.
+    /// Follows CNAMEs in the zone. Upstream servers follow their own.
     async fn chase(&self, name: &Name, kind: RecordType) -> Reply {
         let (mut name, mut aliases) = (name.clone(), Vec::new());
         while aliases.len() < ALIASES_MAX {
@@ -136,7 +136,7 @@ impl Resolver {
     }
 
     /// The names that a client would try after this one, if it is in the first domain of its search
-    /// list. Programs search only for addresses.
+    /// list. Clients search only for addresses.
     fn candidates(&self, query: &Query, search: &[Name]) -> Option<Vec<Name>> {
         let (first, rest) = search.split_first()?;
         if !matches!(query.query_type(), RecordType::A | RecordType::AAAA) || !first.zone_of(query.name()) {
@@ -145,7 +145,7 @@ impl Resolver {
         let own = query.name().iter().len() - first.iter().len();
         let bare = Name::from_labels(query.name().iter().take(own)).ok().filter(|_| own > 0)?;
         if self.domain.zone_of(&bare) {
-            // It was complete already, and means nothing below other domains.
+            // The name was already fully qualified, so other search domains do not apply.
             return Some(vec![bare]);
         }
         let searched = rest.iter().filter_map(|domain| bare.clone().append_domain(domain).ok());

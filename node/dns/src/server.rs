@@ -1,4 +1,4 @@
-//! The name server of a node.
+//! The node's DNS server.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,23 +17,23 @@ use crate::link::Link;
 use crate::resolver::Resolver;
 use crate::{PORT, Stub, Zone};
 
-/// The link of the node's own programs, and of pods in its network.
+/// The interface of host processes and host-network pods.
 const LOOPBACK: &str = "lo";
-/// How often failed links are tried again, and `resolv.conf` is read.
+/// The interval for retrying failed interfaces and rereading `resolv.conf`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The settings of the name server.
+/// The settings of the DNS server.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The addresses at which it answers. The node must have them.
+    /// The listen addresses. They must exist on the node.
     pub addresses: Vec<IpAddr>,
-    /// The file that lists the name servers for all names outside the cluster.
+    /// The file that lists the DNS servers for all names outside the cluster.
     pub resolv_conf: PathBuf,
-    /// Domains with name servers of their own.
+    /// Stub domains, which have their own DNS servers.
     pub stubs: Vec<Stub>,
 }
 
-/// A pod's link and its search list.
+/// A pod's interface and its search list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodLink {
     /// The name of the interface on the node.
@@ -42,8 +42,8 @@ pub struct PodLink {
     pub search: Vec<String>,
 }
 
-/// Answers the pods of `links` and the node's own programs until `stop`, in a thread of its own. So
-/// no other work of the process delays the answers.
+/// Serves the pods of `links` and host processes until `stop`. Runs on its own thread, so that
+/// other work in the process does not delay answers.
 ///
 /// # Errors
 /// The thread cannot be started.
@@ -71,7 +71,7 @@ pub fn spawn(
 struct Server {
     options: Options,
     resolver: Arc<Resolver>,
-    /// By link: its search list, and the tasks that answer there.
+    /// By interface: its search list, and the tasks that serve it.
     served: BTreeMap<String, (Vec<String>, JoinSet<()>)>,
     upstreams: Vec<IpAddr>,
 }
@@ -94,27 +94,27 @@ impl Server {
         let text = match std::fs::read_to_string(path) {
             Ok(text) => text,
             Err(error) => {
-                tracing::debug!(path = %path.display(), %error, "the list of name servers cannot be read");
+                tracing::debug!(path = %path.display(), %error, "failed to read the upstream DNS servers");
                 return;
             }
         };
         let mut upstreams = name_servers(&text);
-        // Otherwise a question would go round in circles.
+        // Otherwise queries would loop.
         upstreams.retain(|server| !self.options.addresses.contains(server));
         if upstreams != self.upstreams {
-            tracing::info!(servers = ?upstreams, "names outside the cluster are resolved by these servers");
+            tracing::info!(servers = ?upstreams, "upstream DNS servers updated");
             let servers: Vec<SocketAddr> = upstreams.iter().map(|ip| (*ip, PORT).into()).collect();
             self.resolver.set_upstreams(&servers);
             self.upstreams = upstreams;
         }
     }
 
-    /// Opens the sockets of new links, and closes those of former ones.
+    /// Opens sockets on new interfaces, and closes those of removed ones.
     fn sync(&mut self, links: &[PodLink]) {
         let own = PodLink { name: LOOPBACK.to_owned(), search: Vec::new() };
         let wanted: BTreeMap<&str, &Vec<String>> =
             links.iter().chain([&own]).map(|link| (link.name.as_str(), &link.search)).collect();
-        // A link's task only ends by a panic. Its sockets are then opened again.
+        // An interface's task only ends by a panic. Its sockets are then reopened.
         self.served.retain(|name, (search, tasks)| {
             wanted.get(name.as_str()) == Some(&&*search) && tasks.try_join_next().is_none()
         });
@@ -126,7 +126,7 @@ impl Server {
                 Ok(tasks) => {
                     self.served.insert(name.to_owned(), (search.clone(), tasks));
                 }
-                Err(error) => tracing::warn!(link = name, %error, "DNS is not available on this link; retrying"),
+                Err(error) => tracing::warn!(link = name, %error, "failed to serve DNS on the interface; retrying"),
             }
         }
     }
@@ -141,7 +141,7 @@ impl Server {
     }
 }
 
-/// A domain of a search list. They are complete with and without a dot at the end.
+/// Parses a search domain. It is fully qualified with or without a trailing dot.
 fn absolute(domain: &str) -> Option<Name> {
     let mut name = Name::from_ascii(domain).ok()?;
     name.set_fqdn(true);
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_servers_are_listed_line_by_line() {
+    fn nameservers_are_listed_line_by_line() {
         let text = "# nameserver 192.0.2.9\nnameserver 192.0.2.1\nnameserver fe80::1%eth0\n\tnameserver  2001:db8::1 # x\nsearch a";
         let found: Vec<String> = name_servers(text).iter().map(ToString::to_string).collect();
         assert_eq!(found, ["192.0.2.1", "2001:db8::1"]);

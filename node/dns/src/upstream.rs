@@ -1,4 +1,4 @@
-//! Names outside the cluster: the node's own name servers, and those of stub domains.
+//! Names outside the cluster: the node's own DNS servers, and those of stub domains.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use hickory_resolver::{Resolver, TokioResolver};
 
 use crate::message::Reply;
 
-/// The time for all attempts to get an answer. Clients wait for 5 s.
+/// The timeout for all attempts together. Clients wait for 5 s.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// The same while the servers do not answer at all.
+/// The timeout while the servers are unresponsive.
 const PATIENCE_BROKEN: Duration = Duration::from_millis(300);
 /// The number of cached answers. A usual one takes about 500 bytes.
 const CACHE_LEN_MAX: u64 = 10_000;
-/// The longest time for which answers are cached, and that for negative ones.
+/// The maximum cache TTL, for positive and for negative answers.
 const TTL_MAX: Duration = Duration::from_secs(3_600);
 const NEGATIVE_TTL_MAX: Duration = Duration::from_secs(30);
 
@@ -29,22 +29,22 @@ const NEGATIVE_TTL_MAX: Duration = Duration::from_secs(30);
 pub struct Stub {
     /// The domain.
     pub domain: Name,
-    /// Its name servers.
+    /// Its DNS servers.
     pub servers: Vec<SocketAddr>,
 }
 
-/// The name servers for all names outside the cluster, with a cache for each group.
+/// The DNS servers for all names outside the cluster, with a cache for each group.
 pub(crate) struct Upstreams {
     default: Group,
     /// The longest domain first.
     stubs: Vec<(Name, Group)>,
 }
 
-/// Name servers that know the same names.
+/// DNS servers for the same set of names.
 struct Group {
     /// `None` without servers.
     resolver: Option<TokioResolver>,
-    /// Whether the last question remained without any answer.
+    /// Whether the last query got no response.
     is_broken: Arc<AtomicBool>,
 }
 
@@ -61,8 +61,8 @@ impl Upstreams {
         let stub = self.stubs.iter().find(|(domain, _)| domain.zone_of(name));
         let group = stub.map_or(&self.default, |(_, group)| group);
         let reply = group.lookup(name, kind).await;
-        // Some servers fail for types that they do not know. A client would take that for a failure
-        // of the whole name, and musl waits for 5 s.
+        // Some servers fail for record types that they do not know. A client would treat that as a
+        // failure of the whole name, and musl waits for 5 s.
         if kind == RecordType::AAAA
             && reply.code == ResponseCode::ServFail
             && group.lookup(name, RecordType::A).await.code == ResponseCode::NoError
@@ -87,7 +87,7 @@ impl Group {
             let config = ResolverConfig::from_name_servers(servers);
             let builder = Resolver::builder_with_config(config, TokioRuntimeProvider::default());
             builder.with_options(options).build().inspect_err(|error| {
-                tracing::error!(%error, "names outside the cluster cannot be resolved");
+                tracing::error!(%error, "failed to create a resolver; external names cannot be resolved");
             })
         };
         let resolver = if servers.is_empty() { None } else { build(servers).ok() };

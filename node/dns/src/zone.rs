@@ -15,11 +15,11 @@ use skep_netmodel::ObjectName;
 pub(crate) use self::lookup::{Answer, Found};
 use self::object::{Records, Slice, service_of};
 
-/// The names of a cluster, as Kubernetes' DNS specification 1.1 has them.
+/// The cluster's names, as in version 1.1 of Kubernetes' DNS specification.
 #[derive(Debug)]
 pub struct Zone {
     domain: Name,
-    /// The addresses of the name server.
+    /// The addresses of the DNS server.
     servers: Vec<IpAddr>,
     namespaces: HashMap<Box<str>, Namespace>,
     /// The Services that have an address, or an endpoint with it.
@@ -40,8 +40,7 @@ struct Namespace {
 }
 
 impl Zone {
-    /// Without names. `domain` is the cluster's, and `servers` are the addresses of the name
-    /// server.
+    /// An empty zone. `domain` is the cluster domain, and `servers` are the DNS server's addresses.
     pub fn new(domain: Name, servers: Vec<IpAddr>) -> Self {
         Self {
             domain: domain.to_lowercase(),
@@ -69,7 +68,7 @@ impl Zone {
         self.serial
     }
 
-    /// All objects are known. From here on, a name without an object does not exist.
+    /// Marks the zone as synced. From now on, a name without an object does not exist.
     pub fn set_complete(&mut self) {
         self.complete = true;
     }

@@ -9,10 +9,10 @@ use kube::ResourceExt as _;
 use skep_httproute::Target;
 use skep_informer::{Index, Informers};
 
-/// How many endpoints a request is offered.
+/// The maximum number of endpoints tried per request.
 const TRIES_MAX: usize = 3;
 
-/// The endpoints that were asked for and whose turn it is, by Service and port name.
+/// Cached endpoints and their round-robin position, by Service and port name.
 type Known = HashMap<String, HashMap<String, (Vec<SocketAddr>, usize)>>;
 
 pub(crate) struct Endpoints {
@@ -32,7 +32,7 @@ impl Endpoints {
         Self { slices: informer.index("service", service), known }
     }
 
-    /// The endpoint whose turn it is, and then others to try.
+    /// The next endpoint in round-robin order, followed by fallbacks.
     pub(crate) fn next(&self, target: &Target) -> Vec<SocketAddr> {
         // Held while the slices are read, so that no change comes between the read and the entry.
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
@@ -48,8 +48,8 @@ fn service(slice: &EndpointSlice) -> Vec<String> {
     Vec::from_iter(name.map(|name| format!("{}/{name}", slice.namespace().unwrap_or_default())))
 }
 
-/// The ready endpoints, or else those that still serve while they terminate. Of a Service with both
-/// families only those of IPv4, since the others are the same pods.
+/// The ready endpoints, or else the terminating ones that still serve. For a dual-stack Service
+/// only IPv4 is used, since the IPv6 endpoints are the same pods.
 fn usable(slices: &[Arc<EndpointSlice>], port: &str) -> Vec<SocketAddr> {
     let mut all = Vec::new();
     for slice in slices {

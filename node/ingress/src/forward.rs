@@ -1,4 +1,4 @@
-//! The way of a request: its rule, its headers, its backend, and the answer.
+//! Forwards a request: route matching, headers, backend selection and the response.
 
 use std::net::IpAddr;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -30,7 +30,7 @@ const REQUESTS_MAX: usize = 20_000;
 const HOP_BY_HOP: [&str; 7] =
     ["connection", "keep-alive", "proxy-authorization", "proxy-connection", "te", "transfer-encoding", "upgrade"];
 
-/// What all connections share.
+/// State shared by all connections.
 pub(crate) struct Proxy {
     table: RwLock<Table>,
     endpoints: Endpoints,
@@ -46,7 +46,7 @@ pub(crate) struct Proxy {
 pub(crate) struct Connection {
     pub(crate) socket: Socket,
     pub(crate) client: IpAddr,
-    /// The name that the client asked for in TLS, or empty. `None` without TLS.
+    /// The TLS server name (SNI), or empty. `None` without TLS.
     pub(crate) server_name: Option<String>,
     pub(crate) handle: skep_https::Connection,
 }
@@ -121,7 +121,7 @@ impl Proxy {
             None => sending.await,
         };
         let mut answer = sent.map_err(|error| {
-            tracing::debug!(service = target.service, ?endpoints, ?error, "the backend did not answer");
+            tracing::debug!(service = target.service, ?endpoints, ?error, "backend request failed");
             StatusCode::BAD_GATEWAY
         })?;
         if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -147,12 +147,11 @@ fn to_origin_form(head: &mut Parts) -> Option<Authority> {
     let path = normalize(head.uri.path())?;
     let target = head.uri.query().map_or_else(|| path.clone(), |query| format!("{path}?{query}"));
     head.uri = target.parse::<PathAndQuery>().ok()?.into();
-    // The second is a user name before the host.
+    // The second check rejects userinfo before the host.
     (head.method != Method::CONNECT && !authority.as_str().contains('@')).then_some(authority)
 }
 
-/// Makes the headers those that a backend gets. What the client says about its own address is not
-/// believed.
+/// Rewrites the headers for the backend. The client's claims about its own address are not trusted.
 fn prepare_headers(head: &mut Parts, authority: &Authority, origin: Origin<'_>, client: IpAddr) {
     let headers = &mut head.headers;
     let is = |name, word: &str| {
@@ -218,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn backends_get_nothing_of_the_clients_connection() {
+    fn hop_by_hop_headers_are_not_forwarded() {
         let sent = [
             ("connection", "Upgrade, X-Hop, X-Forwarded-For"),
             ("upgrade", "h2c"),

@@ -44,19 +44,19 @@ use self::forward::Proxy;
 use self::routes::{Routes, Skipped};
 use self::sockets::Sockets;
 
-/// The pause after a socket could not be opened or reported.
+/// The retry interval after a socket could not be opened or reported.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// The node.
+/// The proxy's settings.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its addresses, at which the proxy listens.
+    /// The node's addresses, on which the proxy listens.
     pub addresses: Vec<IpAddr>,
 }
 
-/// What the Node object says about the proxy.
+/// The proxy's role, from the Node object.
 #[derive(Default, PartialEq)]
 struct Role {
     is_chosen: bool,
@@ -134,7 +134,7 @@ async fn serve(
                     std::mem::take(&mut unlisted).iter().for_each(|name| set(&mut routes, name, None));
                     is_listed = true;
                 }
-                Err(error) => tracing::warn!(%error, "the watch of routes failed; retrying"),
+                Err(error) => tracing::warn!(%error, "failed to watch routes; retrying"),
             },
             Ok(()) = role.changed() => sent = None,
             () = tokio::time::sleep(RETRY), if has_failed => {}
@@ -151,7 +151,7 @@ async fn serve(
             match nodes.patch(&options.name, &PatchParams::default(), &Patch::Merge(patch)).await {
                 Ok(_) => sent = Some(report),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot report the sockets of Gateways; retrying");
+                    tracing::warn!(%error, "failed to report Gateway sockets; retrying");
                     has_failed = true;
                 }
             }

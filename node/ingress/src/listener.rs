@@ -1,4 +1,4 @@
-//! Connections of clients: TLS, HTTP/1.1 and HTTP/2, and their time limits.
+//! Client connections: TLS, HTTP/1.1 and HTTP/2, and their timeouts.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -24,13 +24,13 @@ use tokio_util::sync::CancellationToken;
 use crate::body::Busy;
 use crate::forward::{Connection, Proxy};
 
-/// The time for a TLS handshake with an ingress proxy. Then the connection is closed.
+/// The TLS handshake timeout of an ingress proxy. Then the connection is closed.
 #[doc(alias = "limit")]
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection to an ingress proxy is closed after this time without a request in progress.
 #[doc(alias = "limit")]
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
-/// The time for the last bytes of a connection that is closed.
+/// The timeout for flushing a connection that is being closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Concurrent streams in an HTTP/2 connection to an ingress proxy. Further ones are refused.
 #[doc(alias = "limit")]
@@ -80,7 +80,7 @@ pub(crate) async fn accept(tcp: TcpListener, socket: Socket, proxy: Arc<Proxy>, 
                     connection.server_name = Some(stream.get_ref().1.server_name().unwrap_or_default().to_owned());
                     serve(stream, peer, connection, proxy, close).await;
                 }
-                failed => tracing::debug!(%peer, error = ?failed.map(Result::err), "no TLS handshake"),
+                failed => tracing::debug!(%peer, error = ?failed.map(Result::err), "TLS handshake failed"),
             }
         }));
     }
@@ -121,7 +121,7 @@ where
     }
 }
 
-/// Returns when no request has been in progress for a time. One whose head is incomplete is not.
+/// Returns after the idle timeout. A request with incomplete headers is not yet in progress.
 async fn idle(in_progress: &mut watch::Receiver<usize>, time: Duration) {
     loop {
         let is_idle = *in_progress.borrow_and_update() == 0;

@@ -1,4 +1,4 @@
-//! Decides which parts the routing table has room for.
+//! Decides which parts fit into the routing table.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -18,9 +18,9 @@ const PROXY_ROUTE_ENTRIES_MAX: u64 = 1 << 22;
 /// A compiled regular expression takes as much memory as this many entries.
 const HEAVY_ENTRIES: usize = 1_024;
 
-/// All parts, also those that the table does not have.
+/// All parts, including those that are not in the table.
 pub(crate) struct Routes {
-    /// By the Secret's name.
+    /// Keyed by Secret name.
     parts: HashMap<String, Part>,
     quota: Quota,
 }

@@ -44,7 +44,7 @@ impl Sockets {
                         tokio::spawn(listener::accept(tcp, socket.clone(), Arc::clone(&self.proxy), close.clone()));
                         self.open.insert(key, (address, close.drop_guard()));
                     }
-                    Err(error) => tracing::warn!(%socket, %ip, %error, "cannot listen for a Gateway; retrying"),
+                    Err(error) => tracing::warn!(%socket, %ip, %error, "failed to listen for a Gateway; retrying"),
                 }
             }
         }

@@ -19,14 +19,13 @@ use tokio::net::TcpStream;
 use crate::body::Body;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Shorter than the time after which common servers close an idle connection, so that no request is
-/// sent at that moment.
+/// Shorter than the idle timeout of common servers, so that no request races with their close.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// Keeps connections for further requests.
+/// The backend connection pool.
 pub(crate) struct Upstream {
     http1: Client<HttpConnector, Body>,
     /// One connection for each endpoint.
@@ -89,7 +88,7 @@ impl Upstream {
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(to)).await??;
         skep_streaming::prepare(&stream);
         let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-        // It ends when the backend is gone, or when nobody has its sender.
+        // The task ends when the backend disconnects or all senders are dropped.
         tokio::spawn(connection);
         let mut connections = connections();
         connections.retain(|_, sender| !sender.is_closed());

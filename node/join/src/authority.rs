@@ -1,5 +1,5 @@
-//! Finds the cluster's certificate authority: on disk, in a file from the operator, or published by
-//! the server and checked against a hash.
+//! Finds the cluster CA: on disk, in a file from the operator, or published by the server and
+//! checked against a hash.
 
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 
@@ -23,23 +23,22 @@ use crate::keypair::write_private;
 use crate::options::{Options, Trust};
 use crate::{client, join};
 
-/// The file name of the authority's certificate in the node's directory.
+/// The file name of the CA's certificate in the node's directory.
 const FILE: &str = "ca.crt";
 /// The file with the CAs that rotations have replaced. The node's settings may still name them.
 const FORMER_FILE: &str = "ca-former.crt";
 
-/// The SHA-256 hash of an authority's public key with its algorithm (SubjectPublicKeyInfo, DER), as
-/// `kubeadm` pins it.
+/// The SHA-256 hash of a CA's public key (SubjectPublicKeyInfo, DER), as `kubeadm` pins it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct AuthorityHash([u8; 32]);
 
-/// The text is not such a hash.
+/// The text is not a valid CA hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected sha256: and 64 hexadecimal digits")]
 pub struct AuthorityHashError;
 
 impl AuthorityHash {
-    /// The certificates in a PEM text, each alone in PEM and with the hash of its public key.
+    /// Splits a PEM bundle into certificates, each with the hash of its public key.
     fn of_each(pem: &str) -> Result<Vec<(Self, String)>, Error> {
         let bad = |why: &dyn fmt::Display| Error::malformed("the CA certificate", why);
         let blocks = pem::parse_many(pem).map_err(|error| bad(&error))?;
@@ -112,7 +111,7 @@ pub(crate) async fn find(options: &Options) -> Result<String, Error> {
     Ok(pem)
 }
 
-/// The certificates that have one of the hashes. A hash vouches for nothing else in the text.
+/// The certificates that match one of the hashes. The rest of the bundle is not trusted.
 fn pinned(pem: &str, hashes: &[AuthorityHash]) -> Result<String, Error> {
     Ok(AuthorityHash::of_each(pem)?.into_iter().filter(|(hash, _)| hashes.contains(hash)).map(|(_, pem)| pem).collect())
 }
@@ -146,14 +145,14 @@ fn read(path: &Path) -> Result<String, Error> {
 async fn fetch(server: &str) -> Result<String, Error> {
     let client = client::unchecked(server).await?;
     let api = Api::<ConfigMap>::namespaced(client, "kube-public");
-    let verb = "ask the server for its cluster-info";
+    let verb = "fetch cluster-info";
     let map = api.get("cluster-info").await.map_err(|error| Error::api(server, verb, error))?;
     let text = map.data.as_ref().and_then(|data| data.get("kubeconfig")).map(String::as_str).unwrap_or_default();
     let malformed = |why: &str| Error::malformed(format!("cluster-info of {server}"), why);
     let config: Value = serde_saphyr::from_str(text).map_err(|error| malformed(&error.to_string()))?;
     let data = config.pointer("/clusters/0/cluster/certificate-authority-data").and_then(Value::as_str);
     let pem = STANDARD.decode(data.unwrap_or_default()).map_err(|error| malformed(&error.to_string()))?;
-    String::from_utf8(pem).map_err(|_| malformed("the authority's certificate is not text"))
+    String::from_utf8(pem).map_err(|_| malformed("the CA certificate is not UTF-8"))
 }
 
 #[cfg(test)]
@@ -162,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hash_is_read_as_it_is_written() {
+    fn a_hash_round_trips() {
         let text = format!("sha256:{}", "0a".repeat(32));
         assert_eq!(text.parse::<AuthorityHash>().unwrap().to_string(), text);
         for bad in ["", "sha256:", "sha256:0a", "md5:0a", &format!("sha256:{}", "xy".repeat(32))] {

@@ -10,12 +10,11 @@ use serde_json::{Value, json};
 use crate::error::Error;
 use crate::keypair::KeyPair;
 
-/// The user agent of the node. The API server uses the part before the slash as the field manager
-/// in managed fields.
+/// The node's User-Agent. The API server uses the part before the slash as the field manager.
 const AGENT: &str = concat!("kubelet/skep-", env!("CARGO_PKG_VERSION"));
 
-/// A client that does not check the server's certificate. The caller must authenticate the answer
-/// itself.
+/// A client that does not verify the server's certificate. The caller must authenticate the
+/// response.
 pub(crate) async fn unchecked(server: &str) -> Result<Client, Error> {
     client(json!({"server": server, "insecure-skip-tls-verify": true}), json!({})).await
 }
@@ -39,7 +38,7 @@ fn checked(server: &str, authority_pem: &str) -> Value {
 }
 
 async fn client(cluster: Value, user: Value) -> Result<Client, Error> {
-    let bad = |error: &dyn std::fmt::Display| Error::malformed("the configuration of an API client", error);
+    let bad = |error: &dyn std::fmt::Display| Error::malformed("API client configuration", error);
     let config: Kubeconfig = serde_json::from_value(json!({
         "clusters": [{"name": "cluster", "cluster": cluster}],
         "users": [{"name": "user", "user": user}],

@@ -18,7 +18,7 @@ pub enum Error {
     /// The input is invalid.
     #[error("{what}: {why}")]
     Malformed {
-        /// What was read, for example a file.
+        /// The input, for example a file name.
         what: String,
         /// Why it is invalid.
         why: String,
@@ -26,21 +26,21 @@ pub enum Error {
     /// No API server is known.
     #[error("no API server is known: give the address of one with --server")]
     NoServer,
-    /// No certificate authority is configured.
+    /// No CA is configured.
     #[error(
-        "the cluster's authority is not known here: give its hash with --ca-cert-hash (`skep token create --print-join-command` \
+        "unknown cluster CA: give its hash with --ca-cert-hash (`skep token create --print-join-command` \
          prints it), or its certificate with --ca-file"
     )]
     NoTrust,
-    /// The server's authority does not match the given hash.
+    /// The server's CA does not match the given hash.
     #[error(
-        "the authority of {server} has the hash {found}, which is not the one given with --ca-cert-hash: \
-         it is not the cluster that was meant, or somebody stands between"
+        "the CA of {server} has the hash {found}, which does not match --ca-cert-hash: \
+         wrong cluster, or a man-in-the-middle attack"
     )]
     WrongAuthority {
         /// The server's address.
         server: String,
-        /// The hash of the server's authority.
+        /// The hash of the server's CA.
         found: String,
     },
     /// There is no certificate, and no token to request one with.
@@ -51,14 +51,14 @@ pub enum Error {
     /// The server does not know the token.
     #[error(
         "the cluster does not accept the bootstrap token {id}: it is mistyped, was deleted, or has expired; \
-         make another with `skep token create`"
+         create another with `skep token create`"
     )]
     TokenRefused {
         /// The token's public part.
         id: String,
     },
-    /// The authority did not sign the server's certificate.
-    #[error("{server} does not belong to the cluster: the cluster's authority did not sign its certificate")]
+    /// The CA did not sign the server's certificate.
+    #[error("{server} does not belong to the cluster: its certificate is not signed by the cluster CA")]
     Untrusted {
         /// The server's address.
         server: String,
@@ -69,7 +69,7 @@ pub enum Error {
     /// The API cannot be reached, or it returned an error.
     #[error("{verb}")]
     Api {
-        /// What was requested, for example `request a certificate`.
+        /// The operation, for example `request a certificate`.
         verb: &'static str,
         /// The API's error.
         #[source]
@@ -83,7 +83,7 @@ pub enum Error {
         /// The reason in its status.
         why: String,
     },
-    /// Nobody approved or denied a certificate request in time.
+    /// A certificate request was neither approved nor denied in time.
     #[error(
         "the certificate request {name} is still pending: see `kubectl get csr {name}`, approve it with `kubectl certificate approve {name}`"
     )]
@@ -91,7 +91,7 @@ pub enum Error {
         /// The request's name.
         name: String,
     },
-    /// The signer has not been given the CA that replaces its own.
+    /// The signer still uses a retired CA.
     #[error("the certificate is from a retired CA: restart the cluster's signer with the new keys")]
     RetiredSigner,
     /// A key or a certificate request could not be created.
@@ -103,7 +103,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Turns the error of an API call into one of these.
+    /// Converts the error of an API call.
     pub(crate) fn api(server: &str, verb: &'static str, source: kube::Error) -> Self {
         let source = Box::new(source);
         if matches!(tls_error(&*source), Some(rustls::Error::InvalidCertificate(_))) {
@@ -130,7 +130,7 @@ impl Error {
 /// The TLS error among the causes of an error.
 pub(crate) fn tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
     let inner = |cause: &&'a (dyn std::error::Error + 'static)| match cause.downcast_ref::<std::io::Error>() {
-        // Its `source` would skip the error that it wraps.
+        // The `source` of an I/O error skips the error that it wraps.
         Some(io) => io.get_ref().map(|inner| inner as _),
         None => cause.source(),
     };

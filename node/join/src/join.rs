@@ -19,9 +19,9 @@ use crate::servers::ClusterClient;
 use crate::serving::ServingCertificate;
 use crate::{authority, client};
 
-/// How long to wait until the server answers.
+/// How long to wait for the API server.
 const SERVER_WITHIN: Duration = Duration::from_secs(60);
-/// A node with a certificate starts without the server after this time.
+/// A node with a certificate starts without the server after this timeout.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(250);
 
@@ -31,11 +31,11 @@ pub struct Identity {
     pub(crate) options: Options,
     pub(crate) client: ClusterClient,
     pub(crate) serving: Arc<ServingCertificate>,
-    /// The CAs of the clients of the node's own server.
+    /// The client CAs of the kubelet API.
     pub(crate) cas: watch::Sender<ClientCas>,
-    /// What the API server last said about its keys.
+    /// The trust bundle that the API server last announced.
     pub(crate) announced: watch::Sender<ClusterTrust>,
-    /// The same, without a version while a certificate of the node is from a retired CA.
+    /// The announced bundle, without a version while a node certificate is from a retired CA.
     pub(crate) followed: watch::Sender<ClusterTrust>,
 }
 
@@ -44,8 +44,8 @@ impl Identity {
     /// that is valid.
     ///
     /// # Errors
-    /// The server cannot be reached or has another authority, the token is not accepted, or the
-    /// request is denied. Each error says what to do.
+    /// The server is unreachable or has another CA, the token is rejected, or the request is
+    /// denied. Each error says what to do.
     pub async fn join(options: Options) -> Result<Self, Error> {
         let authority_pem = authority::find(&options).await?;
         let path = client_path(&options);
@@ -70,14 +70,14 @@ impl Identity {
         Ok(Self { options, client, serving, cas, announced, followed })
     }
 
-    /// A client that always uses the node's current certificate, and an API server that answers.
+    /// A client that always uses the node's current certificate and a reachable API server.
     #[must_use]
     pub fn client(&self) -> Client {
         self.client.client()
     }
 
-    /// The TLS settings of the node's own server, which accepts client certificates of the cluster,
-    /// and the rotation of keys that the node follows.
+    /// The TLS settings of the kubelet API, which accepts client certificates of the cluster, and
+    /// the rotation of keys that the node follows.
     #[must_use]
     pub fn credentials(&self) -> (ServerTls, watch::Receiver<ClusterTrust>) {
         let certificate = Arc::clone(&self.serving);
@@ -85,8 +85,8 @@ impl Identity {
     }
 }
 
-/// A client with the bootstrap token, for a server of the cluster that the options trust. For those
-/// who join without becoming a node.
+/// A client with the bootstrap token, for a server of the cluster that the options trust. For hosts
+/// that join without becoming a node.
 ///
 /// # Errors
 /// As for [`Identity::join`].
@@ -97,7 +97,7 @@ pub async fn connect(options: &Options) -> Result<Client, Error> {
     retried(options, |server| async move {
         let client = client::with_token(server, authority_pem, token).await?;
         let version = client.apiserver_version().await;
-        version.map_err(|error| Error::api(server, "ask the server for its version", error))?;
+        version.map_err(|error| Error::api(server, "get the server's version", error))?;
         Ok(client)
     })
     .await
@@ -137,7 +137,7 @@ async fn bootstrap(options: &Options, server: &str, authority_pem: &str) -> Resu
     }
 }
 
-/// Asks the API servers in turn until one answers, for a limited time.
+/// Tries the API servers in turn until one responds or the timeout expires.
 pub(crate) async fn retried<'a, T, F: Future<Output = Result<T, Error>>>(
     options: &'a Options,
     mut attempt: impl FnMut(&'a str) -> F,
@@ -147,7 +147,7 @@ pub(crate) async fn retried<'a, T, F: Future<Output = Result<T, Error>>>(
         match attempt(server).await {
             Err(error) if error.is_transient() && Instant::now() < deadline => {
                 let error = &error as &dyn std::error::Error;
-                tracing::debug!(server, error, "the API server does not answer yet; retrying");
+                tracing::debug!(server, error, "API server not reachable yet; retrying");
                 tokio::time::sleep(RETRY).await;
             }
             outcome => return outcome,

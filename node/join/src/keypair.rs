@@ -20,7 +20,7 @@ pub(crate) struct KeyPair {
 }
 
 impl KeyPair {
-    /// `None` where there is no file.
+    /// Returns `None` if the file does not exist.
     pub(crate) fn load(path: &Path) -> Result<Option<Self>, Error> {
         let text = match fs::read_to_string(path) {
             Ok(text) => text,
@@ -44,9 +44,9 @@ impl KeyPair {
         Lifetime::of(&self.chain_pem)
     }
 
-    /// For TLS.
+    /// Converts the pair for rustls.
     pub(crate) fn certified(&self) -> Result<Arc<CertifiedKey>, Error> {
-        let bad = |error: rustls_pki_types::pem::Error| Error::malformed("a certificate of this node", error);
+        let bad = |error: rustls_pki_types::pem::Error| Error::malformed("node certificate", error);
         let chain: Vec<CertificateDer<'static>> =
             CertificateDer::pem_slice_iter(self.chain_pem.as_bytes()).collect::<Result<_, _>>().map_err(bad)?;
         let key = PrivateKeyDer::from_pem_slice(self.key_pem.as_bytes()).map_err(bad)?;
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pair_is_read_as_it_was_saved_and_its_owner_alone_reads_it() {
+    fn a_pair_round_trips_and_only_its_owner_can_read_it() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pki/client.pem");
         assert!(KeyPair::load(&path).unwrap().is_none());

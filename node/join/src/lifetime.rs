@@ -7,7 +7,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::error::Error;
 
-/// A certificate is renewed after a random share of its lifetime between these two, so that nodes
+/// A certificate is renewed at a random fraction of its lifetime between these two, so that nodes
 /// that joined together do not renew together.
 const RENEW_SHARE_MIN: f64 = 0.7;
 const RENEW_SHARE_MAX: f64 = 0.9;
@@ -27,7 +27,7 @@ impl Lifetime {
     /// # Errors
     /// The text does not start with a certificate.
     pub fn of(pem: &str) -> Result<Self, Error> {
-        let bad = |why: String| Error::malformed("a certificate of this node", why);
+        let bad = |why: String| Error::malformed("node certificate", why);
         let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).map_err(|error| bad(error.to_string()))?;
         let (_, certificate) = X509Certificate::from_der(&block.contents).map_err(|error| bad(error.to_string()))?;
         let validity = certificate.validity();

@@ -6,7 +6,7 @@ use crate::AuthorityHash;
 /// The options for joining a cluster.
 #[derive(Clone)]
 pub struct Options {
-    /// `https://HOST:PORT` of each API server that is known. The node learns the others.
+    /// `https://HOST:PORT` of each known API server. The node discovers the others.
     pub servers: Vec<String>,
     /// The Node object's name.
     pub node: String,
@@ -16,15 +16,15 @@ pub struct Options {
     pub dir: PathBuf,
     /// A bootstrap token, `ID.SECRET`. Only needed until there is a certificate.
     pub token: Option<String>,
-    /// How to find the cluster's authority. Only needed until its certificate is on disk.
+    /// How to find the cluster's CA. Only needed until its certificate is on disk.
     pub trust: Option<Trust>,
 }
 
-/// How to find the cluster's authority.
+/// How to find the cluster's CA.
 #[derive(Clone, Debug)]
 pub enum Trust {
-    /// The authority's certificate, PEM.
+    /// The CA's certificate, PEM.
     File(PathBuf),
-    /// Accept the authority that the server publishes if its key has one of these hashes.
+    /// Accept the CA that the server publishes if its key has one of these hashes.
     Pinned(Vec<AuthorityHash>),
 }

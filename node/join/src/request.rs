@@ -16,12 +16,12 @@ use crate::options::Options;
 /// An administrator may have to approve the request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(900);
 
-/// What a certificate is for.
+/// The purpose of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// The node's client certificate for the API server.
     Client,
-    /// The certificate of the node's own server.
+    /// The certificate of the kubelet API.
     Serving,
 }
 

@@ -14,14 +14,14 @@ use crate::join::{Identity, client_path, serving_path};
 use crate::keypair::KeyPair;
 use crate::request::{Purpose, obtain};
 
-/// The attribute of a subject with the user's UID.
+/// The subject attribute that holds the user's UID.
 const UID_ATTRIBUTE: &str = "1.3.6.1.4.1.57683.2";
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 /// The clock is checked at least this often, because a timer does not notice that the clock was
 /// changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// How often the node asks whether the cluster's keys are being rotated.
+/// The interval between checks for a CA rotation.
 const TRUST_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Identity {
@@ -103,7 +103,7 @@ impl Identity {
                     retry = RETRY_MIN;
                 }
                 Err(error) => {
-                    self.warn(purpose, &error, "certificate not renewed");
+                    self.warn(purpose, &error, "failed to renew certificate");
                     tokio::time::sleep(retry).await;
                     retry = retry.saturating_mul(2).min(RETRY_MAX);
                 }
@@ -121,7 +121,7 @@ impl Identity {
         match taken {
             Ok(renew_at) => renew_at.unwrap_or(Timestamp::UNIX_EPOCH),
             Err(error) => {
-                self.warn(purpose, &error, "certificate on disk is not usable");
+                self.warn(purpose, &error, "failed to load certificate from disk");
                 Timestamp::UNIX_EPOCH
             }
         }

@@ -25,15 +25,15 @@ use crate::error::Error;
 use crate::keypair::{KeyPair, write_private};
 use crate::options::Options;
 
-/// The file with the known servers, one in each line.
+/// The file with the known servers, one per line.
 const FILE: &str = "servers";
 
-/// How often the node asks its server whether it works, and which others there are.
+/// The interval between health checks of the current server, which also refresh the server list.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// After a failed check.
+/// The interval after a failed check.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The node leaves a server that fails this many checks in a row.
+/// The node fails over after this many consecutive failed checks.
 const FAILURES_MAX: u32 = 2;
 
 /// An API client that moves to another server if its own cannot be reached. Its certificate can be
@@ -43,7 +43,7 @@ pub(crate) struct ClusterClient(Arc<Shared>);
 
 struct Shared {
     file: PathBuf,
-    /// Servers that the operator named.
+    /// The servers that the operator configured.
     given: Vec<String>,
     state: RwLock<State>,
     reconnecting: tokio::sync::Mutex<()>,
@@ -61,7 +61,7 @@ struct State {
 struct Connected {
     server: String,
     client: Client,
-    /// Cancelled when the node leaves the server. Its watches would otherwise wait for a dead peer.
+    /// Cancelled on failover. Watches would otherwise wait for a dead peer.
     left: CancellationToken,
 }
 
@@ -77,13 +77,13 @@ impl ClusterClient {
         Ok(Self(Arc::new(Shared { file, given: options.servers.clone(), state, reconnecting: Default::default() })))
     }
 
-    /// Uses another certificate from now on.
+    /// Replaces the client certificate.
     pub(crate) async fn replace(&self, pair: KeyPair) -> Result<(), Error> {
         self.write().pair = pair;
         self.reconnect(None).await
     }
 
-    /// Trusts other CAs from now on.
+    /// Replaces the trusted CAs.
     pub(crate) async fn trust(&self, authority_pem: &str) -> Result<(), Error> {
         authority_pem.clone_into(&mut self.write().authority_pem);
         self.reconnect(None).await
@@ -105,7 +105,7 @@ impl ClusterClient {
         let client = with_certificate(server, &authority_pem, &pair).await?;
         self.write().current = Arc::new(Connected { server: server.to_owned(), client, left });
         if moving.is_some() {
-            tracing::warn!(failed = current.server, server, "the API server does not answer, using another one");
+            tracing::warn!(failed = current.server, server, "API server not responding; failing over");
             current.left.cancel();
         }
         Ok(())
@@ -132,7 +132,7 @@ impl ClusterClient {
         Arc::clone(&self.read().current)
     }
 
-    /// Turns to the next server, unless the node has already left `failed`.
+    /// Fails over to the next server, unless the node has already left `failed`.
     async fn leave(&self, failed: &Arc<Connected>) {
         let next = {
             let state = self.read();
@@ -141,12 +141,12 @@ impl ClusterClient {
         };
         let Some(server) = next.filter(|next| *next != failed.server) else { return };
         if let Err(error) = self.reconnect(Some((&failed.server, &server))).await {
-            tracing::warn!(server, %error, "cannot use an API server");
+            tracing::warn!(server, %error, "failed to create an API server client");
         }
     }
 
-    /// Learns the cluster's servers, and leaves the one in use if it does not work. Does not
-    /// return.
+    /// Discovers the cluster's servers, and fails over if the current one is unhealthy. Never
+    /// returns.
     pub(crate) async fn follow(&self) {
         let slices = Api::<EndpointSlice>::namespaced(self.client(), "default");
         let mut failures = 0;
@@ -160,14 +160,14 @@ impl ClusterClient {
                 }
                 Ok(Err(ApiError::Api(status))) if status.code < 500 => None,
                 Ok(Err(error)) => Some(error.to_string()),
-                Err(_) => Some("it does not answer in time".to_owned()),
+                Err(_) => Some("timed out".to_owned()),
             };
             let Some(failure) = failure else {
                 failures = 0;
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 continue;
             };
-            tracing::debug!(server = asked.server, failure, "the API server has failed a check");
+            tracing::debug!(server = asked.server, failure, "API server health check failed");
             failures += 1;
             if failures >= FAILURES_MAX {
                 self.leave(&asked).await;
@@ -187,16 +187,16 @@ impl ClusterClient {
         if state.known == known {
             return;
         }
-        tracing::info!(servers = ?learned, "the cluster's API servers");
+        tracing::info!(servers = ?learned, "API server list updated");
         state.known = known;
         drop(state);
         if let Err(error) = write_private(&self.0.file, &(learned.join("\n") + "\n")) {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot keep the list of API servers");
+            tracing::warn!(error = &error as &dyn std::error::Error, "failed to save the API server list");
         }
     }
 }
 
-/// All servers once, those that the operator named first.
+/// All servers without duplicates, the configured ones first.
 fn merged<'a>(given: &[String], learned: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut all = given.to_vec();
     for server in learned.filter(|server| !server.is_empty()) {
@@ -246,7 +246,7 @@ impl tower::Service<Request<Body>> for ClusterClient {
     }
 }
 
-/// A response that ends when the node leaves its server. A watch then continues on another one.
+/// A response body that ends on failover, so that a watch resumes on another server.
 pub(crate) struct ConnectedBody {
     body: Body,
     left: Pin<Box<WaitForCancellationFutureOwned>>,

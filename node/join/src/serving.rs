@@ -1,4 +1,4 @@
-//! The certificate of the node's own server, which can be replaced while the server runs.
+//! The certificate of the kubelet API, which can be replaced while the server runs.
 
 use std::sync::{Arc, PoisonError, RwLock};
 

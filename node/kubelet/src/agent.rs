@@ -35,8 +35,8 @@ use crate::volume::Questions;
 use crate::watches::Watches;
 use crate::{log, plugins, rotation, server, shutdown, volume};
 
-/// Runs the agent until `stop`, with watches of its own. Containers keep running when it ends, and
-/// the next agent adopts them.
+/// Runs the kubelet until `stop`, with its own watches. Containers keep running when it exits, and
+/// the next kubelet adopts them.
 ///
 /// # Errors
 /// The options cannot be used: a directory cannot be created, a port is taken, there is no cgroup2.
@@ -59,15 +59,15 @@ pub async fn run_with(
     ensure!(options.root_dir.is_absolute(), "root_dir {} is not absolute", options.root_dir.display());
     for dir in ["pods", "logs/pods", "plugins", "plugins_registry"] {
         let dir = options.root_dir.join(dir);
-        // Secrets and logs of pods are below, with modes for the users inside containers.
+        // Pod Secrets and logs are stored below, with file modes meant for users inside containers.
         let created =
             std::fs::create_dir_all(&dir).and_then(|()| std::fs::set_permissions(&dir, Permissions::from_mode(0o750)));
-        created.with_context(|| format!("cannot make {}", dir.display()))?;
+        created.with_context(|| format!("cannot create {}", dir.display()))?;
     }
     // CSI drivers in pods mount volumes there.
     for dir in ["pods", "plugins"].map(|dir| options.root_dir.join(dir)) {
         if let Err(error) = skep_cri::make_shared(&dir) {
-            tracing::warn!(%error, dir = %dir.display(), "containers cannot pass mounts on to the node");
+            tracing::warn!(%error, dir = %dir.display(), "failed to make the mount shared; bidirectional mount propagation is unavailable");
         }
     }
     let listener = match &options.tls {
@@ -119,7 +119,7 @@ pub async fn run_with(
             async move {
                 match listener {
                     Ok(listener) => server::run(listener, tls, context, pods, stop).await,
-                    Err(error) => tracing::error!(%error, "cannot duplicate the listening socket"),
+                    Err(error) => tracing::error!(%error, "failed to duplicate the listening socket"),
                 }
             }
         });
@@ -137,7 +137,7 @@ pub async fn run_with(
     failure.into_inner().map_or(Ok(()), |error| Err(error.into()))
 }
 
-/// The agent's loops. Each is restarted if it panics or ends before `stop`.
+/// The kubelet's loops. Each is restarted if it panics or ends before `stop`.
 struct Tasks {
     set: JoinSet<()>,
     context: SharedContext,
@@ -157,7 +157,7 @@ impl Tasks {
     /// The loops that static pods need, which run before the node is registered.
     fn spawn_for_pods(&mut self, pods: &PodWorkers, feed: Feed<Pod>) {
         self.spawn("shared-cpus", |context, stop| async move {
-            // It has nothing to do without the static CPU policy.
+            // This loop only runs with the static CPU policy.
             stop.run_until_cancelled(devices::cpus::reconcile(context)).await;
             stop.cancelled().await;
         });
@@ -167,7 +167,7 @@ impl Tasks {
             // would be missing.
             let ready = async move {
                 context.services.synced().await;
-                // The sender lives as long as the agent.
+                // The sender lives as long as the kubelet.
                 let _ended = context.node_uid.clone().wait_for(|uid| !uid.is_empty()).await.is_err();
             };
             workers.clone().run(feed.events(), ready, stop)
@@ -221,8 +221,8 @@ fn context(
         host_dns: HostDns::parse(&resolv),
         drivers: Drivers::default(),
         sockets: Sockets::open(&options.root_dir).context("open the agent's directory")?,
-        devices: Devices::open(&options).context("read which devices pods have")?,
-        id_ranges: IdRanges::open(&options.root_dir).context("read which user ids pods have")?,
+        devices: Devices::open(&options).context("read device allocations")?,
+        id_ranges: IdRanges::open(&options.root_dir).context("read user ID allocations")?,
         creating: Locks::default(),
         questions: Questions::default(),
         allocations: Allocations::new(&allocatable(&options, machine), options.resources.has_static_cpus),
@@ -232,7 +232,7 @@ fn context(
         mirrors: Mirrors::default(),
         node: env::NodeInfo { ip: options.node_ip, allocatable: allocatable(&options, machine) },
         probe_counts: ProbeCounts::default(),
-        pulls: Pulls::open(&options.root_dir).context("read which images were pulled")?,
+        pulls: Pulls::open(&options.root_dir).context("read image pull records")?,
         providers: match &options.credential_providers {
             Some(CredentialProviders { config, dir }) => Providers::open(config, dir)?,
             None => Providers::default(),
@@ -254,13 +254,13 @@ fn memory_policy(options: &Options, cgroups: &Cgroups, machine: &MachineInfo) ->
     })
 }
 
-/// Limits all pods together to what is not reserved.
+/// Limits the pods' cgroup to the unreserved resources.
 fn enforce_reservations(context: &Context, machine: &MachineInfo) -> anyhow::Result<()> {
     let limits = all_pods_resources(unreserved(&context.options, machine));
     ensure!(limits.memory_limit_in_bytes > 0, "all of the machine's memory is reserved: none is left for pods");
-    // If the pods use more already, they are evicted by and by.
+    // If the pods already use more, eviction brings their usage down.
     if let Err(error) = ensure_cgroup(&context.cgroups, &context.options.pods_cgroup(), &limits, None) {
-        tracing::warn!(error, "pods may use what is reserved");
+        tracing::warn!(error, "failed to set limits on the pods' cgroup; reservations are not enforced");
     }
     Ok(())
 }
@@ -277,6 +277,6 @@ async fn configure_runtime(context: &Context) {
     let network_config = Some(v1::NetworkConfig { pod_cidr: context.options.pod_cidrs.join(",") });
     let request = v1::UpdateRuntimeConfigRequest { runtime_config: Some(v1::RuntimeConfig { network_config }) };
     if let Err(error) = context.cri.update_runtime_config(request).await {
-        tracing::warn!(%error, "the runtime refused the pod CIDR");
+        tracing::warn!(%error, "failed to send the pod CIDR to the runtime");
     }
 }

@@ -1,6 +1,5 @@
-//! The requests and limits that the node has given to its pods. A new pod that the node has no room
-//! for is rejected. A pod that is resized gets the new ones as soon as the node has enough. Until
-//! then it keeps the old ones. For a critical pod, others are preempted.
+//! The requests and limits allocated to the node's pods. A new pod that does not fit is rejected. A
+//! resized pod keeps its old allocation until the new one fits. A critical pod preempts others.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,17 +15,17 @@ use crate::config::{ContainerResources, POD_LEVEL, Requests, exclusive_cpus, pod
 use crate::eviction::CRITICAL;
 use crate::quantity;
 
-/// What every pod of the node has been given.
+/// The allocations of all pods on the node.
 pub(crate) struct Allocations {
     allocatable: Requests,
     pods_max: i64,
-    /// Whether containers can have processors for themselves, whose number cannot change.
+    /// Whether containers can have exclusive CPUs, whose number cannot change.
     has_static_cpus: bool,
-    /// By the pods' uids.
+    /// Keyed by pod UID.
     pods: Mutex<BTreeMap<String, Entry>>,
 }
 
-/// What one pod has been given.
+/// The resources allocated to one pod.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Allocation {
     pub(crate) resources: ContainerResources,
@@ -42,11 +41,11 @@ pub(crate) struct Deferred {
     pub(crate) generation: i64,
     /// `Deferred`, or `Infeasible` if waiting does not help.
     pub(crate) reason: &'static str,
-    /// What the node lacks.
+    /// A description of the missing resource.
     pub(crate) message: String,
 }
 
-/// What the node lacks for a pod. Cores are counted in thousandths.
+/// A resource that is insufficient for a pod. CPU is in millicores.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Shortage {
     /// As in the Node's status, e.g. `memory`.
@@ -57,7 +56,7 @@ pub(crate) struct Shortage {
 }
 
 impl Shortage {
-    /// How much of it a pod has.
+    /// A pod's amount of this resource.
     fn part_of(&self, requests: Requests) -> i64 {
         match self.resource {
             "cpu" => requests.cpu,
@@ -66,7 +65,7 @@ impl Shortage {
         }
     }
 
-    /// The reason in the status of a pod that is rejected.
+    /// The status reason of a rejected pod.
     pub(crate) fn reason(&self) -> &'static str {
         match self.resource {
             "cpu" => "OutOfcpu",
@@ -87,9 +86,9 @@ impl fmt::Display for Shortage {
 }
 
 struct Entry {
-    /// The node has room for the pod. What the others request does not count.
+    /// The pod fits on the node. Only the requests of admitted pods count.
     is_admitted: bool,
-    /// It has to end, and a critical pod has its room already.
+    /// The pod must terminate; a critical pod already has its resources.
     is_preempted: bool,
     priority: i32,
     guaranteed: bool,
@@ -108,8 +107,8 @@ struct Wanted {
 }
 
 impl Entry {
-    /// A pod that this agent sees for the first time. Its status tells what an earlier agent has
-    /// given to it.
+    /// Adopts a pod that is new to this process. Its status holds the allocation from before a
+    /// kubelet restart.
     fn adopt(pod: &Pod, wanted: &ContainerResources, wake: &Arc<Notify>) -> Self {
         let mut resources = wanted.clone();
         let status = pod.status.clone().unwrap_or_default();
@@ -164,7 +163,7 @@ impl Allocations {
         self.pods.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives the pod what it wants, if the node has enough. Returns what the pod has now.
+    /// Allocates the desired resources if they fit. Returns the pod's current allocation.
     pub(crate) fn update(&self, pod: &Pod, wanted: &ContainerResources, wake: &Arc<Notify>) -> Allocation {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         let mut pods = self.lock();
@@ -176,7 +175,7 @@ impl Allocations {
         }
         let generation = pod.metadata.generation.unwrap_or(0);
         if self.has_static_cpus && own_cpus(pod, &entry.allocation.resources) != own_cpus(pod, wanted) {
-            let message = "With the CPU manager's policy static, a container keeps its number of own CPUs".to_owned();
+            let message = "Exclusive CPUs cannot be resized with the static CPU manager policy".to_owned();
             entry.wanted = None;
             entry.allocation.deferred = Some(Deferred { generation, reason: "Infeasible", message });
             return entry.allocation.clone();
@@ -191,18 +190,18 @@ impl Allocations {
         pods.get(&uid).map(|entry| entry.allocation.clone()).unwrap_or_default()
     }
 
-    /// Admits a pod that [`Allocations::update`] knows, if the node has room for it. A pod that
-    /// already runs keeps its place.
+    /// Admits a pod that [`Allocations::update`] knows, if it fits. A running pod is always
+    /// admitted.
     ///
     /// # Errors
-    /// What the node lacks.
+    /// The insufficient resource.
     pub(crate) fn admit(&self, uid: &str, is_running: bool) -> Result<(), Shortage> {
         let mut pods = self.lock();
         let Some(entry) = pods.get(uid).filter(|entry| !entry.is_admitted) else { return Ok(()) };
         let (requests, is_critical) = (entry.requests, entry.priority >= CRITICAL);
         let mut victims = Vec::new();
         while !is_running && let Some(shortage) = self.shortage_for_new(&pods, uid, requests) {
-            // The least important pod that has some of it, and among equals the one with most.
+            // Pick the least important pod that uses the resource; among equals, the largest user.
             let others =
                 pods.iter_mut().filter(|(_, other)| is_critical && other.has_room() && other.priority < CRITICAL);
             let victim = others
@@ -220,7 +219,7 @@ impl Allocations {
         Ok(())
     }
 
-    /// Whether a critical pod has taken its room.
+    /// Whether a critical pod has preempted this one.
     pub(crate) fn is_preempted(&self, uid: &str) -> bool {
         self.lock().get(uid).is_some_and(|entry| entry.is_preempted)
     }
@@ -231,7 +230,7 @@ impl Allocations {
         (used >= self.pods_max).then_some(full).or_else(|| self.shortage(pods, uid, Requests::default(), requests))
     }
 
-    /// Frees what an ended pod had.
+    /// Frees the allocation of a terminated pod.
     pub(crate) fn remove(&self, uid: &str) {
         let mut pods = self.lock();
         if pods.remove(uid).is_some() {
@@ -239,8 +238,8 @@ impl Allocations {
         }
     }
 
-    /// Resizes the pods that wait for it, as far as the node has enough: first those that need no
-    /// more than before, then by priority and class, then those that have waited longest.
+    /// Applies pending resizes that fit: first those that need no more than before, then by
+    /// priority and QoS class, then those that have waited longest.
     fn resize(&self, pods: &mut BTreeMap<String, Entry>) {
         let mut waiting: Vec<String> =
             pods.iter().filter(|(_, held)| held.wanted.is_some()).map(|(uid, _)| uid.clone()).collect();
@@ -271,7 +270,7 @@ impl Allocations {
         self.shortage(pods, uid, entry.requests, entry.wanted.as_ref()?.requests)
     }
 
-    /// What the node lacks to give a pod more than it has.
+    /// The resource that is insufficient to grow a pod's allocation.
     fn shortage(
         &self,
         pods: &BTreeMap<String, Entry>,
@@ -318,7 +317,7 @@ mod tests {
     }
 
     impl Node {
-        /// What the pod gets: an amount, with a mark if it has to wait for what it wants.
+        /// The pod's allocated amount, marked if a resize is pending.
         fn update(&self, name: &str, cpu: &str, more: &Value) -> String {
             let pod = pod(name, cpu, more);
             let held = self.0.update(&pod, &resources_of(pod.spec.as_ref().unwrap()), &Arc::default());
@@ -367,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn own_processors_cannot_be_resized() {
+    fn exclusive_cpus_cannot_be_resized() {
         let node = node("4").0;
         let refusal = |cpu: &str, memory: &str| {
             let mut pod = pod("a", cpu, &Value::Null);
@@ -415,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn the_status_tells_a_new_agent_what_a_pod_has() {
+    fn allocations_are_restored_from_pod_status() {
         let node = node("1");
         let held = json!({"name": "c", "allocatedResources": {"cpu": "200m"}, "resources": {"requests": {"cpu": "200m"}},
             "image": "", "imageID": "", "ready": true, "restartCount": 0});

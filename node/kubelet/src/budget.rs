@@ -1,11 +1,11 @@
-//! Byte budgets for what the agent builds from a pod's spec.
+//! Byte budgets for data that the kubelet builds from a pod's spec.
 
 /// The bytes that may still be used.
 #[derive(Debug)]
 pub(crate) struct Budget {
     limit: usize,
     used: usize,
-    /// What the limit is for, such as `a container's environment`.
+    /// The subject of the limit, such as `a container's environment`.
     what: &'static str,
 }
 

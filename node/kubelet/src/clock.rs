@@ -1,5 +1,5 @@
-//! The machine's clock may be set at any time, also back. Times of the API and of the runtime are
-//! on that clock, so a wait that began "in the future" is over.
+//! The wall clock may jump at any time, also backwards. API and runtime timestamps use that clock,
+//! so a wait that began "in the future" counts as over.
 
 use std::time::Duration;
 

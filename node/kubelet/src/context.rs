@@ -20,7 +20,7 @@ use crate::probe::ProbeCounts;
 use crate::userns::IdRanges;
 use crate::volume::Questions;
 
-/// The state that all parts of the agent share.
+/// State shared by all kubelet components.
 pub(crate) struct Context {
     pub(crate) options: Options,
     pub(crate) client: kube::Client,

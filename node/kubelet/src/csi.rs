@@ -1,5 +1,4 @@
-//! The CSI drivers of the node. They register themselves by sockets in the directory
-//! `plugins_registry`, as at the kubelet.
+//! The node's CSI drivers. They register through sockets in `plugins_registry`, as upstream.
 
 mod csi_node;
 
@@ -19,34 +18,34 @@ pub(crate) use csi_node::write as write_csi_node;
 use crate::kubelet_dir::{self, Sockets};
 use crate::locks::Locks;
 
-/// A driver that has registered itself.
+/// A registered driver.
 #[derive(Clone, Debug)]
 pub(crate) struct Registered {
     pub(crate) driver: Driver,
-    /// The driver runs in a pod that sees the agent's directory as the kubelet's.
+    /// The driver runs in a pod that sees the root directory as `/var/lib/kubelet`.
     pub(crate) has_kubelet_dir: bool,
     pub(crate) info: NodeGetInfoResponse,
     /// Volumes are staged before they are published.
     pub(crate) stages: bool,
-    /// The driver lets the file system follow when a volume has grown.
+    /// The driver expands the file system after a volume has grown.
     pub(crate) expands: bool,
-    /// The driver knows how much of a volume is used.
+    /// The driver reports volume stats.
     pub(crate) measures: bool,
-    /// The driver gives volumes to the pod's `fsGroup`.
+    /// The driver applies the pod's `fsGroup` to volumes.
     pub(crate) sets_group: bool,
-    /// The driver distinguishes volumes of one pod from those of several.
+    /// The driver distinguishes single-pod from multi-pod access.
     pub(crate) knows_single_writer: bool,
 }
 
 impl Registered {
-    /// A path of the node as the driver knows it.
+    /// Translates a node path to the driver's view.
     pub(crate) fn path(&self, root_dir: &Path, path: &Path) -> String {
         let path = if self.has_kubelet_dir { kubelet_dir::to_pod(root_dir, path) } else { path.to_owned() };
         path.display().to_string()
     }
 }
 
-/// Asks a driver that speaks one of these versions what it can do.
+/// Connects to a driver that supports one of these versions, and reads its capabilities.
 pub(crate) async fn connect(sockets: &Sockets, endpoint: &Path, versions: &[String]) -> Result<Registered, String> {
     if !versions.iter().any(|version| version.trim_start_matches('v').starts_with("1.")) {
         return Err(format!("none of the CSI versions {versions:?} is supported"));
@@ -66,7 +65,7 @@ pub(crate) async fn connect(sockets: &Sockets, endpoint: &Path, versions: &[Stri
     })
 }
 
-/// How a volume with this access mode can be used.
+/// The CSI access mode for a Kubernetes access mode.
 pub(crate) fn mode_of(access_mode: &str, knows_single_writer: bool) -> Mode {
     match access_mode {
         "ReadOnlyMany" => Mode::MultiNodeReaderOnly,
@@ -89,7 +88,7 @@ impl Drivers {
     /// A driver by its name.
     ///
     /// # Errors
-    /// It has not registered itself, in upstream's words.
+    /// The driver is not registered. The message is upstream's.
     pub(crate) fn get(&self, name: &str) -> Result<Registered, String> {
         let registered = self.registered.lock().unwrap_or_else(PoisonError::into_inner);
         let found = registered.get(name).cloned();
@@ -100,7 +99,7 @@ impl Drivers {
         self.registered.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// How often a driver has come or gone.
+    /// The number of driver registrations and deregistrations.
     pub(crate) fn changes(&self) -> u64 {
         self.changes.load(Ordering::Relaxed)
     }
@@ -114,8 +113,7 @@ impl Drivers {
         };
     }
 
-    /// Waits until nothing else is done with the volume, because the last pod that uses it also
-    /// unstages it.
+    /// Serializes operations on a volume, because the last pod that uses it also unstages it.
     pub(crate) async fn lock(&self, volume: &str) -> OwnedMutexGuard<()> {
         self.locks.lock(volume).await
     }

@@ -1,7 +1,7 @@
-//! The devices of pods: those of device plugins and of ResourceClaims, and processors.
+//! Pod devices: device plugins, ResourceClaims and exclusive CPUs.
 //!
-//! A pod gets its devices before its sandbox, and returns them before its status says that it has
-//! ended. What it has is written to its directory first, so that the next agent knows it (ADR 50).
+//! Devices are allocated before the sandbox is created, and released before the pod is reported as
+//! terminated. Allocations are first checkpointed in the pod's directory (ADR 50).
 
 pub(crate) mod cpus;
 pub(crate) mod dra;
@@ -22,10 +22,10 @@ use crate::context::SharedContext;
 use crate::pod::{PodKey, containers};
 use crate::{Options, kubelet_dir};
 
-/// Where drivers describe CDI devices. The node's own directory `cdi` follows these.
+/// CDI spec directories. The node's own `cdi` directory is searched after these.
 const CDI_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
-/// The node's devices and who has them.
+/// The node's devices and their allocations.
 pub(crate) struct Devices {
     pub(crate) plugins: plugin::Plugins,
     pub(crate) claims: dra::Claims,
@@ -33,7 +33,7 @@ pub(crate) struct Devices {
 }
 
 impl Devices {
-    /// Reads what earlier agents have given to pods.
+    /// Restores allocations from before a kubelet restart.
     pub(crate) fn open(Options { root_dir, resources, .. }: &Options) -> io::Result<Self> {
         let reserved = usize::try_from(resources.reserved.cpu_millis.div_ceil(1000)).ok();
         let cpus = cpus::Cpus::open(root_dir, reserved.filter(|_| resources.has_static_cpus))?;
@@ -55,13 +55,13 @@ impl Devices {
         plugins.merge(WatchStream::from_changes(self.claims.health.subscribe()).map(drop))
     }
 
-    /// Whether the pod has any.
+    /// Whether the pod has any devices.
     pub(crate) fn has(&self, uid: &str) -> bool {
         self.plugins.assignments.has(uid) || self.claims.uses.has(uid)
     }
 }
 
-/// What devices add to a container.
+/// The changes that devices make to a container.
 #[derive(Default)]
 pub(crate) struct Additions {
     env: Vec<v1::KeyValue>,
@@ -71,7 +71,7 @@ pub(crate) struct Additions {
     cdi_names: Vec<String>,
 }
 
-/// Gets the pod its devices. Reports a failure as an event.
+/// Allocates the pod's devices. Reports a failure as an event.
 pub(crate) async fn prepare(context: &SharedContext, pod: &Pod, key: &PodKey) -> Result<(), String> {
     let report = |reason: &'static str, text: String| {
         context.recorder.warning(pod, None, reason, text.clone());
@@ -84,15 +84,14 @@ pub(crate) async fn prepare(context: &SharedContext, pod: &Pod, key: &PodKey) ->
         .map_err(|why| report("FailedPrepareDynamicResources", format!("Failed to prepare dynamic resources: {why}")))
 }
 
-/// Takes the devices of a pod whose containers have ended.
+/// Releases the devices of a pod whose containers have terminated.
 pub(crate) async fn release(context: &SharedContext, uid: &str) -> Result<(), String> {
     context.devices.plugins.release(uid)?;
     context.devices.cpus.release(uid)?;
     dra::unprepare(context, uid).await
 }
 
-/// Adds the devices to a container that is about to be created. Returns the changes of those that
-/// CDI describes.
+/// Adds the devices to a container that is about to be created. Returns the CDI edits.
 pub(crate) async fn add_to(
     context: &SharedContext,
     pod: &Pod,
@@ -105,7 +104,7 @@ pub(crate) async fn add_to(
     }
     let mut added = plugin::before_start(context, &key.uid, &container.name).await?;
     added.cdi_names.extend(context.devices.claims.cdi_names(pod, &key.uid, container));
-    // The pod's own variables and the agent's annotations take precedence.
+    // The pod's own variables and the kubelet's annotations take precedence.
     config.envs.splice(..0, added.env);
     config.annotations = added.annotations.into_iter().chain(std::mem::take(&mut config.annotations)).collect();
     config.mounts.extend(added.mounts);

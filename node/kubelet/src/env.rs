@@ -19,7 +19,7 @@ pub(crate) use services::Services;
 /// container is not created, and the pod gets an Event.
 #[doc(alias = "limit")]
 const ENVIRONMENT_BYTES_MAX: usize = 2 << 20;
-/// What `execve` needs for a variable besides its name and value: `=`, a zero and a pointer.
+/// The per-variable overhead in `execve`: `=`, a NUL and a pointer.
 const VARIABLE_BYTES: usize = 10;
 
 /// The ConfigMaps and Secrets that a pod refers to. `None` if the object does not exist.
@@ -113,7 +113,7 @@ pub(crate) fn build(
         };
         set.map_err(|exceeded| Error::TooLarge { field: format!("env[{index}]"), exceeded })?;
     }
-    // These have a limit of their own.
+    // Service links have their own limit.
     for (name, value) in links {
         if !vars.values.contains_key(name) {
             vars.set(name.clone(), value.clone());

@@ -1,4 +1,4 @@
-//! Events of pods and of the node, written in the kubelet's name.
+//! Pod and node Events, with the kubelet as their source.
 
 use k8s_openapi::api::core::v1::{EventSource, ObjectReference, Pod};
 use skep_informer::{EventType, reference};
@@ -56,7 +56,7 @@ fn node_reference(name: &str) -> ObjectReference {
         api_version: Some("v1".to_owned()),
         kind: Some("Node".to_owned()),
         name: Some(name.to_owned()),
-        // The kubelet's convention. `kubectl describe node` finds events by it.
+        // Upstream's convention. `kubectl describe node` finds events by it.
         uid: Some(name.to_owned()),
         ..ObjectReference::default()
     }

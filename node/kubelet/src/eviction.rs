@@ -1,9 +1,9 @@
-//! Keeps the node usable when memory, disk or process ids run out: images that no container uses go
-//! first, then pods, one at a time. Pods that have more on the node's disk than their limits allow
-//! are evicted too.
+//! Node-pressure eviction (`pkg/kubelet/eviction`). When memory, disk or PIDs run low, unused
+//! images are removed first, then pods are evicted one at a time. Pods that exceed their ephemeral
+//! storage limits are evicted too.
 //!
-//! Thresholds, their names and their defaults are those of the kubelet. Images are on the same file
-//! system as the rest of the node, so `imagefs` is another word for `nodefs`.
+//! Thresholds, their names and their defaults are upstream's. Images are on the same file system as
+//! the rest of the node, so `imagefs` is an alias of `nodefs`.
 
 mod images;
 mod limits;
@@ -25,8 +25,8 @@ use crate::config::qos_class;
 
 const MEMORY_TAINT: &str = "node.kubernetes.io/memory-pressure";
 
-/// The condition of the node that keeps a new pod away, as the kubelet decides. Critical pods come
-/// in any case, and while only memory runs out, also those that request some.
+/// The node condition that rejects a new pod, as upstream. Critical pods are always admitted; under
+/// memory pressure alone, so are pods that request memory.
 pub(crate) fn refusal(pressures: &Pressures, pod: &Pod) -> Option<&'static str> {
     let spec = pod.spec.as_ref()?;
     if spec.priority.is_some_and(|priority| priority >= CRITICAL) {
@@ -45,7 +45,7 @@ pub(crate) fn refusal(pressures: &Pressures, pod: &Pod) -> Option<&'static str> 
     (pressures.has(Resource::Memory) && !comes).then_some("MemoryPressure")
 }
 
-/// When the node frees what runs out.
+/// Eviction, image garbage collection and log rotation settings.
 #[derive(Clone, Debug)]
 pub struct EvictionOptions {
     /// Pods are evicted when one of these is met, at the end of its grace period.
@@ -53,24 +53,24 @@ pub struct EvictionOptions {
     /// How long the node still reports pressure after a threshold was last met, so that pods do not
     /// come back too early.
     pub pressure_transition: Duration,
-    /// The most time that a soft threshold leaves a pod to end, in seconds.
+    /// The maximum pod grace period for a soft eviction, in seconds.
     pub pod_grace_max_s: u32,
-    /// The share of the disk in use, in percent, above which unused images are removed.
+    /// The disk usage, in percent, above which unused images are removed.
     pub image_gc_high_percent: u8,
-    /// The share down to which they are removed.
+    /// The disk usage, in percent, down to which images are removed.
     pub image_gc_low_percent: u8,
-    /// An image that has not been used for so long is removed, even from an empty disk.
+    /// An image unused for this long is removed, whatever the disk usage.
     pub image_age_max: Option<Duration>,
     /// The size at which the log of a container is rotated.
     pub log_bytes_max: u64,
-    /// The files of such a log, including the one that is being written. At least 2.
+    /// The maximum number of files per container log, including the current one. At least 2.
     pub log_files_max: u32,
-    /// Images that stay in any case, because no registry may have them.
+    /// Images that are never removed, because they may not be in any registry.
     pub kept_images: Vec<String>,
 }
 
 impl EvictionOptions {
-    /// What a hard threshold keeps free of a total. The node does not offer that to pods.
+    /// The amount that a hard threshold keeps free. It is not allocatable.
     pub(crate) fn margin(&self, signal: Signal, total: u64) -> u64 {
         let hard = self.thresholds.iter().find(|threshold| threshold.signal == signal && threshold.grace.is_zero());
         hard.map_or(0, |threshold| threshold.below.of(total))

@@ -1,15 +1,14 @@
-//! The host ports of the node's pods. The scheduler gives no port twice, but a pod can be bound
-//! without it.
+//! The host ports of the node's pods. The scheduler avoids conflicts, but a pod can bypass it.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use k8s_openapi::api::core::v1::{ContainerPort, Pod};
 
-/// Which pod has which host ports.
+/// The host ports reserved by each pod.
 #[derive(Default)]
 pub(crate) struct HostPorts {
-    /// By the pods' uids.
+    /// Keyed by pod UID.
     pods: Mutex<BTreeMap<String, Vec<HostPort>>>,
 }
 
@@ -22,7 +21,7 @@ struct HostPort {
 }
 
 impl HostPorts {
-    /// Gives a pod its ports. Returns false if another pod has one of them; a pod that `runs` gets
+    /// Reserves a pod's ports. Returns false if another pod has one of them; a pod that `runs` gets
     /// them anyway.
     pub(crate) fn reserve(&self, pod: &Pod, runs: bool) -> bool {
         let uid = pod.metadata.uid.clone().unwrap_or_default();

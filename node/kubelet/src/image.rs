@@ -114,7 +114,7 @@ async fn pull(
         events.warning(pod, at, "Failed", "Error: ErrImagePull");
         ImageError { reason: "ErrImagePull", message: error, retry_at: now.plus(delay) }
     };
-    let remembered = |error: std::io::Error| failed(format!("cannot remember who may use the image: {error}"));
+    let remembered = |error: std::io::Error| failed(format!("failed to record the image pull: {error}"));
     context.pulls.start(reference).map_err(remembered)?;
     let own = credentials.len();
     let credentials = [credentials, context.providers.credentials(reference).await].concat();
@@ -122,7 +122,7 @@ async fn pull(
     lock(context).reset(&key);
     let image = status(context, reference).await.ok().flatten();
     if let Some(image) = &image {
-        // All pods of the node may use what its own credentials have pulled.
+        // All pods may use an image that was pulled with the node's credentials.
         let fingerprint = used.filter(|used| *used < own).map(|used| credentials::fingerprint(&credentials[used]));
         context.pulls.succeed(reference, &image.id, fingerprint).map_err(remembered)?;
     }
@@ -133,7 +133,7 @@ async fn pull(
 }
 
 /// Pulls an image with the first credential that the registry accepts, and returns its index.
-/// Without any, pulls it as everybody can.
+/// Without credentials, pulls anonymously.
 async fn pull_with_any(
     context: &Context,
     reference: &str,
@@ -157,7 +157,7 @@ async fn pull_with_any(
     Err(errors.join(", "))
 }
 
-/// What the pod's `imagePullSecrets` have for an image. An event names those that cannot be used.
+/// The pod's `imagePullSecrets` credentials for an image. An event names unusable Secrets.
 async fn credentials_for(context: &Context, pod: &Pod, reference: &str) -> Vec<v1::AuthConfig> {
     let secrets = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
     let mut seen = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! `/var/lib/kubelet`: pods that mount it get the agent's own directory.
+//! `/var/lib/kubelet`: pods that mount it get this kubelet's root directory instead.
 
 use std::fs::File;
 use std::io;
@@ -9,8 +9,8 @@ const KUBELET_DIR: &str = "/var/lib/kubelet";
 /// The longest path that fits into `sockaddr_un`.
 const SOCKET_PATH_LEN_MAX: usize = 107;
 
-/// Finds the sockets of drivers. A name that fits below the kubelet's directory may be too long
-/// below the agent's, so that directory is kept open and reached by its descriptor.
+/// Resolves driver sockets. A path that fits below `/var/lib/kubelet` may be too long below the
+/// root directory, so that directory is kept open and reached by its descriptor.
 pub(crate) struct Sockets {
     root_dir: PathBuf,
     opened: File,
@@ -32,7 +32,7 @@ impl Sockets {
     }
 }
 
-/// Whether a path is in the kubelet's directory.
+/// Whether a path is in `/var/lib/kubelet`.
 pub(crate) fn contains(path: &Path) -> bool {
     path.starts_with(KUBELET_DIR)
 }
@@ -42,7 +42,7 @@ pub(crate) fn to_node(root_dir: &Path, path: &Path) -> PathBuf {
     replace(path, Path::new(KUBELET_DIR), root_dir)
 }
 
-/// The path that a pod with the kubelet's directory has for a path of the node.
+/// Translates a node path for a pod that mounts `/var/lib/kubelet`.
 pub(crate) fn to_pod(root_dir: &Path, path: &Path) -> PathBuf {
     replace(path, root_dir, Path::new(KUBELET_DIR))
 }

@@ -1,5 +1,5 @@
-//! The kubelet's role: registers the node, runs the pods bound to it through CRI, probes them, and
-//! reports their status.
+//! The kubelet: registers the node, runs the pods bound to it through CRI, probes them, and reports
+//! their status.
 //!
 //! [`run`] is the entry; [`Options`] configures it. [`run_with`] reads watches that other parts of
 //! the process share.
@@ -7,19 +7,18 @@
 //! Invariants:
 //! * Pure functions (`pod::plan`, `pod::status`) decide what to do. Their input is the pod, the
 //!   runtime's current state and recent failures, never what was last sent.
-//! * A restarted agent finds everything it needs: containers, their restart counts and specs in the
-//!   runtime's labels and annotations, devices in the pods' directories, the rest in the API.
-//!   Containers survive a killed agent.
+//! * A restarted kubelet finds everything it needs: containers, their restart counts and specs in
+//!   the runtime's labels and annotations, devices in the pods' directories, the rest in the API.
+//!   Containers survive a killed kubelet.
 //! * At most one task at a time works on a container, and one on a pod's sandbox.
-//! * A panic ends one pod's worker or one loop. Both are started again with nothing but a new list.
+//! * A panic ends one pod worker or one loop. Either is restarted from a fresh list.
 //!
 //! Tasks: one for all pods (watch and relist), with a worker per pod; each worker has tasks for its
-//! containers and probes. One each for the node's status, its lease, evictions, the watch of
-//! Services, events, log rotation, the registration of drivers and that of device plugins, the
-//! devices of each such plugin, the health of each DRA driver's, the shared processors, CSI volumes
-//! that no pod uses any more, the rotation of the cluster's keys, the node's shutdown, and the
-//! HTTPS server. Channels: a bounded queue of events, which drops what does not fit; a watch
-//! channel with the desired state of each pod; a [`tokio::sync::Notify`] that wakes each worker.
+//! containers and probes. One each for node status, the Lease, eviction, the Service watch, events,
+//! log rotation, driver registration, device plugin registration, each device plugin, each DRA
+//! driver's device health, the shared CPU pool, unused CSI volumes, CA rotation, node shutdown, and
+//! the HTTPS server. Channels: a bounded event queue, which drops on overflow; a watch channel with
+//! the desired state of each pod; a [`tokio::sync::Notify`] that wakes each worker.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]

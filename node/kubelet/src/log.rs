@@ -52,7 +52,7 @@ fn tail_offset(file: &mut File, lines: usize) -> io::Result<u64> {
         file.read_exact(&mut block)?;
         for (index, byte) in block.iter().enumerate().rev() {
             let at = start + index as u64;
-            // After the newline at the end of the file, no record begins.
+            // The file's trailing newline does not start a record.
             if *byte == b'\n' && at + 1 != len {
                 seen += 1;
                 if seen == lines {

@@ -10,19 +10,19 @@ use tokio::sync::watch;
 
 use crate::{EvictionOptions, Shutdown, quantity};
 
-/// Credential provider plugins, as for the kubelet.
+/// Image credential provider plugins.
 #[derive(Clone, Debug)]
 pub struct CredentialProviders {
     /// A `CredentialProviderConfig` of `kubelet.config.k8s.io/v1`.
     pub config: PathBuf,
-    /// The directory of the programs.
+    /// The directory of the plugin binaries.
     pub dir: PathBuf,
 }
 
-/// What of the machine is not for pods.
+/// Resources reserved for the system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reserved {
-    /// Thousandths of a processor.
+    /// CPU in millicores.
     pub cpu_millis: u64,
     /// Memory.
     pub memory_bytes: u64,
@@ -34,7 +34,7 @@ impl Reserved {
     /// An amount of one resource.
     ///
     /// # Errors
-    /// What is wrong with the name or the amount.
+    /// The resource name or the amount is invalid.
     pub fn new(resource: &str, amount: &Quantity) -> Result<Self, String> {
         let read = |read: fn(&Quantity) -> Option<i64>| {
             let read = read(amount).and_then(|amount| u64::try_from(amount).ok());
@@ -59,34 +59,34 @@ impl std::iter::Sum for Reserved {
     }
 }
 
-/// How the machine is divided.
+/// Resource reservations, and CPU and memory policies.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ResourceOptions {
-    /// The node does not offer this, and the cgroup of all pods leaves it.
+    /// Subtracted from the node's allocatable resources and from the limits of the pods' cgroup.
     pub reserved: Reserved,
-    /// The most processes and threads of a pod.
+    /// The maximum number of processes and threads per pod.
     pub pod_pids_max: Option<u32>,
-    /// Whether containers can have processors for themselves. The reserved ones stay shared.
+    /// Whether containers can get exclusive CPUs. Reserved CPUs stay shared.
     pub has_static_cpus: bool,
     /// Whether containers of Burstable pods may swap, in proportion to their requests.
     pub has_swap: bool,
-    /// Whether containers are slowed down before they reach their memory limit.
+    /// Whether containers are throttled before they reach their memory limit.
     pub has_memory_qos: bool,
 }
 
-/// What pods may do.
+/// Seccomp and sysctl settings.
 #[derive(Clone, Debug, Default)]
 pub struct SecurityOptions {
     /// Containers without a seccomp profile get the runtime's.
     pub seccomp_default: bool,
-    /// Sysctls that pods may set besides the safe ones. A `*` at the end stands for any rest.
+    /// Sysctls that pods may set besides the safe ones. A trailing `*` matches any suffix.
     pub unsafe_sysctls: Vec<String>,
 }
 
-/// Checks a pod as the API server would. Returns the paths of unknown fields, or what is invalid.
+/// Validates a pod as the API server would. Returns the paths of unknown fields, or an error.
 pub type CheckPod = fn(serde_json::Value) -> Result<Vec<String>, String>;
 
-/// The agent's configuration. It does not change while the agent runs.
+/// The kubelet's configuration. It does not change at run time.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The Node object's name.
@@ -101,12 +101,12 @@ pub struct Options {
     pub root_dir: PathBuf,
     /// The directory with the manifests of static pods. It may be missing.
     pub manifests_dir: PathBuf,
-    /// For these manifests.
+    /// Validates static pod manifests.
     pub check_pod: CheckPod,
     /// The node's directory in every cgroup hierarchy, for example `/skep-demo`. Pods are in
     /// `pods/pod<uid>` below it.
     pub cgroup_parent: String,
-    /// Space for the logs of pods that are gone, in bytes. The oldest are removed first.
+    /// Space for the logs of deleted pods, in bytes. The oldest are removed first.
     pub kept_logs_bytes: u64,
     /// The runtime's CRI socket.
     pub cri_socket: PathBuf,
@@ -114,7 +114,7 @@ pub struct Options {
     pub labels: BTreeMap<String, String>,
     /// Taints of a newly created Node.
     pub register_taints: Vec<Taint>,
-    /// Set if a cloud initializes the Node and keeps its addresses.
+    /// Set if a cloud provider initializes the Node and manages its addresses.
     pub cloud: Option<ExternalCloud>,
     /// The `pods` capacity.
     pub pods_max: u32,
@@ -127,30 +127,29 @@ pub struct Options {
     /// The HTTPS server's port on `node_ip`. With 0 the kernel chooses one, which the Node's status
     /// shows.
     pub kubelet_port: u16,
-    /// More paths of the HTTPS server. Clients need the permission for the Node's `proxy`.
+    /// Extra routes of the HTTPS server. Clients need permission for `nodes/proxy`.
     pub routes: Router,
-    /// Name servers of pods with `dnsPolicy: ClusterFirst`. If empty, these pods use the node's
-    /// own.
+    /// DNS servers of pods with `dnsPolicy: ClusterFirst`. If empty, these pods use the node's own.
     pub cluster_dns: Vec<IpAddr>,
     /// The cluster's DNS domain.
     pub cluster_domain: String,
     /// The file with the node's own resolver settings.
     pub resolv_conf: PathBuf,
-    /// Plugins that know credentials of registries.
+    /// Image credential provider plugins.
     pub credential_providers: Option<CredentialProviders>,
-    /// How the machine is divided.
+    /// Resource reservations, and CPU and memory policies.
     pub resources: ResourceOptions,
-    /// What pods may do.
+    /// Seccomp and sysctl settings.
     pub security: SecurityOptions,
-    /// When the node removes images and evicts pods.
+    /// Image garbage collection and eviction settings.
     pub eviction: EvictionOptions,
-    /// When and how the node ends its pods before it stops.
+    /// Graceful node shutdown settings.
     pub shutdown: Shutdown,
     /// `nodeInfo.kubeletVersion` of the Node.
     pub version: String,
 }
 
-/// The kubelet's `--cloud-provider=external`.
+/// The equivalent of upstream's `--cloud-provider=external`.
 #[derive(Clone, Debug)]
 pub struct ExternalCloud {
     /// The `providerID` of a newly created Node. Without it, the cloud sets it.

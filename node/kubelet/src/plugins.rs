@@ -1,5 +1,5 @@
-//! Finds the sockets in `plugins_registry`, by which CSI drivers, DRA drivers and some device
-//! plugins register themselves, as at the kubelet.
+//! Watches `plugins_registry` for the sockets of CSI drivers, DRA drivers and some device plugins.
+//! Follows `pkg/kubelet/pluginmanager`.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -16,7 +16,7 @@ use crate::devices::{dra, plugin};
 
 const SCAN: Duration = Duration::from_secs(1);
 
-/// What tells a socket from a later one at the same path.
+/// Distinguishes a socket from a later one at the same path.
 type Identity = (u64, i64, i64);
 
 /// A socket, and the outcome of the registration.
@@ -25,12 +25,12 @@ struct Known {
     outcome: Result<Plugin, String>,
 }
 
-/// What has registered itself, with its name.
+/// A registered plugin, with its name.
 #[derive(Debug)]
 enum Plugin {
     Csi(String),
     Dra(String),
-    /// It counts as gone when its list of devices ends.
+    /// A device plugin. It is deregistered when its device stream ends.
     Device,
 }
 
@@ -45,7 +45,7 @@ pub(crate) async fn run(context: SharedContext, stop: CancellationToken) {
         if !is_written || drivers != context.drivers.changes() {
             let uid = context.node_uid.borrow().clone();
             let written = csi::write_csi_node(&context, &uid).await;
-            is_written = written.inspect_err(|error| tracing::warn!(%error, "CSINode not written")).is_ok();
+            is_written = written.inspect_err(|error| tracing::warn!(%error, "failed to update the CSINode")).is_ok();
         }
         slices.withdraw(&context).await;
         tokio::select! {
@@ -61,12 +61,12 @@ async fn scan(context: &SharedContext, known: &mut BTreeMap<PathBuf, Known>) {
         let is_there = sockets.get(&socket) == Some(&held.identity);
         match &held.outcome {
             Ok(Plugin::Csi(driver)) if !is_there => {
-                tracing::info!(driver, "CSI driver is gone");
+                tracing::info!(driver, "CSI driver deregistered");
                 context.drivers.set(driver, None);
             }
             // A driver that was killed leaves its socket, but pods must not wait for its devices.
             Ok(Plugin::Dra(driver)) if !is_there || is_dead(&context.sockets.path(&socket)).await => {
-                tracing::info!(driver, "DRA driver is gone");
+                tracing::info!(driver, "DRA driver deregistered");
                 context.devices.claims.deregister(&socket);
             }
             _ if is_there => drop(known.insert(socket, held)),
@@ -81,7 +81,7 @@ async fn scan(context: &SharedContext, known: &mut BTreeMap<PathBuf, Known>) {
         match (&outcome, known.get(&socket).map(|held| &held.outcome)) {
             (Ok(plugin), _) => tracing::info!(?plugin, "plugin registered"),
             (Err(error), Some(Err(before))) if error == before => {}
-            (Err(error), _) => tracing::warn!(socket = %socket.display(), error, "plugin not registered"),
+            (Err(error), _) => tracing::warn!(socket = %socket.display(), error, "failed to register plugin"),
         }
         known.insert(socket, Known { identity, outcome });
     }

@@ -1,5 +1,5 @@
-//! The life cycle of pods on this node. Each pod has a [`worker`] that observes,
-//! plans, applies and reports.
+//! The lifecycle of pods on this node. Each pod has a [`worker`] that observes, plans, applies and
+//! reports.
 
 mod backoff;
 mod cgroup;

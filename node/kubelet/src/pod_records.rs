@@ -1,4 +1,4 @@
-//! What the node has given to pods, kept so that the next agent knows it.
+//! Per-pod allocation checkpoints, which survive a kubelet restart.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +14,7 @@ use crate::state_file;
 pub(crate) struct PodRecords<T> {
     pods_dir: PathBuf,
     file_name: &'static str,
-    /// By the pods' uids. No list is empty.
+    /// Keyed by pod UID. No list is empty.
     lists: Mutex<BTreeMap<String, Vec<T>>>,
 }
 

@@ -1,4 +1,4 @@
-//! Probes: one task per running container and kind of probe. The pod worker reads their results.
+//! Probes: one task per running container and probe kind. The pod worker reads their results.
 
 mod counts;
 mod grpc;
@@ -104,8 +104,7 @@ impl Probes {
         self.lock().retain(|(id, _), _| running.contains_key(id));
     }
 
-    /// Keeps the API's result for a container that ran before this agent, until its probes have
-    /// another.
+    /// Keeps the API's result for a container that predates this process, until its probes report.
     fn adopt(&self, pod: &Pod, held: &Container, kinds: &[(Kind, Option<i64>)]) {
         if kinds.iter().any(|(kind, _)| self.tasks.contains_key(&(held.id.clone(), *kind))) {
             return;

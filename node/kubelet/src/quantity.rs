@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_quantity() {
+    fn rejects_invalid_quantities() {
         for text in ["", "-", ".", "1.2.3", "1x", "Mi", "1ee3", "1e99"] {
             assert_eq!(milli(&q(text)), None, "{text}");
         }

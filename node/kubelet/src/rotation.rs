@@ -1,4 +1,4 @@
-//! Tells a rotation of the cluster's keys that this node and its pods no longer need the old ones.
+//! Reports to a CA rotation that this node and its pods no longer need the old keys.
 //!
 //! Tokens are replaced by the periodic update of each pod's volumes, which spreads the requests.
 

@@ -1,6 +1,6 @@
-//! The kubelet's HTTPS API: logs of containers and of the node, exec, attach, port-forward, the
-//! list of pods, what they use, and volumes, and the paths of other parts of the node. Clients need
-//! a certificate that the TLS settings accept, and the permission for their request (`access`).
+//! The kubelet's HTTPS API: container and node logs, exec, attach, port-forward, the pod list,
+//! stats, volumes, and the routes of other node components. Clients need a certificate that the TLS
+//! settings accept, and permission for their request (`access`).
 
 mod access;
 mod configz;
@@ -49,8 +49,8 @@ const REQUESTS_MAX: usize = 4_096;
 #[doc(alias = "limit")]
 const USER_REQUESTS_MAX: usize = 256;
 
-/// Tokens that the kubelet API has the API server review at once. Further requests wait, so that
-/// strangers cannot use up the node's share of the API server.
+/// Concurrent token reviews of the kubelet API. Further requests wait, so that unauthenticated
+/// clients cannot use up the node's share of the API server.
 #[doc(alias = "limit")]
 const TOKEN_REVIEWS_MAX: usize = 16;
 
@@ -65,7 +65,7 @@ struct Server {
     stop: CancellationToken,
 }
 
-/// The answer to a request that is refused.
+/// The response to a rejected request.
 type Rejection = (StatusCode, String);
 
 fn bad(text: String) -> Rejection {
@@ -131,7 +131,7 @@ fn router(server: Server) -> Router {
         .layer(from_fn_with_state(server, access::check))
 }
 
-/// Makes a span of each request, if the process makes traces. Only permitted requests come here.
+/// Creates a span per request if tracing is enabled. Only authorized requests get here.
 async fn trace(request: Request, next: Next) -> Response {
     let span = trace_span!(
         "request",

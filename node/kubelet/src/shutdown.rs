@@ -1,5 +1,5 @@
-//! Graceful node shutdown (KEP-2000): the node says that it is not ready, takes no more pods, and
-//! ends those that it has, so that controllers replace them at once.
+//! Graceful node shutdown (KEP-2000): the node reports that it is not ready, rejects new pods, and
+//! terminates its pods, so that controllers replace them at once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,27 +12,27 @@ use crate::context::SharedContext;
 use crate::pod::{Eviction, PodWorkers, terminal};
 
 const POLL: Duration = Duration::from_millis(100);
-/// The time for killing containers that have not ended, and for writing the status of their pods.
+/// Extra time to kill the remaining containers and to report the status of their pods.
 const REPORT: Duration = Duration::from_secs(3);
 
-/// When the node shuts down, and how long its pods get for that.
+/// The shutdown trigger and the pods' grace periods.
 #[derive(Clone, Debug, Default)]
 pub struct Shutdown {
-    /// Cancelled when the shutdown begins. The agent ends after it.
+    /// Cancelled when the shutdown begins. The kubelet exits after it.
     pub begin: CancellationToken,
-    /// The time for the pods from each priority up to the next (KEP-2712). They end in this order,
-    /// and pods with a lower priority end with the first.
+    /// Grace periods by minimum pod priority (KEP-2712). Pods terminate in this order; those below
+    /// the lowest priority belong to the first stage.
     pub stages: BTreeMap<i32, Duration>,
 }
 
-/// Waits for the shutdown, ends the pods, and then the agent. Static pods are left to the caller:
-/// no controller replaces them, and one that has failed would not start with the node again.
+/// Waits for the shutdown, terminates the pods, and stops the kubelet. Static pods are left to the
+/// caller: no controller replaces them, and a failed one would not restart with the node.
 pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: CancellationToken) {
     let Shutdown { begin, stages } = &context.options.shutdown;
     let shutdown = async {
         begin.cancelled().await;
         context.recorder.node(&context.options.node_name, "Shutdown", "Shutdown manager detected shutdown event");
-        // An agent that has only just started does not know its pods yet.
+        // A kubelet that has only just started does not know its pods yet.
         let _either = tokio::time::timeout(REPORT, pods.listed.cancelled()).await;
         let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
         for (index, grace) in stages.values().enumerate() {
@@ -44,7 +44,7 @@ pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: Cancella
     stop.cancel();
 }
 
-/// Returns when the API shows that the selected pods have ended, or when their time is over.
+/// Returns when the API shows the selected pods as terminated, or their grace period expires.
 async fn end(pods: &PodWorkers, grace: Duration, is_selected: impl Fn(&Pod) -> bool) {
     let left =
         || -> Vec<Arc<Pod>> { pods.api_pods().into_iter().filter(|pod| is_selected(pod) && !terminal(pod)).collect() };
@@ -58,6 +58,6 @@ async fn end(pods: &PodWorkers, grace: Duration, is_selected: impl Fn(&Pod) -> b
         }
     };
     if tokio::time::timeout(grace.saturating_add(REPORT), ended).await.is_err() {
-        tracing::warn!(pods = left().len(), "pods have not ended in the time for the shutdown");
+        tracing::warn!(pods = left().len(), "pods did not terminate within the shutdown grace period");
     }
 }

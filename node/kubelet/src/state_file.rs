@@ -1,4 +1,4 @@
-//! What the next agent must know, in files of JSON. A reader sees the old or the new content.
+//! JSON state files that survive a kubelet restart. Writes are atomic.
 
 use std::path::Path;
 use std::{fs, io};

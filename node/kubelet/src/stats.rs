@@ -1,5 +1,4 @@
-//! What the node, its pods and their volumes use: the kubelet's summary, and the same numbers as
-//! metrics.
+//! Node, pod and volume stats: the Summary API, and the same values as metrics.
 
 mod cadvisor;
 mod kubelet;
@@ -25,7 +24,7 @@ use crate::node::machine_usage;
 use crate::pod::PodKey;
 use crate::volume::{self, Amounts, Usage, VolumeUsage};
 
-/// A pod with a sandbox that runs, and what the runtime has measured.
+/// A pod with a running sandbox, and its stats from the runtime.
 struct Measured {
     pod: Arc<Pod>,
     key: PodKey,
@@ -39,7 +38,7 @@ impl Measured {
         all.filter_map(|stats| Some((stats.attributes.as_ref()?.metadata.as_ref()?.name.as_str(), stats))).collect()
     }
 
-    /// What the pod has on the node's disk: its containers' own files, their logs, and volumes.
+    /// The pod's ephemeral storage usage: writable layers, logs and volumes.
     fn ephemeral_storage(&self, disk: Usage, volumes: &[VolumeUsage], logs: Option<Usage>, mounted: u64) -> Usage {
         let layers = self.stats.containers.iter().filter_map(|stats| stats.writable_layer.as_ref());
         let layers = layers.map(|layer| (number(layer.used_bytes), number(layer.inodes_used)));
@@ -73,7 +72,7 @@ async fn measure(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<Vec<Mea
     let state = Some(v1::PodSandboxStateValue { state: v1::PodSandboxState::SandboxReady as i32 });
     let filter = Some(v1::PodSandboxFilter { state, ..v1::PodSandboxFilter::default() });
     let sandboxes = context.cri.list_pod_sandbox(v1::ListPodSandboxRequest { filter }).await?.items;
-    // Asked for all at once, containerd 1.6.20 answers for none if one of them has ended.
+    // In a batch request, containerd 1.6.20 returns no stats if one of them has exited.
     let asked = sandboxes.into_iter().map(async |sandbox| {
         let request = v1::PodSandboxStatsRequest { pod_sandbox_id: sandbox.id };
         let stats = context.cri.pod_sandbox_stats(request).await.ok()?.stats?;
@@ -91,7 +90,7 @@ async fn measure(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<Vec<Mea
 /// The kubelet's `/stats/summary`, without what the runtime does not measure.
 ///
 /// # Errors
-/// The runtime does not answer.
+/// The runtime does not respond.
 pub(crate) async fn summary(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<Value, skep_cri::Error> {
     let now = Time(Timestamp::now());
     let measured = measure(context, pods).await?;
@@ -147,7 +146,7 @@ pub(crate) async fn summary(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Res
     Ok(summary)
 }
 
-/// What one metric's sample comes from.
+/// The source of one metric sample.
 struct Row<'a> {
     labels: String,
     cpu: Option<&'a v1::CpuUsage>,
@@ -178,7 +177,7 @@ impl Row<'_> {
 /// The kubelet's `/metrics/resource`, which metrics-server reads.
 ///
 /// # Errors
-/// The runtime does not answer.
+/// The runtime does not respond.
 pub(crate) async fn resource_metrics(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<String, skep_cri::Error> {
     let measured = measure(context, pods).await?;
     let (mut containers, mut pods) = (Vec::new(), Vec::new());
@@ -196,13 +195,13 @@ pub(crate) async fn resource_metrics(context: &SharedContext, pods: Vec<Arc<Pod>
     let (machine, now) = (machine_usage(), Timestamp::now().as_millisecond());
     let node = |value: f64| [Sample { at_ms: Some(now), ..Sample::new("", value) }];
     let mut text = String::new();
-    let (cpu, memory) = ("Processor time", "Memory without files that can be read again");
+    let (cpu, memory) = ("Cumulative CPU time in seconds", "Working set in bytes");
     let samples = containers.iter().filter_map(Row::cpu_s);
     write_metric(&mut text, "container_cpu_usage_seconds_total", "counter", cpu, samples);
     let samples = containers.iter().filter_map(Row::memory_bytes);
     write_metric(&mut text, "container_memory_working_set_bytes", "gauge", memory, samples);
     let samples = containers.iter().filter_map(Row::started_s);
-    write_metric(&mut text, "container_start_time_seconds", "gauge", "When it was started, since 1970", samples);
+    write_metric(&mut text, "container_start_time_seconds", "gauge", "Start time in Unix seconds", samples);
     let samples = node(machine.cpu_ns as f64 / 1e9);
     write_metric(&mut text, "node_cpu_usage_seconds_total", "counter", cpu, samples);
     let samples = node(machine.working_set_bytes as f64);
@@ -210,11 +209,11 @@ pub(crate) async fn resource_metrics(context: &SharedContext, pods: Vec<Arc<Pod>
     write_metric(&mut text, "pod_cpu_usage_seconds_total", "counter", cpu, pods.iter().filter_map(Row::cpu_s));
     let samples = pods.iter().filter_map(Row::memory_bytes);
     write_metric(&mut text, "pod_memory_working_set_bytes", "gauge", memory, samples);
-    write_metric(&mut text, "resource_scrape_error", "gauge", "Whether something could not be measured", node(0.0));
+    write_metric(&mut text, "resource_scrape_error", "gauge", "1 if collecting stats failed, else 0", node(0.0));
     Ok(text)
 }
 
-/// The kubelet's metrics of the volumes of claims.
+/// Metrics of PersistentVolumeClaim volumes.
 async fn volume_metrics(context: &SharedContext, pods: Vec<Arc<Pod>>) -> String {
     let volumes = join_all(pods.iter().map(|pod| volume::usage(context, pod))).await;
     // Several pods can use a claim.
@@ -269,7 +268,7 @@ fn memory(usage: Option<&v1::MemoryUsage>) -> Value {
     })
 }
 
-/// Some versions of containerd do not say when they measured it.
+/// Some containerd versions omit the timestamp.
 fn network(usage: Option<&v1::NetworkUsage>, now: &Time) -> Value {
     let Some(usage) = usage else { return Value::Null };
     let Some(link) = &usage.default_interface else { return Value::Null };
@@ -303,7 +302,7 @@ fn volume_stats(volume: &VolumeUsage, namespace: &str) -> Value {
     stats
 }
 
-/// Upstream leaves out what is not known.
+/// Upstream omits unknown values.
 fn remove_nulls(value: &mut Value) {
     match value {
         Value::Object(fields) => {

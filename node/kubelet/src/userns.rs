@@ -1,5 +1,4 @@
-//! User namespaces (KEP-127): the users of a pod with `hostUsers: false` are a range of the node's
-//! ids that nothing else has.
+//! User namespaces (KEP-127): a pod with `hostUsers: false` gets an exclusive range of host IDs.
 
 use std::io;
 use std::path::Path;
@@ -9,12 +8,12 @@ use skep_cri::v1;
 
 use crate::pod_records::PodRecords;
 
-/// The ids of a pod.
+/// The number of IDs per pod.
 const LENGTH: u32 = 1 << 16;
 /// Above the ranges that `useradd` writes to `/etc/subuid`, which end at 600,100,000.
 const FIRST: u32 = 1 << 30;
 
-/// The first of the node's ids that each pod has.
+/// The first host ID of each pod's range.
 pub(crate) struct IdRanges {
     firsts: PodRecords<u32>,
     choosing: Mutex<()>,
@@ -41,8 +40,8 @@ impl IdRanges {
         self.firsts.change(uid, Vec::clear)
     }
 
-    /// Puts a sandbox or a container into the pod's user namespace, if it has one. Through its
-    /// mounts, files have the owners that they have on the node.
+    /// Puts a sandbox or a container into the pod's user namespace, if it has one. Its mounts are
+    /// ID-mapped, so files keep their host owners.
     pub(crate) fn map(&self, uid: &str, namespaces: Option<&mut v1::NamespaceOption>, mounts: &mut [v1::Mount]) {
         let Some((host_id, namespaces)) = self.firsts.of(uid).pop().zip(namespaces) else { return };
         let ids = vec![v1::IdMapping { host_id, container_id: 0, length: LENGTH }];

@@ -94,7 +94,7 @@ pub(crate) async fn mount_all(
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let space = generated::Space::default();
     let mounts = volumes.map(|volume| mount_volume(context, pod, key, volume, occasion, &space));
-    // All come to their end, so that none is still at work at the next attempt.
+    // Wait for all mounts, so that none is still running at the next attempt.
     join_all(mounts).await.into_iter().collect()
 }
 
@@ -138,7 +138,7 @@ pub(crate) async fn unmount_all(context: &SharedContext, pod_dir: &Path) -> Resu
         }
         remove_empty(&records)?;
     }
-    // What a kind left that this agent does not know may be data that must stay.
+    // The directory of an unknown volume plugin may hold data that must be kept.
     remove_empty(&pod_dir.join("volumes"))
 }
 
@@ -156,7 +156,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + S
 
 fn make_dir(path: &Path, mode: u32) -> Result<(), Error> {
     if !path.is_dir() {
-        fs::create_dir_all(path).map_err(file("cannot make directory", path))?;
+        fs::create_dir_all(path).map_err(file("cannot create directory", path))?;
         set_mode(path, mode)?;
     }
     Ok(())

@@ -1,11 +1,11 @@
-//! The watches that the agent reads.
+//! The watches that the kubelet reads.
 
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use kube::Client;
 use kube::runtime::watcher::Config;
 use skep_informer::{Feed, SharedWatch};
 
-/// Events of the objects that the agent needs.
+/// Events of the objects that the kubelet needs.
 pub struct Watches {
     /// The pods of this node.
     pub(crate) pods: Feed<Pod>,
@@ -16,7 +16,7 @@ pub struct Watches {
 }
 
 impl Watches {
-    /// Opens watches for the agent alone.
+    /// Opens watches for the kubelet alone.
     pub(crate) fn open(client: &Client, node_name: &str) -> Self {
         Self {
             pods: Feed::new(client, None, by_field("spec.nodeName", node_name)),

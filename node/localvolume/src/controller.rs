@@ -56,7 +56,7 @@ fn is_block(capability: &v1::VolumeCapability) -> bool {
     matches!(capability.access_type, Some(AccessType::Block(_)))
 }
 
-/// Checks whether the driver has volumes that can be used like this.
+/// Checks that the driver supports the requested capability.
 fn check(capability: &v1::VolumeCapability) -> Result<(), Status> {
     let mode = capability.access_mode.unwrap_or_default().mode();
     if matches!(mode, Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter) {
@@ -65,7 +65,7 @@ fn check(capability: &v1::VolumeCapability) -> Result<(), Status> {
     Ok(())
 }
 
-/// Returns whether the volume cannot become larger.
+/// Creates a volume. Returns whether its size is enforced.
 fn create(dir: &Path, size_bytes: u64, is_block: bool) -> Result<bool, Status> {
     if dir.exists() {
         return Ok(dir.is_file() || quota::is_enforced(dir, size_bytes));
@@ -82,7 +82,7 @@ fn create(dir: &Path, size_bytes: u64, is_block: bool) -> Result<bool, Status> {
         let made = device::reserve(&staged, size_bytes).and_then(|()| fs::rename(&staged, dir));
         return made.map(|()| true).map_err(|error| failed(dir, error));
     }
-    // Everybody may write to it, as to an emptyDir.
+    // World-writable, like an emptyDir.
     let made = || {
         fs::create_dir_all(&staged)?;
         fs::set_permissions(&staged, fs::Permissions::from_mode(0o777))?;
@@ -185,7 +185,7 @@ mod tests {
         assert!(create(&one, 4 << 20, false).unwrap());
         assert!(create(&other, 4 << 20, false).unwrap());
         fs::set_permissions(disk.0.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        // Quotas do not limit who has CAP_SYS_RESOURCE.
+        // Quotas do not apply to processes with CAP_SYS_RESOURCE.
         let fits = |dir: &Path, size_mib: u32| {
             let mut dd = Command::new("dd");
             dd.uid(65534).args(["if=/dev/zero", "bs=1M"]).arg(format!("count={size_mib}"));

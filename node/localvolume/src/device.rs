@@ -18,13 +18,13 @@ pub(crate) fn reserve(file: &Path, size_bytes: u64) -> io::Result<()> {
     Ok(posix_fallocate(file, 0, size)?)
 }
 
-/// The device of a file, if it has one.
+/// The loop device of a file, if it has one.
 pub(crate) fn find(file: &Path) -> io::Result<Option<PathBuf>> {
     let found = losetup(&["--noheadings", "--raw", "--output", "NAME", "--associated"], file)?;
     Ok(found.lines().next().map(PathBuf::from))
 }
 
-/// Makes a device of a file that has none.
+/// Attaches a loop device to a file that has none.
 pub(crate) fn attach(file: &Path) -> io::Result<PathBuf> {
     match find(file)? {
         Some(device) => Ok(device),
@@ -32,7 +32,7 @@ pub(crate) fn attach(file: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// Removes the device of a file.
+/// Detaches the loop device of a file.
 pub(crate) fn detach(file: &Path) -> io::Result<()> {
     find(file)?.map_or(Ok(()), |device| losetup(&["--detach"], &device).map(drop))
 }
@@ -46,7 +46,7 @@ pub fn remove_devices(volumes_dir: &Path) -> io::Result<()> {
     volumes.filter(|volume| volume.is_file()).try_for_each(|volume| detach(&volume))
 }
 
-/// Makes a file larger, and its device.
+/// Grows a file and its loop device.
 pub(crate) fn grow(file: &Path, size_bytes: u64) -> io::Result<()> {
     reserve(file, size_bytes)?;
     find(file)?.map_or(Ok(()), |device| losetup(&["--set-capacity"], &device).map(drop))

@@ -26,24 +26,24 @@ pub struct Options {
     pub node_name: String,
     /// The directory of the volumes.
     pub volumes_dir: PathBuf,
-    /// The agent's directory, with `plugins` and `plugins_registry`.
+    /// The kubelet's directory, with `plugins` and `plugins_registry`.
     pub root_dir: PathBuf,
 }
 
 /// Why the driver does not run.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A directory or a socket cannot be made.
-    #[error("cannot make {path:?}")]
+    /// A directory or a socket cannot be created.
+    #[error("cannot create {path:?}")]
     File {
         /// The directory or the socket.
         path: PathBuf,
-        /// What went wrong.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
     /// A server ended early.
-    #[error("the server of a socket failed")]
+    #[error("gRPC server failed")]
     Server(#[from] tonic::transport::Error),
 }
 
@@ -69,7 +69,7 @@ pub async fn serve(options: Options, stop: CancellationToken) -> Result<(), Erro
     let socket = options.root_dir.join("plugins").join(NAME).join("csi.sock");
     let registry = options.root_dir.join("plugins_registry").join(format!("{NAME}.sock"));
     let driver = Driver { options: Arc::new(options), socket: Arc::new(socket.clone()), creating: Arc::default() };
-    // The agent connects to the first as soon as it sees the second.
+    // The kubelet connects to the driver's socket as soon as it sees the registration socket.
     let listener = listen(&socket)?;
     let registrations = listen(&registry)?;
     let serving = Server::builder()
@@ -83,7 +83,7 @@ pub async fn serve(options: Options, stop: CancellationToken) -> Result<(), Erro
     Ok(())
 }
 
-/// Listens on a socket, for root alone. Replaces that of a driver that has ended.
+/// Listens on a socket that only root can use. Replaces a stale socket.
 fn listen(path: &Path) -> Result<UnixListener, Error> {
     let listen = || {
         if let Some(dir) = path.parent() {

@@ -1,8 +1,8 @@
 //! A CSI driver whose volumes are directories of the node, or files that pods use as block devices.
 //! The default StorageClass uses it.
 //!
-//! [`serve`] runs it. It registers itself at the node's agent like any other driver, through a
-//! socket in `plugins_registry`. The controllers create and delete volumes through the agent.
+//! [`serve`] runs it. It registers with the kubelet like any other driver, through a socket in
+//! `plugins_registry`. The controllers create and delete volumes through the kubelet.
 //!
 //! Invariants: only [`Options::volumes_dir`] holds data, and only a deletion removes any. A volume
 //! that is mounted is not deleted. A volume is refused if the file system has less free space. The

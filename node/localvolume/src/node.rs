@@ -134,7 +134,7 @@ fn publish(volume: &Path, target: &Path, is_read_only: bool) -> io::Result<()> {
         return Ok(());
     }
     mount(Some(&source), &target, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
-    // What a pod mounts in the volume stays in the pod.
+    // Mounts that a pod creates in the volume do not propagate to the host.
     mount(None::<&str>, &target, None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)?;
     if is_read_only {
         let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
@@ -154,8 +154,8 @@ fn unpublish(target: &Path) -> io::Result<()> {
     if target.is_dir() { fs::remove_dir(target) } else { fs::remove_file(target) }
 }
 
-/// Of a device, only the size is known. With a project quota, the file system reports that of the
-/// directory.
+/// For a block device, only the size is known. With a project quota, the file system reports the
+/// directory's usage.
 fn usage(volume: &Path) -> io::Result<Vec<v1::VolumeUsage>> {
     let number = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
     if volume.is_file() {

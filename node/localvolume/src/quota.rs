@@ -10,7 +10,7 @@ use std::path::Path;
 use nix::errno::Errno;
 use nix::sys::statvfs::statvfs;
 
-/// The first id for projects of volumes. Administrators use small ones.
+/// The first project ID for volumes. Administrators use small IDs.
 const FIRST_ID: u32 = 0x534b_0000;
 /// `FS_XFLAG_PROJINHERIT`: new files in the directory belong to its project.
 const INHERIT: u32 = 0x200;
@@ -31,7 +31,7 @@ struct Attributes {
     padding: [u8; 8],
 }
 
-/// Limits what a new directory can hold.
+/// Sets a quota on a new directory.
 ///
 /// # Errors
 /// The file system has no project quotas.

@@ -23,7 +23,7 @@ impl Registration for Driver {
     ) -> Result<Response<RegistrationStatusResponse>, Status> {
         let status = status.into_inner();
         if !status.plugin_registered {
-            tracing::warn!(driver = NAME, error = status.error, "the agent did not register the driver");
+            tracing::warn!(driver = NAME, error = status.error, "failed to register the driver with the kubelet");
         }
         Ok(Response::new(RegistrationStatusResponse {}))
     }

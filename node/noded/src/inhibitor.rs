@@ -1,5 +1,5 @@
-//! Delays the machine's shutdown until the pods have ended, by an inhibitor lock of logind
-//! (KEP-2000). systemd's own programs hold the lock and listen, so no D-Bus library is needed.
+//! Delays node shutdown until pods have terminated, with a logind inhibitor lock (KEP-2000).
+//! systemd's command-line tools hold the lock and listen, so no D-Bus library is needed.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 
-/// Ends when its input is closed, so the lock does not outlast a killed daemon.
+/// The script exits when its stdin closes, so the lock does not outlive a killed daemon.
 const LISTEN: &str = "busctl monitor --json=short \
     --match=type=signal,sender=org.freedesktop.login1,member=PrepareForShutdown & read _; kill $!";
 const DELAY_MAX: [&str; 5] = [
@@ -22,7 +22,7 @@ const DELAY_MAX: [&str; 5] = [
 pub(crate) struct Inhibitor(Option<Child>);
 
 impl Inhibitor {
-    /// Holds nothing if no time is needed, or on a machine without systemd.
+    /// Takes no lock if no delay is needed, or on a host without systemd.
     pub(crate) async fn start(needed: Duration) -> Self {
         if needed.is_zero() || !skep_cri::has_systemd() {
             return Self(None);
@@ -34,13 +34,13 @@ impl Inhibitor {
             tracing::warn!(
                 ?allowed,
                 ?needed,
-                "a shutdown will not wait for pods: raise InhibitDelayMaxSec in logind.conf"
+                "failed to extend the inhibitor delay; shutdown will not wait for pods: raise InhibitDelayMaxSec in logind.conf"
             );
         }
         let mut command = Command::new("systemd-inhibit");
-        command.args(["--what=shutdown", "--mode=delay", "--who=skep", "--why=Pods need time to end"]);
+        command.args(["--what=shutdown", "--mode=delay", "--who=skep", "--why=Pods need time to terminate"]);
         let child = command.args(["sh", "-c", LISTEN]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        Self(child.inspect_err(|error| tracing::warn!(%error, "systemd-inhibit did not start")).ok())
+        Self(child.inspect_err(|error| tracing::warn!(%error, "failed to start systemd-inhibit")).ok())
     }
 
     /// Returns when the machine begins to shut down, or never.
@@ -49,10 +49,10 @@ impl Inhibitor {
             let mut lines = BufReader::new(output).lines();
             while let Ok(Some(line)) = lines.next_line().await {
                 if line.contains("PrepareForShutdown") && line.contains("[true]") {
-                    return tracing::info!("the machine shuts down");
+                    return tracing::info!("node is shutting down");
                 }
             }
-            tracing::warn!("the inhibitor lock is lost: a shutdown will not wait for pods");
+            tracing::warn!("inhibitor lock lost; shutdown will not wait for pods");
         }
         std::future::pending::<()>().await;
     }

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 /// The interface that holds the Services' addresses in IPVS mode.
 const IPVS_LINK: &str = "kube-ipvs0";
-/// Prefixes of the names of its sets. The names for IPv6 also contain `6-`.
+/// Name prefixes of kube-proxy's ipsets. IPv6 names also contain `6-`.
 const SETS: [&str; 8] = [
     "KUBE-LOOP-BACK",
     "KUBE-CLUSTER-IP",
@@ -24,7 +24,7 @@ const SETS: [&str; 8] = [
     "KUBE-IPVS-IPS",
     "KUBE-6-",
 ];
-/// Each address family has a program and kernel tables of its own.
+/// Each address family has its own binary and kernel tables.
 const FAMILIES: [&str; 2] = ["iptables", "ip6tables"];
 
 /// Removes the chains, tables, sets and the interface of an earlier kube-proxy in any mode. Returns
@@ -45,8 +45,8 @@ pub fn remove_kube_proxy() -> Result<Vec<String>> {
     Ok(removed)
 }
 
-/// The programs for the kernel's two kinds of iptables. Reading the legacy kind would create its
-/// tables, so it is skipped if there are none.
+/// The binaries for the two iptables backends. Reading the legacy backend would create its tables,
+/// so it is skipped if there are none.
 fn backends(family: &str) -> Vec<String> {
     let legacy = format!("{family}-legacy");
     let nft = format!("{family}-nft");
@@ -77,7 +77,7 @@ fn remove_chains(backend: &str) -> Result<Vec<String>> {
     Ok(removal.tables.iter().map(told).collect())
 }
 
-/// The tables of nftables mode.
+/// Removes the tables of nftables mode.
 fn remove_tables() -> Result<Vec<String>> {
     if !is_installed("nft") {
         return Ok(Vec::new());

@@ -2,14 +2,14 @@
 //! node.
 //!
 //! [`run`] registers the Node and waits for its pod CIDR. Then it starts the cgroup, the network
-//! and containerd, in this order. Then it runs the agent and the loops of [`skep_network`].
+//! and containerd, in this order. Then it runs the kubelet and the loops of [`skep_network`].
 //! [`run_service_proxy`] only serves Services. [`clean`] removes what a killed node left behind.
 //!
-//! Invariants: a lock that ends with its process allows one daemon per state directory. A new
-//! daemon adopts the pods, the network and the kernel's tables of the previous one.
+//! Invariants: a file lock allows one daemon per state directory. A new daemon adopts the pods, the
+//! network and the kernel's tables of the previous one.
 //!
-//! Tasks: those of the network, the driver of local volumes, the agent, the proxy of Gateways, the
-//! writer of Events, and containerd's supervisor. All end before [`run`] returns.
+//! Tasks: the network's tasks, the local volume driver, the kubelet, the Gateway proxy, the Event
+//! writer, and containerd's supervisor. All end before [`run`] returns.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
@@ -61,8 +61,8 @@ pub fn check_host(has_own_runtime: bool) -> Result<()> {
 /// are the TLS settings of the kubelet's API, and the rotation of keys that they follow.
 ///
 /// # Errors
-/// The host misses a requirement, another daemon runs the node, a part does not start, or a part
-/// ends early.
+/// The host lacks a requirement, another daemon runs the node, or a component fails to start or
+/// exits early.
 pub async fn run(
     mut options: Options,
     client: kube::Client,
@@ -82,7 +82,7 @@ pub async fn run(
         options.validate()?;
     }
     let mut node = Node::new(options.clone(), cgroups);
-    // In a graceful shutdown, the agent ends the pods first, which need the other parts until then.
+    // In a graceful shutdown, the other components must outlive the pods.
     let (parts, shutdown) = (CancellationToken::new(), CancellationToken::new());
     let mut inhibitor = Inhibitor::start(options.shutdown_stages.values().sum()).await;
     let begin_end = async |inhibitor: &mut Inhibitor| {
@@ -112,7 +112,7 @@ pub async fn run(
     }
     let ended = node.tear_down().await.context("stop the node");
     drop(inhibitor);
-    // If it ended now, systemd might start it again.
+    // If the daemon exited now, systemd might restart it.
     if shutdown.is_cancelled() {
         stop.cancelled().await;
     }
@@ -122,7 +122,7 @@ pub async fn run(
 /// Only serves Services, until `stop`. The process must be in the node's network namespace.
 ///
 /// # Errors
-/// The host misses a requirement, another daemon serves the node, or a part does not start.
+/// The host lacks a requirement, another daemon serves the node, or a component fails to start.
 pub async fn run_service_proxy(options: ProxyOptions, client: kube::Client, stop: CancellationToken) -> Result<()> {
     options.validate()?;
     preflight::check_kernel_and_user()?;
@@ -130,7 +130,7 @@ pub async fn run_service_proxy(options: ProxyOptions, client: kube::Client, stop
     skep_network::run_service_proxy(options, client, stop).await
 }
 
-/// Runs until `stop`, or until the agent has failed or has finished the `shutdown`.
+/// Runs until `stop`, or until the kubelet has failed or has finished the `shutdown`.
 async fn serve(
     node: &Node,
     options: &Options,
@@ -162,21 +162,21 @@ async fn serve(
         &mut watches.nodes,
     );
     let mut watching = watches.start(&client);
-    let ended = skep_kubelet::run_with(agent, client, own, stop.clone()).await.context("node agent");
+    let ended = skep_kubelet::run_with(agent, client, own, stop.clone()).await.context("kubelet");
     tasks.stop().await;
     watching.shutdown().await;
     if let Some(dns) = dns {
-        tokio::task::spawn_blocking(|| dns.join()).await?.map_err(|_| anyhow!("the name server panicked"))?;
+        tokio::task::spawn_blocking(|| dns.join()).await?.map_err(|_| anyhow!("the DNS server panicked"))?;
     }
     ended
 }
 
-/// Where local volumes are.
+/// The directory of local volumes.
 fn volumes_dir(state_dir: &Path) -> PathBuf {
     state_dir.join("volumes")
 }
 
-/// Runs the CSI driver of local volumes. Without it, the node can still run all other pods.
+/// Runs the local volume CSI driver. Without it, the node can still run all other pods.
 async fn serve_local_volumes(options: Options, stop: CancellationToken) {
     let driver = skep_localvolume::Options {
         node_name: options.name,
@@ -184,7 +184,7 @@ async fn serve_local_volumes(options: Options, stop: CancellationToken) {
         root_dir: options.state_dir,
     };
     if let Err(error) = skep_localvolume::serve(driver, stop).await {
-        tracing::error!(error = format!("{:#}", anyhow::Error::from(error)), "the driver of local volumes ended");
+        tracing::error!(error = format!("{:#}", anyhow::Error::from(error)), "local volume driver failed");
     }
 }
 
@@ -226,13 +226,13 @@ fn agent_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Option
 pub fn clean(state_dir: &Path, name: &str) -> Result<()> {
     options::validate_name(name)?;
     let _lock = if state_dir.exists() { Some(Lock::acquire(state_dir)?) } else { None };
-    // The slice first: containerd's files can only go when nothing runs any more.
+    // Stop the slice first: containerd's files can only be removed once nothing runs.
     let cgroups = skep_cri::Cgroups::detect()?;
     let slice = CgroupDriver::Systemd.node_cgroup(name);
     cgroups.kill(&slice).and_then(|()| cgroups.remove(&slice)).context("stop the node's slice")?;
     skep_cri::clean(state_dir, &CgroupDriver::Cgroupfs.node_cgroup(name)).context("stop what the node left running")?;
     skep_bpf::detach_all(&skep_bpf::pin_dir(name)).context("detach the datapath")?;
-    skep_localvolume::remove_devices(&volumes_dir(state_dir)).context("remove the devices of volumes")?;
+    skep_localvolume::remove_devices(&volumes_dir(state_dir)).context("remove the volumes' loop devices")?;
     for part in ["run", "cni", "pods", "logs", "plugins", "plugins_registry", "device-plugins"] {
         let path = state_dir.join(part);
         skep_cri::remove_tree(&path).with_context(|| format!("remove {}", path.display()))?;

@@ -20,7 +20,7 @@ impl Lock {
     pub(crate) fn acquire(state_dir: &Path) -> Result<Self> {
         let path = state_dir.join("node.lock");
         fs::create_dir_all(state_dir).with_context(|| format!("create state directory {}", state_dir.display()))?;
-        // Whoever can read the file can lock it, and so keep the node from starting.
+        // Anyone who can read the file can lock it, and so keep the node from starting.
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
         let file = file.with_context(|| format!("open {}", path.display()))?;
         let mut held = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_second_one_is_told_of_the_first() {
+    fn a_second_lock_names_the_holder() {
         let dir = tempfile::tempdir().unwrap();
         let first = Lock::acquire(dir.path()).unwrap();
         let error = Lock::acquire(dir.path()).unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! Starts and stops the parts of one node.
+//! Starts and stops the components of one node.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const SANDBOXES_AT_ONCE: usize = 8;
 const SANDBOXES_TIMEOUT: Duration = Duration::from_secs(30);
 const RUNTIME_RETRY: Duration = Duration::from_secs(1);
 
-/// The running parts, in the order in which they start.
+/// The running components, in start order.
 pub(crate) struct Node {
     options: Options,
     cgroups: Cgroups,
@@ -27,9 +27,9 @@ pub(crate) struct Node {
     former_cgroup: String,
     pub(crate) network: NodeNetwork,
     pub(crate) inspect: Option<InspectService>,
-    /// Images that came from files, and the one of the pause container.
+    /// Images imported from files, and the pause image.
     pub(crate) kept_images: Vec<String>,
-    /// Set once the runtime answers.
+    /// Set once the runtime responds.
     cri: Option<Client>,
     containerd: Option<Containerd>,
 }
@@ -48,11 +48,11 @@ impl Node {
         }
     }
 
-    /// Starts all parts, or adopts those of an earlier daemon. After an error, [`Node::tear_down`]
-    /// stops what was started.
+    /// Starts all components, or adopts those of an earlier daemon. After an error,
+    /// [`Node::tear_down`] stops what was started.
     ///
     /// # Errors
-    /// A part does not start.
+    /// A component fails to start.
     pub(crate) async fn start(&mut self) -> Result<()> {
         let began = Instant::now();
         self.enter_cgroup()?;
@@ -93,7 +93,7 @@ impl Node {
     async fn start_runtime(&mut self) -> Result<()> {
         let (mut options, install, socket) = (self.containerd_options(), self.install(), self.cri_socket());
         let snapshotter = options.snapshotter.clone();
-        let program = std::env::current_exe().context("find the path of this program")?;
+        let program = std::env::current_exe().context("find the path of this binary")?;
         // An upgrade may have replaced the binary since this process started.
         let program = if program.exists() { program } else { "/proc/self/exe".into() };
         install.install_plugins(&program).context("install the CNI plugin")?;
@@ -120,7 +120,7 @@ impl Node {
         Install { bin_dir, conf_dir, socket: socket_path(&self.options.state_dir) }
     }
 
-    /// Stops the daemon's parts. Pods, their network and containerd keep running.
+    /// Stops the daemon's components. Pods, their network and containerd keep running.
     pub(crate) async fn release(&mut self) {
         self.network.release().await;
         if let Some(containerd) = self.containerd.take() {
@@ -128,14 +128,14 @@ impl Node {
         }
     }
 
-    /// Stops everything, each part before the parts that it uses.
+    /// Stops all components, in reverse dependency order.
     ///
     /// # Errors
-    /// The first error. The other parts are stopped all the same.
+    /// The first error. The other components are still stopped.
     pub(crate) async fn tear_down(&mut self) -> Result<()> {
         let mut outcome = Ok(());
         let cgroup = self.options.cgroup();
-        // The runtime is outside, or the start was interrupted: containerd may be running, with
+        // The runtime is external, or the start was interrupted: containerd may be running, with
         // containers of an earlier daemon.
         let unknown = self.containerd.is_none();
         if let Some(cri) = self.cri.take() {
@@ -165,14 +165,14 @@ impl Node {
     }
 }
 
-/// After a restart of the host, a runtime outside may come later than the node.
+/// After a reboot, an external runtime may start later than the node.
 async fn wait_for_runtime(socket: &Path, driver: CgroupDriver) -> Result<Client> {
     let client = Client::connect(socket)?;
     while let Err(error) = client.version(v1::VersionRequest::default()).await {
         tracing::warn!(?socket, %error, "waiting for the container runtime");
         tokio::time::sleep(RUNTIME_RETRY).await;
     }
-    // Runtimes from before KEP-4033 do not tell.
+    // Runtimes that predate KEP-4033 do not report their cgroup driver.
     let told = client.runtime_config(v1::RuntimeConfigRequest {}).await.ok().and_then(|config| config.linux);
     let told = told.map_or(driver, |linux| match linux.cgroup_driver() {
         v1::CgroupDriver::Systemd => CgroupDriver::Systemd,
@@ -189,7 +189,7 @@ async fn wait_for_runtime(socket: &Path, driver: CgroupDriver) -> Result<Client>
 fn keep_first_error(outcome: &mut Result<()>, next: Result<()>) {
     match (outcome.is_ok(), next) {
         (true, next) => *outcome = next,
-        (false, Err(error)) => tracing::warn!(error = format!("{error:#}"), "another part did not stop cleanly"),
+        (false, Err(error)) => tracing::warn!(error = format!("{error:#}"), "failed to stop another component"),
         (false, Ok(())) => {}
     }
 }
@@ -198,7 +198,7 @@ fn keep_first_error(outcome: &mut Result<()>, next: Result<()>) {
 fn own_cgroup() -> Result<String> {
     let text = std::fs::read_to_string("/proc/self/cgroup").context("read /proc/self/cgroup")?;
     let own =
-        text.lines().find_map(|line| line.strip_prefix("0::")).context("/proc/self/cgroup has no line of cgroup2")?;
+        text.lines().find_map(|line| line.strip_prefix("0::")).context("/proc/self/cgroup has no cgroup2 entry")?;
     Ok(own.to_owned())
 }
 
@@ -211,7 +211,7 @@ async fn stop_sandboxes(client: &Client) -> Result<()> {
             let request = v1::StopContainerRequest { container_id: container.id, timeout: CONTAINER_GRACE_S };
             client.stop_container(request).await
         });
-        // A container that does not stop ends with its sandbox.
+        // A container that fails to stop is killed with its sandbox.
         containers.buffer_unordered(SANDBOXES_AT_ONCE).for_each(|_| std::future::ready(())).await;
         let sandboxes = client.list_pod_sandbox(v1::ListPodSandboxRequest::default()).await?.items;
         let sandboxes = futures::stream::iter(sandboxes).map(|sandbox| async move {
@@ -226,6 +226,6 @@ async fn stop_sandboxes(client: &Client) -> Result<()> {
         }
         outcome
     };
-    let stopped = tokio::time::timeout(SANDBOXES_TIMEOUT, stop).await.context("pods did not end in time")?;
+    let stopped = tokio::time::timeout(SANDBOXES_TIMEOUT, stop).await.context("timed out waiting for pods to stop")?;
     stopped.context("stop pods")
 }

@@ -14,18 +14,18 @@ use skep_kubelet::{CredentialProviders, EvictionOptions, ResourceOptions, Securi
 use skep_netmodel::RoutingMode;
 use skep_network::StubDomain;
 
-/// The longest name. It becomes part of the names of a cgroup and a directory, and it is the name
-/// of the Node object.
+/// The maximum length of a node name. It is the Node object's name, and part of the names of a
+/// cgroup and a directory.
 const NAME_LEN_MAX: usize = 63;
 
-/// A container runtime that somebody else runs.
+/// An externally managed container runtime.
 #[derive(Debug, Clone)]
 pub struct OutsideRuntime {
-    /// Its socket for CRI v1.
+    /// The CRI v1 socket.
     pub socket: PathBuf,
-    /// Where it looks for CNI plugins.
+    /// The runtime's CNI plugin directory.
     pub cni_bin_dir: PathBuf,
-    /// Where it looks for their configuration.
+    /// The runtime's CNI configuration directory.
     pub cni_conf_dir: PathBuf,
 }
 
@@ -44,12 +44,11 @@ pub struct Options {
     /// to the other nodes. Without any, only this node can reach them. Missing interfaces are added
     /// when they appear.
     pub links: Vec<String>,
-    /// The ranges of pod addresses: one, or one of each family. If empty, the control plane
-    /// allocates them.
+    /// The pod CIDRs: one, or one per address family. If empty, the control plane allocates them.
     pub pod_cidrs: Vec<IpNet>,
     /// The range of Services' cluster IPs.
     pub service_cidrs: Vec<IpNet>,
-    /// Space for the logs of pods that are gone, in bytes. The oldest are removed first.
+    /// Space for the logs of deleted pods, in bytes. The oldest are removed first.
     pub kept_logs_bytes: u64,
     /// OCI archives that are imported at start.
     pub images: Vec<PathBuf>,
@@ -63,16 +62,16 @@ pub struct Options {
     pub labels: BTreeMap<String, String>,
     /// The maximum number of pods on the node.
     pub pods_max: u32,
-    /// The name servers for pods with `dnsPolicy: ClusterFirst`. If empty, the node's own name
+    /// The DNS servers for pods with `dnsPolicy: ClusterFirst`. If empty, the node's own DNS
     /// servers.
     pub cluster_dns: Vec<IpAddr>,
-    /// Whether the node itself answers at `cluster_dns`.
+    /// Whether the node itself serves DNS at `cluster_dns`.
     pub serve_dns: bool,
     /// The cluster's DNS domain.
     pub cluster_domain: String,
-    /// The file with the node's own name servers, which resolve names outside the cluster.
+    /// The file with the node's own DNS servers, which resolve names outside the cluster.
     pub resolv_conf: PathBuf,
-    /// Domains outside the cluster that have name servers of their own.
+    /// External domains with their own DNS servers.
     pub stub_domains: Vec<StubDomain>,
     /// How packets reach the pods of other nodes.
     pub routing: RoutingMode,
@@ -83,36 +82,36 @@ pub struct Options {
     /// Prefixes outside the cluster that can route to pod addresses. Packets to them are not
     /// masqueraded.
     pub masquerade_except: Vec<IpNet>,
-    /// When images are removed and pods evicted. What is in `images` stays.
+    /// Image garbage collection and eviction settings. `images` are never removed.
     pub eviction: EvictionOptions,
     /// The directory with the manifests of static pods. `None` means `manifests` in the state
     /// directory.
     pub manifests_dir: Option<PathBuf>,
-    /// For these manifests.
+    /// Validates static pod manifests.
     pub check_pod: skep_kubelet::CheckPod,
-    /// Plugins that know credentials of registries.
+    /// Image credential provider plugins.
     pub credential_providers: Option<CredentialProviders>,
     /// Whether pods, network and containerd stop with the daemon. Otherwise the next daemon adopts
     /// them.
     pub teardown: bool,
-    /// At the machine's shutdown, and with `teardown`: the time that the pods from each priority on
-    /// get to end, while the API is told of it. Empty for none.
+    /// Grace periods by minimum pod priority, for node shutdown and `teardown`. Pod status is
+    /// reported to the API meanwhile. Empty disables graceful shutdown.
     pub shutdown_stages: BTreeMap<i32, Duration>,
-    /// With this, the node runs no containerd of its own.
+    /// If set, the node does not run its own containerd.
     pub outside_runtime: Option<OutsideRuntime>,
-    /// Whether cgroups are slices of systemd.
+    /// The cgroup driver: cgroupfs or systemd.
     pub cgroup_driver: CgroupDriver,
     /// Registries, each with the URL of a mirror.
     pub registry_mirrors: Vec<(String, String)>,
-    /// The handlers of RuntimeClasses, each with a program that is used like runc.
+    /// RuntimeClass handlers, each with a runc-compatible binary.
     pub runtime_handlers: BTreeMap<String, PathBuf>,
     /// Taints of a newly created Node.
     pub register_taints: Vec<Taint>,
-    /// Set if a cloud initializes the Node and keeps its addresses.
+    /// Set if a cloud provider initializes the Node and manages its addresses.
     pub cloud: Option<skep_kubelet::ExternalCloud>,
-    /// How the machine is divided.
+    /// Resource reservations, and CPU and memory policies.
     pub resources: ResourceOptions,
-    /// What pods may do.
+    /// Seccomp and sysctl settings.
     pub security: SecurityOptions,
 }
 
@@ -160,7 +159,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Checks that the options fit together.
+    /// Checks that the options are consistent.
     ///
     /// # Errors
     /// The first invalid option, by name.
@@ -196,7 +195,7 @@ impl Options {
         ensure!(!self.serve_dns || !self.cluster_dns.is_empty(), "cluster_dns: DNS needs an address");
         ensure!(
             self.routing == RoutingMode::Native || !self.links.is_empty(),
-            "links: a tunnel requires the link through which its packets leave"
+            "links: a tunnel requires an egress interface"
         );
         ensure!(!self.sandbox_image.is_empty(), "sandbox_image: must not be empty");
         for image in &self.images {
@@ -210,7 +209,7 @@ impl Options {
         self.cgroup_driver.node_cgroup(&self.name)
     }
 
-    /// The options that concern the network.
+    /// The network options.
     pub(crate) fn network(&self) -> skep_network::Options {
         skep_network::Options {
             name: self.name.clone(),

@@ -9,8 +9,8 @@ use k8s_openapi::api::core::v1::Node;
 use kube::runtime::wait::await_condition;
 use kube::{Api, Client};
 
-/// How long a node that ran before waits for the API. Then it starts with the ranges that it had,
-/// so that its pods go on and static pods start.
+/// How long a restarted node waits for the API server. Then it starts with its previous ranges, so
+/// that its pods keep running and static pods start.
 const API_WAIT: Duration = Duration::from_secs(5);
 
 /// The interval at which the Node is read again, because someone may have deleted it.
@@ -30,7 +30,7 @@ pub(crate) async fn allocated(mut agent: skep_kubelet::Options, client: &Client,
         let registered = tokio::select! {
             registered = skep_kubelet::register(&agent, client) => registered,
             () = tokio::time::sleep(API_WAIT), if !agent.pod_cidrs.is_empty() => {
-                tracing::warn!(node = agent.node_name, "the API does not answer; starting with the pod CIDR of the last run");
+                tracing::warn!(node = agent.node_name, "API server unreachable; starting with the pod CIDR of the last run");
                 return Ok(held);
             }
         };
@@ -49,7 +49,7 @@ pub(crate) async fn allocated(mut agent: skep_kubelet::Options, client: &Client,
         let has_range = |node: Option<&Node>| node.is_some_and(|node| !ranges(node).is_empty());
         match tokio::time::timeout(CHECK_INTERVAL, await_condition(api.clone(), &agent.node_name, has_range)).await {
             Ok(Ok(Some(node))) => return save(&node, file),
-            Ok(Err(error)) => tracing::warn!(%error, "the watch of this node's Node object failed; retrying"),
+            Ok(Err(error)) => tracing::warn!(%error, "failed to watch the Node object; retrying"),
             Ok(Ok(None)) | Err(_) => {}
         }
     }
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_node_was_given_is_kept_and_asked_for_again() {
+    fn allocated_cidrs_are_saved_and_reclaimed() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cni/ranges");
         assert!(load(&file).is_empty());

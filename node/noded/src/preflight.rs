@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail, ensure};
 use skep_cri::Cgroups;
 
-/// tcx and its links exist since this version.
+/// The first kernel with tcx and tcx links.
 const KERNEL_MIN: (u32, u32) = (6, 6);
 const PROGRAMS: [&str; 3] = ["containerd", "containerd-shim-runc-v2", "runc"];
 const PROGRAM_DIRS: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
@@ -56,7 +56,7 @@ fn check_bpffs() -> Result<()> {
     Ok(())
 }
 
-/// Whether a program is on the PATH or in one of the usual directories.
+/// Whether a binary is on the PATH or in one of the usual directories.
 pub(crate) fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs = std::env::split_paths(&path).chain(PROGRAM_DIRS.iter().map(Into::into));

@@ -10,8 +10,8 @@ use crate::slice::CgroupDriver;
 /// The host's properties that affect the configuration.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Host {
-    /// Without it a process cannot lower its `oom_score_adj`, and runc fails to start a pod that
-    /// asks for that.
+    /// `CAP_SYS_RESOURCE`. Without it a process cannot lower its `oom_score_adj`, and runc fails to
+    /// start a pod that asks for that.
     pub(super) sys_resource: bool,
     pub(super) apparmor: bool,
 }

@@ -16,7 +16,7 @@ const VISIBLE_INTERVAL: Duration = Duration::from_millis(20);
 /// lists them. If the disk is full and containerd already has images of these names, they are used.
 ///
 /// # Errors
-/// The runtime is no containerd or refuses the file, or the file names no image.
+/// The runtime is not containerd or rejects the file, or the file names no image.
 pub async fn import_image(socket: &Path, snapshotter: &str, path: &Path) -> Result<Vec<String>, ContainerdError> {
     let refused = |reason: String| ContainerdError::Import { path: path.to_owned(), reason };
     let import = |options: &[&str]| {

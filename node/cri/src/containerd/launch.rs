@@ -28,7 +28,7 @@ const TAIL_LINES: usize = 4;
 const TTRPC_SUFFIX: &str = ".ttrpc";
 /// The directory with a bundle for each task, below containerd's own.
 const BUNDLES: &str = "state/io.containerd.runtime.v2.task/k8s.io";
-/// Directories searched for programs in addition to PATH.
+/// Directories searched for binaries in addition to PATH.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Everything needed to start containerd, already checked.
@@ -126,7 +126,7 @@ impl Launch {
             identity.map(|identity| Process::open(&identity)).transpose().map_err(ContainerdError::Process)?;
         let Some(process) = process.flatten() else {
             return Err(ContainerdError::NotReady {
-                reason: "it ended immediately".to_owned(),
+                reason: "it exited immediately".to_owned(),
                 log: self.log.clone(),
                 tail: self.log_tail(),
             });

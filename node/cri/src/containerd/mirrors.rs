@@ -1,4 +1,4 @@
-//! Mirrors of registries, as containerd's `hosts.toml` files. It reads them at each pull.
+//! Registry mirrors, as `hosts.toml` files. containerd reads them at each pull.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,4 +1,4 @@
-//! Removes shims that containerd has lost.
+//! Removes orphaned shims.
 //!
 //! If the caller of `RunPodSandbox` disconnects while the shim starts, containerd 1.6.20 deletes
 //! the sandbox and its bundle, but leaves the shim running. Nothing ever connects to it again.
@@ -17,7 +17,7 @@ use crate::process::{Identity, Process};
 use crate::v1;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Where shims listen, whichever containerd started them.
+/// The socket directory that the shims of all containerd instances share.
 const SOCKET_DIRECTORY: &str = "/run/containerd/s/";
 
 /// A `containerd-shim-*` process in the namespace of CRI.
@@ -53,7 +53,7 @@ async fn remove_orphans(launch: &Launch, client: &Client) -> Result<(), Containe
 }
 
 impl Shim {
-    /// `None` if the process is no shim, or has ended.
+    /// `None` if the process is not a shim, or has exited.
     fn open(pid: i32) -> Option<Self> {
         let process = Process::open(&Identity::of(pid).ok()??).ok()??;
         let command_line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;

@@ -1,4 +1,4 @@
-//! Edits of CDI as changes of an OCI runtime specification.
+//! Applies CDI edits to an OCI runtime specification.
 
 use std::io;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{DeviceNode, Edits};
 
 impl DeviceNode {
-    /// Takes what the description leaves out from the node's device file.
+    /// Fills in omitted fields from the node's device file.
     pub(super) fn complete(&mut self, path: &Path) -> io::Result<()> {
         if self.r#type.as_deref().is_some_and(|kind| kind == "p" || self.major.is_some()) {
             return Ok(());
@@ -83,7 +83,7 @@ fn add_device(node: &DeviceNode, spec: &mut Value) {
     }
 }
 
-/// Adds an item to a list, instead of those that are the same.
+/// Adds an item to a list, replacing equivalent ones.
 fn replace(list: &mut Value, is_same: impl Fn(&Value) -> bool, item: Value) {
     if let Some(items) = list.as_array_mut() {
         items.retain(|other| !is_same(other));

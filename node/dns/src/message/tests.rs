@@ -60,7 +60,7 @@ fn additional_records_are_left_out_before_others() {
 }
 
 #[test]
-fn what_is_not_answered_is_refused_by_its_code() {
+fn unsupported_queries_get_an_error_code() {
     let code = |message: &Message| match decode(&message.to_vec().unwrap(), Transport::Udp) {
         Decoded::Refusal(bytes) => u16::from(Message::from_vec(&bytes).unwrap().response_code),
         _ => panic!("it is refused"),
@@ -80,7 +80,7 @@ fn what_is_not_answered_is_refused_by_its_code() {
 }
 
 proptest! {
-    /// Whatever arrives: an answer of ours never has another id, and nothing panics.
+    /// For any input, an answer has the query's id, and nothing panics.
     #[test]
     fn malformed_messages_do_no_harm(
         flips in proptest::collection::vec((0..64_usize, any::<u8>()), 0..12),

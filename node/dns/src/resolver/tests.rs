@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::*;
 
-/// A name server for `example.com`, which has an IPv4 address, and for nothing else. It counts
-/// the questions.
+/// A DNS server for `example.com`, which has an IPv4 address, and for nothing else. It counts the
+/// queries.
 struct Outside {
     address: SocketAddr,
     asked: Arc<AtomicUsize>,
@@ -149,7 +149,7 @@ async fn a_silent_server_delays_only_its_own_names() {
     );
     assert_eq!(began.elapsed(), Duration::ZERO);
     assert_eq!(ask(&resolver, "example.com.", RecordType::A).await, "ServFail ");
-    // From now on, nobody waits for long. A client may go on with its search list.
+    // Later queries time out quickly. A client may continue with its search list.
     let began = Instant::now();
     assert_eq!(ask(&resolver, "example.com.shop.svc.cluster.local.", RecordType::A).await, "NXDomain ");
     assert!(began.elapsed() < Duration::from_secs(2));

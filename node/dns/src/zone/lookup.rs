@@ -11,9 +11,9 @@ use super::{Namespace, Zone};
 
 /// The version of the specification that the names follow.
 const SCHEMA_VERSION: &str = "1.1.0";
-/// How long clients may keep an answer, in seconds.
+/// The TTL of answers, in seconds.
 const TTL_S: u32 = 5;
-/// Times for secondary name servers, which do not exist.
+/// SOA timers for secondary servers, which do not exist.
 const REFRESH_S: i32 = 7_200;
 const RETRY_S: i32 = 1_800;
 const EXPIRE_S: i32 = 86_400;
@@ -26,7 +26,7 @@ pub(super) const DNS_RECORDS_MAX: usize = 4_000;
 #[doc(alias = "limit")]
 pub(super) const DNS_ENDPOINTS_MAX: usize = 1 << 16;
 
-/// What the zone knows about a question.
+/// The result of a zone lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "it lives as long as one query")]
 pub(crate) enum Found {
@@ -34,7 +34,7 @@ pub(crate) enum Found {
     NoName,
     /// The name exists.
     Answer(Answer),
-    /// The name stands for another one, which may be outside the zone.
+    /// The name is an alias of another one, which may be outside the zone.
     Alias(Record, Name),
     /// Not all objects are known yet.
     Unknown,
@@ -43,7 +43,7 @@ pub(crate) enum Found {
 /// The records of a name that exists.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Answer {
-    /// Those of the type that was asked for. Empty if the name has none.
+    /// The records of the queried type. Empty if the name has none.
     pub(crate) records: Vec<Record>,
     /// The addresses of the names in `records`.
     pub(crate) additionals: Vec<Record>,
@@ -65,7 +65,7 @@ impl Zone {
         })
     }
 
-    /// The record that says how long a negative answer is valid (RFC 2308).
+    /// The SOA record, which holds the TTL of negative answers (RFC 2308).
     pub(crate) fn soa(&self) -> Option<Record> {
         let (server, admin) = (self.below_domain(&["ns", "dns"])?, self.below_domain(&["hostmaster"])?);
         let soa = SOA::new(server, admin, self.serial, REFRESH_S, RETRY_S, EXPIRE_S, TTL_S);
@@ -81,7 +81,7 @@ impl Zone {
                 version.map(|version| record(name, RData::TXT(version))).into_iter().collect()
             }),
             ["ns", "dns"] => addresses(name, self.servers.iter().copied(), kind),
-            // Names that have only names below them.
+            // Empty non-terminals.
             ["dns" | "svc" | "pod"] | [_, "pod"] => Found::Answer(Answer::default()),
             [address, _, "pod"] => match undashed(address) {
                 Some(address) => addresses(name, [address], kind),

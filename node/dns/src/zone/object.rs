@@ -1,4 +1,4 @@
-//! What the names of a Service follow from.
+//! The fields of Services and EndpointSlices that determine DNS records.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

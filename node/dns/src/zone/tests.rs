@@ -44,8 +44,8 @@ fn zone() -> Zone {
     zone
 }
 
-/// The answer to a question such as `web.shop.svc A`, whose name is below the cluster's domain
-/// unless it ends with a dot.
+/// The answer to a query such as `web.shop.svc A`, whose name is below the cluster's domain unless
+/// it ends with a dot.
 fn ask(zone: &Zone, question: &str) -> String {
     let (name, kind) = question.split_once(' ').unwrap();
     let name = if name.ends_with('.') { name.to_owned() } else { format!("{name}.cluster.local.") };

@@ -23,7 +23,7 @@ pub(crate) struct ContainerInput<'a> {
     pub(crate) key: &'a PodKey,
     pub(crate) options: &'a Options,
     pub(crate) attempt: u32,
-    /// How often all containers of the pod were restarted.
+    /// The number of restarts of all the pod's containers.
     pub(crate) round: u32,
     /// For an ephemeral container: the id of the container whose process namespace it shares.
     pub(crate) target: Option<String>,

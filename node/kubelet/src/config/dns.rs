@@ -1,4 +1,4 @@
-//! A pod's resolver settings and its hosts file.
+//! A pod's resolver settings and hosts file. Follows `pkg/kubelet/network/dns`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use skep_cri::v1;
 
 use crate::Options;
 
-/// The number of name servers that resolvers use.
+/// The number of DNS servers that resolvers use.
 const SERVERS_MAX: usize = 3;
 /// The longest search list, in domains and in characters.
 const SEARCHES_MAX: usize = 32;
@@ -40,7 +40,7 @@ impl HostDns {
     }
 }
 
-/// A pod's resolver settings, and what is wrong with them as events: reason and message.
+/// A pod's resolver settings, and warning events as reason and message.
 pub(crate) struct PodDns {
     pub(crate) config: v1::DnsConfig,
     pub(crate) warnings: Vec<(&'static str, String)>,
@@ -99,14 +99,14 @@ fn add_dns_config(config: &mut v1::DnsConfig, own: &PodDNSConfig) {
             _ => name.to_owned(),
         });
     }
-    // The last option with a name counts.
+    // The last option of each name wins.
     let mut seen = BTreeSet::new();
     config.options.reverse();
     config.options.retain(|option| seen.insert(option.split(':').next().unwrap_or_default().to_owned()));
     config.options.reverse();
 }
 
-/// Removes what resolvers would not read, and says so.
+/// Drops entries beyond the resolver's limits, with a warning.
 fn limit(config: &mut v1::DnsConfig) -> impl Iterator<Item = String> + use<> {
     let mut messages = Vec::new();
     if config.servers.len() > SERVERS_MAX {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_exceeds_the_limits_is_omitted_and_named() {
+    fn entries_beyond_the_limits_are_omitted_with_a_warning() {
         let searches: Vec<String> = (0..40).map(|number| format!("d{number}.example")).collect();
         let own = json!({"nameservers": ["192.0.2.1", "192.0.2.2", "192.0.2.3"], "searches": searches});
         let PodDns { config, warnings } = settings(&json!({"dnsConfig": own}), &["10.96.0.10"]);

@@ -4,10 +4,10 @@
 use std::collections::HashMap;
 
 const PAGE_BYTES: i64 = 4096;
-/// The kubelet's default `memoryThrottlingFactor`, in tenths.
+/// Upstream's default `memoryThrottlingFactor`, in tenths.
 const THROTTLED_AT: i64 = 9;
 
-/// What the node can do and is told to.
+/// The node's swap and memory QoS settings.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct MemoryPolicy {
     /// The swap that containers share. `None` if the kernel cannot limit it.

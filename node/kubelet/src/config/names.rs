@@ -1,6 +1,6 @@
 use k8s_openapi::api::core::v1::Pod;
 
-/// Labels by which the agent finds its sandboxes and containers in the runtime.
+/// Labels by which the kubelet finds its sandboxes and containers in the runtime.
 pub(crate) struct Labels {
     pub(crate) pod_name: &'static str,
     pub(crate) pod_namespace: &'static str,
@@ -8,7 +8,7 @@ pub(crate) struct Labels {
     pub(crate) container: &'static str,
 }
 
-/// The kubelet's labels, which other tools on the node know.
+/// Upstream's labels, which other tools on the node know.
 pub(crate) const LABEL: Labels = Labels {
     pod_name: "io.kubernetes.pod.name",
     pod_namespace: "io.kubernetes.pod.namespace",
@@ -16,7 +16,7 @@ pub(crate) const LABEL: Labels = Labels {
     container: "io.kubernetes.container.name",
 };
 
-/// Annotations by which a restarted agent knows the spec that a container was created from.
+/// Annotations by which a restarted kubelet knows the spec that a container was created from.
 pub(crate) struct Annotations {
     pub(crate) hash: &'static str,
     pub(crate) restart_count: &'static str,
@@ -26,7 +26,7 @@ pub(crate) struct Annotations {
     pub(crate) round: &'static str,
 }
 
-/// All but the last are the kubelet's.
+/// All but the last are upstream's.
 pub(crate) const ANNOTATION: Annotations = Annotations {
     hash: "io.kubernetes.container.hash",
     restart_count: "io.kubernetes.container.restartCount",

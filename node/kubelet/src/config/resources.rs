@@ -13,7 +13,7 @@ use crate::quantity;
 const CPU_PERIOD_US: i64 = 100_000;
 /// The kernel refuses a shorter quota.
 const CPU_QUOTA_MIN_US: i64 = 1000;
-/// The lowest priority of the classes for the system.
+/// The lowest priority of the system-critical classes.
 const CRITICAL: i32 = 2_000_000_000;
 const CPU_SHARES_MIN: i64 = 2;
 const CPU_SHARES_MAX: i64 = 262_144;
@@ -24,7 +24,7 @@ pub(crate) struct Host {
     pub(crate) memory_bytes: i64,
     /// The lowest `oom_score_adj` that this process may set.
     pub(crate) oom_score_adj_min: i64,
-    /// The sum of the sizes of huge pages in bytes. Each is another power of two.
+    /// The sum of the huge page sizes in bytes. Each is a distinct power of two.
     pub(crate) huge_page_sizes: u64,
     pub(crate) memory: MemoryPolicy,
 }
@@ -35,12 +35,12 @@ impl Host {
     }
 }
 
-/// What a resize can change.
+/// The resources that a resize can change.
 pub(crate) const RESIZABLE: [&str; 2] = ["cpu", "memory"];
 
 /// The key of the pod's own requests and limits (KEP-2837). No container can have this name.
 pub(crate) const POD_LEVEL: &str = "/pod";
-/// The beginning of the names of huge pages, before their size.
+/// The prefix of huge page resource names.
 pub(crate) const HUGE_PAGES: &str = "hugepages-";
 
 /// The containers' requests and limits by name, and the pod's under [`POD_LEVEL`].
@@ -53,7 +53,7 @@ pub(crate) fn resources_of(spec: &PodSpec) -> ContainerResources {
     containers.map(|held| (held.name.clone(), held.resources.clone().unwrap_or_default())).chain(own).collect()
 }
 
-/// What a container runs with: where it has no limit, it has the pod's.
+/// A container's effective resources: a missing limit is inherited from the pod.
 pub(crate) fn inherit(pod: Option<&ResourceRequirements>, own: Option<&ResourceRequirements>) -> ResourceRequirements {
     let mut own = own.cloned().unwrap_or_default();
     for (name, limit) in pod.iter().flat_map(|pod| pod.limits.iter().flatten()) {
@@ -104,7 +104,7 @@ pub(crate) fn memory_limit(spec: &PodSpec, container: &Container) -> i64 {
     limit(&effective(spec, container), "memory").unwrap_or(0)
 }
 
-/// The request. With a limit alone, it is as much as the limit.
+/// The request, which defaults to the limit.
 fn request(held: &ResourceRequirements, name: &str) -> Option<i64> {
     amount(&held.requests, name).or_else(|| limit(held, name))
 }
@@ -130,7 +130,7 @@ pub(crate) fn qos_class(spec: &PodSpec) -> &'static str {
     }
 }
 
-/// The containers and sidecars that may have processors for themselves, and how many.
+/// The containers and sidecars that qualify for exclusive CPUs, and how many.
 pub(crate) fn exclusive_cpus(spec: &PodSpec) -> Vec<(&str, usize)> {
     if pod_level(spec).is_some() || qos_class(spec) != "Guaranteed" {
         return Vec::new();
@@ -170,7 +170,7 @@ pub(crate) fn container_resources(spec: &PodSpec, container: &Container, host: H
     }
 }
 
-/// The limit for huge pages of a size in bytes. Who asks for none gets none.
+/// The limit for huge pages of a size in bytes. Zero unless requested.
 fn huge_page_limit(own: &ResourceRequirements, size: u64) -> v1::HugepageLimit {
     let name = quantity::binary(size);
     let limit = limit(own, &format!("{HUGE_PAGES}{name}")).unwrap_or(0).unsigned_abs();
@@ -184,7 +184,7 @@ fn oom_score_adj(spec: &PodSpec, container: &Container, host: Host) -> i64 {
         "Guaranteed" => -997,
         "BestEffort" => 1000,
         _ => {
-            // What only the pod requests counts for all its containers alike.
+            // Pod-level requests beyond those of the containers are shared equally.
             let shared = total_request(spec, "memory").saturating_sub(containers_request(spec, "memory"));
             let own = container.resources.as_ref().and_then(|own| request(own, "memory")).unwrap_or(0);
             let asked = own.saturating_add(shared / i64::try_from(spec.containers.len().max(1)).unwrap_or(1));
@@ -211,7 +211,7 @@ pub(crate) fn pod_resources(spec: &PodSpec) -> v1::LinuxContainerResources {
     }
 }
 
-/// The settings of the cgroup of all pods, which may have this much.
+/// The settings of the parent cgroup of all pods, for the given limits.
 pub(crate) fn all_pods_resources(most: Requests) -> v1::LinuxContainerResources {
     v1::LinuxContainerResources {
         cpu_period: CPU_PERIOD_US,
@@ -222,7 +222,7 @@ pub(crate) fn all_pods_resources(most: Requests) -> v1::LinuxContainerResources 
     }
 }
 
-/// CPU in thousandths, and memory in bytes.
+/// CPU in millicores, and memory in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Requests {
     pub(crate) cpu: i64,
@@ -237,7 +237,7 @@ impl Requests {
     }
 }
 
-/// What the pod requests of its node.
+/// The pod's effective requests.
 pub(crate) fn pod_requests(spec: &PodSpec) -> Requests {
     let overhead = spec.overhead.as_ref().map(Requests::of).unwrap_or_default();
     Requests {
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_needs_what_runs_together() {
+    fn pod_requests_sum_concurrent_containers() {
         let of = |cpu: &str| json!({"requests": {"cpu": cpu}});
         let spec: PodSpec = serde_json::from_value(json!({
             "overhead": {"cpu": "1m", "memory": "1Ki"},

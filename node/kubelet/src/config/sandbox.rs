@@ -14,7 +14,7 @@ use crate::pod::PodKey;
 /// ones are left out, and the pod gets an Event. The downward API still has all of them.
 #[doc(alias = "limit")]
 const RUNTIME_METADATA_BYTES_MAX: usize = 24 << 10;
-/// What an entry takes in a message besides its key and value.
+/// The per-entry overhead in a CRI message.
 const ENTRY_BYTES: usize = 8;
 
 /// The CRI configuration of a pod's sandbox.
@@ -71,7 +71,7 @@ pub(crate) fn sandbox_config(
     }
 }
 
-/// Messages of events about the labels and annotations that the runtime does not get.
+/// Event messages about the labels and annotations that are not passed to the runtime.
 pub(crate) fn omitted_metadata(pod: &Pod) -> impl Iterator<Item = String> {
     let maps = [("labels", &pod.metadata.labels), ("annotations", &pod.metadata.annotations)];
     maps.into_iter().filter(|(_, map)| for_runtime(map).len() < map.iter().flatten().count()).map(|(field, _)| {

@@ -31,7 +31,7 @@ static THERMAL_PATHS: LazyLock<Vec<String>> = LazyLock::new(|| {
 });
 const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// What pods may set without a permission by the node's administrator: it affects no other pod.
+/// Sysctls that pods may set without an allowlist entry, because they affect no other pod.
 const SAFE_SYSCTLS: [&str; 12] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
@@ -47,7 +47,7 @@ const SAFE_SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_wmem",
 ];
 
-/// All others are the node's, whatever its administrator allows.
+/// Namespaced sysctls. All others are node-wide and cannot be allowlisted.
 const NAMESPACED_SYSCTLS: [&str; 5] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue.", "net."];
 
 /// Why a pod's first forbidden sysctl is forbidden. Names may have slashes instead of dots.
@@ -145,7 +145,7 @@ pub(crate) fn selinux(SELinuxOptions { level, role, type_, user }: SELinuxOption
     v1::SeLinuxOption { level, role, r#type, user }
 }
 
-/// Whether processes also get the groups that the image has for their user (KEP-3619).
+/// Whether processes also get the groups of their user in the image (KEP-3619).
 pub(crate) fn groups_policy(spec: &PodSpec) -> v1::SupplementalGroupsPolicy {
     match spec.security_context.as_ref().and_then(|context| context.supplemental_groups_policy.as_deref()) {
         Some("Strict") => v1::SupplementalGroupsPolicy::Strict,

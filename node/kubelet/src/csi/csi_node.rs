@@ -1,5 +1,5 @@
-//! The CSINode: which drivers the node has, and their names for the node. The topology that a
-//! driver reports becomes labels of the Node.
+//! The CSINode object: the node's drivers and their node IDs. The topology that a driver reports
+//! becomes Node labels.
 
 use std::collections::BTreeMap;
 

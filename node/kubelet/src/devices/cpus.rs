@@ -1,5 +1,5 @@
-//! Processors that a container has for itself: the kubelet's CPU manager with the policy `static`
-//! (KEP-3570). All other containers share the remaining ones.
+//! Exclusive CPUs: the `static` CPU manager policy (KEP-3570, `pkg/kubelet/cm/cpumanager`). All
+//! other containers share the remaining CPUs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::config::{LABEL, exclusive_cpus};
 use crate::context::SharedContext;
 use crate::pod_records::PodRecords;
 
-/// A container that was created during a change has the former processors for at most this long.
+/// A container created during a reassignment keeps a stale cpuset for at most this long.
 const RECONCILE: Duration = Duration::from_secs(10);
 
 type Set = BTreeSet<u32>;
@@ -24,14 +24,14 @@ type Set = BTreeSet<u32>;
 /// The hardware threads of each core, by socket and core.
 type Topology = BTreeMap<(u32, u32), Set>;
 
-/// The processors of the node, and who has them.
+/// The node's CPUs and their assignments.
 pub(crate) struct Cpus {
     /// Empty if the policy is `none`.
     topology: Topology,
-    /// These stay shared.
+    /// Reserved CPUs, which stay in the shared pool.
     reserved: Set,
     assignments: PodRecords<Assignment>,
-    /// Held from the choice of processors until they are assigned.
+    /// Held from the choice of CPUs until they are assigned.
     choosing: Mutex<()>,
     changed: Notify,
 }
@@ -43,7 +43,7 @@ struct Assignment {
 }
 
 impl Cpus {
-    /// `reserved` is the number of processors that no container gets for itself; `None` for all.
+    /// `reserved` is the number of CPUs that are never exclusive; `None` for all.
     pub(super) fn open(root_dir: &Path, reserved: Option<usize>) -> io::Result<Self> {
         let topology = if reserved.is_some() { read_topology()? } else { Topology::new() };
         let all: Set = topology.values().flatten().copied().collect();
@@ -61,7 +61,7 @@ impl Cpus {
         self.assignments.of(uid).into_iter().find(|held| held.container == container).map(|held| held.cpus)
     }
 
-    /// Gives the containers of a pod their own processors: all of them, or none.
+    /// Assigns exclusive CPUs to a pod's containers: to all of them, or to none.
     pub(super) fn assign(&self, pod: &Pod, uid: &str) -> Result<(), String> {
         let _alone = self.choosing.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(spec) = pod.spec.as_ref().filter(|_| !self.topology.is_empty() && !self.assignments.has(uid)) else {
@@ -96,7 +96,7 @@ impl Cpus {
     }
 }
 
-/// Keeps running containers away from the processors of others. Ends at once if the policy is
+/// Keeps running containers off the exclusive CPUs of others. Returns at once if the policy is
 /// `none`.
 pub(crate) async fn reconcile(context: SharedContext) {
     let (cpus, mut applied) = (&context.devices.cpus, HashMap::<String, String>::new());
@@ -115,7 +115,7 @@ pub(crate) async fn reconcile(context: SharedContext) {
             let request = v1::UpdateContainerResourcesRequest { container_id: id.clone(), linux, ..Default::default() };
             match context.cri.update_container_resources(request).await {
                 Ok(_) => drop(applied.insert(id, cpuset)),
-                Err(error) => tracing::warn!(container = name, %error, "the container's processors were not changed"),
+                Err(error) => tracing::warn!(container = name, %error, "failed to update the container's cpuset"),
             }
         }
         let _either = tokio::time::timeout(RECONCILE, cpus.changed.notified()).await;
@@ -126,7 +126,7 @@ fn text(cpus: &Set) -> String {
     cpus.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// Processors that are offline have no topology.
+/// Offline CPUs have no topology.
 fn read_topology() -> io::Result<Topology> {
     let mut topology = Topology::new();
     for entry in fs::read_dir("/sys/devices/system/cpu")?.flatten() {
@@ -139,8 +139,8 @@ fn read_topology() -> io::Result<Topology> {
     Ok(topology)
 }
 
-/// Chooses among the free processors: from the fullest socket that has enough, else from the
-/// emptiest ones. Whole cores come first, then threads of cores that are in use.
+/// Chooses among the free CPUs: from the fullest socket that has enough, else from the emptiest
+/// ones. Whole cores come first, then threads of cores that are in use.
 fn choose(topology: &Topology, free: &Set, count: usize) -> Option<Set> {
     let mut sockets: BTreeMap<u32, usize> = BTreeMap::new();
     for ((socket, _), threads) in topology {
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn containers_get_whole_cores_of_one_socket() {
-        // Two sockets with two cores each. Processors n and n + 4 are the threads of a core.
+        // Two sockets with two cores each. CPUs n and n + 4 are the threads of a core.
         let topology: Topology = (0..4).map(|core| ((core / 2, core), Set::from([core, core + 4]))).collect();
         let free = Set::from([1, 2, 3, 4, 5, 6, 7]);
         let chosen = |count| choose(&topology, &free, count).as_ref().map(text);

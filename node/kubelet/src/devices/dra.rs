@@ -30,9 +30,9 @@ use crate::pod_records::PodRecords;
 const SERVICE: &str = "v1.DRAPlugin";
 const BETA_SERVICE: &str = "v1beta1.DRAPlugin";
 const HEALTH_SERVICE: &str = "v1alpha1.DRAResourceHealth";
-/// Stands for the claim of extended resources. No entry of a pod can have this name.
+/// The name of the extended resource claim. No claim in a pod's spec can have this name.
 const EXTENDED: &str = "/extended";
-/// The slices of a driver outlast it for this long, so that an upgrade does not remove them.
+/// A driver's ResourceSlices outlive it for this long, so that an upgrade does not remove them.
 const SLICES_KEPT: Duration = Duration::from_secs(30);
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -49,17 +49,17 @@ struct Registered {
     name: String,
     socket: PathBuf,
     driver: Driver,
-    /// Ends the task that follows the health of its devices.
+    /// Stops the task that watches device health.
     _follows: DropGuard,
 }
 
 /// The registered drivers, and the claims that they may have prepared.
 pub(crate) struct Claims {
-    /// The latest is last. During an upgrade there are two of one name.
+    /// In registration order. During an upgrade, two drivers have the same name.
     drivers: Mutex<Vec<Registered>>,
     pub(super) health: watch::Sender<Reports>,
     pub(super) uses: PodRecords<Use>,
-    /// By the claims' uids. The last pod of a claim has it unprepared.
+    /// Keyed by claim UID. The last pod that uses a claim unprepares it.
     locks: Locks,
 }
 
@@ -71,7 +71,7 @@ pub(super) struct Use {
     name: String,
     uid: String,
     drivers: BTreeSet<String>,
-    /// Empty until all drivers have answered.
+    /// Empty until all drivers have responded.
     devices: Vec<Device>,
 }
 
@@ -197,8 +197,8 @@ fn devices_of<'a>(
     })
 }
 
-/// Has the drivers prepare all claims of a pod. They do so again after a restart of the machine,
-/// because then the pod needs a new sandbox.
+/// Prepares all claims of a pod. This is repeated after a reboot, because the pod then needs a new
+/// sandbox.
 pub(super) async fn prepare(context: &SharedContext, pod: &Pod, key: &PodKey) -> Result<(), String> {
     let claims = &context.devices.claims;
     let mut uses = Vec::new();
@@ -226,7 +226,7 @@ pub(super) async fn prepare(context: &SharedContext, pod: &Pod, key: &PodKey) ->
                 uses.push(own.clone());
             })
         };
-        // A call that fails or is interrupted may have done a part of its work.
+        // A failed or interrupted call may have partly succeeded.
         record(&own)?;
         for driver in drivers {
             let answer = driver.prepare(own.request()).await;
@@ -268,7 +268,7 @@ async fn observe(
     }))
 }
 
-/// Has the drivers unprepare the claims that no other pod of the node uses.
+/// Unprepares the claims that no other pod on the node uses.
 pub(super) async fn unprepare(context: &SharedContext, pod_uid: &str) -> Result<(), String> {
     let claims = &context.devices.claims;
     for own in claims.uses.of(pod_uid) {
@@ -287,13 +287,13 @@ pub(super) async fn unprepare(context: &SharedContext, pod_uid: &str) -> Result<
     Ok(())
 }
 
-/// Deletes the node's ResourceSlices of drivers that are not there, so that no pod comes for their
-/// devices. A driver publishes them again when it is back.
+/// Deletes the node's ResourceSlices of absent drivers, so that no pod is scheduled for their
+/// devices. A driver publishes them again when it returns.
 #[derive(Default)]
 pub(crate) struct Slices {
     /// When each driver was last registered.
     seen: BTreeMap<String, Instant>,
-    /// Those of drivers that left while no agent ran are deleted.
+    /// Whether the slices of drivers that left while the kubelet was down have been deleted.
     is_swept: bool,
 }
 
@@ -313,11 +313,11 @@ impl Slices {
     }
 }
 
-/// Returns whether they are gone.
+/// Returns whether the deletion succeeded.
 async fn delete_slices(context: &SharedContext, more_fields: &str) -> bool {
     let selected = ListParams::default().fields(&format!("spec.nodeName={}{more_fields}", context.options.node_name));
     let (api, params) = (Api::<ResourceSlice>::all(context.client.clone()), DeleteParams::default());
     let deleted = tokio::time::timeout(WITHDRAW_TIMEOUT, api.delete_collection(&params, &selected)).await;
     let deleted = deleted.map_err(crate::chain).and_then(|answer| answer.map_err(crate::chain));
-    deleted.inspect_err(|error| tracing::warn!(error, "ResourceSlices of absent drivers not deleted")).is_ok()
+    deleted.inspect_err(|error| tracing::warn!(error, "failed to delete ResourceSlices of absent drivers")).is_ok()
 }

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
 
-/// How long a report is valid if it does not say so, and at most.
+/// The default and the maximum TTL of a health report.
 const VALID_S: u64 = 30;
 const VALID_MAX_S: u64 = 86_400;
 const RETRY: Duration = Duration::from_secs(5);

@@ -1,5 +1,5 @@
-//! Device plugins: each offers the devices of one extended resource, which the node's status counts
-//! and containers ask for in their limits.
+//! Device plugins (`pkg/kubelet/cm/devicemanager`). Each offers the devices of one extended
+//! resource, which the Node's status counts and containers request in their limits.
 
 mod allocate;
 mod register;
@@ -26,31 +26,31 @@ use crate::pod_records::PodRecords;
 use crate::state_file;
 use allocate::Assignment;
 
-/// The devices of a plugin that is gone stay in the node's capacity for this long.
+/// The devices of a disconnected plugin stay in the node's capacity for this long.
 const CAPACITY_KEPT: Duration = Duration::from_secs(300);
 
-/// The resources of all plugins, and the devices that pods have.
+/// The resources of all plugins, and the devices allocated to pods.
 pub(crate) struct Plugins {
-    /// Has the devices of each resource, so that the next agent knows that a plugin is missing.
+    /// Checkpoint of each resource's devices, so that a restarted kubelet notices missing plugins.
     file: PathBuf,
     resources: Mutex<BTreeMap<String, Resource>>,
-    /// How many devices of each resource the admitted pods need, by their uids.
+    /// The number of devices per resource that each admitted pod needs, by pod UID.
     admitted: Mutex<BTreeMap<String, BTreeMap<String, usize>>>,
     pub(super) assignments: PodRecords<Assignment>,
     /// By resource: held from the choice of devices until they are assigned.
     locks: Locks,
     /// Notified when the numbers of devices change.
     pub(crate) changed: Notify,
-    /// The same for many receivers.
+    /// Like `changed`, for multiple receivers.
     pub(super) versions: watch::Sender<()>,
-    /// Cancelled when the agent ends.
+    /// Cancelled when the kubelet stops.
     pub(crate) stop: CancellationToken,
 }
 
 struct Resource {
     /// Whether each device is healthy, by its id.
     devices: BTreeMap<String, bool>,
-    /// The plugin, or since when there is none.
+    /// The plugin, or the time at which it disconnected.
     plugin: Result<Plugin, Instant>,
 }
 
@@ -58,7 +58,7 @@ struct Resource {
 struct Plugin {
     client: DevicePluginClient<Channel>,
     options: DevicePluginOptions,
-    /// Cancelled when another plugin takes its place.
+    /// Cancelled when another plugin replaces this one.
     replaced: CancellationToken,
 }
 
@@ -90,14 +90,14 @@ impl Plugins {
         self.resources.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the resources, and keeps them for the next agent.
+    /// Updates and checkpoints the resources.
     fn change(&self, change: impl FnOnce(&mut BTreeMap<String, Resource>)) {
         let mut resources = self.resources();
         change(&mut resources);
         let known = resources.iter().filter(|(_, held)| held.plugin.is_ok() || !held.devices.is_empty());
         let known: BTreeMap<_, _> = known.map(|(name, held)| (name, &held.devices)).collect();
         if let Err(error) = state_file::write(&self.file, &known) {
-            tracing::warn!(%error, file = %self.file.display(), "the list of devices was not written");
+            tracing::warn!(%error, file = %self.file.display(), "failed to checkpoint the device list");
         }
         self.changed.notify_one();
         self.versions.send_replace(());
@@ -116,11 +116,11 @@ impl Plugins {
         })
     }
 
-    /// Admits a pod if the healthy devices are enough for it and the other pods. A pod that already
-    /// runs keeps its place, and one whose plugin is away waits for it.
+    /// Admits a pod if there are enough healthy devices for it and the other pods. A running pod is
+    /// always admitted, and a pod whose plugin is disconnected waits for it.
     ///
     /// # Errors
-    /// What the node lacks, in upstream's words.
+    /// Too few devices are available. The message is upstream's.
     pub(crate) fn admit(&self, pod: &Pod, uid: &str, is_running: bool) -> Result<(), String> {
         let mut admitted = self.admitted.lock().unwrap_or_else(PoisonError::into_inner);
         if admitted.contains_key(uid) {
@@ -143,7 +143,7 @@ impl Plugins {
         Ok(())
     }
 
-    /// Admits others in the place of a pod. They wait until it has released its devices.
+    /// Frees a pod's admission for other pods. They wait until it has released its devices.
     pub(crate) fn dismiss(&self, uid: &str) {
         self.admitted.lock().unwrap_or_else(PoisonError::into_inner).remove(uid);
     }

@@ -26,7 +26,7 @@ pub(crate) struct Services {
     all: Informer<Service>,
     /// The Services that set variables.
     by_namespace: Index<Service>,
-    /// Whether the first list of Services is in.
+    /// Whether the initial list of Services has arrived.
     listed: watch::Sender<bool>,
 }
 
@@ -65,7 +65,7 @@ impl Services {
         }
     }
 
-    /// Waits until the first list of Services is in.
+    /// Waits for the initial list of Services.
     pub(crate) async fn synced(&self) {
         // The sender lives as long as `self`, so this cannot fail.
         let _ = self.listed.subscribe().wait_for(|listed| *listed).await;

@@ -50,7 +50,7 @@ fn later_sources_win_and_keep_their_place() {
 }
 
 #[test]
-fn names_what_is_missing() {
+fn errors_name_the_missing_source() {
     let none = BTreeMap::new();
     for (source, expected) in [
         (json!({"configMapKeyRef": {"name": "x", "key": "k"}}), "configmap \"x\" not found"),
@@ -132,11 +132,11 @@ fn a_pod_gets_all_links_of_its_namespace_or_none() {
         services(&own.chain([kubernetes]).collect::<Vec<_>>())
     };
     let one = json!([{"port": 80}]);
-    // Seven variables a Service, and those of the API server's.
+    // Seven variables per Service, plus those of the API server's Service.
     let most = (VARIABLES_MAX - KUBERNETES.len()) / 7;
     let links = cluster(most, &one).links("ns", true);
     assert_eq!((links.variables.len(), links.omitted), (7 * most + KUBERNETES.len(), false));
-    // Variables count, and not Services.
+    // The limit counts variables, not Services.
     let several: serde_json::Value = (1..=20).map(|port| json!({"port": port})).collect();
     for cluster in [cluster(most + 1, &one), cluster(most / 5, &several)] {
         let links = cluster.links("ns", true);

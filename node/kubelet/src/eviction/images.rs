@@ -1,4 +1,4 @@
-//! Images that no container uses.
+//! Image garbage collection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,11 +22,11 @@ struct Times {
 }
 
 impl Images {
-    /// Removes images, first those that have not been used for longest, until as many bytes are
-    /// free, and all that are too old. Returns how many bytes that gave.
+    /// Removes expired images, and the least recently used ones until enough bytes are free.
+    /// Returns the bytes freed.
     ///
     /// # Errors
-    /// The runtime does not answer.
+    /// The runtime does not respond.
     pub(super) async fn free(&mut self, context: &Context, bytes: u64) -> Result<u64, skep_cri::Error> {
         let mut freed = 0;
         for image in self.unused(context).await? {
@@ -40,7 +40,7 @@ impl Images {
                     let names = image.repo_tags.join(" ");
                     tracing::info!(image = names, bytes = image.size, "unused image removed");
                 }
-                Err(error) => tracing::warn!(image = image.id, %error, "unused image not removed"),
+                Err(error) => tracing::warn!(image = image.id, %error, "failed to remove unused image"),
             }
         }
         Ok(freed)
@@ -51,7 +51,7 @@ impl Images {
         age.zip(age_max).is_some_and(|(age, most): (Duration, _)| age > most)
     }
 
-    /// Notes which images are used, and returns the others, the oldest first.
+    /// Records which images are used, and returns the others, the oldest first.
     async fn unused(&mut self, context: &Context) -> Result<Vec<v1::Image>, skep_cri::Error> {
         let images = context.cri.list_images(v1::ListImagesRequest::default()).await?.images;
         let containers = context.cri.list_containers(v1::ListContainersRequest::default()).await?.containers;

@@ -1,4 +1,4 @@
-//! What pods may have on the node's disk. Pure.
+//! Ephemeral storage limits of pods. Pure.
 
 use std::collections::BTreeMap;
 
@@ -9,22 +9,22 @@ use crate::quantity;
 
 const STORAGE: &str = "ephemeral-storage";
 
-/// What a pod has on the node's disk, in bytes.
+/// A pod's disk usage, in bytes.
 #[derive(Debug, Default)]
 pub(super) struct OnDisk {
-    /// All of it.
+    /// The total.
     pub(super) pod: u64,
-    /// The own files and the logs of each container.
+    /// The writable layer and the logs of each container.
     pub(super) containers: BTreeMap<String, u64>,
     pub(super) volumes: BTreeMap<String, u64>,
 }
 
-/// Whether anything of a pod is limited.
+/// Whether the pod has any ephemeral storage limit.
 pub(super) fn has_limits(pod: &Pod) -> bool {
     empty_dirs(pod).next().is_some() || container_limits(pod).next().is_some()
 }
 
-/// Why a pod must go, in the kubelet's words; `None` if it keeps its limits.
+/// Upstream's eviction message if the pod exceeds a limit.
 pub(super) fn excess(pod: &Pod, held: &OnDisk) -> Option<String> {
     let is_over = |used: Option<&u64>, limit: &Quantity| {
         let limit = quantity::whole(limit).and_then(|limit| u64::try_from(limit).ok());

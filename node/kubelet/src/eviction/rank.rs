@@ -1,4 +1,4 @@
-//! Which pod has to go, and what it is told. Pure.
+//! Ranks pods for eviction, and builds the eviction message. Pure.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -8,21 +8,21 @@ use k8s_openapi::api::core::v1::Pod;
 use super::threshold::{Signal, Threshold};
 use crate::quantity;
 
-/// Pods of this priority or a higher one keep the cluster running.
+/// Pods of this priority or higher are critical.
 pub(crate) const CRITICAL: i32 = 2_000_000_000;
 
-/// What a pod or a container uses, and what it has requested.
+/// The usage and the request of a pod or container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Share {
     pub(super) used: u64,
     pub(super) requested: u64,
 }
 
-/// A pod that competes for what runs out.
+/// A pod that uses the starved resource.
 pub(super) struct Candidate {
     pub(super) pod: Arc<Pod>,
     pub(super) share: Share,
-    /// By the names of the containers.
+    /// Keyed by container name.
     pub(super) containers: Vec<(String, Share)>,
 }
 
@@ -36,7 +36,7 @@ pub(super) fn first(candidates: Vec<Candidate>) -> Option<Candidate> {
     })
 }
 
-/// The message of an eviction, in the kubelet's words.
+/// The eviction message, worded as upstream.
 pub(super) fn message(threshold: &Threshold, available: u64, evicted: &Candidate) -> String {
     let amount = |units: u64| match threshold.signal {
         Signal::InodesFree | Signal::PidAvailable => units.to_string(),
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn the_message_is_the_kubelets() {
+    fn the_message_matches_upstream() {
         let threshold: Threshold = "memory.available<100Mi".parse().unwrap();
         let text = message(&threshold, 50 << 20, &candidate("a", 0, 200 << 20, 100 << 20));
         let expected = "The node was low on resource: memory. Threshold quantity: 100Mi, available: 50Mi. Container c \

@@ -1,4 +1,4 @@
-//! The loop that looks at the node, and evicts.
+//! The eviction loop.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use crate::quantity;
 use crate::stats::{self, PodUsage};
 
 const PERIOD: Duration = Duration::from_secs(10);
-/// How often the disk is compared with the limits for images.
+/// The image garbage collection interval.
 const IMAGE_PERIOD: Duration = Duration::from_secs(300);
-/// How long an evicted pod may take to end, after its grace period, before the next one has to go.
+/// How long to wait for an evicted pod, after its grace period, before evicting the next one.
 const END_MAX: Duration = Duration::from_secs(30);
-/// The reasons of events when a pressure begins and ends.
+/// The event reasons for the start and the end of each pressure.
 const EVENTS: [(Resource, &str, &str); 3] = [
     (Resource::Memory, "NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
     (Resource::Disk, "NodeHasDiskPressure", "NodeHasNoDiskPressure"),
@@ -52,7 +52,7 @@ pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: Cancella
             _ = tick.tick() => {}
         }
         if let Err(error) = manager.check().await {
-            tracing::debug!(%error, "the runtime does not say what pods use");
+            tracing::debug!(%error, "failed to get pod stats");
         }
     }
 }
@@ -63,9 +63,9 @@ struct Manager {
     thresholds: Vec<Threshold>,
     images: Images,
     images_at: Option<Instant>,
-    /// Since when each threshold is met, by its place in the list.
+    /// When each threshold was first met, by its index.
     met_since: BTreeMap<usize, Instant>,
-    /// The uid of the last evicted pod, and until when it is waited for.
+    /// The UID of the last evicted pod, and the deadline for its termination.
     evicted: Option<(String, Instant)>,
 }
 
@@ -84,7 +84,7 @@ impl Manager {
         self.check_limits().await?;
         let Some((threshold, available)) = self.due(&held, now) else { return Ok(()) };
         if threshold.signal.resource() == Resource::Disk && self.images.free(&self.context, u64::MAX).await? > 0 {
-            // It may be enough: the next check tells.
+            // The next check shows whether that was enough.
             return Ok(());
         }
         if self.is_evicting(now) {
@@ -93,7 +93,7 @@ impl Manager {
         self.evict_for(&threshold, available).await
     }
 
-    /// Notes which thresholds are met.
+    /// Records which thresholds are met.
     fn watch(&mut self, readings: &Readings, now: Instant) {
         for (index, threshold) in self.thresholds.iter().enumerate() {
             if threshold.is_met(readings).is_some() {
@@ -115,7 +115,7 @@ impl Manager {
         }
     }
 
-    /// A threshold that has been met for its grace period, hard ones first, and what is left.
+    /// A threshold met for its whole grace period, hard ones first, and the available amount.
     fn due(&self, readings: &Readings, now: Instant) -> Option<(Threshold, u64)> {
         let met = self.met_since.iter().filter_map(|(index, since)| {
             let threshold = *self.thresholds.get(*index)?;
@@ -146,7 +146,7 @@ impl Manager {
             u64::try_from(free).unwrap_or(u64::MAX).saturating_sub(disk.available)
         };
         if above(self.options().image_gc_high_percent) == 0 {
-            // Notes which images are in use, and removes those that are too old.
+            // Records which images are in use, and removes those that are too old.
             return self.images.free(&self.context, 0).await.map(drop);
         }
         let wanted = above(self.options().image_gc_low_percent);
@@ -162,7 +162,7 @@ impl Manager {
         Ok(())
     }
 
-    /// Evicts pods that have more on the disk than they may.
+    /// Evicts pods that exceed their ephemeral storage limits.
     async fn check_limits(&self) -> Result<(), skep_cri::Error> {
         let mut limited = self.pods.pods();
         limited.retain(|pod| limits::has_limits(pod));
@@ -189,12 +189,12 @@ impl Manager {
         let usages = stats::usages(&self.context, self.pods.unevicted_pods(), resource == Resource::Disk).await?;
         let candidates = usages.into_iter().map(|usage| candidate(usage, threshold.signal)).collect();
         let Some(evicted) = first(candidates) else {
-            tracing::warn!(signal = %threshold.signal, "the node runs out of it, and has no pod to evict");
+            tracing::warn!(signal = %threshold.signal, "eviction threshold met, but no pod can be evicted");
             return Ok(());
         };
         let message = message(threshold, available, &evicted);
         let uid = evicted.pod.metadata.uid.clone().unwrap_or_default();
-        // A hard threshold leaves no time.
+        // A hard threshold gives no grace period.
         let grace_s = if threshold.grace.is_zero() { 0 } else { self.options().pod_grace_max_s };
         self.pods.evict(&evicted.pod, Eviction { reason: "Evicted", message, grace_s: grace_s.into() });
         self.evicted = Some((uid, Instant::now().plus(skep_clock::seconds(grace_s)).plus(END_MAX)));

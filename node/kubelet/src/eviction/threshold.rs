@@ -1,4 +1,4 @@
-//! What can run out, and when it counts as run out. Pure, except [`readings`].
+//! Eviction signals and thresholds. Pure, except [`readings`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,12 +15,12 @@ use skep_cri::Cgroups;
 use crate::node::meminfo;
 use crate::quantity;
 
-/// A figure of the node, by the kubelet's name.
+/// An eviction signal, named as upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Signal {
     /// `memory.available`, in bytes.
     MemoryAvailable,
-    /// What is left to the cgroup of all pods, in bytes. It has the thresholds of the machine's.
+    /// Available memory in the pods' cgroup, in bytes. Uses the thresholds of `memory.available`.
     AllocatableMemoryAvailable,
     /// `nodefs.available`, in bytes.
     DiskAvailable,
@@ -30,7 +30,7 @@ pub enum Signal {
     PidAvailable,
 }
 
-/// What pods compete for, and what a condition of the node is about.
+/// A resource that pods compete for. Each has a node condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Resource {
     Memory,
@@ -47,7 +47,7 @@ impl Signal {
         }
     }
 
-    /// As the messages of evictions name it.
+    /// The resource's name in eviction messages.
     pub(super) fn resource_name(self) -> &'static str {
         match self {
             Self::MemoryAvailable | Self::AllocatableMemoryAvailable => "memory",
@@ -84,7 +84,7 @@ impl FromStr for Signal {
     }
 }
 
-/// An amount, or a share of what there is.
+/// An absolute amount, or a percentage of the capacity.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Amount {
     /// Bytes, inodes or process ids.
@@ -111,14 +111,14 @@ impl fmt::Display for Amount {
     }
 }
 
-/// The node has too little when a figure is below an amount, for at least the grace period.
+/// A threshold is met when a signal stays below an amount for the grace period.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Threshold {
-    /// The figure.
+    /// The eviction signal.
     pub signal: Signal,
-    /// The least amount that is enough.
+    /// The minimum available amount.
     pub below: Amount,
-    /// Zero for a hard threshold. Pods get no more time than a second to end then.
+    /// Zero for a hard threshold, which gives pods at most a second to terminate.
     pub grace: Duration,
 }
 
@@ -126,16 +126,18 @@ pub struct Threshold {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ThresholdError {
     /// There is no such signal.
-    #[error("unknown signal {0:?}: there are memory.available, nodefs.available, nodefs.inodesFree and pid.available")]
-    Signal(String),
-    /// The text has another form.
     #[error(
-        "{0:?} is no threshold: write SIGNAL<AMOUNT, e.g. memory.available<100Mi or nodefs.available<10% (below 100%)"
+        "unknown signal {0:?}: expected one of memory.available, nodefs.available, nodefs.inodesFree and pid.available"
+    )]
+    Signal(String),
+    /// The text is malformed.
+    #[error(
+        "invalid threshold {0:?}: expected SIGNAL<AMOUNT, e.g. memory.available<100Mi or nodefs.available<10% (below 100%)"
     )]
     Form(String),
 }
 
-/// `SIGNAL<AMOUNT`, as in the kubelet's `--eviction-hard`.
+/// Parses `SIGNAL<AMOUNT`, as in upstream's `--eviction-hard`.
 impl FromStr for Threshold {
     type Err = ThresholdError;
 
@@ -153,7 +155,7 @@ impl FromStr for Threshold {
     }
 }
 
-/// What there is of something, and how much of it is left.
+/// The capacity and the available amount of a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Reading {
     pub(super) available: u64,
@@ -163,14 +165,14 @@ pub(super) struct Reading {
 pub(super) type Readings = BTreeMap<Signal, Reading>;
 
 impl Threshold {
-    /// What is left, if it is too little. What cannot be read never is.
+    /// The available amount, if it is below the threshold. An unreadable signal never is.
     pub(super) fn is_met(&self, readings: &Readings) -> Option<u64> {
         let reading = readings.get(&self.signal)?;
         (reading.available < self.below.of(reading.total)).then_some(reading.available)
     }
 }
 
-/// The memory of a cgroup with a limit. Files that have not been read lately count as available.
+/// The memory of a cgroup with a limit. Inactive file pages count as available.
 pub(super) fn cgroup_memory(cgroups: &Cgroups, cgroup: &str) -> Option<Reading> {
     cgroups.hierarchies().iter().find_map(|hierarchy| {
         let [limit, usage, inactive] = if hierarchy.unified {
@@ -213,20 +215,19 @@ pub(super) fn readings(root_dir: &Path) -> Readings {
     readings
 }
 
-/// What runs out now, or did until recently. The node's conditions and the admission of pods follow
-/// it.
+/// The resources under pressure, now or recently. Node conditions and pod admission depend on them.
 #[derive(Debug, Default)]
 pub(crate) struct Pressures(Mutex<BTreeMap<Resource, Instant>>);
 
 impl Pressures {
-    /// Notes what is met now, and forgets what was last met before `transition`.
+    /// Records the thresholds met now, and forgets those last met before `transition`.
     pub(super) fn update(&self, met: impl Iterator<Item = Resource>, now: Instant, transition: Duration) {
         let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         held.extend(met.map(|resource| (resource, now)));
         held.retain(|_, at| now.duration_since(*at) < transition || *at == now);
     }
 
-    /// Whether something runs out.
+    /// Whether a resource is under pressure.
     pub(crate) fn has(&self, resource: Resource) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&resource)
     }
@@ -238,19 +239,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thresholds_are_written_as_for_the_kubelet() {
+    fn thresholds_parse_as_upstream() {
         let hard = |signal, below| Ok(Threshold { signal, below, grace: Duration::ZERO });
         assert_eq!("memory.available<100Mi".parse(), hard(Signal::MemoryAvailable, Amount::Units(100 << 20)));
         assert_eq!("imagefs.available<12.5%".parse(), hard(Signal::DiskAvailable, Amount::Percent(12.5)));
         for wrong in ["memory.available", "memory.available>1Gi", "nodefs.available<x", "pid.available<100%", ""] {
             let error = wrong.parse::<Threshold>().unwrap_err();
-            assert!(error.to_string().contains("write SIGNAL<AMOUNT"), "{error}");
+            assert!(error.to_string().contains("expected SIGNAL<AMOUNT"), "{error}");
         }
-        assert!("cpu<1".parse::<Threshold>().unwrap_err().to_string().starts_with("unknown signal \"cpu\": there are"));
+        assert!("cpu<1".parse::<Threshold>().unwrap_err().to_string().starts_with("unknown signal \"cpu\": expected"));
     }
 
     #[test]
-    fn too_little_is_below_the_amount() {
+    fn a_threshold_is_met_below_its_amount() {
         let readings = Readings::from([(Signal::DiskAvailable, Reading { available: 99, total: 1000 })]);
         let is_met = |text: &str| text.parse::<Threshold>().unwrap().is_met(&readings);
         assert_eq!(is_met("nodefs.available<10%"), Some(99));

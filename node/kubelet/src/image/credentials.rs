@@ -1,5 +1,5 @@
-//! Credentials of registries, as in a pod's `imagePullSecrets`. Which of them fit an image is
-//! decided as by the kubelet.
+//! Registry credentials, as in a pod's `imagePullSecrets`. Image matching follows
+//! `pkg/credentialprovider`.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use skep_cri::v1;
 const DOCKER: &str = "docker.io";
 const DOCKER_NAMES: [&str; 3] = ["index.docker.io", "registry-1.docker.io", "registry.hub.docker.com"];
 
-/// A credential for the images that a pattern fits.
+/// A credential for the images that match a pattern.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Credential {
     pattern: Pattern,
@@ -58,7 +58,7 @@ pub(super) struct Entry {
     username: String,
     #[serde(default)]
     password: String,
-    /// `USER:PASSWORD` in Base64, in place of the two.
+    /// Base64 of `USER:PASSWORD`, an alternative to the two fields.
     #[serde(default)]
     auth: String,
     #[serde(default, rename = "identitytoken")]
@@ -88,13 +88,13 @@ pub(super) fn credential(server: &str, entry: Entry) -> Result<Credential, Strin
         let (user, secret) = pair.ok_or_else(|| format!("auths[{server:?}].auth is not USER:PASSWORD in Base64"))?;
         (username, password) = (user.to_owned(), secret.trim_end_matches('\0').to_owned());
     }
-    // No `server_address`: containerd 1.6 takes it for a URL, and drops the credential if it has no
+    // No `server_address`: containerd 1.6 parses it as a URL, and drops the credential if it has no
     // scheme.
     let auth = v1::AuthConfig { username, password, identity_token: entry.identity_token, ..v1::AuthConfig::default() };
     Ok(Credential { pattern: Pattern::new(server), auth })
 }
 
-/// The credentials that fit an image, those for the longest name first.
+/// The credentials that match an image, longest match first.
 pub(super) fn matching(credentials: &[Credential], image: &str) -> Vec<v1::AuthConfig> {
     let mut fitting: Vec<&Credential> = credentials.iter().filter(|held| held.pattern.fits(image)).collect();
     fitting.sort_by_key(|held| std::cmp::Reverse(held.pattern.path.len()));
@@ -114,7 +114,7 @@ fn registry(host: &str) -> &str {
     if DOCKER_NAMES.contains(&host) { DOCKER } else { host }
 }
 
-/// `*` stands for any letters within one label of the name. Ports must be equal.
+/// `*` matches any characters within one label. Ports must be equal.
 fn fits_host(pattern: &str, host: &str) -> bool {
     let split = |name: &str| -> (Vec<String>, Option<String>) {
         let (name, port) = name.split_once(':').map_or((name, None), |(name, port)| (name, Some(port.to_owned())));
@@ -130,7 +130,7 @@ fn fits_host(pattern: &str, host: &str) -> bool {
     port == own_port && patterns.len() == labels.len() && patterns.iter().zip(&labels).all(fits)
 }
 
-/// Names a credential without telling it.
+/// Identifies a credential without revealing it.
 pub(super) fn fingerprint(auth: &v1::AuthConfig) -> String {
     let mut hash = Sha256::new();
     for part in [&auth.username, &auth.password, &auth.identity_token] {

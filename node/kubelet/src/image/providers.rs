@@ -1,5 +1,4 @@
-//! Credential provider plugins: programs on the node that know credentials of registries, as the
-//! kubelet runs them (KEP-2133).
+//! Credential provider plugins: binaries on the node that return registry credentials (KEP-2133).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,7 +19,7 @@ use super::credentials::{Credential, Entry, Pattern, credential, matching, split
 const API_VERSION: &str = "credentialprovider.kubelet.k8s.io/v1";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The plugins of a node, and their answers while these last.
+/// The node's plugins, and their cached responses.
 #[derive(Default)]
 pub(crate) struct Providers {
     dir: PathBuf,
@@ -67,7 +66,7 @@ struct Response {
     auth: Option<BTreeMap<String, Entry>>,
 }
 
-/// The images for which an answer counts.
+/// The images that a response applies to.
 #[derive(Clone, Copy, Deserialize)]
 enum Scope {
     Image,
@@ -87,7 +86,7 @@ impl Providers {
     /// Reads the configuration.
     ///
     /// # Errors
-    /// They name the file, and the field or the missing program.
+    /// The configuration is unreadable or invalid, or a plugin binary is missing.
     pub(crate) fn open(config: &Path, dir: &Path) -> anyhow::Result<Self> {
         let text = std::fs::read_to_string(config);
         let plugins = text.map_err(anyhow::Error::from).and_then(|text| parse(&text, dir));
@@ -95,7 +94,7 @@ impl Providers {
         Ok(Self { dir: dir.to_owned(), plugins, answers: Mutex::default() })
     }
 
-    /// Asks the plugins that fit an image. One that fails is left out.
+    /// Runs the plugins that match an image. A plugin that fails is skipped.
     pub(super) async fn credentials(&self, image: &str) -> Vec<v1::AuthConfig> {
         let mut all = Vec::new();
         let fits = |plugin: &&Plugin| plugin.match_images.iter().any(|pattern| Pattern::new(pattern).fits(image));
@@ -103,7 +102,12 @@ impl Providers {
             match self.ask(plugin, image).await {
                 Ok(credentials) => all.extend(matching(&credentials, image)),
                 Err(error) => {
-                    tracing::warn!(provider = plugin.name, image, error = crate::chain(error), "no credentials");
+                    tracing::warn!(
+                        provider = plugin.name,
+                        image,
+                        error = crate::chain(error),
+                        "credential provider failed; skipping it"
+                    );
                 }
             }
         }
@@ -153,7 +157,7 @@ fn parse(text: &str, dir: &Path) -> anyhow::Result<Vec<Plugin>> {
         ensure!(!plugin.match_images.is_empty(), "{at}.matchImages: at least one image is required");
         ensure!(!plugin.default_cache_duration.is_negative(), "{at}.defaultCacheDuration: must not be negative");
         let is_name = !plugin.name.is_empty() && !plugin.name.contains('/') && !plugin.name.starts_with('.');
-        ensure!(is_name, "{at}.name: {:?} is not the name of a program", plugin.name);
+        ensure!(is_name, "{at}.name: {:?} is not a valid binary name", plugin.name);
         let program = dir.join(&plugin.name);
         ensure!(program.is_file(), "{at}.name: there is no {}", program.display());
     }
@@ -167,14 +171,14 @@ async fn run(program: &Path, plugin: &Plugin, image: &str) -> anyhow::Result<Res
     let mut child = command.spawn().context("start the plugin")?;
     let request = json!({"apiVersion": API_VERSION, "kind": "CredentialProviderRequest", "image": image}).to_string();
     if let Some(mut stdin) = child.stdin.take() {
-        // A plugin may answer without reading.
+        // A plugin may respond without reading the request.
         let _unread = stdin.write_all(request.as_bytes()).await;
     }
-    let output = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await.context("no answer in time")??;
+    let output = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await.context("plugin timed out")??;
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{}: {}", output.status, said.trim());
-    let response: Response = serde_json::from_slice(&output.stdout).context("read the answer")?;
-    ensure!(response.api_version == API_VERSION, "the answer has apiVersion {:?}", response.api_version);
+    let response: Response = serde_json::from_slice(&output.stdout).context("parse the response")?;
+    ensure!(response.api_version == API_VERSION, "the response has apiVersion {:?}", response.api_version);
     Ok(response)
 }
 
@@ -197,7 +201,7 @@ providers:
   env: [{name: USER_NAME, value: robot}]
 ";
 
-    /// A plugin that notes each request.
+    /// A plugin that records each request.
     fn plugin(dir: &Path) {
         let answer = r#"{"apiVersion":"credentialprovider.kubelet.k8s.io/v1","kind":"CredentialProviderResponse",
             "cacheKeyType":"Registry","auth":{"a.example.com":{"username":"'$USER_NAME-$1'","password":"p"}}}"#;

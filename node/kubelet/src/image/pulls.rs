@@ -1,6 +1,5 @@
-//! Remembers with which credentials images were pulled, so that a pod does not get an image only
-//! because another one was allowed to pull it (KEP-2535). Images that no pod has pulled are for
-//! all.
+//! Records the credentials that each image was pulled with, so that a pod cannot use an image that
+//! only another pod may pull (KEP-2535). Preloaded images are available to all pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::state_file;
 
-/// What is known of the node's images. It is kept in a file.
+/// The node's image pull records, persisted in a file.
 #[derive(Debug)]
 pub(crate) struct Pulls {
     file: PathBuf,
@@ -20,7 +19,7 @@ pub(crate) struct Pulls {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct State {
-    /// Names whose pull has begun. If the agent ends meanwhile, nobody knows who may use the image.
+    /// Images being pulled. If the kubelet exits meanwhile, their credentials are unknown.
     started: BTreeSet<String>,
     /// By the image's id: the fingerprints of credentials; empty if none was needed.
     pulled: BTreeMap<String, BTreeSet<String>>,
@@ -30,7 +29,7 @@ impl Pulls {
     /// Reads the file, if there is one.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The file cannot be read.
     pub(crate) fn open(root_dir: &Path) -> io::Result<Self> {
         let file = root_dir.join("image-pulls.json");
         let state = state_file::read(&file)?;
@@ -44,18 +43,18 @@ impl Pulls {
         known.unwrap_or(!state.started.contains(name))
     }
 
-    /// Notes that a pull begins.
+    /// Records that a pull begins.
     pub(super) fn start(&self, name: &str) -> io::Result<()> {
         self.change(|state| state.started.insert(name.to_owned()))
     }
 
-    /// Notes that a pull has succeeded, and with which credential.
+    /// Records that a pull has succeeded, and with which credential.
     pub(super) fn succeed(&self, name: &str, id: &str, fingerprint: Option<String>) -> io::Result<()> {
         self.change(|state| {
             let fresh = !state.pulled.contains_key(id);
             let needed = state.pulled.entry(id.to_owned()).or_default();
             let changed = match fingerprint {
-                // The registry gives it to everybody.
+                // The image is public.
                 None => !std::mem::take(needed).is_empty(),
                 Some(_) if needed.is_empty() && !fresh => false,
                 Some(fingerprint) => needed.insert(fingerprint),
@@ -80,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_is_for_those_who_could_pull_it() {
+    fn an_image_requires_credentials_that_could_pull_it() {
         let dir = tempfile::tempdir().unwrap();
         let pulls = Pulls::open(dir.path()).unwrap();
         let own = |names: &[&str]| -> BTreeSet<String> { names.iter().map(|name| (*name).to_owned()).collect() };

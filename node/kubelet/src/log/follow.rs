@@ -93,8 +93,8 @@ impl State {
                 None if !self.request.follow || self.ended => return Ok(None),
                 None if self.reader.reopen_if_rotated().await? => {}
                 None => {
-                    // The log is read once more, for what was written between the last read and the
-                    // container's end.
+                    // Read once more, to get the output between the last read and the container's
+                    // exit.
                     self.ended = self.follow.ended().await;
                     if !self.ended {
                         self.reader.wait().await?;

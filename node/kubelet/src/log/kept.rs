@@ -1,5 +1,4 @@
-//! Logs of pods that are gone. They stay until they need more space than the node has for them; the
-//! oldest go first.
+//! Logs of deleted pods. They are kept within a size budget; the oldest are removed first.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,10 +9,10 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 use skep_cri::{remove_tree, walk_tree};
 
-/// The file that marks the logs of a pod that is gone.
+/// The file that marks the logs of a deleted pod.
 const MARK: &str = "gone.json";
 
-/// What the node still knows of a pod that is gone.
+/// The retained metadata of a deleted pod.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GonePod {
     pub(crate) labels: BTreeMap<String, String>,
@@ -26,8 +25,8 @@ impl GonePod {
     }
 }
 
-/// Marks the logs of a pod that is gone, then removes the oldest ones that are over the budget in
-/// bytes. With a budget of 0, nothing stays.
+/// Marks the logs of a deleted pod, then removes the oldest logs beyond the budget in bytes. A
+/// budget of 0 keeps nothing.
 pub(crate) fn keep(log_dir: &Path, labels: &BTreeMap<String, String>, budget_bytes: u64) -> io::Result<()> {
     if budget_bytes == 0 || !log_dir.exists() {
         return remove_tree(log_dir);
@@ -80,7 +79,7 @@ mod tests {
             fs::write(pod(name).join("main/0.log"), vec![b'x'; 1000]).unwrap();
             if name != "alive" {
                 keep(&pod(name), &labels, 2500).unwrap();
-                // Files that are written at once may have the same time.
+                // Files written in quick succession may have the same mtime.
                 let at = SystemTime::now() - std::time::Duration::from_secs(100 - age as u64);
                 fs::File::options().write(true).open(pod(name).join(MARK)).unwrap().set_modified(at).unwrap();
             }

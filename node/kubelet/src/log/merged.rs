@@ -1,7 +1,7 @@
 //! The logs of many containers, merged by time.
 //!
-//! Lines are JSON objects. A line with nothing but a time says that everything before it was sent,
-//! so that a reader can merge the lines of several nodes while they are written.
+//! Lines are JSON objects. A line with only a timestamp is a watermark: everything before it was
+//! sent, so a reader can merge the live streams of several nodes.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File};
@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use super::kept::GonePod;
 use super::record::Record;
 
-/// The pause between looks for new lines.
+/// The poll interval for new lines.
 const POLL: Duration = Duration::from_millis(250);
 /// The size of the chunks that are sent.
 const CHUNK: usize = 32 * 1024;
@@ -29,7 +29,7 @@ const LINE_LEN_MAX: usize = 1 << 20;
 /// Labels of pods, by uid.
 pub(crate) type Labels = HashMap<String, BTreeMap<String, String>>;
 
-/// Which lines are wanted.
+/// Selects log lines.
 pub(crate) struct Filter {
     /// `None` means all.
     pub(crate) namespace: Option<String>,
@@ -77,7 +77,7 @@ pub(crate) fn send(root: &Path, filter: &Filter, pods: &dyn Fn() -> Labels, out:
     }
 }
 
-/// Adds the containers that are wanted and not known yet.
+/// Adds new containers that match the filter.
 fn find(root: &Path, filter: &Filter, pods: &dyn Fn() -> Labels, sources: &mut BTreeMap<PathBuf, Source>) {
     let mut alive = None;
     for dir in dirs(root) {
@@ -172,15 +172,15 @@ impl Source {
         loop {
             if let Some((file, _)) = &mut self.file {
                 let room = LINE_LEN_MAX.saturating_sub(self.begun.len()).max(1) as u64;
-                // An error is like the end of the file: the next round tries again.
+                // An error counts as end of file: the next round retries.
                 let _ = Read::by_ref(file).take(room).read_until(b'\n', &mut self.begun);
                 if self.begun.last() == Some(&b'\n') || self.begun.len() >= LINE_LEN_MAX {
                     return Some(std::mem::take(&mut self.begun));
                 }
             }
             let (path, inode) = self.following(since)?;
-            // A newer file exists, so nobody writes to this one any more. What came since the last
-            // read is still in it.
+            // A newer file exists, so this one is complete. It may still hold data written since
+            // the last read.
             if let Some((file, old)) = &mut self.file {
                 let _ = file.read_until(b'\n', &mut self.begun);
                 if !self.begun.is_empty() {
@@ -237,7 +237,7 @@ fn age(name: &str) -> Option<(u32, bool, String)> {
     Some((attempt.parse().ok()?, rest.is_empty(), rest.to_owned()))
 }
 
-/// Moves to a record that is shortly before the first one of a time.
+/// Seeks to shortly before the first record with a given timestamp.
 fn seek(file: &mut File, since: Timestamp) -> io::Result<()> {
     const NEAR: u64 = 64 * 1024;
     let (mut before, mut after) = (0, file.metadata()?.len());

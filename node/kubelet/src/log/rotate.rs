@@ -35,7 +35,7 @@ pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: Cancella
         if is_due.unwrap_or(true)
             && let Err(error) = rotate_all(&context).await
         {
-            tracing::debug!(%error, "log rotation could not list containers");
+            tracing::debug!(%error, "failed to list containers for log rotation");
         }
     }
 }
@@ -56,7 +56,7 @@ async fn rotate_all(context: &SharedContext) -> Result<(), skep_cri::Error> {
         if tokio::fs::metadata(&path).await.is_ok_and(|meta| meta.len() > context.options.eviction.log_bytes_max) {
             // One container must not keep the logs of the others from being rotated.
             let rotated = rotate(context, &container.id, &path).await;
-            rotated.unwrap_or_else(|error| tracing::debug!(%error, container = container.id, "log not rotated"));
+            rotated.unwrap_or_else(|error| tracing::debug!(%error, container = container.id, "failed to rotate log"));
         }
     }
     Ok(())
@@ -75,7 +75,7 @@ async fn rotate(context: &SharedContext, id: &str, path: &Path) -> Result<(), sk
     let stamp = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S%.3f").to_string();
     let rotated = PathBuf::from(format!("{}.{stamp}", path.display()));
     if let Err(error) = tokio::fs::rename(path, &rotated).await {
-        tracing::debug!(%error, ?path, "log not rotated");
+        tracing::debug!(%error, ?path, "failed to rotate log");
         return Ok(());
     }
     let request = v1::ReopenContainerLogRequest { container_id: id.to_owned() };

@@ -31,7 +31,7 @@ pub(crate) async fn run(context: SharedContext, node_uid: watch::Receiver<String
                 RENEW
             }
             Err(error) => {
-                tracing::debug!(%error, "node Lease not renewed");
+                tracing::debug!(%error, "failed to renew the node Lease");
                 retry = retry.saturating_mul(2).min(RETRY_MAX);
                 retry
             }

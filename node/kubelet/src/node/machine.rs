@@ -19,7 +19,7 @@ pub(crate) struct MachineInfo {
     pub(crate) memory_bytes: i64,
     pub(crate) swap_bytes: i64,
     pub(crate) storage_bytes: u64,
-    /// The bytes that are set aside as huge pages, by the size of a page.
+    /// Bytes reserved as huge pages, by page size.
     pub(crate) huge_pages: BTreeMap<u64, u64>,
     pub(crate) machine_id: String,
     pub(crate) system_uuid: String,
@@ -29,13 +29,13 @@ pub(crate) struct MachineInfo {
     pub(crate) arch: &'static str,
 }
 
-/// What all processes of the machine use.
+/// Machine-wide resource usage.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MachineUsage {
-    /// Since the machine was started.
+    /// CPU time since boot.
     pub(crate) cpu_ns: u64,
     pub(crate) used_bytes: u64,
-    /// Without files that can be read again.
+    /// Memory usage without inactive file pages.
     pub(crate) working_set_bytes: u64,
     pub(crate) memory_bytes: u64,
     pub(crate) started: Option<Timestamp>,
@@ -87,7 +87,7 @@ fn huge_pages() -> BTreeMap<u64, u64> {
     sizes.collect()
 }
 
-/// Reads what the machine uses, from `/proc`.
+/// Reads machine-wide usage from `/proc`.
 pub(crate) fn machine_usage() -> MachineUsage {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let values = |key: &str| -> Vec<u64> {
@@ -107,8 +107,8 @@ pub(crate) fn machine_usage() -> MachineUsage {
     }
 }
 
-/// The times in `/proc/stat` are: user, nice, system, idle, iowait, irq, softirq, steal, and two
-/// that the first contain.
+/// The columns of `/proc/stat` are user, nice, system, idle, iowait, irq, softirq, steal, and two
+/// guest times that user and nice already include.
 fn busy_ticks(times: &[u64]) -> u64 {
     times.iter().take(8).enumerate().filter(|(index, _)| !matches!(index, 3 | 4)).map(|(_, ticks)| ticks).sum()
 }

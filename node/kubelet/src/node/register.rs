@@ -36,7 +36,7 @@ pub(crate) async fn run(client: &kube::Client, options: &Options, machine: &Mach
             Err(kube::Error::Api(status)) if is_pod_cidr_taken(&status) && !options.pod_cidrs.is_empty() => {
                 return Err(PodCidrTaken { node: options.node_name.clone(), range: options.pod_cidrs.join(",") });
             }
-            Err(error) => tracing::info!(node = options.node_name, %error, "Node not registered yet; retrying"),
+            Err(error) => tracing::info!(node = options.node_name, %error, "failed to register the Node; retrying"),
         }
         tokio::time::sleep(retry).await;
         retry = retry.saturating_mul(2).min(RETRY_MAX);
@@ -69,7 +69,7 @@ fn labels(options: &Options, machine: &MachineInfo) -> BTreeMap<String, String> 
     labels
 }
 
-/// The addresses that a cloud must keep as the node's internal ones.
+/// The addresses that a cloud provider must keep as the node's internal ones.
 fn annotations(options: &Options) -> Option<BTreeMap<String, String>> {
     let own: Vec<String> = options.node_ips().iter().map(ToString::to_string).collect();
     options.cloud.as_ref().map(|_| [("alpha.kubernetes.io/provided-node-ip".to_owned(), own.join(","))].into())

@@ -28,9 +28,9 @@ use crate::quantity::binary;
 use crate::volume::volumes_in_use;
 
 const CHECK: Duration = Duration::from_secs(10);
-/// Checked more often while the node is not ready, so that it becomes ready without delay.
+/// The check interval while the node is not ready; short, so that it becomes ready quickly.
 const CHECK_UNREADY: Duration = Duration::from_millis(250);
-/// An unchanged status is still written this often.
+/// The interval at which an unchanged status is still written.
 const REPORT: Duration = Duration::from_secs(300);
 const IMAGES_MAX: usize = 50;
 /// The scheduler and upstream's API server use these only with nodes that declare them (KEP-5328).
@@ -49,13 +49,13 @@ pub(crate) struct StatusReporter {
     pub(crate) port: i32,
     /// Notified when the Node is missing.
     pub(crate) gone: Arc<Notify>,
-    /// The status that the API has. The control plane changes it when it misses the node.
+    /// The status in the API. The control plane changes it when heartbeats are missed.
     pub(crate) seen: watch::Receiver<Option<NodeStatus>>,
     /// The Node's current UID, for objects that it owns.
     pub(crate) uid: watch::Sender<String>,
 }
 
-/// What all pods together may use.
+/// The capacity minus the reservations.
 pub(crate) fn unreserved(options: &Options, machine: &MachineInfo) -> Requests {
     let reserved = options.resources.reserved;
     let less = |all: i64, reserved: u64| all.saturating_sub_unsigned(reserved).max(0);
@@ -126,7 +126,7 @@ impl StatusReporter {
                         self.report_ready(was_ready, health.ready);
                         was_ready = health.ready;
                     }
-                    Err(error) => tracing::warn!(%error, "node status not written"),
+                    Err(error) => tracing::warn!(%error, "failed to update node status"),
                 }
             }
             tokio::select! {
@@ -147,7 +147,7 @@ impl StatusReporter {
         }
     }
 
-    /// Whether somebody else has changed what this node wrote last.
+    /// Whether another client has changed the status that this node last wrote.
     fn is_overwritten(&mut self) -> bool {
         let seen = self.seen.borrow_and_update();
         let is_other = seen.has_changed() && seen.as_ref().map(own_part) != self.node.status.as_ref().map(own_part);
@@ -157,15 +157,14 @@ impl StatusReporter {
         is_other
     }
 
-    /// Returns whether the Node object is a new one. The watch may have reported a time before the
-    /// first registration.
+    /// Returns whether the Node object is new. The watch event may predate the first registration.
     async fn register(&mut self) -> Result<bool, PodCidrTaken> {
         let options = &self.context.options;
         self.node = register(&self.context.client, options, &self.machine).await?;
         let uid = self.node.metadata.uid.clone().unwrap_or_default();
         let is_new = *self.uid.borrow() != uid;
         if is_new {
-            tracing::info!(node = options.node_name, "the Node object was deleted; it is registered again");
+            tracing::info!(node = options.node_name, "Node object was deleted; registered it again");
             self.uid.send_replace(uid);
         }
         Ok(is_new)
@@ -365,7 +364,7 @@ fn image(image: v1::Image) -> ContainerImage {
     }
 }
 
-/// What a node writes of its status, without times.
+/// The status fields that the node owns, without timestamps.
 fn own_part(status: &NodeStatus) -> NodeStatus {
     let mut conditions = status.conditions.clone().unwrap_or_default();
     conditions.retain(|condition| OWNED.contains(&condition.type_.as_str()));

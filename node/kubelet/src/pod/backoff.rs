@@ -10,7 +10,7 @@ use crate::clock::is_within;
 
 const INITIAL: Duration = Duration::from_secs(10);
 const MAX: Duration = Duration::from_secs(300);
-/// An entry that is not used for this long starts over.
+/// An entry that is unused for this long is reset.
 const RESET_AFTER: Duration = Duration::from_secs(600);
 
 /// Delays that double from 10 s to 300 s and start over after ten minutes without a failure.

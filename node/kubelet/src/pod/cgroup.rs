@@ -88,7 +88,7 @@ fn files_v2(limits: &v1::LinuxContainerResources) -> Vec<(&'static str, String)>
 fn slice_properties(limits: &v1::LinuxContainerResources, is_unified: bool) -> Vec<(&'static str, u64)> {
     let positive = |value: i64| u64::try_from(value).ok().filter(|value| *value > 0);
     let period_us = positive(limits.cpu_period).unwrap_or(100_000);
-    // systemd keeps whole per cents over a reload, and would round down.
+    // systemd keeps only whole percentages across a reload, and would round down.
     let quota = positive(limits.cpu_quota).map(|quota| (quota.saturating_mul(100).div_ceil(period_us)) * 10_000);
     let memory = positive(limits.memory_limit_in_bytes).unwrap_or(u64::MAX);
     let mut properties = vec![("CPUQuotaPerSecUSec", quota.unwrap_or(u64::MAX)), ("CPUQuotaPeriodUSec", period_us)];

@@ -23,7 +23,7 @@ pub(crate) async fn release_resources(context: &SharedContext, key: &PodKey) -> 
     .await
 }
 
-/// Removes everything that the node has of a pod, except the logs for which it has space.
+/// Removes all of a pod's state from the node, except the logs that fit the budget.
 pub(crate) async fn remove_pod(
     context: &SharedContext,
     key: &PodKey,
@@ -67,7 +67,11 @@ pub(crate) async fn stop_sandbox(context: &SharedContext, id: &str) -> Result<()
 pub(crate) async fn disconnect(context: &SharedContext, dead: &[Sandbox]) {
     for Sandbox { id, .. } in dead {
         if let Err(error) = stop_sandbox(context, id).await {
-            tracing::warn!(sandbox = id, error, "a dead sandbox keeps its network until it is removed");
+            tracing::warn!(
+                sandbox = id,
+                error,
+                "failed to stop a dead sandbox; it keeps its network until it is removed"
+            );
         }
     }
 }

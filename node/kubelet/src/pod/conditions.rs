@@ -1,4 +1,4 @@
-//! A pod's conditions: those of the agent, and those of others, which stay unchanged.
+//! Pod conditions. The kubelet writes its own and leaves the others unchanged.
 
 use k8s_openapi::api::core::v1::{ContainerStatus, PodCondition, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::plan::{RESIZE, is_sidecar, round};
 use super::status::StatusInput;
 
-/// The conditions that the agent writes.
+/// The conditions that the kubelet writes.
 pub(crate) const OWNED: [&str; 7] = [
     "PodReadyToStartContainers",
     "Initialized",
@@ -18,11 +18,11 @@ pub(crate) const OWNED: [&str; 7] = [
 ];
 const RESTARTING: &str = "AllContainersRestarting";
 
-/// The scheduler sets it, and the node keeps its generation current.
+/// Set by the scheduler. The node keeps its generation current.
 pub(super) const SCHEDULED: &str = "PodScheduled";
-/// Tells controllers that the pod did not fail by itself. It stays.
+/// Tells controllers that the pod did not fail by itself. Never removed.
 const DISRUPTED: &str = "DisruptionTarget";
-/// Its reason if the node has ended the pod.
+/// The `DisruptionTarget` reason when the node terminates the pod.
 pub(super) const TERMINATED: &str = "TerminationByKubelet";
 
 struct Verdict {
@@ -95,7 +95,7 @@ fn condition(input: &StatusInput<'_>, held: &[PodCondition], type_: &str, verdic
     }
 }
 
-/// These exist only while the pod is resized. Their generation is that of the resize.
+/// The conditions that exist only during a resize. Their generation is that of the resize.
 fn resize_conditions(input: &StatusInput<'_>, held: &[PodCondition]) -> Vec<PodCondition> {
     let failure = input.failures.get(RESIZE).map(|failure| failure.message.as_str());
     let deferred =

@@ -1,12 +1,12 @@
-//! What only newer runtimes can do. Older ones ignore these settings, so that a pod would run with
-//! more rights than it has asked for.
+//! Features that only newer runtimes support. Older ones ignore these settings, so a pod would run
+//! with more privileges than it requested.
 
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 use skep_cri::v1;
 
 use crate::context::Context;
 
-/// What the runtime can do with a handler.
+/// The features of a runtime handler.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Features {
     user_namespaces: bool,
@@ -27,10 +27,10 @@ fn recursive_modes(spec: &PodSpec) -> impl Iterator<Item = &str> {
 }
 
 impl Features {
-    /// Asks the runtime, if the pod needs any feature.
+    /// Queries the runtime, if the pod needs any feature.
     ///
     /// # Errors
-    /// The runtime does not answer, or lacks what the pod must have.
+    /// The runtime does not respond, or lacks a required feature.
     pub(super) async fn require(context: &Context, spec: &PodSpec) -> Result<Self, String> {
         if spec.host_users != Some(false) && !has_strict_groups(spec) && recursive_modes(spec).next().is_none() {
             return Ok(Self::default());
@@ -46,7 +46,7 @@ impl Features {
         };
         match features.lacking(spec) {
             Some(what) => {
-                Err(format!("the container runtime does not support {what}: it takes containerd 2 and runc 1.2"))
+                Err(format!("the container runtime does not support {what}: containerd 2 and runc 1.2 are required"))
             }
             None => Ok(features),
         }

@@ -1,4 +1,4 @@
-//! Life-cycle hooks.
+//! Lifecycle hooks.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use skep_cri::v1;
 use crate::context::Context;
 use crate::probe;
 
-/// Runs a hook to its end. The caller sets a time limit.
+/// Runs a hook to completion. The caller sets the timeout.
 pub(crate) async fn run(
     context: &Context,
     pod: &Pod,

@@ -1,4 +1,4 @@
-//! Limits of a pod's lists. The agent's work and the node's mounts grow with their product.
+//! Limits of a pod's lists. The kubelet's work and the node's mounts grow with their product.
 
 use k8s_openapi::api::core::v1::{ContainerPort, PodSpec, VolumeMount};
 

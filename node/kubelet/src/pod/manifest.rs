@@ -41,7 +41,7 @@ pub(super) struct Manifests {
     dir: PathBuf,
     node: String,
     check: CheckPod,
-    /// The files, when their contents were last read.
+    /// The state of the files when they were last read.
     read: BTreeMap<PathBuf, (Option<SystemTime>, u64)>,
     pods: Vec<Arc<Pod>>,
 }
@@ -77,14 +77,14 @@ impl Manifests {
         match parsed {
             Ok(pod) => Some(Arc::new(pod)),
             Err(error) => {
-                tracing::error!(file = %path.display(), error, "the manifest of a static pod is not used");
+                tracing::error!(file = %path.display(), error, "invalid static pod manifest; ignoring it");
                 None
             }
         }
     }
 }
 
-/// The error names the field.
+/// Parses a manifest. The error names the invalid field.
 fn parse(text: &str, path: &Path, node: &str, check: CheckPod) -> Result<Pod, String> {
     let mut value: Value = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
     if value["apiVersion"] != "v1" || value["kind"] != "Pod" {
@@ -102,7 +102,7 @@ fn parse(text: &str, path: &Path, node: &str, check: CheckPod) -> Result<Pod, St
     skep_kubernetes::poddefaults::default_spec(spec);
     skep_kubernetes::poddefaults::default_pod(spec);
     spec.node_name = Some(node.to_owned());
-    // The node never evicts them.
+    // The node never evicts static pods.
     spec.priority = Some(SYSTEM_NODE_CRITICAL);
     let any = Toleration {
         operator: Some("Exists".to_owned()),
@@ -116,7 +116,7 @@ fn parse(text: &str, path: &Path, node: &str, check: CheckPod) -> Result<Pod, St
     value["metadata"]["name"] = pod.metadata.name.clone().into();
     value["metadata"]["namespace"] = pod.metadata.namespace.clone().into();
     for field in check(value)? {
-        tracing::warn!(file = %path.display(), field, "the manifest of a static pod has an unknown field");
+        tracing::warn!(file = %path.display(), field, "unknown field in static pod manifest");
     }
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.insert(SOURCE.to_owned(), "file".to_owned());

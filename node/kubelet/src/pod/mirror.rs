@@ -1,4 +1,4 @@
-//! Mirror pods: they show static pods in the API. Their status comes from the node; deleting one
+//! Mirror pods represent static pods in the API. Their status comes from the node; deleting one
 //! does not stop the pod.
 
 use std::collections::BTreeMap;
@@ -56,12 +56,12 @@ impl Mirrors {
         self.lock().clear();
     }
 
-    /// Takes the mirror pods whose static pods are not there.
+    /// Takes the mirror pods whose static pods no longer exist.
     pub(super) fn take_orphans(&self, is_there: impl Fn(&Name) -> bool) -> Vec<Arc<Pod>> {
         self.lock().extract_if(.., |name, _| !is_there(name)).map(|(_, pod)| pod).collect()
     }
 
-    /// The mirror of a static pod, if it is that of the same manifest and stays.
+    /// The mirror of a static pod, if it matches the manifest and is not being deleted.
     pub(super) fn of(&self, pod: &Pod) -> Option<Arc<Pod>> {
         let held = self.lock().get(&name_of(pod)).cloned();
         held.filter(|mirror| {
@@ -69,11 +69,11 @@ impl Mirrors {
         })
     }
 
-    /// Writes the status of a static pod to its mirror, which is made anew if it is missing, was
+    /// Writes the status of a static pod to its mirror. Recreates the mirror if it is missing, was
     /// deleted by a user, or shows an older manifest.
     ///
     /// # Errors
-    /// The API's error.
+    /// An API request fails.
     pub(super) async fn report(
         &self,
         client: &kube::Client,

@@ -1,5 +1,5 @@
 //! Reads pods from the runtime: one pod in full, or fingerprints of all pods, which show what
-//! changed. The latter is the kubelet's pod lifecycle event generator (PLEG).
+//! changed. The latter is upstream's pod lifecycle event generator (`pkg/kubelet/pleg`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -25,7 +25,7 @@ const POD_TERMINATION_MESSAGES_BYTES_MAX: usize = 12 << 10;
 const LOG_MESSAGE_BYTES_MAX: usize = 2048;
 const LOG_MESSAGE_LINES_MAX: usize = 80;
 
-/// Reads one pod. Caches what no longer changes.
+/// Reads one pod. Caches state that no longer changes.
 #[derive(Debug, Default)]
 pub(crate) struct Observer {
     sandboxes: HashMap<String, Sandbox>,
@@ -66,7 +66,7 @@ impl Observer {
         Ok(runtime)
     }
 
-    /// What had ended before this agent first saw the pod is not counted.
+    /// Counts terminations, except those from before this process first saw the pod.
     fn count_terminations(&self, runtime: &Runtime, pod: &Pod) {
         let Some(spec) = pod.spec.as_ref().filter(|_| !self.sandboxes.is_empty()) else { return };
         let is_new = |held: &&Container| self.containers.get(&held.id).is_none_or(|known| known.exit().is_none());

@@ -36,9 +36,9 @@ pub(crate) struct PlanInput<'a> {
     pub(crate) unhealthy: &'a BTreeMap<String, Unhealthy>,
     /// Ids of running containers that have passed their startup probe or have none.
     pub(crate) started: &'a BTreeSet<String>,
-    /// What the cgroups of the pod are set to.
+    /// The resources applied to the pod's cgroups.
     pub(crate) applied: &'a Applied,
-    /// Ids of containers that were stopped to get other resources.
+    /// Ids of containers that were stopped for a resize.
     pub(crate) restarting: &'a BTreeSet<String>,
     /// The pod must end: it is being deleted, has failed, or has finished.
     pub(crate) stop: bool,
@@ -86,7 +86,7 @@ pub(crate) enum Action {
 pub(crate) enum StopReason {
     PodEnds,
     SpecChanged,
-    /// The container gets other resources only by a restart.
+    /// The resize requires a restart.
     Resized,
     SandboxGone,
     /// A rule restarts all containers of the pod.
@@ -265,8 +265,8 @@ impl<'a> Planner<'a> {
         self.input.runtime.latest_in(self.sandbox, name).filter(|held| held.round == self.round)
     }
 
-    /// Kills the containers of the last round, and waits for the back-off of the one that has ended
-    /// it. Returns whether the next round has to wait.
+    /// Kills the containers of the last round, and waits for the back-off of the one that triggered
+    /// the restart. Returns whether the next round has to wait.
     fn plan_restart_all(&self, plan: &mut Plan) -> bool {
         let (input, mut waits) = (self.input, false);
         let all = &input.runtime.containers;

@@ -1,5 +1,5 @@
-//! When to list the runtime's pods: after something has ended, and rarely otherwise, so that idle
-//! pods cost nothing. A runtime without events is asked every second.
+//! Schedules relists: after a container exits, and rarely otherwise, so that idle pods cost
+//! nothing. A runtime without events is polled every second.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,11 +8,11 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 const WITHOUT_EVENTS: Duration = Duration::from_secs(1);
-/// A list may show an end later than its event. So lists follow each other, ever more slowly.
+/// A list may lag behind the exit event, so relists repeat with a growing interval.
 const SOON: Duration = Duration::from_millis(50);
 const RARELY: Duration = Duration::from_secs(60);
 
-/// Notifies `due` whenever it is time. Never ends.
+/// Notifies `due` whenever a relist is due. Never returns.
 pub(super) async fn pace(cri: skep_cri::Client, due: Arc<Notify>) {
     let ended = Notify::new();
     loop {

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::conditions::{OWNED, SCHEDULED, TERMINATED};
 
-/// The status fields of the agent. A field without a value is removed.
+/// The status fields that the kubelet owns. A field without a value is removed.
 const FIELDS: [&str; 16] = [
     "allocatedResources",
     "resources",
@@ -29,7 +29,7 @@ const FIELDS: [&str; 16] = [
 /// Patches the status. Returns the updated pod, or `None` if nothing changed.
 ///
 /// # Errors
-/// The API's error. 404 and 409 mean that this pod no longer exists.
+/// The API request fails. 404 and 409 mean that this pod no longer exists.
 pub(crate) async fn report(client: &kube::Client, pod: &Pod, status: &PodStatus) -> Result<Option<Pod>, kube::Error> {
     let Some(changes) = changes(pod.status.as_ref(), status) else { return Ok(None) };
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();

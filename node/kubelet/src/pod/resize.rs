@@ -11,7 +11,7 @@ use super::{PodKey, cgroup};
 use crate::config::{container_resources, effective, memory_limit, pod_resources, resources_of, set_resources};
 use crate::context::SharedContext;
 
-/// Gives the containers, which have these ids, the resources in the pod's spec.
+/// Applies the resources in the pod's spec to the containers with these ids.
 pub(crate) async fn resize(
     context: SharedContext,
     pod: Arc<Pod>,
@@ -29,7 +29,7 @@ pub(crate) async fn resize(
     let fits = check_memory(&cgroups, &parent, (&before, &old), (&spec, &new), &containers);
     fits.map_err(|why| format!("cannot decrease memory limits: {why}"))?;
     lock().pod = None;
-    // Until all containers are resized, the pod has the larger one of its limits.
+    // Until all containers are resized, the pod keeps the larger of its old and new limits.
     set_cgroup(&cgroups, &parent, cgroup::larger(&old, &new)).await?;
     for (id, container) in containers {
         let linux = Some(container_resources(&spec, &container, context.host));

@@ -30,11 +30,11 @@ pub(crate) struct Container {
     pub(crate) name: String,
     /// The restart count of this instance.
     pub(crate) attempt: u32,
-    /// How often all containers of the pod were restarted before it.
+    /// The number of restarts of all the pod's containers before this instance.
     pub(crate) round: u32,
     /// The identity of its first process, if the runtime reports it.
     pub(crate) user: Option<LinuxContainerUser>,
-    /// The paths of its mounts that are read-only with all mounts below them.
+    /// The paths of its recursively read-only mounts.
     pub(crate) recursive_mounts: Vec<String>,
     /// The hash of its spec.
     pub(crate) hash: String,
@@ -108,8 +108,7 @@ impl Runtime {
         !self.containers.iter().any(Container::alive) && !self.sandboxes.iter().any(|sandbox| sandbox.ready)
     }
 
-    /// Sorts both lists, the newest first. Attempts count, because the clock may have been set
-    /// back.
+    /// Sorts both lists, newest first. Sorts by attempt, because the clock may have been set back.
     pub(crate) fn sort(&mut self) {
         self.sandboxes.sort_by_key(|sandbox| Reverse((sandbox.attempt, sandbox.created)));
         self.containers.sort_by_key(|container| Reverse((container.attempt, container.created)));

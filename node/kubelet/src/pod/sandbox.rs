@@ -1,4 +1,4 @@
-//! Creates a pod's sandbox, and what it needs before.
+//! Creates a pod's sandbox and its prerequisites.
 
 use std::fs;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub(crate) async fn create(context: SharedContext, pod: Arc<Pod>, key: PodKey, a
     write_hosts(&context, &pod, &key, ip).map_err(|error| failed(format!("hosts file: {error}")))
 }
 
-/// The sandbox as the runtime gets it, also with each container.
+/// The sandbox configuration, which is also sent with each container.
 pub(super) fn config(context: &Context, pod: &Pod, key: &PodKey, attempt: u32) -> v1::PodSandboxConfig {
     let mut config = sandbox_config(pod, key, attempt, &context.options, &context.host_dns);
     let security = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());

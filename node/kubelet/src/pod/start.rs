@@ -29,7 +29,7 @@ pub(crate) struct Placement {
     pub(crate) sandbox_attempt: u32,
     pub(crate) ips: Vec<IpAddr>,
     pub(crate) attempt: u32,
-    /// How often all containers of the pod were restarted.
+    /// The number of restarts of all the pod's containers.
     pub(crate) round: u32,
     /// For an ephemeral container: the id of the container whose process namespace it shares.
     pub(crate) target: Option<String>,
@@ -98,7 +98,7 @@ pub(crate) async fn start(
             context.recorder.normal(&pod, at, "Killing", "FailedPostStartHook");
             let request = v1::StopContainerRequest { container_id: id, timeout: super::grace_s(&pod) };
             if let Some(Err(error)) = ending.run_until_cancelled(context.cri.stop_container(request)).await {
-                tracing::warn!(pod = %key, container = container.name, %error, "container not stopped");
+                tracing::warn!(pod = %key, container = container.name, %error, "failed to stop container");
             }
             return Err(failed("PostStartHookError", text));
         }

@@ -28,9 +28,9 @@ pub(crate) struct StatusInput<'a> {
     pub(crate) backoffs: &'a Backoffs,
     /// The last failure of each container.
     pub(crate) failures: &'a BTreeMap<String, Failure>,
-    /// What the cgroups of the pod are set to.
+    /// The resources applied to the pod's cgroups.
     pub(crate) applied: &'a Applied,
-    /// A resize that the node has no room for.
+    /// A resize that does not fit on the node.
     pub(crate) deferred: Option<&'a Deferred>,
     /// The pod's generation of the resize in progress.
     pub(crate) resizing: Option<i64>,
@@ -40,9 +40,9 @@ pub(crate) struct StatusInput<'a> {
     pub(crate) ready: &'a BTreeSet<String>,
     pub(crate) host_network: bool,
     pub(crate) node_ips: &'a [IpAddr],
-    /// Reason and message, if the agent has failed the pod.
+    /// Reason and message, if the kubelet has failed the pod.
     pub(crate) failed: Option<&'a (String, String)>,
-    /// The node ends the pod because it uses too much.
+    /// The pod is being evicted.
     pub(crate) is_evicted: bool,
     /// The pod is ending: containers that do not run will not be restarted.
     pub(crate) stop: bool,
@@ -189,7 +189,7 @@ fn mount(mount: &v1::VolumeMount, held: &Container) -> v1::VolumeMountStatus {
     }
 }
 
-/// The runtime does not know the container: keeps what the API knows of it.
+/// Keeps the API's status of a container that the runtime does not know.
 fn keep_known_status(input: &StatusInput<'_>, known: Option<&ContainerStatus>, status: &mut ContainerStatus) {
     let Some(known) = known else { return };
     status.restart_count = known.restart_count;

@@ -66,15 +66,14 @@ impl Desired {
     }
 }
 
-/// A pod worker. Nothing in it but the pod has to survive: a new worker finds the rest in the
-/// runtime.
+/// A pod worker. Only the pod has to survive a restart: a new worker finds the rest in the runtime.
 struct Worker {
     context: SharedContext,
     key: PodKey,
-    /// The pod, with the requests and limits that the node has given to it. Its tasks share it.
+    /// The pod, with its allocated requests and limits. Shared with its tasks.
     pod: Arc<Pod>,
     resources: Resources,
-    /// When a pod that does not run yet arrived.
+    /// The arrival time of a pod that is not running yet.
     arrived: Option<Instant>,
     gone: bool,
     /// The pod comes from a manifest on the node. The API has a mirror of it.
@@ -83,15 +82,15 @@ struct Worker {
     ignores_spec: bool,
     desired: watch::Receiver<Desired>,
     wake: Arc<Notify>,
-    /// Set when the node ends the pod because it uses too much, or shuts down.
+    /// Set when the node evicts the pod or shuts down.
     eviction: Arc<OnceLock<Eviction>>,
-    /// Cancelled when the pod is deleted, or the agent has failed it.
+    /// Cancelled when the pod is deleted, or the kubelet has failed it.
     ending: CancellationToken,
     observer: Observer,
     probes: Probes,
     tasks: Tasks,
     backoffs: Backoffs,
-    /// Reason and message, if the agent has failed the pod.
+    /// Reason and message, if the kubelet has failed the pod.
     failed: Option<(String, String)>,
     /// The ended pod's volumes and cgroup have been removed.
     released: bool,
@@ -195,7 +194,7 @@ impl Worker {
         let runtime = match self.observer.observe(&self.context, &self.key, &self.pod).await {
             Ok(runtime) => runtime,
             Err(error) => {
-                tracing::warn!(pod = %self.key, %error, "the runtime did not report the pod's state");
+                tracing::warn!(pod = %self.key, %error, "failed to get the pod's state from the runtime");
                 return Next::Wait(RETRY);
             }
         };
@@ -216,7 +215,7 @@ impl Worker {
         let mut wait = self.update_pull_failures(now).min(deadline);
         self.probes.sync(&self.pod, &runtime, stop);
         let started = self.probes.started();
-        // A pod that the node ends is not deleted, so only this takes it out of its Services.
+        // An evicted pod is not deleted, so only this removes it from its Services.
         let ready = if self.eviction.get().is_some() { BTreeSet::new() } else { self.probes.ready() };
         let unhealthy = self.probes.unhealthy();
         let (busy, retry_at) = (self.tasks.keys(), self.tasks.retry_times(now));
@@ -268,7 +267,7 @@ impl Worker {
             return Ok(());
         }
         if self.is_static && self.pod.status.is_none() {
-            // A restarted agent goes on with the times that it has reported.
+            // A restarted kubelet keeps the timestamps that it has reported.
             let status = self.context.mirrors.of(&self.pod).and_then(|mirror| mirror.status.clone());
             Arc::make_mut(&mut self.pod).status = status;
         }
@@ -293,10 +292,10 @@ impl Worker {
         let mut status = status::build(&input);
         self.context.devices.add_health(&self.pod, &self.key.uid, &mut status);
         if matches!(status.phase.as_deref(), Some("Failed" | "Succeeded")) {
-            // As soon as the status says so, the scheduler gives the pod's place to another one.
+            // Once the status is terminal, the scheduler gives the pod's resources to another pod.
             self.context.allocations.remove(&self.key.uid);
             if let Err(error) = devices::release(&self.context, &self.key.uid).await {
-                tracing::warn!(pod = %self.key, error, "devices of the pod not released");
+                tracing::warn!(pod = %self.key, error, "failed to release the pod's devices");
                 return Err(Next::Wait(RETRY));
             }
         }
@@ -312,20 +311,20 @@ impl Worker {
         match report::report(&self.context.client, &self.pod, &status).await {
             Ok(Some(pod)) if newer(&pod, &self.pod) => self.set_pod(pod),
             Ok(_) => {}
-            Err(error) if gone(&error) => tracing::debug!(pod = %self.key, "status not written: the pod was deleted"),
+            Err(error) if gone(&error) => tracing::debug!(pod = %self.key, "pod was deleted; skipping status update"),
             // The pod may be too large to get a status. That must not keep it from being deleted.
             Err(kube::Error::Api(refused)) if matches!(refused.code, 400 | 413 | 422) => {
-                tracing::warn!(pod = %self.key, error = refused.message, "the API refused the pod's status");
+                tracing::warn!(pod = %self.key, error = refused.message, "API server rejected the pod's status");
             }
             Err(error) => {
-                tracing::warn!(pod = %self.key, %error, "pod status not written");
+                tracing::warn!(pod = %self.key, %error, "failed to update pod status");
                 return Err(Next::Wait(RETRY));
             }
         }
         Ok(())
     }
 
-    /// Shows the status of a static pod in the API. The pod does not wait for that.
+    /// Reports a static pod's status to its mirror pod, without blocking the pod.
     fn mirror(&mut self, status: PodStatus) {
         let node_uid = self.context.node_uid.borrow().clone();
         let mirror = self.context.mirrors.of(&self.pod);
@@ -459,7 +458,7 @@ impl Worker {
             Ok(())
         };
         if let Err(error) = done {
-            tracing::warn!(pod = %self.key, error, "files of the pod not removed");
+            tracing::warn!(pod = %self.key, error, "failed to remove the pod's files");
             return Next::Wait(RETRY);
         }
         self.released = true;
@@ -476,7 +475,7 @@ impl Worker {
             Ok(_) => Next::Wait(RESYNC),
             Err(error) if gone(&error) => Next::Wait(RESYNC),
             Err(error) => {
-                tracing::warn!(pod = %self.key, %error, "pod not deleted");
+                tracing::warn!(pod = %self.key, %error, "failed to delete pod");
                 Next::Wait(RETRY)
             }
         }

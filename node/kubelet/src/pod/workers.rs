@@ -44,13 +44,13 @@ struct Handle {
     is_static: bool,
 }
 
-/// Why the node ends a pod, and the time that it gives it.
+/// The reason and the grace period of an eviction.
 #[derive(Debug)]
 pub(crate) struct Eviction {
     /// For the pod's status, e.g. `Evicted`.
     pub(crate) reason: &'static str,
     pub(crate) message: String,
-    /// The most that counts of the pod's own grace period.
+    /// The cap on the pod's own grace period.
     pub(crate) grace_s: i64,
 }
 
@@ -64,12 +64,12 @@ impl PodWorkers {
         self.pods_if(|_| true)
     }
 
-    /// The same without static pods.
+    /// The pods, without static pods.
     pub(crate) fn api_pods(&self) -> Vec<Arc<Pod>> {
         self.pods_if(|handle| !handle.is_static)
     }
 
-    /// Those that the node has not begun to end.
+    /// The pods that are not being evicted.
     pub(crate) fn unevicted_pods(&self) -> Vec<Arc<Pod>> {
         self.pods_if(|handle| handle.eviction.get().is_none())
     }
@@ -82,7 +82,7 @@ impl PodWorkers {
         self.lock().values().filter(is_wanted).filter_map(present).collect()
     }
 
-    /// Ends a pod for a reason of the node. The first reason counts.
+    /// Evicts a pod. The first reason wins.
     pub(crate) fn evict(&self, pod: &Pod, eviction: Eviction) {
         if let Some(handle) = self.lock().get(pod.metadata.uid.as_deref().unwrap_or_default())
             && handle.eviction.set(eviction).is_ok()
@@ -106,7 +106,7 @@ impl PodWorkers {
     /// Runs all workers until `stop`. Containers keep running. Pods of the API wait until `ready`;
     /// static ones need nothing but the node.
     pub(crate) async fn run(self, mut events: Events<Pod>, ready: impl Future<Output = ()>, stop: CancellationToken) {
-        // After a panic of this loop, its workers are gone, and its list is not to be trusted.
+        // After a panic of this loop, its workers are gone and its list is stale.
         self.lock().clear();
         let mut is_listed = false;
         let options = &self.context.options;
@@ -158,14 +158,14 @@ impl PodWorkers {
                 }
                 _ = tick.tick() => self.sync_static(&mut workers, manifests.pods()),
                 () = relist_due.notified() => {
-                    // Otherwise a static pod of the last agent would look like an orphan.
+                    // Otherwise an adopted static pod would look like an orphan.
                     self.sync_static(&mut workers, manifests.pods());
                     match relist(&self.context.cri).await {
                         Ok(now) => {
                             self.sync_runtime(&mut workers, &fingerprints, &now, is_listed);
                             fingerprints = now;
                         }
-                        Err(error) => tracing::debug!(%error, "the runtime did not list its pods"),
+                        Err(error) => tracing::debug!(%error, "failed to list pods in the runtime"),
                     }
                 }
             }
@@ -189,8 +189,8 @@ impl PodWorkers {
         fitting.for_each(|handle| handle.wake.notify_one());
     }
 
-    /// Starts and ends static pods as the manifests say. A changed manifest is another pod, which
-    /// starts when the old one has ended.
+    /// Starts and stops static pods to match the manifests. A changed manifest is a new pod, which
+    /// starts once the old one has terminated.
     fn sync_static(&self, workers: &mut JoinSet<String>, pods: &[Arc<Pod>]) {
         let held: Vec<Arc<Pod>> = {
             let handles = self.lock();
@@ -209,7 +209,7 @@ impl PodWorkers {
             let client = self.context.client.clone();
             tokio::spawn(async move {
                 if let Err(error) = mirror::delete(&client, &orphan).await {
-                    tracing::warn!(pod = orphan.metadata.name, %error, "the mirror of a removed static pod stays");
+                    tracing::warn!(pod = orphan.metadata.name, %error, "failed to delete an orphaned mirror pod");
                 }
             });
         }
@@ -287,7 +287,7 @@ impl PodWorkers {
                 continue;
             }
             if is_listed && now.contains_key(key) {
-                tracing::info!(pod = %key, uid = key.uid, "the API has no such pod; stopping it");
+                tracing::info!(pod = %key, uid = key.uid, "pod not found in the API; stopping it");
                 self.update(workers, Desired::Gone(Arc::new(orphan(key))), false);
             }
         }

@@ -39,7 +39,7 @@ impl ProbeCounts {
             })
         });
         let mut text = String::new();
-        write_metric(&mut text, "prober_probe_total", "counter", "Probes of containers, by their results", samples);
+        write_metric(&mut text, "prober_probe_total", "counter", "Number of container probes, by result", samples);
         text
     }
 }

@@ -60,7 +60,7 @@ fn encode(service: &str) -> Result<Bytes, String> {
     Ok(message.freeze())
 }
 
-/// Field 1 of the answer, an enum below 128. It is 0 if it is left out.
+/// Field 1 of the response, an enum below 128. It is 0 if omitted.
 fn decode(bytes: &[u8]) -> Result<u8, String> {
     match bytes {
         [0, 0, 0, 0, 0] => Ok(0),

@@ -19,7 +19,7 @@ use super::run::PROBE_OUTPUT_BYTES_MAX;
 
 const REDIRECTS_MAX: usize = 10;
 
-/// Why a connection failed, as Go's programs say it.
+/// Formats a connection error as Go does.
 pub(super) fn dial_error(host: &str, port: u16, error: &io::Error) -> String {
     let text = error.to_string();
     match text.split_once(" (os error") {
@@ -28,7 +28,7 @@ pub(super) fn dial_error(host: &str, port: u16, error: &io::Error) -> String {
     }
 }
 
-/// What a server answered.
+/// An HTTP response.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
     pub(crate) code: u16,
@@ -62,7 +62,7 @@ impl HttpTarget {
         })
     }
 
-    /// Sends the request, also to where it is redirected.
+    /// Sends the request and follows redirects.
     pub(crate) async fn get(&self, timeout: Duration) -> Result<Answer, String> {
         let scheme = if self.https { "https" } else { "http" };
         let fail = |error: &dyn std::fmt::Display| {
@@ -110,7 +110,7 @@ impl HttpTarget {
         Some(next)
     }
 
-    /// Sends this request only. Also returns where it is redirected.
+    /// Sends this request only. Also returns the redirect location.
     async fn exchange(&self) -> Result<(Answer, Option<String>), String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let stream = TcpStream::connect((self.host.as_str(), self.port))
@@ -168,14 +168,14 @@ impl HttpTarget {
     }
 }
 
-/// Drives a connection until there is an answer.
+/// Drives a connection until the response arrives.
 pub(super) async fn drive<T>(connection: impl Future, answer: impl Future<Output = T>) -> T {
     let (mut connection, mut answer) = (std::pin::pin!(connection), std::pin::pin!(answer));
     tokio::select! {
         answer = &mut answer => return answer,
         _ = &mut connection => {}
     }
-    // The answer may have arrived before the connection ended.
+    // The response may have arrived before the connection closed.
     answer.await
 }
 

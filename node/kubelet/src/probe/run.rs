@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use super::http::{Answer, HttpTarget, dial_error, port_of};
 use crate::context::Context;
 
-/// What is read or kept of the output of a probe or a lifecycle hook, as upstream.
+/// The output kept from a probe or a lifecycle hook, as upstream.
 #[doc(alias = "limit")]
 pub(super) const PROBE_OUTPUT_BYTES_MAX: usize = 10 * 1024;
 

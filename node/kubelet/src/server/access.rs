@@ -1,6 +1,6 @@
-//! Who may use the node's server. Clients have a certificate or a token that the API server knows.
-//! Administrators, such as the API server, may do everything. For others, the API server decides
-//! about the Node's subresource, as in the kubelet's webhook mode.
+//! Authentication and authorization for the kubelet API. Clients have a certificate or a token that
+//! the API server knows. Administrators, such as the API server, may do everything. For others, the
+//! API server authorizes the Node subresource, as in upstream's webhook mode.
 
 use std::sync::Arc;
 
@@ -76,7 +76,7 @@ async fn authorize(server: Server, identity: Arc<Subject>, request: Request, nex
         }
         Err(error) => {
             let user = &identity.user;
-            tracing::warn!(%error, user, verb, subresource, "the API server did not authorize or deny a request to the kubelet API");
+            tracing::warn!(%error, user, verb, subresource, "failed to authorize a kubelet API request");
             let text =
                 format!("Authorization error (user={user}, verb={verb}, resource=nodes, subresource={subresource})");
             (StatusCode::INTERNAL_SERVER_ERROR, text).into_response()
@@ -89,12 +89,12 @@ fn bearer_token(headers: &HeaderMap) -> Option<String> {
     scheme.eq_ignore_ascii_case("Bearer").then(|| token.trim().to_owned())
 }
 
-/// The user whom the API server knows by a token.
+/// Authenticates a token with a `TokenReview`.
 async fn owner(server: &Server, token: String) -> Option<Subject> {
     let spec = TokenReviewSpec { token, ..TokenReviewSpec::default() };
     let reviews: Api<TokenReview> = Api::all(server.context.client.clone());
     let review = reviews.create(&PostParams::default(), &TokenReview { spec, ..TokenReview::default() }).await;
-    let review = review.inspect_err(|error| tracing::warn!(%error, "the API server did not review a token"));
+    let review = review.inspect_err(|error| tracing::warn!(%error, "token review failed"));
     let status = review.ok()?.status.filter(|status| status.authenticated == Some(true))?;
     let user = status.user?;
     Some(Subject { user: user.username?, groups: user.groups.unwrap_or_default() })
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_named_as_the_kubelet_names_them() {
+    fn request_attributes_match_upstream() {
         for (method, path, expected) in [
             (Method::GET, "/containerLogs/ns/pod/main", ("get", "proxy")),
             (Method::GET, "/exec/ns/pod/main", ("create", "proxy")),

@@ -17,7 +17,7 @@ pub(super) struct LogQuery {
 }
 
 impl LogQuery {
-    /// The error names the parameter.
+    /// Parses a query. The error names the invalid parameter.
     pub(super) fn parse(parameters: Vec<(String, String)>) -> Result<Self, String> {
         let mut query = Self::default();
         for (name, value) in parameters {
@@ -45,7 +45,7 @@ impl LogQuery {
         Ok(query)
     }
 
-    /// `None` if the node has no journal, or that does not know all the services.
+    /// `None` if the node has no journal, or the journal does not know all the services.
     pub(super) async fn read(&self) -> Option<Body> {
         let journal = || {
             let mut command = Command::new("journalctl");
@@ -71,7 +71,7 @@ impl LogQuery {
         command.args(matches.flat_map(|one| ["+".to_owned(), one]).skip(1));
         let mut child = command.stdout(Stdio::piped()).spawn().ok()?;
         let lines = ReaderStream::new(child.stdout.take()?);
-        // The program ends with the answer.
+        // The body owns the child process, so both end together.
         Some(Body::from_stream(lines.inspect(move |_| _ = &child)))
     }
 }

@@ -20,7 +20,7 @@ use super::{Rejection, bad};
 const DIR: &str = "/var/log";
 const TEXT: [(http::HeaderName, &str); 1] = [(CONTENT_TYPE, "text/plain; charset=utf-8")];
 
-/// What a path leads to.
+/// The target of a path.
 enum Found {
     File(File),
     /// A page with a link to each file.

@@ -23,7 +23,7 @@ const CLOSE: u8 = 255;
 
 /// The size of a read.
 const CHUNK: usize = 32 * 1024;
-/// The highest number of pings that wait for an answer. Further pings get none.
+/// The maximum number of pending pings. Further pings get no reply.
 const PINGS_MAX: usize = 4;
 
 /// The streams that a client requests.
@@ -36,7 +36,7 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    /// Reads the streams from a query, as the kubelet does.
+    /// Reads the streams from a query, as upstream does.
     pub(super) fn of(query: &[(String, String)]) -> Result<Self, Rejection> {
         let flag = |name: &str| query.iter().any(|(key, value)| key == name && value == "1");
         let mut streams =
@@ -169,7 +169,7 @@ where
                 Frame::SynReply { stream, fin, .. } | Frame::Headers { stream, fin, .. } => fin.then_some(stream),
                 Frame::Reset { stream, .. } => Some(stream),
                 Frame::Ping { id } => {
-                    // The runtime may not read while it writes, so the answer to a ping must not
+                    // The runtime may not read while it writes, so the reply to a ping must not
                     // block here.
                     let _surplus = pings.try_send(id);
                     None
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_are_read_as_the_kubelet_reads_them() {
+    fn streams_are_parsed_as_upstream() {
         let query = |pairs: &[&str]| pairs.iter().map(|key| ((*key).to_owned(), "1".to_owned())).collect::<Vec<_>>();
         let streams = Streams::of(&query(&["input", "output", "error", "tty"])).unwrap();
         assert_eq!(streams, Streams { stdin: true, stdout: true, stderr: false, tty: true });

@@ -1,4 +1,4 @@
-//! What the node and its pods use. `crate::stats` measures it.
+//! Handlers for node and pod stats, which `crate::stats` collects.
 
 use axum::Json;
 use axum::extract::State;

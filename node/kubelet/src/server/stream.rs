@@ -50,7 +50,7 @@ pub(super) async fn attach(
         let [container, pod, namespace] = ["container", "pod", "namespace"].map(|key| name(&names, key));
         return Err(internal(&format!("container {container} not found in pod {pod}_{namespace}")));
     };
-    // Whether there is a terminal was decided when the container was made.
+    // The TTY setting was fixed when the container was created.
     streams.tty = server.pods.find(name(&names, "namespace"), name(&names, "pod")).is_some_and(|pod| {
         crate::pod::container(&pod, name(&names, "container")).is_some_and(|held| held.tty == Some(true))
     });
@@ -114,7 +114,7 @@ async fn connect(
     let upgrade = skep_streaming::take_upgrade(&mut request).filter(|_| skep_streaming::is_upgrade(request.headers()));
     let client = upgrade.ok_or_else(|| bad("Upgrade request required".to_owned()))?;
     let url: http::Uri =
-        url.parse().map_err(|error| internal(&format!("the runtime gave the URL {url:?}: {error}")))?;
+        url.parse().map_err(|error| internal(&format!("the runtime returned an invalid URL {url:?}: {error}")))?;
     let offer = WebSocketOffer::of(request.headers());
     let tunnelled = offer.and_then(|offer| Some((tunnel::Tunnel::of(&offer, streams)?, offer)));
     if let Some((kind, offer)) = tunnelled {
@@ -161,7 +161,7 @@ async fn running_container(server: &Server, names: &Names) -> Result<Option<Stri
     Ok(newest.map(|held| held.id))
 }
 
-/// The kubelet's answer to a command for a container that does not run.
+/// Upstream's response to a command for a container that is not running.
 fn not_found(names: &Names) -> Rejection {
     internal(&format!("container not found ({:?})", name(names, "container")))
 }
@@ -182,7 +182,7 @@ async fn ready_sandbox(server: &Server, pod: &Pod, names: &Names) -> Result<Stri
     newest.map(|held| held.id).ok_or_else(|| internal(&format!("pod not found ({full:?})")))
 }
 
-/// Maps an error of the runtime to a status code, as the kubelet does.
+/// Maps an error of the runtime to a status code, as upstream does.
 fn runtime_error(error: skep_cri::Error) -> Rejection {
     let text = error.to_string();
     if error.is_not_found() { (StatusCode::NOT_FOUND, text) } else { internal(&text) }

@@ -1,6 +1,6 @@
-//! Volumes that a CSI driver on this node creates and deletes. The controllers ask for it, through
-//! the Node's `proxy` subresource. Upstream's kubelet has no such request: there, each driver
-//! brings a program that has the permissions of a controller on every node.
+//! Creates and deletes volumes through a CSI driver on this node. Controllers call this through the
+//! Node's `proxy` subresource. Upstream has no such endpoint: there, each driver runs a sidecar
+//! with controller permissions on every node.
 
 use axum::Json;
 use axum::extract::{Path, State};

@@ -1,4 +1,4 @@
-//! `/metrics/cadvisor`: what containers use, with the names and labels of cAdvisor.
+//! `/metrics/cadvisor`: container stats, with the names and labels of cAdvisor.
 
 use std::fs;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::{Measured, measure, number};
 use crate::context::SharedContext;
 use crate::node::machine_usage;
 
-/// What one cgroup uses: a container, a pod, or the machine.
+/// The stats of one cgroup: a container, a pod, or the machine.
 struct Row {
     labels: String,
     cpu_ns: Option<u64>,
@@ -36,7 +36,7 @@ impl Memory {
     }
 }
 
-/// How the kernel enforced a limit of processor time.
+/// CPU throttling stats.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Throttling {
     periods: u64,
@@ -68,7 +68,7 @@ impl Throttling {
 /// The metrics of all containers, of their pods, and of the machine.
 ///
 /// # Errors
-/// The runtime does not answer.
+/// The runtime does not respond.
 pub(crate) async fn cadvisor_metrics(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<String, skep_cri::Error> {
     let measured = measure(context, pods).await?;
     let machine = machine_usage();
@@ -85,9 +85,9 @@ pub(crate) async fn cadvisor_metrics(context: &SharedContext, pods: Vec<Arc<Pod>
     write_rows(&mut text, &rows);
     write_network(&mut text, context, &measured);
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    write_metric(&mut text, "machine_cpu_cores", "gauge", "Logical processors", [Sample::new("", cores as f64)]);
+    write_metric(&mut text, "machine_cpu_cores", "gauge", "Number of logical CPUs", [Sample::new("", cores as f64)]);
     let memory = [Sample::new("", machine.memory_bytes as f64)];
-    write_metric(&mut text, "machine_memory_bytes", "gauge", "Memory of the machine", memory);
+    write_metric(&mut text, "machine_memory_bytes", "gauge", "Installed memory in bytes", memory);
     Ok(text)
 }
 
@@ -127,21 +127,21 @@ fn write_rows(text: &mut String, rows: &[Row]) {
         write_metric(text, name, kind, help, samples);
     };
     let bytes = |value: Option<u64>| value.map(|bytes| bytes as f64);
-    metric("container_cpu_usage_seconds_total", "counter", "Processor time", &|row| Some(row.cpu_ns? as f64 / 1e9));
-    let help = "Periods in which a limit of processor time applied";
+    metric("container_cpu_usage_seconds_total", "counter", "CPU time", &|row| Some(row.cpu_ns? as f64 / 1e9));
+    let help = "Number of elapsed CPU limit enforcement periods";
     metric("container_cpu_cfs_periods_total", "counter", help, &|row| Some(row.throttling?.periods as f64));
-    let help = "Periods in which the limit stopped the container";
+    let help = "Number of throttled periods";
     metric("container_cpu_cfs_throttled_periods_total", "counter", help, &|row| {
         Some(row.throttling?.throttled_periods as f64)
     });
-    let help = "How long the limit stopped the container";
+    let help = "Total throttled time in seconds";
     metric("container_cpu_cfs_throttled_seconds_total", "counter", help, &|row| Some(row.throttling?.throttled_s));
-    metric("container_memory_usage_bytes", "gauge", "Memory with caches", &|row| bytes(row.memory.usage));
-    let help = "Memory without files that can be read again";
+    metric("container_memory_usage_bytes", "gauge", "Memory usage, including cache", &|row| bytes(row.memory.usage));
+    let help = "Working set in bytes";
     metric("container_memory_working_set_bytes", "gauge", help, &|row| bytes(row.memory.working_set));
     metric("container_memory_rss", "gauge", "Anonymous memory, in bytes", &|row| bytes(row.memory.rss));
-    metric("container_fs_usage_bytes", "gauge", "The container's own files", &|row| bytes(row.disk_bytes));
-    let help = "When the container was started, since 1970";
+    metric("container_fs_usage_bytes", "gauge", "Writable layer size in bytes", &|row| bytes(row.disk_bytes));
+    let help = "Start time in Unix seconds";
     metric("container_start_time_seconds", "gauge", help, &|row| Some(row.started_s? as f64));
 }
 
@@ -161,9 +161,9 @@ fn write_network(text: &mut String, context: &SharedContext, measured: &[Measure
         write_metric(text, name, "counter", help, samples);
     };
     metric("container_network_receive_bytes_total", "Received bytes", &|link| number(link.rx_bytes));
-    metric("container_network_receive_errors_total", "Errors of received packets", &|link| number(link.rx_errors));
-    metric("container_network_transmit_bytes_total", "Sent bytes", &|link| number(link.tx_bytes));
-    metric("container_network_transmit_errors_total", "Errors of sent packets", &|link| number(link.tx_errors));
+    metric("container_network_receive_errors_total", "Receive errors", &|link| number(link.rx_errors));
+    metric("container_network_transmit_bytes_total", "Transmitted bytes", &|link| number(link.tx_bytes));
+    metric("container_network_transmit_errors_total", "Transmit errors", &|link| number(link.tx_errors));
 }
 
 #[cfg(test)]

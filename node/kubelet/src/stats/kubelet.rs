@@ -12,12 +12,12 @@ use super::volume_metrics;
 use crate::context::SharedContext;
 
 static POD_START: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
-    let help = "From the pod's arrival at the node until it runs";
+    let help = "Duration from first seeing a pod until it runs";
     Registry::global().durations("kubelet_pod_start_duration", help)
 });
 
 static TERMINATED: LazyLock<Family<Labels, Counter>> =
-    LazyLock::new(|| Registry::global().counters("kubelet_terminated_containers", "Containers that have ended"));
+    LazyLock::new(|| Registry::global().counters("kubelet_terminated_containers", "Terminated containers"));
 
 /// Counts the end of a container. `kind` is `container`, `init_container` or `ephemeral_container`.
 pub(crate) fn count_termination(kind: &str, exit_code: i32, reason: &str) {
@@ -31,18 +31,18 @@ pub(crate) fn observe_pod_start(took: Duration) {
     POD_START.get_or_create(&Labels::new()).observe(took.as_secs_f64());
 }
 
-/// The metrics of this process, of what runs on the node, and of the volumes of claims.
+/// Metrics of this process, of running pods and containers, and of claimed volumes.
 ///
 /// # Errors
-/// The runtime does not answer.
+/// The runtime does not respond.
 pub(crate) async fn kubelet_metrics(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<String, skep_cri::Error> {
-    // It may read from the kernel.
+    // Collecting may read from the kernel.
     let mut text = tokio::task::spawn_blocking(|| Registry::global().encode()).await.unwrap_or_default();
     let name = labels([("node", context.options.node_name.as_str())]);
     write_metric(&mut text, "kubelet_node_name", "gauge", "The node's name, as a label", [Sample::new(name, 1.0)]);
     let sandboxes = context.cri.list_pod_sandbox(v1::ListPodSandboxRequest::default()).await?.items;
     let ready = sandboxes.iter().filter(|sandbox| sandbox.state() == v1::PodSandboxState::SandboxReady).count();
-    write_metric(&mut text, "kubelet_running_pods", "gauge", "Pods that run", [Sample::new("", ready as f64)]);
+    write_metric(&mut text, "kubelet_running_pods", "gauge", "Running pods", [Sample::new("", ready as f64)]);
     let containers = context.cri.list_containers(v1::ListContainersRequest::default()).await?.containers;
     let mut states = BTreeMap::from([("created", 0), ("exited", 0), ("running", 0)]);
     for container in &containers {

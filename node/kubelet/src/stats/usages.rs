@@ -1,4 +1,4 @@
-//! What pods use, for the choice of those that must go.
+//! Pod resource usage, for eviction ranking.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use super::{Measured, measure, number};
 use crate::context::SharedContext;
 use crate::volume;
 
-/// What a pod that runs uses. What is not known is zero.
+/// The usage of a running pod. Unknown values are zero.
 pub(crate) struct PodUsage {
     pub(crate) pod: Arc<Pod>,
     pub(crate) memory: u64,
     pub(crate) processes: u64,
-    /// Its bytes and inodes on the node's disk.
+    /// Bytes and inodes on the node's disk.
     pub(crate) disk: u64,
     pub(crate) inodes: u64,
     pub(crate) containers: Vec<ContainerUsage>,
@@ -26,14 +26,14 @@ pub(crate) struct PodUsage {
 pub(crate) struct ContainerUsage {
     pub(crate) name: String,
     pub(crate) memory: u64,
-    /// Its own files and its logs.
+    /// The writable layer and the logs.
     pub(crate) disk: u64,
 }
 
-/// What pods use. The disk is only looked at if asked for, since files have to be counted.
+/// The usage of all pods. Disk usage is only measured on request, since it walks the files.
 ///
 /// # Errors
-/// The runtime does not answer.
+/// The runtime does not respond.
 pub(crate) async fn usages(
     context: &SharedContext,
     pods: Vec<Arc<Pod>>,

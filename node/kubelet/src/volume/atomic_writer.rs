@@ -1,6 +1,6 @@
-//! Writes all files of a volume atomically, as the kubelet's AtomicWriter: each version has its own
-//! directory, `..data` is a link to the current one, and the visible names are links through
-//! `..data`.
+//! Writes all files of a volume atomically, like `AtomicWriter` in `pkg/volume/util`: each version
+//! has its own directory, `..data` is a link to the current one, and the visible names are links
+//! through `..data`.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Where a volume comes from: the pod's spec, or the PersistentVolume of a claim.
+//! A volume's source: the pod's spec, or the PersistentVolume of a claim.
 
 use k8s_openapi::api::core::v1::{
     HostPathVolumeSource, NFSVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod,
@@ -50,7 +50,7 @@ impl Source<'_> {
     }
 }
 
-/// Whether the pod uses the volume's claim only to read.
+/// Whether the pod uses the volume's claim read-only.
 pub(super) fn is_read_only(volume: &Volume) -> bool {
     volume.persistent_volume_claim.as_ref().is_some_and(|source| source.read_only == Some(true))
 }

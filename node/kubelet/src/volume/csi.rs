@@ -30,13 +30,13 @@ const TARGET: &str = "mount";
 
 pub(super) struct Csi;
 
-/// What a restarted agent has to know of a mounted volume.
+/// The state of a mounted volume that survives a kubelet restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Record {
     driver: String,
     volume_handle: String,
-    /// The volume is attached to the node, which must not be undone while it is mounted.
+    /// The volume is attached to the node, and must not be detached while it is mounted.
     is_attached: bool,
 }
 
@@ -85,7 +85,11 @@ impl VolumePlugin for Csi {
             let Some(held) = held else { return Ok(()) };
             if let Err(error) = staging::release(context, &held).await {
                 // The pod need not wait for it.
-                tracing::warn!(error, volume = held.volume_handle, "the volume stays mounted for the node");
+                tracing::warn!(
+                    error,
+                    volume = held.volume_handle,
+                    "failed to unstage volume; retrying in the background"
+                );
             }
             Ok(())
         }
@@ -105,7 +109,7 @@ impl Record {
         fs::rename(staged, dir.join("volume.json"))
     }
 
-    /// The name by which others know the volume.
+    /// The volume's unique name, as in the Node's status.
     fn unique_name(&self) -> String {
         format!("{}^{}", self.driver, self.volume_handle)
     }
@@ -156,7 +160,7 @@ async fn mount(request: &MountRequest<'_>) -> Result<(), String> {
         }
     }
     if request.is_mounted && Record::read(&request.record).is_some_and(|held| held != record) {
-        // The driver does not need attachments any more, or does so now.
+        // The driver's attach requirement has changed.
         let dirs = [Some(request.record.as_path()), staging.as_deref().and_then(Path::parent)];
         let written = dirs.into_iter().flatten().try_for_each(|dir| record.write(dir));
         written.map_err(|error| format!("cannot record the volume: {error}"))?;
@@ -168,7 +172,7 @@ async fn mount(request: &MountRequest<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// Asks the driver.
+/// Gets the volume's stats from the driver.
 async fn usage(context: &SharedContext, dir: &Path) -> Option<Usage> {
     let record = Record::read(dir)?;
     let driver = context.drivers.get(&record.driver).ok().filter(|driver| driver.measures)?;
@@ -180,12 +184,13 @@ async fn usage(context: &SharedContext, dir: &Path) -> Option<Usage> {
         staging_target_path: staging.map(|staging| driver.path(root_dir, &staging)).unwrap_or_default(),
     };
     let answer = driver.driver.usage(request).await;
-    let answer = answer.inspect_err(|error| tracing::debug!(%error, volume = record.volume_handle, "not measured"));
+    let answer = answer
+        .inspect_err(|error| tracing::debug!(%error, volume = record.volume_handle, "failed to get volume stats"));
     let answer = answer.ok()?;
     let amounts = |unit: Unit| {
         let held = answer.iter().find(|usage| usage.unit() == unit)?;
         let known = |amount: i64| u64::try_from(amount).unwrap_or(0);
-        // Of a device, a driver may only know the size.
+        // For a block device, a driver may only know the size.
         let is_whole = held.available > 0 || held.used > 0;
         Some(Amounts {
             total: known(held.total),
@@ -228,7 +233,7 @@ fn remove(record: &Path) -> std::io::Result<()> {
     let target = record.join(TARGET);
     match target.symlink_metadata() {
         Ok(found) if found.is_dir() => fs::remove_dir(&target)?,
-        // The place of a block device.
+        // The target path of a block device.
         Ok(_) => fs::remove_file(&target)?,
         Err(_) => {}
     }

@@ -12,7 +12,7 @@ use super::{Error, blocking, file, make_dir, mount};
 /// Only one device is formatted at a time, so that none is formatted twice.
 static FORMATTING: Mutex<()> = Mutex::const_new(());
 
-/// Mounts the file system of a block device. Makes one if the device is empty.
+/// Mounts the file system of a block device. Formats the device if it is empty.
 pub(super) async fn mount(device: &Path, kind: &str, request: &MountRequest<'_>) -> Result<(), Error> {
     let name = &request.source.volume.name;
     let formatted = {
@@ -68,7 +68,7 @@ async fn ensure_file_system(device: &Path, kind: &str, is_read_only: bool) -> Re
     let maker = format!("mkfs.{kind}");
     let mut command = Command::new(&maker);
     if kind.starts_with("ext") {
-        // No question, and no blocks reserved for root.
+        // Do not prompt, and reserve no blocks for root.
         command.args(["-F", "-m0"]);
     }
     command.arg(device);

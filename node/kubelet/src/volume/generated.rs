@@ -1,4 +1,4 @@
-//! Volumes whose files the agent writes: `configMap`, `secret`, `downwardAPI` and `projected`.
+//! Volumes whose files the kubelet writes: `configMap`, `secret`, `downwardAPI` and `projected`.
 
 use std::collections::HashMap;
 use std::fs;
@@ -111,7 +111,7 @@ impl Generated {
     }
 }
 
-/// What the volumes hold now. A volume that cannot be updated keeps its files, so they count too.
+/// Measures the volumes. A volume that cannot be updated keeps its files, so they count too.
 fn measure(pod_dir: &Path) -> HashMap<PathBuf, usize> {
     let kinds = PLUGINS.iter().filter(|plugin| plugin.is_generated());
     let volumes = kinds.flat_map(|plugin| fs::read_dir(records(pod_dir, *plugin)).into_iter().flatten().flatten());

@@ -1,4 +1,4 @@
-//! Records that are links to something of the node. What they point to is never touched.
+//! Records that are symlinks to a host path. The target is never touched.
 //!
 //! A symlink is used instead of a bind mount, so that removing the pod's directory cannot delete
 //! the volume's data or unmount anything on the host.
@@ -13,15 +13,15 @@ use super::{Error, blocking, file};
 /// Makes `record` a link to `target`, unless it exists.
 pub(super) fn ensure(record: &Path, target: &Path) -> Result<(), Error> {
     if let Some(parent) = record.parent() {
-        fs::create_dir_all(parent).map_err(file("cannot make directory", parent))?;
+        fs::create_dir_all(parent).map_err(file("cannot create directory", parent))?;
     }
     match symlink(target, record) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(file("cannot make link", record)(error)),
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(file("cannot create link", record)(error)),
         _ => Ok(()),
     }
 }
 
-/// What the link points to.
+/// The link's target.
 pub(super) fn target(record: &Path) -> PathBuf {
     fs::read_link(record).unwrap_or_else(|_| record.to_owned())
 }

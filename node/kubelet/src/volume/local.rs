@@ -1,5 +1,5 @@
-//! `local`: a directory or a block device of the node. A directory, and a device that containers
-//! use as such, is linked. The file system of a device is mounted.
+//! `local`: a directory or a block device of the node. Directories and raw block devices are
+//! symlinked. The file system of a device is mounted.
 
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
@@ -39,7 +39,7 @@ impl VolumePlugin for Local {
 
     fn usage<'a>(&'a self, _: &'a SharedContext, record: &'a Path) -> BoxFuture<'a, Option<Usage>> {
         async {
-            // Of a device, only its user knows.
+            // The usage of a raw block device is unknown.
             let path = Some(link::target(record)).filter(|path| path.is_dir())?;
             of_file_system(&path).await
         }

@@ -9,7 +9,7 @@ use skep_cri::{mounts_below, remove_tree};
 
 use super::{Error, blocking, file};
 
-/// Whether something is mounted at `path`. Does not touch what is mounted, which may not answer.
+/// Whether something is mounted at `path`. Does not access the mount, which may hang.
 pub(super) fn is_mounted(path: &Path) -> io::Result<bool> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(false) };
     let real = fs::canonicalize(parent)?.join(name);

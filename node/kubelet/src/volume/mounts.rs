@@ -24,7 +24,7 @@ pub(crate) struct MountInput<'a> {
     pub(crate) attempt: u32,
     pub(crate) pod_dir: &'a Path,
     pub(crate) env: &'a [(String, String)],
-    /// Whether the runtime can make the mounts below a mount read-only, too (KEP-3857).
+    /// Whether the runtime supports recursive read-only mounts (KEP-3857).
     pub(crate) recursive_read_only: bool,
 }
 
@@ -47,9 +47,9 @@ pub(crate) fn container_mounts(input: &MountInput<'_>) -> Result<Vec<v1::Mount>,
     }
     let message = message_file(input.pod_dir, &input.container.name, input.attempt);
     if let Some(parent) = message.parent() {
-        fs::create_dir_all(parent).map_err(file("cannot make directory", parent))?;
+        fs::create_dir_all(parent).map_err(file("cannot create directory", parent))?;
     }
-    fs::write(&message, "").map_err(file("cannot make file", &message))?;
+    fs::write(&message, "").map_err(file("cannot create file", &message))?;
     super::set_mode(&message, 0o666)?;
     let path = message_path(input.container);
     if !has(path) {
@@ -80,7 +80,7 @@ fn has_propagation(path: &Path) -> bool {
     path.canonicalize().and_then(|path| receives_mounts(&path)).unwrap_or(true)
 }
 
-/// Whether the pod uses the claim of a volume only to read.
+/// Whether the pod uses the claim of a volume read-only.
 fn is_read_only(pod: &Pod, volume: &str) -> bool {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.into_iter().any(|held| held.name == volume && claim::is_read_only(held))
@@ -117,7 +117,7 @@ fn volume_mount(input: &MountInput<'_>, index: usize, mount: &VolumeMount) -> Re
             .map_err(|error| refuse(format!("failed to prepare subPath {sub_path}: {error}")))?;
         host_path = target;
     } else if !host_path.exists() {
-        fs::create_dir_all(&host_path).map_err(file("cannot make directory", &host_path))?;
+        fs::create_dir_all(&host_path).map_err(file("cannot create directory", &host_path))?;
     }
     let propagation = match mount.mount_propagation.as_deref() {
         // On a host without systemd, `/` is a private mount. The runtime refuses it as a source of

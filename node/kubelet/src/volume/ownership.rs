@@ -1,4 +1,4 @@
-//! Gives the files of a volume to the pod's `fsGroup`.
+//! Applies the pod's `fsGroup` to the files of a volume.
 
 use std::fs;
 use std::io;
@@ -9,9 +9,9 @@ use skep_cri::{TreeEntry, walk_tree};
 
 use super::{Error, file};
 
-/// What the group may do with files.
+/// Permission bits added to files.
 const FILE: u32 = 0o660;
-/// What the group may do with directories. New files in them get the group, too.
+/// Permission bits added to directories, including setgid, so that new files inherit the group.
 const DIRECTORY: u32 = 0o2770;
 
 /// `fsGroupChangePolicy` of a pod.
@@ -19,7 +19,7 @@ const DIRECTORY: u32 = 0o2770;
 pub(super) enum Policy {
     /// All files are checked.
     Always,
-    /// Nothing is changed if the volume's root directory is right.
+    /// Nothing is changed if the volume's root directory already matches.
     OnRootMismatch,
 }
 

@@ -10,7 +10,7 @@ use crate::budget::Budget;
 use crate::env::{NodeInfo, Sources, field, resource};
 
 const MODE_DEFAULT: i32 = 0o644;
-/// What a file or directory takes besides its content.
+/// The overhead of a file or directory.
 pub(super) const INODE_BYTES: usize = 1_024;
 
 /// The files of a volume, by path.

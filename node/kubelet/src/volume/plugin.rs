@@ -1,4 +1,4 @@
-//! What every kind of volume implements, and the table of kinds.
+//! The volume plugin trait, and the table of plugins.
 
 use std::path::{Path, PathBuf};
 
@@ -34,24 +34,24 @@ pub(super) static PLUGINS: [&dyn VolumePlugin; 10] = [
     &Generated::Projected,
 ];
 
-/// A kind of volume, as the kubelet's volume plugins.
+/// A kind of volume, like upstream's volume plugins.
 ///
 /// Each mounted volume has a record in its pod's directory, at `volumes/kubernetes.io~KIND/NAME`: a
-/// directory or a link. A restarted agent knows nothing else when it has to unmount the volume, so
-/// `mount` makes the record before anything that `unmount` must undo.
+/// directory or a link. A restarted kubelet knows nothing else when it has to unmount the volume,
+/// so `mount` makes the record before anything that `unmount` must undo.
 pub(super) trait VolumePlugin: Send + Sync {
-    /// The kind in the record's path, as in the kubelet's.
+    /// The kind in the record's path, as upstream names it.
     fn name(&self) -> &'static str;
 
     /// Whether the volume is of this kind.
     fn supports(&self, source: &Source<'_>) -> bool;
 
-    /// Whether the agent writes the volume's files. Containers can only read them.
+    /// Whether the kubelet writes the volume's files. Containers can only read them.
     fn is_generated(&self) -> bool {
         false
     }
 
-    /// Whether `mount` is called from time to time while the pod runs.
+    /// Whether `mount` is called periodically while the pod runs.
     fn is_updated(&self) -> bool {
         self.is_generated()
     }
@@ -64,12 +64,12 @@ pub(super) trait VolumePlugin: Send + Sync {
     /// Mounts the volume, or updates it.
     fn mount<'a>(&'a self, request: &'a MountRequest<'_>) -> BoxFuture<'a, Result<(), Error>>;
 
-    /// The path that containers get, of a mounted volume.
+    /// The host path of a mounted volume, which containers get.
     fn host_path(&self, record: &Path) -> PathBuf {
         record.to_owned()
     }
 
-    /// How much of a mounted volume is used. `None` if it is not counted.
+    /// The usage of a mounted volume. `None` if it is not measured.
     fn usage<'a>(&'a self, _: &'a SharedContext, _record: &'a Path) -> BoxFuture<'a, Option<Usage>> {
         async { None }.boxed()
     }
@@ -96,7 +96,7 @@ impl MountRequest<'_> {
         crate::config::fs_group(self.pod.spec.as_ref()?).and_then(|group| u32::try_from(group).ok())
     }
 
-    /// When the files of a persistent volume are given to this group.
+    /// The policy for applying this group to a persistent volume.
     pub(super) fn ownership_policy(&self) -> Policy {
         let context = self.pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
         match context.and_then(|context| context.fs_group_change_policy.as_deref()) {

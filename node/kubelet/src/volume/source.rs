@@ -25,7 +25,7 @@ use crate::env::Sources;
 /// used, and the pod gets an Event.
 #[doc(alias = "limit")]
 const SOURCES_BYTES_MAX: usize = 16 << 20;
-/// What a request counts as, so that their number is bounded too.
+/// The budget charged per request, so that their number is bounded too.
 const REQUEST_BYTES: usize = 16 << 10;
 /// The `serviceAccountToken` sources of a projected volume. Beyond the limit, the volume is not
 /// mounted, and the pod gets an Event.
@@ -34,7 +34,7 @@ const VOLUME_TOKENS_MAX: usize = 64;
 
 /// Tokens are renewed at least once a day.
 const DAY_S: i64 = 24 * 3600;
-/// How long a token is valid if nothing else is asked for.
+/// The default token lifetime.
 pub(super) const EXPIRATION_S: i64 = 3600;
 
 /// Names of the ConfigMaps and Secrets that a volume refers to.
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_are_renewed_before_their_end() {
+    fn tokens_are_renewed_before_they_expire() {
         let token = format!("x.{}.y", URL_SAFE_NO_PAD.encode(r#"{"iat": 1000}"#));
         let fresh = |now: i64, life: i64| is_fresh(&token, life, Timestamp::from_second(now).unwrap());
         assert!(fresh(1000, 600) && fresh(1479, 600));

@@ -1,4 +1,4 @@
-//! How much of each volume is used.
+//! Volume usage stats.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,10 +20,10 @@ use crate::context::SharedContext;
 use crate::pod::PodKey;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an answer is used, as upstream. Some volumes have many files to count.
+/// The cache TTL of a measurement, as upstream. Some volumes have many files to count.
 const VALID: Duration = Duration::from_mins(1);
 
-/// Of a block device, only the total is known.
+/// For a block device, only the total is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Amounts {
     pub(crate) total: u64,
@@ -49,15 +49,15 @@ pub(crate) struct VolumeUsage {
     pub(crate) at: Timestamp,
 }
 
-/// The questions to volumes, by their records, with their answers. A file server may never answer,
-/// so it is not asked again until it does.
+/// Measurements by volume record, pending or complete. A file server may hang, so a volume has at
+/// most one pending measurement.
 #[derive(Default)]
 pub(crate) struct Questions(Mutex<HashMap<PathBuf, Answer>>);
 
 type Answer = Shared<BoxFuture<'static, Option<(Usage, Timestamp)>>>;
 
 impl Questions {
-    /// Asks, unless the last answer is still valid.
+    /// Starts a measurement, unless the cached one is still valid.
     async fn ask(&self, path: PathBuf, question: BoxFuture<'static, Option<Usage>>) -> Option<(Usage, Timestamp)> {
         let now = Timestamp::now();
         let is_valid =
@@ -75,7 +75,7 @@ impl Questions {
     }
 }
 
-/// The volumes of a pod that are counted: all but directories of the node.
+/// The usage of a pod's volumes, except host directories.
 pub(crate) async fn usage(context: &SharedContext, pod: &Pod) -> Vec<VolumeUsage> {
     let pod_dir = context.options.pod_dir(pod.metadata.uid.as_deref().unwrap_or_default());
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).map(async |volume| {
@@ -129,8 +129,7 @@ pub(crate) async fn of_directory(path: &Path) -> Option<Usage> {
     Some(usage)
 }
 
-/// The bytes and inodes in a directory, without other file systems in it. `None` if it is a mount
-/// point.
+/// The bytes and inodes in a directory, without nested mounts. `None` if it is a mount point.
 fn count(path: &Path) -> io::Result<Option<(u64, u64)>> {
     let root = path.symlink_metadata()?;
     if path.parent().map(Path::symlink_metadata).transpose()?.is_some_and(|parent| parent.dev() != root.dev()) {
@@ -139,7 +138,7 @@ fn count(path: &Path) -> io::Result<Option<(u64, u64)>> {
     tree_usage(path).map(|usage| Some((usage.bytes, usage.inodes)))
 }
 
-/// Asks a file system. May block for as long as the file system does.
+/// Reads a file system's usage. Blocks if the file system hangs.
 pub(crate) async fn of_file_system(path: &Path) -> Option<Usage> {
     let path = path.to_owned();
     let found = tokio::task::spawn_blocking(move || statvfs(&path)).await.ok()?.ok()?;

@@ -198,7 +198,7 @@ async fn volumes_of_a_driver_are_staged_once_and_published_for_each_pod() {
     assert_eq!(driver.calls(), ["stage a", "publish stays", "stage a", "publish writer", "unpublish a"]);
     assert_eq!(std::fs::read_to_string(data.join("a/file")).unwrap(), "kept\n");
 
-    // The volume has grown. The node lets its file system follow while the pod runs.
+    // The volume has grown. The node expands its file system while the pod runs.
     let change = |plural: &str, namespace: &str, name: &str, set: &dyn Fn(&mut Value)| {
         let mut object = api.get(plural, namespace, name).unwrap();
         set(&mut object);
@@ -215,7 +215,7 @@ async fn volumes_of_a_driver_are_staged_once_and_published_for_each_pod() {
     assert_eq!(claim.await["status"]["conditions"], json!([]));
     assert_eq!(driver.calls(), ["expand a to 2147483648"]);
 
-    // The next agent finds the volume, and the driver that is still there.
+    // The restarted kubelet finds the volume and the running driver.
     agent.stop().await;
     let agent = site.agent(&api);
     begin_delete(&api, "stays");

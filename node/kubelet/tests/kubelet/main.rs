@@ -1,4 +1,4 @@
-//! The agent with a real containerd and an API server in memory. Needs root, containerd, runc and
+//! The kubelet with a real containerd and an API server in memory. Needs root, containerd, runc and
 //! busybox.
 
 #![allow(missing_docs, clippy::unwrap_used)]
@@ -189,7 +189,7 @@ async fn pods_from_birth_to_end() {
     .await;
     assert!(api.history("pods", "missing").iter().any(|pod| waiting(pod, "ErrImagePull")));
 
-    // A restarted agent adopts the containers.
+    // A restarted kubelet adopts the containers.
     agent.stop().await;
     let versions = api.history("pods", "web").len();
     let agent = site.agent(&api);
@@ -293,7 +293,7 @@ async fn running_pods_are_resized() {
     let pod = resized("stays", 4, &amounts("300m", "96Mi")).await;
     assert_eq!(state(&pod)["restartCount"], 0);
 
-    // The node has not this much.
+    // The request exceeds the node's capacity.
     let mut pod = api.get("pods", "ns", "stays").unwrap();
     pod["metadata"]["generation"] = json!(5);
     pod["spec"]["containers"][0]["resources"] = amounts("100000", "96Mi");

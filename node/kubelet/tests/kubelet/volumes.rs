@@ -103,7 +103,7 @@ async fn what_pods_write_to_claims_stays() {
     let group = std::os::unix::fs::MetadataExt::gid(&std::fs::metadata(&local).unwrap());
     assert_eq!(group, 4321);
 
-    // An agent that did not mount them unmounts them, and nothing is lost.
+    // A restarted kubelet unmounts the volumes without losing data.
     let read = "cat /host/file /local/file /disk/file; busybox dd if=/dev/raw bs=2 count=1 2> /tmp/dd";
     api.put("pods", pod("stays", "while :; do sleep 0.1; done", &more));
     api.wait("it runs", |api| api.get("pods", "ns", "stays").filter(|pod| pod["status"]["phase"] == "Running")).await;

@@ -102,7 +102,7 @@ COMMIT
 ";
 
     #[test]
-    fn only_what_a_kube_proxy_made_goes() {
+    fn only_kube_proxy_chains_are_removed() {
         let removal = removal(SAVED);
         let script = "\
 *nat
@@ -121,7 +121,7 @@ COMMIT
     }
 
     #[test]
-    fn a_clean_node_asks_for_nothing() {
+    fn a_clean_node_needs_no_removal() {
         for saved in ["", "*filter\n:INPUT ACCEPT [0:0]\nCOMMIT\n", "# Warning: iptables-legacy tables present\n"] {
             assert_eq!(removal(saved), Removal::default(), "{saved:?}");
         }

@@ -19,7 +19,7 @@ pub(crate) fn take_watches() -> Vec<String> {
     watches
 }
 
-/// Where the pods are.
+/// The pods' namespace.
 const NAMESPACE: &str = "test";
 
 type Answer = Response<BoxBody<Bytes, std::io::Error>>;

@@ -279,9 +279,9 @@ fn joining_says_what_is_wrong_and_certificates_are_renewed() -> Result<()> {
 
     let wrong = format!("sha256:{}", "0".repeat(64));
     let text = refused(&["--token", token, "--ca-cert-hash", &wrong])?;
-    assert!(text.contains("which is not the one given with --ca-cert-hash") && text.contains(hash), "{text}");
+    assert!(text.contains("which does not match --ca-cert-hash") && text.contains(hash), "{text}");
     let text = refused(&["--token", token])?;
-    assert!(text.contains("the cluster's authority is not known here"), "{text}");
+    assert!(text.contains("unknown cluster CA"), "{text}");
     let text = refused(&["--ca-cert-hash", hash])?;
     assert!(text.contains("give a bootstrap token with --token"), "{text}");
 

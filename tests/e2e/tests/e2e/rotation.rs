@@ -148,7 +148,7 @@ fn all_keys_are_rotated_without_a_failed_request_and_despite_interruptions() -> 
     assert!(old.with_certificate(fleet, &file(&nodes[0])).is_err());
     let old_join: Vec<&str> = old_join.iter().map(String::as_str).collect();
     let refused = fleet.join_unknown_node(&dir.path().join("stranger"), &old_join)?;
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("not the one given with --ca-cert-hash"));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("does not match --ca-cert-hash"));
     assert!(output.contains(fleet.join_command(&[])?.last().unwrap()), "{output}");
 
     // The offline node returns with its old settings and no token, after a restart of all servers.

@@ -17,7 +17,7 @@ use crate::context::SharedContext;
 use crate::pod::PodKey;
 use crate::{kubelet_dir, quantity};
 
-/// Older plugins name CDI devices in annotations that start like this.
+/// The annotation prefix with which older plugins name CDI devices.
 const CDI_ANNOTATION: &str = "cdi.k8s.io/";
 
 type Ids = BTreeSet<String>;
@@ -36,11 +36,11 @@ struct Limit<'a> {
     container: &'a str,
     resource: &'a str,
     count: usize,
-    /// The container ends before the next one starts, which can then have the same devices.
+    /// The container exits before the next one starts, which can reuse its devices.
     is_brief: bool,
 }
 
-/// In the order in which the containers start.
+/// The limits, in container start order.
 fn limits(pod: &Pod) -> Vec<Limit<'_>> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let is_brief = |init: &Container| init.restart_policy.as_deref() != Some("Always");
@@ -108,7 +108,7 @@ pub(in super::super) async fn allocate(context: &SharedContext, pod: &Pod, key: 
     let mut reusable: BTreeMap<&str, Ids> = BTreeMap::new();
     for limit in limits(pod) {
         let _alone = plugins.locks.lock(limit.resource).await;
-        // After a restart of the machine, devices work only when their plugin is back.
+        // After a reboot, devices work only once their plugin is back.
         let Some((plugin, mut free)) = plugins.offer(limit.resource).transpose()? else { continue };
         let reusable = reusable.entry(limit.resource).or_default();
         let is_own = |held: &Assignment| held.container == limit.container && held.resource == limit.resource;
@@ -152,11 +152,11 @@ async fn assign(mut plugin: Plugin, limit: &Limit<'_>, reusable: &Ids, free: &Id
     let request = AllocateRequest { container_requests: vec![DeviceIds { ids: ids.iter().cloned().collect() }] };
     let answer = skep_csi::answer(plugin.client.allocate(request).await);
     let answer = answer.map_err(|error| format!("Allocate of {resource}: {error}"))?.container_responses.pop();
-    let answer = answer.ok_or_else(|| format!("Allocate of {resource} has no answer for the container"))?;
+    let answer = answer.ok_or_else(|| format!("Allocate of {resource} returned no container response"))?;
     Ok(Assignment { container: limit.container.to_owned(), resource: resource.to_owned(), ids, answer })
 }
 
-/// First what the pod already has, then what the plugin prefers, as far as it is free.
+/// Picks the devices that the pod already has, then the free ones that the plugin prefers.
 fn choose(count: usize, reusable: &Ids, preferred: &[String], free: &Ids) -> Ids {
     let mut seen = BTreeSet::new();
     let in_order = reusable.iter().chain(preferred.iter().filter(|id| free.contains(*id))).chain(free);

@@ -22,7 +22,7 @@ const VERSION: &str = "v1beta1";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_RETRY: Duration = Duration::from_millis(100);
 
-/// Takes registrations until `stop`.
+/// Serves registrations until `stop`.
 pub(crate) async fn serve(context: SharedContext, stop: CancellationToken) {
     let dir = context.options.root_dir.join("device-plugins");
     let serving = async {
@@ -31,7 +31,7 @@ pub(crate) async fn serve(context: SharedContext, stop: CancellationToken) {
         anyhow::Ok(Server::builder().serve_with_incoming(service, incoming).await?)
     };
     if let Some(Err(error)) = stop.run_until_cancelled(serving).await {
-        tracing::error!(error = crate::chain(error), dir = %dir.display(), "device plugins cannot register themselves");
+        tracing::error!(error = crate::chain(error), dir = %dir.display(), "failed to serve device plugin registration");
     }
     stop.cancelled().await;
 }
@@ -62,13 +62,13 @@ impl Registration for Registrar {
         let socket = self.context.sockets.path(&self.dir.join(endpoint.trim_start_matches('/')));
         let registered = register(&self.context, &resource_name, &socket, &[version]).await;
         registered.map(|()| Response::new(Empty {})).map_err(|why| {
-            tracing::warn!(resource = resource_name, error = why, "device plugin not registered");
+            tracing::warn!(resource = resource_name, error = why, "failed to register device plugin");
             Status::invalid_argument(why)
         })
     }
 }
 
-/// Connects to a plugin, and follows its devices. It replaces an earlier plugin of the resource.
+/// Connects to a plugin and watches its devices. Replaces an earlier plugin for the resource.
 pub(crate) async fn register(
     context: &SharedContext,
     name: &str,
@@ -98,7 +98,7 @@ pub(crate) async fn register(
     Ok(())
 }
 
-/// The plugin counts from its first list on, so that no pod is refused for want of that list.
+/// The plugin counts only after its first device list, so that no pod is rejected before that.
 async fn follow(context: SharedContext, name: String, plugin: Plugin) {
     let plugins = &context.devices.plugins;
     let mut is_current = false;
@@ -125,7 +125,7 @@ async fn follow(context: SharedContext, name: String, plugin: Plugin) {
         Ok::<(), Status>(())
     };
     let error = lists.await.err();
-    tracing::warn!(resource = name, error = error.as_ref().map(Status::message), "device plugin is gone");
+    tracing::warn!(resource = name, error = error.as_ref().map(Status::message), "device plugin disconnected");
     plugins.change(|resources| {
         if let Some(resource) = resources.get_mut(&name).filter(|_| is_current && !plugin.replaced.is_cancelled()) {
             resource.plugin = Err(Instant::now());
@@ -133,8 +133,8 @@ async fn follow(context: SharedContext, name: String, plugin: Plugin) {
     });
 }
 
-/// A name with a domain other than Kubernetes' own. The API would refuse the whole status of the
-/// node for some others.
+/// Whether the name has a non-Kubernetes domain. Some other names would make the API server reject
+/// the whole Node status.
 fn is_extended_resource(name: &str) -> bool {
     let Some((domain, own)) = name.split_once('/') else { return false };
     let is_word = |word: &str, others: &str| {

@@ -9,16 +9,16 @@ use crate::pod::Runtime;
 /// The key of the task that resizes the pod's cgroups. No container can have this name.
 pub(crate) const RESIZE: &str = "/resize";
 
-/// What the pod's cgroups are set to.
+/// The resources applied to the pod's cgroups.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Applied {
-    /// What the newest instance of each container has, with the limits that it inherits.
+    /// The resources of each container's newest instance, including inherited limits.
     pub(crate) containers: ContainerResources,
-    /// What the containers had when the pod's own cgroup was set. `None` if this is not known.
+    /// The containers' resources when the pod's cgroup was last set. `None` if unknown.
     pub(crate) pod: Option<ContainerResources>,
 }
 
-/// How a running container gets other resources.
+/// How a running container is resized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Resize {
     InPlace,
@@ -26,7 +26,7 @@ pub(crate) enum Resize {
 }
 
 impl Applied {
-    /// What an earlier agent reported. The pod's own cgroup is set again.
+    /// Restores the resources from the pod's status. The pod's cgroup is set again.
     pub(crate) fn of_status(pod: &v1::Pod) -> Self {
         let status = pod.status.clone().unwrap_or_default();
         let statuses = status.init_container_statuses.into_iter().chain(status.container_statuses).flatten();
@@ -35,7 +35,7 @@ impl Applied {
         Self { containers: statuses.filter_map(applied).collect(), pod: None }
     }
 
-    /// How a running container gets the resources in its spec. `None` if it has them.
+    /// How to resize a running container to its spec. `None` if it already matches.
     pub(crate) fn resize_of(&self, spec: &PodSpec, container: &v1::Container) -> Option<Resize> {
         let wanted = effective(spec, container);
         let held = self.containers.get(&container.name)?;
@@ -50,14 +50,14 @@ impl Applied {
         }
     }
 
-    /// The running containers that have other resources than in the pod's spec.
+    /// The running containers whose resources differ from the spec.
     pub(crate) fn resizes<'a>(&self, spec: &'a PodSpec, runtime: &Runtime) -> Vec<(&'a v1::Container, Resize)> {
         let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
         let running = containers.filter(|held| runtime.latest(&held.name).is_some_and(super::Container::running));
         running.filter_map(|container| Some((container, self.resize_of(spec, container)?))).collect()
     }
 
-    /// Whether the pod's own cgroup is made for the resources in its spec.
+    /// Whether the pod's cgroup matches the resources in its spec.
     pub(crate) fn fits_pod(&self, spec: &PodSpec) -> bool {
         self.pod.as_ref().is_some_and(|held| *held == resources_of(spec))
     }
@@ -72,7 +72,7 @@ impl Planner<'_> {
             return true;
         }
         let resizes = input.applied.resizes(self.spec, input.runtime);
-        // A container that needs a restart for it is stopped first.
+        // A container whose resize requires a restart is stopped first.
         let restarts = resizes.iter().any(|(_, resize)| *resize == Resize::Restart);
         if restarts || (resizes.is_empty() && input.applied.fits_pod(self.spec)) {
             return false;

@@ -1,4 +1,4 @@
-//! What follows when a container ends: by its rules (KEP-5307), its own policy, or the pod's.
+//! Container restart decisions: by its rules (KEP-5307), its own policy, or the pod's.
 //!
 //! A rule can restart all containers of the pod in place (KEP-5532). That begins a new round. Each
 //! instance knows its round, and those of earlier rounds count as if they had never run.
@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{self, ContainerRestartRule, PodSpec};
 use super::is_sidecar;
 use crate::pod::{Container, Runtime};
 
-/// What follows when a container ends.
+/// The action when a container exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AtExit {
     Nothing,
@@ -34,13 +34,13 @@ pub(crate) fn at_exit(spec: &PodSpec, container: &v1::Container, code: i32) -> A
     if restarts { AtExit::Restart } else { AtExit::Nothing }
 }
 
-/// How often all containers were restarted, including the restart that is due.
+/// The number of restarts of all containers, including one that is due.
 pub(crate) fn round(spec: &PodSpec, runtime: &Runtime) -> u32 {
     let rounds = runtime.containers.iter().map(|held| held.round + u32::from(ends_round(spec, held).is_some()));
     rounds.max().unwrap_or(0)
 }
 
-/// The container, if the end of this instance restarts all.
+/// The container, if the exit of this instance restarts all containers.
 pub(super) fn ends_round<'a>(spec: &'a PodSpec, held: &Container) -> Option<&'a v1::Container> {
     let code = held.exit()?.code;
     let container = spec.init_containers.iter().flatten().chain(&spec.containers).find(|own| own.name == held.name)?;

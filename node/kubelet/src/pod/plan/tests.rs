@@ -144,7 +144,7 @@ fn a_container_restarts_if_its_resize_policy_says_so() {
     let before: PodSpec = serde_json::from_value(with_cpu("1", "RestartContainer")).unwrap();
     world.applied = Applied { containers: resources_of(&before), pod: Some(resources_of(&before)) };
     assert_eq!(world.lines(), ["stop a.0 Resized"]);
-    // It ends without an error, and yet another instance starts: after the pod's own cgroup is set.
+    // The container exits with 0 and still restarts, after the pod's cgroup is set.
     world.runtime.containers.iter_mut().find(|held| held.name == "a").unwrap().state = exited(0);
     world.restarting.insert("a.0".to_owned());
     assert_eq!(world.lines(), ["resize "]);
@@ -176,7 +176,7 @@ fn begins_with_a_sandbox_and_then_starts_everything() {
 }
 
 #[test]
-fn failed_work_rests() {
+fn a_failed_task_waits_before_its_retry() {
     let mut world = world(two());
     world.retry_at.insert(SANDBOX.to_owned(), at(105));
     assert_eq!(world.plan(), Plan { actions: Vec::new(), wake_at: Some(at(105)) });
@@ -255,7 +255,7 @@ fn a_dead_sandbox_is_replaced_once_its_containers_have_ended() {
 }
 
 #[test]
-fn an_end_stops_sidecars_last_and_the_sandbox_after_them() {
+fn termination_stops_sidecars_last_and_then_the_sandbox() {
     let mut world = world(with_inits("Always")).sandbox("s", 0, true).has("side", 0, running()).has("a", 0, running());
     world.stop = true;
     assert_eq!(world.lines(), ["stop a.0 PodEnds"]);
@@ -281,7 +281,7 @@ fn old_instances_are_removed() {
 }
 
 #[test]
-fn what_the_runtime_forgot_counts_on() {
+fn restart_counts_survive_removal_from_the_runtime() {
     let mut world = world(two()).sandbox("s", 0, true);
     world.pod.status = serde_json::from_value(json!({"containerStatuses": [
         {"name": "a", "image": "", "imageID": "", "ready": true, "restartCount": 7, "containerID": "containerd://x"}
@@ -291,7 +291,7 @@ fn what_the_runtime_forgot_counts_on() {
 }
 
 #[test]
-fn what_is_added_runs_once_and_beside_all_else() {
+fn ephemeral_containers_run_once_and_independently() {
     let spec = |added: serde_json::Value| {
         let mut spec = with_inits("Always");
         spec["ephemeralContainers"] = added;

@@ -208,7 +208,7 @@ fn phases_at_the_end() {
 }
 
 #[test]
-fn an_eviction_is_told_to_controllers_once() {
+fn an_eviction_sets_disruption_target_once() {
     let mut evicted = world(json!({"containers": [{"name": "a"}]})).sandbox(false).has("a", 0, exited(137));
     (evicted.stop, evicted.is_evicted) = (true, true);
     evicted.failed = Some(("Evicted".to_owned(), "low".to_owned()));
@@ -248,7 +248,7 @@ fn gates_hold_back_readiness() {
 }
 
 #[test]
-fn what_the_runtime_lost_is_kept_from_the_api() {
+fn status_of_lost_containers_is_kept_from_the_api() {
     let mut world = world(one()).sandbox(false);
     world.stop = true;
     world.pod.status = serde_json::from_value(json!({"phase": "Running", "containerStatuses": [{
@@ -263,7 +263,7 @@ fn what_the_runtime_lost_is_kept_from_the_api() {
 }
 
 #[test]
-fn a_resize_is_told_until_it_is_complete() {
+fn a_resize_is_reported_until_it_is_complete() {
     let of = |cpu: &str| json!({"requests": {"cpu": cpu}});
     let mut world = world(json!({"containers": [{"name": "a", "resources": of("2")}]})).sandbox(true);
     world = world.has("a", 0, State::Running { started: at(1) });

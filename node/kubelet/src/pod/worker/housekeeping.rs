@@ -1,5 +1,4 @@
-//! The worker's other duties: the display of pull failures, deadlines, updates of volumes, and
-//! events for back-offs.
+//! The worker's other duties: pull failure status, deadlines, volume updates and back-off events.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -94,11 +93,11 @@ impl Worker {
         }
     }
 
-    /// Rejects a new pod that the node has no room for, that wants a host port of another one, or
-    /// sysctls that are not safe, as the kubelet does.
+    /// Rejects a new pod that does not fit, has a host port conflict, or sets forbidden sysctls, as
+    /// upstream does.
     pub(super) fn admit(&mut self, runtime: &Runtime) {
         if self.gone {
-            // A pod that was deleted by force is no longer in the way of the next one.
+            // A force-deleted pod must not block its replacement.
             self.context.host_ports.release(&self.key.uid);
             self.context.devices.plugins.dismiss(&self.key.uid);
         }

@@ -1,5 +1,4 @@
-//! The pod's requests and limits: what it wants, what the node has given to it, and what its
-//! containers run with.
+//! The pod's requests and limits: desired, allocated and applied.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +19,7 @@ pub(super) struct Resources {
     pub(super) allocation: Allocation,
     /// Shared with the task that resizes the pod.
     applied: Arc<Mutex<Applied>>,
-    /// Ids of containers that were stopped to get other resources.
+    /// Ids of containers that were stopped for a resize.
     pub(super) restarting: BTreeSet<String>,
     /// The pod's generation of the resize in progress.
     pub(super) resizing: Option<i64>,
@@ -52,14 +51,14 @@ impl Worker {
         self.pod = Arc::new(pod);
     }
 
-    /// Asks the node for the resources that the pod wants, and follows a resize. Returns what the
-    /// pod's cgroups are set to.
+    /// Allocates the desired resources, and tracks a resize. Returns the resources applied to the
+    /// pod's cgroups.
     pub(super) fn allocate(&mut self, runtime: &Runtime) -> Applied {
         self.resources
             .restarting
             .retain(|id| runtime.containers.iter().any(|held| held.id == *id && is_latest(runtime, held)));
         if self.gone {
-            // A pod that was deleted by force is no longer in the way of the next one.
+            // A force-deleted pod must not block its replacement.
             self.context.allocations.remove(&self.key.uid);
         }
         if self.gone || self.ignores_spec || self.released || terminal(&self.pod) {

@@ -1,4 +1,4 @@
-//! Contains a panic to the worker of one pod.
+//! Confines a panic to the worker of one pod.
 
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
@@ -67,7 +67,7 @@ fn is_deleted(desired: &Desired) -> bool {
     matches!(desired, Desired::Gone(_)) || desired.pod().metadata.deletion_timestamp.is_some()
 }
 
-/// What is needed to stop and remove a pod. Its containers and volumes are found on the node.
+/// The fields needed to stop and remove a pod. Its containers and volumes are found on the node.
 pub(super) fn without_spec(pod: &Pod) -> Pod {
     let spec = PodSpec { termination_grace_period_seconds: Some(grace_s(pod)), ..PodSpec::default() };
     Pod { metadata: pod.metadata.clone(), spec: Some(spec), status: None }

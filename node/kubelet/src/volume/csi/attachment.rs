@@ -25,7 +25,7 @@ fn name(volume: &Volume, node: &str) -> String {
 
 /// Tells the API which volumes are in use. The others may be detached.
 pub(super) async fn report(context: &SharedContext) -> Result<(), String> {
-    // Two reports could overtake each other.
+    // Concurrent reports could be reordered.
     let _alone = context.drivers.lock("volumesInUse").await;
     let volumes = Some(volumes_in_use(&context.options.root_dir)).filter(|volumes| !volumes.is_empty());
     let patch = Patch::Merge(json!({"status": {"volumesInUse": volumes}}));
@@ -34,7 +34,7 @@ pub(super) async fn report(context: &SharedContext) -> Result<(), String> {
     written.map(drop).map_err(|error| format!("cannot report the volumes in use: {error}"))
 }
 
-/// Waits until the volume is attached. Returns what the driver said about it.
+/// Waits until the volume is attached. Returns the attachment metadata.
 pub(super) async fn wait(context: &SharedContext, volume: &Volume) -> Result<HashMap<String, String>, String> {
     let name = name(volume, &context.options.node_name);
     let api = Api::<VolumeAttachment>::all(context.client.clone());

@@ -1,6 +1,6 @@
-//! Volumes that have grown (KEP-284). The driver's external-resizer has already given the
-//! PersistentVolume its new capacity. The node lets the file system follow, and then writes the
-//! capacity to the claim. If that cannot succeed, the claim says so, and the user can ask for less
+//! Volume expansion (KEP-284). The driver's external-resizer has already updated the
+//! PersistentVolume's capacity. The node expands the file system, and then writes the capacity to
+//! the claim. If that cannot succeed, the claim reports it, and the user can request less
 //! (KEP-1790).
 
 use jiff::Timestamp;
@@ -18,24 +18,24 @@ use crate::volume::claim::Source;
 use crate::volume::plugin::MountRequest;
 
 const STORAGE: &str = "storage";
-/// The conditions of a claim that end with its expansion.
+/// The claim conditions that are removed after an expansion.
 const CONDITIONS: [&str; 4] = ["Resizing", "FileSystemResizePending", "ControllerResizeError", FAILED];
 const FAILED: &str = "NodeResizeError";
 const IN_PROGRESS: &str = "NodeResizeInProgress";
 const INFEASIBLE: &str = "NodeResizeInfeasible";
 
-/// Why a file system did not follow.
+/// A failed file system expansion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Failure {
     message: String,
     /// The driver has given up this attempt.
     is_final: bool,
-    /// It would fail again.
+    /// A retry would fail again.
     is_infeasible: bool,
 }
 
-/// Lets the file system of a mounted volume follow, if the claim has less than its volume. The pod
-/// can run meanwhile, so an error is only reported.
+/// Expands the file system of a mounted volume if the claim's capacity is below the volume's. The
+/// pod can run meanwhile, so an error is only reported.
 pub(super) async fn ensure(
     request: &MountRequest<'_>,
     volume: &Volume,
@@ -77,8 +77,8 @@ async fn write(
     let api = Api::<PersistentVolumeClaim>::namespaced(request.context.client.clone(), namespace);
     let name = old.metadata.name.as_deref().unwrap_or_default();
     api.replace_status(name, &PostParams::default(), &new).await.unwrap_or_else(|error| {
-        // It is repeated with the next update of the pod's volumes.
-        tracing::warn!(%error, namespace, claim = name, "the status of a claim was not written");
+        // The next update of the pod's volumes retries.
+        tracing::warn!(%error, namespace, claim = name, "failed to update claim status");
         old.clone()
     })
 }
@@ -143,7 +143,7 @@ fn with_result(
             status.allocated_resource_statuses.get_or_insert_default().remove(STORAGE);
         }
         Err(Failure { message, is_final, is_infeasible }) => {
-            // The user has asked for another size since it failed.
+            // The user has requested another size since the failure.
             let is_taken_back = is_final && wants_other && conditions.iter().any(|held| held.type_ == FAILED);
             if is_infeasible || is_taken_back {
                 let statuses = status.allocated_resource_statuses.get_or_insert_default();

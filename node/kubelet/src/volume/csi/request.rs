@@ -1,4 +1,4 @@
-//! What a driver has to know of a volume.
+//! The volume parameters that are sent to a driver.
 
 use std::collections::HashMap;
 
@@ -26,12 +26,12 @@ pub(super) struct Volume {
     pub(super) is_ephemeral: bool,
     /// The volume is attached to the node before it is mounted.
     pub(super) is_attached: bool,
-    /// The volume's files are given to the pod's `fsGroup`.
+    /// The pod's `fsGroup` is applied to the volume's files.
     pub(super) takes_group: bool,
     pub(super) stage_secret: Option<SecretReference>,
     pub(super) publish_secret: Option<SecretReference>,
     pub(super) expand_secret: Option<SecretReference>,
-    /// The volume is published again from time to time.
+    /// The volume is republished periodically.
     pub(super) republishes: bool,
     wants_pod: bool,
     token_requests: Vec<TokenRequest>,
@@ -139,7 +139,7 @@ impl Volume {
         Ok(context)
     }
 
-    /// What the driver needs to mount the volume for the pod.
+    /// The secrets for `NodePublishVolume`.
     pub(super) async fn publish_secrets(&self, request: &MountRequest<'_>) -> Result<HashMap<String, String>, String> {
         let mut secrets = secret(request.context, self.publish_secret.as_ref()).await?;
         if self.has_secret_tokens {

@@ -1,5 +1,5 @@
-//! Volumes that a driver mounts once for the whole node. They have a record too, since the last pod
-//! that uses one does not wait until the driver has unmounted it.
+//! Staged volumes, which a driver mounts once per node. They have a record too, since the last pod
+//! that uses one does not wait until it is unstaged.
 
 use std::collections::HashMap;
 use std::fs;
@@ -19,7 +19,7 @@ use crate::volume::plugin::MountRequest;
 const DIR: &str = "plugins/kubernetes.io/csi";
 const RETRY: Duration = Duration::from_secs(30);
 
-/// Where a volume is mounted for the whole node. The record is beside it.
+/// A volume's staging path. The record is beside it.
 pub(super) fn path(root_dir: &Path, record: &Record) -> PathBuf {
     let digest: String = Sha256::digest(&record.volume_handle).iter().map(|byte| format!("{byte:02x}")).collect();
     root_dir.join(DIR).join(&record.driver).join(digest).join("globalmount")
@@ -32,7 +32,7 @@ pub(super) fn records(root_dir: &Path) -> impl Iterator<Item = (PathBuf, Record)
     volumes.filter_map(|volume| Some((volume.path(), Record::read(&volume.path())?)))
 }
 
-/// Mounts a volume for the whole node, if it is not yet.
+/// Stages a volume, unless it is already staged.
 pub(super) async fn stage(
     request: &MountRequest<'_>,
     volume: &Volume,
@@ -42,7 +42,7 @@ pub(super) async fn stage(
 ) -> Result<(), String> {
     let root_dir = &request.context.options.root_dir;
     let made = staging.parent().map_or(Ok(()), |dir| record.write(dir)).and_then(|()| fs::create_dir_all(staging));
-    made.map_err(|error| format!("cannot make {}: {error}", staging.display()))?;
+    made.map_err(|error| format!("cannot create {}: {error}", staging.display()))?;
     let stage = v1::NodeStageVolumeRequest {
         volume_id: volume.handle.clone(),
         publish_context: publish_context.clone(),
@@ -74,7 +74,7 @@ fn forget(staging: &Path) {
     }
 }
 
-/// Unmounts a volume that no pod uses any more. It may then be detached.
+/// Unstages a volume that no pod uses any more. It may then be detached.
 pub(super) async fn release(context: &SharedContext, record: &Record) -> Result<(), String> {
     let root_dir = &context.options.root_dir;
     let staging = path(root_dir, record);
@@ -100,12 +100,12 @@ pub(super) async fn release(context: &SharedContext, record: &Record) -> Result<
     Ok(())
 }
 
-/// Tries again to unmount volumes that no pod uses, until `stop`.
+/// Retries unstaging unused volumes, until `stop`.
 pub(crate) async fn run(context: SharedContext, stop: CancellationToken) {
     while stop.run_until_cancelled(tokio::time::sleep(RETRY)).await.is_some() {
         for (_, record) in records(&context.options.root_dir) {
             if let Err(error) = release(&context, &record).await {
-                tracing::debug!(error, volume = record.volume_handle, "the volume is still mounted for the node");
+                tracing::debug!(error, volume = record.volume_handle, "failed to unstage volume");
             }
         }
     }
