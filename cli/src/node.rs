@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
-use skep_join::{AuthorityHash, Identity, Trust};
+use skep_join::{CaHash, Identity, Trust};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -57,7 +57,7 @@ pub(crate) struct Args {
     token: Option<String>,
     /// The hash of the cluster authority's public key, sha256:HEX. May be repeated.
     #[arg(long = "ca-cert-hash", value_name = "HASH", conflicts_with = "ca_file")]
-    ca_cert_hashes: Vec<AuthorityHash>,
+    ca_cert_hashes: Vec<CaHash>,
     /// The certificate of the cluster's authority.
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use skep_join::{AuthorityHash, Trust};
+use skep_join::{CaHash, Trust};
 use skep_server::{ClusterTrust, ControlPlane, Without};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -88,7 +88,7 @@ pub(crate) struct Args {
     token: Option<String>,
     /// The hash of the cluster authority's public key, sha256:HEX. May be repeated.
     #[arg(long = "ca-cert-hash", value_name = "HASH", requires = "join")]
-    ca_cert_hashes: Vec<AuthorityHash>,
+    ca_cert_hashes: Vec<CaHash>,
     /// The port for other members of the store, on the address of --advertise. 0 means that there
     /// are none.
     #[arg(long, default_value_t = 2380)]

@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use skep_join::{AuthorityHash, Identity, Trust};
+use skep_join::{CaHash, Identity, Trust};
 use skep_server::{Token, TokenUse};
 
 use super::daemon::{Daemon, has_systemd};
@@ -66,7 +66,7 @@ pub(crate) struct Args {
     token: Option<String>,
     /// The hash of the cluster authority's public key, sha256:HEX. May be repeated.
     #[arg(long = "ca-cert-hash", global = true, value_name = "HASH")]
-    ca_cert_hashes: Vec<AuthorityHash>,
+    ca_cert_hashes: Vec<CaHash>,
     #[command(flatten)]
     patience: Patience,
     #[command(flatten)]

@@ -83,10 +83,10 @@ impl Options {
 #[derive(Debug, thiserror::Error)]
 pub enum ContainerdError {
     /// A binary is not installed.
-    #[error("{program} is not installed: apt-get install containerd runc")]
+    #[error("{binary} is not installed: apt-get install containerd runc")]
     Missing {
         /// The binary's name.
-        program: &'static str,
+        binary: &'static str,
     },
     /// The state directory's path is too long.
     #[error("{path:?} is too long for a unix socket: choose a shorter state directory")]

@@ -110,10 +110,10 @@ fn call(unit: &str, arguments: &[&str]) -> Result<(), CgroupError> {
     run(unit, "busctl", &[&MANAGER, arguments].concat())
 }
 
-fn run(unit: &str, program: &str, arguments: &[&str]) -> Result<(), CgroupError> {
+fn run(unit: &str, binary: &str, arguments: &[&str]) -> Result<(), CgroupError> {
     let failed = |reason: String| CgroupError::Systemd { unit: unit.to_owned(), reason };
-    let output = Command::new(program).args(arguments).output();
-    let output = output.map_err(|error| failed(format!("{program}: {error}")))?;
+    let output = Command::new(binary).args(arguments).output();
+    let output = output.map_err(|error| failed(format!("{binary}: {error}")))?;
     if output.status.success() {
         Ok(())
     } else {

@@ -24,7 +24,7 @@ use crate::outbox::{Outbox, send};
 use crate::resolver::Resolver;
 
 /// The longest query over UDP.
-const QUESTION_LEN_MAX: usize = 4_096;
+const QUERY_LEN_MAX: usize = 4_096;
 /// The number of queries answered on one interface before yielding to others.
 const TURN_LEN_MAX: usize = 32;
 /// The number of queries per interface that may wait for upstream servers. More fail at once.
@@ -100,7 +100,7 @@ fn bind_tcp(link: &str, address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 async fn serve_udp(socket: &Arc<UdpSocket>, client: &Arc<Client>) {
-    let mut buffer = vec![0; QUESTION_LEN_MAX];
+    let mut buffer = vec![0; QUERY_LEN_MAX];
     let (mut outbox, mut waiting) = (Outbox::default(), JoinSet::new());
     // Whether several queries were queued last time. If not, the answer is not batched.
     let mut is_busy = false;

@@ -15,9 +15,9 @@ use hickory_resolver::{Resolver, TokioResolver};
 use crate::message::Reply;
 
 /// The timeout for all attempts together. Clients wait for 5 s.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout while the servers are unresponsive.
-const PATIENCE_BROKEN: Duration = Duration::from_millis(300);
+const TIMEOUT_BROKEN: Duration = Duration::from_millis(300);
 /// The number of cached answers. A usual one takes about 500 bytes.
 const CACHE_LEN_MAX: u64 = 10_000;
 /// The maximum cache TTL, for positive and for negative answers.
@@ -76,7 +76,7 @@ impl Upstreams {
 impl Group {
     fn new(servers: &[SocketAddr]) -> Self {
         let mut options = ResolverOpts::default();
-        options.timeout = PATIENCE;
+        options.timeout = TIMEOUT;
         options.attempts = 0;
         options.cache_size = CACHE_LEN_MAX;
         options.positive_max_ttl = Some(TTL_MAX);
@@ -97,7 +97,7 @@ impl Group {
     async fn lookup(&self, name: &Name, kind: RecordType) -> Reply {
         // Without servers, no other names exist. An error would make clients try for seconds.
         let Some(resolver) = self.resolver.clone() else { return Reply::empty(ResponseCode::NXDomain) };
-        let patience = if self.is_broken.load(Ordering::Relaxed) { PATIENCE_BROKEN } else { PATIENCE };
+        let timeout = if self.is_broken.load(Ordering::Relaxed) { TIMEOUT_BROKEN } else { TIMEOUT };
         let (name, is_broken) = (name.clone(), Arc::clone(&self.is_broken));
         // A task of its own: a late answer still shows that the servers work, and gets into the
         // cache.
@@ -107,7 +107,7 @@ impl Group {
             is_broken.store(silent, Ordering::Relaxed);
             found
         });
-        match tokio::time::timeout(patience, asked).await {
+        match tokio::time::timeout(timeout, asked).await {
             Ok(Ok(Ok(found))) => Reply { answers: found.answers().to_vec(), ..Reply::default() },
             Ok(Ok(Err(NetError::Dns(DnsError::NoRecordsFound(NoRecords { response_code, soa, .. }))))) => {
                 let authorities = soa.into_iter().map(|soa| soa.into_record_of_rdata()).collect();

@@ -30,14 +30,14 @@ const FORMER_FILE: &str = "ca-former.crt";
 
 /// The SHA-256 hash of a CA's public key (SubjectPublicKeyInfo, DER), as `kubeadm` pins it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct AuthorityHash([u8; 32]);
+pub struct CaHash([u8; 32]);
 
 /// The text is not a valid CA hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected sha256: and 64 hexadecimal digits")]
-pub struct AuthorityHashError;
+pub struct CaHashError;
 
-impl AuthorityHash {
+impl CaHash {
     /// Splits a PEM bundle into certificates, each with the hash of its public key.
     fn of_each(pem: &str) -> Result<Vec<(Self, String)>, Error> {
         let bad = |why: &dyn fmt::Display| Error::malformed("the CA certificate", why);
@@ -52,28 +52,28 @@ impl AuthorityHash {
     }
 }
 
-impl FromStr for AuthorityHash {
-    type Err = AuthorityHashError;
+impl FromStr for CaHash {
+    type Err = CaHashError;
 
-    fn from_str(text: &str) -> Result<Self, AuthorityHashError> {
-        let digits = text.strip_prefix("sha256:").filter(|digits| digits.len() == 64).ok_or(AuthorityHashError)?;
+    fn from_str(text: &str) -> Result<Self, CaHashError> {
+        let digits = text.strip_prefix("sha256:").filter(|digits| digits.len() == 64).ok_or(CaHashError)?;
         let mut hash = [0; 32];
         for (byte, pair) in hash.iter_mut().zip(digits.as_bytes().chunks(2)) {
-            let pair = std::str::from_utf8(pair).map_err(|_| AuthorityHashError)?;
-            *byte = u8::from_str_radix(pair, 16).map_err(|_| AuthorityHashError)?;
+            let pair = std::str::from_utf8(pair).map_err(|_| CaHashError)?;
+            *byte = u8::from_str_radix(pair, 16).map_err(|_| CaHashError)?;
         }
         Ok(Self(hash))
     }
 }
 
-impl fmt::Display for AuthorityHash {
+impl fmt::Display for CaHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("sha256:")?;
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 
-impl fmt::Debug for AuthorityHash {
+impl fmt::Debug for CaHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
@@ -89,7 +89,7 @@ pub(crate) async fn find(options: &Options) -> Result<String, Error> {
         None => known,
         Some(Trust::File(file)) => {
             let given = read(file)?;
-            let hashes: Vec<_> = AuthorityHash::of_each(&given)?.into_iter().map(|(hash, _)| hash).collect();
+            let hashes: Vec<_> = CaHash::of_each(&given)?.into_iter().map(|(hash, _)| hash).collect();
             if known.is_empty() || pinned(&former, &hashes)?.is_empty() { given } else { known }
         }
         Some(Trust::Pinned(hashes)) if !known.is_empty() && !pinned(&(former + &known), hashes)?.is_empty() => known,
@@ -99,9 +99,9 @@ pub(crate) async fn find(options: &Options) -> Result<String, Error> {
             let found = if is_joining { join::retried(options, fetch).await? } else { known };
             let trusted = pinned(&found, hashes)?;
             if trusted.is_empty() {
-                let found = AuthorityHash::of_each(&found)?.first().map(|(hash, _)| hash.to_string());
+                let found = CaHash::of_each(&found)?.first().map(|(hash, _)| hash.to_string());
                 let server = options.servers.join(" or ");
-                return Err(Error::WrongAuthority { server, found: found.unwrap_or_default() });
+                return Err(Error::WrongCa { server, found: found.unwrap_or_default() });
             }
             trusted
         }
@@ -112,15 +112,15 @@ pub(crate) async fn find(options: &Options) -> Result<String, Error> {
 }
 
 /// The certificates that match one of the hashes. The rest of the bundle is not trusted.
-fn pinned(pem: &str, hashes: &[AuthorityHash]) -> Result<String, Error> {
-    Ok(AuthorityHash::of_each(pem)?.into_iter().filter(|(hash, _)| hashes.contains(hash)).map(|(_, pem)| pem).collect())
+fn pinned(pem: &str, hashes: &[CaHash]) -> Result<String, Error> {
+    Ok(CaHash::of_each(pem)?.into_iter().filter(|(hash, _)| hashes.contains(hash)).map(|(_, pem)| pem).collect())
 }
 
 /// Replaces the CAs on disk with those that an authenticated server announced.
 pub(crate) fn replace(dir: &Path, bundle_pem: &str) -> Result<(), Error> {
     let (path, former_path) = (dir.join(FILE), dir.join(FORMER_FILE));
-    let mut former = AuthorityHash::of_each(&read_if_present(&former_path)?)?;
-    let known = AuthorityHash::of_each(&read_if_present(&path)?)?;
+    let mut former = CaHash::of_each(&read_if_present(&former_path)?)?;
+    let known = CaHash::of_each(&read_if_present(&path)?)?;
     let new: Vec<_> = known.into_iter().filter(|known| !former.contains(known)).collect();
     former.extend(new);
     write_private(&former_path, &former.into_iter().map(|(_, pem)| pem).collect::<String>())?;
@@ -163,16 +163,16 @@ mod tests {
     #[test]
     fn a_hash_round_trips() {
         let text = format!("sha256:{}", "0a".repeat(32));
-        assert_eq!(text.parse::<AuthorityHash>().unwrap().to_string(), text);
+        assert_eq!(text.parse::<CaHash>().unwrap().to_string(), text);
         for bad in ["", "sha256:", "sha256:0a", "md5:0a", &format!("sha256:{}", "xy".repeat(32))] {
-            assert_eq!(bad.parse::<AuthorityHash>(), Err(AuthorityHashError), "{bad}");
+            assert_eq!(bad.parse::<CaHash>(), Err(CaHashError), "{bad}");
         }
     }
 
     #[test]
     fn a_hash_covers_one_certificate() {
         let [other, wanted] = [(); 2].map(|()| rcgen::generate_simple_self_signed([]).unwrap().cert);
-        let hash = AuthorityHash::of_each(&wanted.pem()).unwrap()[0].0;
+        let hash = CaHash::of_each(&wanted.pem()).unwrap()[0].0;
         let blocks = pem::parse_many(pinned(&[other.pem(), wanted.pem()].concat(), &[hash]).unwrap()).unwrap();
         assert_eq!(blocks.iter().map(pem::Pem::contents).collect::<Vec<_>>(), [&wanted.der()[..]]);
     }
@@ -187,13 +187,13 @@ mod tests {
             let (servers, addresses, dir) = (Vec::new(), Vec::new(), dir.path().to_owned());
             find(&Options { servers, node: String::new(), addresses, dir, token: None, trust: Some(trust) }).await
         };
-        let hash = |pem: &str| Trust::Pinned(vec![AuthorityHash::of_each(pem).unwrap()[0].0]);
+        let hash = |pem: &str| Trust::Pinned(vec![CaHash::of_each(pem).unwrap()[0].0]);
         assert_eq!(find(Trust::File(file.clone())).await.unwrap(), old);
         replace(dir.path(), &format!("{old}{new}")).unwrap();
         replace(dir.path(), &new).unwrap();
         for trust in [Trust::File(file), hash(&old), hash(&new)] {
             assert_eq!(find(trust).await.unwrap(), new);
         }
-        assert!(matches!(find(hash(&stranger)).await, Err(Error::WrongAuthority { .. })));
+        assert!(matches!(find(hash(&stranger)).await, Err(Error::WrongCa { .. })));
     }
 }

@@ -20,21 +20,21 @@ pub(crate) async fn unchecked(server: &str) -> Result<Client, Error> {
 }
 
 /// A client that authenticates with a bootstrap token.
-pub(crate) async fn with_token(server: &str, authority_pem: &str, token: &str) -> Result<Client, Error> {
-    client(checked(server, authority_pem), json!({"token": token})).await
+pub(crate) async fn with_token(server: &str, ca_pem: &str, token: &str) -> Result<Client, Error> {
+    client(checked(server, ca_pem), json!({"token": token})).await
 }
 
 /// A client that authenticates with the node's certificate.
-pub(crate) async fn with_certificate(server: &str, authority_pem: &str, pair: &KeyPair) -> Result<Client, Error> {
+pub(crate) async fn with_certificate(server: &str, ca_pem: &str, pair: &KeyPair) -> Result<Client, Error> {
     let user = json!({
         "client-certificate-data": STANDARD.encode(&pair.chain_pem),
         "client-key-data": STANDARD.encode(&pair.key_pem),
     });
-    client(checked(server, authority_pem), user).await
+    client(checked(server, ca_pem), user).await
 }
 
-fn checked(server: &str, authority_pem: &str) -> Value {
-    json!({"server": server, "certificate-authority-data": STANDARD.encode(authority_pem)})
+fn checked(server: &str, ca_pem: &str) -> Value {
+    json!({"server": server, "certificate-authority-data": STANDARD.encode(ca_pem)})
 }
 
 async fn client(cluster: Value, user: Value) -> Result<Client, Error> {

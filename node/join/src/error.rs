@@ -37,7 +37,7 @@ pub enum Error {
         "the CA of {server} has the hash {found}, which does not match --ca-cert-hash: \
          wrong cluster, or a man-in-the-middle attack"
     )]
-    WrongAuthority {
+    WrongCa {
         /// The server's address.
         server: String,
         /// The hash of the server's CA.

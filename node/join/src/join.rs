@@ -47,25 +47,25 @@ impl Identity {
     /// The server is unreachable or has another CA, the token is rejected, or the request is
     /// denied. Each error says what to do.
     pub async fn join(options: Options) -> Result<Self, Error> {
-        let authority_pem = authority::find(&options).await?;
+        let ca_pem = authority::find(&options).await?;
         let path = client_path(&options);
         let held = KeyPair::load(&path)?;
         let usable = match &held {
             Some(pair) if pair.lifetime()?.is_over(Timestamp::now()) => false,
-            Some(pair) => options.token.is_none() || !is_refused(&options, &authority_pem, pair).await,
+            Some(pair) => options.token.is_none() || !is_refused(&options, &ca_pem, pair).await,
             None => false,
         };
         let pair = match held {
             Some(pair) if usable => pair,
             _ => {
-                let pair = retried(&options, |server| bootstrap(&options, server, &authority_pem)).await?;
+                let pair = retried(&options, |server| bootstrap(&options, server, &ca_pem)).await?;
                 pair.save(&path)?;
                 pair
             }
         };
-        let client = ClusterClient::new(&options, &authority_pem, pair).await?;
+        let client = ClusterClient::new(&options, &ca_pem, pair).await?;
         let serving = Arc::new(ServingCertificate::default());
-        let cas = watch::Sender::new(authority::client_cas(&authority_pem)?);
+        let cas = watch::Sender::new(authority::client_cas(&ca_pem)?);
         let [announced, followed] = [(); 2].map(|()| watch::Sender::default());
         Ok(Self { options, client, serving, cas, announced, followed })
     }
@@ -91,11 +91,11 @@ impl Identity {
 /// # Errors
 /// As for [`Identity::join`].
 pub async fn connect(options: &Options) -> Result<Client, Error> {
-    let authority_pem = authority::find(options).await?;
+    let ca_pem = authority::find(options).await?;
     let token = options.token.as_deref().ok_or(Error::NoToken)?;
-    let authority_pem = authority_pem.as_str();
+    let ca_pem = ca_pem.as_str();
     retried(options, |server| async move {
-        let client = client::with_token(server, authority_pem, token).await?;
+        let client = client::with_token(server, ca_pem, token).await?;
         let version = client.apiserver_version().await;
         version.map_err(|error| Error::api(server, "get the server's version", error))?;
         Ok(client)
@@ -113,9 +113,9 @@ pub(crate) fn serving_path(options: &Options) -> PathBuf {
 
 /// Whether the first server refuses the certificate, as after the deletion of the Node, or a
 /// rotation of the CA that the node has missed.
-async fn is_refused(options: &Options, authority_pem: &str, pair: &KeyPair) -> bool {
+async fn is_refused(options: &Options, ca_pem: &str, pair: &KeyPair) -> bool {
     let ask = async {
-        let client = client::with_certificate(options.servers.first()?, authority_pem, pair).await.ok()?;
+        let client = client::with_certificate(options.servers.first()?, ca_pem, pair).await.ok()?;
         client.apiserver_version().await.err()
     };
     match tokio::time::timeout(CHECK_TIMEOUT, ask).await {
@@ -125,9 +125,9 @@ async fn is_refused(options: &Options, authority_pem: &str, pair: &KeyPair) -> b
     }
 }
 
-async fn bootstrap(options: &Options, server: &str, authority_pem: &str) -> Result<KeyPair, Error> {
+async fn bootstrap(options: &Options, server: &str, ca_pem: &str) -> Result<KeyPair, Error> {
     let token = options.token.as_deref().ok_or(Error::NoToken)?;
-    let client = client::with_token(server, authority_pem, token).await?;
+    let client = client::with_token(server, ca_pem, token).await?;
     match obtain(&client, server, options, Purpose::Client).await {
         Err(Error::Api { source, .. }) if matches!(&*source, kube::Error::Api(status) if status.code == 401) => {
             let id = token.split('.').next().unwrap_or_default().to_owned();

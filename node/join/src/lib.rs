@@ -30,7 +30,7 @@ mod rotate;
 mod servers;
 mod serving;
 
-pub use authority::{AuthorityHash, AuthorityHashError};
+pub use authority::{CaHash, CaHashError};
 pub use error::Error;
 pub use join::{Identity, connect};
 pub use lifetime::Lifetime;

@@ -1,7 +1,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use crate::AuthorityHash;
+use crate::CaHash;
 
 /// The options for joining a cluster.
 #[derive(Clone)]
@@ -26,5 +26,5 @@ pub enum Trust {
     /// The CA's certificate, PEM.
     File(PathBuf),
     /// Accept the CA that the server publishes if its key has one of these hashes.
-    Pinned(Vec<AuthorityHash>),
+    Pinned(Vec<CaHash>),
 }

@@ -50,7 +50,7 @@ struct Shared {
 }
 
 struct State {
-    authority_pem: String,
+    ca_pem: String,
     pair: KeyPair,
     /// The servers, in the order in which they are tried.
     known: Vec<String>,
@@ -66,14 +66,14 @@ struct Connected {
 }
 
 impl ClusterClient {
-    pub(crate) async fn new(options: &Options, authority_pem: &str, pair: KeyPair) -> Result<Self, Error> {
+    pub(crate) async fn new(options: &Options, ca_pem: &str, pair: KeyPair) -> Result<Self, Error> {
         let file = options.dir.join(FILE);
         let kept = fs::read_to_string(&file).unwrap_or_default();
         let known = merged(&options.servers, kept.lines());
         let first = known.first().ok_or(Error::NoServer)?;
-        let client = with_certificate(first, authority_pem, &pair).await?;
+        let client = with_certificate(first, ca_pem, &pair).await?;
         let current = Arc::new(Connected { server: first.clone(), client, left: CancellationToken::new() });
-        let state = RwLock::new(State { authority_pem: authority_pem.to_owned(), pair, known, current });
+        let state = RwLock::new(State { ca_pem: ca_pem.to_owned(), pair, known, current });
         Ok(Self(Arc::new(Shared { file, given: options.servers.clone(), state, reconnecting: Default::default() })))
     }
 
@@ -84,8 +84,8 @@ impl ClusterClient {
     }
 
     /// Replaces the trusted CAs.
-    pub(crate) async fn trust(&self, authority_pem: &str) -> Result<(), Error> {
-        authority_pem.clone_into(&mut self.write().authority_pem);
+    pub(crate) async fn trust(&self, ca_pem: &str) -> Result<(), Error> {
+        ca_pem.clone_into(&mut self.write().ca_pem);
         self.reconnect(None).await
     }
 
@@ -93,16 +93,16 @@ impl ClusterClient {
     /// `moving` if the node is still at the first.
     async fn reconnect(&self, moving: Option<(&str, &str)>) -> Result<(), Error> {
         let _one_at_a_time = self.0.reconnecting.lock().await;
-        let (current, authority_pem, pair) = {
+        let (current, ca_pem, pair) = {
             let state = self.read();
-            (Arc::clone(&state.current), state.authority_pem.clone(), state.pair.clone())
+            (Arc::clone(&state.current), state.ca_pem.clone(), state.pair.clone())
         };
         let (server, left) = match moving {
             None => (current.server.as_str(), current.left.clone()),
             Some((failed, next)) if failed == current.server => (next, CancellationToken::new()),
             Some(_) => return Ok(()),
         };
-        let client = with_certificate(server, &authority_pem, &pair).await?;
+        let client = with_certificate(server, &ca_pem, &pair).await?;
         self.write().current = Arc::new(Connected { server: server.to_owned(), client, left });
         if moving.is_some() {
             tracing::warn!(failed = current.server, server, "API server not responding; failing over");

@@ -31,7 +31,7 @@ use crate::options::{CredentialProviders, Options};
 use crate::pod::{Backoffs, Mirrors, PodWorkers, RUNTIME_NAME, ensure_cgroup};
 use crate::probe::ProbeCounts;
 use crate::userns::IdRanges;
-use crate::volume::Questions;
+use crate::volume::Measurements;
 use crate::watches::Watches;
 use crate::{log, plugins, rotation, server, shutdown, volume};
 
@@ -224,7 +224,7 @@ fn context(
         devices: Devices::open(&options).context("read device allocations")?,
         id_ranges: IdRanges::open(&options.root_dir).context("read user ID allocations")?,
         creating: Locks::default(),
-        questions: Questions::default(),
+        measurements: Measurements::default(),
         allocations: Allocations::new(&allocatable(&options, machine), options.resources.has_static_cpus),
         host_ports: HostPorts::default(),
         pressures: Pressures::default(),

@@ -18,7 +18,7 @@ use crate::locks::Locks;
 use crate::pod::{Backoffs, Mirrors};
 use crate::probe::ProbeCounts;
 use crate::userns::IdRanges;
-use crate::volume::Questions;
+use crate::volume::Measurements;
 
 /// State shared by all kubelet components.
 pub(crate) struct Context {
@@ -43,7 +43,7 @@ pub(crate) struct Context {
     pub(crate) id_ranges: IdRanges,
     /// By pod uid: held while the configuration of a container is built and sent.
     pub(crate) creating: Locks,
-    pub(crate) questions: Questions,
+    pub(crate) measurements: Measurements,
     pub(crate) probe_counts: ProbeCounts,
     pub(crate) pulls: Pulls,
     pub(crate) providers: Providers,

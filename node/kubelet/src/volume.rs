@@ -33,7 +33,7 @@ pub(crate) use csi::{release_volumes, volumes_in_use};
 pub(crate) use mounts::{MountInput, container_devices, container_mounts, message_file};
 pub(crate) use source::{fetch, has_stale_token};
 pub(crate) use usage::{
-    Amounts, Questions, Usage, VolumeUsage, bytes_of_mounted_files, of_file_system, usage, usage_of_files,
+    Amounts, Measurements, Usage, VolumeUsage, bytes_of_mounted_files, of_file_system, usage, usage_of_files,
     usage_of_logs,
 };
 

@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, bail, ensure};
 
 /// The interface that holds the Services' addresses in IPVS mode.
-const IPVS_LINK: &str = "kube-ipvs0";
+const IPVS_INTERFACE: &str = "kube-ipvs0";
 /// Name prefixes of kube-proxy's ipsets. IPv6 names also contain `6-`.
 const SETS: [&str; 8] = [
     "KUBE-LOOP-BACK",
@@ -93,7 +93,7 @@ fn remove_tables() -> Result<Vec<String>> {
 }
 
 fn remove_ipvs() -> Result<Vec<String>> {
-    if nix::net::if_::if_nametoindex(IPVS_LINK).is_err() {
+    if nix::net::if_::if_nametoindex(IPVS_INTERFACE).is_err() {
         return Ok(Vec::new());
     }
     let mut removed = Vec::new();
@@ -103,8 +103,8 @@ fn remove_ipvs() -> Result<Vec<String>> {
         run("ipvsadm", &["--clear"], "")?;
         removed.push("IPVS: all virtual servers".to_owned());
     }
-    run("ip", &["link", "delete", IPVS_LINK], "")?;
-    removed.push(format!("IPVS: interface {IPVS_LINK}"));
+    run("ip", &["link", "delete", IPVS_INTERFACE], "")?;
+    removed.push(format!("IPVS: interface {IPVS_INTERFACE}"));
     Ok(removed)
 }
 
@@ -122,24 +122,24 @@ fn remove_sets() -> Result<Vec<String>> {
     Ok(removed)
 }
 
-fn is_installed(program: &str) -> bool {
-    crate::preflight::is_installed(program)
+fn is_installed(binary: &str) -> bool {
+    crate::preflight::is_installed(binary)
 }
 
 /// Runs a tool and returns its output.
-fn run(program: &str, args: &[&str], input: &str) -> Result<String> {
-    let mut child = Command::new(program)
+fn run(binary: &str, args: &[&str], input: &str) -> Result<String> {
+    let mut child = Command::new(binary)
         .args(args)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .with_context(|| format!("start {program}"))?;
+        .with_context(|| format!("start {binary}"))?;
     let written = child.stdin.take().context("the child's standard input is not a pipe")?.write_all(input.as_bytes());
-    let output = child.wait_with_output().with_context(|| format!("wait for {program}"))?;
+    let output = child.wait_with_output().with_context(|| format!("wait for {binary}"))?;
     if !output.status.success() {
-        bail!("{program} {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr).trim());
+        bail!("{binary} {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr).trim());
     }
-    written.with_context(|| format!("write to {program}"))?;
+    written.with_context(|| format!("write to {binary}"))?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -93,10 +93,10 @@ impl Node {
     async fn start_runtime(&mut self) -> Result<()> {
         let (mut options, install, socket) = (self.containerd_options(), self.install(), self.cri_socket());
         let snapshotter = options.snapshotter.clone();
-        let program = std::env::current_exe().context("find the path of this binary")?;
+        let binary = std::env::current_exe().context("find the path of this binary")?;
         // An upgrade may have replaced the binary since this process started.
-        let program = if program.exists() { program } else { "/proc/self/exe".into() };
-        install.install_plugins(&program).context("install the CNI plugin")?;
+        let binary = if binary.exists() { binary } else { "/proc/self/exe".into() };
+        install.install_plugins(&binary).context("install the CNI plugin")?;
         options.kept_socket = self.network.reserve_dns().await?.map(Arc::new);
         self.cri = Some(match self.options.outside_runtime {
             Some(_) => wait_for_runtime(&socket, self.options.cgroup_driver).await?,

@@ -7,16 +7,16 @@ use skep_cri::Cgroups;
 
 /// The first kernel with tcx and tcx links.
 const KERNEL_MIN: (u32, u32) = (6, 6);
-const PROGRAMS: [&str; 3] = ["containerd", "containerd-shim-runc-v2", "runc"];
-const PROGRAM_DIRS: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+const BINARIES: [&str; 3] = ["containerd", "containerd-shim-runc-v2", "runc"];
+const BINARY_DIRS: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
 /// # Errors
 /// The first missing requirement.
 pub(crate) fn check(has_own_runtime: bool) -> Result<Cgroups> {
     check_kernel_and_user()?;
     let cgroups = Cgroups::detect()?;
-    for program in PROGRAMS.into_iter().filter(|_| has_own_runtime) {
-        ensure!(is_installed(program), "{program} is not installed: apt-get install containerd runc");
+    for binary in BINARIES.into_iter().filter(|_| has_own_runtime) {
+        ensure!(is_installed(binary), "{binary} is not installed: apt-get install containerd runc");
     }
     Ok(cgroups)
 }
@@ -57,10 +57,10 @@ fn check_bpffs() -> Result<()> {
 }
 
 /// Whether a binary is on the PATH or in one of the usual directories.
-pub(crate) fn is_installed(program: &str) -> bool {
+pub(crate) fn is_installed(binary: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let dirs = std::env::split_paths(&path).chain(PROGRAM_DIRS.iter().map(Into::into));
-    dirs.into_iter().any(|dir| dir.join(program).is_file())
+    let dirs = std::env::split_paths(&path).chain(BINARY_DIRS.iter().map(Into::into));
+    dirs.into_iter().any(|dir| dir.join(binary).is_file())
 }
 
 #[cfg(test)]

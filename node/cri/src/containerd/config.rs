@@ -59,7 +59,7 @@ pub(super) fn render(options: &Options, host: Host) -> String {
     put(&mut out, "default_runtime_name", "\"runc\"");
     let mut handlers = options.handlers.clone();
     handlers.entry("runc".to_owned()).or_default();
-    for (name, program) in handlers {
+    for (name, binary) in handlers {
         let handler = format!("{cri}.containerd.runtimes.{name}");
         section(&mut out, &handler);
         put(&mut out, "runtime_type", "\"io.containerd.runc.v2\"");
@@ -70,8 +70,8 @@ pub(super) fn render(options: &Options, host: Host) -> String {
         } else {
             put(&mut out, "Root", &path(&base.join("handlers").join(name)));
         }
-        if !program.as_os_str().is_empty() {
-            put(&mut out, "BinaryName", &path(&program));
+        if !binary.as_os_str().is_empty() {
+            put(&mut out, "BinaryName", &path(&binary));
         }
     }
     out

@@ -36,7 +36,7 @@ const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sb
 pub(super) struct Launch {
     options: Options,
     settings: String,
-    program: PathBuf,
+    binary: PathBuf,
     path: OsString,
     socket: PathBuf,
     dir: PathBuf,
@@ -47,7 +47,7 @@ pub(super) struct Launch {
 impl Launch {
     pub(super) fn prepare(options: Options) -> Result<Self, ContainerdError> {
         let path = search_path();
-        let program = find(&path, "containerd")?;
+        let binary = find(&path, "containerd")?;
         for other in ["containerd-shim-runc-v2", "runc", "ctr"] {
             find(&path, other)?;
         }
@@ -63,7 +63,7 @@ impl Launch {
         mirrors::write(&hosts, &options.mirrors).map_err(|source| file(&hosts, source))?;
         let cgroups = Cgroups::detect()?;
         let settings = config::render(&options, Host::observe());
-        Ok(Launch { settings, program, path, socket, log: dir.join("containerd.log"), dir, cgroups, options })
+        Ok(Launch { settings, binary, path, socket, log: dir.join("containerd.log"), dir, cgroups, options })
     }
 
     pub(super) fn socket(&self) -> &Path {
@@ -96,7 +96,7 @@ impl Launch {
         let log = self.open_log()?;
         let kept = self.options.kept_socket.as_ref().map(|socket| socket.try_clone());
         let stdin = kept.transpose().map_err(ContainerdError::Process)?.map_or_else(Stdio::null, Stdio::from);
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(&self.binary);
         command
             .arg("--config")
             .arg(self.dir.join("config.toml"))
@@ -212,11 +212,11 @@ pub(super) fn search_path() -> OsString {
     path
 }
 
-fn find(path: &OsString, program: &'static str) -> Result<PathBuf, ContainerdError> {
+fn find(path: &OsString, binary: &'static str) -> Result<PathBuf, ContainerdError> {
     std::env::split_paths(path)
-        .map(|dir| dir.join(program))
+        .map(|dir| dir.join(binary))
         .find(|candidate| candidate.is_file())
-        .ok_or(ContainerdError::Missing { program })
+        .ok_or(ContainerdError::Missing { binary })
 }
 
 /// Replaces a file atomically: readers see either the old or the new content.

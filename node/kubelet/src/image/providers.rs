@@ -158,14 +158,14 @@ fn parse(text: &str, dir: &Path) -> anyhow::Result<Vec<Plugin>> {
         ensure!(!plugin.default_cache_duration.is_negative(), "{at}.defaultCacheDuration: must not be negative");
         let is_name = !plugin.name.is_empty() && !plugin.name.contains('/') && !plugin.name.starts_with('.');
         ensure!(is_name, "{at}.name: {:?} is not a valid binary name", plugin.name);
-        let program = dir.join(&plugin.name);
-        ensure!(program.is_file(), "{at}.name: there is no {}", program.display());
+        let binary = dir.join(&plugin.name);
+        ensure!(binary.is_file(), "{at}.name: there is no {}", binary.display());
     }
     Ok(config.providers)
 }
 
-async fn run(program: &Path, plugin: &Plugin, image: &str) -> anyhow::Result<Response> {
-    let mut command = Command::new(program);
+async fn run(binary: &Path, plugin: &Plugin, image: &str) -> anyhow::Result<Response> {
+    let mut command = Command::new(binary);
     command.args(&plugin.args).envs(plugin.env.iter().map(|variable| (&variable.name, &variable.value)));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().context("start the plugin")?;

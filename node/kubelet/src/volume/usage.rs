@@ -52,11 +52,11 @@ pub(crate) struct VolumeUsage {
 /// Measurements by volume record, pending or complete. A file server may hang, so a volume has at
 /// most one pending measurement.
 #[derive(Default)]
-pub(crate) struct Questions(Mutex<HashMap<PathBuf, Answer>>);
+pub(crate) struct Measurements(Mutex<HashMap<PathBuf, Answer>>);
 
 type Answer = Shared<BoxFuture<'static, Option<(Usage, Timestamp)>>>;
 
-impl Questions {
+impl Measurements {
     /// Starts a measurement, unless the cached one is still valid.
     async fn ask(&self, path: PathBuf, question: BoxFuture<'static, Option<Usage>>) -> Option<(Usage, Timestamp)> {
         let now = Timestamp::now();
@@ -81,8 +81,8 @@ pub(crate) async fn usage(context: &SharedContext, pod: &Pod) -> Vec<VolumeUsage
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).map(async |volume| {
         let (plugin, record) = plugin::find(&pod_dir, &volume.name)?;
         let (context, path) = (context.clone(), record.clone());
-        let questions = &context.clone().questions;
-        let (usage, at) = questions.ask(path, async move { plugin.usage(&context, &record).await }.boxed()).await?;
+        let measurements = &context.clone().measurements;
+        let (usage, at) = measurements.ask(path, async move { plugin.usage(&context, &record).await }.boxed()).await?;
         let (name, claim, is_ephemeral) = (volume.name.clone(), claim_name(pod, volume), is_ephemeral(volume));
         Some(VolumeUsage { name, claim, is_ephemeral, usage, at })
     });
@@ -112,7 +112,7 @@ pub(crate) async fn bytes_of_mounted_files(context: &SharedContext, uid: &str) -
 /// The files in a directory of the node.
 pub(crate) async fn usage_of_files(context: &SharedContext, path: PathBuf) -> Option<Usage> {
     let directory = path.clone();
-    let answer = context.questions.ask(path, async move { of_directory(&directory).await }.boxed()).await;
+    let answer = context.measurements.ask(path, async move { of_directory(&directory).await }.boxed()).await;
     answer.map(|(usage, _)| usage)
 }
 
