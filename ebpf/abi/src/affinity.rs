@@ -1,4 +1,4 @@
-//! Session affinity: which backend a client had last.
+//! Session affinity: the last backend of each client.
 
 use crate::{Be16, Ip};
 
@@ -6,8 +6,7 @@ use crate::{Be16, Ip};
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AffinityKey {
-    /// The client. Outside the cluster it is an address, inside it the cookie of a network
-    /// namespace ([`Ip::of_cookie`]).
+    /// The client's IP address or, inside the cluster, its netns cookie ([`Ip::of_cookie`]).
     pub client: Ip,
     /// Id of the service.
     pub service: u32,
@@ -17,7 +16,7 @@ pub struct AffinityKey {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Affinity {
-    /// When the client connected last, nanoseconds of the monotonic clock (`bpf_ktime_get_ns`).
+    /// Time of the last connection, in nanoseconds of the monotonic clock (`bpf_ktime_get_ns`).
     pub used_ns: u64,
     /// The backend's address.
     pub addr: Ip,

@@ -1,5 +1,4 @@
-//! Addresses that one node has at a time: those for which it answers ARP and neighbour discovery,
-//! and those with which pods leave the cluster.
+//! Addresses owned by one node at a time: L2 announcements (ARP, NDP) and egress IPs.
 
 use crate::{Ip, Mac};
 
@@ -7,9 +6,9 @@ use crate::{Ip, Mac};
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AnnouncedKey {
-    /// The address that neighbours ask for.
+    /// The announced address.
     pub addr: Ip,
-    /// Interface index of the link on which they ask.
+    /// Index of the interface on which it is announced.
     pub ifindex: u32,
 }
 
@@ -17,10 +16,10 @@ pub struct AnnouncedKey {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Announced {
-    /// The end of the answers, in nanoseconds since boot. Without a daemon, a node would not learn
-    /// that another one has the address.
+    /// Expiry time, in nanoseconds since boot. Without it, a node whose daemon is down would keep
+    /// answering after the address has moved.
     pub until_ns: u64,
-    /// The link's Ethernet address.
+    /// The interface's MAC address.
     pub mac: Mac,
     /// Zero.
     pub pad: [u8; 2],

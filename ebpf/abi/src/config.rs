@@ -1,35 +1,35 @@
-//! The node's settings for the programs.
+//! Per-node datapath configuration.
 
 use crate::Ip;
 
 /// Flag of [`Config::flags`]: programs write their debug lines to `AYA_LOGS`.
 pub const CONFIG_DEBUG: u32 = 1 << 0;
-/// Flag of [`Config::flags`]: another CNI runs the pods' network. Packets to backends may then
-/// leave by any link that has a route.
+/// Flag of [`Config::flags`]: another CNI manages the pod network. Packets to backends may then
+/// leave through any interface that has a route.
 pub const CONFIG_FOREIGN: u32 = 1 << 1;
 
-/// Flag of [`Config::flags`]: packets of pods that leave the cluster get the node's address (SNAT).
+/// Flag of [`Config::flags`]: pod traffic that leaves the cluster is masqueraded (SNAT).
 pub const CONFIG_MASQUERADE: u32 = 1 << 2;
-/// Flag of [`Config::flags`]: somebody watches flows, so programs report events.
+/// Flag of [`Config::flags`]: a flow watcher is active, so programs emit events.
 pub const CONFIG_WATCHED: u32 = 1 << 3;
-/// Flag of [`Config::flags`]: a watcher follows connections, so programs also report decisions
-/// about packets that go on.
+/// Flag of [`Config::flags`]: a watcher traces connections, so programs also report decisions about
+/// forwarded packets.
 pub const CONFIG_FOLLOWED: u32 = 1 << 4;
 /// Flag of [`Config::flags`]: `EGRESS` may have entries.
 pub const CONFIG_EGRESS: u32 = 1 << 5;
 
-/// Value of `NODE_ADDRS`: an address of the node's own.
+/// Value of `NODE_ADDRS`: one of the node's own addresses.
 pub const NODE_OWN: u32 = 0;
-/// Value of `NODE_ADDRS`: the address of a pod on this node whose network another CNI runs. The
-/// node's stack routes to it.
+/// Value of `NODE_ADDRS`: the address of a local pod managed by another CNI. The host stack routes
+/// to it.
 pub const NODE_POD: u32 = 1;
 
 /// The one row of `CONFIG`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Config {
-    /// Cookie of the node's network namespace. Loopback is an address for node ports in this
-    /// namespace only, not inside pods.
+    /// Cookie of the host network namespace. Node ports are served on loopback only there, not in
+    /// pods.
     pub netns_cookie: u64,
     /// `CONFIG_*` flags.
     pub flags: u32,
@@ -39,13 +39,13 @@ pub struct Config {
     pub node_port_min: u16,
     /// Last node port, host order.
     pub node_port_max: u16,
-    /// First port for flows with the node's address, host order.
+    /// First SNAT port, host order.
     pub nat_port_min: u16,
-    /// Last such port, host order.
+    /// Last SNAT port, host order.
     pub nat_port_max: u16,
-    /// Interface index of the tunnel's device; 0 where there is none.
+    /// Interface index of the tunnel device; 0 if there is none.
     pub overlay: u32,
-    /// The tunnel's network identifier.
+    /// The VXLAN network identifier.
     pub vni: u32,
     /// The node's IPv4 address in its Node object; unspecified if it has none.
     pub node_v4: Ip,
@@ -53,13 +53,13 @@ pub struct Config {
     pub node_v6: Ip,
 }
 
-/// Value of `LINKS`, by interface index: the node's addresses on a link to the outside.
+/// Value of `LINKS`, by interface index: the node's addresses on an external interface.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Link {
-    /// Its IPv4 address; unspecified if it has none.
+    /// The IPv4 address; unspecified if it has none.
     pub v4: Ip,
-    /// Its IPv6 address.
+    /// The IPv6 address.
     pub v6: Ip,
     /// Next hop of its IPv6 default route; unspecified if it has none.
     pub gateway_v6: Ip,

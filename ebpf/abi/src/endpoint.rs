@@ -1,6 +1,6 @@
-//! Endpoints: the pods of this node, which programs reach without the node's stack.
+//! Endpoints: local pods, which programs reach without the host stack.
 
-/// An Ethernet address.
+/// A MAC address.
 pub type Mac = [u8; 6];
 
 /// Flag of [`Endpoint::flags`], set by programs: packets from this endpoint were translated, so
@@ -16,9 +16,9 @@ pub struct Endpoint {
     pub ifindex: u32,
     /// Endpoint id, a key of `NAMES`.
     pub id: u32,
-    /// Address of the host side.
+    /// MAC address of the host side.
     pub host_mac: Mac,
-    /// Address of the pod's side.
+    /// MAC address of the pod side.
     pub pod_mac: Mac,
     /// [`crate::EP_INGRESS`], [`crate::EP_EGRESS`], [`EP_TRANSLATED`].
     pub flags: u32,

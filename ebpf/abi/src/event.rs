@@ -1,4 +1,4 @@
-//! Events of flows, which programs report while somebody watches.
+//! Flow events, which programs emit while a watcher is active.
 
 use crate::{Be16, Ip, Metric};
 
@@ -8,26 +8,25 @@ pub const FLOW_FORWARDED: u8 = 1 << 0;
 pub const FLOW_REFUSED: u8 = 1 << 1;
 /// Verdict of [`FlowEvent::verdict`]: the packet was dropped.
 pub const FLOW_DROPPED: u8 = 1 << 2;
-/// Verdict of [`FlowEvent::verdict`]: something was decided about a call, or about a packet that
-/// opens a connection or accepts it, and it goes on.
+/// Verdict of [`FlowEvent::verdict`]: a trace event for a socket call, or for a packet that opens
+/// or accepts a connection. Processing continues.
 pub const FLOW_DECIDED: u8 = 1 << 3;
 
-/// Reason of [`FlowEvent::reason`]: the service's address does not have this port.
+/// Reason of [`FlowEvent::reason`]: the service IP does not expose this port.
 pub const REASON_UNKNOWN_PORT: u32 = 1_000;
 /// Reason of [`FlowEvent::reason`]: the destination refused the connection.
 pub const REASON_RESET: u32 = 1_001;
 /// Reason of [`FlowEvent::reason`]: the destination's TCP did not answer. The client gave up, or
 /// got an ICMP error.
 pub const REASON_UNANSWERED: u32 = 1_002;
-/// Reason of [`FlowEvent::reason`]: any of several backends may have had the connection, whose flow
-/// was evicted.
+/// Reason of [`FlowEvent::reason`]: the flow was evicted, and its backend cannot be determined.
 pub const REASON_UNKNOWN_BACKEND: u32 = 1_003;
 /// Reason of [`FlowEvent::reason`]: the policies of both ends allow the connection.
 pub const REASON_ALLOWED: u32 = 1_004;
 
 /// Rows of `WATCHES`.
 pub const WATCHES_MAX: usize = 8;
-/// Services that a watch can name.
+/// Maximum number of services in a watch filter.
 pub const WATCHED_SERVICES_MAX: usize = 16;
 
 /// A connection, a refusal or a drop, as it is in `FLOW_EVENTS`.
@@ -59,13 +58,13 @@ pub struct FlowEvent {
     pub proto: u8,
     /// `FLOW_*`
     pub verdict: u8,
-    /// The rows of `WATCHES` that want it, as bits.
+    /// Bitmask of the matching rows of `WATCHES`.
     pub watches: u8,
     /// Zero.
     pub pad: [u8; 3],
 }
 
-/// A row of `WATCHES`: which events a watcher wants.
+/// A row of `WATCHES`: a watcher's event filter.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlowWatch {
@@ -73,9 +72,9 @@ pub struct FlowWatch {
     pub netns: u64,
     /// Addresses of the pod at one end. If both are [`Ip::NONE`], any.
     pub addrs: [Ip; 2],
-    /// Ids of services. If the first one is 0, any, and none too.
+    /// Service ids. If the first is 0, every flow matches, with or without a service.
     pub services: [u32; WATCHED_SERVICES_MAX],
-    /// The verdicts, as bits; 0 if the row is free.
+    /// Bitmask of verdicts; 0 if the row is free.
     pub verdicts: u32,
     /// Port of the destination or of the service; 0 is any.
     pub port: Be16,

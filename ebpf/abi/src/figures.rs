@@ -1,4 +1,4 @@
-//! Figures of services, and hits of policy rules. Programs count them per CPU.
+//! Per-CPU service stats and policy rule hit counters.
 
 /// Buckets of [`ServiceFigures::latency`].
 pub const LATENCY_BUCKETS: usize = 48;
@@ -10,11 +10,11 @@ pub struct ServiceFigures {
     /// TCP connections that were established, UDP sockets that began to send to a backend, and
     /// flows that were translated per packet.
     pub connections: u64,
-    /// Calls and flows that were refused or dropped for want of a backend.
+    /// Calls and flows that were refused or dropped because there was no backend.
     pub refused: u64,
-    /// Segments that clients sent again, the SYN included.
+    /// Segments that clients retransmitted, including the SYN.
     pub retransmits: u64,
-    /// Number of established TCP connections by their latency. [`latency_floor_us`] has the bounds.
+    /// Latency histogram of established TCP connections. See [`latency_floor_us`] for the bounds.
     pub latency: [u32; LATENCY_BUCKETS],
 }
 
@@ -36,8 +36,7 @@ pub const fn latency_floor_us(bucket: usize) -> u32 {
     }
 }
 
-/// Key of `POLICY_HITS`, whose value is a number: how often a look-up in the policy tables found a
-/// row of the rule.
+/// Key of `POLICY_HITS`, whose value counts the policy lookups that matched the rule.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RuleKey {

@@ -2,9 +2,9 @@
 
 use crate::{Be16, Ip};
 
-/// Flag of [`Ct::flags`]: the entry exists. An empty look-up leaves 0.
+/// Flag of [`Ct::flags`]: the entry exists. An empty lookup leaves 0.
 pub const CT_PRESENT: u32 = 1 << 0;
-/// The end that is first in the key opened the flow.
+/// The first end in the key opened the flow.
 pub const CT_ORIGIN_LOW: u32 = 1 << 1;
 /// The other end has replied.
 pub const CT_ANSWERED: u32 = 1 << 2;
@@ -14,10 +14,10 @@ pub const CT_FIN_LOW: u32 = 1 << 3;
 pub const CT_FIN_HIGH: u32 = 1 << 4;
 /// TCP: reset.
 pub const CT_RESET: u32 = 1 << 5;
-/// Policy denies it now: packets of both ends are dropped.
+/// Policy now denies the flow: packets are dropped in both directions.
 pub const CT_DENIED: u32 = 1 << 6;
 
-/// How many entries of `CT` one endpoint may have opened. Further flows stay in `CT_CACHE`.
+/// Per-endpoint quota of `CT` entries. Further flows stay in `CT_CACHE`.
 pub const CT_SHARE_MAX: u32 = 32_768;
 
 /// Flows in a bucket of `CT_CACHE`.
@@ -27,13 +27,13 @@ pub const CT_WAYS: usize = 4;
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CtKey {
-    /// Address of one end.
+    /// Address of the first end.
     pub low: Ip,
-    /// Address of the other.
+    /// Address of the second end.
     pub high: Ip,
-    /// Port of the one, or an echo's id.
+    /// Port of the first end, or the ICMP echo id.
     pub low_port: Be16,
-    /// Port of the other, or an echo's id.
+    /// Port of the second end, or the ICMP echo id.
     pub high_port: Be16,
     /// IANA protocol number.
     pub proto: u8,
@@ -56,9 +56,9 @@ impl CtKey {
 pub struct Ct {
     /// When a packet was last seen, in seconds of the monotonic clock.
     pub seen_s: u32,
-    /// Generation of the policy that the verdict is from.
+    /// Policy generation of the verdict.
     pub generation: u32,
-    /// Endpoint that opened the flow, whose share in `CT` it counts for.
+    /// Endpoint that opened the flow and is charged for its `CT` entry.
     pub owner: u32,
     /// `CT_*` flags.
     pub flags: u32,
@@ -68,12 +68,12 @@ pub struct Ct {
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CtBucket {
-    /// Part of each key's hash that tells flows of a bucket apart; 0 if the place is free.
+    /// Hash tags that distinguish the flows of a bucket; 0 if the slot is free.
     pub tags: [u32; CT_WAYS],
-    /// When each was last written, in jiffies.
+    /// Time of each slot's last write, in jiffies.
     pub written: [u32; CT_WAYS],
-    /// Their states. They come before the keys because an eviction reads only tags and states.
+    /// Flow states. They precede the keys because eviction reads only tags and states.
     pub states: [Ct; CT_WAYS],
-    /// Their keys.
+    /// Flow keys.
     pub keys: [CtKey; CT_WAYS],
 }

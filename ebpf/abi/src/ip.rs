@@ -15,7 +15,7 @@ const MAPPED: u32 = u32::from_ne_bytes([0, 0, 0xff, 0xff]);
 #[derive(Clone, Copy, Debug, Default, Eq, PartialOrd, Ord)]
 pub struct Ip(pub [u8; 16]);
 
-// By words: the derived implementation compares byte by byte in programs.
+// Compares words: in eBPF, the derived implementation compares byte by byte.
 impl PartialEq for Ip {
     #[inline(always)]
     fn eq(&self, other: &Self) -> bool {
@@ -30,9 +30,9 @@ impl Hash for Ip {
 }
 
 impl Ip {
-    /// No address. As the address of a node port, it stands for every IPv6 address of the node.
+    /// No address. In a node port key, it matches every IPv6 address of the node.
     pub const NONE: Self = Self([0; 16]);
-    /// As the address of a node port, it stands for every IPv4 address of the node.
+    /// In a node port key, matches every IPv4 address of the node.
     pub const ANY_V4: Self = Self::from_v4(Ip4([0; 4]));
     /// Length of the prefix of mapped IPv4 addresses.
     pub const MAPPED_BITS: u32 = 96;
@@ -49,8 +49,8 @@ impl Ip {
         Ip4([self.0[12], self.0[13], self.0[14], self.0[15]])
     }
 
-    /// Stands for a client inside the cluster, by the cookie of its network namespace. It is a
-    /// multicast address, so no client outside has it.
+    /// Encodes the netns cookie of an in-cluster client. The result is a multicast address, so it
+    /// cannot collide with an external client.
     #[inline(always)]
     pub const fn of_cookie(cookie: u64) -> Self {
         let [a, b, c, d, e, f, g, h] = cookie.to_ne_bytes();
@@ -72,8 +72,8 @@ impl Ip {
     /// From the words that the kernel passes (`user_ip6`), whose bytes are in network order.
     #[inline(always)]
     pub const fn from_words(words: [u32; 4]) -> Self {
-        // SAFETY: both types have 16 bytes, and any bytes are valid. If the address were written
-        // byte by byte, the processor would stall when it reads words.
+        // SAFETY: both types have 16 bytes, and any bytes are valid. Writing byte by byte would
+        // stall the CPU's later word reads.
         unsafe { core::mem::transmute(words) }
     }
 
@@ -90,7 +90,7 @@ impl Ip {
         if self.is_v4() { Some(self.v4()) } else { None }
     }
 
-    /// Whether it is no address.
+    /// Whether the address is [`Ip::NONE`].
     #[inline(always)]
     pub fn is_none(&self) -> bool {
         self.words() == [0; 4]
@@ -104,7 +104,7 @@ impl Ip {
         unsafe { *core::ptr::from_ref(self).cast() }
     }
 
-    /// Whether it stands for more than one host: multicast, or IPv4's broadcast.
+    /// Whether the address is multicast or IPv4 broadcast.
     #[inline(always)]
     pub fn is_multicast(&self) -> bool {
         if self.is_v4() { self.0[12] >= 0xe0 } else { self.0[0] == 0xff }

@@ -1,18 +1,17 @@
-//! Prefixes of the cluster: which node has which addresses.
+//! The IP cache: maps cluster prefixes to nodes.
 
 use crate::Ip;
 
-/// Flag of [`Remote::flags`]: the prefix has addresses of pods.
+/// Flag of [`Remote::flags`]: the prefix contains pod addresses.
 pub const REMOTE_PODS: u32 = 1 << 0;
-/// Flag of [`Remote::flags`]: it is the address of a node.
+/// Flag of [`Remote::flags`]: the prefix is a node address.
 pub const REMOTE_NODE: u32 = 1 << 1;
-/// Flag of [`Remote::flags`]: packets go there through the tunnel.
+/// Flag of [`Remote::flags`]: the prefix is reached through the tunnel.
 pub const REMOTE_TUNNEL: u32 = 1 << 2;
 
-/// UDP port of the tunnel: the default of Linux for VXLAN.
+/// UDP port of the tunnel: the Linux default for VXLAN.
 pub const TUNNEL_PORT: u16 = 8472;
-/// Both Ethernet addresses of packets that programs put into the tunnel. The other end ignores
-/// them.
+/// Source and destination MAC address of encapsulated packets. The receiver ignores them.
 pub const TUNNEL_MAC: crate::Mac = [0x0a, 0x76, 0, 0, 0, 1];
 /// Network identifier of the cluster's tunnel.
 pub const OVERLAY_VNI: u32 = 0x73_6b_70;
@@ -32,8 +31,7 @@ pub struct PrefixKey {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Remote {
-    /// Address of the node that has the prefix, where the tunnel ends. [`Ip::NONE`] for prefixes
-    /// that an operator listed.
+    /// The node that owns the prefix (the tunnel endpoint). [`Ip::NONE`] for configured prefixes.
     pub node: Ip,
     /// `REMOTE_*` flags.
     pub flags: u32,

@@ -1,4 +1,4 @@
-//! What programs and the daemon share: names, sizes, keys and values of the maps.
+//! The ABI between the eBPF programs and the daemon: map names, sizes, keys and values.
 //!
 //! Every type is `repr(C)`, has explicit padding and has its size asserted below, because the
 //! kernel compares and hashes keys as bytes. Addresses and ports are in network order, all else is

@@ -7,9 +7,9 @@ use crate::{
     SockOrigin, SourcePrefix, Svc, SvcKey, UdpOriginKey, WATCHES_MAX,
 };
 
-/// Raised when the layout or the meaning of a map changes. The daemon then fills its own maps anew
-/// (ADR 166) and copies those that programs write. Their values may only grow at the end, and 0
-/// there must mean the behaviour before. A map with another meaning needs another name.
+/// Incremented when a map's layout or meaning changes. The daemon then repopulates its own maps
+/// (ADR 166) and copies those that programs write. Their values may only grow at the end, where 0
+/// must mean the previous behaviour. A map with a new meaning needs a new name.
 pub const ABI_VERSION: u32 = 10;
 
 /// `BPF_F_NO_PREALLOC`.
@@ -39,12 +39,11 @@ pub mod size {
     pub const NAT: usize = 196_608;
     /// `SOURCES`.
     pub const SOURCES: usize = 65_536;
-    /// `NODE_ADDRS`: the node's own addresses, and those of its pods if another CNI runs their
-    /// network.
+    /// `NODE_ADDRS`: the node's addresses, and those of local pods managed by another CNI.
     pub const NODE_ADDRS: usize = 2_048;
     /// `LINKS`.
     pub const LINKS: usize = 256;
-    /// `ANNOUNCED`: a row for each address and link.
+    /// `ANNOUNCED`: one row per address and interface.
     pub const ANNOUNCED: usize = 16_384;
     /// `EGRESS`.
     pub const EGRESS: usize = 65_536;
@@ -72,7 +71,7 @@ pub mod size {
     pub const FLOW_EVENTS: usize = 1 << 20;
 }
 
-/// `bpf_map_type` of the kernel, as far as Skep uses it.
+/// The subset of the kernel's `bpf_map_type` that Skep uses.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MapKind {
@@ -95,7 +94,7 @@ pub enum MapKind {
 }
 
 impl MapKind {
-    /// Its name as `bpftool` prints it.
+    /// The name as `bpftool` prints it.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Hash => "hash",
@@ -113,13 +112,13 @@ impl MapKind {
 /// Layout of a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MapSpec {
-    /// Its name, which is also the name of its pin.
+    /// The name, which is also the name of its pin.
     pub name: &'static str,
-    /// Its type.
+    /// The type.
     pub kind: MapKind,
-    /// Bytes of a key.
+    /// Key size in bytes.
     pub key_size: u32,
-    /// Bytes of a value.
+    /// Value size in bytes.
     pub value_size: u32,
     /// `BPF_F_*` flags.
     pub flags: u32,
@@ -154,13 +153,13 @@ pub const UDP_ORIGIN: MapSpec = map::<UdpOriginKey, Origin>("UDP_ORIGIN", MapKin
 pub const AFFINITY: MapSpec = map::<AffinityKey, Affinity>("AFFINITY", MapKind::LruHash, 0, size::AFFINITY);
 /// Endpoints of this node.
 pub const ENDPOINTS: MapSpec = map::<Ip, Endpoint>("ENDPOINTS", MapKind::Hash, 0, size::ENDPOINTS);
-/// Prefixes of the cluster: which node has them, and how packets get there.
+/// Cluster prefixes: the node that owns each, and how to reach it.
 pub const IPCACHE: MapSpec = map::<PrefixKey, Remote>("IPCACHE", MapKind::LpmTrie, F_NO_PREALLOC, size::IPCACHE);
 /// Translated flows.
 pub const NAT: MapSpec = map::<NatKey, NatFlow>("NAT", MapKind::LruHash, 0, size::NAT);
 /// The node's own addresses, which serve node ports.
 pub const NODE_ADDRS: MapSpec = map::<Ip, u32>("NODE_ADDRS", MapKind::Hash, 0, size::NODE_ADDRS);
-/// The node's links to the outside.
+/// The node's external interfaces.
 pub const LINKS: MapSpec = map::<u32, Link>("LINKS", MapKind::Hash, 0, size::LINKS);
 /// Addresses for which the node answers ARP and neighbour discovery.
 pub const ANNOUNCED: MapSpec =
@@ -169,7 +168,7 @@ pub const ANNOUNCED: MapSpec =
 pub const EGRESS: MapSpec = map::<Ip, Egress>("EGRESS", MapKind::Hash, F_NO_PREALLOC, size::EGRESS);
 /// Pods of the cluster, with their identities.
 pub const IDENTITIES: MapSpec = map::<Ip, Peer>("IDENTITIES", MapKind::Hash, F_NO_PREALLOC, size::IDENTITIES);
-/// Address blocks of policies.
+/// CIDRs of policy `ipBlock` peers.
 pub const BLOCKS: MapSpec = map::<BlockPrefix, u32>("BLOCKS", MapKind::LpmTrie, F_NO_PREALLOC, size::BLOCKS);
 /// Allowed traffic, by identities and ports.
 pub const POLICY: MapSpec = map::<PolicyPrefix, PolicyRow>("POLICY", MapKind::LpmTrie, F_NO_PREALLOC, size::POLICY);
@@ -178,24 +177,24 @@ pub const POLICY_STATE: MapSpec = map::<u32, PolicyEpoch>("POLICY_STATE", MapKin
 /// Established flows of policy-enforced endpoints that were evicted from `CT_CACHE`. Nothing is
 /// evicted from here.
 pub const CT: MapSpec = map::<CtKey, Ct>("CT", MapKind::Hash, F_NO_PREALLOC, size::CT);
-/// Flows of policy-enforced endpoints. A new flow replaces the one that was silent for longest.
+/// Flows of policy-enforced endpoints. A new flow replaces the one that has been idle longest.
 pub const CT_CACHE: MapSpec = map::<u32, CtBucket>("CT_CACHE", MapKind::Array, 0, size::CT_CACHE);
 /// Number of entries in `CT` by the endpoint that opened them.
 pub const CT_SHARE: MapSpec = map::<u32, u32>("CT_SHARE", MapKind::Array, 0, size::CT_SHARE);
 /// Ports of fragmented datagrams, for their later fragments.
 pub const FRAGMENTS: MapSpec = map::<FragmentKey, FragmentPorts>("FRAGMENTS", MapKind::LruHash, 0, size::FRAGMENTS);
-/// Settings of the programs.
+/// Datapath configuration.
 pub const CONFIG: MapSpec = map::<u32, Config>("CONFIG", MapKind::Array, 0, 1);
 /// Counters.
 pub const METRICS: MapSpec = map::<u32, Counter>("METRICS", MapKind::PerCpuArray, 0, Metric::ROWS as usize);
-/// Figures of services, by id.
+/// Service stats, by id.
 pub const FIGURES: MapSpec = map::<u32, ServiceFigures>("FIGURES", MapKind::PerCpuHash, F_NO_PREALLOC, size::FIGURES);
-/// How often each rule of a policy was found.
+/// Hit counters of policy rules.
 pub const POLICY_HITS: MapSpec =
     map::<RuleKey, u64>("POLICY_HITS", MapKind::PerCpuHash, F_NO_PREALLOC, size::POLICY_HITS);
-/// Which events of flows the watchers want.
+/// Event filters of flow watchers.
 pub const WATCHES: MapSpec = map::<u32, FlowWatch>("WATCHES", MapKind::Array, 0, WATCHES_MAX);
-/// Events of flows, while somebody watches.
+/// Flow events, while a watcher is active.
 pub const FLOW_EVENTS: MapSpec = MapSpec {
     name: "FLOW_EVENTS",
     kind: MapKind::RingBuf,

@@ -1,22 +1,22 @@
-//! Counters: why packets and connections were dropped, and how many were handled.
+//! Datapath counters: drops by reason, and handled packets and connections.
 
-/// Index into `METRICS`. The numbers are stable: below 64 are reasons for drops.
+/// Index into `METRICS`. The numbers are stable; those below 64 are drop reasons.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Metric {
     /// A connection or datagram to a service without a backend was refused.
     DropNoBackend = 1,
-    /// Every try to choose a backend met a row that belongs to another service by now.
+    /// Backend selection raced with table updates on every attempt.
     DropBackendRace = 2,
     /// A packet's headers could not be read or written.
     DropMalformed = 3,
-    /// A table was full and had no room for the flow.
+    /// A map was full, so the flow could not be added.
     DropTableFull = 4,
-    /// A pod sent from an address or Ethernet address that is not its own.
+    /// A pod sent a packet with a spoofed source IP or MAC address.
     DropSpoofed = 5,
     /// A pod sent to a multicast or broadcast address, or something other than IP.
     DropNotUnicast = 6,
-    /// No port was free for a flow that leaves the cluster.
+    /// No SNAT port was free for a flow that leaves the cluster.
     DropNatPorts = 7,
     /// A packet that leaves the cluster has no ports that could be translated.
     DropNatProtocol = 8,
@@ -24,45 +24,45 @@ pub enum Metric {
     DropSource = 10,
     /// All backends are on other nodes, and the traffic policy is `Local`.
     DropNoLocalBackend = 11,
-    /// A packet for a backend of another node cannot be sent there.
+    /// There is no route to a backend on another node.
     DropNoRoute = 12,
-    /// A packet of a pod with an egress address cannot reach a node that has the address.
+    /// A pod has an egress IP, but no gateway node with that IP is reachable.
     DropNoGateway = 13,
-    /// A packet came through the tunnel with a network identifier that is not the cluster's.
+    /// A tunnel packet has the wrong VXLAN network identifier.
     DropTunnelId = 9,
-    /// A packet came through the tunnel from a host that is no node, or with the source address of
-    /// another node or its pods.
+    /// A tunnel packet came from a host that is not a node, or has the source address of another
+    /// node or its pods.
     DropTunnelSource = 14,
     /// A pod, or a client of a Service, sent to the tunnel's UDP port of a node or another host.
     DropTunnelPort = 15,
-    /// A packet on an external interface has the source address of a pod that cannot be there: a
-    /// pod of this node, or any pod in VXLAN mode.
+    /// A packet on an external interface has a spoofed pod source address: that of a local pod or,
+    /// in VXLAN mode, of any pod.
     DropPodSource = 19,
-    /// No policy of the destination allows it.
+    /// Denied by the destination's ingress policy.
     DropIngressPolicy = 16,
-    /// No policy of the source allows it.
+    /// Denied by the source's egress policy.
     DropEgressPolicy = 17,
     /// A later fragment for a policy-enforced pod came before the first one, which has the ports.
     DropFragment = 18,
-    /// A process of the node was refused a port that a Service has.
+    /// A host process was denied binding a port that a Service uses.
     BindRefused = 32,
     /// A `connect` was translated.
     Connect = 64,
     /// A datagram of an unconnected socket was translated.
     SendMsg = 65,
-    /// A packet of a pod was redirected to a pod of this node.
+    /// A packet of a pod was redirected to a local pod.
     LocalDelivery = 66,
-    /// A packet of a pod was passed to the node's stack.
+    /// A packet of a pod was passed to the host stack.
     PodToStack = 67,
     /// A packet from outside to a service was translated.
     NodePortForward = 68,
     /// A reply of a service's backend was translated.
     NodePortReverse = 69,
-    /// A packet of a pod was sent out of a link without the node's stack.
+    /// A pod's packet was redirected to an external interface, bypassing the host stack.
     PodToLink = 70,
     /// A packet of a pod went into the tunnel.
     PodToTunnel = 71,
-    /// A packet from outside the node was delivered to its pod without the node's stack.
+    /// A packet from outside the node was delivered to its pod, bypassing the host stack.
     RemoteDelivery = 72,
     /// A packet left the cluster with the node's address (SNAT).
     MasqueradeForward = 73,
@@ -80,7 +80,7 @@ pub enum Metric {
     DsrForward = 79,
     /// A flow was looked up in the policy tables.
     PolicyLookup = 80,
-    /// An event of a flow was lost, because watchers read too slowly.
+    /// A flow event was lost because watchers read too slowly.
     FlowEventLost = 81,
     /// An ARP request or a neighbour solicitation for an announced address was answered.
     NeighbourReply = 82,
@@ -133,7 +133,7 @@ impl Metric {
         Self::NeighbourReply,
     ];
 
-    /// Its name in tables and metrics.
+    /// The name in tables and metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::DropNoBackend => "no_backend",

@@ -11,7 +11,7 @@ pub const NAME_NODE: u32 = 4;
 /// `policy …`.
 pub const NAME_POLICY: u32 = 3;
 
-/// Longest name in bytes. Longer ones are cut.
+/// Maximum name length in bytes. Longer names are truncated.
 pub const NAME_LEN_MAX: usize = 254;
 
 /// Key of `NAMES`.
@@ -33,7 +33,7 @@ pub struct Name {
 }
 
 impl Name {
-    /// From text, which is cut at a character boundary if it is too long.
+    /// Truncates text that is too long at a character boundary.
     pub fn new(text: &str) -> Self {
         let len = text.floor_char_boundary(NAME_LEN_MAX);
         let mut bytes = [0; NAME_LEN_MAX];

@@ -1,5 +1,4 @@
-//! Translated flows: of pods that leave the cluster with the node's address, and of clients of
-//! services.
+//! NAT entries, for masqueraded pod traffic and for service clients.
 
 use crate::{Be16, Ip};
 
@@ -52,7 +51,7 @@ pub struct NatFlow {
     pub service: u32,
     /// Last known row of the backend, or [`NAT_ENDED`].
     pub row: u32,
-    /// Link by which the client's packets came; 0 for a pod of this node.
+    /// Ingress interface of the client's packets; 0 for a local pod.
     pub ifindex: u32,
     /// 1 from the client's SYN until the server accepts the connection. This field and the next
     /// three are only kept in the entry for replies, which reserves the port (ADR 222).

@@ -52,8 +52,7 @@ impl fmt::Display for Ip4 {
 }
 
 /// A 16 bit number in network order: a port, a checksum, a length.
-// One number and not two bytes: the processor would stall when it reads bytes that were written one
-// by one.
+// A `u16`, not two bytes: the CPU stalls on a word read of bytes written one by one.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Be16(u16);

@@ -2,9 +2,9 @@
 
 use crate::{Be16, Ip};
 
-/// Flag of [`crate::Endpoint::flags`]: a policy selects it for ingress.
+/// Flag of [`crate::Endpoint::flags`]: an ingress policy selects the endpoint.
 pub const EP_INGRESS: u32 = 1 << 0;
-/// Flag of [`crate::Endpoint::flags`]: a policy selects it for egress.
+/// Flag of [`crate::Endpoint::flags`]: an egress policy selects the endpoint.
 pub const EP_EGRESS: u32 = 1 << 1;
 
 /// Peer of [`PolicyKey::peer`]: every address.
@@ -26,7 +26,7 @@ pub const POLICY_DENY: u8 = 2;
 pub const POLICY_BITS_PEER: u32 = 72;
 /// Prefix length for all ports of a protocol. A range of ports has up to 16 bits more.
 pub const POLICY_BITS_PROTO: u32 = 80;
-/// Prefix length of a whole key, for look-ups.
+/// Prefix length of a whole key, for lookups.
 pub const POLICY_BITS: u32 = 96;
 
 /// Key of `POLICY` without its prefix length.
@@ -73,9 +73,9 @@ pub struct PolicyRow {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
-    /// Its identity.
+    /// The identity.
     pub identity: u32,
-    /// Its namespace's id.
+    /// Id of the pod's namespace.
     pub namespace: u32,
 }
 
@@ -93,10 +93,10 @@ pub struct BlockPrefix {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PolicyEpoch {
-    /// Rises with every change that may deny allowed traffic. Flows with another generation are
-    /// evaluated again.
+    /// Incremented by every change that may deny allowed traffic. Flows from another generation are
+    /// re-evaluated.
     pub generation: u32,
-    /// A random number for the hash of `CT_CACHE`, so that nobody can choose which flows share a
+    /// Random hash seed of `CT_CACHE`, so that an attacker cannot choose which flows share a
     /// bucket.
     pub seed: u32,
 }

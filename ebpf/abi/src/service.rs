@@ -7,16 +7,16 @@ pub const SCOPE_EXTERNAL: u8 = 0;
 /// Scope of callers inside the cluster (internal traffic policy).
 pub const SCOPE_INTERNAL: u8 = 1;
 
-/// Flag of [`Svc::flags`]: it is a node port.
+/// Flag of [`Svc::flags`]: the frontend is a node port.
 pub const SVC_NODE_PORT: u32 = 1 << 0;
-/// Flag of [`Svc::flags`]: clients outside the cluster may use it, as an external IP or a load
-/// balancer's address.
+/// Flag of [`Svc::flags`]: the frontend is an external IP or load balancer IP, open to clients
+/// outside the cluster.
 pub const SVC_EXTERNAL: u32 = 1 << 1;
 /// Flag of [`Svc::flags`]: this list is for clients outside the cluster. Those inside have another
 /// one, at [`SCOPE_INTERNAL`].
 pub const SVC_TWO_SCOPES: u32 = 1 << 2;
-/// Flag of [`Svc::flags`]: the entry stands for a whole address, at port 0 and protocol 0. Packets
-/// to ports that no service has are rejected.
+/// Flag of [`Svc::flags`]: the entry covers a whole address, at port 0 and protocol 0. Packets to
+/// ports that no service has are rejected.
 pub const SVC_ADDRESS: u32 = 1 << 3;
 /// Flag of [`Svc::flags`]: all backends are on other nodes, and the traffic policy is `Local`.
 /// Packets are dropped instead of rejected.
@@ -49,7 +49,7 @@ pub struct SvcKey {
 }
 
 impl SvcKey {
-    /// The key that stands for a whole address.
+    /// The wildcard key that covers a whole address.
     #[inline(always)]
     pub const fn address(addr: Ip) -> Self {
         Self { addr, port: Be16::new(0), proto: 0, scope: SCOPE_EXTERNAL }
@@ -71,7 +71,7 @@ pub struct Svc {
     pub active: u32,
     /// Number of terminating backends. They serve only while none is active (KEP-1669).
     pub terminating: u32,
-    /// Session affinity time-out in seconds; 0 is none.
+    /// Session affinity timeout in seconds; 0 is none.
     pub affinity_timeout_s: u32,
     /// First row of its Maglev table in `MAGLEV`.
     pub maglev: u32,
@@ -138,6 +138,6 @@ pub struct SourcePrefix {
 impl Source {
     /// Bits of the service's id.
     pub const SERVICE_BITS: u32 = 32;
-    /// Prefix length of a whole key, for look-ups.
+    /// Prefix length of a whole key, for lookups.
     pub const BITS: u32 = Self::SERVICE_BITS + 128;
 }

@@ -1,4 +1,4 @@
-//! Session affinity: a client keeps its backend for a time, as long as the service lists it.
+//! Session affinity: a client keeps its backend until a timeout, or until the backend is removed.
 
 use skep_abi::{Affinity, AffinityKey, Ip, Svc, SvcKey};
 
@@ -7,15 +7,14 @@ use crate::backend::{Choice, Previous, Selected, Selection, Tables, pick_near, u
 const NS_PER_S: u64 = 1_000_000_000;
 
 /// Like [`crate::choose`], but a client keeps the backend that it had within the affinity's
-/// time-out.
+/// timeout.
 #[inline(always)]
 pub fn choose_affine<T: Tables>(tables: &T, key: &SvcKey, head: Svc, client: Ip) -> Choice {
     choose_for(tables, key, head, client, Previous::default())
 }
 
-/// Whether every choice for this client gives the same backend, so that a connection without an
-/// entry finds its own again. That is so if there is one backend only, or if the Maglev table or
-/// the client's affinity decides.
+/// Whether selection is deterministic for this client, so that a connection without an entry gets
+/// the same backend again: there is only one backend, or Maglev or session affinity decides.
 #[inline(always)]
 pub fn is_certain<T: Tables>(tables: &T, head: &Svc, client: &Ip) -> bool {
     let held = AffinityKey { client: *client, service: head.service };

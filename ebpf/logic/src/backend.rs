@@ -1,4 +1,4 @@
-//! Choice of a backend for a connection.
+//! Backend selection.
 
 use skep_abi::{
     Affinity, AffinityKey, Backend, Be16, Ip, MaglevRow, SCOPE_EXTERNAL, SCOPE_INTERNAL, SVC_TWO_SCOPES, Svc, SvcKey,
@@ -6,10 +6,10 @@ use skep_abi::{
 
 use crate::maglev::place;
 
-/// Attempts to choose a backend, if rows are reused meanwhile.
+/// Maximum selection attempts when rows are reused concurrently.
 const ATTEMPTS: u32 = 3;
 
-/// The tables that the choice reads.
+/// The tables that backend selection reads.
 pub trait Tables {
     /// A service by its key.
     fn service(&self, key: &SvcKey) -> Option<Svc>;
@@ -17,7 +17,7 @@ pub trait Tables {
     fn backend(&self, row: u32) -> Option<Backend>;
     /// The row of a backend, searched in rows `base .. base + count`.
     fn find(&self, base: u32, count: u32, wanted: &Backend) -> Option<u32>;
-    /// Whether it is an address of the node, so that it serves node ports.
+    /// Whether the address belongs to the node, and so serves node ports.
     fn is_node_address(&self, addr: &Ip) -> bool;
     /// First and last node port.
     fn node_ports(&self) -> (u16, u16);
@@ -55,14 +55,14 @@ pub trait Tables {
     }
 }
 
-/// Result of a look-up.
+/// Result of a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Choice {
     /// No service has this address and port.
     NotService,
     /// The service has no backend: reject.
     NoBackend(Svc),
-    /// Rows were reused in every attempt: reject, the client may try again.
+    /// Every attempt raced with an update: reject, the client may retry.
     Raced(Svc),
     /// The backend.
     Backend(Selected),
@@ -97,9 +97,9 @@ impl Selection {
 /// A chosen backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Selected {
-    /// Its service.
+    /// The service frontend.
     pub head: Svc,
-    /// Its row.
+    /// The row.
     pub row: u32,
     /// The row's content.
     pub backend: Backend,
@@ -141,7 +141,7 @@ pub fn find<T: Tables>(tables: &T, key: &mut SvcKey, head: &mut Svc) -> bool {
     true
 }
 
-/// Whether it is a service's own address. Packets to its other ports are rejected.
+/// Whether the address is a service IP. Packets to its unknown ports are rejected.
 #[inline(always)]
 pub fn is_service_address<T: Tables>(tables: &T, addr: Ip) -> bool {
     tables.service(&SvcKey::address(addr)).is_some()
@@ -164,13 +164,13 @@ pub fn choose_sticky<T: Tables>(tables: &T, key: &SvcKey, head: Svc, last: (Ip, 
 /// The previous backend of a flow or client, if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Previous {
-    /// Whether there is one.
+    /// Whether there is a previous backend.
     pub known: bool,
-    /// Its address.
+    /// The address.
     pub addr: Ip,
-    /// Its port.
+    /// The port.
     pub port: Be16,
-    /// Its last known row.
+    /// The last known row.
     pub row: u32,
 }
 

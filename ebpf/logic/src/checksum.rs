@@ -20,7 +20,7 @@ impl Checksum {
         Be16::new(self.0)
     }
 
-    /// Updates it for one changed 16 bit word.
+    /// Updates the checksum for one changed 16-bit word.
     #[inline(always)]
     #[must_use]
     pub const fn replace(self, old: u16, new: u16) -> Self {
@@ -83,8 +83,8 @@ const fn fold(sum: u32) -> u16 {
     ((sum & 0xffff) + (sum >> 16)) as u16
 }
 
-/// Decrements the time to live of an IPv4 header and updates its checksum, as a router does. `None`
-/// if the packet must not be forwarded (RFC 1812, 5.3.1).
+/// Decrements the TTL of an IPv4 header and updates its checksum, as a router does. `None` if the
+/// packet must not be forwarded (RFC 1812, 5.3.1).
 #[inline(always)]
 pub const fn decrement_ttl(ttl: u8, proto: u8, checksum: Be16) -> Option<(u8, Be16)> {
     if ttl <= 1 {

@@ -1,4 +1,4 @@
-//! States of flows, and the table that has their entry.
+//! Connection tracking: flow states, timeouts, and which table holds an entry.
 
 use skep_abi::{
     CT_ANSWERED, CT_DENIED, CT_FIN_HIGH, CT_FIN_LOW, CT_ORIGIN_LOW, CT_PRESENT, CT_RESET, CT_SHARE_MAX, CT_WAYS, Ct,
@@ -8,16 +8,16 @@ use skep_abi::{
 use crate::ct_cache::{Slot, oldest};
 use crate::flow::{Flow, TCP_FIN, TCP_RST};
 
-/// Time-out of a TCP connection without a reply, in seconds.
+/// Timeout of a TCP connection without a reply, in seconds.
 pub const SYN_TIMEOUT_S: u32 = 60;
-/// Time-out of an established TCP connection.
+/// Timeout of an established TCP connection.
 pub const ESTABLISHED_TIMEOUT_S: u32 = 21_600;
-/// Time-out of a TCP connection that was reset or closed by both ends.
+/// Timeout of a TCP connection that was reset or closed by both ends.
 pub const CLOSING_TIMEOUT_S: u32 = 10;
-/// Time-out of other protocols.
+/// Timeout of other protocols.
 pub const DATAGRAM_TIMEOUT_S: u32 = 60;
 
-/// The table that has an entry.
+/// The table that holds an entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CtLocation {
     /// There is no entry.
@@ -29,17 +29,17 @@ pub enum CtLocation {
     Table,
 }
 
-/// An entry as it was found; its flags are 0 if there is none.
+/// Result of a lookup; the flags are 0 if there is no entry.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CtEntry {
-    /// Its content.
+    /// The content.
     pub ct: Ct,
-    /// Its table.
+    /// The table.
     pub location: CtLocation,
-    /// Its index in the bucket, if it is in `CT_CACHE`.
+    /// Index in the bucket, if the entry is in `CT_CACHE`.
     pub way: u32,
-    /// Its slot in `CT_CACHE`.
+    /// The slot in `CT_CACHE`.
     pub slot: Slot,
 }
 
@@ -47,9 +47,9 @@ pub struct CtEntry {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CtLookup {
-    /// Its key.
+    /// The key.
     pub key: CtKey,
-    /// Its entry.
+    /// The entry.
     pub entry: CtEntry,
     /// Whether the packet's source is first in the key.
     pub from_low: bool,
@@ -86,7 +86,7 @@ pub trait Flows {
     }
 }
 
-/// An interval of a few ticks. Time stamps of flows need not be more precise.
+/// An interval of a few ticks. Timestamps of flows need not be more precise.
 const MOMENT_BITS: u32 = 2;
 
 /// The interval of a tick.
@@ -119,7 +119,7 @@ pub(crate) fn lookup_table<F: Flows>(flows: &F, known: &mut CtLookup) {
     }
 }
 
-/// Time-out of an entry with these flags, in seconds.
+/// Timeout of an entry with these flags, in seconds.
 #[inline(always)]
 pub const fn timeout_s(proto: u8, flags: u32) -> u32 {
     if proto != PROTO_TCP {
@@ -193,7 +193,7 @@ pub(crate) fn write<F: Flows>(flows: &F, key: &CtKey, entry: &CtEntry, ct: &Ct) 
     }
     flows.with_bucket(entry.slot.bucket, |row| {
         let way = entry.way as usize % CT_WAYS;
-        // Another flow may have taken the place.
+        // Another flow may have taken the slot.
         if row.tags[way] == entry.slot.tag {
             (row.written[way], row.states[way]) = (flows.ticks(), *ct);
         }
@@ -222,7 +222,7 @@ pub fn store<F: Flows>(flows: &F, key: &CtKey, entry: &CtEntry, ct: &Ct) {
 }
 
 /// Makes room for a new flow. The evicted entry moves to `CT` if it is established and its
-/// endpoint's share is not used up.
+/// endpoint's quota is not exhausted.
 #[inline(always)]
 fn evict<F: Flows>(flows: &F, key: &CtKey, ct: &Ct, now_s: u32) {
     if !is_established(ct.flags) || is_expired(key.proto, ct, now_s) || flows.share(ct.owner) >= CT_SHARE_MAX {

@@ -1,9 +1,9 @@
-//! `CT_CACHE`: a hash table of fixed buckets without locks. A new flow takes the place of the one
-//! in its bucket that was silent for longest.
+//! `CT_CACHE`: a lock-free hash table with fixed-size buckets. A new flow replaces the one in its
+//! bucket that has been idle longest.
 
 use skep_abi::{CT_WAYS, Ct, CtBucket, CtKey, size};
 
-/// The place of a flow's key in the hash table.
+/// The position of a flow's key in the hash table.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Slot {
@@ -14,7 +14,7 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// From a key. Because of the random seed, nobody can choose keys that share a bucket.
+    /// Hashes a key. The random seed keeps an attacker from choosing keys that share a bucket.
     #[inline(always)]
     pub(crate) fn of(key: &CtKey, seed: u32) -> Self {
         let [a, b, c, d, _] = key.words();
@@ -44,7 +44,7 @@ impl Slot {
     }
 }
 
-/// A free place, or else the one with the oldest time stamp.
+/// A free slot, or else the one with the oldest timestamp.
 #[inline(always)]
 pub(crate) fn oldest(row: &CtBucket, now: u32) -> usize {
     let age = |place: usize| if row.tags[place] == 0 { u32::MAX } else { now.wrapping_sub(row.written[place]) };
@@ -95,7 +95,7 @@ mod tests {
             let place = oldest(row, now);
             Slot::of(&key(port), 1).write(row, place, &key(port), &Ct::default(), now);
         };
-        // The clock overflows meanwhile.
+        // The clock wraps around meanwhile.
         (1..=5).for_each(|port| write(&mut row, port, (u32::MAX - 2).wrapping_add(port.into())));
         let held = |row: &CtBucket| {
             (1..=7).filter(|&port| Slot::of(&key(port), 1).find(row, &key(port)).is_some()).collect::<Vec<_>>()

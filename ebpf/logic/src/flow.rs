@@ -41,9 +41,9 @@ pub struct Flow {
     pub proto: u8,
     /// TCP's flags; 0 for others.
     pub tcp_flags: u8,
-    /// Whether it is an ICMP error about another flow.
+    /// Whether the packet is an ICMP error about another flow.
     pub reports: bool,
-    /// Which fragment it is.
+    /// Fragmentation state.
     pub part: Part,
 }
 
@@ -159,7 +159,7 @@ impl Flow {
         Some(at + words * 4)
     }
 
-    /// Its key, and whether the packet's source is first in it.
+    /// The key, and whether the packet's source is first in it.
     #[inline(always)]
     pub fn key(&self) -> (CtKey, bool) {
         // SAFETY: the flow is aligned to 8 bytes, and these are its first two fields.
@@ -181,19 +181,19 @@ impl Flow {
         FragmentKey { src: self.src, dst: self.dst, id: self.id, proto: self.proto, by: FRAGMENT_POLICY, pad: [0; 2] }
     }
 
-    /// Whether it opens a TCP connection.
+    /// Whether the packet opens a TCP connection.
     #[inline(always)]
     pub fn is_syn(&self) -> bool {
         self.proto == PROTO_TCP && self.tcp_flags & (TCP_SYN | TCP_ACK) == TCP_SYN
     }
 
-    /// Whether it does not change the state of its flow.
+    /// Whether the packet leaves the state of its flow unchanged.
     #[inline(always)]
     pub fn is_steady(&self) -> bool {
         !self.reports && self.part == Part::Whole && self.tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0
     }
 
-    /// Whether it is a TCP packet that does not open a connection.
+    /// Whether this is a TCP packet that does not open a connection.
     #[inline(always)]
     pub fn is_midstream(&self) -> bool {
         self.proto == PROTO_TCP && !self.is_syn()

@@ -16,7 +16,7 @@ pub struct Ends {
     pub src: Be16,
     /// Destination port; identifier of an echo reply.
     pub dst: Be16,
-    /// Whether it may begin a flow.
+    /// Whether the packet may open a flow.
     pub opens: bool,
     /// TCP's flags; 0 for others.
     pub tcp_flags: u8,
@@ -25,13 +25,13 @@ pub struct Ends {
 /// The packet in an ICMP error.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Embedded {
-    /// Its source.
+    /// The source.
     pub src: Ip,
-    /// Its destination.
+    /// The destination.
     pub dst: Ip,
-    /// Its transport protocol.
+    /// The transport protocol.
     pub proto: u8,
-    /// Its ports. The identifier of an echo belongs to the end that sent the request.
+    /// The ports. The identifier of an echo belongs to the end that sent the request.
     pub ends: Ends,
     /// Offset of its IP header in the frame.
     pub at: usize,
@@ -90,7 +90,7 @@ pub fn ends<P: Packet + ?Sized>(packet: &P, ip: &IpHeader) -> Result<Option<Ends
     })
 }
 
-/// The packet that an ICMP error is about; `None` if it is no error, or has no ports.
+/// The packet embedded in an ICMP error; `None` if this is not an error, or has no ports.
 ///
 /// # Errors
 /// The packet in the error is cut short.
@@ -100,8 +100,8 @@ pub fn embedded<P: Packet + ?Sized>(packet: &P, ip: &IpHeader) -> Result<Option<
     Ok(read_embedded(packet, ip, &mut inner)?.then_some(inner))
 }
 
-/// As [`embedded`], in place: `false` for `None`. It is not inlined, to save stack. Its signature
-/// has no `Option`, whose type information the kernel would refuse.
+/// As [`embedded`], in place: `false` for `None`. Not inlined, to save stack. The signature avoids
+/// `Option`, whose BTF the kernel rejects.
 ///
 /// # Errors
 /// As for [`embedded`].

@@ -1,9 +1,8 @@
-//! The logic of the programs: parsing, checksums, choice of backends, connection tracking and
-//! policy.
+//! Datapath logic: parsing, checksums, backend selection, connection tracking and policy.
 //!
-//! It is generic over packets and tables. The programs in `ebpf/programs` implement [`Tables`] and
-//! [`Packet`] for the kernel, and the tests here use vectors and hash maps. Every loop is bounded,
-//! nothing allocates, and every index is checked.
+//! The code is generic over packets and tables. The programs in `ebpf/programs` implement
+//! [`Tables`] and [`Packet`] for the kernel, and the tests here use vectors and hash maps. Every
+//! loop is bounded, nothing allocates, and every index is checked.
 
 #![no_std]
 

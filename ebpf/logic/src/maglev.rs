@@ -1,4 +1,4 @@
-//! Look-up in Maglev tables, which gives the same backend on every node.
+//! Lookup in Maglev tables, which gives the same backend on every node.
 
 use skep_abi::{Be16, Ip, MaglevRow, Svc, SvcKey};
 

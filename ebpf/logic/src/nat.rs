@@ -1,4 +1,4 @@
-//! Translation of flows, and the choice of source ports.
+//! NAT: flow translation and source port allocation.
 
 use skep_abi::{Be16, Ip, NAT_FORWARD, NAT_REVERSE, NatFlow, NatKey, PROTO_TCP, SCOPE_EXTERNAL, SvcKey};
 
@@ -7,10 +7,10 @@ use crate::flow::{TCP_FIN, TCP_RST};
 use crate::maglev::flow_hash;
 use crate::packet::{TCP_ACK, TCP_SYN};
 
-/// Ports that are tried for a new flow. If nine of ten ports towards a destination are in use, one
-/// flow in twelve needs the reserve.
+/// Ports tried for a new flow. At 90% port usage towards a destination, one flow in twelve needs
+/// the reserve.
 const TRIES: u32 = 32;
-/// After this number of tries, the port of a flow that is over is taken from it.
+/// After this many tries, ports are reclaimed from finished flows.
 const TRIES_FREE: u32 = 8;
 /// After this number of tries, ports come from the source's share of the reserve.
 const TRIES_COMMON: u32 = 24;
@@ -24,7 +24,7 @@ const CLOSED_NS: u64 = SECOND_NS / 4;
 /// How long a flow's other entry counts as present after it was seen. The LRU table may evict one
 /// entry alone.
 const CHECK_AFTER_NS: u64 = 2 * SECOND_NS;
-/// Ports below are for privileged processes. Some servers, like those of NFS, accept no others.
+/// Lower ports are privileged. Some servers, such as NFS, accept no others.
 const UNPRIVILEGED: u16 = 1_024;
 
 /// The table of translations.
@@ -61,7 +61,7 @@ pub trait NatTable {
     fn random(&self) -> u32;
 }
 
-/// What a key has.
+/// The entry found under a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Existing {
     /// No entry.
@@ -75,7 +75,7 @@ pub enum Existing {
 /// Result of adding an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Added {
-    /// It was added.
+    /// The entry was added.
     Yes,
     /// The key is in use.
     Taken,
@@ -83,7 +83,7 @@ pub enum Added {
     Full,
 }
 
-/// Source address and ports for new flows.
+/// SNAT address and port range for new flows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnatPorts {
     /// The node's address, or the client's own; none if the node has none of the family.
@@ -129,9 +129,9 @@ pub enum Opened {
 /// Translation of a packet that leaves the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outbound {
-    /// It gets this source address and port.
+    /// The packet gets this source address and port.
     As(Ip, Be16),
-    /// It has no flow and does not open one: it is a reply to a client that used the pod's own
+    /// The packet has no flow and opens none: it is a reply to a client that used the pod's own
     /// address.
     Unknown,
     /// No source port was free.
@@ -175,7 +175,7 @@ pub const fn changes_connection(tcp_flags: u8) -> bool {
     tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST) != 0
 }
 
-/// Notes what a TCP packet does to its connection. It decides how long the flow keeps its port.
+/// Tracks the TCP state, which determines how long the flow keeps its port.
 #[inline(always)]
 pub fn note_tcp<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow, tcp_flags: u8) {
     let is_clients = key.dir == NAT_FORWARD;
@@ -197,7 +197,7 @@ pub fn note_tcp<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow, tcp_flags:
     });
 }
 
-/// After which time without a packet a flow may lose its port to another.
+/// Idle time after which another flow may reclaim this flow's port.
 #[inline(always)]
 const fn keeps_port_ns(proto: u8, flow: &NatFlow) -> u64 {
     if proto != PROTO_TCP {
@@ -282,8 +282,7 @@ pub fn reserve<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow) -> Added {
     }
 }
 
-/// Removes the flow that has the port of `flow`, if it is over: it has ended, or is silent for so
-/// long that it probably has.
+/// Removes the flow that holds the port of `flow` if it has ended or has been idle too long.
 #[inline(always)]
 pub fn expel<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow) {
     let (reply, _) = mirror(key, flow);
@@ -310,7 +309,7 @@ fn release<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow) {
 #[inline(always)]
 fn first_port<T: NatTable>(table: &T, key: &NatKey, is_clients: bool, snat: &SnatPorts) -> Be16 {
     let own = key.src_port.get();
-    // Nobody chooses a port of the node's address: it might be that of a listener on the host.
+    // A client must not choose a port on the node's address: a host listener might use it.
     if snat.addr == key.src && own < UNPRIVILEGED {
         return key.src_port;
     }
@@ -318,8 +317,7 @@ fn first_port<T: NatTable>(table: &T, key: &NatKey, is_clients: bool, snat: &Sna
         return random_port(table, snat);
     }
     let to = SvcKey { addr: key.dst, port: key.dst_port, proto: key.proto, scope: SCOPE_EXTERNAL };
-    // Linux connects from even ports. They are fewer than the range has, so flows of one client do
-    // not collide.
+    // Linux connects from even ports. The range is larger, so one client's flows do not collide.
     let number = (flow_hash(&to, &key.src, Be16::new(0)) >> 16) + u32::from(own.rotate_right(1));
     Be16::new(snat.port_min.wrapping_add((number % snat.common().max(1)) as u16))
 }
@@ -378,7 +376,7 @@ pub fn outbound<T: NatTable>(table: &T, key: &NatKey, opens: bool, snat: &SnatPo
 }
 
 /// Restores a flow's other entry if it was evicted, and renews the time of both; `false` if another
-/// flow has its key. It is rare and not inlined, to save stack.
+/// flow has its key. Rare, and not inlined, to save stack.
 #[inline(never)]
 fn reclaim<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow, now: u64) -> bool {
     let (other, mut back) = mirror(key, flow);
@@ -397,7 +395,7 @@ fn reclaim<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow, now: u64) -> bo
     ours
 }
 
-/// Notes that a flow is in use. If it was reset, its ends have ignored that.
+/// Marks a flow as in use. If it was reset, both ends have ignored the RST.
 #[inline(always)]
 fn renew<T: NatTable>(table: &T, key: &NatKey, now: u64) {
     table.update(key, |held| (held.checked_ns, held.is_reset) = (now, 0));

@@ -11,7 +11,7 @@ const ARP_REPLY: [u8; 10] = [0x08, 0x06, 0, 1, 0x08, 0x00, 6, 4, 0, 2];
 const ARP_LEN: usize = ETH_LEN + 28;
 const ICMP: usize = ETH_LEN + 40;
 const SOLICITATION: [u8; 2] = [135, 0];
-/// With the option that holds the target's Ethernet address.
+/// With the option that holds the target's MAC address.
 const ADVERTISEMENT_LEN: usize = 32;
 const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
@@ -27,14 +27,14 @@ pub const ON_LINK_HOPS: u8 = 255;
 pub struct Solicitation {
     /// The address that is asked for.
     pub target: Ip,
-    /// Who asks. Unspecified for a host that only checks whether the address is free.
+    /// The sender's address. Unspecified for duplicate address detection.
     pub source: Ip,
-    /// Its Ethernet address.
+    /// The sender's MAC address.
     pub source_mac: Mac,
 }
 
 impl Solicitation {
-    /// What an announcement answers, which nobody has asked for (RFC 5227, 3; RFC 4861, 7.2.6).
+    /// The implied request of an unsolicited announcement (RFC 5227, 3; RFC 4861, 7.2.6).
     #[must_use]
     pub fn of_nobody(target: Ip) -> Self {
         Self { target, source: if target.is_v4() { target } else { Ip::NONE }, source_mac: [0xff; 6] }
@@ -59,14 +59,14 @@ impl Solicitation {
             && !self.target.is_v4()
     }
 
-    /// Makes the frame that says that `mac` has the target.
+    /// Builds the reply that maps the target to `mac`.
     #[inline(always)]
     pub fn answer(&self, mac: &Mac, reply: &mut Reply) {
         let bytes = &mut reply.bytes;
         put(bytes, 0, &self.source_mac);
         put(bytes, 6, mac);
         if self.target.is_v4() {
-            // Hosts learn from an announcement more willingly if it is a request.
+            // More hosts accept a gratuitous ARP if it is a request.
             put(bytes, ETH_LEN - 2, if self.source == self.target { &ARP_REQUEST } else { &ARP_REPLY });
             put(bytes, ETH_LEN + 8, mac);
             put(bytes, ETH_LEN + 14, &self.target.v4().0);

@@ -12,8 +12,8 @@ pub const ETH_LEN: usize = 14;
 /// Bytes of an Ethernet header and an IPv4 header without options, which [`Frame`] reads at once.
 pub const HEADERS_LEN: usize = ETH_LEN + 20;
 
-/// Bytes at the start of a frame that contain all fields which change at a hop: Ethernet addresses,
-/// time to live or hop limit, and the checksum of IPv4.
+/// Bytes at the start of a frame that contain all fields which change at a hop: MAC addresses, TTL
+/// or hop limit, and the checksum of IPv4.
 pub const HOP_LEN: usize = ETH_LEN + 12;
 
 /// SYN in [`Ports::tcp_flags`].
@@ -88,13 +88,13 @@ pub struct IpHeader {
     pub l4: usize,
     /// Identification of a fragmented datagram.
     pub id: u32,
-    /// Which fragment it is.
+    /// Fragmentation state.
     pub part: Part,
-    /// Whether routers may not fragment it; always true for IPv6.
+    /// Whether routers must not fragment the packet; always true for IPv6.
     pub unfragmented: bool,
 }
 
-/// Which fragment a packet is.
+/// Fragmentation state of a packet.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Part {
@@ -177,8 +177,7 @@ impl Frame {
         Ok(())
     }
 
-    /// The start of the frame after a hop with these Ethernet addresses; `None` if its time to live
-    /// is used up.
+    /// The start of the frame after a hop with these MAC addresses; `None` if its TTL has expired.
     #[inline(always)]
     pub fn hop(&self, dst: Mac, src: Mac) -> Option<[u8; HOP_LEN]> {
         let mut head = [0; HOP_LEN];

@@ -17,7 +17,7 @@ use crate::ct_cache::Slot;
 use crate::flow::Flow;
 use crate::verdict_cache::{CachedVerdict, VerdictKind};
 
-/// Number of names by which policies can match an address.
+/// Maximum number of peer ids that can match one address.
 pub const NAMES_MAX: usize = 5;
 
 /// The policy tables.
@@ -31,10 +31,10 @@ pub trait Policies: Flows {
     fn block(&self, addr: &Ip) -> u32;
     /// Whether an address is the node's own.
     fn is_node(&self, addr: &Ip) -> bool;
-    /// Whether the packet comes from the node's stack. Only that may use the node's addresses.
+    /// Whether the packet comes from the host stack. Only that may use the node's addresses.
     fn is_from_stack(&self) -> bool;
-    /// Whether the source of a packet has opened its TCP connection, by the socket of a pod of this
-    /// node. `None` if no pod has such a socket.
+    /// Whether the packet's source opened the TCP connection, according to a local pod's socket.
+    /// `None` if no pod has such a socket.
     fn opened_by_source(&self, flow: &Flow, src: &End, dst: &End) -> Option<bool>;
     /// Seconds of the monotonic clock.
     fn now_s(&self) -> u32;
@@ -74,11 +74,11 @@ pub struct End {
 /// Verdict on a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It may pass.
+    /// The packet may pass.
     Pass,
-    /// The source's egress policies deny it.
+    /// Denied by the source's egress policies.
     Egress,
-    /// The destination's ingress policies deny it.
+    /// Denied by the destination's ingress policies.
     Ingress,
 }
 
@@ -230,7 +230,7 @@ fn evaluate_direction<T: Policies>(tables: &T, flow: &Flow, src: &End, dst: &End
     let (from, to, port) =
         if as_sent { (&flow.src, &flow.dst, flow.dst_port) } else { (&flow.dst, &flow.src, flow.src_port) };
     let (opener, target) = if as_sent { (src.flags, dst.flags) } else { (dst.flags, src.flags) };
-    // Protocols without ports match rows for all ports only. The id of an echo is no port.
+    // Protocols without ports match only all-port rows. An ICMP echo id is not a port.
     let key = |direction| PolicyKey { subject: 0, peer: 0, direction, proto: flow.proto, port };
     if opener & EP_EGRESS != 0 && !tables.allows(&key(POLICY_EGRESS), from, to) {
         return Verdict::Egress;

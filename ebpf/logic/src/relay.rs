@@ -35,8 +35,8 @@ impl<'f> Relayed<'f> {
         self.frame.ip.l4 + if self.frame.ip.proto == PROTO_TCP { 16 } else { 6 }
     }
 
-    /// Whether the checksum covers the pseudo header only, because the sender leaves the rest to a
-    /// device, as on a veth. Such a checksum cannot be updated here.
+    /// Whether the checksum covers only the pseudo header (checksum offload, as on a veth). Such a
+    /// checksum cannot be updated here.
     #[inline(always)]
     pub fn is_partial(&self, checksum: [u8; 2]) -> bool {
         let (raw, ip) = (&self.frame.raw, &self.frame.ip);
@@ -64,8 +64,8 @@ impl<'f> Relayed<'f> {
         }
     }
 
-    /// Writes the start of the packet after translation and one hop. `false` if its time to live is
-    /// used up. Bytes of `head` behind the headers are not defined.
+    /// Writes the start of the packet after translation and one hop. `false` if its TTL has
+    /// expired. Bytes of `head` behind the headers are not defined.
     #[inline(always)]
     pub fn write<const N: usize>(&self, flow: &NatFlow, dst: Mac, src: Mac, head: &mut [u8; N]) -> bool {
         const { assert!(N >= RELAY_V6_LEN) };

@@ -9,7 +9,7 @@ const V4_LEN: usize = 20;
 const V6_LEN: usize = 40;
 const TCP_LEN: usize = 20;
 const ICMP_LEN: usize = 8;
-/// What an error quotes of the rejected packet: its IP header and 8 bytes.
+/// Bytes of the rejected packet that an error quotes: the IP header and 8 more.
 const V4_QUOTE: usize = V4_LEN + 8;
 const V6_QUOTE: usize = V6_LEN + 8;
 /// Maximum length of IPv4 options.
@@ -27,9 +27,9 @@ pub const REPLY_MAX: usize = ETH_LEN + V6_LEN + ICMP_LEN + V6_QUOTE + EXTENSIONS
 #[repr(C, align(8))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reply {
-    /// Its bytes, from the Ethernet header on.
+    /// The bytes, from the Ethernet header on.
     pub bytes: [u8; REPLY_MAX],
-    /// Their number; 0 if the packet gets no reply.
+    /// Length in bytes; 0 if the packet gets no reply.
     pub len: u32,
 }
 

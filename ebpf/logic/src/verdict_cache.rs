@@ -1,11 +1,10 @@
-//! Verdicts of the last moment, per CPU. They save the next packets the look-ups in the flow and
-//! policy tables.
+//! Per-CPU cache of recent verdicts, which lets later packets skip conntrack and policy lookups.
 
 use crate::flow::Flow;
 
 /// Verdicts that a CPU caches; a power of two.
 pub const VERDICT_CACHE_ROWS: usize = 512;
-/// What a verdict is for. 0 marks a free place.
+/// The subject of a verdict. 0 marks a free slot.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VerdictKind {
@@ -57,7 +56,7 @@ impl CachedVerdict {
         }
     }
 
-    /// Its index in the cache.
+    /// The index in the cache.
     #[inline(always)]
     pub fn index(&self) -> usize {
         const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -1,8 +1,8 @@
-//! Which events a watcher wants, and the histogram of latencies.
+//! Event filters and the latency histogram.
 
 use skep_abi::{FLOW_DROPPED, FlowEvent, FlowWatch, LATENCY_BUCKETS};
 
-/// Whether a watcher wants an event.
+/// Whether an event matches a watcher's filter.
 #[inline(always)]
 pub fn is_wanted(watch: &FlowWatch, event: &FlowEvent) -> bool {
     if watch.verdicts & u32::from(event.verdict) == 0 {

@@ -15,8 +15,8 @@ const REFUSE: i32 = 0;
 const EADDRINUSE: i32 = 98;
 const AF_INET6: u32 = 10;
 
-/// Refuses to bind a node port that a Service has, because the process would never get a
-/// connection. Pods have their own ports.
+/// Denies binding a node port that a Service uses, because the process would never get a
+/// connection. Pods have their own port space.
 #[inline(always)]
 pub fn guard_node_port(ctx: &SockContext) -> i32 {
     let Some(config) = config() else { return PASS };

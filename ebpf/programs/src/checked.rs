@@ -1,10 +1,10 @@
-//! Global functions: the verifier checks each of them once, by itself. Other functions are checked
+//! Global functions: the verifier checks each once, independently. Other functions are checked
 //! again at every call. Global functions are exported, return a number, and take the context,
 //! numbers and pointers that may be null.
 
 use skep_logic::Malformed;
 
-/// Result of a global function: the packet is malformed. It is neither a verdict of tc nor a count.
+/// Result of a global function: the packet is malformed. It is neither a tc verdict nor a count.
 pub(crate) const MALFORMED: i32 = -2;
 
 /// From the result of a global function.

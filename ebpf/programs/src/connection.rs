@@ -1,4 +1,4 @@
-//! TCP connections as the kernel's TCP reports them, for figures of services and for watchers.
+//! TCP connection events from `sock_ops`, for service stats and flow watchers.
 
 use aya_ebpf::{
     bindings::{
@@ -18,12 +18,11 @@ use crate::figures::{ESTABLISHED, RETRANSMITS, add_figure};
 use crate::{SOCK_ORIGIN, is_watched};
 
 const AF_INET: u32 = 2;
-/// `srtt_us` has eighths of a microsecond.
+/// `srtt_us` is in eighths of a microsecond.
 const SRTT_SHIFT: u32 = 3;
 
-/// Follows the connections that sockets of pods and of the node open. The kernel calls this at the
-/// first SYN, when the connection is established, and for each segment that is sent again. While
-/// somebody watches, it also calls when an attempt ends.
+/// Tracks outgoing connections of pods and the host. The kernel calls this on the first SYN, on
+/// establishment and on each retransmit, and, while a watcher is active, when an attempt ends.
 #[inline(always)]
 pub fn follow_connection(ctx: &SockOpsContext) {
     match ctx.op() {
@@ -39,8 +38,8 @@ pub fn follow_connection(ctx: &SockOpsContext) {
     }
 }
 
-/// Asks for the events that are needed. Translated sockets have storage with the time of the call,
-/// others get it while somebody watches.
+/// Enables the required callbacks. Translated sockets already have storage with the time of the
+/// call; others get it while a watcher is active.
 #[inline(always)]
 fn begin(ctx: &SockOpsContext) {
     let mut flags = BPF_SOCK_OPS_RETRANS_CB_FLAG;
@@ -68,9 +67,9 @@ fn establish(ctx: &SockOpsContext) {
     }
 }
 
-/// Microseconds from the first SYN to its answer. If one SYN was enough, the kernel has measured
-/// this as the first round trip, so that no clock has to be read. If not, it took a second or more,
-/// for which the coarse clock is good enough. 0 would stand for an unknown latency.
+/// Microseconds from the first SYN to its answer. Without a retransmit, this is the kernel's first
+/// RTT sample, so no clock is read. With one, it is at least a second, and the coarse clock is
+/// enough. Never 0, which means unknown.
 #[inline(always)]
 fn latency(ctx: &SockOpsContext, origin: &SockOrigin) -> u32 {
     // SAFETY: the context is valid for the whole program.
@@ -79,7 +78,7 @@ fn latency(ctx: &SockOpsContext, origin: &SockOrigin) -> u32 {
     if latency_us == 0 { 1 } else { latency_us }
 }
 
-/// An attempt has ended without a connection.
+/// Handles a failed connection attempt.
 #[inline(always)]
 fn fail(ctx: &SockOpsContext) {
     // SAFETY: the context is valid for the whole program.
@@ -92,7 +91,7 @@ fn fail(ctx: &SockOpsContext) {
     report_connection(ctx, FlowEvent { service, service_port, reason, verdict: FLOW_REFUSED, ..FlowEvent::default() });
 }
 
-/// Reports an event of a connection. Adds its ends.
+/// Reports a connection event, filling in both ends.
 #[inline(always)]
 fn report_connection(ctx: &SockOpsContext, event: FlowEvent) {
     let (src, dst) = ends(ctx.ops);

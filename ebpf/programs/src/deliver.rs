@@ -1,4 +1,4 @@
-//! Delivery to the pods of this node.
+//! Delivery to the local pods.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_redirect_peer};
 use skep_abi::{EP_TRANSLATED, Endpoint};
@@ -35,9 +35,8 @@ impl Skb {
         }
     }
 
-    /// Sends a packet to a pod, as a router does: it decrements the time to live and replaces the
-    /// Ethernet addresses. If the time to live is used up, the node's stack gets the packet and
-    /// answers it.
+    /// Sends a packet to a pod, as a router does: it decrements the TTL and replaces the MAC
+    /// addresses. If the TTL has expired, the host stack gets the packet and answers it.
     #[inline(always)]
     pub fn redirect_to_pod(&self, frame: &Frame, endpoint: &Endpoint) -> Result<i32, Malformed> {
         verdict(redirect_to_pod(self.raw(), frame, endpoint))

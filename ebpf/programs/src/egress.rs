@@ -1,5 +1,5 @@
-//! Egress addresses: packets of some pods leave the cluster through a gateway node, with its
-//! address for them.
+//! Egress gateway: traffic of selected pods leaves the cluster through a gateway node, with an
+//! egress IP as its source.
 
 use skep_abi::{CONFIG_EGRESS, CONFIG_MASQUERADE, Egress, Ip, Metric, REMOTE_PODS};
 use skep_logic::{Frame, Malformed};
@@ -15,9 +15,8 @@ pub fn egress(addr: &Ip) -> Option<&'static Egress> {
     unsafe { EGRESS.get(addr) }
 }
 
-/// The verdict for a packet of another host that the node's stack would forward. If it is a pod's
-/// on its way out of the cluster and this node is not its gateway, it would leave with the pod's
-/// address.
+/// The verdict for a transit packet that the host stack would forward. Pod traffic that leaves the
+/// cluster through a node other than its gateway would keep the pod's address.
 #[inline(never)]
 pub fn guard_transit(skb: &Skb, frame: &Frame) -> i32 {
     let is_exposed = config().is_some_and(|config| config.flags & CONFIG_MASQUERADE != 0)
@@ -31,7 +30,7 @@ impl Skb {
     /// Forwards a pod's packet, to its gateway if it has one and the packet leaves the cluster.
     #[inline(always)]
     pub fn forward_for_pod(&self, frame: &Frame) -> Result<i32, Malformed> {
-        // What the node's stack gets is for the node itself, such as its name server.
+        // Packets for the host stack are for the node itself, such as its DNS server.
         let verdict = self.forward(frame)?;
         match egress(&frame.ip.src) {
             Some(egress) if verdict != NEXT && !egress.via.is_none() && remote(&frame.ip.dst).is_none() => {

@@ -1,4 +1,4 @@
-//! Look-ups by address.
+//! Lookups by address.
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use skep_abi::{EP_TRANSLATED, Endpoint, Ip, Link, Remote};
@@ -7,7 +7,7 @@ use skep_logic::Frame;
 use crate::Skb;
 use crate::maps::{ENDPOINTS, IPCACHE, LINKS};
 
-/// The pod of this node that has an address.
+/// The local pod that has an address.
 #[inline(always)]
 pub fn endpoint(addr: &Ip) -> Option<Endpoint> {
     // SAFETY: the value is copied out at once.
@@ -34,7 +34,7 @@ pub fn mark_translated(own: &Endpoint, addr: &Ip) {
     }
 }
 
-/// The node's addresses on a link to the outside; `None` for other links.
+/// The node's addresses on an external interface; `None` for other interfaces.
 #[inline(always)]
 pub fn link(ifindex: u32) -> Option<&'static Link> {
     // SAFETY: the element is read at once, and the daemon replaces it as a whole.

@@ -1,4 +1,4 @@
-//! Events of flows for watchers. While nobody watches, only a flag is read.
+//! Flow events for watchers. Without a watcher, the only cost is reading a flag.
 
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_RB_NO_WAKEUP},
@@ -15,19 +15,19 @@ use crate::checked::arguments;
 use crate::maps::{DECISION, FLOW_EVENTS, WATCHES};
 use crate::{DROP, Skb, config, count};
 
-/// Whether somebody watches flows.
+/// Whether a flow watcher is active.
 #[inline(always)]
 pub fn is_watched() -> bool {
     config().is_some_and(|config| config.flags & CONFIG_WATCHED != 0)
 }
 
-/// Whether somebody follows connections.
+/// Whether a watcher traces connections.
 #[inline(always)]
 pub fn is_followed() -> bool {
     config().is_some_and(|config| config.flags & CONFIG_FOLLOWED != 0)
 }
 
-/// Counts what was decided about a packet, and reports it to those who follow its connection.
+/// Counts a decision about a packet, and reports it to watchers that trace its connection.
 #[inline(always)]
 pub fn note_decision(skb: &Skb, decision: Metric) {
     count(decision, skb.len());
@@ -60,14 +60,14 @@ pub fn note_refusal(skb: &Skb, reason: u32, service: u32) {
     }
 }
 
-/// An event, and the rows of `WATCHES` that want it.
+/// An event, and the rows of `WATCHES` that match it.
 #[repr(C)]
 struct Search {
     event: *const FlowEvent,
     watches: u64,
 }
 
-/// Reports an event to the watchers that want it.
+/// Reports an event to the matching watchers.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn report(event: *mut FlowEvent) -> i32 {
@@ -82,15 +82,15 @@ pub(crate) extern "C" fn report(event: *mut FlowEvent) -> i32 {
     event.watches = search.watches as u8;
     // SAFETY: the helper takes nothing and touches no memory of ours.
     event.time_ns = unsafe { bpf_ktime_get_ns() };
-    // The reader looks from time to time. To wake it for each event would slow connections down.
+    // The reader polls: a wakeup per event would slow connections down.
     if FLOW_EVENTS.output(&*event, BPF_RB_NO_WAKEUP.into()).is_err() {
         count(Metric::FlowEventLost, 0);
     }
     0
 }
 
-/// Asks one watcher. This is a callback of `bpf_loop`, because the verifier would check a loop once
-/// for every outcome.
+/// Matches one watcher. A `bpf_loop` callback, because the verifier would check a plain loop once
+/// per outcome.
 unsafe extern "C" fn visit(row: u64, search: *mut Search) -> i64 {
     // SAFETY: the helper passes the context that `report` gave it, whose event is valid.
     let (search, event) = unsafe { (&mut *search, &*(*search).event) };
@@ -128,8 +128,8 @@ pub(crate) extern "C" fn report_decision(skb: *mut __sk_buff, decision: u32) -> 
         return 0;
     }
     let Some(event) = DECISION.get_ptr_mut(0) else { return 0 };
-    // SAFETY: the row belongs to this CPU, and no other program on a link runs on it until this one
-    // has ended. The other fields stay zero.
+    // SAFETY: the row belongs to this CPU, and no other tc program runs on it until this one has
+    // ended. The other fields stay zero.
     let event = unsafe { &mut *event };
     (event.src, event.dst, event.proto) = (frame.ip.src, frame.ip.dst, frame.ip.proto);
     (event.src_port, event.dst_port) = (ends.src, ends.dst);
@@ -137,7 +137,7 @@ pub(crate) extern "C" fn report_decision(skb: *mut __sk_buff, decision: u32) -> 
     report(event)
 }
 
-/// Reports what the policies say about a flow: [`FLOW_DECIDED`] or [`FLOW_DROPPED`].
+/// Reports the policy verdict on a flow: [`FLOW_DECIDED`] or [`FLOW_DROPPED`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn report_policy(flow: *const Flow, verdict: u32, reason: u32) -> i32 {

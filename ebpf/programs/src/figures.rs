@@ -1,4 +1,4 @@
-//! Figures of services, per CPU.
+//! Per-CPU service stats.
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use skep_abi::ServiceFigures;
@@ -6,17 +6,16 @@ use skep_logic::latency_bucket;
 
 use crate::maps::{FIGURES, NO_FIGURES};
 
-/// What [`add_figure`] adds.
-/// A flow or a UDP socket.
+/// Kind for [`add_figure`]: a flow or a UDP socket.
 pub(crate) const FLOW: u32 = 0;
 /// A TCP connection, by its latency in microseconds.
 pub(crate) const ESTABLISHED: u32 = 1;
-/// A refusal for want of a backend.
+/// A refusal because there is no backend.
 pub(crate) const REFUSED: u32 = 2;
-/// A number of segments that were sent again.
+/// A number of retransmitted segments.
 pub(crate) const RETRANSMITS: u32 = 3;
 
-/// Adds to the figures of a service.
+/// Adds to the stats of a service.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn add_figure(service: u32, kind: u32, value: u32) -> i32 {

@@ -1,4 +1,4 @@
-//! Packets from other hosts, by a link or through the tunnel.
+//! Packets from other hosts, received on an external interface or through the tunnel.
 
 use aya_ebpf::bindings::__sk_buff;
 use skep_abi::{Metric, PROTO_ICMPV6, REMOTE_PODS};
@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Delivers a packet to its pod, forwards it to a backend, or forwards a reply to its client. All
-/// else is for the node's stack.
+/// else is for the host stack.
 #[inline(always)]
 pub fn receive(skb: &Skb, frame: &Frame) -> Result<i32, Malformed> {
     if let Some(endpoint) = endpoint(&frame.ip.dst) {
@@ -33,7 +33,7 @@ pub fn receive(skb: &Skb, frame: &Frame) -> Result<i32, Malformed> {
     }
 }
 
-/// Forwards a translated packet to its backend: a pod of this node, the node itself, or a backend
+/// Forwards a translated packet to its backend: a local pod, the node itself, or a backend
 /// elsewhere, which sees the node's address. The stack refuses packets with the node's own source
 /// address, so a packet without a route is dropped here.
 #[inline(always)]
@@ -69,7 +69,7 @@ fn forward_reply(skb: &Skb, frame: &Frame, is_own: bool) -> Result<i32, Malforme
     }
 }
 
-/// Sends a reply to the client behind a link.
+/// Sends a reply to the client behind an interface.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn reply_to_client(skb: *mut __sk_buff, frame: *const Frame, ifindex: u32) -> i32 {
@@ -78,7 +78,7 @@ extern "C" fn reply_to_client(skb: *mut __sk_buff, frame: *const Frame, ifindex:
 }
 
 impl Skb {
-    /// Sends a reply to the client behind a link. A pod of another node gets it by its route or
+    /// Sends a reply to the client behind an interface. A remote pod gets it by its route or
     /// through the tunnel, like any packet.
     #[inline(always)]
     pub fn reply_to_client(&self, frame: &Frame, ifindex: u32) -> Result<i32, Malformed> {

@@ -24,19 +24,19 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    /// For programs at a socket.
+    /// For socket hooks.
     #[inline(always)]
     pub fn at_socket(ctx: &SockAddrContext) -> Self {
         Self { socket: Some(ctx.as_ptr()), inside: true, packet: None, from_stack: false, hash: None }
     }
 
-    /// For programs on a link, where no packet has a loopback address.
+    /// For programs on an interface, where no packet has a loopback address.
     #[inline(always)]
     pub const fn at_link() -> Self {
         Self { socket: None, inside: false, packet: None, from_stack: false, hash: None }
     }
 
-    /// For programs on a pod's link.
+    /// For programs on a pod's veth.
     #[inline(always)]
     pub const fn at_pod() -> Self {
         Self { socket: None, inside: true, packet: None, from_stack: false, hash: None }
@@ -146,7 +146,7 @@ impl Tables for Kernel {
     }
 }
 
-/// Instead of a hash: any backend will do.
+/// Sentinel hash: any backend will do.
 const ANY_BACKEND: i64 = -1;
 const SELECTED: i32 = 0;
 const NO_BACKEND: i32 = 1;
@@ -200,8 +200,7 @@ unsafe extern "C" fn visit(offset: u64, search: *mut Search) -> i64 {
     }
 }
 
-/// Whether the node's stack delivers to an address: its own, or that of a pod whose network another
-/// CNI runs.
+/// Whether the host stack delivers to an address: its own, or that of a pod managed by another CNI.
 #[inline(always)]
 pub fn is_of_stack(addr: &Ip) -> bool {
     // SAFETY: only the presence of the element is used.

@@ -1,4 +1,4 @@
-//! What the programs share: maps, and the traits of `skep-logic` for the kernel.
+//! Code shared by the programs: maps, and kernel implementations of the `skep-logic` traits.
 
 #![no_std]
 
@@ -53,6 +53,6 @@ pub use xdp::relay;
 #[cfg(target_arch = "bpf")]
 #[panic_handler]
 fn panic(_info: &core::panic::PanicInfo<'_>) -> ! {
-    // The verifier refuses a program that can panic.
+    // The verifier rejects a program that can panic.
     loop {}
 }

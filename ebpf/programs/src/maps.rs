@@ -74,7 +74,7 @@ pub static POLICY_HITS: PerCpuHashMap<RuleKey, u64, { size::POLICY_HITS }, { F_N
 pub static WATCHES: Array<FlowWatch, { WATCHES_MAX }> = Array::new();
 #[btf_map]
 pub static FLOW_EVENTS: RingBuf<FlowEvent, { size::FLOW_EVENTS }> = RingBuf::new();
-/// Zeros, with which the figures of a service begin. They do not fit on the stack.
+/// Zeroed initial stats of a service. They do not fit on the stack.
 #[btf_map]
 pub static NO_FIGURES: Array<ServiceFigures, 1> = Array::new();
 /// Each program has its own cache, because a verdict depends on where the packet came from.
@@ -84,10 +84,10 @@ pub static VERDICT_CACHE: PerCpuArray<[CachedVerdict; VERDICT_CACHE_ROWS], 1> = 
 pub static POLICY_CHECK: PerCpuArray<PolicyCheck, 1> = PerCpuArray::new();
 #[btf_map]
 pub static FRAME: PerCpuArray<Frame, 1> = PerCpuArray::new();
-/// Per CPU, because no other program runs on a CPU while one on a link does.
+/// Per CPU, because tc programs do not preempt each other.
 #[btf_map]
 pub static TRANSLATION: PerCpuArray<Translation, 1> = PerCpuArray::new();
-/// A reported decision. It is not on the stack, of which little is left.
+/// Scratch space for a reported decision, to save stack.
 #[btf_map]
 pub static DECISION: PerCpuArray<FlowEvent, 1> = PerCpuArray::new();
 #[btf_map]

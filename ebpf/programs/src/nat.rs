@@ -116,8 +116,8 @@ extern "C" fn expel_flow(key: *const NatKey, flow: *const NatFlow) -> i32 {
     0
 }
 
-/// Source address and ports for flows that leave by a link; `None` if masquerading is off or the
-/// link has no address of the family.
+/// SNAT address and ports for flows that leave through an interface; `None` if masquerading is off
+/// or the interface has no address of the family.
 #[inline(always)]
 fn snat_ports(ifindex: u32, v4: bool, egress: Option<&Egress>) -> Option<SnatPorts> {
     let config = config()?;
@@ -130,7 +130,7 @@ fn snat_ports(ifindex: u32, v4: bool, egress: Option<&Egress>) -> Option<SnatPor
     (!addr.is_none()).then_some(snat)
 }
 
-/// Reads what is translated of a packet; `None` if nothing is.
+/// Reads the packet's fields that are subject to NAT; `None` if there are none.
 #[inline(always)]
 pub fn read_translation<'a>(skb: &Skb, frame: &Frame, dir: u8) -> Result<Option<&'a mut Translation>, Malformed> {
     let Some(translation) = TRANSLATION.get_ptr_mut(0) else { return Ok(None) };
@@ -140,7 +140,7 @@ pub fn read_translation<'a>(skb: &Skb, frame: &Frame, dir: u8) -> Result<Option<
     Ok(if is_some { Some(unsafe { &mut *translation }) } else { None })
 }
 
-/// Reads what is translated of a packet: 1, or 0 if nothing is.
+/// Reads the packet's fields that are subject to NAT: 1, or 0 if there are none.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn read_packet(skb: *mut __sk_buff, frame: *const Frame, dir: u8, translation: *mut Translation) -> i32 {
@@ -245,7 +245,7 @@ pub fn translate(skb: &Skb, frame: &Frame, translation: &Translation) -> Result<
     Ok(())
 }
 
-/// Notes a packet that opens or closes its connection.
+/// Tracks a packet that opens or closes its connection.
 #[inline(always)]
 pub fn track(translation: &Translation) {
     if changes_connection(translation.tcp_flags) {
@@ -253,7 +253,7 @@ pub fn track(translation: &Translation) {
     }
 }
 
-/// Notes what a TCP packet does to its connection.
+/// Updates the TCP state of a flow.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn note_packet(translation: *const Translation) -> i32 {
@@ -286,8 +286,8 @@ extern "C" fn write_end(skb: *mut __sk_buff, frame: *const Frame, translation: *
     })
 }
 
-/// Gives the node's address, or its egress address, to a pod's packet that leaves the cluster
-/// (SNAT). One that is on its way to its gateway stays as it is.
+/// SNATs a pod's packet that leaves the cluster to the node's address or its egress IP. A packet on
+/// its way to its gateway is unchanged.
 #[inline(always)]
 pub fn masquerade(skb: &Skb, frame: &Frame, egress: Option<&Egress>) -> Result<i32, Malformed> {
     if egress.is_some_and(|egress| egress.addr.is_none()) && !skb.is_sent_via() {

@@ -7,7 +7,7 @@ use skep_logic::Solicitation;
 use crate::maps::{ANNOUNCED, REPLY};
 use crate::{NEXT, Skb, count, drop_packet};
 
-/// Answers a solicitation. All other frames are for the node's stack.
+/// Answers a solicitation. All other frames are for the host stack.
 #[inline(always)]
 pub fn answer_neighbour(skb: &Skb) -> i32 {
     advertise(skb.raw())
@@ -17,7 +17,7 @@ pub fn answer_neighbour(skb: &Skb) -> i32 {
 #[inline(never)]
 extern "C" fn advertise(raw: *mut __sk_buff) -> i32 {
     let (skb, mut asked) = (Skb::of(raw), Solicitation::default());
-    // A tagged frame belongs to the network of another link.
+    // A VLAN-tagged frame belongs to another interface.
     // SAFETY: the context is valid for the whole program.
     if unsafe { (*raw).vlan_present } != 0 || !asked.read(&skb) {
         return NEXT;
@@ -26,8 +26,8 @@ extern "C" fn advertise(raw: *mut __sk_buff) -> i32 {
     // SAFETY: the daemon replaces an element as a whole, and the helper touches no memory of ours.
     let held = unsafe { ANNOUNCED.get(&key).filter(|held| bpf_ktime_get_coarse_ns() < held.until_ns) };
     let (Some(held), Some(reply)) = (held, REPLY.get_ptr_mut(0)) else { return NEXT };
-    // SAFETY: the row belongs to this CPU, and no other program on a link runs on it until this one
-    // has ended.
+    // SAFETY: the row belongs to this CPU, and no other tc program runs on it until this one has
+    // ended.
     let reply = unsafe { &mut *reply };
     asked.answer(&held.mac, reply);
     if skb.replace_frame(&reply.bytes, reply.len).is_err() {

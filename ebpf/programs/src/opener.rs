@@ -8,7 +8,7 @@ use skep_logic::{End, Flow};
 
 use crate::checked::arguments;
 
-/// Result of [`find_opener`]: no pod of this node has the connection.
+/// Result of [`find_opener`]: no local pod has the connection.
 pub(crate) const UNKNOWN: i32 = 0;
 /// Result of [`find_opener`]: the packet's source.
 pub(crate) const SOURCE: i32 = 1;

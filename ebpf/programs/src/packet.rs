@@ -7,7 +7,7 @@ use skep_logic::{ETH_LEN, Frame, Malformed, Packet};
 use crate::checked::{MALFORMED, arguments, code, verdict};
 use crate::maps::FRAME;
 
-/// Verdict: the next program on the link decides, and after the last one the stack.
+/// Verdict: pass to the next program on the interface, or to the stack after the last one.
 pub const NEXT: i32 = -1;
 /// Verdict: the packet is dropped.
 pub const DROP: i32 = 2;
@@ -77,13 +77,13 @@ impl Skb {
     pub fn frame<'f>(&self) -> Result<Option<&'f Frame>, Malformed> {
         let Some(frame) = FRAME.get_ptr_mut(0) else { return Ok(None) };
         let is_ip = verdict(read_frame(self.raw(), frame))? != 0;
-        // SAFETY: the row belongs to this CPU, and no other program on a link runs on it until this
-        // one has ended.
+        // SAFETY: the row belongs to this CPU, and no other tc program runs on it until this one
+        // has ended.
         Ok(if is_ip { Some(unsafe { &*frame }) } else { None })
     }
 
-    /// Decrements the time to live and replaces the Ethernet addresses. `false` if the time to live
-    /// is used up; the packet is unchanged then.
+    /// Decrements the TTL and replaces the MAC addresses. `false` if the TTL has expired; the
+    /// packet is unchanged then.
     #[inline(always)]
     pub(crate) fn hop(&self, frame: &Frame, dst: Mac, src: Mac) -> Result<bool, Malformed> {
         let Some(head) = frame.hop(dst, src) else { return Ok(false) };
@@ -91,21 +91,21 @@ impl Skb {
         Ok(true)
     }
 
-    /// Interface index of the packet's link.
+    /// Index of the packet's interface.
     #[inline(always)]
     pub fn ifindex(&self) -> u32 {
         // SAFETY: the context is valid for the whole program.
         unsafe { (*self.0.skb.skb).ifindex }
     }
 
-    /// Payload of each segment in the buffer (GSO), in bytes; 0 if it is one packet.
+    /// GSO segment size in bytes; 0 for a single packet.
     #[inline(always)]
     pub(crate) fn segment(&self) -> u32 {
         // SAFETY: the context is valid for the whole program.
         unsafe { (*self.0.skb.skb).gso_size }
     }
 
-    /// Bytes of the frame.
+    /// Frame length in bytes.
     #[inline(always)]
     pub fn len(&self) -> u32 {
         self.0.len()

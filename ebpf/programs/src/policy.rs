@@ -122,7 +122,7 @@ extern "C" fn policy_allows(key: *const PolicyKey, own: *const Ip, other: *const
     allows(&Kernel::at_link(), key, own, other).into()
 }
 
-/// A search for the rows of all names of a peer.
+/// A search over all peer ids of an address.
 #[repr(C)]
 struct Search {
     key: Key<PolicyKey>,
@@ -130,8 +130,8 @@ struct Search {
     found: u32,
 }
 
-/// Looks up one name. This is a callback of `bpf_loop`, because the verifier would check a loop
-/// once for every outcome.
+/// Looks up one peer id. A `bpf_loop` callback, because the verifier would check a plain loop once
+/// per outcome.
 unsafe extern "C" fn visit(place: u64, search: *mut Search) -> i64 {
     // SAFETY: the helper passes the context that `verdicts` gave it.
     let search = unsafe { &mut *search };
@@ -146,7 +146,7 @@ unsafe extern "C" fn visit(place: u64, search: *mut Search) -> i64 {
     0
 }
 
-/// Counts that a row of a rule was found.
+/// Counts a hit of a rule.
 #[inline(always)]
 fn count_hit(row: &PolicyRow, direction: u8) {
     let key = RuleKey { policy: row.policy, index: row.index, direction, pad: 0 };

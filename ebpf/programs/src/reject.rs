@@ -17,10 +17,10 @@ const TCP_LEN: usize = 20;
 const V4_ADDRESSES: usize = ETH_LEN + 12;
 const V6_ADDRESSES: usize = ETH_LEN + 8;
 
-// Who has sent a packet and gets the reply, if it is no host behind the link.
-/// The pod behind the link.
+// Recipient of the reply, if it is not a host behind the interface.
+/// The pod behind the interface.
 const POD: u32 = true as u32;
-/// The node's stack.
+/// The host stack.
 const STACK: u32 = 2;
 
 /// Turns a packet into its rejection.
@@ -40,14 +40,14 @@ extern "C" fn echo(skb: *mut __sk_buff, frame: *const Frame, sender: u32) -> i32
 }
 
 impl Skb {
-    /// Turns the packet into its rejection and sends it back. `mtu` is the MTU that it exceeds, or
-    /// 0 if nothing listens at its port. If there is no reply to such a packet, it is dropped.
+    /// Turns the packet into its rejection and sends it back. `mtu` is the exceeded MTU, or 0 for a
+    /// closed port. A packet that gets no reply is dropped.
     #[inline(always)]
     pub fn reject(&self, frame: &Frame, mtu: u16, inside: bool) -> Result<i32, Malformed> {
         verdict(reject(self.raw(), frame, mtu, inside.into()))
     }
 
-    /// The same for a datagram that the node's stack sends by the link.
+    /// The same for a datagram that the host stack sends by the interface.
     #[inline(always)]
     pub fn reject_own(&self, frame: &Frame) -> Result<i32, Malformed> {
         verdict(reject(self.raw(), frame, 0, STACK))
@@ -62,8 +62,8 @@ impl Skb {
     #[inline(always)]
     fn into_refusal(&self, frame: &Frame, mtu: u16, sender: u32) -> Result<i32, Malformed> {
         let Some(reply) = REPLY.get_ptr_mut(0) else { return Ok(DROP) };
-        // SAFETY: the row belongs to this CPU, and no other program on a link runs on it until this
-        // one has ended.
+        // SAFETY: the row belongs to this CPU, and no other tc program runs on it until this one
+        // has ended.
         let reply = unsafe { &mut *reply };
         refusal(self, frame, if mtu == 0 { Cause::Port } else { Cause::TooBig(mtu) }, reply)?;
         let len = reply.len;
@@ -126,7 +126,7 @@ impl Skb {
         if failed { Err(Malformed) } else { Ok(()) }
     }
 
-    /// Sends the packet back to its sender. Into a pod, it goes without the programs of the link.
+    /// Sends the packet back to its sender. Delivery into a pod bypasses the veth's programs.
     #[inline(always)]
     pub(crate) fn send_back(&self, sender: u32) -> i32 {
         // SAFETY: the helpers take no pointer.

@@ -1,4 +1,4 @@
-//! Clean-up when a socket closes.
+//! Cleanup when a socket closes.
 
 use aya_ebpf::{
     EbpfContext as _,

@@ -1,4 +1,4 @@
-//! Reverse translation: replies get the address that the client has sent to.
+//! Reverse NAT: replies get the address that the client sent to as their source.
 
 use aya_ebpf::bindings::__sk_buff;
 use skep_abi::{Metric, NAT_REVERSE};
@@ -8,11 +8,11 @@ use crate::checked::{MALFORMED, arguments};
 use crate::nat::{is_known, read_translation, translate};
 use crate::{Skb, count};
 
-/// Result of [`reverse_of`]: the packet is no reply.
+/// Result of [`reverse_of`]: the packet is not a reply.
 const NO_ANSWER: i64 = -1;
 
-/// Translates a reply. Returns the link by which the client's packets came, 0 for a pod of this
-/// node. `None` for packets that are no replies, which stay unchanged.
+/// Translates a reply. Returns the client's ingress interface, or 0 for a local pod. Returns `None`
+/// and leaves the packet unchanged if it is not a reply.
 #[inline(always)]
 pub fn reverse(skb: &Skb, frame: &Frame) -> Result<Option<u32>, Malformed> {
     match reverse_of(skb.raw(), frame) {

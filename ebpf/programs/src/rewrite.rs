@@ -1,5 +1,4 @@
-//! Changes of addresses and ports, with their checksums. They also work on partial checksums, as
-//! packets on a veth have them.
+//! Address and port rewriting with checksum updates, including the partial checksums of a veth.
 
 use aya_ebpf::{
     bindings::{BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR},

@@ -1,4 +1,4 @@
-//! Forwarding to other nodes, out of the cluster, and back to clients, without the node's stack.
+//! Forwarding to other nodes, out of the cluster and back to clients, bypassing the host stack.
 
 use aya_ebpf::{
     EbpfContext as _,
@@ -27,7 +27,7 @@ const AF_INET6: u8 = 10;
 const UDP_LEN: usize = 8;
 const CHECK_SEGMENTS: u64 = 1;
 const TUNNEL_TTL: u8 = 64;
-/// The mark of a packet between [`Skb::send_via`] and its link.
+/// The mark of a packet between [`Skb::send_via`] and its interface.
 const SENT_VIA: u32 = 0x736b_7076;
 /// `PACKET_HOST`
 const FOR_THIS_HOST: u32 = 0;
@@ -84,11 +84,11 @@ pub(crate) fn fib_lookup(ctx: *mut c_void, src: &Ip, dst: &Ip, fib: &mut bpf_fib
     found == i64::from(BPF_FIB_LKUP_RET_SUCCESS)
 }
 
-/// Replaces an IPv6 route to the router of another link by the default route of this one, if it has
-/// one.
+/// Replaces an IPv6 route through another interface's router with this interface's default route,
+/// if it has one.
 #[inline(always)]
 fn prefer_link(fib: &mut bpf_fib_lookup, ifindex: u32, dst: &Ip) {
-    // SAFETY: the look-up has written the next hop.
+    // SAFETY: the lookup has written the next hop.
     let is_neighbour = unsafe { fib.__bindgen_anon_4.ipv6_dst } == dst.words();
     if let Some(link) = link(ifindex)
         && !is_neighbour
@@ -113,13 +113,13 @@ impl Skb {
         verdict(send_via(self.raw(), frame, via))
     }
 
-    /// Whether no router is between this node and the one that has `via`, or the tunnel is.
+    /// Whether the node that has `via` is reachable directly or through the tunnel.
     #[inline(always)]
     pub(crate) fn reaches_via(&self, via: &Ip) -> bool {
         reaches_via(self.raw(), via) != 0
     }
 
-    /// Whether [`Skb::send_via`] has sent the packet out of this link.
+    /// Whether [`Skb::send_via`] has sent the packet out of this interface.
     #[inline(always)]
     pub(crate) fn is_sent_via(&self) -> bool {
         // SAFETY: the context is valid for the whole program.
@@ -145,18 +145,18 @@ impl Skb {
     #[inline(always)]
     fn is_next_hop(&self, via: &Ip, node: u32, fib: &mut bpf_fib_lookup) -> bool {
         fib.ifindex = self.ifindex();
-        // The link checks the packet's length.
+        // The interface checks the packet's length.
         fib.__bindgen_anon_1.tot_len = 1;
         if !self.fib_lookup(&via.any(), via, fib, 0) {
             return false;
         }
-        // SAFETY: the look-up has written the next hop.
+        // SAFETY: the lookup has written the next hop.
         let next = unsafe { fib.__bindgen_anon_4.ipv6_dst };
         let next = if fib.family == AF_INET { Ip::from_v4(Ip4(next[0].to_ne_bytes())) } else { Ip::from_words(next) };
         remote(&next).is_some_and(|next| next.flags & REMOTE_NODE != 0 && next.id == node)
     }
 
-    /// Sets the time to live, after a hop.
+    /// Sets the TTL, after a hop.
     #[inline(always)]
     pub(crate) fn set_hops(&self, frame: &Frame, hops: u8) -> Result<(), Malformed> {
         let ip = &frame.ip;
@@ -179,7 +179,7 @@ impl Skb {
         } else {
             (self.route(frame, config)?, Metric::PodToLink)
         };
-        // Not where it is decided, because little stack is left there.
+        // Done here because the caller has little stack left.
         if config.flags & CONFIG_FOLLOWED != 0 {
             let decision = if verdict == NEXT { Metric::PodToStack } else { decision };
             report_decision(self.raw(), decision as u32);
@@ -187,9 +187,8 @@ impl Skb {
         Ok(verdict)
     }
 
-    /// Sends the packet to the next hop of its route. If there is no route by a link to the
-    /// outside, the packet is too large or its time to live is used up, the node's stack gets it
-    /// and answers it.
+    /// Sends the packet to its next hop. The host stack gets the packet, and answers it, if there
+    /// is no route through an external interface, the packet is too large, or its TTL has expired.
     #[inline(never)]
     fn route(&self, frame: &Frame, config: &Config) -> Result<i32, Malformed> {
         let ip = &frame.ip;
@@ -206,17 +205,16 @@ impl Skb {
         self.redirect_by_route(frame, &fib)
     }
 
-    /// Sends a reply to its client, by the link on which the client's packets came if that has a
-    /// route. Otherwise it goes by the node's routes: the link may have been replaced, or the route
-    /// to the client may be another one.
+    /// Sends a reply through the client's ingress interface if that has a route, and otherwise by
+    /// the node's routes: the interface may have been replaced, or routing may be asymmetric.
     #[inline(never)]
     pub(crate) fn route_reply(&self, frame: &Frame, ifindex: u32) -> Result<i32, Malformed> {
         let ip = &frame.ip;
         // SAFETY: as above.
         let mut fib: bpf_fib_lookup = unsafe { core::mem::zeroed() };
         fib.ifindex = ifindex;
-        // For IPv6, `BPF_FIB_LOOKUP_OUTPUT` ignores rules by source address. Without it, the
-        // look-up still prefers this link among routes of one metric.
+        // For IPv6, `BPF_FIB_LOOKUP_OUTPUT` ignores rules by source address. Without it, the lookup
+        // still prefers this interface among routes of one metric.
         let flags = if ip.v4 { BPF_FIB_LOOKUP_OUTPUT } else { 0 };
         if self.fib_lookup(&ip.src, &ip.dst, &mut fib, flags) {
             if !ip.v4 && fib.ifindex != ifindex {
@@ -232,7 +230,7 @@ impl Skb {
         }
     }
 
-    /// Sends the packet out of a link. The kernel finds the next hop.
+    /// Sends the packet out of an interface. The kernel finds the next hop.
     #[inline(always)]
     fn redirect_neigh(&self, frame: &Frame, ifindex: u32) -> Result<i32, Malformed> {
         let (dst, src) = frame.macs();
@@ -243,8 +241,8 @@ impl Skb {
         Ok(unsafe { bpf_redirect_neigh(ifindex, core::ptr::null_mut(), 0, 0) as i32 })
     }
 
-    /// Replaces `own` by the address of the link that leads to a backend outside the cluster. The
-    /// node's own sockets use that address too.
+    /// Replaces `own` by the address of the interface that leads to a backend outside the cluster.
+    /// The node's own sockets use that address too.
     #[inline(never)]
     pub(crate) fn select_source(&self, dst: &Ip, own: &mut Ip) {
         if remote(dst).is_some_and(|remote| remote.flags & (REMOTE_PODS | REMOTE_NODE) != 0) {
@@ -275,7 +273,7 @@ impl Skb {
         if !self.hop(frame, dst, src)? {
             return Ok(NEXT);
         }
-        // SAFETY: the look-up has written the next hop and its family, and the length is correct.
+        // SAFETY: the lookup has written the next hop and its family, and the length is correct.
         unsafe {
             let mut next: bpf_redir_neigh = core::mem::zeroed();
             next.nh_family = u32::from(fib.family);
@@ -300,7 +298,7 @@ impl Skb {
         Ok((frame.ip.l4 - ETH_LEN + transport) as u16 + segment as u16)
     }
 
-    /// The MTU of a link, if the packet or one of its segments exceeds it.
+    /// The MTU of an interface, if the packet or one of its segments exceeds it.
     #[inline(always)]
     pub fn exceeded_mtu(&self, ifindex: u32) -> Option<u16> {
         let mut mtu = 0;
@@ -309,7 +307,7 @@ impl Skb {
         if fits { None } else { Some(mtu as u16) }
     }
 
-    /// Sends the packet to a node through the tunnel. If it is too large, the node's stack gets it
+    /// Sends the packet to a node through the tunnel. If it is too large, the host stack gets it
     /// and fragments or answers it.
     #[inline(never)]
     fn tunnel(&self, frame: &Frame, node: &Ip, config: &Config) -> Result<i32, Malformed> {
@@ -364,8 +362,7 @@ impl Skb {
         Some((key.tunnel_id, if is_v4 { Ip::from_v4(Ip4(words[0].to_be_bytes())) } else { Ip::from_words(words) }))
     }
 
-    /// Marks the packet as addressed to this host. Ethernet addresses have no meaning inside the
-    /// tunnel.
+    /// Marks the packet as addressed to this host. MAC addresses have no meaning inside the tunnel.
     #[inline(always)]
     pub fn set_packet_host(&self) -> Result<(), Malformed> {
         self.0.change_type(FOR_THIS_HOST).map_err(|_| Malformed)

@@ -1,5 +1,4 @@
-//! Working data of programs. It is in per-CPU maps, because a program and all functions that it
-//! calls share 512 bytes of stack.
+//! Scratch space in per-CPU maps, because a program and its callees share 512 bytes of stack.
 
 use skep_abi::{NatFlow, NatKey, PROTO_TCP, SvcKey};
 use skep_logic::{Embedded, End, Flow, Selected, SnatPorts};
@@ -13,12 +12,11 @@ pub struct PolicyCheck {
     pub src: End,
     pub dst: End,
     pub from_stack: bool,
-    /// The metric of the reason, if it may not pass.
+    /// The drop reason, if the packet is denied.
     pub reason: u32,
 }
 
-/// Translation of a packet. For an ICMP error, it is that of the packet in it, in the opposite
-/// direction.
+/// Translation of a packet. For an ICMP error, that of the embedded packet, reversed.
 #[repr(C)]
 pub struct Translation {
     /// The current tuple.
@@ -34,17 +32,17 @@ pub struct Translation {
     pub opens: bool,
     /// TCP's flags; 0 for others.
     pub tcp_flags: u8,
-    /// Whether it has a flow, which is in `flow`.
+    /// Whether the packet has a flow, which is in `flow`.
     pub known: bool,
     pub is_error: bool,
-    /// Whether it is a later fragment, which has no ports.
+    /// Whether the packet is a later fragment, which has no ports.
     pub is_later: bool,
     /// The packet in an ICMP error.
     pub inner: Embedded,
 }
 
 impl Translation {
-    /// Whether it is a TCP packet that does not open a connection.
+    /// Whether this is a TCP packet that does not open a connection.
     #[inline(always)]
     pub fn is_midstream(&self) -> bool {
         self.key.proto == PROTO_TCP && !self.opens && !self.is_error && !self.is_later

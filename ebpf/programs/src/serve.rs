@@ -1,5 +1,5 @@
-//! Services for packets that no socket hook has translated: from outside, and of pods whose sockets
-//! the hooks do not see.
+//! Per-packet load balancing, for traffic that no socket hook has translated: from outside, and
+//! from pods whose sockets the hooks do not see.
 
 use aya_ebpf::{bindings::__sk_buff, btf_maps::lpm_trie::Key};
 use skep_abi::{
@@ -23,16 +23,16 @@ use crate::{
     note_refusal, remote,
 };
 
-/// Instead of an MTU: nothing listens at the packet's port.
+/// Sentinel MTU: nothing listens on the packet's port.
 const NO_PORT: u16 = 0;
 
-/// The time to live of a packet that a node has forwarded unchanged. No other node does so again,
-/// even if their tables differ (ADR 277).
+/// The TTL that marks a packet as forwarded for direct server return. No other node forwards it
+/// again, even if their tables differ (ADR 277).
 const DSR_HOPS: u8 = 255;
 
-/// Result of [`serve`]: the packet was translated and goes to a backend. It is no verdict of tc.
+/// Result of [`serve`]: the packet was translated and goes to a backend. Not a tc verdict.
 pub const TRANSLATED: i32 = 1_000;
-/// Result of [`serve`]: the packet is for no service and unchanged.
+/// Result of [`serve`]: the packet is not for a service and is unchanged.
 pub const NOT_SERVICE: i32 = 1_001;
 
 /// Translates a packet for a service: [`TRANSLATED`], [`NOT_SERVICE`], or a verdict.
@@ -128,13 +128,13 @@ extern "C" fn note_flow(translation: *const Translation) -> i32 {
 }
 
 // Results of `find_service` and `pick_backend`.
-/// The packet is for no service.
+/// The packet is not for a service.
 const NONE: i32 = 0;
 /// The flow keeps its backend.
 const KNOWN_FLOW: i32 = 1;
 /// The flow is new, and a backend is chosen.
 const NEW_FLOW: i32 = 2;
-/// The service's address does not have this port.
+/// The service IP does not expose this port.
 const OTHER_PORT: i32 = 3;
 /// The client is not in `loadBalancerSourceRanges`.
 const SOURCE_DENIED: i32 = 4;
@@ -142,9 +142,9 @@ const SOURCE_DENIED: i32 = 4;
 const REMOTE_ONLY: i32 = 5;
 /// The service has no backend.
 const NO_BACKEND: i32 = 6;
-/// Rows were reused in every attempt.
+/// Every attempt raced with an update.
 const RACED: i32 = 7;
-/// The flow was evicted, and any of several backends may have had it.
+/// The flow was evicted, and its backend cannot be determined.
 const UNKNOWN_BACKEND: i32 = 8;
 
 /// Whether it is an echo request that can be answered here. For a fragmented one, the checksum over
@@ -199,7 +199,7 @@ extern "C" fn find_service(translation: *mut Translation, inside: u32) -> i32 {
     let kernel = if inside { Kernel::at_pod() } else { Kernel::at_link() };
     let (addr, port, proto) = (translation.key.dst, translation.key.dst_port, translation.key.proto);
     translation.service = SvcKey { addr, port, proto, scope: SCOPE_EXTERNAL };
-    // If another CNI runs the pods' network, another service proxy may know the connection.
+    // If another CNI manages the pod network, another service proxy may know the connection.
     let may_be_known_elsewhere =
         !translation.opens && config().is_some_and(|config| config.flags & CONFIG_FOREIGN != 0);
     if !find(&kernel, &mut translation.service, &mut translation.picked.head) {
@@ -266,9 +266,8 @@ fn update_row(translation: &Translation) {
     }
 }
 
-/// Sets the chosen backend. It sees the client's address if its replies pass this node anyway: the
-/// backend is on this node, or the client is. A pod that gets its own connection sees the node's
-/// address.
+/// Sets the chosen backend. The client IP is preserved if replies pass this node anyway, because
+/// the backend or the client is local. Hairpin connections get the node's address.
 #[inline(always)]
 fn set_backend(skb: &Skb, frame: &Frame, translation: &mut Translation, inside: bool) -> bool {
     let Some(config) = config() else { return false };

@@ -1,4 +1,4 @@
-//! Service translation at sockets, for the hooks in `cgroup_sock`.
+//! Socket-level load balancing, for the hooks in `cgroup_sock`.
 
 use aya_ebpf::{
     EbpfContext as _,
@@ -19,7 +19,7 @@ use crate::event::report;
 use crate::figures::{FLOW, REFUSED, add_figure};
 use crate::{Kernel, SOCK_ORIGIN, UDP_ORIGIN, count, debugging, is_followed, is_watched};
 
-/// Result of a hook: the call goes on.
+/// Result of a hook: the call proceeds.
 const PASS: i32 = 1;
 /// Result of a hook: the call fails with the error that was set.
 const REFUSE: i32 = 0;
@@ -62,8 +62,8 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
                 PASS
             }
             OTHER_PORT if !has_ports(dst.proto) => PASS,
-            // Programs connect UDP sockets to learn which address they have. Datagrams are refused
-            // on their way.
+            // Applications connect UDP sockets to learn their source address. Datagrams are refused
+            // later.
             OTHER_PORT if dst.proto == PROTO_UDP => {
                 self.forget(&dst);
                 PASS
@@ -187,7 +187,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
         REFUSE
     }
 
-    /// The socket's latest translation; zeros if there is none. It is no `Option`, because the
+    /// The socket's latest translation; zeros if there is none. Not an `Option`, because the
     /// verifier refuses to copy the undefined value of `None`.
     #[inline(always)]
     fn stored(&self) -> SockOrigin {
@@ -213,7 +213,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
         }
     }
 
-    /// The socket's peer is no service. Removes what may say otherwise.
+    /// Removes stale translations of a socket whose peer is not a service.
     #[inline(always)]
     fn forget(&self, dst: &Destination) {
         // SAFETY: the context's socket is valid.
@@ -265,8 +265,8 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
     }
 }
 
-/// Reports what becomes of a call: a refusal with its reason, or 0 for a translation, or
-/// [`Metric::Connect`] for that of a TCP socket, whose connection is reported later.
+/// Reports the outcome of a call: a refusal reason, 0 for a translation, or [`Metric::Connect`] for
+/// a translated TCP socket, whose connection is reported later.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn report_call(
@@ -376,16 +376,16 @@ struct ChosenBackend {
     row: u32,
 }
 
-// Results of a look-up.
+// Results of a lookup.
 /// The service has a backend.
 const BACKEND: i32 = 0;
-/// The address is no service's.
+/// The address is not a service IP.
 const NOT_SERVICE: i32 = 1;
-/// The service's address does not have this port.
+/// The service IP does not expose this port.
 const OTHER_PORT: i32 = 2;
 /// The service has no backend.
 const NO_BACKEND: i32 = 3;
-/// Rows were reused in every attempt.
+/// Every attempt raced with an update.
 const RACED: i32 = 4;
 
 /// The service of a call.

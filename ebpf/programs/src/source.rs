@@ -1,5 +1,4 @@
-//! Checks that a packet comes from where its source address is. NetworkPolicies identify peers by
-//! that address (ADR 295).
+//! Source address validation. NetworkPolicies identify peers by that address (ADR 295).
 
 use aya_ebpf::bindings::__sk_buff;
 use skep_abi::{Be16, Ip, PROTO_UDP, REMOTE_NODE, REMOTE_PODS, TUNNEL_PORT};
@@ -8,8 +7,8 @@ use skep_logic::{ETH_LEN, Frame, Packet as _, Part};
 use crate::checked::arguments;
 use crate::{Skb, config, endpoint, remote};
 
-/// Whether a packet from an external interface has the address of a pod that cannot be there: a pod
-/// of this node, or any pod if pods use the tunnel.
+/// Whether a packet on an external interface spoofs a pod address: that of a local pod or, in
+/// tunnel mode, of any pod.
 #[inline(always)]
 pub fn is_misplaced(skb: &Skb, frame: &Frame) -> bool {
     has_misplaced_source(skb.raw(), frame) != 0
@@ -29,8 +28,8 @@ extern "C" fn has_misplaced_source(skb: *mut __sk_buff, frame: *const Frame) -> 
     })
 }
 
-/// Whether a frame has a VLAN tag below one without a VLAN. The kernel removes only the first
-/// before tc sees the frame, and would route the packet below the second without any check.
+/// Whether a frame has a second VLAN tag below a priority tag. The kernel strips only the first
+/// before tc sees the frame, and would route the inner packet unchecked.
 #[inline(always)]
 pub fn has_hidden_packet(skb: &Skb) -> bool {
     const VLAN_ID: u32 = 0x0fff;

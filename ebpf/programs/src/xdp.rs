@@ -1,8 +1,7 @@
-//! Forwarding in the link's driver, before the kernel allocates a socket buffer. It handles packets
-//! of known flows that leave by the link on which they came: those of clients to backends on other
-//! hosts, and their replies. All other packets pass unchanged to the tc programs. These create the
-//! flows, and they also get a packet of each flow every few seconds, to refresh neighbours and
-//! evicted entries.
+//! XDP forwarding, in the driver, before the kernel allocates a socket buffer. It handles packets
+//! of known flows that leave through their ingress interface: from clients to remote backends, and
+//! the replies. All other packets pass unchanged to the tc programs, which create the flows. They
+//! also get one packet of each flow every few seconds, to refresh neighbours and evicted entries.
 
 use aya_ebpf::{
     bindings::{BPF_FIB_LOOKUP_OUTPUT, bpf_fib_lookup, xdp_action, xdp_md},
@@ -21,7 +20,7 @@ use crate::route::fib_lookup;
 use crate::scratch::Translation;
 use crate::{Kernel, config, count};
 
-/// Forwards the packet if that is possible here. Returns a verdict of XDP.
+/// Forwards the packet if that is possible here. Returns an XDP verdict.
 #[inline(always)]
 pub fn relay(ctx: &XdpContext) -> u32 {
     match XdpFrame(ctx.ctx).relay() {
@@ -72,7 +71,8 @@ impl XdpFrame {
         Ok(!packet.is_partial(checksum) && self.send(frame, &packet, translation, checksum))
     }
 
-    /// Whether the packet has a flow that is forwarded by this link. It is in `translation` then.
+    /// Whether the packet has a flow that is forwarded by this interface. It is in `translation`
+    /// then.
     #[inline(always)]
     fn is_relayed(&self, translation: &mut Translation) -> bool {
         let Some(config) = config() else { return false };

@@ -29,7 +29,7 @@ struct Host {
     seed: Cell<u32>,
     hash: Cell<Option<u32>>,
     maglev: RefCell<Vec<MaglevRow>>,
-    /// Rewrites the tables after that many row reads, as a writer in between would.
+    /// Rewrites the tables after that many row reads, like a concurrent writer.
     race: Cell<Option<(u32, fn(&Host))>>,
 }
 
@@ -130,11 +130,7 @@ fn node_port_answers_at_the_nodes_addresses_only() {
     host.services.borrow_mut().insert(key(Ip::ANY_V4, 30_080), head);
     assert!(matches!(pick_at(&host, NODE, 30_080, PROTO_TCP), Choice::Backend(..)));
     assert_eq!(pick_at(&host, v4([192, 168, 0, 3]), 30_080, PROTO_TCP), Choice::NotService);
-    assert_eq!(
-        pick_at(&host, NODE_V6, 30_080, PROTO_TCP),
-        Choice::NotService,
-        "the other family has a head of its own"
-    );
+    assert_eq!(pick_at(&host, NODE_V6, 30_080, PROTO_TCP), Choice::NotService, "the other family has its own frontend");
     host.services.borrow_mut().insert(key(Ip::NONE, 30_080), head);
     assert!(matches!(pick_at(&host, NODE_V6, 30_080, PROTO_TCP), Choice::Backend(..)));
 }
@@ -244,7 +240,7 @@ fn affinity_holds_for_its_time_and_while_the_backend_is_listed() {
     let first = choose(&host, 1);
     for _ in 0..20 {
         host.now_ns.set(host.now_ns.get() + TIMEOUT_S * 1_000_000_000);
-        assert_eq!(choose(&host, 1), first, "each connection begins the time anew");
+        assert_eq!(choose(&host, 1), first, "each connection restarts the timeout");
     }
     let others: std::collections::BTreeSet<Ip> = (2..40).map(|client| choose(&host, client)).collect();
     assert!(others.len() > 5, "other clients have backends of their own");
@@ -254,7 +250,7 @@ fn affinity_holds_for_its_time_and_while_the_backend_is_listed() {
             choose(&host, 1)
         })
         .collect();
-    assert!(later.len() > 1, "the time is over");
+    assert!(later.len() > 1, "the affinity has expired");
     let gone = choose(&host, 1);
     host.rows.borrow_mut().iter_mut().filter(|row| row.addr == gone).for_each(|row| row.addr = v4([9, 9, 9, 9]));
     assert_ne!(choose(&host, 1), gone);

@@ -65,7 +65,7 @@ pub(crate) fn follow<P: Packet + ?Sized>(packet: &P, chain: &mut Chain) -> Resul
     if is_extension(chain.proto) { skip_extensions(packet, chain) } else { Ok(()) }
 }
 
-/// It is rare and not inlined, to save stack.
+/// Rare, and not inlined, to save stack.
 #[inline(never)]
 fn skip_extensions<P: Packet + ?Sized>(packet: &P, chain: &mut Chain) -> Result<(), Malformed> {
     for _ in 0..EXTENSIONS_MAX {

@@ -37,7 +37,7 @@ struct Node {
     asked: Cell<u32>,
     now_ms: Cell<u64>,
     generation: Cell<u32>,
-    /// Whether packets do not come from the node's stack.
+    /// Whether packets do not come from the host stack.
     spoofed: Cell<bool>,
     /// The end that opened the connection between A and B, by B's socket.
     opener: Option<Ip4>,
@@ -207,7 +207,11 @@ fn every_name_of_the_other_side_counts_and_a_denial_wins() {
     }
     assert_eq!(Node::with_rows(&[(60, POLICY_ALLOW)]).see(ask(TCP_SYN)), Verdict::Ingress);
     let stranger = tcp((Ip4([9, 9, 9, 9]), 5), (B, 80), TCP_SYN);
-    assert_eq!(Node::with_rows(&[(1, POLICY_ALLOW)]).see(stranger), Verdict::Ingress, "an outsider is no pod");
+    assert_eq!(
+        Node::with_rows(&[(1, POLICY_ALLOW)]).see(stranger),
+        Verdict::Ingress,
+        "an external address is not a pod"
+    );
     assert_eq!(Node::with_rows(&[(0, POLICY_ALLOW)]).see(stranger), Verdict::Pass);
 }
 
@@ -220,11 +224,7 @@ fn the_node_reaches_its_pods_and_gets_answers() {
     node.spoofed.set(true);
     node.generation.set(1);
     assert_eq!(node.see(tcp((B, 80), (NODE, 9), TCP_ACK)), Verdict::Pass, "a reply is a pod's own packet");
-    assert_eq!(
-        node.see(tcp((NODE, 10), (B, 80), TCP_SYN)),
-        Verdict::Ingress,
-        "who uses the node's address is not the node"
-    );
+    assert_eq!(node.see(tcp((NODE, 10), (B, 80), TCP_SYN)), Verdict::Ingress, "a spoofed node address is not trusted");
     assert_eq!(node.see(tcp((B, 1), (B, 2), TCP_SYN)), Verdict::Pass, "a pod reaches itself");
 }
 
@@ -268,7 +268,7 @@ fn the_socket_tells_who_has_opened_a_connection_without_an_entry() {
             let mut packets = [ask(TCP_ACK), answer(TCP_ACK)];
             packets.rotate_left(first);
             assert_eq!(packets.map(|packet| node.see(packet)), verdicts);
-            // Its entry has the same opener for later policies.
+            // The entry keeps its opener across policy changes.
             node.opener = None;
             node.generation.set(1);
             assert_eq!(packets.map(|packet| node.see(packet)), verdicts);
@@ -282,7 +282,7 @@ fn a_syn_the_other_way_is_another_connection() {
     node.see(ask(TCP_SYN));
     node.see(answer(TCP_SYN | TCP_ACK));
     assert_eq!(node.see(answer(TCP_SYN)), Verdict::Egress);
-    assert_eq!(node.see(answer(TCP_ACK)), Verdict::Pass, "what there was is untouched");
+    assert_eq!(node.see(answer(TCP_ACK)), Verdict::Pass, "existing entries are untouched");
 }
 
 #[test]

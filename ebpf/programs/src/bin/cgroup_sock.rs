@@ -1,4 +1,4 @@
-//! Service translation at sockets of pods and of the node. `connect` and `sendmsg` are sent to a
+//! Socket-level load balancing for pods and the host. `connect` and `sendmsg` are sent to a
 //! backend, and `recvmsg` and `getpeername` show the service's address. `post_bind` protects node
 //! ports, and `sock_release` cleans up. IPv6 sockets that connect to mapped IPv4 addresses use the
 //! hooks for IPv6; unconnected ones use `sendmsg4`.

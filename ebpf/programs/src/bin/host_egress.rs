@@ -1,6 +1,6 @@
-//! Packets that leave the node by a link to the outside. Packets of pods to hosts outside the
-//! cluster are masqueraded. Replies of backends in the node's own network get the service's
-//! address. Datagrams to ports that a service's address does not have are refused.
+//! Egress on external interfaces. Masquerades pod traffic that leaves the cluster,
+//! reverse-translates replies from host-network backends, and rejects datagrams to unknown ports of
+//! a service IP.
 
 #![no_std]
 #![no_main]
@@ -30,7 +30,7 @@ fn translate(skb: &Skb) -> Result<i32, Malformed> {
         return Ok(NEXT);
     }
     match reverse(skb, frame)? {
-        // The stack chose the link by the address before translation.
+        // The stack chose the interface by the untranslated address.
         Some(ifindex) if ifindex != skb.ifindex() => match skb.frame()? {
             Some(frame) => skb.reply_to_client(frame, ifindex),
             None => Err(Malformed),

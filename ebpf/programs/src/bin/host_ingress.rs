@@ -1,5 +1,5 @@
-//! Packets that come in by a link to the outside: to pods, to services, and replies to masqueraded
-//! flows. Also ARP and neighbour discovery for announced addresses.
+//! Ingress on external interfaces: packets to pods and services, and replies to masqueraded flows.
+//! Also answers ARP and neighbour discovery for announced addresses.
 
 #![no_std]
 #![no_main]

@@ -1,5 +1,4 @@
-//! Packets in the driver of a link to the outside. Those of known flows to other hosts are
-//! forwarded at once.
+//! XDP on external interfaces: forwards packets of known flows to other hosts from the driver.
 
 #![no_std]
 #![no_main]

@@ -1,4 +1,4 @@
-//! Packets that come in through the tunnel. They are handled like packets of a link.
+//! Ingress on the tunnel device. Packets are handled as on an external interface.
 
 #![no_std]
 #![no_main]

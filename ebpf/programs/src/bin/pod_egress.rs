@@ -1,6 +1,5 @@
-//! Packets that a pod sends, on the host side of its veth. They go to a pod of this node, to a
-//! backend of a service, back to a client, to another node, out of the cluster, or to the node's
-//! stack.
+//! Packets that a pod sends, on the host side of its veth. They go to a local pod, to a backend of
+//! a service, back to a client, to another node, out of the cluster, or to the host stack.
 
 #![no_std]
 #![no_main]
@@ -79,7 +78,7 @@ fn translate(skb: &Skb, frame: &Frame, own: &Endpoint) -> Result<i32, Malformed>
     Ok(outcome)
 }
 
-/// Forwards the packet. A reply goes back to its client.
+/// Forwards the packet, or returns a reply to its client.
 #[inline(always)]
 fn forward_or_reply(skb: &Skb, frame: &Frame) -> Result<i32, Malformed> {
     if let Some(ifindex) = reverse(skb, frame)? {
@@ -93,7 +92,7 @@ fn forward_or_reply(skb: &Skb, frame: &Frame) -> Result<i32, Malformed> {
     skb.forward_for_pod(frame)
 }
 
-/// Debug line: a packet goes to a pod of this node.
+/// Debug line: a packet goes to a local pod.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn log_delivery(frame: *const Frame, ifindex: u32) -> i32 {

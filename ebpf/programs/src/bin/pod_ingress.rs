@@ -1,5 +1,4 @@
-//! Packets that the node's stack sends to a pod, on the host side of its veth. They are checked
-//! against the policies.
+//! Policy enforcement for packets from the host stack to a pod, on the host side of its veth.
 
 #![no_std]
 #![no_main]

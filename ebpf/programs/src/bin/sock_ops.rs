@@ -1,5 +1,4 @@
-//! TCP connections that pods and the node open: how long they took, what was sent again, and which
-//! were refused.
+//! Stats of outgoing TCP connections of pods and the host: latency, retransmits and refusals.
 
 #![no_std]
 #![no_main]

@@ -10,20 +10,20 @@ use crate::maps::{FRAGMENTS, POLICY_CHECK};
 use crate::scratch::PolicyCheck;
 use crate::{Kernel, Skb, count, is_followed, is_watched};
 
-/// Whether a packet of a pod or from outside may pass between two ends. Ends that are no endpoints
-/// of this node are `None`. Drops are counted by reason.
+/// Whether policy lets a packet pass between two ends. An end that is not a local endpoint is
+/// `None`. Drops are counted by reason.
 ///
 /// # Errors
-/// Its transport header is cut short.
+/// The transport header is cut short.
 #[inline(always)]
 pub fn may_pass(skb: &Skb, frame: &Frame, src: Option<&Endpoint>, dst: Option<&Endpoint>) -> Result<bool, Malformed> {
     check_policy(skb, frame, &end(src), &end(dst), false)
 }
 
-/// As [`may_pass`], for packets that the node's stack sends to a pod.
+/// As [`may_pass`], for packets that the host stack sends to a pod.
 ///
 /// # Errors
-/// Its transport header is cut short.
+/// The transport header is cut short.
 #[inline(always)]
 pub fn may_enter(skb: &Skb, frame: &Frame, src: Option<&Endpoint>, dst: Option<&Endpoint>) -> Result<bool, Malformed> {
     check_policy(skb, frame, &end(src), &end(dst), true)
