@@ -33,7 +33,7 @@ cp -a "$rustup"/toolchains/stable-* "$root/root/.rustup/toolchains/"
 cp -a "$cargo/bin" "$root/root/.cargo/"
 git clone --quiet "$checkout" "$root/root/skep"
 git -C "$root/root/skep" checkout --quiet "$commit"
-# Nodes change how mounts propagate, for which / must be one.
+# Nodes change mount propagation, which requires / to be a mount point.
 mount --bind "$root" "$root"
 mount -t proc proc "$root/proc"
 mount --rbind /sys "$root/sys"

@@ -6,7 +6,7 @@
 #
 # usage: tests/install.sh PACKAGES [FORMER]
 #   PACKAGES is the directory of `./x package`. FORMER is that of the release to start with; without it, the machines are upgraded
-#   to a copy of the same program. With SKEP_TERRAFORM=/path/to/terraform, it also tries deploy/terraform.
+#   to a copy of the same binary. With SKEP_TERRAFORM=/path/to/terraform, it also tries deploy/terraform.
 set -eu
 [ $# -ge 1 ] || { sed -n '2,9s/^# \{0,1\}//p' "$0"; exit 2; }
 [ -n "${IN_NAMESPACES:-}" ] || {
@@ -55,11 +55,11 @@ kubectl() { on first "$admin; kubectl $*"; }
 eventually() {
     deadline=$(($(date +%s) + 180))
     until "$@" >"$work/last" 2>&1; do
-        [ "$(date +%s)" -lt $deadline ] || fail "this does not come true: $* $(cat "$work/last")"
+        [ "$(date +%s)" -lt $deadline ] || fail "timed out waiting for: $* $(cat "$work/last")"
         sleep 0.5
     done
 }
-# All that Skep could leave behind.
+# Everything that Skep could leave behind.
 remains() {
     on "$1" 'find /etc /opt /usr /var/lib /var/log /sys/fs/bpf -xdev | grep -vE "^/var/(lib|log)/(dpkg|apt|journal)|^/sys/fs/bpf/(progs|maps).debug"
         find /sys/fs/cgroup /run -name "*skep*" ! -name "skep-*.service"; ip -brief link | cut -d" " -f1 | cut -d@ -f1
@@ -159,7 +159,7 @@ on second 'skep status; new/skep upgrade --yes'
 for name in first second third; do on $name 'cmp new/skep /opt/skep/skep; new/skep upgrade | grep already'; done
 documented rollback second
 on second 'cmp /usr/local/bin/skep /opt/skep/skep; skep status'
-[ "$(containers)" = "$before" ] || fail "containers were started anew"
+[ "$(containers)" = "$before" ] || fail "containers were restarted"
 load_goes_on
 
 step "upgrade with a drain"

@@ -109,7 +109,7 @@ on() {
         - "$work" "$1" "$target" "$2"
 }
 
-# Ends a machine as a loss of power does.
+# Stops a machine as a power failure would.
 halt() {
     [ -f "$work/$1.pid" ] || return 0
     read -r target <"$work/$1.pid"

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Starts upstream's kube-apiserver on Skep's store, works with it through kubectl, kills the store in between, and reports.
-# It ends with 1 if something did not work.
+# Starts upstream's kube-apiserver on Skep's store, works with it through kubectl, kills the store in between, and
+# reports. Exits with 1 on failure.
 #
 # usage: tests/stock-apiserver.sh SKEP KUBE_APISERVER KUBECTL
 set -eu

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Starts Skep's API server and two of its nodes with upstream's scheduler and controllers, applies every kind of workload,
-# and reports. As root. It ends with 1 if something did not work.
+# Starts Skep's API server and two of its nodes with upstream's scheduler and controllers, applies every kind of
+# workload, and reports. As root. Exits with 1 on failure.
 #
 # usage: tests/stock-controllers.sh KUBE_SCHEDULER KUBE_CONTROLLER_MANAGER
 set -eu

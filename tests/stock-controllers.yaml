@@ -1,4 +1,4 @@
-# What tests/stock-controllers.sh applies, besides the demo's Deployment and Services.
+# Workloads for tests/stock-controllers.sh, besides the demo's Deployment and Services.
 apiVersion: v1
 kind: Service
 metadata: {name: ordered}

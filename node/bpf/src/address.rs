@@ -1,4 +1,4 @@
-//! Links to the outside and addresses of the node.
+//! External interfaces and node addresses.
 
 use std::net::IpAddr;
 
@@ -7,11 +7,11 @@ use skep_abi::{NODE_OWN, NODE_POD};
 use crate::{Datapath, Error, LinkSpec, attach, uplink};
 
 impl Datapath {
-    /// Serves these links and no others. Call it in the node's network namespace.
+    /// Sets the external interfaces. Call it in the node's network namespace.
     ///
     /// # Errors
-    /// The first error, for example if a link has just been removed. The other links are served all
-    /// the same, and the call can be repeated.
+    /// The first error, for example if an interface was just removed. The other interfaces are
+    /// still configured, and the call can be retried.
     pub fn sync_links(&self, links: &[LinkSpec]) -> Result<(), Error> {
         let mut state = self.state();
         state.links = links.to_vec();
@@ -19,10 +19,10 @@ impl Datapath {
         let table = &inspector.maps.links;
         let mut outcome = Ok(());
         for link in links {
-            // The programs need the link's addresses from the first packet on.
+            // The programs need the interface's addresses from the first packet on.
             outcome = outcome.and(table.put(&link.ifindex, &uplink::row(&state.config, link)));
         }
-        // During a migration, links keep the programs of the earlier version.
+        // During a migration, interfaces keep the programs of the earlier version.
         if state.migration.is_none() {
             outcome = outcome.and(self.attach_points.attach_uplinks(&self.pins, &state));
         }
@@ -55,7 +55,7 @@ impl Datapath {
         Ok(())
     }
 
-    /// Adds (`true`) or removes addresses of pods on this node whose network another CNI runs.
+    /// Adds (`true`) or removes addresses of pods on this node managed by another CNI.
     ///
     /// # Errors
     /// A map cannot be written.

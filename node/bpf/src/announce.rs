@@ -1,4 +1,4 @@
-//! Addresses that one node has at a time: announcements on its links, and egress addresses.
+//! Addresses owned by one node at a time: L2 announcements and egress IPs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,21 +21,21 @@ pub enum Gateway {
     Here(IpAddr),
     /// Through the node that has this address in its pod CIDR.
     Via(IpAddr),
-    /// Not at all, because no node has the egress address.
+    /// No node has the egress IP, so packets are dropped.
     Missing,
 }
 
-/// While it lives, links receive the multicasts with which neighbours ask for IPv6 addresses.
+/// Multicast group memberships, so that interfaces receive IPv6 neighbour solicitations.
 #[derive(Debug, Default)]
 pub struct Memberships(BTreeMap<(u32, Ipv6Addr), UdpSocket>);
 
 impl Datapath {
-    /// Answers ARP and neighbour discovery on all links for `addresses` and no others, until
-    /// `valid` has passed. Tells all neighbours of the `fresh` ones. Call it in the node's network
-    /// namespace.
+    /// Answers ARP and neighbour discovery for exactly `addresses` on all interfaces, until `valid`
+    /// has elapsed. Sends unsolicited announcements for the `fresh` ones. Call it in the node's
+    /// network namespace.
     ///
     /// # Errors
-    /// The map cannot be written, or a link refuses a packet. The call can be repeated.
+    /// The map cannot be written, or an interface refuses a packet. The call can be repeated.
     pub fn announce(
         &self,
         addresses: &BTreeSet<IpAddr>,
@@ -44,7 +44,7 @@ impl Datapath {
         memberships: &mut Memberships,
     ) -> Result<(), Error> {
         let served: Vec<usize> = self.state().links.iter().map(|link| link.ifindex as usize).collect();
-        let all = nix::ifaddrs::getifaddrs().map_err(io::Error::from).context(|| "list the links".to_owned())?;
+        let all = nix::ifaddrs::getifaddrs().map_err(io::Error::from).context(|| "list interfaces".to_owned())?;
         let links = all.filter_map(|link| link.address?.as_link_addr().copied());
         let links: Vec<LinkAddr> = links.filter(|link| served.contains(&link.ifindex())).collect();
         let until_ns = Duration::from_secs(now_s().into()).saturating_add(valid).as_nanos() as u64;
@@ -59,9 +59,9 @@ impl Datapath {
         let held = table.dump()?.into_iter().map(|(key, _)| key);
         table.delete_all(&held.filter(|key| !wanted.contains_key(key)).collect::<Vec<_>>())?;
         table.put_all(&wanted.iter().map(|(key, value)| (*key, *value)).collect::<Vec<_>>())?;
-        // A link that is down must not keep the others silent.
+        // An interface that is down must not block announcements on the others.
         let sent = links.iter().map(|link| send_gratuitous(link, fresh)).fold(Ok(()), Result::and);
-        memberships.sync(wanted.keys()).and(sent).context(|| "announce addresses on the links".to_owned())
+        memberships.sync(wanted.keys()).and(sent).context(|| "announce addresses".to_owned())
     }
 
     /// Whether a node has this address, for itself or for its pods.
@@ -112,7 +112,7 @@ impl Memberships {
         self.0.retain(|held, _| wanted.contains(held));
         for (ifindex, group) in wanted {
             if let std::collections::btree_map::Entry::Vacant(place) = self.0.entry((ifindex, group)) {
-                // It is not bound, and so takes no port.
+                // The socket is not bound, so it takes no port.
                 let socket = socket::socket(AddressFamily::Inet6, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
                 let socket = UdpSocket::from(socket);
                 socket.join_multicast_v6(&group, ifindex)?;

@@ -1,4 +1,4 @@
-//! Attachments of programs. Each is a pinned link, so that a later daemon can replace its program.
+//! Program attachments. Each is a pinned bpf link, so that a later daemon can replace its program.
 
 use std::fs::{self, File};
 use std::io;
@@ -36,17 +36,17 @@ pub(crate) const LINK_CGROUP: u32 = 3;
 pub(crate) const LINK_XDP: u32 = 6;
 pub(crate) const LINK_TCX: u32 = 11;
 
-/// Programs of a kind of link: prefix of the pin's name (the link's index follows), program, and
-/// attach type. They are attached in this order.
+/// Programs for a kind of interface, in attach order: pin name prefix (followed by the ifindex),
+/// program and attach type.
 pub(crate) type AtLink<const N: usize = 2> = [(&'static str, &'static str, u32); N];
 
 /// At the host side of a pod's veth. Packets to the pod are checked before the pod can send any.
 pub(crate) static AT_POD: AtLink = [("podin_", "pod_ingress", TCX_EGRESS), ("pod_", "pod_egress", TCX_INGRESS)];
-/// At links to the outside. Replies must be translated before the first request comes in.
+/// At external interfaces. Replies must be translated before the first request comes in.
 pub(crate) static AT_UPLINK: AtLink =
     [("host_egress_", "host_egress", TCX_EGRESS), ("host_ingress_", "host_ingress", TCX_INGRESS)];
 
-/// In the drivers of these links.
+/// In the drivers of these interfaces.
 const IN_DRIVER: AtLink<1> = [("xdp_", "host_xdp", XDP)];
 /// `XDP_FLAGS_DRV_MODE`
 const NATIVE: u32 = 1 << 2;
@@ -63,12 +63,12 @@ pub(crate) fn attach_cgroup(pins: &Pins, programs: &Programs, cgroup: &Path) -> 
     Ok(())
 }
 
-/// Attaches the programs of a link to the outside.
+/// Attaches the programs of an external interface.
 pub(crate) fn attach_uplink(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
     attach_link(pins, programs, &AT_UPLINK, ifindex)
 }
 
-/// Detaches the programs of links to the outside for which `is_kept` is false.
+/// Detaches the programs of external interfaces for which `is_kept` is false.
 pub(crate) fn retain_uplinks(pins: &Pins, is_kept: impl Fn(u32) -> bool) -> Result<(), Error> {
     for name in pins.links()? {
         if find_uplink(&name).is_some_and(|(ifindex, ..)| !is_kept(ifindex)) {
@@ -78,7 +78,7 @@ pub(crate) fn retain_uplinks(pins: &Pins, is_kept: impl Fn(u32) -> bool) -> Resu
     Ok(())
 }
 
-/// Attaches the program of a link's driver.
+/// Attaches the XDP program to an interface.
 pub(crate) fn attach_driver(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
     attach_link(pins, programs, &IN_DRIVER, ifindex).map_err(|error| match error {
         Error::Sys { source, .. } => Error::Xdp { ifindex, source },
@@ -86,7 +86,7 @@ pub(crate) fn attach_driver(pins: &Pins, programs: &Programs, ifindex: u32) -> R
     })
 }
 
-/// Detaches the program of a link's driver.
+/// Detaches the XDP program from an interface.
 pub(crate) fn detach_driver(pins: &Pins, ifindex: u32) -> Result<(), Error> {
     IN_DRIVER.iter().try_for_each(|(prefix, _, _)| detach(&pins.link(&format!("{prefix}{ifindex}"))))
 }
@@ -135,13 +135,13 @@ fn find(all: &[(&str, &'static str, u32)], name: &str) -> Option<(u32, &'static 
     })
 }
 
-/// As [`find`], for links to the outside.
+/// As [`find`], for external interfaces.
 fn find_uplink(name: &str) -> Option<(u32, &'static str, u32)> {
     find(&AT_UPLINK, name).or_else(|| find(&IN_DRIVER, name))
 }
 
-/// Replaces the programs of all links that an earlier daemon attached. Removes the pins of links
-/// that no longer exist.
+/// Replaces the programs of all interfaces that an earlier daemon attached. Removes the pins of
+/// interfaces that no longer exist.
 pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error> {
     for name in pins.links()? {
         let known = find(&AT_POD, &name).or_else(|| find_uplink(&name));
@@ -154,8 +154,7 @@ pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error>
     Ok(())
 }
 
-/// Detaches the programs that are still of another build. An earlier version has pinned them under
-/// names that this one does not know.
+/// Detaches programs left by another build, which pinned them under names unknown to this one.
 pub(crate) fn forget_others(pins: &Pins, programs: &Programs) -> Result<(), Error> {
     let own = programs.ids()?;
     for name in pins.links()? {
@@ -170,7 +169,7 @@ pub(crate) fn forget_others(pins: &Pins, programs: &Programs) -> Result<(), Erro
     Ok(())
 }
 
-/// The index of a link in the calling thread's network namespace.
+/// The index of an interface in the calling thread's network namespace.
 pub(crate) fn link_index(name: &str) -> Result<u32, Error> {
     nix::net::if_::if_nametoindex(name).map_err(|_| Error::NoLink { name: name.to_owned() })
 }

@@ -28,7 +28,7 @@ use crate::{
     DebugLines, EndpointSpec, Error, LinkSpec, RemovedBackend, Xdp, attach, endpoint, grow, probe, remote, sys, uplink,
 };
 
-/// A node's datapath, attached and running. It keeps running when this is dropped.
+/// A node's attached datapath. The programs keep running when this is dropped.
 #[derive(Debug)]
 pub struct Datapath {
     pub(crate) pins: Pins,
@@ -41,7 +41,7 @@ pub struct Datapath {
     _lock: Flock<File>,
 }
 
-/// Where programs are attached, except for links that come and go.
+/// Attach points, except for interfaces that come and go.
 #[derive(Debug)]
 pub(crate) struct AttachPoints {
     cgroup: PathBuf,
@@ -58,7 +58,7 @@ pub(crate) struct State {
     rows: MappedRows<Backend>,
     maglev: MappedRows<MaglevRow>,
     pub(crate) config: Config,
-    /// The current links to the outside.
+    /// The current external interfaces.
     pub(crate) links: Vec<LinkSpec>,
     /// `EP_*` flags by address. Endpoints may get them before they exist.
     pub(crate) enforced: HashMap<IpAddr, u32>,
@@ -75,7 +75,7 @@ pub struct Applied {
     pub ops: usize,
     /// Of these, backends.
     pub rows: usize,
-    /// Of these, services.
+    /// Of these, frontends.
     pub heads: usize,
     /// Time until the last service was written.
     pub took: Duration,
@@ -127,7 +127,7 @@ impl Datapath {
         self.apply_plan(|tables| tables.plan_changes(changes))
     }
 
-    /// Makes the kernel have these services and no others.
+    /// Replaces all services in the kernel with these.
     ///
     /// # Errors
     /// As for [`Datapath::apply_services`].
@@ -138,8 +138,8 @@ impl Datapath {
         Ok(applied)
     }
 
-    /// As [`Datapath::sync_services`], after a look at what the kernel has: somebody else may have
-    /// changed the tables.
+    /// As [`Datapath::sync_services`], but first rereads the kernel's tables, which another process
+    /// may have changed.
     ///
     /// # Errors
     /// As for [`Datapath::apply_services`].
@@ -148,7 +148,7 @@ impl Datapath {
         self.sync_services(specs)
     }
 
-    /// Programs of others that run for the sockets of the node and its pods, at the hooks of ours.
+    /// Third-party programs at our socket hooks for the node and its pods.
     ///
     /// # Errors
     /// The kernel does not list its programs.
@@ -156,10 +156,10 @@ impl Datapath {
         self.inspect().verify_sockets(&self.attach_points.cgroup)
     }
 
-    /// Attaches every program that is not at its place.
+    /// Reattaches every missing program.
     ///
     /// # Errors
-    /// The kernel refuses a program.
+    /// The kernel rejects a program.
     pub fn repair_programs(&self) -> Result<(), Error> {
         let state = self.state();
         // During a migration, the programs of the earlier version stay in use.
@@ -172,8 +172,8 @@ impl Datapath {
         pods.into_iter().try_for_each(|ifindex| attach::attach_pod(&self.pins, &state.programs, ifindex))
     }
 
-    /// Makes the kernel have these prefixes of the cluster and no others. Returns how many entries
-    /// were written or deleted.
+    /// Replaces all cluster prefixes in the kernel with these. Returns the number of entries
+    /// written or deleted.
     ///
     /// # Errors
     /// A map is full and cannot grow, or a write fails. The call can be repeated.
@@ -204,11 +204,11 @@ impl Datapath {
         specs.map_or(Ok(()), |specs| self.sync_remotes(&specs).map(drop))
     }
 
-    /// Adds or changes a pod of this node. Returns its id, which stays the same for an address.
-    /// Call it in the node's network namespace.
+    /// Adds or changes a local pod. Returns its id, which stays the same for an address. Call it in
+    /// the node's network namespace.
     ///
     /// # Errors
-    /// Its link is gone, or a map cannot be written.
+    /// The pod's interface is gone, or a map cannot be written.
     pub fn upsert_endpoint(&self, spec: &EndpointSpec) -> Result<u32, Error> {
         let state = self.state();
         let enforced = spec.addresses.iter().filter_map(|address| state.enforced.get(address));
@@ -216,7 +216,7 @@ impl Datapath {
         endpoint::upsert(&self.inspect().maps, spec, flags)
     }
 
-    /// Removes a pod of this node with all its addresses; `false` if none was known.
+    /// Removes a local pod with all its addresses; `false` if none was known.
     ///
     /// # Errors
     /// A map cannot be written.
@@ -225,11 +225,10 @@ impl Datapath {
         endpoint::remove(&self.inspect().maps, addresses)
     }
 
-    /// Attaches the programs to the host side of a pod's veth. It does no harm if they are attached
-    /// already.
+    /// Attaches the programs to the host side of a pod's veth. Idempotent.
     ///
     /// # Errors
-    /// The link is gone, or the kernel refuses a program.
+    /// The interface is gone, or the kernel rejects a program.
     pub fn attach_pod_link(&self, ifindex: u32) -> Result<(), Error> {
         let state = self.state();
         // During a migration, pods keep the programs of the earlier version.
@@ -285,7 +284,7 @@ impl Datapath {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A set of tables is complete. After the last one, all programs are replaced and use the new
+    /// Marks a set of tables as complete. After the last, all programs are replaced and use the new
     /// maps.
     pub(crate) fn complete(&self, tables: TableSet) -> Result<(), Error> {
         let mut state = self.state();
@@ -303,7 +302,7 @@ impl Datapath {
             // Programs have written to the old maps until they were replaced.
             migration.copy_former(&self.pins)?;
         }
-        tracing::info!(abi = ABI_VERSION, "replaced the programs; they use the new maps");
+        tracing::info!(abi = ABI_VERSION, "replaced programs; new maps are in use");
         Ok(())
     }
 
@@ -366,7 +365,7 @@ impl Datapath {
         state.programs = Arc::new(programs);
         state.reload(&self.pins, &inspector)?;
         let took_ms = start.elapsed().as_millis();
-        tracing::info!(map = full.map, from = full.capacity, to = entries, took_ms, "enlarged a full map");
+        tracing::info!(map = full.map, from = full.capacity, to = entries, took_ms, "resized full map");
         Ok(())
     }
 }
@@ -405,7 +404,7 @@ impl State {
         Ok(Self { programs, migration: None, tables, rows, maglev, config, links, enforced, remotes, removed_backends })
     }
 
-    /// Reads the tables from the kernel again. All else stays.
+    /// Rereads the tables from the kernel, and keeps all other state.
     fn reload(&mut self, pins: &Pins, inspector: &Inspector) -> Result<(), Error> {
         let fresh = Self::restore(pins, inspector, Arc::clone(&self.programs), self.config)?;
         (self.tables, self.rows, self.maglev) = (fresh.tables, fresh.rows, fresh.maglev);
@@ -421,7 +420,7 @@ fn write(state: &mut State, inspector: &Inspector, plan: &Plan) -> Result<(), Er
     let sources: Vec<_> = plan.sources.iter().map(|&source| (source, 0)).collect();
     let names: Vec<_> = plan.names.iter().map(|(id, name)| (key(*id), Name::new(name))).collect();
     maps.names.put_all(&names)?;
-    // Another service may have had the id, and clients of it were counted until now.
+    // The id may have belonged to another service, whose stats must not carry over.
     for (id, _) in &plan.names {
         maps.figures.delete(id)?;
     }

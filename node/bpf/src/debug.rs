@@ -41,7 +41,7 @@ impl DebugLines {
         // SAFETY: the logger owns its descriptor and keeps it until the registration is dropped.
         let logger = unsafe { AsyncFd::register_with_interest(logger, Interest::READABLE) }
             .map_err(|error| error.into_parts().1)
-            .context(|| "watch the programs' debug lines".to_owned())?;
+            .context(|| "watch the eBPF debug log".to_owned())?;
         Ok(Self { logger, sink, _exclusive: exclusive })
     }
 
@@ -54,8 +54,7 @@ impl DebugLines {
             if let Some(line) = self.sink.pop() {
                 return Ok(line);
             }
-            let mut ready =
-                self.logger.readable_mut().await.context(|| "wait for the programs' debug lines".to_owned())?;
+            let mut ready = self.logger.readable_mut().await.context(|| "wait for the eBPF debug log".to_owned())?;
             ready.get_inner_mut().flush();
             ready.clear_ready();
         }

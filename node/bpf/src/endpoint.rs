@@ -1,4 +1,4 @@
-//! Endpoints: the pods of this node.
+//! Endpoints: the local pods.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,16 +9,16 @@ use crate::error::Context as _;
 use crate::inspect::Maps;
 use crate::{Error, netlink};
 
-/// A pod of this node.
+/// A local pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndpointSpec {
-    /// Its addresses, of one family or both.
+    /// The addresses, of one family or both.
     pub addresses: Vec<IpAddr>,
     /// Interface index of the host side of its veth.
     pub ifindex: u32,
-    /// Ethernet address of the host side.
+    /// MAC address of the host side.
     pub host_mac: Mac,
-    /// Ethernet address of the pod's side.
+    /// MAC address of the pod's side.
     pub pod_mac: Mac,
     /// `namespace/name`.
     pub pod: String,
@@ -36,7 +36,7 @@ pub(crate) fn upsert(maps: &Maps, spec: &EndpointSpec, flags: u32) -> Result<u32
     // Flags that programs have set stay.
     let noted = held.iter().fold(0, |all, (_, held)| all | held.flags & EP_TRANSLATED);
     maps.names.put(&NameKey { kind: NAME_ENDPOINT, id }, &Name::new(&spec.pod))?;
-    let netns = netlink::peer_netns(spec.ifindex).context(|| format!("inspect link {}", spec.ifindex))?;
+    let netns = netlink::peer_netns(spec.ifindex).context(|| format!("inspect interface {}", spec.ifindex))?;
     let (host_mac, pod_mac, flags) = (spec.host_mac, spec.pod_mac, flags | noted);
     let endpoint = Endpoint { ifindex: spec.ifindex, id, host_mac, pod_mac, flags, netns };
     for key in &keys {

@@ -16,7 +16,7 @@ pub enum Error {
         found: String,
     },
     /// The cgroup directory is not in a cgroup2 hierarchy.
-    #[error("{} is not in a cgroup2 hierarchy: mount cgroup2 and give the node a directory there", path.display())]
+    #[error("{} is not in a cgroup2 hierarchy: mount cgroup2 and create a directory for the node", path.display())]
     NoCgroup2 {
         /// The directory.
         path: PathBuf,
@@ -28,25 +28,25 @@ pub enum Error {
         path: PathBuf,
     },
     /// Another daemon holds the pin directory.
-    #[error("another daemon serves the datapath in {}", path.display())]
+    #[error("datapath in {} is locked by another daemon", path.display())]
     Busy {
         /// The pin directory.
         path: PathBuf,
     },
-    /// A link does not exist.
-    #[error("no link {name} in this network namespace")]
+    /// An interface does not exist.
+    #[error("interface {name} not found in this network namespace")]
     NoLink {
-        /// Its name.
+        /// The name.
         name: String,
     },
     /// A pinned map has another layout than this version needs.
-    #[error("pinned map {} has {what} {found}, this version needs {expected}: another version of the daemon serves the node", path.display())]
+    #[error("pinned map {} has {what} {found}, this version needs {expected}: another version of the daemon manages the node", path.display())]
     Incompatible {
         /// Path of the pin.
         path: PathBuf,
         /// The property that differs.
         what: &'static str,
-        /// Its value for the pinned map.
+        /// The value for the pinned map.
         found: u32,
         /// The expected value.
         expected: u32,
@@ -60,7 +60,7 @@ pub enum Error {
         #[source]
         source: Box<aya::EbpfError>,
     },
-    /// The kernel refuses a program.
+    /// The kernel rejects a program.
     #[error("kernel refused eBPF program {program}")]
     Program {
         /// Name of the program.
@@ -70,27 +70,27 @@ pub enum Error {
         source: Box<aya::programs::ProgramError>,
     },
     /// A table is full and cannot grow.
-    #[error("a table is too small")]
+    #[error("eBPF map is full")]
     Full(#[from] skep_tables::Full),
     /// Another reader follows the debug lines.
-    #[error("another reader follows the debug lines")]
+    #[error("eBPF debug log already has a reader")]
     DebugBusy,
     /// The log of the programs cannot be read.
-    #[error("cannot read the programs' debug lines")]
+    #[error("cannot read the eBPF debug log")]
     DebugLog(#[source] Box<aya_log::Error>),
-    /// A link's driver refuses the XDP program.
+    /// An interface's driver rejected the XDP program.
     #[error(
-        "cannot attach the XDP program to link {ifindex}: its driver may not support XDP, another program may be attached (see `ip link`), its MTU may be too large, or LRO may be on"
+        "cannot attach the XDP program to interface {ifindex}: its driver may not support XDP, another program may be attached (see `ip link`), its MTU may be too large, or LRO may be on"
     )]
     Xdp {
-        /// The link's index.
+        /// The interface index.
         ifindex: u32,
         /// The errno.
         #[source]
         source: io::Error,
     },
     /// The caller is in another network namespace than the node.
-    #[error("this needs the node's network namespace: ask the daemon, or run it there with `nsenter --net=…`")]
+    #[error("not in the node's network namespace: query the daemon, or enter it with `nsenter --net=…`")]
     OtherNetns,
     /// A system call failed.
     #[error("cannot {what}")]

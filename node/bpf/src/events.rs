@@ -1,4 +1,4 @@
-//! Events of flows, which programs report to watchers.
+//! Flow events, which programs report to watchers.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -69,7 +69,7 @@ impl Datapath {
     /// # Errors
     /// The buffer cannot be mapped.
     pub fn flow_events(&self) -> Result<FlowEvents, Error> {
-        let what = || "open the events of flows".to_owned();
+        let what = || "open the flow event buffer".to_owned();
         let data =
             MapData::from_fd(self.pins.require_map(&FLOW_EVENTS)?).map_err(std::io::Error::other).context(what)?;
         let ring = RingBuf::try_from(Map::RingBuf(data)).map_err(std::io::Error::other).context(what)?;
@@ -104,7 +104,7 @@ impl Inspector {
         Ok(ids)
     }
 
-    /// The pod of this node that has an address, as `namespace/name`.
+    /// The local pod that has an address, as `namespace/name`.
     ///
     /// # Errors
     /// A map cannot be read.

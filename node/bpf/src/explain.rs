@@ -1,8 +1,8 @@
-//! Says what would happen to a connection, and which entries of the tables decide.
+//! Explains what would happen to a connection, and which table entries decide it.
 //!
-//! A made packet runs through the node's own programs, in a copy that changes nothing
-//! ([`crate::trial`]). The kernel has no test run for the programs of sockets, so their code runs
-//! here, on the kernel's tables. Between the programs, the kernel's routes decide.
+//! A synthetic packet runs through a side-effect-free copy of the node's programs
+//! ([`crate::trial`]). The kernel has no test run for socket programs, so their logic runs in user
+//! space, on the kernel's tables. Between programs, the kernel's routes decide.
 
 mod frame;
 mod packet;
@@ -30,7 +30,7 @@ pub(crate) use self::socket::now_ns;
 /// A connection to explain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Question {
-    /// Who opens it; `None` is a process in the node's own network.
+    /// The client; `None` is a process in the host network.
     pub source: Option<IpAddr>,
     /// The address that it connects to.
     pub destination: IpAddr,
@@ -43,12 +43,12 @@ pub struct Question {
     pub has_socket: bool,
 }
 
-/// What the kernel's tables do not say, and a daemon knows.
+/// Context that the daemon has and the kernel's tables lack.
 #[derive(Default)]
 pub struct Surroundings {
     /// Paths of the network namespaces of this node's pods, by address.
     pub netns: HashMap<IpAddr, PathBuf>,
-    /// Names of the policies that select a pod of this node: for ingress (`true`), or for egress.
+    /// Names of the policies that select a local pod: for ingress (`true`), or for egress.
     pub policies: Option<Box<dyn Fn(IpAddr, bool) -> Vec<String> + Send + Sync>>,
 }
 
@@ -57,24 +57,24 @@ pub struct Surroundings {
 pub struct Explanation {
     /// The decisions, in their order.
     pub steps: Vec<Step>,
-    /// How it ends.
+    /// The outcome.
     pub outcome: Outcome,
-    /// How it would end with the other backends of the Service.
+    /// Outcomes for the Service's other backends.
     pub others: Vec<Outcome>,
 }
 
 /// A decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// Who decides: a program and its place, `route`, or who gets the packet.
+    /// The decider: a program and its hook, `route`, or the receiver.
     pub at: String,
     /// The decision.
     pub decision: String,
-    /// The entries that it follows from.
+    /// The table entries behind the decision.
     pub entries: Vec<MapEntry>,
 }
 
-/// How a connection ends.
+/// The outcome of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// The verdict.
@@ -88,17 +88,17 @@ pub struct Outcome {
     pub source: SocketAddr,
     /// Destination after translation.
     pub destination: SocketAddr,
-    /// Who has the destination: a pod, `node`, the name of another node, or `outside`. Empty if
-    /// nobody gets the packet.
+    /// The receiver: a pod, `node`, another node's name, or `outside`. Empty if the packet is not
+    /// delivered.
     pub receiver: String,
-    /// The node on which the packet's way goes on.
+    /// The next node on the packet's path.
     pub next: Option<String>,
 }
 
-/// What happens to a connection.
+/// The verdict on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It reaches a process, or leaves the node.
+    /// The connection reaches a process, or leaves the node.
     Forwarded,
     /// The caller gets an error at once.
     Refused,
@@ -107,7 +107,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Its name.
+    /// The name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Forwarded => "forwarded",
@@ -117,7 +117,7 @@ impl Verdict {
     }
 }
 
-/// Answers questions about connections.
+/// Explains connections.
 pub struct Explainer<'a> {
     kernel: &'a Inspector,
     trial: Trial,
@@ -128,16 +128,16 @@ pub struct Explainer<'a> {
     port: AtomicU16,
 }
 
-/// Where a connection comes from.
+/// The origin of a connection.
 #[derive(Clone, Copy, Debug)]
 enum Origin {
     /// A process in the node's own network.
     Node,
-    /// A pod of this node.
+    /// A local pod.
     Pod(Endpoint, IpAddr),
-    /// A pod of this node whose network another CNI runs.
+    /// A local pod managed by another CNI.
     ForeignPod(IpAddr),
-    /// Another host. Its packets come by this link.
+    /// Another host, whose packets arrive on this interface.
     Outside(u32, IpAddr),
 }
 
@@ -146,7 +146,7 @@ impl<'a> Explainer<'a> {
     /// namespace.
     ///
     /// # Errors
-    /// The calling thread is in another one, or the kernel refuses a program.
+    /// The calling thread is in another network namespace, or the kernel rejects a program.
     pub fn open(kernel: &'a Inspector, around: &'a Surroundings) -> Result<Self, Error> {
         kernel.require_node_netns()?;
         let config = kernel.maps.config.get(&0)?.unwrap_or_default();
@@ -190,8 +190,7 @@ impl<'a> Explainer<'a> {
         Ok(Explanation { steps, outcome, others: outcomes })
     }
 
-    /// Whether the program is attached that translates the socket. Says so if not: programs of
-    /// links then find the Service.
+    /// Whether the socket program is attached. If not, adds a step; the tc programs then translate.
     fn has_socket_program(&self, question: &Question, steps: &mut Vec<Step>) -> Result<bool, Error> {
         let program = socket::program(question.destination);
         let is_attached = self.kernel.is_at_sockets(program)?;
@@ -249,7 +248,7 @@ impl<'a> Explainer<'a> {
             Origin::Node => self.send_from_node(target, proto, steps),
             Origin::ForeignPod(address) => {
                 let source = SocketAddr::new(address, self.free_port(address, target, proto)?);
-                let decision = "the pod network is that of another CNI, which carries the packet";
+                let decision = "another CNI manages the pod network and carries the packet";
                 steps.push(step("pod network", decision, Vec::new()));
                 Ok(forwarded(source, target, "pod network"))
             }
@@ -261,7 +260,7 @@ impl<'a> Explainer<'a> {
         }
     }
 
-    /// A process of the node sends the packet, by the node's stack.
+    /// A process of the node sends the packet, by the host stack.
     fn send_from_node(&self, target: SocketAddr, proto: u8, steps: &mut Vec<Step>) -> Result<Outcome, Error> {
         let any = if target.is_ipv4() { self.config.node_v4 } else { self.config.node_v6 };
         let Ok(route) = route(target.ip(), None)? else {
@@ -277,7 +276,7 @@ impl<'a> Explainer<'a> {
         self.send_by_link(frame::make([[0; 6]; 2], source, target, proto), target, route.link, steps)
     }
 
-    /// The node's stack sends a packet to a pod, or out of a link.
+    /// The host stack sends a packet to a pod, or out of an interface.
     fn send_by_link(
         &self,
         mut packet: Vec<u8>,
@@ -303,7 +302,7 @@ impl<'a> Explainer<'a> {
         steps: &mut Vec<Step>,
     ) -> Outcome {
         let name = self.pod_name(pod);
-        // Without the path of its namespace, nobody knows what the pod's processes do.
+        // Without the namespace path, the pod's listeners are unknown.
         let listens = self.around.netns.get(&pod).and_then(|netns| {
             let at = if target.ip().is_loopback() { target.ip() } else { pod };
             in_netns(netns, || is_listening(at, target.port(), proto))
@@ -341,7 +340,7 @@ impl<'a> Explainer<'a> {
         name.map(|name| name.as_str().to_owned()).unwrap_or_default()
     }
 
-    /// The entry that says who has an address of this node.
+    /// The entry for the owner of a local address.
     fn owner_entry(&self, address: IpAddr) -> Option<MapEntry> {
         let key: Ip = address.into();
         let endpoint = self.kernel.maps.endpoints.get(&key).ok().flatten();
@@ -363,7 +362,7 @@ fn starts_elsewhere(question: &Question, source: IpAddr, entry: MapEntry, node: 
     }
 }
 
-/// The first port that Linux gives to sockets.
+/// The first ephemeral port of Linux.
 const FIRST_PORT: u16 = 32_768;
 
 fn entry(map: &'static str, key: &impl Show, value: &impl Show) -> MapEntry {
@@ -408,7 +407,7 @@ fn arrive(
     let (decision, refuses) = match listens {
         Some(true) => (format!("a process listens on {port}"), false),
         Some(false) => (format!("no process listens on {port}, so the connection is refused"), true),
-        None => (format!("gets the packet; whether a process listens on {port} is not known here"), false),
+        None => (format!("receives the packet; unknown whether a process listens on {port}"), false),
     };
     steps.push(step(receiver, &decision, Vec::new()));
     if refuses {

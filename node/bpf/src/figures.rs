@@ -1,4 +1,4 @@
-//! Figures of services, over all CPUs.
+//! Service stats, summed over all CPUs.
 
 use std::collections::BTreeMap;
 
@@ -6,24 +6,24 @@ use skep_abi::{LATENCY_BUCKETS, NAME_SERVICE, latency_floor_us};
 
 use crate::{Error, Inspector};
 
-/// Figures of a service port.
+/// Stats of a service port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FiguresRow {
-    /// `namespace/name:port`. The figures of all its lists of backends are added.
+    /// `namespace/name:port`. The stats of all its backend lists are summed.
     pub service: String,
     /// TCP connections, UDP sockets and translated flows.
     pub connections: u64,
-    /// Refusals for want of a backend.
+    /// Refusals because there was no backend.
     pub refused: u64,
-    /// Segments that clients sent again.
+    /// Segments that clients retransmitted.
     pub retransmits: u64,
-    /// TCP connections by their latency: the bucket's lowest latency in microseconds, and the
-    /// number.
+    /// Latency histogram of TCP connections: each bucket's lower bound in microseconds, and its
+    /// count.
     pub latency: Vec<(u32, u64)>,
 }
 
 impl Inspector {
-    /// Figures of all services that had clients on this node, sorted by name.
+    /// Stats of all services that had clients on this node, sorted by name.
     ///
     /// # Errors
     /// A map cannot be read.

@@ -1,4 +1,4 @@
-//! Clean-up of connection tracking, in batches.
+//! Garbage collection of connection tracking entries, in batches.
 
 use std::collections::{HashMap, HashSet};
 
@@ -29,7 +29,7 @@ pub struct Swept {
 
 impl Datapath {
     /// Checks about `most` flows and deletes those that have timed out. `CT_CACHE` needs no
-    /// clean-up, because new flows replace old ones.
+    /// cleanup, because new flows replace old ones.
     ///
     /// # Errors
     /// A map cannot be read or written. The next call starts again.

@@ -19,7 +19,7 @@ use crate::{Error, sys};
 
 /// The size of the keys and values of an eBPF map that grows on demand. The limits for Services and
 /// NetworkPolicies keep the maps below it. A change that needs more fails, is logged and is
-/// retried; the kernel keeps the tables that it has.
+/// retried; the kernel keeps its current tables.
 #[doc(alias = "limit")]
 const MAP_BYTES_MAX: u32 = 1 << 30;
 
@@ -33,7 +33,7 @@ pub(crate) fn replace(pins: &Pins, inspector: &Inspector, full: Full) -> Result<
     let maps = &inspector.maps;
     let Some(spec) = MAPS.iter().find(|spec| spec.name == full.map) else { return Err(full.into()) };
     let Some(entries) = next_size(spec, &full) else { return Err(full.into()) };
-    let what = || format!("make map {} larger, from {} to {entries} entries", spec.name, full.capacity);
+    let what = || format!("resize map {} from {} to {entries} entries", spec.name, full.capacity);
     let map = sys::map_create(spec, entries).context(what)?;
     let copy = map.try_clone().context(what)?;
     match *spec {
@@ -52,7 +52,7 @@ pub(crate) fn replace(pins: &Pins, inspector: &Inspector, full: Full) -> Result<
     Ok(entries)
 }
 
-/// With room to spare, or the next change would load all programs again. `None` at the limit.
+/// Leaves headroom, or the next change would reload all programs again. `None` at the limit.
 fn next_size(spec: &MapSpec, full: &Full) -> Option<u32> {
     let most = MAP_BYTES_MAX / (spec.key_size + spec.value_size).max(1);
     let entries = full.capacity.saturating_mul(2).max(full.needed.saturating_add(full.needed / 2)).min(most);

@@ -1,4 +1,4 @@
-//! Which programs are at the hooks of links, and which belong there.
+//! Compares the programs attached to interfaces with the expected ones.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,21 +13,21 @@ use crate::attach::{AT_CGROUP, AT_POD, AT_UPLINK, AtLink, TCX_EGRESS, TCX_INGRES
 use crate::error::Context as _;
 use crate::{Error, Inspector, sys};
 
-/// What runs at a hook of a link.
+/// The programs at a hook of an interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Hook {
     /// The hash of our program's code; `None` if it is not attached.
     pub(crate) own: Option<[u8; 8]>,
-    /// Programs of others that run before ours, as `NAME (id ID)`.
+    /// Third-party programs that run before ours, as `NAME (id ID)`.
     pub(crate) before: Vec<String>,
-    /// Those that run after it.
+    /// Third-party programs that run after ours.
     pub(crate) after: Vec<String>,
 }
 
 impl Inspector {
-    /// The hook of a link where one of our programs belongs. `pin` is the name of its pinned link.
+    /// The interface hook where one of our programs belongs. `pin` names its pinned link.
     pub(crate) fn hook(&self, pin: &str, ifindex: u32, attach_type: u32) -> Result<Hook, Error> {
-        let what = || format!("inspect the programs of link {ifindex}");
+        let what = || format!("inspect the programs of interface {ifindex}");
         let held = match sys::open_pin(&self.pins.link(pin)).context(what)? {
             Some(link) => sys::info::<sys::LinkInfo>(link.as_fd()).context(what)?.prog_id,
             None => 0,
@@ -45,7 +45,7 @@ impl Inspector {
         Ok(hook)
     }
 
-    /// Whether a program of sockets is attached.
+    /// Whether a socket program is attached.
     pub(crate) fn is_at_sockets(&self, program: &str) -> Result<bool, Error> {
         let path = self.pins.link(&format!("cgroup_{program}"));
         let what = || format!("inspect {}", path.display());
@@ -54,8 +54,8 @@ impl Inspector {
         Ok(sys::info::<sys::LinkInfo>(link.as_fd()).context(what)?.target != 0)
     }
 
-    /// Programs of others that run for the sockets of `cgroup`, at the hooks of ours. They may be
-    /// attached to a cgroup above it. Where another CNI runs the pods' network, they belong there.
+    /// Third-party programs at our socket hooks for `cgroup`, including those attached to its
+    /// ancestors. They are expected if another CNI manages the pod network.
     pub(crate) fn verify_sockets(&self, cgroup: &Path) -> Result<Vec<Difference>, Error> {
         if self.pins.has_former() || self.config()?.flags & CONFIG_FOREIGN != 0 {
             return Ok(Vec::new());
@@ -79,7 +79,7 @@ impl Inspector {
         Ok(found)
     }
 
-    /// Hooks that lack our program, and programs of others at our hooks of links. Call it in the
+    /// Hooks that lack our program, and third-party programs at our interface hooks. Call it in the
     /// node's network namespace.
     ///
     /// # Errors
@@ -108,7 +108,7 @@ impl Inspector {
                 if hook.own.is_none() {
                     found.push(difference(key.clone(), program, ""));
                 }
-                // Where another CNI runs the pods' network, its programs belong there too.
+                // Where another CNI manages the pod network, its programs belong there too.
                 let others = hook.before.iter().chain(&hook.after).filter(|_| !is_shared);
                 found.extend(others.map(|other| difference(key.clone(), "", other)));
             }
@@ -116,7 +116,7 @@ impl Inspector {
         Ok(found)
     }
 
-    /// The links where programs belong, with their names, and the programs.
+    /// The interfaces that should have programs, with their names and those programs.
     fn links_with_programs(&self) -> Result<BTreeMap<u32, (String, &'static AtLink)>, Error> {
         let pods = self.endpoints()?.into_iter().map(|row| (row.ifindex, (row.pod, &AT_POD)));
         let uplinks = self.maps.links.dump()?.into_iter();
@@ -138,13 +138,13 @@ fn program_text(id: u32, info: &sys::ProgInfo) -> String {
     format!("{} (id {id})", String::from_utf8_lossy(name))
 }
 
-/// Name of a link in the calling thread's network namespace, or else its index.
+/// Name of an interface in the calling thread's network namespace, or else its index.
 pub(crate) fn link_name(ifindex: u32) -> String {
     let name = nix::net::if_::if_indextoname(ifindex).ok().and_then(|name| name.into_string().ok());
     name.unwrap_or_else(|| format!("link {ifindex}"))
 }
 
-/// Pin and attach type of a program at a link.
+/// Pin and attach type of a program on an interface.
 pub(crate) fn place(program: &str, ifindex: u32, overlay: u32) -> (String, u32) {
     if ifindex == overlay {
         return ("overlay_ingress".to_owned(), TCX_INGRESS);

@@ -71,26 +71,26 @@ pub struct EndpointRow {
     pub id: u32,
     /// Interface index of the host side of its veth.
     pub ifindex: u32,
-    /// Ethernet address of the host side.
+    /// MAC address of the host side.
     pub host_mac: Mac,
-    /// Ethernet address of the pod's side.
+    /// MAC address of the pod's side.
     pub pod_mac: Mac,
 }
 
 /// A map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MapRow {
-    /// Its name.
+    /// The name.
     pub name: &'static str,
-    /// Its id in the kernel.
+    /// The id in the kernel.
     pub id: u32,
-    /// Its type, as `bpftool` prints it.
+    /// The type, as `bpftool` prints it.
     pub kind: &'static str,
-    /// Bytes of a key.
+    /// Key size in bytes.
     pub key_size: u32,
-    /// Bytes of a value.
+    /// Value size in bytes.
     pub value_size: u32,
-    /// Its size in entries; for a ring buffer, in bytes.
+    /// The size in entries; for a ring buffer, in bytes.
     pub max_entries: u32,
     /// Entries in use, if they can be counted.
     pub entries: Option<u32>,
@@ -101,9 +101,9 @@ pub struct MapRow {
 /// An attached program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProgramRow {
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// Its id in the kernel.
+    /// The id in the kernel.
     pub id: u32,
     /// `cgroup connect4`, `tcx ingress` and the like.
     pub attach: String,
@@ -124,7 +124,7 @@ pub struct ProgramRow {
 /// A counter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CounterRow {
-    /// What it counts.
+    /// The counted metric.
     pub metric: Metric,
     /// Packets or calls, over all CPUs.
     pub packets: u64,
@@ -285,13 +285,13 @@ impl Inspector {
         Ok(rows)
     }
 
-    /// The attached programs, with the runs and their time during an interval. The kernel counts
-    /// them meanwhile, which takes some 30 ns a run.
+    /// The attached programs, with run counts and run time over an interval. Enabling the kernel's
+    /// stats costs about 30 ns per run.
     ///
     /// # Errors
     /// As for [`Inspector::programs`].
     pub fn sample_programs(&self, interval: Duration) -> Result<Vec<ProgramRow>, Error> {
-        let _counting = sys::enable_stats().context(|| "count the runs of programs".to_owned())?;
+        let _counting = sys::enable_stats().context(|| "enable eBPF run time stats".to_owned())?;
         let before = self.programs()?;
         std::thread::sleep(interval);
         let mut rows = self.programs()?;
@@ -304,7 +304,7 @@ impl Inspector {
         Ok(rows)
     }
 
-    /// The settings of the programs.
+    /// The datapath configuration.
     ///
     /// # Errors
     /// The map cannot be read.
@@ -313,12 +313,12 @@ impl Inspector {
     }
 
     /// Runs the program of a pinned link, for example `pod_7`, on an Ethernet frame. The frame
-    /// comes from the link `ifindex` in the calling thread's network namespace. Maps and counters
-    /// change as with any packet, but nothing is sent. Returns the verdict of the program, and
-    /// `packet` is the result.
+    /// comes from the interface `ifindex` in the calling thread's network namespace. Maps and
+    /// counters change as with any packet, but nothing is sent. Returns the verdict of the program,
+    /// and `packet` is the result.
     ///
     /// # Errors
-    /// There is no such link, or the frame is too short.
+    /// There is no such pinned link, or the frame is too short.
     pub fn test_run(&self, link: &str, packet: &mut Vec<u8>, ifindex: u32) -> Result<i32, Error> {
         self.time_run(link, packet, ifindex, 1).map(|(verdict, _)| verdict)
     }

@@ -60,8 +60,7 @@ impl Programs {
     /// pinned.
     pub(crate) fn load(pins: &Pins, sizes: &Sizes) -> Result<Self, Error> {
         for spec in &MAPS {
-            // The first object creates the map of socket storage, because that needs type
-            // information.
+            // The first object creates the map of socket storage, because that needs BTF.
             if pins.open_map(spec)?.is_none() && spec.kind != MapKind::SkStorage {
                 let map = sys::map_create(spec, sizes.of(spec)).context(|| format!("create map {}", spec.name))?;
                 sys::pin(map.as_fd(), &pins.map(spec)).context(|| format!("pin map {}", spec.name))?;
@@ -134,7 +133,7 @@ fn load_all(objects: &[&'static Object], pins: &Pins, sizes: &Sizes) -> Result<B
 
 fn loader<'a>(pins: &Pins, sizes: &Sizes) -> EbpfLoader<'a> {
     let mut loader = EbpfLoader::new();
-    // The programs do not use the kernel's type information, which takes megabytes.
+    // The programs do not use the kernel's BTF, which takes megabytes.
     loader.btf(None);
     for spec in &MAPS {
         loader.map_pin_path(spec.name, pins.map(spec));

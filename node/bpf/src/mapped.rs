@@ -36,7 +36,7 @@ impl<T: Pod> MappedRows<T> {
         // The kernel pads elements of arrays to 8 bytes, so the size of a row must be a multiple of
         // that.
         const { assert!(size_of::<T>().is_multiple_of(8)) };
-        assert!(size_of::<T>() == spec.value_size as usize, "the rows' type is the spec's");
+        assert!(size_of::<T>() == spec.value_size as usize, "the row type matches the spec");
         let bytes = len as usize * size_of::<T>();
         let protection = if writable { libc::PROT_READ | libc::PROT_WRITE } else { libc::PROT_READ };
         // SAFETY: this is a new shared mapping of an array map, and the kernel checks the length.

@@ -1,4 +1,4 @@
-//! Migration from maps of another layout, which an earlier version has left.
+//! Migration from maps with another layout, left by an earlier version.
 //!
 //! The daemon writes new maps beside the old ones. The old programs keep using the old maps, in
 //! `former/`, until the daemon has written everything once. Then all programs are replaced. Ids,
@@ -22,19 +22,19 @@ use crate::{Error, sys};
 const KEPT: [(MapSpec, &str); 16] = [
     (NAMES, "services and pods get new ids"),
     (POLICY_STATE, "open connections are evaluated again at the next change of policy"),
-    (NAT, "connections from and to the outside break"),
-    (CT, "answers to open connections of policy-enforced pods may be dropped"),
-    (CT_CACHE, "young connections of policy-enforced pods may break"),
-    (CT_SHARE, "entries of each pod are counted again"),
+    (NAT, "external connections break"),
+    (CT, "replies on open connections of policy-enforced pods may be dropped"),
+    (CT_CACHE, "recent connections of policy-enforced pods may break"),
+    (CT_SHARE, "per-pod conntrack entries are recounted"),
     (AFFINITY, "clients may get another backend"),
     (SOCK_ORIGIN, "open sockets show the address of their backend"),
     (UDP_ORIGIN, "open sockets may show the address of their backend"),
-    (ANNOUNCED, "neighbours get no answer for a moment"),
-    (EGRESS, "pods leave the cluster with their node's address for a moment"),
+    (ANNOUNCED, "ARP and NDP requests briefly go unanswered"),
+    (EGRESS, "pods briefly use their node's address instead of their egress IP"),
     (FRAGMENTS, "some fragmented datagrams are lost"),
     (METRICS, "counters start at 0"),
-    (FIGURES, "figures of services start at 0"),
-    (POLICY_HITS, "hits of policy rules start at 0"),
+    (FIGURES, "service stats start at 0"),
+    (POLICY_HITS, "policy hit counters start at 0"),
     (LOGS, "debug lines are lost"),
 ];
 
@@ -82,7 +82,7 @@ impl Migration {
                 if is_extended(&info, spec) {
                     migration.former.push((*spec, map));
                 } else {
-                    tracing::warn!(map = spec.name, "map of another layout cannot be copied and starts empty: {loss}");
+                    tracing::warn!(map = spec.name, "cannot migrate map with another layout; it starts empty: {loss}");
                 }
             }
             // A map that has grown keeps its size.
@@ -93,7 +93,7 @@ impl Migration {
         }
         tracing::info!(
             abi = ABI_VERSION,
-            "found maps of another layout; programs are replaced when the new maps are complete"
+            "map layout changed; programs will be replaced once the new maps are populated"
         );
         Ok(Some(migration))
     }
@@ -162,7 +162,7 @@ fn is_outdated(pins: &Pins) -> Result<bool, Error> {
     Ok(false)
 }
 
-/// The version in `CONFIG`, whose offset never changes; `None` if it was never written.
+/// The version in `CONFIG`, whose offset never changes; `None` if unset.
 fn held_version(pins: &Pins) -> Result<Option<u32>, Error> {
     const AT: usize = std::mem::offset_of!(skep_abi::Config, abi);
     let what = || "read the version of the tables".to_owned();

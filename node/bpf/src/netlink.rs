@@ -1,4 +1,4 @@
-//! Netlink messages, as far as the datapath needs them.
+//! The subset of netlink that the datapath needs.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};

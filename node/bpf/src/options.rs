@@ -15,18 +15,17 @@ pub struct Options {
     pub pin_dir: PathBuf,
     /// The node's directory in cgroup2. Its daemon and its pods are below it.
     pub cgroup: PathBuf,
-    /// Device of the tunnel, in the network namespace of the calling thread; `None` with native
-    /// routing.
+    /// The tunnel device, in the calling thread's network namespace; `None` with native routing.
     pub overlay: Option<String>,
-    /// Whether packets of pods that leave the cluster get the node's address (SNAT).
+    /// Whether pod traffic that leaves the cluster is masqueraded (SNAT).
     pub masquerade: bool,
-    /// Source ports for flows with the node's address. Sockets and node ports must not use them.
+    /// SNAT source ports. Sockets and node ports must not use them.
     pub nat_ports: RangeInclusive<u16>,
     /// The node's addresses in its Node object, at most one of each family.
     pub addresses: Vec<IpAddr>,
-    /// Whether another CNI runs the pods' network. Then only Services are served.
+    /// Whether another CNI manages the pod network. Only Services are then handled.
     pub foreign_pods: bool,
-    /// Where packets from outside to other hosts are forwarded.
+    /// XDP forwarding mode.
     pub xdp: Xdp,
     /// Node ports.
     pub node_ports: RangeInclusive<u16>,
@@ -48,9 +47,9 @@ pub struct Sizes {
 }
 
 impl Options {
-    /// Defaults: no tunnel, no masquerading, node ports 30000 to 32767, default sizes. The source
-    /// ports are below the node ports and the ports that Linux gives to sockets (32768 to 60999),
-    /// and above common services.
+    /// Defaults: no tunnel, no masquerading, node ports 30000 to 32767, default sizes. The SNAT
+    /// ports lie above common services, and below the node ports and the ephemeral ports of Linux
+    /// (32768 to 60999).
     pub fn new(pin_dir: impl Into<PathBuf>, cgroup: impl Into<PathBuf>) -> Self {
         Self {
             pin_dir: pin_dir.into(),

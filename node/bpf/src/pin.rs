@@ -14,7 +14,7 @@ use crate::probe::is_bpffs;
 use crate::{Error, sys};
 
 const BPFFS: &str = "/sys/fs/bpf";
-/// Directory of all nodes in it.
+/// Parent directory of all nodes' pins.
 const COMMON: &str = "skep";
 
 /// The pin directory of a node.
@@ -179,8 +179,8 @@ fn remove_dir(path: &Path) -> Result<(), Error> {
     }
 }
 
-/// Removes the datapath of a node that has no daemon: detaches its programs and frees its maps. It
-/// is no error if there is none.
+/// Removes the datapath of a node that has no daemon: detaches its programs and frees its maps.
+/// Succeeds if there is none.
 ///
 /// # Errors
 /// A pin cannot be removed, or a daemon serves the node.

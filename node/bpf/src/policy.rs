@@ -37,7 +37,7 @@ impl Datapath {
         Ok(Applied { ops: plan.ops(), rows: plan.rows.len(), heads: 0, took: start.elapsed() })
     }
 
-    /// Makes the kernel have this policy and no other.
+    /// Replaces the policy in the kernel with this one.
     ///
     /// # Errors
     /// As for [`Datapath::apply_policy`].
@@ -183,7 +183,7 @@ fn write(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<(), Error>
     }
     if plan.changes() > 0 {
         let held = maps.policy_state.get(&0)?.unwrap_or_default();
-        // The seed never changes, because flows are found by it.
+        // The seed never changes, because flow lookups depend on it.
         let seed = if held.seed == 0 { RandomState::new().hash_one(()) as u32 | 1 } else { held.seed };
         maps.policy_state.put(&0, &PolicyEpoch { generation: held.generation.wrapping_add(1), seed })?;
     }

@@ -1,4 +1,4 @@
-//! Checks of the host, before anything is created.
+//! Host feature checks, before anything is created.
 
 use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd as _;

@@ -1,4 +1,4 @@
-//! Prefixes of the cluster: which node has which addresses.
+//! The IP cache: maps cluster prefixes to nodes.
 
 use std::net::IpAddr;
 
@@ -21,7 +21,7 @@ pub struct RemoteRow {
     pub name: String,
     /// Whether pods have these addresses.
     pub pods: bool,
-    /// Whether it is the address of a node.
+    /// Whether the prefix is a node address.
     pub is_node: bool,
     /// Whether packets go there through the tunnel.
     pub tunnel: bool,

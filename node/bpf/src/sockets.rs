@@ -1,9 +1,9 @@
-//! Destroys sockets whose backend was removed, by sock_diag. Their applications get an error and
-//! connect again.
+//! Destroys sockets whose backend was removed, using `sock_diag`. Their applications get an error
+//! and reconnect.
 //!
 //! A connected socket is translated once, in `connect`. Its storage has the original destination,
 //! which the kernel shows for TCP sockets. For UDP sockets, `UDP_ORIGIN` has it by the socket's
-//! cookie. So only sockets are destroyed that a service has sent to this backend.
+//! cookie. Only sockets that a service sent to this backend are destroyed.
 
 use std::collections::{BTreeSet, HashSet};
 use std::io;
@@ -57,7 +57,7 @@ impl Inspector {
     /// # Errors
     /// The kernel does not list its sockets, or cannot destroy them (`CONFIG_INET_DIAG_DESTROY`).
     pub fn destroy_stale_sockets(&self, gone: &HashSet<RemovedBackend>) -> Result<usize, Error> {
-        let netlink = open(NETLINK_SOCK_DIAG).context(|| "open a socket of sock_diag".to_owned())?;
+        let netlink = open(NETLINK_SOCK_DIAG).context(|| "open a sock_diag socket".to_owned())?;
         let storage = self.pins.require_map(&SOCK_ORIGIN)?;
         let protocols: BTreeSet<u8> = gone.iter().map(|one| one.proto).collect();
         let mut destroyed = 0;
@@ -93,7 +93,7 @@ type SocketId = [u8; ID_LEN];
 /// A connected socket.
 struct Socket {
     id: SocketId,
-    /// Its translation, if the kernel shows it.
+    /// The translation, if the kernel shows it.
     origin: Option<SockOrigin>,
 }
 

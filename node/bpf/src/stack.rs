@@ -1,4 +1,4 @@
-//! The node's own network stack: its routes and neighbours, and who listens at a port.
+//! The host network stack: routes, neighbours and listening sockets.
 
 use std::fs::{self, File};
 use std::io;
@@ -28,23 +28,23 @@ const NEIGHBOUR_LEN: usize = 12;
 pub(crate) struct Route {
     /// Whether the address is the node's own.
     pub(crate) is_local: bool,
-    /// Interface index of the link.
+    /// The interface index.
     pub(crate) link: u32,
     /// Source address of the node's own packets.
     pub(crate) source: Option<IpAddr>,
 }
 
-/// What the stack does with packets that it does not send on.
+/// How the stack handles packets that it does not forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NoRoute {
-    /// Their sender gets an ICMP error.
+    /// The sender gets an ICMP error.
     Unreachable,
-    /// Nothing answers, because the source is not valid on that link.
+    /// Silently dropped, because the source is not valid on that interface.
     Martian,
 }
 
-/// The route to an address in the calling thread's network namespace. `from` has source and link of
-/// a packet that came in.
+/// The route to an address in the calling thread's network namespace. `from` has source and
+/// interface of a packet that came in.
 pub(crate) fn route(to: IpAddr, from: Option<(IpAddr, u32)>) -> Result<Result<Route, NoRoute>, Error> {
     find_route(to, from).context(|| format!("look up the route to {to}"))
 }
@@ -111,11 +111,11 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
 /// A neighbour of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NeighbourRow {
-    /// Its address.
+    /// The address.
     pub address: IpAddr,
-    /// Interface index of the link.
+    /// The interface index.
     pub ifindex: u32,
-    /// Its Ethernet address, once it is known.
+    /// The MAC address, once it is known.
     pub mac: Option<Mac>,
     /// State, as `ip neigh` prints it.
     pub state: &'static str,

@@ -1,5 +1,4 @@
-//! Calls of bpf(2) that aya does not have: batches, replacement of attached programs, and
-//! information about descriptors.
+//! bpf(2) calls that aya lacks: batch operations, link updates and object info.
 
 use std::ffi::CString;
 use std::io;
@@ -131,7 +130,7 @@ fn raw(fd: BorrowedFd<'_>) -> u32 {
     fd.as_raw_fd() as u32
 }
 
-/// Creates a map without type information.
+/// Creates a map without BTF.
 pub(crate) fn map_create(spec: &MapSpec, entries: u32) -> io::Result<OwnedFd> {
     #[repr(C)]
     struct Create {
@@ -199,7 +198,7 @@ fn absent_is_false(result: io::Result<i32>) -> io::Result<bool> {
     }
 }
 
-/// Position of a batched look-up. A hash writes a word, and a trie its last key.
+/// Position of a batched lookup. A hash writes a word, and a trie its last key.
 pub(crate) type Cursor = [u8; 64];
 
 /// Reads elements into `keys` and `values`, which have the same length. Returns how many, and
@@ -315,13 +314,12 @@ pub(crate) fn enable_stats() -> io::Result<OwnedFd> {
     bpf(ENABLE_STATS, &mut [RUN_TIME]).map(owned)
 }
 
-/// Ids of the programs at a hook of a link (tcx), in the order in which they run.
+/// Ids of the programs at a tcx hook, in execution order.
 pub(crate) fn programs_at(ifindex: u32, attach_type: u32) -> io::Result<Vec<u32>> {
     query(ifindex, attach_type, 0)
 }
 
-/// Ids of the programs that run for the sockets of a cgroup: those that are attached to it, and to
-/// the cgroups above it.
+/// Ids of a cgroup's effective socket programs, including those attached to its ancestors.
 pub(crate) fn programs_of_sockets(cgroup: BorrowedFd<'_>, attach_type: u32) -> io::Result<Vec<u32>> {
     /// `BPF_F_QUERY_EFFECTIVE`
     const EFFECTIVE: u32 = 1;
@@ -388,7 +386,7 @@ struct Run {
 /// Context of a test run: the first fields of `__sk_buff`, or `xdp_md`.
 pub(crate) type RunContext = [u32; 11];
 
-/// Runs a program on `packet`, `times` times in a row. The context's link is in the calling
+/// Runs a program on `packet`, `times` times in a row. The context's interface is in the calling
 /// thread's network namespace. No packet is sent. Returns the last verdict and the time of one run,
 /// and `packet` is the result.
 pub(crate) fn test_run(
@@ -432,8 +430,8 @@ pub(crate) fn info<I: Default>(fd: BorrowedFd<'_>) -> io::Result<I> {
     Ok(info)
 }
 
-/// Attaches a program to a cgroup (by descriptor) or a link (by interface index). It stays attached
-/// as long as the descriptor or its pin exists.
+/// Attaches a program to a cgroup (by descriptor) or an interface (by index). It stays attached as
+/// long as the descriptor or its pin exists.
 pub(crate) fn link_create(program: BorrowedFd<'_>, target: u32, attach_type: u32, flags: u32) -> io::Result<OwnedFd> {
     // Twelve words: the last ones are for options of tcx and must be zero.
     let mut attr = [0u32; 12];
@@ -451,7 +449,7 @@ pub(crate) fn link_detach(link: BorrowedFd<'_>) -> io::Result<()> {
     bpf(LINK_DETACH, &mut [raw(link)]).map(drop)
 }
 
-/// Waits for an RCU grace period: all programs that run now have ended after it.
+/// Waits for an RCU grace period, after which all currently running programs have finished.
 pub(crate) fn grace_period() -> io::Result<()> {
     const CMD_GLOBAL: i32 = 1;
     // SAFETY: the call takes no pointer.

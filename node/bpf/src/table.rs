@@ -25,8 +25,8 @@ pub(crate) struct Table<K, V> {
 impl<K: Pod + Default, V: Pod + Default> Table<K, V> {
     /// The descriptor's map must have the layout of `spec`.
     pub(crate) fn new(fd: OwnedFd, spec: MapSpec) -> Self {
-        assert!(size_of::<K>() == spec.key_size as usize, "the key's type is the spec's");
-        assert!(size_of::<V>() == spec.value_size as usize, "the value's type is the spec's");
+        assert!(size_of::<K>() == spec.key_size as usize, "the key type matches the spec");
+        assert!(size_of::<V>() == spec.value_size as usize, "the value type matches the spec");
         Self { fd, spec, types: PhantomData }
     }
 

@@ -1,4 +1,4 @@
-//! Translated flows, and the backends that clients had last.
+//! NAT entries and session affinity entries.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -14,15 +14,15 @@ const NS_PER_S: u64 = 1_000_000_000;
 /// A client of a service with session affinity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AffinityRow {
-    /// Its address, or `netns COOKIE` inside the cluster.
+    /// The address, or `netns COOKIE` inside the cluster.
     pub client: String,
     /// The service's name; empty if it has none.
     pub service: String,
     /// The service's id.
     pub service_id: u32,
-    /// The backend that it had last.
+    /// The client's last backend.
     pub backend: SocketAddr,
-    /// Seconds until it may get another backend; 0 if it may already.
+    /// Seconds until the affinity expires; 0 if it has.
     pub expires_s: u32,
 }
 
@@ -42,7 +42,7 @@ pub struct TranslationRow {
 }
 
 impl Inspector {
-    /// The backends that clients of services with session affinity had last, sorted by service.
+    /// Session affinity entries, sorted by service.
     ///
     /// # Errors
     /// A map cannot be read.

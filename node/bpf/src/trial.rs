@@ -1,8 +1,8 @@
-//! A second copy of the programs of links, for packets that must change nothing.
+//! A side-effect-free copy of the tc programs, for test runs.
 //!
-//! The copy is the same code with the same tables, except for the maps that programs write: flows,
-//! translations, affinity, counters and the like. Of these, it has its own. So a test run decides
-//! as the attached program does, and no connection notices it (ADR 226).
+//! The copy runs the same code on the same tables, but has private copies of the maps that programs
+//! write: flows, translations, affinity, counters and the like. A test run thus decides as the
+//! attached program does, without affecting any connection (ADR 226).
 
 use std::fs;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -21,7 +21,7 @@ use crate::pin::{Pins, TRIALS};
 use crate::table::Table;
 use crate::{Error, Inspector, Sizes, sys};
 
-/// The programs of links. Those of sockets have no test run in the kernel.
+/// The tc programs. The kernel has no test run for socket programs.
 const PROGRAMS: [&str; 4] = ["pod_egress", "pod_ingress", "host_ingress", "host_egress"];
 
 /// Maps that programs only read.
@@ -56,9 +56,9 @@ pub(crate) struct Trial {
 /// Result of a test run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ran {
-    /// The verdict of tc.
+    /// The tc verdict.
     pub(crate) verdict: i32,
-    /// What the program counted.
+    /// The counters that the program incremented.
     pub(crate) counted: Vec<Metric>,
 }
 
@@ -66,7 +66,7 @@ impl Trial {
     /// Loads the programs.
     ///
     /// # Errors
-    /// The kernel refuses a map or a program.
+    /// The kernel rejects a map or a program.
     pub(crate) fn open(kernel: &Inspector) -> Result<Self, Error> {
         // The programs keep their maps, so the pins are only needed for loading.
         let dir = Dir::create(kernel.pins.dir())?;
@@ -87,8 +87,8 @@ impl Trial {
         })
     }
 
-    /// Runs a program on a frame of the link `ifindex`, which is in the calling thread's network
-    /// namespace. `packet` is the result.
+    /// Runs a program on a frame of the interface `ifindex`, which is in the calling thread's
+    /// network namespace. `packet` is the result.
     pub(crate) fn run(&self, program: &str, packet: &mut Vec<u8>, ifindex: u32) -> Result<Ran, Error> {
         let before = self.counts()?;
         let mut context = sys::RunContext::default();
@@ -116,7 +116,7 @@ impl Trial {
     }
 }
 
-/// A map of the same layout. It has the entries that decide about new connections.
+/// A map with the same layout, and the entries that affect new connections.
 fn copy(kernel: &Inspector, spec: &MapSpec) -> Result<OwnedFd, Error> {
     let what = || format!("copy map {}", spec.name);
     let held: sys::MapInfo = sys::info(kernel.pins.require_map(spec)?.as_fd()).context(what)?;
@@ -150,7 +150,7 @@ impl Dir {
 impl Drop for Dir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            tracing::warn!(%error, dir = %self.0.display(), "cannot remove the pins of a test run");
+            tracing::warn!(%error, dir = %self.0.display(), "failed to remove the pins of a test run");
         }
         // Another test run may still need the common directory.
         let _ = self.0.parent().map(fs::remove_dir);

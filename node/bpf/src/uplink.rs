@@ -1,4 +1,4 @@
-//! Links to the outside, by which clients come in and pods' packets leave.
+//! External interfaces, through which clients arrive and pod traffic leaves.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -8,22 +8,21 @@ use crate::load::Programs;
 use crate::pin::Pins;
 use crate::{Error, Xdp, attach};
 
-/// A link to the outside.
+/// An external interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkSpec {
-    /// Its interface index.
+    /// The interface index.
     pub ifindex: u32,
-    /// Its addresses. If none of them is in the Node object, the first one is used as source
+    /// The addresses. If none of them is in the Node object, the first one is used as source
     /// address.
     pub addresses: Vec<IpAddr>,
     /// Next hop of its IPv6 default route.
     pub gateway_v6: Option<Ipv6Addr>,
-    /// Whether it is one end of a veth pair.
+    /// Whether the interface is one end of a veth pair.
     pub is_veth: bool,
 }
 
-/// Attaches the programs of all links. Returns the first error, and attaches the others all the
-/// same.
+/// Attaches the programs of all interfaces. Continues after an error, and returns the first.
 pub(crate) fn attach(
     pins: &Pins,
     programs: &Programs,
@@ -39,7 +38,7 @@ pub(crate) fn attach(
     links.iter().map(attach).fold(Ok(()), Result::and)
 }
 
-/// Attaches the XDP program to a link's driver, or detaches it, by the mode.
+/// Attaches or detaches the XDP program, according to the mode.
 fn sync_driver(pins: &Pins, programs: &Programs, link: &LinkSpec, xdp: Xdp, tunnel: bool) -> Result<(), Error> {
     let wanted = match xdp {
         Xdp::Off => false,
@@ -51,15 +50,16 @@ fn sync_driver(pins: &Pins, programs: &Programs, link: &LinkSpec, xdp: Xdp, tunn
     }
     match attach::attach_driver(pins, programs, link.ifindex) {
         Err(error) if xdp == Xdp::Auto => {
-            tracing::info!(ifindex = link.ifindex, %error, "the link's driver does not support XDP; tc programs forward its packets");
+            tracing::info!(ifindex = link.ifindex, %error, "driver does not support XDP; falling back to tc");
             Ok(())
         }
         outcome => outcome,
     }
 }
 
-/// The node's addresses on a link: the one in the Node object if the link has it, or else the
-/// link's first. If the link has none of the family, it is the one in the Node object.
+/// The node's addresses on an interface: the one in the Node object if the interface has it, or
+/// else the interface's first. If the interface has none of the family, it is the one in the Node
+/// object.
 pub(crate) fn row(config: &Config, link: &LinkSpec) -> Link {
     let name = |own: Ip, v4: bool| {
         let mut there =

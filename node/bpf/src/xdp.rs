@@ -3,17 +3,16 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// Where packets of known flows to other hosts are forwarded.
+/// Whether XDP forwards packets of known flows to other hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Xdp {
-    /// In the link's driver if it supports XDP, and otherwise by tc programs. On a veth, it is the
-    /// tc programs, because XDP would disable offloads of the other end. The same holds with a
-    /// tunnel.
+    /// XDP if the driver supports it, otherwise tc. Always tc with a tunnel, and on a veth, where
+    /// XDP would disable the peer's offloads.
     #[default]
     Auto,
-    /// In the link's driver. On a veth, packets only arrive if the other end has GRO on.
+    /// XDP in the driver. On a veth, packets arrive only if the peer has GRO enabled.
     Native,
-    /// By tc programs.
+    /// Only tc.
     Off,
 }
 
@@ -30,7 +29,7 @@ impl FromStr for Xdp {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let found = NAMES.iter().find(|(_, name)| *name == text);
-        found.map(|(xdp, _)| *xdp).ok_or_else(|| format!("{text:?} is none of auto, native and off"))
+        found.map(|(xdp, _)| *xdp).ok_or_else(|| format!("invalid XDP mode {text:?}: expected auto, native or off"))
     }
 }
 

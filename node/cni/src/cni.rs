@@ -75,7 +75,7 @@ pub struct Error {
     pub cni_version: String,
     /// The error code: up to 99 from the specification, above that our own.
     pub code: u32,
-    /// What failed.
+    /// The error summary.
     pub msg: String,
     /// The details.
     pub details: String,

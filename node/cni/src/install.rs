@@ -16,9 +16,9 @@ const CONF_FILE: &str = "10-skep.conflist";
 /// The directories in which the runtime looks.
 #[derive(Debug, Clone)]
 pub struct Install {
-    /// For plugins.
+    /// The CNI plugin directory.
     pub bin_dir: PathBuf,
-    /// For configuration.
+    /// The CNI configuration directory.
     pub conf_dir: PathBuf,
     /// The socket on which the daemon answers the plugin.
     pub socket: PathBuf,
@@ -35,7 +35,7 @@ impl Install {
         // In a shared directory, the host may have the standard plugin of this name.
         let [ours, held] = [&plugin, &loopback].map(|path| fs::metadata(path).ok().map(|file| file.len()));
         install(program, &plugin)?;
-        // On another file system than the program's, one copy is enough.
+        // If the binary is on another file system, one copy is enough.
         if held.is_none() || held == ours { install(&plugin, &loopback) } else { Ok(()) }
     }
 
@@ -69,7 +69,7 @@ impl Install {
 }
 
 /// Creates a hard link if the file system allows it, otherwise a copy. It gets a temporary name
-/// first, because the old program may be running.
+/// first, because the old binary may be running.
 fn install(program: &Path, to: &Path) -> io::Result<()> {
     let fresh = to.with_extension("new");
     let _ = fs::remove_file(&fresh);

@@ -34,9 +34,9 @@ pub struct Attachment {
     pub addresses: Vec<IpAddr>,
     /// The name of the interface on the node.
     pub host_ifname: String,
-    /// Its index.
+    /// Index of that interface.
     pub host_ifindex: u32,
-    /// Its MAC address, the pod's gateway.
+    /// MAC address of that interface, which is the pod's gateway.
     pub host_mac: Mac,
     /// The MAC address of the interface inside the pod.
     pub pod_mac: Mac,
@@ -45,7 +45,7 @@ pub struct Attachment {
     /// The pod's host ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub port_mappings: Vec<PortMapping>,
-    /// The domains in which the pod searches for names.
+    /// The pod's DNS search domains.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub search: Vec<String>,
 }

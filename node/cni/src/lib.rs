@@ -1,7 +1,7 @@
 //! The node's pod network, as a CNI plugin.
 //!
 //! [`Network`] gives each pod a veth pair and an address from the node's pod CIDR, and stores both
-//! in a file. The container runtime starts the plugin ([`plugin_main`]), a small program that
+//! in a file. The container runtime starts the plugin ([`plugin_main`]), a small binary that
 //! forwards the call to [`CniService`] on the daemon's socket. [`Install`] installs the plugin and
 //! the network configuration.
 //!
@@ -13,15 +13,15 @@
 //! the tunnel device.
 //!
 //! [`Network::subscribe`] publishes the pods' interfaces, for the components that serve their host
-//! ports and their DNS queries. [`Uplinks`] publishes the node's external links and their
+//! ports and their DNS queries. [`Uplinks`] publishes the node's external interfaces and their
 //! addresses.
 //!
 //! Invariants: a lease is on disk before the runtime learns its address; a released address is
 //! reused only after all others; a thread of the tokio runtime never changes its network namespace;
 //! the datapath knows a pod before the pod knows its address.
 //!
-//! Tasks: one for each netlink socket, and one that watches the external links. They end with the
-//! values that own them. No other crate uses rtnetlink.
+//! Tasks: one for each netlink socket, and one that watches the external interfaces. They end with
+//! the values that own them. No other crate uses rtnetlink.
 
 #![forbid(unsafe_code)]
 

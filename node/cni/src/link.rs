@@ -1,4 +1,4 @@
-//! Links, addresses, routes and neighbours of one network namespace, through rtnetlink.
+//! Interfaces, addresses, routes and neighbours of one network namespace, through rtnetlink.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -32,7 +32,7 @@ pub(crate) struct VethPair<'a> {
     pub(crate) mtu: u32,
 }
 
-/// A link as the kernel reports it.
+/// An interface as the kernel reports it.
 #[derive(Debug, Clone)]
 pub(crate) struct Link {
     pub(crate) index: u32,
@@ -44,7 +44,7 @@ pub(crate) struct Link {
 }
 
 impl Links {
-    /// Opens a socket in `netns`. It stays in that namespace, whichever thread uses it.
+    /// Opens a socket in `netns`. The socket stays in that namespace, whichever thread uses it.
     pub(crate) async fn connect(netns: &Netns) -> io::Result<Self> {
         let (connection, handle, _messages) = netns.run(rtnetlink::new_connection).await?;
         Ok(Links { handle, connection: tokio::spawn(connection) })
@@ -72,7 +72,7 @@ impl Links {
         self.handle.link().change(message).execute().await.map_err(into_io)
     }
 
-    /// The link with this name, if there is one.
+    /// The interface with this name, if there is one.
     pub(crate) async fn get(&self, name: &str) -> io::Result<Option<Link>> {
         let mut found = std::pin::pin!(self.handle.link().get().match_name(name).execute());
         match found.try_next().await.map_err(into_io) {
@@ -86,7 +86,7 @@ impl Links {
         self.handle.link().get().execute().map_ok(|message| decode_link(&message)).try_collect().await.map_err(into_io)
     }
 
-    /// Removes the link. A missing link is not an error.
+    /// Removes the interface. A missing interface is not an error.
     pub(crate) async fn delete(&self, index: u32) -> io::Result<()> {
         match self.handle.link().del(index).execute().await.map_err(into_io) {
             Err(error) if error.raw_os_error() == Some(nix::libc::ENODEV) => Ok(()),
@@ -125,13 +125,13 @@ impl Links {
         }
     }
 
-    /// The addresses of a link.
+    /// The addresses of an interface.
     pub(crate) async fn addresses(&self, index: u32) -> io::Result<Vec<IpAddr>> {
         Ok(self.address_messages(index).await?.iter().filter_map(own_address).collect())
     }
 
-    /// The link's global addresses, except tentative ones. Each family is sorted from the oldest to
-    /// the newest, then the deprecated and secondary addresses.
+    /// The interface's global addresses, except tentative ones. Each family is sorted from the
+    /// oldest to the newest, then the deprecated and secondary addresses.
     pub(crate) async fn addresses_beyond(&self, index: u32) -> io::Result<Vec<IpAddr>> {
         const UNUSABLE: AddressHeaderFlags = AddressHeaderFlags::Tentative.union(AddressHeaderFlags::Dadfailed);
         const PASSING: AddressHeaderFlags = AddressHeaderFlags::Deprecated.union(AddressHeaderFlags::Secondary);
@@ -154,8 +154,7 @@ impl Links {
         self.handle.address().get().set_link_index_filter(index).execute().try_collect().await.map_err(into_io)
     }
 
-    /// Adds a route to a single address that is on the link. `source` is the node's preferred
-    /// source address.
+    /// Adds an on-link host route. `source` is the node's preferred source address.
     pub(crate) async fn add_host_route(&self, to: IpAddr, index: u32, source: Option<IpAddr>) -> io::Result<()> {
         let route = route_to(to, host_prefix_len(to))?.output_interface(index).scope(RouteScope::Link);
         let route = match source {
@@ -215,9 +214,11 @@ impl Links {
         request.link_layer_address(&mac.0).replace().execute().await.map_err(into_io)
     }
 
-    /// Next hop of a link's IPv6 default route, also if another link's has a lower metric.
+    /// Next hop of an interface's IPv6 default route, also if another interface's has a lower
+    /// metric.
     pub(crate) async fn gateway_v6(&self, index: u32) -> io::Result<Option<Ipv6Addr>> {
-        // With a link and without a source address, the kernel returns routes of that link only.
+        // Given an interface and no source address, the kernel returns only that interface's
+        // routes.
         let query = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(Ipv6Addr::UNSPECIFIED, 128);
         let query = query.output_interface(index).build();
         let mut found = std::pin::pin!(self.handle.route().get(query).execute());
@@ -235,7 +236,7 @@ impl Links {
         }))
     }
 
-    /// The MTU of the default route's link.
+    /// The MTU of the default route's interface.
     pub(crate) async fn uplink_mtu(&self) -> io::Result<Option<u32>> {
         let query = RouteMessageBuilder::<Ipv4Addr>::new().build();
         let routes: Vec<_> = self.handle.route().get(query).execute().try_collect().await.map_err(into_io)?;
@@ -267,7 +268,7 @@ pub(crate) const fn host_prefix_len(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 
-/// The link's own address. On a point-to-point link, `Address` holds the peer's.
+/// The interface's own address. On a point-to-point link, `Address` holds the peer's.
 fn own_address(message: &AddressMessage) -> Option<IpAddr> {
     let local =
         message.attributes.iter().find_map(|one| if let AddressAttribute::Local(ip) = one { Some(*ip) } else { None });

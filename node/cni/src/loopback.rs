@@ -11,7 +11,7 @@ const LOOPBACK: &str = "lo";
 /// Adds an address to the loopback of the thread's network namespace. An existing one stays.
 ///
 /// # Errors
-/// Those of netlink.
+/// A netlink request fails.
 pub async fn add_loopback_address(address: IpAddr) -> io::Result<()> {
     let links = Links::connect(&Netns::current()?).await?;
     let loopback = links.get(LOOPBACK).await?.ok_or(io::ErrorKind::NotFound)?;
@@ -21,7 +21,7 @@ pub async fn add_loopback_address(address: IpAddr) -> io::Result<()> {
 /// Removes an address from the loopback. A missing one is not an error.
 ///
 /// # Errors
-/// Those of netlink.
+/// A netlink request fails.
 pub async fn remove_loopback_address(address: IpAddr) -> io::Result<()> {
     let links = Links::connect(&Netns::current()?).await?;
     let loopback = links.get(LOOPBACK).await?.ok_or(io::ErrorKind::NotFound)?;

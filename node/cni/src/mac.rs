@@ -1,4 +1,4 @@
-//! Ethernet addresses.
+//! MAC addresses.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// An Ethernet address, in network byte order.
+/// A MAC address, in network byte order.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Mac(pub [u8; 6]);
@@ -79,7 +79,7 @@ impl FromStr for Mac {
 }
 
 fn bad(text: &str) -> String {
-    format!("{text:?} is not an Ethernet address like 0a:00:00:00:00:01")
+    format!("invalid MAC address {text:?}: expected the form 0a:00:00:00:00:01")
 }
 
 #[cfg(test)]

@@ -33,12 +33,12 @@ pub struct Options {
     pub pod_cidrs: Vec<IpNet>,
     /// The node's own addresses towards pods and other nodes: at most one of each family.
     pub node_ips: Vec<IpAddr>,
-    /// The node's link to other nodes.
+    /// The node's interface to other nodes.
     pub link: Option<String>,
     /// The file that holds the leases.
     pub lease_file: PathBuf,
-    /// The MTU of the pods' interfaces. The default is the MTU of the node's link, or of the
-    /// default route's link, minus `mtu_overhead`.
+    /// The MTU of the pods' interfaces. The default is the MTU of the node's interface, or of the
+    /// default route's interface, minus `mtu_overhead`.
     pub mtu: Option<u32>,
     /// The number of bytes that a tunnel adds to each packet.
     pub mtu_overhead: u32,
@@ -46,22 +46,22 @@ pub struct Options {
     pub netns: Option<PathBuf>,
 }
 
-/// Learns of each attachment before the pod does. The datapath implements it.
+/// Notified of each attachment before the pod is. Implemented by the datapath.
 pub trait Endpoints: Send + Sync + 'static {
     /// Called when the pod's interface exists but carries no traffic yet. An error makes ADD fail.
     ///
     /// # Errors
-    /// Those of the datapath.
+    /// The datapath fails to add the endpoint.
     fn attached(&self, attachment: &Attachment) -> anyhow::Result<()>;
 
     /// Called before the pod's interface is removed.
     ///
     /// # Errors
-    /// Those of the datapath. The interface is removed all the same.
+    /// The datapath fails to remove the endpoint. The interface is still removed.
     fn detached(&self, attachment: &Attachment) -> anyhow::Result<()>;
 }
 
-/// Why the node's network could not be set up.
+/// Failure to set up the node's network.
 #[derive(Debug, thiserror::Error)]
 #[error("node network: {what}")]
 pub struct OpenError {
@@ -161,7 +161,7 @@ impl Network {
     /// Removes the interfaces of all pods.
     ///
     /// # Errors
-    /// The first error. The other interfaces are removed all the same.
+    /// The first error. The other interfaces are removed anyway.
     pub async fn remove_all(&self) -> Result<(), cni::Error> {
         self.garbage_collect(&BTreeSet::new()).await
     }
@@ -176,7 +176,7 @@ impl Network {
                 tracing::info!(container_id = lease.container_id, addresses = ?lease.addresses, "removed the lease of a pod that no longer exists");
                 state.release_lease(&lease)?;
             } else if let Err(error) = self.endpoints.attached(&lease) {
-                tracing::error!(addresses = ?lease.addresses, error = format!("{error:#}"), "endpoint not added to the datapath");
+                tracing::error!(addresses = ?lease.addresses, error = format!("{error:#}"), "failed to add endpoint to the datapath");
             }
         }
         for link in links.iter().filter(|link| link.name.starts_with(HOST_PREFIX)) {
@@ -295,7 +295,7 @@ impl Network {
         let host_ifname = attachment.host_ifname.clone();
         // Left by an ADD that was killed halfway.
         if let Some(link) = self.links.get(&host_ifname).await.map_err(failed("link"))? {
-            self.links.delete(link.index).await.map_err(failed("old link"))?;
+            self.links.delete(link.index).await.map_err(failed("stale interface"))?;
         }
         let pair = VethPair {
             host_ifname: &host_ifname,
@@ -335,7 +335,7 @@ impl Network {
 
     async fn detach(&self, state: &mut State, lease: &Attachment) -> Result<(), cni::Error> {
         if let Err(error) = self.endpoints.detached(lease) {
-            tracing::error!(addresses = ?lease.addresses, error = format!("{error:#}"), "endpoint not removed from the datapath");
+            tracing::error!(addresses = ?lease.addresses, error = format!("{error:#}"), "failed to remove endpoint from the datapath");
         }
         let failed = |error: io::Error| cni::Error::io(format!("removal of {}", lease.host_ifname), &error);
         if let Some(link) = self.links.get(&lease.host_ifname).await.map_err(failed)? {
@@ -348,16 +348,19 @@ impl Network {
         if attachment.host_ifindex != 0
             && let Err(error) = self.endpoints.detached(attachment)
         {
-            tracing::debug!(error = format!("{error:#}"), "endpoint of a failed ADD not removed from the datapath");
+            tracing::debug!(
+                error = format!("{error:#}"),
+                "failed to remove the endpoint of a failed ADD from the datapath"
+            );
         }
         match self.links.get(&attachment.host_ifname).await {
             Ok(Some(link)) => {
                 if let Err(error) = self.links.delete(link.index).await {
-                    tracing::warn!(link = link.name, %error, "pod interface not removed");
+                    tracing::warn!(link = link.name, %error, "failed to remove pod interface");
                 }
             }
             Ok(None) => {}
-            Err(error) => tracing::warn!(link = attachment.host_ifname, %error, "pod interface not removed"),
+            Err(error) => tracing::warn!(link = attachment.host_ifname, %error, "failed to remove pod interface"),
         }
     }
 
@@ -365,7 +368,7 @@ impl Network {
     async fn verify_attachment(&self, lease: &Attachment) -> Result<(), String> {
         let link = self.links.get(&lease.host_ifname).await.map_err(|error| error.to_string())?;
         if link.is_none_or(|link| link.index != lease.host_ifindex) {
-            return Err(format!("link {} does not exist", lease.host_ifname));
+            return Err(format!("interface {} does not exist", lease.host_ifname));
         }
         let netns = Netns::open(&lease.netns).map_err(|error| format!("{}: {error}", lease.netns.display()))?;
         let inside = Links::connect(&netns).await.map_err(|error| error.to_string())?;
@@ -411,7 +414,7 @@ pub(crate) const fn gateway(address: IpAddr) -> IpAddr {
     if address.is_ipv4() { GATEWAY_V4 } else { GATEWAY_V6 }
 }
 
-/// The MTU of the node's link, or of the default route's link.
+/// The MTU of the node's interface, or of the default route's interface.
 async fn uplink_mtu(links: &Links, link: Option<&str>) -> io::Result<u32> {
     if let Some(name) = link
         && let Some(link) = links.get(name).await?

@@ -23,8 +23,10 @@ pub const OVERHEAD_V6: u32 = 40 + 8 + 8 + 14;
 pub async fn ensure_overlay(netns: Option<&Path>, link: &str, port: u16, overhead: u32) -> io::Result<()> {
     let node = open(netns)?;
     let links = Links::connect(&node).await?;
-    let below =
-        links.get(link).await?.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("no link {link}")))?;
+    let below = links
+        .get(link)
+        .await?
+        .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("interface {link} not found")))?;
     let mtu = below.mtu.saturating_sub(overhead);
     if links.get(OVERLAY).await?.is_none() {
         links.add_overlay(OVERLAY, port, mtu).await?;
@@ -40,7 +42,7 @@ pub async fn ensure_overlay(netns: Option<&Path>, link: &str, port: u16, overhea
 /// Removes the tunnel device. A missing device is not an error.
 ///
 /// # Errors
-/// Those of netlink.
+/// A netlink request fails.
 pub async fn remove_overlay(netns: Option<&Path>) -> io::Result<()> {
     let links = Links::connect(&open(netns)?).await?;
     match links.get(OVERLAY).await? {

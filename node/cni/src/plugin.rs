@@ -1,5 +1,5 @@
-//! The program that the container runtime starts for each pod. It asks the daemon and prints the
-//! answer.
+//! The CNI plugin binary, which the container runtime runs for each pod. Forwards the call to the
+//! daemon and prints the result.
 
 mod loopback;
 
@@ -26,7 +26,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
-/// Whether the program was started under one of the plugins' names. `argv0` is its own name.
+/// Whether the binary was invoked under a plugin name, according to `argv0`.
 #[must_use]
 pub fn is_plugin(argv0: &OsStr) -> bool {
     Path::new(argv0).file_name().is_some_and(|name| name == PLUGIN || name == LOOPBACK)
@@ -83,7 +83,7 @@ async fn call_daemon(request: Request, config: &Config) -> Result<String, Error>
     }
     let unreachable = |details: String| {
         let code = if request.command == "STATUS" { Error::NOT_AVAILABLE } else { Error::TRY_AGAIN };
-        Error::new(code, format!("the node daemon does not answer on {}", config.socket.display()), details)
+        Error::new(code, format!("cannot reach the node daemon on {}", config.socket.display()), details)
     };
     let endpoint = Endpoint::from_shared(format!("unix:{}", config.socket.display()))
         .map_err(|error| unreachable(error.to_string()))?;

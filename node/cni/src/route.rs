@@ -88,7 +88,7 @@ impl Network {
     /// The node's routes to pods that carry our protocol number, by prefix.
     ///
     /// # Errors
-    /// Those of netlink.
+    /// A netlink request fails.
     pub async fn routes(&self) -> io::Result<Vec<RouteSpec>> {
         let held = self.links.routes().await?;
         let own = held.iter().filter(|route| route.header.protocol == PROTOCOL);

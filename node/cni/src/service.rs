@@ -10,7 +10,7 @@ use crate::network::Network;
 use crate::v1::cni_server::{Cni, CniServer};
 use crate::v1::{CallReply, CallRequest};
 
-/// Answers the plugin's calls. It is part of the server on the node's socket.
+/// Serves the plugin's calls on the node's socket.
 #[derive(Clone)]
 pub struct CniService {
     network: Arc<Network>,

@@ -1,11 +1,11 @@
-//! Settings of the kernel's network stack, in the calling thread's network namespace.
+//! Network sysctls, in the calling thread's network namespace.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The settings that every node needs: it forwards pods' packets, and does not drop packets because
-/// their return route differs. It differs where BPF programs redirect packets.
+/// Sysctls that every node needs: forwarding on, and reverse path filtering off, because BPF
+/// redirects make routing asymmetric.
 pub(crate) fn prepare_node(v6: bool) -> io::Result<()> {
     if v6 {
         set("ipv6/conf/all/forwarding", "1")?;
@@ -15,8 +15,8 @@ pub(crate) fn prepare_node(v6: bool) -> io::Result<()> {
     set("ipv4/conf/default/rp_filter", "0")
 }
 
-/// Makes an external link accept router advertisements although the node forwards. Otherwise its
-/// addresses and its default route would expire.
+/// Makes an external interface accept router advertisements although the node forwards. Otherwise
+/// its addresses and its default route would expire.
 ///
 /// # Errors
 /// The setting cannot be written.
@@ -54,7 +54,7 @@ pub(crate) fn prepare_pod_link(ifname: &str, v6: bool) -> io::Result<()> {
     if v6 { set(&format!("ipv6/conf/{ifname}/disable_ipv6"), "0") } else { Ok(()) }
 }
 
-/// Turns off generated addresses, duplicate address detection and router discovery on a link.
+/// Turns off generated addresses, duplicate address detection and router discovery on an interface.
 fn disable_autoconfiguration(ifname: &str) -> io::Result<()> {
     const NO_ADDRESS: &str = "1";
     set_if_there(&format!("ipv6/conf/{ifname}/addr_gen_mode"), NO_ADDRESS)?;

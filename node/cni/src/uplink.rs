@@ -1,4 +1,4 @@
-//! Watches the node's external links.
+//! Watches the node's external interfaces.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
@@ -12,18 +12,18 @@ use tokio::task::JoinHandle;
 use crate::link::Links;
 use crate::netns::Netns;
 
-/// What is heard of: links, addresses of either family, and routes of IPv6.
+/// Netlink groups to subscribe to: links, IPv4 and IPv6 addresses, and IPv6 routes.
 const EVENTS: [MulticastGroup; 4] =
     [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr, MulticastGroup::Ipv6Route];
 
-/// An existing external link.
+/// An existing external interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Uplink {
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// Its index. A link that was created again has a new index.
+    /// The index. An interface that was created again has a new index.
     pub index: u32,
-    /// Its global addresses, the oldest of each family first.
+    /// The global addresses, the oldest of each family first.
     pub addresses: Vec<IpAddr>,
     /// Next hop of its IPv6 default route.
     pub gateway_v6: Option<Ipv6Addr>,
@@ -31,8 +31,8 @@ pub struct Uplink {
     pub is_veth: bool,
 }
 
-/// Watches links by name. Two tasks: one receives the kernel's events, the other reads the links
-/// after an event.
+/// Watches interfaces by name. Two tasks: one receives the kernel's events, the other reads the
+/// interfaces after an event.
 #[derive(Debug)]
 pub struct Uplinks {
     seen: watch::Receiver<Vec<Uplink>>,
@@ -40,11 +40,11 @@ pub struct Uplinks {
 }
 
 impl Uplinks {
-    /// Watches the links with these names, now and in the future, in `netns`. The default is the
-    /// network namespace of the calling thread.
+    /// Watches the interfaces with these names, now and in the future, in `netns`. The default is
+    /// the network namespace of the calling thread.
     ///
     /// # Errors
-    /// Those of netlink.
+    /// A netlink request fails.
     pub async fn watch(netns: Option<&Path>, names: Vec<String>) -> io::Result<Self> {
         let node = netns.map_or_else(Netns::current, Netns::open)?;
         // Events have their own socket. Replies are matched by sequence number, and events carry
@@ -67,16 +67,16 @@ impl Uplinks {
                         });
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "cannot list the node's links; retrying at the next event");
+                        tracing::warn!(%error, "failed to list interfaces; retrying at the next event");
                     }
                 }
             }
-            tracing::error!("the kernel reports no more changes of the node's links");
+            tracing::error!("netlink event stream ended; interface changes are no longer tracked");
         });
         Ok(Uplinks { seen, tasks: [reader, observer] })
     }
 
-    /// The existing links, now and after every change, in the order of the given names.
+    /// The existing interfaces, now and after every change, in the order of the given names.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Vec<Uplink>> {
         self.seen.clone()
@@ -94,7 +94,7 @@ async fn observe(links: &Links, names: &[String]) -> io::Result<Vec<Uplink>> {
     for name in names {
         let Some(link) = links.get(name).await? else { continue };
         if !link.is_ethernet {
-            tracing::warn!(name, "ignoring this link, because its packets have no Ethernet header");
+            tracing::warn!(name, "ignoring interface without Ethernet headers");
             continue;
         }
         let addresses = links.addresses_beyond(link.index).await?;

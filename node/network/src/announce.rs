@@ -1,5 +1,5 @@
-//! Decides which addresses this node announces: to routers by BGP, and on its links by ARP and
-//! neighbour discovery. It also writes the gateways of pods, which follow the egress addresses.
+//! Decides which addresses this node announces: to routers by BGP, and on its interfaces by ARP and
+//! neighbour discovery. Also writes the pods' egress gateways.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,15 +26,15 @@ use crate::election::{Candidate, Holder, Holders};
 use crate::load_balancers::Addresses;
 use crate::resources::{Kind, Objects};
 
-/// A node with this label announces no address of a load balancer.
+/// A node with this label announces no load balancer address.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// How long the kernel answers without the daemon.
 const VALID: Duration = Duration::from_secs(4);
 const RENEW: Duration = Duration::from_secs(1);
-/// Neighbours are told of a new address at each renewal in this time, since a packet may be lost.
+/// For this long, a new address is announced again at each renewal, since a packet may be lost.
 const FRESH: Duration = Duration::from_secs(3);
 
-/// Which addresses are announced on the links.
+/// The addresses to announce at layer 2.
 #[derive(Clone, Debug, Deserialize)]
 struct L2Announcement {
     /// Prefixes; all addresses if there is none.
@@ -57,7 +57,7 @@ impl L2Announcement {
 /// The node's labels and what it announces to routers. `None` until both are known.
 pub(crate) type Routed = Option<(BTreeMap<String, String>, BTreeSet<IpAddr>)>;
 
-/// The loop, with its inputs and what it has written.
+/// The announcement loop, with its inputs and last written state.
 pub(crate) struct Announcer {
     datapath: Arc<Datapath>,
     releases: bool,
@@ -77,9 +77,9 @@ pub(crate) struct Announcer {
     wanted: watch::Sender<BTreeSet<IpAddr>>,
     holders: watch::Receiver<Holders>,
     routed: watch::Sender<Routed>,
-    /// `None` if the kernel may have anything.
+    /// `None` if the kernel's state is unknown.
     gateways: Option<Gateways>,
-    /// With the time since which each is announced. `None` if the kernel may have anything.
+    /// Announced addresses, each with its start time. `None` if the kernel's state is unknown.
     on_links: Option<BTreeMap<IpAddr, Instant>>,
     renew_at: Option<Instant>,
     memberships: Memberships,
@@ -147,7 +147,7 @@ impl Announcer {
                 None => self.reconcile(&stop),
             };
             if let Err(error) = written {
-                tracing::warn!(error = &error as &dyn std::error::Error, "addresses not announced; retrying");
+                tracing::warn!(error = &error as &dyn std::error::Error, "failed to announce addresses; retrying");
                 self.renew_at = Some(Instant::now().plus(RENEW));
             }
         }
@@ -169,7 +169,7 @@ impl Announcer {
         let selected: Vec<_> = self.layer2.iter().filter(|one| one.selects(&labels)).collect();
         let is_on_link = |address: &&IpAddr| selected.iter().any(|one| one.spec().covers(address));
         let own = self.egress.iter().filter(|one| one.selects(&labels)).flat_map(|one| &one.spec().addresses);
-        // If some nodes announce an address on their links, its holder must be one of them.
+        // If some nodes announce an address on their interfaces, its holder must be one of them.
         let can_announce =
             |address: &&IpAddr| is_on_link(address) || !self.layer2.iter().any(|one| one.spec().covers(address));
         let mut egress: BTreeSet<IpAddr> = own.filter(can_announce).copied().collect();
@@ -180,7 +180,7 @@ impl Announcer {
         let in_use: Vec<IpAddr> =
             egress.extract_if(.., |address| is_of_node(address) || is_of_service(address)).collect();
         if in_use != self.in_use {
-            tracing::warn!(addresses = ?in_use, "these egress addresses are not used: nodes, pods or Services have them");
+            tracing::warn!(addresses = ?in_use, "ignoring egress addresses that nodes, pods or Services already use");
             self.in_use = in_use;
         }
         let on_links = balanced.iter().filter(is_on_link).filter(|address| !is_of_node(address));
@@ -244,7 +244,7 @@ impl Announcer {
         held.retain(|address, _| addresses.contains(address));
         for address in addresses {
             held.entry(*address).or_insert_with(|| {
-                tracing::info!(%address, "this node announces an address on its links");
+                tracing::info!(%address, "announcing address at layer 2");
                 now
             });
         }

@@ -19,7 +19,7 @@ use crate::Options;
 use crate::announce::Routed;
 use crate::resources::{Kind, Object, Objects};
 
-/// How often the files with passwords are read again.
+/// Interval for rereading the password files.
 const RESYNC: Duration = Duration::from_secs(10);
 
 type BgpPeer = Object<Spec>;
@@ -72,7 +72,7 @@ impl skep_observe::Bgp for Peers {
     }
 }
 
-/// Runs until `stop`. Routers are told of the end, unless the pods go on without the daemon.
+/// Runs until `stop`. Routers are then notified, unless the pods keep running without the daemon.
 pub(crate) async fn run(
     options: Options,
     client: kube::Client,
@@ -114,7 +114,7 @@ fn settings(spec: &Spec, options: &Options) -> Result<Settings> {
         peer: (spec.address.parse::<IpAddr>().context("address")?, spec.port).into(),
         peer_asn: spec.peer_asn,
         local_asn: spec.local_asn,
-        // Any number but 0 will do (RFC 6286). Some routers want one that could be a host's.
+        // Any nonzero number is valid (RFC 6286), but some routers require a valid host address.
         router_id: own.unwrap_or_else(|| Ipv4Addr::from(10 << 24 | hash.finish() as u32 >> 8)),
         next_hops: options.node_ips.clone(),
         hold_time_s: spec.hold_time_seconds,

@@ -27,14 +27,14 @@ use crate::quarantine::Quarantine;
 
 pub(crate) async fn reserve(addresses: &[IpAddr]) -> Result<Option<OwnedFd>> {
     for address in addresses {
-        add_loopback_address(*address).await.with_context(|| format!("add the address {address} of cluster DNS"))?;
+        add_loopback_address(*address).await.with_context(|| format!("add the cluster DNS address {address}"))?;
     }
     let Some(first) = addresses.first() else { return Ok(None) };
     let socket = skep_dns::reserve(*first).with_context(|| format!("use port {} of {first}", skep_dns::PORT))?;
     Ok(Some(socket))
 }
 
-/// Starts the server. It keeps its names while the API server is away.
+/// Starts the DNS server, which keeps its records while the API server is unreachable.
 ///
 /// # Errors
 /// The thread cannot be started.
@@ -66,13 +66,13 @@ pub(crate) fn start(
         resolv_conf: options.resolv_conf.clone(),
         stubs: options.stub_domains.iter().map(|stub| stub.0.clone()).collect(),
     };
-    skep_dns::spawn(server, zone, links, stop.clone()).context("start the name server")
+    skep_dns::spawn(server, zone, links, stop.clone()).context("start the DNS server")
 }
 
 /// Removes the server's addresses from the node.
 ///
 /// # Errors
-/// Those of netlink.
+/// A netlink request fails.
 pub(crate) async fn remove_addresses(addresses: &[IpAddr]) -> Result<()> {
     for &address in addresses {
         remove_loopback_address(address).await.with_context(|| format!("remove the address {address}"))?;
@@ -84,8 +84,8 @@ fn link(attachment: &Attachment) -> PodLink {
     PodLink { name: attachment.host_ifname.clone(), search: attachment.search.clone() }
 }
 
-/// What the name server looks like to network policy. Policies allow DNS by these labels, which
-/// upstream's name servers have.
+/// The DNS server as a pod, for network policy. Policies allow DNS by these labels, which
+/// upstream's DNS pods have.
 pub(crate) fn as_pod(addresses: &[IpAddr]) -> Option<Pod> {
     let first = addresses.first()?;
     let pod_ips = addresses.iter().map(|address| PodIP { ip: address.to_string() }).collect();

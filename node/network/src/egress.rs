@@ -1,4 +1,4 @@
-//! Egress addresses: which pods leave the cluster through which node (ADR 276).
+//! Egress gateway: which pods leave the cluster through which node (ADR 276).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -54,7 +54,7 @@ impl Pods {
         Self { client, node, events, listings, by_address, changed }
     }
 
-    /// Watches these namespaces and no others.
+    /// Watches exactly these namespaces.
     pub(crate) fn follow(&mut self, namespaces: BTreeSet<&String>) {
         if self.listings.keys().eq(namespaces.iter().copied()) {
             return;
@@ -73,7 +73,7 @@ impl Pods {
         self.listings.values().all(Listing::is_complete)
     }
 
-    /// Waits for the next event. No event is lost if the future is dropped.
+    /// Waits for the next event. Cancel safe.
     pub(crate) async fn changed(&mut self) {
         let Some((namespace, event)) = self.events.next().await else { return std::future::pending().await };
         match self.listings.get_mut(&namespace).and_then(|listing| listing.update(event)) {

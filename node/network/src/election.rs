@@ -1,4 +1,4 @@
-//! Which node has an address: the one that holds its Lease (ADR 276).
+//! Per-address leader election: the node that holds an address's Lease owns it (ADR 276).
 //!
 //! Such a Lease is never renewed. Each holder renews one Lease of its own instead, its heartbeat.
 
@@ -26,7 +26,7 @@ use crate::inputs::{Listing, Update};
 const NAMESPACE: &str = "kube-node-lease";
 /// The label of both kinds of Leases.
 const LABEL: &str = "skep.io/address-election";
-/// The beginnings of their names. The API server lets nodes write no others.
+/// Lease name prefixes. The API server lets nodes write no other Leases.
 const ADDRESS: &str = "address.skep.io.";
 const HEARTBEAT: &str = "heartbeat.skep.io.";
 /// An annotation: an address of each of the holder's pod CIDRs.
@@ -34,8 +34,8 @@ const VIA: &str = "skep.io/via";
 
 const TICK: Duration = Duration::from_millis(100);
 const BEAT: Duration = Duration::from_millis(400);
-/// A holder is dead if the watch shows no beat for this long, and then the API server none for as
-/// long again.
+/// A holder is dead if the watch shows no heartbeat for this long, and the API server then shows
+/// none for as long again.
 const SILENCE: Duration = Duration::from_millis(600);
 /// Candidates wait for a random part of this, so that addresses are spread over them.
 const JITTER_MS: u64 = 100;
@@ -49,7 +49,7 @@ pub(crate) struct Holder {
     pub(crate) node: String,
     /// An address in its pod CIDR of that family.
     pub(crate) via: Option<IpAddr>,
-    /// That of the Lease.
+    /// The Lease's UID.
     uid: Option<String>,
 }
 
@@ -61,7 +61,7 @@ enum Action {
     Beat,
     Acquire(IpAddr),
     Release(IpAddr),
-    /// Releases the wanted addresses of this node for it, if it is dead.
+    /// Releases a dead holder's addresses that this node wants.
     Check(String),
 }
 
@@ -72,15 +72,15 @@ pub(crate) struct Candidate {
     pub(crate) node: String,
     /// An address of each of its pod CIDRs.
     pub(crate) via: Vec<IpAddr>,
-    /// Its Node, with which its Leases are deleted.
+    /// The Node, which owns the Leases for garbage collection.
     pub(crate) owner: Option<OwnerReference>,
-    /// The addresses that it could have.
+    /// The addresses that this node could hold.
     pub(crate) wanted: watch::Receiver<BTreeSet<IpAddr>>,
     pub(crate) holders: watch::Sender<Holders>,
 }
 
 impl Candidate {
-    /// Runs until `stop`. With `releases`, other nodes get its addresses then without a wait.
+    /// Runs until `stop`. With `releases`, other nodes can then take over its addresses at once.
     pub(crate) async fn run(self, releases: bool, stop: CancellationToken) {
         let mut leases = watcher(self.api(), Config::default().labels(LABEL)).default_backoff().boxed();
         let (mut listing, mut heard) = (Listing::new(), BTreeMap::new());
@@ -97,7 +97,7 @@ impl Candidate {
                 },
                 Some(event) = leases.next() => match event {
                     Ok(event) => listing.update(event).into_iter().for_each(|update| self.observe(update, &mut heard)),
-                    Err(error) => tracing::warn!(%error, "watch of the addresses' Leases failed"),
+                    Err(error) => tracing::warn!(%error, "failed to watch address Leases"),
                 },
                 _ = tick.tick() => {
                     let actions = self.holders.borrow().as_ref().map(|holders| plan(&self.node, &self.wanted.borrow(), holders, &heard));
@@ -152,7 +152,7 @@ impl Candidate {
             // Another node was quicker.
             Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => {}
             Ok(Err(error)) => {
-                tracing::warn!(?action, %error, "a Lease of the addresses' election was not written");
+                tracing::warn!(?action, %error, "failed to write an address election Lease");
                 sleep(SILENCE).await;
             }
             Ok(Ok(())) | Err(_) => {}
@@ -198,7 +198,7 @@ impl Candidate {
         self.api().create(&PostParams::default(), &self.lease(lease_name(address))).await.map(drop)
     }
 
-    /// Both reads must succeed: while the API server is away, nobody can renew.
+    /// Both reads must succeed: while the API server is unreachable, no node can renew.
     async fn check(&self, node: &str) -> kube::Result<()> {
         let (api, name, mut held) = (self.api(), format!("{HEARTBEAT}{node}"), self.held_by(node));
         let first = api.get_opt(&name).await?;
@@ -207,7 +207,7 @@ impl Candidate {
             return Ok(());
         }
         held.retain(|(address, _)| self.wanted.borrow().contains(address));
-        tracing::info!(node, addresses = held.len(), "a node is silent; its addresses are released");
+        tracing::info!(node, addresses = held.len(), "node missed its heartbeats; releasing its addresses");
         self.delete(held).await
     }
 

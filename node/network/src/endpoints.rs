@@ -86,7 +86,7 @@ impl Verify for PodEndpoints {
     fn verify(&self, kernel: &Inspector) -> Result<Vec<Difference>, skep_bpf::Error> {
         let desired = self.desired().clone();
         let text =
-            |pod: &str, ifindex: u32, mac: [u8; 6]| format!("{pod} on link {ifindex} with MAC address {mac:02x?}");
+            |pod: &str, ifindex: u32, mac: [u8; 6]| format!("{pod} on interface {ifindex} with MAC address {mac:02x?}");
         let held = kernel.endpoints()?.into_iter();
         let mut held: BTreeMap<IpAddr, String> =
             held.map(|row| (row.address, text(&row.pod, row.ifindex, row.pod_mac))).collect();

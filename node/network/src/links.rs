@@ -1,4 +1,4 @@
-//! Passes the node's external links and addresses to the datapath, whenever they change.
+//! Passes the node's external interfaces and addresses to the datapath, whenever they change.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -11,17 +11,17 @@ use skep_observe::{Difference, Inspector, Verify};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// The longest name that the kernel accepts for a link.
+/// The longest name that the kernel accepts for an interface.
 const NAME_LEN_MAX: usize = 15;
-/// The pause before a retry after an error. If the error came from a link that has just
+/// The pause before a retry after an error. If the error came from an interface that has just
 /// disappeared, the event for it comes earlier.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// The node's external links.
+/// The node's external interfaces.
 pub(crate) struct Links {
     datapath: Arc<Datapath>,
     uplinks: Uplinks,
-    /// Addresses that the node has regardless of its links.
+    /// Addresses that the node has regardless of its interfaces.
     own: Vec<IpAddr>,
     /// Whether we made the node forward IPv6.
     forwards_v6: bool,
@@ -29,36 +29,36 @@ pub(crate) struct Links {
 }
 
 /// # Errors
-/// The first name that is not valid for a link.
+/// The first name that is not valid for an interface.
 pub(crate) fn validate(names: &[String]) -> Result<()> {
     for name in names {
         let fits = !name.is_empty() && name.len() <= NAME_LEN_MAX && !matches!(name.as_str(), "." | ".." | "lo");
         ensure!(
             fits && !name.contains(|c: char| c == '/' || c == ':' || c.is_whitespace()),
-            "links: {name:?} is not the name of an external link"
+            "links: {name:?} is not a valid external interface name"
         );
     }
     Ok(())
 }
 
 impl Links {
-    /// Serves the links that exist. [`Links::run`] handles all later changes.
+    /// Serves the interfaces that exist. [`Links::run`] handles all later changes.
     ///
     /// # Errors
-    /// Links cannot be listed, or the datapath returns an error.
+    /// Interfaces cannot be listed, or the datapath returns an error.
     pub(crate) async fn open(
         datapath: &Arc<Datapath>,
         names: &[String],
         node_ips: &[IpAddr],
         forwards_v6: bool,
     ) -> Result<Self> {
-        let uplinks = Uplinks::watch(None, names.to_vec()).await.context("watch the node's links")?;
+        let uplinks = Uplinks::watch(None, names.to_vec()).await.context("watch the node's interfaces")?;
         let own = [&[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()], node_ips].concat();
         let links =
             Links { datapath: Arc::clone(datapath), uplinks, own, forwards_v6, addresses: watch::Sender::default() };
         let there = links.uplinks.subscribe().borrow().clone();
         for missing in names.iter().filter(|name| there.iter().all(|link| link.name != **name)) {
-            tracing::warn!(link = missing, "this link does not exist yet; node ports will open on it when it appears");
+            tracing::warn!(link = missing, "interface does not exist yet; node ports will open on it when it appears");
         }
         links.write(&there).await?;
         Ok(links)
@@ -85,7 +85,7 @@ impl Links {
             let written = self.write(&links).await;
             failed = written.is_err();
             if let Err(error) = written {
-                tracing::warn!(error = format!("{error:#}"), "node ports are not open on all links; retrying");
+                tracing::warn!(error = format!("{error:#}"), "failed to open node ports on some interfaces; retrying");
             }
         }
     }
@@ -93,7 +93,7 @@ impl Links {
     async fn write(&self, links: &[Uplink]) -> Result<()> {
         if self.forwards_v6 {
             for link in links {
-                accept_router_advertisements(&link.name).with_context(|| format!("set up link {}", link.name))?;
+                accept_router_advertisements(&link.name).with_context(|| format!("set up interface {}", link.name))?;
             }
         }
         let mut addresses = self.own.clone();
@@ -113,9 +113,9 @@ impl Links {
         });
         if changed {
             let names: Vec<&str> = links.iter().map(|link| link.name.as_str()).collect();
-            tracing::info!(links = ?names, addresses = ?*self.addresses.borrow(), "node ports are open on these links and addresses");
+            tracing::info!(links = ?names, addresses = ?*self.addresses.borrow(), "node ports are open on these interfaces and addresses");
         }
-        served.context("open node ports on the node's links")
+        served.context("open node ports on the node's interfaces")
     }
 }
 

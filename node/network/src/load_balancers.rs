@@ -10,7 +10,7 @@ use kube::runtime::watcher::Event;
 use skep_netmodel::{HealthCheck, ObjectName};
 use tokio::sync::watch;
 
-/// Services of another class belong to others.
+/// Services of another load balancer class are ignored.
 const CLASS: &str = "skep.io/load-balancer";
 
 /// `None` until the kernel has all Services.
@@ -20,7 +20,7 @@ pub(crate) type Addresses = Option<BTreeSet<IpAddr>>;
 #[derive(Default)]
 pub(crate) struct LoadBalancers {
     services: BTreeMap<ObjectName, Balanced>,
-    /// Those of a list in progress.
+    /// Services of a list in progress.
     listed: BTreeMap<ObjectName, Balanced>,
     /// Services with `externalTrafficPolicy: Local` and a ready endpoint on this node.
     served_here: BTreeSet<ObjectName>,
@@ -36,7 +36,7 @@ struct Balanced {
 fn decode(service: &Service) -> Option<Balanced> {
     let spec = service.spec.as_ref().filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))?;
     let ingress = service.status.as_ref()?.load_balancer.as_ref()?.ingress.as_ref()?;
-    // A load balancer that is a proxy has its address itself.
+    // A load balancer in proxy mode owns its address.
     let own = ingress.iter().filter(|one| one.ip_mode.as_deref() != Some("Proxy"));
     spec.load_balancer_class.as_deref().is_none_or(|class| class == CLASS).then(|| Balanced {
         addresses: own.filter_map(|one| one.ip.as_ref()?.parse().ok()).collect(),
@@ -73,7 +73,7 @@ impl LoadBalancers {
         };
     }
 
-    /// Call it when the kernel has the Services: packets come at once.
+    /// Call this only once the kernel has the Services, because traffic arrives at once.
     pub(crate) fn publish(&mut self) {
         if std::mem::take(&mut self.is_changed) {
             let served = self.services.iter().filter(|(name, one)| !one.is_local || self.served_here.contains(name));

@@ -1,6 +1,6 @@
 //! Connects the node's loops to their watches and to each other.
 //!
-//! What is captured here outlives a restart of a loop. Everything else is built anew by each run.
+//! State captured here outlives a loop's restart. Each run rebuilds everything else.
 
 use std::sync::Arc;
 

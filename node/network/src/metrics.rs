@@ -1,4 +1,4 @@
-//! Metrics of the datapath, read from the kernel whenever somebody asks.
+//! Datapath metrics, read from the kernel on each scrape.
 
 use std::path::PathBuf;
 
@@ -9,17 +9,16 @@ use skep_telemetry::{Registry, Sample, labels, write_histograms, write_metric};
 /// Counters up to this number are drops.
 const DROPS: std::ops::Range<u32> = 1..32;
 
-/// Bounds of the latencies of connections, in microseconds. They are among the finer ones with
-/// which the kernel counts.
+/// Bucket bounds of connection latency, in microseconds: a subset of the kernel's finer bounds.
 const LATENCIES_US: [u32; 6] = [64, 256, 1 << 10, 1 << 13, 1 << 16, 1 << 20];
 
-/// Adds the metrics of the datapath that is pinned in a directory to those of the process.
+/// Registers the metrics of the datapath that is pinned in a directory.
 pub(crate) fn register(pin_dir: PathBuf) {
     Registry::global().add_source(move |text| {
         // The datapath may have ended.
         let Ok(inspector) = Inspector::open(&pin_dir) else { return };
         if let Err(error) = write(text, &inspector) {
-            tracing::warn!(error = %error, "cannot read the datapath's metrics");
+            tracing::warn!(error = %error, "failed to read datapath metrics");
         }
     });
 }
@@ -31,20 +30,26 @@ fn write(text: &mut String, inspector: &Inspector) -> Result<(), Box<dyn std::er
         rows.map(move |row| Sample::new(labels([(label, row.metric.name())]), row.packets as f64))
     };
     write_metric(text, "skep_drops_total", "counter", "Dropped packets and refused connections", count(true, "reason"));
-    write_metric(text, "skep_datapath_events_total", "counter", "What the datapath did", count(false, "event"));
+    write_metric(
+        text,
+        "skep_datapath_events_total",
+        "counter",
+        "Packets and socket calls handled by the datapath",
+        count(false, "event"),
+    );
 
     let services: Vec<_> =
         inspector.figures()?.into_iter().map(|row| (labels([("service", row.service.as_str())]), row)).collect();
     let figures =
         |of: fn(&FiguresRow) -> u64| services.iter().map(move |(name, row)| Sample::new(name.as_str(), of(row) as f64));
-    let help = "Connections of this node's clients, and flows from outside";
+    let help = "Connections from local clients, and flows from outside";
     write_metric(text, "skep_service_connections_total", "counter", help, figures(|row| row.connections));
-    let help = "Calls and flows that were refused for want of a backend";
+    let help = "Socket calls and flows refused because the Service had no backend";
     write_metric(text, "skep_service_refused_total", "counter", help, figures(|row| row.refused));
-    let help = "TCP segments that this node's clients sent again";
+    let help = "TCP segments retransmitted by local clients";
     write_metric(text, "skep_service_retransmits_total", "counter", help, figures(|row| row.retransmits));
     let latencies: Vec<_> = services.iter().map(|(name, row)| (name.clone(), buckets(&row.latency))).collect();
-    let help = "Until a TCP connection of this node's clients was established";
+    let help = "TCP connect latency of local clients";
     write_histograms(text, "skep_service_connect_duration_seconds", help, &latencies);
 
     let maps: Vec<_> = inspector.maps()?.into_iter().map(|map| (labels([("map", map.name)]), map)).collect();
@@ -52,13 +57,13 @@ fn write(text: &mut String, inspector: &Inspector) -> Result<(), Box<dyn std::er
     write_metric(text, "skep_bpf_map_entries", "gauge", "Entries in use", entries);
     let counted = || maps.iter().filter(|(_, map)| map.entries.is_some() && map.max_entries > 0);
     let limits = counted().map(|(name, map)| Sample::new(name.as_str(), map.max_entries.into()));
-    write_metric(text, "skep_bpf_map_max_entries", "gauge", "The size of the map", limits);
+    write_metric(text, "skep_bpf_map_max_entries", "gauge", "Maximum number of entries in the map", limits);
     let pressure = counted().map(|(name, map)| {
         Sample::new(name.as_str(), f64::from(map.entries.unwrap_or(0)) / f64::from(map.max_entries))
     });
-    write_metric(text, "skep_bpf_map_pressure", "gauge", "Entries in use, as a part of the map's size", pressure);
+    write_metric(text, "skep_bpf_map_pressure", "gauge", "Entries in use, as a fraction of the map's size", pressure);
     let memory = maps.iter().map(|(name, map)| Sample::new(name.as_str(), map.memory_bytes as f64));
-    write_metric(text, "skep_bpf_map_memory_bytes", "gauge", "Memory of the map", memory);
+    write_metric(text, "skep_bpf_map_memory_bytes", "gauge", "Memory used by the map", memory);
 
     // Programs of the same name, such as those of all pods, are added up.
     let mut programs = std::collections::BTreeMap::<String, (u64, u64)>::new();
@@ -68,13 +73,19 @@ fn write(text: &mut String, inspector: &Inspector) -> Result<(), Box<dyn std::er
         *time_ns += row.run_time_ns;
     }
     let runs = programs.iter().map(|(name, (runs, _))| Sample::new(name.as_str(), *runs as f64));
-    write_metric(text, "skep_bpf_program_runs_total", "counter", "Runs, if the kernel counts them", runs);
+    write_metric(
+        text,
+        "skep_bpf_program_runs_total",
+        "counter",
+        "Program runs, if kernel.bpf_stats_enabled is set",
+        runs,
+    );
     let times = programs.iter().map(|(name, (_, time_ns))| Sample::new(name.as_str(), *time_ns as f64 / 1e9));
-    write_metric(text, "skep_bpf_program_run_seconds_total", "counter", "Time of the runs", times);
+    write_metric(text, "skep_bpf_program_run_seconds_total", "counter", "Total program run time", times);
     Ok(())
 }
 
-/// The number of latencies up to each bound, from those that begin at each floor.
+/// Converts per-bucket counts to cumulative counts at each bound.
 fn buckets(latency: &[(u32, u64)]) -> Vec<(f64, u64)> {
     let up_to =
         |bound: u32| -> u64 { latency.iter().filter(|(floor, _)| *floor < bound).map(|(_, count)| count).sum() };

@@ -106,12 +106,12 @@ impl NodeNetwork {
         Datapath::open(&options).context("start the datapath")
     }
 
-    /// Adds the addresses of cluster DNS to the node. Returns a socket at the first one. As long as
-    /// it is open, queries remain without an answer while no server runs, and clients repeat them.
-    /// Otherwise they would fail at once.
+    /// Adds the cluster DNS addresses to the node, and returns a socket bound to the first. While
+    /// it is open and no server runs, queries go unanswered and clients retry, instead of failing
+    /// at once.
     ///
     /// # Errors
-    /// The node cannot have an address, or another program uses the port.
+    /// An address cannot be added, or another process uses the port.
     pub async fn reserve_dns(&self) -> Result<Option<OwnedFd>> {
         dns::reserve(&self.options.dns_addresses).await
     }
@@ -142,7 +142,7 @@ impl NodeNetwork {
 /// Closes a datapath and removes it from the kernel.
 ///
 /// # Errors
-/// It is still in use, or a pinned object cannot be removed.
+/// The datapath is still in use, or a pinned object cannot be removed.
 pub(crate) async fn detach(datapath: Arc<Datapath>, pin_dir: &Path) -> Result<()> {
     drop(datapath);
     let began = Instant::now();

@@ -66,7 +66,7 @@ impl Options {
     }
 }
 
-/// A domain outside the cluster with its name servers: `corp.example=192.0.2.1,192.0.2.2:5353`.
+/// A domain outside the cluster with its DNS servers: `corp.example=192.0.2.1,192.0.2.2:5353`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StubDomain(pub(crate) Stub);
 
@@ -77,7 +77,7 @@ impl FromStr for StubDomain {
         let (domain, servers) = text.split_once('=').context("expected DOMAIN=ADDRESS,…")?;
         let address = |text: &str| text.parse().or_else(|_| Ok((text.parse::<IpAddr>()?, skep_dns::PORT).into()));
         let servers: Result<Vec<SocketAddr>, AddrParseError> = servers.split(',').map(address).collect();
-        let servers = servers.with_context(|| format!("name servers of {domain}"))?;
+        let servers = servers.with_context(|| format!("DNS servers of {domain}"))?;
         Ok(Self(Stub { domain: parse_domain(domain)?, servers }))
     }
 }

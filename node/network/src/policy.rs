@@ -25,7 +25,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const SWEEP_MAX: usize = 16_384;
 
 static SYNC: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
-    let help = "From the arrival of a change of policies, pods or namespaces to the write to the kernel";
+    let help = "Latency from receiving a policy, pod or namespace change to programming the kernel";
     Registry::global().durations("skep_policy_sync_duration", help)
 });
 
@@ -36,7 +36,7 @@ pub(crate) enum Input {
     Policy(Event<Arc<NetworkPolicy>>),
 }
 
-/// What the policies of this node's pods depend on.
+/// The watch events that local pods' policies depend on.
 pub(crate) fn follow(
     quarantine: &Quarantine,
     pods: Events<Pod>,
@@ -84,7 +84,10 @@ pub(crate) async fn run(
                 tracing::debug!(operations, us = arrived.elapsed().as_micros(), "policy written");
             }
             Ok(Err(error)) => {
-                tracing::error!(error = format!("{error:#}"), "network policy not written; retrying with a full write");
+                tracing::error!(
+                    error = format!("{error:#}"),
+                    "failed to write network policy; retrying with a full sync"
+                );
                 inputs.retry_later();
             }
             Err(error) => {
@@ -119,7 +122,7 @@ pub(crate) async fn sweep(policy_tables: Arc<PolicyTables>, stop: CancellationTo
         match round {
             Ok(round) if round.deleted > 0 => tracing::debug!(flows = round.deleted, "idle flows removed"),
             Ok(_) => {}
-            Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "idle flows not removed"),
+            Err(error) => tracing::warn!(error = &error as &dyn std::error::Error, "failed to remove idle flows"),
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Only a node's service datapath, as a replacement for kube-proxy. It runs beside a kubelet, a
-//! container runtime and a pod network of other makers, with any Kubernetes API server.
+//! A standalone service datapath that replaces kube-proxy. It runs beside a third-party kubelet,
+//! container runtime and pod network, with any Kubernetes API server.
 //!
 //! BPF programs translate the sockets of the host and of all pods at the root of the cgroup
-//! hierarchy, and packets from outside at the node's links. Packets to a pod on this node go
+//! hierarchy, and packets from outside at the node's interfaces. Packets to a pod on this node go
 //! through the kernel's stack, which has the route and applies the rules of the pod network. A
 //! backend on another node sees this node's address as the source.
 

@@ -1,5 +1,5 @@
-//! The proxy's health endpoints, as kube-proxy has them: `/healthz` says whether this node should
-//! get new connections, and `/livez` whether the daemon works.
+//! The proxy's health endpoints, as in kube-proxy (`pkg/proxy/healthcheck`): `/healthz` says
+//! whether this node should get new connections, and `/livez` whether the daemon works.
 
 use std::future::ready;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -22,11 +22,10 @@ use skep_telemetry::{CONTENT_TYPE, Registry};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-/// Where kube-proxy answers: health checks of load balancers, and `/proxyMode` for people on the
-/// node.
+/// kube-proxy's addresses: for load balancer health checks, and for `/proxyMode` on the node.
 const ADDRESSES: [SocketAddr; 2] = [SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 10256), LOCAL];
 
-/// Where kube-proxy has its metrics.
+/// kube-proxy's metrics address.
 const LOCAL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 10249);
 
 /// The taint with which the cluster autoscaler marks nodes that it will remove.
@@ -69,8 +68,8 @@ impl ProxyHealth {
     }
 }
 
-/// Answers at kube-proxy's addresses until `stop`, for the node with this name. An address that is
-/// in use, as by a kube-proxy, only lacks the answers.
+/// Serves at kube-proxy's addresses until `stop`, for the named node. An address that is in use,
+/// for example by kube-proxy, is skipped.
 pub(crate) async fn run(name: String, nodes: Events<Node>, state: Arc<ProxyHealth>, stop: CancellationToken) {
     let follow = nodes.for_each(|event| {
         if let Event::Apply(node) | Event::InitApply(node) = event
@@ -88,14 +87,14 @@ pub(crate) async fn run(name: String, nodes: Events<Node>, state: Arc<ProxyHealt
     }
 }
 
-/// Answers on the node itself until `stop`, with metrics. An address in use is no error.
+/// Serves locally, with metrics, until `stop`. An address in use is not an error.
 pub(crate) async fn serve_locally(state: Arc<ProxyHealth>, stop: CancellationToken) {
     serve_if_free(LOCAL, state, stop).await;
 }
 
 async fn serve_if_free(address: SocketAddr, state: Arc<ProxyHealth>, stop: CancellationToken) {
     if let Err(error) = serve(address, state, stop).await {
-        tracing::warn!(error = format!("{error:#}"), "the proxy's health is not served");
+        tracing::warn!(error = format!("{error:#}"), "failed to serve the proxy's health endpoint");
     }
 }
 
@@ -106,7 +105,7 @@ async fn serve_if_free(address: SocketAddr, state: Arc<ProxyHealth>, stop: Cance
 pub(crate) async fn serve(address: SocketAddr, state: Arc<ProxyHealth>, stop: CancellationToken) -> Result<()> {
     let listener = listen(address).await.with_context(|| format!("listen on {address} for health checks"))?;
     let mut router = router(state);
-    // As kube-proxy's, metrics are for the node itself.
+    // As in kube-proxy, metrics are served only locally.
     if address.ip().is_loopback() {
         router = router.route("/metrics", get(metrics));
     }

@@ -1,4 +1,4 @@
-//! Sets aside an object whose translation has panicked.
+//! Quarantines objects whose translation panicked.
 //!
 //! The panic ends the loop, and with it the half-updated model. The next run builds a new model
 //! from a new list, without that version of the object. The kernel keeps its tables meanwhile.
@@ -16,7 +16,7 @@ use skep_netmodel::ObjectName;
 
 use crate::reporter::{Notice, Reporter};
 
-/// The objects that one loop leaves out. It outlives the loop's restarts.
+/// The objects that one loop skips. Outlives the loop's restarts.
 #[derive(Clone)]
 pub(crate) struct Quarantine {
     /// Resource versions by UID.
@@ -24,7 +24,7 @@ pub(crate) struct Quarantine {
     pub(crate) reporter: Reporter,
 }
 
-/// An object that is set aside if a panic drops this.
+/// An object that is quarantined if a panic drops this guard.
 pub(crate) struct Suspect<'a, K: Resource<DynamicType = ()>> {
     object: Arc<K>,
     quarantine: &'a Quarantine,
@@ -45,12 +45,12 @@ impl Quarantine {
         Some(self.suspect(Arc::clone(object)))
     }
 
-    /// The events without the objects that are set aside.
+    /// The events without the quarantined objects.
     pub(crate) fn filter<K: Resource + Send + Sync + 'static>(&self, events: Events<K>) -> Events<K> {
         self.substitute(events, |_| None)
     }
 
-    /// The events with a harmless object in the place of each one that is set aside.
+    /// The events with a harmless substitute for each quarantined object.
     pub(crate) fn substitute<K: Resource + Send + Sync + 'static>(
         &self,
         events: Events<K>,

@@ -18,11 +18,11 @@ use skep_netmodel::{Cause, ObjectName, Problem};
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::CancellationToken;
 
-/// The first Ready nodes by name report what all nodes see. One may be down and still be Ready.
+/// The first Ready nodes by name report cluster-wide problems. One may be down and still be Ready.
 const REPORTERS: usize = 3;
-/// Notices that wait, and those that are remembered. Others are only logged.
+/// Maximum number of queued and of remembered notices. Further ones are only logged.
 const NOTICES: usize = 1_024;
-/// How long a notice is not repeated.
+/// Minimum interval between repeats of a notice.
 const QUIET: Duration = Duration::from_secs(600);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -34,14 +34,14 @@ pub(crate) struct Reporter(mpsc::Sender<Notice>);
 #[derive(Clone)]
 pub(crate) struct Notices(Arc<Mutex<mpsc::Receiver<Notice>>>);
 
-/// A future Event.
+/// A pending Event.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Notice {
     pub(crate) kind: String,
     pub(crate) object: ObjectName,
     pub(crate) reason: &'static str,
     pub(crate) message: String,
-    /// Whether other nodes may not see it.
+    /// Whether only this node may see the problem.
     pub(crate) is_local: bool,
 }
 
@@ -150,7 +150,8 @@ async fn reference(client: &kube::Client, notice: &Notice) -> Option<ObjectRefer
     };
     // Nodes may list all of these kinds, but not get them.
     let listed = api.list_metadata(&ListParams::default().fields(&format!("metadata.name={name}"))).await;
-    let metadata = listed.inspect_err(|error| tracing::debug!(%error, "event not written")).ok()?.items.pop()?.metadata;
+    let metadata =
+        listed.inspect_err(|error| tracing::debug!(%error, "failed to write Event")).ok()?.items.pop()?.metadata;
     Some(ObjectReference {
         api_version: Some(resource.api_version),
         kind: Some(resource.kind),

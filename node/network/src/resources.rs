@@ -15,7 +15,7 @@ use skep_informer::Events;
 
 use crate::inputs::{Listing, Update};
 
-/// What a kind has in its `spec`, besides `nodeSelector`.
+/// The `spec` of a kind, apart from `nodeSelector`.
 pub(crate) trait Kind: Clone + Debug + DeserializeOwned + Send + Sync + 'static {
     const KIND: &str;
     const PLURAL: &str;
@@ -41,7 +41,7 @@ impl<K> Object<K> {
         &self.spec.own
     }
 
-    /// Whether it is meant for a node with these labels.
+    /// Whether the object selects a node with these labels.
     pub(crate) fn selects(&self, labels: &BTreeMap<String, String>) -> bool {
         Selector::try_from(self.spec.node_selector.clone().unwrap_or_default())
             .is_ok_and(|selector| selector.matches(labels))
@@ -85,7 +85,7 @@ impl<K: Kind> Objects<K> {
         }
     }
 
-    /// Waits for the next event. No event is lost if the future is dropped.
+    /// Waits for the next event. Cancel safe.
     pub(crate) async fn changed(&mut self) {
         let Some(event) = self.events.next().await else { return std::future::pending().await };
         match self.listing.update(event) {

@@ -79,7 +79,7 @@ impl Routing {
                 Ok(true) => {}
                 Ok(false) => inputs.retry_later(),
                 Err(error) => {
-                    tracing::error!(error = format!("{error:#}"), "routes not written; retrying");
+                    tracing::error!(error = format!("{error:#}"), "failed to write routes; retrying");
                     inputs.retry_later();
                 }
             }
@@ -116,7 +116,7 @@ impl Routing {
         for refused in &applied.refused {
             tracing::warn!(
                 error = refused as &dyn std::error::Error,
-                "the kernel refused a route to a node's pods; add a route yourself if that node is behind a router"
+                "failed to add a route to a node's pods; add it manually if that node is behind a router"
             );
         }
         if prefixes + applied.written + applied.removed > 0 {

@@ -47,7 +47,7 @@ impl HealthPorts {
         let listener = match listen(check.port) {
             Ok(listener) => listener,
             Err(error) => {
-                tracing::error!(%service, port = check.port, %error, "cannot open the health check node port");
+                tracing::error!(%service, port = check.port, %error, "failed to open the health check node port");
                 return;
             }
         };

@@ -30,15 +30,15 @@ use crate::quarantine::Quarantine;
 use crate::service_health::HealthPorts;
 
 static PROGRAMMING: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
-    let help = "From the change of an endpoint to the write to the kernel";
+    let help = "Latency from an endpoint change to programming the kernel";
     Registry::global().durations("kubeproxy_network_programming_duration", help)
 });
 static SYNC: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
-    let help = "From the arrival of watch events to the write to the kernel";
+    let help = "Latency from receiving watch events to programming the kernel";
     Registry::global().durations("kubeproxy_sync_proxy_rules_duration", help)
 });
 
-/// The zones of the node in a watch that has no other one.
+/// The node's zone, from a watch of only this Node.
 pub(crate) fn zones(own: Events<Node>) -> BoxStream<'static, Option<String>> {
     let zone = async |event: Event<Arc<Node>>| match event {
         Event::Apply(node) | Event::InitApply(node) => Some(node.labels().get(crate::ZONE).cloned()),
@@ -58,8 +58,8 @@ pub(crate) struct ServiceLoop {
 }
 
 impl ServiceLoop {
-    /// What the service tables depend on. `host_ports` yields the current host ports first, then
-    /// every change.
+    /// The watch events that the service tables depend on. `host_ports` yields the current host
+    /// ports first, then every change.
     pub(crate) fn follow(
         &self,
         services: Events<Service>,
@@ -96,7 +96,7 @@ impl ServiceLoop {
             if !inputs.is_waiting()
                 && let Err(error) = write(&mut tracker, &tables, &timing, arrived).await
             {
-                tracing::error!(error = format!("{error:#}"), "services not written; retrying with a full write");
+                tracing::error!(error = format!("{error:#}"), "failed to write services; retrying with a full sync");
                 tracker.resync();
                 inputs.retry_later();
                 health.sync_failed();

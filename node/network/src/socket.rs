@@ -17,7 +17,7 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 
-/// The time that open streams get at the end.
+/// Grace period for open streams at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The socket through which the CNI plugin and the command line reach the daemon.
@@ -64,7 +64,7 @@ impl Socket {
             self.server.abort();
         }
         if let Err(error) = remove(&self.path) {
-            tracing::warn!(%error, socket = ?self.path, "the node's socket was not removed");
+            tracing::warn!(%error, socket = ?self.path, "failed to remove the node's socket");
         }
     }
 }

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 /// The network namespaces of a node's pods.
 #[derive(Clone)]
 pub(crate) enum PodNamespaces {
-    /// Those of the pods in our own network.
+    /// The namespaces of pods in our own network.
     Own(Arc<Network>),
     /// All namespaces in a directory, where a container runtime keeps them.
     In(PathBuf),
@@ -29,7 +29,7 @@ impl PodNamespaces {
             PodNamespaces::In(dir) => match std::fs::read_dir(dir) {
                 Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
                 Err(error) => {
-                    tracing::warn!(%error, dir = %dir.display(), "cannot list the pods' network namespaces; their sockets to removed backends stay open");
+                    tracing::warn!(%error, dir = %dir.display(), "failed to list the pods' network namespaces; their sockets to removed backends stay open");
                     Vec::new()
                 }
             },
@@ -56,13 +56,15 @@ pub(crate) async fn run(datapath: Arc<Datapath>, pods: PodNamespaces, gone: Arc<
         let (answer, answered) = tokio::sync::oneshot::channel();
         let sweep = move || drop(answer.send(destroy(&datapath, pods, &backends)));
         if let Err(error) = std::thread::Builder::new().name("stale-sockets".to_owned()).spawn(sweep) {
-            tracing::warn!(%error, "sockets to removed backends stay open");
+            tracing::warn!(%error, "failed to close sockets to removed backends");
             continue;
         }
         match answered.await {
             Ok(Ok(0)) => {}
             Ok(Ok(ended)) => tracing::info!(ended, "closed sockets and flows to removed backends"),
-            Ok(Err(error)) => tracing::warn!(error = format!("{error:#}"), "sockets to removed backends stay open"),
+            Ok(Err(error)) => {
+                tracing::warn!(error = format!("{error:#}"), "failed to close sockets to removed backends")
+            }
             Err(_) => tracing::warn!("the thread that closes sockets to removed backends panicked"),
         }
     }

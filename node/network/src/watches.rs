@@ -8,7 +8,7 @@ use kube::runtime::watcher::Config;
 use skep_informer::{SharedWatch, watch};
 use tokio::task::JoinSet;
 
-/// The watches before they start. Each part of the node subscribes to those that it needs.
+/// The watches before they start. Each component subscribes to those that it needs.
 #[derive(Default)]
 pub struct Watches {
     /// All Services.

@@ -8,15 +8,15 @@ use tonic::transport::{Channel, Endpoint};
 use crate::v1::inspect_client::InspectClient;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a daemon may leave a ping unanswered. One that is stopped still accepts connections.
+/// Timeout for a ping. A stopped daemon still accepts connections.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
-/// Why a node cannot be reached.
+/// Failure to reach a node.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// Nothing listens there.
-    #[error("no node answers on {socket}")]
+    /// Nothing listens on the socket.
+    #[error("cannot connect to a node on {socket}")]
     Unreachable {
         /// The socket's path.
         socket: String,
@@ -30,7 +30,7 @@ pub enum ClientError {
 /// large cluster.
 ///
 /// # Errors
-/// Nothing listens there.
+/// Nothing listens on the socket.
 pub async fn connect(socket: &Path) -> Result<InspectClient<Channel>, ClientError> {
     let unreachable = |source| ClientError::Unreachable { socket: socket.display().to_string(), source };
     let endpoint = Endpoint::from_shared(format!("unix:{}", socket.display())).map_err(unreachable)?;

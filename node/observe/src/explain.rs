@@ -1,4 +1,4 @@
-//! `skep net explain`: finds what names stand for, and asks the programs.
+//! `skep net explain`: resolves names, and runs the programs.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
@@ -9,14 +9,14 @@ use skep_bpf::{Error, Explainer, Explanation, Inspector, Outcome, Question, Step
 use crate::nouns::entry;
 use crate::v1;
 
-/// Why there is no answer.
+/// Failure to explain a connection.
 #[derive(Debug, thiserror::Error)]
 pub enum ExplainError {
-    /// The question cannot be understood.
+    /// The request is invalid.
     #[error("{0}")]
     Question(String),
     /// The datapath returns an error.
-    #[error("cannot run the programs")]
+    #[error("cannot run the eBPF programs")]
     Datapath(#[from] Error),
 }
 
@@ -214,7 +214,7 @@ fn only_port(targets: Vec<Target>, text: &str) -> Result<Vec<Target>, ExplainErr
     for (port, proto) in ports {
         let _ = write!(list, " {text}:{port}{}", if proto == PROTO_UDP { "/UDP" } else { "" });
     }
-    Err(ExplainError::Question(format!("{text} has several ports: ask for one of{list}")))
+    Err(ExplainError::Question(format!("{text} has several ports: specify one of{list}")))
 }
 
 fn unknown(text: &str, kind: &str) -> ExplainError {

@@ -1,4 +1,4 @@
-//! Watchers of flows: what each wants is filtered in the kernel, and one thread reads the events.
+//! Flow watchers. Filters run in the kernel, and one thread reads the events.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -17,20 +17,19 @@ use tonic::Status;
 
 use crate::{Verify, v1};
 
-/// How often events are read. The kernel has room for some 13,000.
+/// Polling interval. The kernel buffers about 13,000 events.
 const INTERVAL: Duration = Duration::from_millis(50);
-/// How long names and filters are used before they are looked up again.
+/// Cache TTL for names and filters.
 const REFRESH: Duration = Duration::from_secs(1);
 /// Batches that wait for a slow watcher. Further ones are lost, and counted.
 const BATCHES_QUEUED_MAX: usize = 8;
 
-/// Decisions about packets that go on come only on request, because there are several for each
-/// connection.
+/// Trace events are sent only on request, because each connection has several.
 const DECIDED: (u8, &str) = (FLOW_DECIDED, "decided");
 const VERDICTS: [(u8, &str); 4] =
     [(FLOW_FORWARDED, "forwarded"), (FLOW_REFUSED, "refused"), (FLOW_DROPPED, "dropped"), DECIDED];
 
-/// What the events of a node are decoded with.
+/// The data needed to decode a node's events.
 #[derive(Clone)]
 pub(crate) struct Sources {
     pub(crate) node: String,
@@ -61,8 +60,8 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// Whether an event that the kernel selected is wanted. For a watcher of a Service, it selects
-    /// all drops of packets that have no Service (any more): wanted are those to its backends.
+    /// Whether an event that passed the kernel's filter matches. For a Service watcher, the kernel
+    /// passes all drops without a Service; only those to its backends match.
     fn wants(&mut self, kernel: &Inspector, event: &v1::FlowEvent) -> bool {
         if self.wanted.service.is_empty() || event.service.is_some() {
             return true;
@@ -94,7 +93,7 @@ impl FlowWatchers {
         let mut slots = self.slots();
         let is_free = |slot: &&mut Option<Watcher>| slot.as_ref().is_none_or(|one| one.sender.is_closed());
         let slot = slots.watchers.iter_mut().find(is_free);
-        let full = || Status::resource_exhausted(format!("{WATCHES_MAX} others watch flows already"));
+        let full = || Status::resource_exhausted(format!("too many flow watchers: the limit is {WATCHES_MAX}"));
         *slot.ok_or_else(full)? = Some(Watcher { wanted, watch, sender, lost: 0, backends: None });
         if !slots.is_read {
             let events = datapath.flow_events().map_err(|error| Status::internal(error.to_string()))?;
@@ -125,7 +124,7 @@ impl Sources {
     }
 }
 
-/// What the kernel filters by.
+/// The kernel-side filter.
 fn filter(wanted: &v1::WatchFlowsRequest, kernel: &Inspector, sources: &Sources) -> Result<FlowWatch, Status> {
     let mut watch = FlowWatch { verdicts: verdicts(&wanted.verdict)?, ..FlowWatch::default() };
     watch.port = match u16::try_from(wanted.port) {
@@ -210,7 +209,7 @@ struct Reader {
     lost: u64,
 }
 
-/// Names that were looked up lately.
+/// Cache of recently resolved names.
 #[derive(Default)]
 struct Names {
     services: HashMap<u32, Option<String>>,
@@ -243,7 +242,7 @@ impl Reader {
                 }
             }
             if changed && let Err(error) = slots.write(&datapath) {
-                tracing::warn!(%error, "programs still report flows that nobody watches");
+                tracing::warn!(%error, "failed to disable flow events; programs keep emitting them");
             }
             if slots.watchers.iter().all(Option::is_none) {
                 slots.is_read = false;
@@ -256,7 +255,7 @@ impl Reader {
         *self.watchers.slots() = Slots::default();
     }
 
-    /// Looks everything up again: pods and services may be others by now.
+    /// Resolves everything again, because pods and services may have changed.
     fn refresh(&mut self, datapath: &Datapath, kernel: &Inspector) {
         (self.names.services, self.names.pods) = Default::default();
         self.refreshed = Instant::now();
@@ -275,11 +274,11 @@ impl Reader {
             watcher.watch = watch;
         }
         if changed && let Err(error) = slots.write(datapath) {
-            tracing::warn!(%error, "watchers of flows may miss some");
+            tracing::warn!(%error, "failed to update flow filters; watchers may miss events");
         }
     }
 
-    /// Sends what has happened since the last call.
+    /// Sends the events since the last call.
     fn forward(&mut self, kernel: &Inspector) {
         let mut batches: [Vec<v1::FlowEvent>; WATCHES_MAX] = Default::default();
         while let Some(event) = self.events.next_event() {
@@ -331,7 +330,7 @@ impl Reader {
         };
         let time = jiff::Timestamp::try_from(event_time(event.time_ns)).ok();
         v1::FlowEvent {
-            // With as many digits each, so that texts are in the order of time.
+            // Fixed width, so that timestamps sort as text.
             time: time.map(|time| format!("{time:.6}")),
             node: Some(self.sources.node.clone()),
             protocol: Some(protocol(event.proto)),
@@ -346,7 +345,7 @@ impl Reader {
         }
     }
 
-    /// The address of a pod of this node, or of the node, by its network namespace.
+    /// The address of a local pod, or of the node, by its network namespace.
     fn address_in(&mut self, kernel: &Inspector, netns: u64, v4: bool) -> Option<IpAddr> {
         if let Ok((own, address)) = kernel.own_netns(v4)
             && own == netns
@@ -354,7 +353,7 @@ impl Reader {
             return address;
         }
         if !self.names.netns.contains_key(&netns) {
-            // A pod that started lately.
+            // A recently started pod.
             let found = find_namespaces(&self.sources, &self.runtime);
             self.names.netns.extend(found);
             self.names.netns.entry(netns).or_default();

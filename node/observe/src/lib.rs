@@ -1,4 +1,4 @@
-//! Shows what a node's kernel has, over gRPC, over HTTP and from the pinned maps.
+//! Exposes a node's datapath state over gRPC, over HTTP and from the pinned maps.
 //!
 //! [`InspectService`] serves the node's socket, and [`connect`] is its client. [`routes`] serves
 //! the same messages as JSON, for the kubelet's API. [`read`] makes them from the pinned maps,

@@ -59,7 +59,7 @@ pub fn get(kernel: &Inspector, noun: &str, query: &Query, links: bool) -> Result
 }
 
 pub(crate) fn json<T: Serialize>(value: &T) -> Option<String> {
-    // Messages have nothing that JSON cannot have.
+    // These messages always serialize to JSON.
     serde_json::to_string(value).ok()
 }
 

@@ -68,7 +68,7 @@ pub fn policy(kernel: &Inspector) -> Result<Vec<v1::PolicyRow>, Error> {
     Ok(kernel.policy()?.into_iter().map(row).collect())
 }
 
-/// Figures of the services that had clients on this node.
+/// Stats of the services that had clients on this node.
 ///
 /// # Errors
 /// A map cannot be read.
@@ -119,7 +119,7 @@ pub fn remotes(kernel: &Inspector) -> Result<Vec<v1::Remote>, Error> {
     Ok(kernel.remotes()?.into_iter().map(remote).collect())
 }
 
-/// Routes of the node's stack, with the names of nodes from the programs' prefixes.
+/// Routes of the host stack, with the names of nodes from the programs' prefixes.
 ///
 /// # Errors
 /// A map cannot be read.

@@ -26,11 +26,11 @@ const LINES_QUEUED_MAX: usize = 256;
 
 /// The node's BGP speaker.
 pub trait Bgp: Send + Sync {
-    /// Its sessions.
+    /// The BGP sessions.
     fn sessions(&self) -> Vec<v1::BgpSession>;
 }
 
-/// Answers `skep net`. It is part of the server on the node's socket, and of the kubelet's API.
+/// Serves `skep net`, on the node's socket and in the kubelet API.
 #[derive(Clone)]
 pub struct InspectService {
     node: String,
@@ -91,7 +91,7 @@ impl InspectService {
         answer.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| failed(&error))
     }
 
-    /// Counters and sizes, with what only the daemon knows.
+    /// Counters and sizes, including those that only the daemon knows.
     pub(crate) async fn status(&self) -> Result<v1::Status, Status> {
         let tables = self.read(read::status).await?;
         Ok(v1::Status {
@@ -104,10 +104,10 @@ impl InspectService {
         })
     }
 
-    /// Routes of the node's stack to pods.
+    /// Routes of the host stack to pods.
     pub(crate) async fn routes(&self) -> Result<Vec<v1::Route>, Status> {
         let Some(network) = &self.network else {
-            return Err(Status::unimplemented("pods' network is not this daemon's: see `ip route list`"));
+            return Err(Status::unimplemented("this daemon does not manage the pod network: see `ip route list`"));
         };
         let network = network.upgrade().ok_or_else(|| Status::unavailable("the node is stopping"))?;
         let held = network.routes().await.map_err(|error| Status::internal(format!("list routes: {error}")))?;
@@ -180,13 +180,13 @@ impl InspectService {
         let found = self.read(move |kernel| nouns::get(kernel, &name, &query, true)).await?;
         found.ok_or_else(|| {
             Status::not_found(match noun {
-                "entries" => "no map of this name has elements that can be listed: see skep net map list".to_owned(),
+                "entries" => "map not found or not listable: see skep net map list".to_owned(),
                 _ => format!("this node has no `skep net {noun}`"),
             })
         })
     }
 
-    /// What would happen to a connection.
+    /// Explains what would happen to a connection.
     async fn explain(&self, request: v1::ExplainRequest) -> Result<v1::Explanation, Status> {
         let (datapath, verifiers) = (self.datapath()?, self.verifiers.clone());
         let mut around = Surroundings::default();
@@ -343,7 +343,7 @@ async fn follow(datapath: Weak<Datapath>, mut lines: DebugLines, sender: mpsc::S
     if let Some(datapath) = datapath.upgrade()
         && let Err(error) = datapath.debug(false)
     {
-        tracing::warn!(error = &error as &dyn std::error::Error, "debug lines stay on");
+        tracing::warn!(error = &error as &dyn std::error::Error, "failed to disable the eBPF debug log");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Figures of services as messages.
+//! Service stats as messages.
 
 use skep_bpf::FiguresRow;
 

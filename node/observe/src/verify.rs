@@ -18,7 +18,7 @@ pub trait Verify: Send + Sync {
         None
     }
 
-    /// Writes the desired state again, whatever the kernel has.
+    /// Rewrites the desired state, regardless of the kernel's state.
     ///
     /// # Errors
     /// A map cannot be written.
@@ -29,7 +29,7 @@ pub trait Verify: Send + Sync {
         Vec::new()
     }
 
-    /// Names of the policies that select a pod of this node, for ingress or egress. `None` if this
+    /// Names of the policies that select a local pod, for ingress or egress. `None` if this
     /// component knows no policies.
     fn policies_of(&self, _pod: IpAddr, _ingress: bool) -> Option<Vec<String>> {
         None

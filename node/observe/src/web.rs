@@ -16,8 +16,8 @@ use crate::{InspectService, Query, v1};
 type Rejection = (StatusCode, String);
 
 /// `GET /skep/net/NOUN`: the JSON of `skep net NOUN list -o json`. `explain` has the parameters
-/// `source` and `destination`, and `flows` those of [`v1::WatchFlowsRequest`]. The caller checks
-/// who may ask.
+/// `source` and `destination`, and `flows` those of [`v1::WatchFlowsRequest`]. The caller
+/// authorizes requests.
 pub fn routes(service: InspectService) -> Router {
     Router::new().route("/skep/net/{noun}", get(answer)).route("/skep/net/flows", get(flows)).with_state(service)
 }

@@ -1,5 +1,4 @@
-//! Service addresses as a whole. Such an address has an entry of its own as long as a service has a
-//! port there.
+//! Wildcard entries for service IPs. An IP has one as long as a service has a port there.
 
 use std::collections::{BTreeMap, BTreeSet};
 

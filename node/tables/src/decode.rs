@@ -34,15 +34,15 @@ pub struct ServiceRow {
     pub active: u32,
     /// Terminating backends.
     pub terminating: u32,
-    /// Session affinity time-out in seconds; 0 is none.
+    /// Session affinity timeout in seconds; 0 is none.
     pub affinity_timeout_s: u32,
     /// Slots of its Maglev table; 0 if backends are chosen at random.
     pub maglev_slots: u32,
     /// Whether the Maglev table fits the backends; also true if there is none.
     pub maglev_valid: bool,
-    /// Client prefixes that may use it, sorted; empty if there is no limit.
+    /// Allowed client prefixes, sorted; empty if unrestricted.
     pub sources: Vec<String>,
-    /// Its backends.
+    /// The backends.
     pub backends: Vec<BackendRow>,
 }
 
@@ -63,12 +63,11 @@ pub struct BackendRow {
     pub protocol: String,
     /// `active` or `terminating`.
     pub state: &'static str,
-    /// Pod of this node that has the address; empty for others.
+    /// Local pod that has the address; empty for others.
     pub pod: String,
 }
 
-/// The services, sorted by name, address and port. `pod` returns the pod of this node that has an
-/// address.
+/// The services, sorted by name, address and port. `pod` returns the local pod that has an address.
 pub fn decode_services(dump: &Dump, pod: impl Fn(IpAddr) -> Option<String>) -> Vec<ServiceRow> {
     let names: std::collections::HashMap<u32, &str> =
         dump.names.iter().map(|(id, name)| (*id, name.as_str())).collect();

@@ -19,9 +19,9 @@ pub struct Plan {
     pub tables: Vec<(u32, Vec<MaglevRow>)>,
     /// Client prefixes to write.
     pub sources: Vec<SourcePrefix>,
-    /// Services to write. Each is replaced as a whole.
+    /// Frontends to write. Each is replaced as a whole.
     pub heads: Vec<(SvcKey, Svc)>,
-    /// Services to delete.
+    /// Frontends to delete.
     pub removed_heads: Vec<SvcKey>,
     /// Client prefixes to delete.
     pub removed_sources: Vec<SourcePrefix>,
@@ -43,7 +43,7 @@ impl Plan {
         self.names.len() + rows + sources + self.heads.len() + self.removed_heads.len() + self.removed_names.len()
     }
 
-    /// Whether it changes nothing.
+    /// Whether the plan changes nothing.
     pub fn is_empty(&self) -> bool {
         self.ops() == 0
     }
@@ -107,7 +107,7 @@ impl fmt::Display for Plan {
 pub struct Full {
     /// Name of the map.
     pub map: &'static str,
-    /// Its size.
+    /// The size.
     pub capacity: u32,
     /// The size that is needed.
     pub needed: u32,

@@ -15,7 +15,7 @@ use crate::Full;
 /// Content of the policy tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyDump {
-    /// Texts of ids.
+    /// Names of ids.
     pub names: BTreeMap<u32, String>,
     /// `POLICY`.
     pub rows: BTreeMap<PolicyPrefix, PolicyRow>,
@@ -27,11 +27,11 @@ pub struct PolicyDump {
     pub endpoints: BTreeMap<IpAddr, u32>,
 }
 
-/// Changes of the policy tables. Apply the fields in their order: then no look-up fails because an
+/// Changes of the policy tables. Apply the fields in their order: then no lookup fails because an
 /// entry comes late, and traffic that stays allowed is not denied meanwhile.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyPlan {
-    /// Texts of new ids.
+    /// Names of new ids.
     pub names: Vec<(u32, String)>,
     /// Rows to write.
     pub rows: Vec<(PolicyPrefix, PolicyRow)>,
@@ -43,13 +43,13 @@ pub struct PolicyPlan {
     pub removed_peers: Vec<Ip>,
     /// `EP_*` flags of this node's pods.
     pub endpoints: Vec<(IpAddr, u32)>,
-    /// Pods of this node that were removed.
+    /// Local pods that were removed.
     pub removed_endpoints: Vec<IpAddr>,
     /// Address blocks to delete.
     pub removed_blocks: Vec<BlockPrefix>,
     /// Rows to delete.
     pub removed_rows: Vec<PolicyPrefix>,
-    /// Ids whose texts are no longer needed.
+    /// Ids whose names are no longer needed.
     pub removed_names: Vec<u32>,
 }
 

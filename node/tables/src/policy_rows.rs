@@ -32,7 +32,7 @@ pub struct PolicyEntry {
     pub verdict: &'static str,
     /// Rule that the row comes from, as `namespace/name ingress[0]`.
     pub rule: String,
-    /// How often a look-up found a row of the rule.
+    /// Policy lookups that matched the rule.
     pub hits: u64,
 }
 
@@ -57,23 +57,23 @@ pub struct IdentityEntry {
 pub struct FlowEntry {
     /// `TCP`, `UDP` or a protocol number.
     pub protocol: String,
-    /// Address of the end that opened it.
+    /// Address of the end that opened the flow.
     pub source: IpAddr,
-    /// Its port.
+    /// Source port.
     pub source_port: u16,
     /// Address of the other end.
     pub destination: IpAddr,
-    /// Its port.
+    /// Destination port.
     pub destination_port: u16,
     /// `new`, `established`, `closing` or `denied`.
     pub state: &'static str,
-    /// Seconds until it times out.
+    /// Seconds until the entry expires.
     pub expires_s: u32,
-    /// Endpoint that opened it.
+    /// Endpoint that opened the flow.
     pub owner: u32,
     /// Generation of the policy that its verdict is from.
     pub generation: u32,
-    /// Whether it is in `CT`, from which nothing is evicted.
+    /// Whether the flow is in `CT`, from which nothing is evicted.
     pub in_ct: bool,
 }
 
@@ -94,7 +94,7 @@ impl Difference {
     /// For a table whose desired content is not known yet.
     pub fn unknown(table: &'static str) -> Self {
         let (key, desired) = ("all".to_owned(), "not all objects are known yet".to_owned());
-        Self { table, key, desired, held: "what was there before".to_owned() }
+        Self { table, key, desired, held: "previous state".to_owned() }
     }
 }
 

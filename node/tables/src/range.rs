@@ -1,5 +1,5 @@
-//! Allocation of ranges of rows. It takes the smallest free range that fits, and joins free
-//! neighbours. Retired ranges are free after a grace period, because programs may still read them.
+//! Best-fit allocator for ranges of rows, which merges adjacent free ranges. Retired ranges are
+//! free only after a grace period, because programs may still read them.
 //!
 //! The caller waits for the RCU grace period at startup and when an allocation fails, so a normal
 //! change does not pay for it.

@@ -45,9 +45,9 @@ impl Dump {
 }
 
 impl Tables {
-    /// The state that the kernel's tables have. Services without a name get one that no Service can
-    /// have, so that the next complete view removes them. Backends that belong to another service
-    /// are written again by the next plan.
+    /// Restores the state from the kernel's tables. Services without a name get one that no Service
+    /// can have, so that the next complete view removes them. Backends that belong to another
+    /// service are written again by the next plan.
     pub fn restore(limits: Limits, dump: &Dump) -> Self {
         let mut tables = Self::new(limits);
         let mut names: BTreeMap<u32, String> = BTreeMap::new();

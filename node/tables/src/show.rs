@@ -1,4 +1,4 @@
-//! Texts of map elements, as `skep net map get` and `skep net explain` show them.
+//! Text form of map entries, for `skep net map get` and `skep net explain`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -31,9 +31,9 @@ impl MapEntry {
     }
 }
 
-/// Something in a map that people can read.
+/// A map key or value with a human-readable form.
 pub trait Show {
-    /// Its text.
+    /// The text.
     fn show(&self) -> String;
 }
 
@@ -65,7 +65,7 @@ impl Show for Ip {
 impl Show for SvcKey {
     fn show(&self) -> String {
         if *self == SvcKey::address(self.addr) {
-            return format!("{} as a whole", self.addr);
+            return format!("{} (wildcard)", self.addr);
         }
         let scope = if self.scope == SCOPE_INTERNAL { " internal" } else { "" };
         format!("{}/{}{scope}", end(&self.addr, self.port), protocol(self.proto))
@@ -118,7 +118,7 @@ impl Show for SourcePrefix {
 impl Show for Endpoint {
     fn show(&self) -> String {
         let (host, pod) = (mac(self.host_mac), mac(self.pod_mac));
-        format!("endpoint {}, link {}, MAC {pod} behind {host}, flags {:#x}", self.id, self.ifindex, self.flags)
+        format!("endpoint {}, ifindex {}, MAC {pod} behind {host}, flags {:#x}", self.id, self.ifindex, self.flags)
     }
 }
 
@@ -151,7 +151,7 @@ impl Show for NatFlow {
 
 impl Show for AnnouncedKey {
     fn show(&self) -> String {
-        format!("{} on link {}", self.addr, self.ifindex)
+        format!("{} on ifindex {}", self.addr, self.ifindex)
     }
 }
 
@@ -301,7 +301,7 @@ mod tests {
         let addr = Ip::from(Ipv4Addr::new(10, 96, 0, 10));
         let key = SvcKey { addr, port: Be16::new(80), proto: PROTO_TCP, scope: SCOPE_EXTERNAL };
         assert_eq!(key.show(), "10.96.0.10:80/TCP");
-        assert_eq!(SvcKey::address(addr).show(), "10.96.0.10 as a whole");
+        assert_eq!(SvcKey::address(addr).show(), "10.96.0.10 (wildcard)");
         let head = Svc { service: 3, base: 16, active: 2, affinity_timeout_s: 30, ..Svc::default() };
         assert_eq!(head.show(), "service 3, rows from 16, 2 active, affinity 30 s");
         assert_eq!(PrefixKey { bits: 120, addr }.show(), "10.96.0.10/24");

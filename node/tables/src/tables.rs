@@ -18,13 +18,13 @@ use crate::{Full, Plan, Range, Ranges};
 /// Sizes of the maps, in entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Of `SVC`.
+    /// Size of `SVC`.
     pub heads: u32,
-    /// Of `BACKENDS`.
+    /// Size of `BACKENDS`.
     pub rows: u32,
-    /// Of `SOURCES`.
+    /// Size of `SOURCES`.
     pub sources: u32,
-    /// Of `MAGLEV`.
+    /// Size of `MAGLEV`.
     pub maglev: u32,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct ServiceEntry {
     pub(crate) maglev: Range,
     pub(crate) slots: u32,
     /// Ranges of backends and Maglev tables from a plan that was only partly applied. Only a
-    /// restore finds such.
+    /// restore finds these.
     pub(crate) older: Vec<(Range, Range)>,
     pub(crate) rows: Arc<[Backend]>,
     pub(crate) heads: BTreeMap<SvcKey, Svc>,

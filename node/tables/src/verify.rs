@@ -9,7 +9,7 @@ use skep_netmodel::{Backend, BackendState, FrontendAddress, Scope, ServiceSpec};
 use crate::{Difference, Dump, ServiceRow, decode_services};
 
 /// Text of an entry for a whole address.
-const WHOLE: &str = "refuses what is not a service's";
+const WHOLE: &str = "rejects unknown ports";
 
 /// Text of an address of the node.
 const OWN: &str = "the node's own";
@@ -31,13 +31,13 @@ pub fn verify_services<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, hel
             let rest = format!("{}{}", only_from(&sources), by_table(slots, true));
             wanted.insert(key, format!("{} to [{}]{rest}", spec.name, list.join(", ")));
             if frontend.address.is_internal() {
-                wanted.insert(format!("{address} as a whole"), WHOLE.to_owned());
+                wanted.insert(format!("{address} (wildcard)"), WHOLE.to_owned());
             }
         }
     }
     let rows = decode_services(held, |_| None);
     let whole = held.heads.iter().filter(|(_, head)| head.flags & SVC_ADDRESS != 0);
-    let whole = whole.map(|(key, _)| (format!("{} as a whole", key.addr), WHOLE.to_owned()));
+    let whole = whole.map(|(key, _)| (format!("{} (wildcard)", key.addr), WHOLE.to_owned()));
     let found: BTreeMap<String, String> = rows.iter().map(row).chain(whole).collect();
     let mut differences = Vec::new();
     for (key, desired) in &wanted {

@@ -1,4 +1,4 @@
-//! Measures what webhooks and policies for other kinds cost the creation of a ConfigMap.
+//! Measures the overhead of unrelated webhooks and policies on ConfigMap creation.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,7 +20,7 @@ const CREATES: usize = 5_000;
 const POLICIES: usize = 1_000;
 const GROUP: &str = "/apis/admissionregistration.k8s.io/v1";
 
-/// What is configured, in the order of each round.
+/// The setups, in the order of each round.
 const SETUPS: [Setup; 3] = [
     Setup { name: "no_admission", objects: || Vec::new() },
     Setup { name: "webhook_for_others", objects: webhook },
@@ -37,7 +37,7 @@ fn rules(resource: &str) -> Value {
     json!([{"apiGroups": [""], "apiVersions": ["v1"], "resources": [resource], "operations": ["*"]}])
 }
 
-/// Nobody answers it.
+/// A webhook that has no server.
 fn webhook() -> Vec<(&'static str, Value)> {
     let hook = json!({"name": "bench.example.com", "clientConfig": {"url": "https://127.0.0.1:1/"},
         "rules": rules("secrets"), "sideEffects": "None", "admissionReviewVersions": ["v1"]});
@@ -69,7 +69,7 @@ pub(crate) async fn run(skep: &Path, connections: usize) -> Result<()> {
         for setup in &SETUPS {
             let objects = (setup.objects)();
             configure(&server, &connections, &objects, Method::POST).await?;
-            // The types in new policies are checked once, which is no part of a creation.
+            // New policies are type-checked once, which must not count towards a creation.
             wait_until_idle(&mut connections[0]).await?;
             let create = |number: usize| config_maps().write(Method::POST, number, "");
             let load = load::run(&server, &connections, (created, created + CREATES), create).await?;

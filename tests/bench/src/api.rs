@@ -16,7 +16,7 @@ use crate::{Args, MIB, baseline, fanout, load, store};
 const LISTS: usize = 7;
 /// Reads before the measurement starts.
 const WARM_UP: usize = 500;
-/// How long the server gets to finish background work after its start or many writes.
+/// Time for the server to finish background work after startup or many writes.
 pub(crate) const IDLE_WAIT: Duration = Duration::from_secs(3);
 const WITHIN: Duration = Duration::from_secs(30);
 const QUOTA_CREATES: usize = 2_000;

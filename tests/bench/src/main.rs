@@ -1,9 +1,9 @@
-//! `skep-bench`: measures a real server from outside, over TLS. It prints a JSON line for each
-//! figure, which `./x bench` reads.
+//! `skep-bench`: benchmarks a real server from outside, over TLS. Prints one JSON line per metric,
+//! which `./x bench` reads.
 //!
-//! The server runs in its own process, so that its memory and processor time can be measured. It
-//! shares the machine with the clients: rates depend on both, but processor time per request is the
-//! server's alone.
+//! The server runs in its own process, so that its memory and CPU time can be measured. It shares
+//! the machine with the clients: rates depend on both, but CPU time per request is the server's
+//! alone.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::arithmetic_side_effects, clippy::disallowed_methods, reason = "no duration comes from an object")]
@@ -33,31 +33,31 @@ use clap::Parser;
 
 const MIB: f64 = 1024.0 * 1024.0;
 
-/// Measures a `skep server`'s API, controllers or store, or the memory of a service proxy.
+/// Benchmark the API, controllers or store of `skep server`, or the memory use of a service proxy.
 #[derive(Parser)]
 struct Args {
     /// The binary to measure.
     #[arg(long)]
     skep: PathBuf,
-    /// The number of connections, each with one request at a time.
+    /// Number of connections, each with one request in flight.
     #[arg(long, default_value_t = 64)]
     connections: usize,
     /// Objects of each kind to create, read, update and list.
     #[arg(long, default_value_t = 10_000)]
     objects: usize,
-    /// The number of pods for the memory measurement.
+    /// Number of pods for the memory measurement.
     #[arg(long, default_value_t = 100_000)]
     pods: usize,
-    /// The number of concurrent watches of one resource.
+    /// Number of concurrent watches of one resource.
     #[arg(long, default_value_t = 1_000)]
     watchers: usize,
-    /// Changes that are sent to all watchers.
+    /// Number of changes to send to all watchers.
     #[arg(long, default_value_t = 100)]
     events: usize,
     /// Measure only the memory of a service proxy with this many Services.
     #[arg(long, value_name = "SERVICES")]
     proxy: Option<usize>,
-    /// Endpoints of each Service.
+    /// Number of endpoints per Service.
     #[arg(long, default_value_t = 25)]
     endpoints: usize,
     /// Measure only how fast controllers create this many pods.
@@ -66,22 +66,22 @@ struct Args {
     /// Measure only the dashboard, with this many pods.
     #[arg(long, value_name = "PODS", conflicts_with_all = ["proxy", "workloads"])]
     dashboard: Option<usize>,
-    /// Measure only what webhooks and policies for other kinds cost a creation.
+    /// Measure only the overhead of unrelated webhooks and policies on a create request.
     #[arg(long, conflicts_with_all = ["proxy", "workloads"])]
     admission: bool,
-    /// Measure only what revoked certificates cost a get.
+    /// Measure only the overhead of revoked certificates on a get request.
     #[arg(long, conflicts_with_all = ["proxy", "workloads", "admission"])]
     revocation: bool,
-    /// Measure only the API, in turns with this kube-apiserver.
+    /// Measure only the API, alternating with this kube-apiserver.
     #[arg(long, requires = "etcd", conflicts_with_all = ["proxy", "workloads"])]
     peer: Option<PathBuf>,
-    /// The etcd of that kube-apiserver.
+    /// The etcd binary for that kube-apiserver.
     #[arg(long, requires = "peer")]
     etcd: Option<PathBuf>,
-    /// Measure only `skep store serve`, in turns with this etcd.
+    /// Measure only `skep store serve`, alternating with this etcd.
     #[arg(long, value_name = "ETCD", conflicts_with_all = ["proxy", "workloads", "admission", "peer"])]
     stores: Option<PathBuf>,
-    /// Decides the order of those turns.
+    /// Random seed for the order of runs.
     #[arg(long, default_value_t = 0)]
     seed: u64,
     #[command(subcommand)]

@@ -1,5 +1,5 @@
-//! Measures a node's agent beside bare calls to its runtime, and beside a kubelet. `docs/nodes.md`
-//! describes the figures.
+//! Compares Skep's kubelet with direct runtime calls and with upstream's kubelet. `docs/nodes.md`
+//! describes the metrics.
 
 mod kubelet;
 
@@ -36,12 +36,12 @@ const IDLE: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// In turns with this kubelet.
+    /// Upstream kubelet binary to compare with.
     #[arg(long)]
     peer: Option<PathBuf>,
     #[arg(long)]
     kubectl: PathBuf,
-    /// An archive of images. May be repeated.
+    /// Image archive to import. May be repeated.
     #[arg(long = "image")]
     images: Vec<PathBuf>,
 }
@@ -116,7 +116,7 @@ async fn remove(pods: &Api<Pod>) -> Result<()> {
     Ok(())
 }
 
-/// The same by three calls for each pod. The agent ignores sandboxes without its labels.
+/// The same with three direct calls per pod. The kubelet ignores sandboxes without its labels.
 async fn start_bare(cri: &skep_cri::Client, count: usize) -> Result<Duration> {
     let began = Instant::now();
     let started = try_join_all((0..count).map(|number| async move {

@@ -1,4 +1,4 @@
-//! Upstream's kube-apiserver with etcd, and what it and our server do in turns.
+//! Compares our server with upstream's kube-apiserver and etcd, in alternating runs.
 
 use std::fs;
 use std::path::Path;
@@ -120,7 +120,7 @@ impl Peer {
     }
 }
 
-/// The figures of one server, a value for each round.
+/// The metrics of one server, with one value per round.
 #[derive(Default)]
 struct Figures {
     creates_by_one: Vec<f64>,
@@ -145,7 +145,7 @@ pub(crate) async fn run(args: &Args, apiserver: &Path, etcd: &Path) -> Result<()
     tokio::time::sleep(IDLE_WAIT).await;
     let mut figures = [Figures::default(), Figures::default()];
     for round in 0..ROUNDS {
-        // Neither is always the first.
+        // Alternates which server goes first.
         for turn in [round % 2, 1 - round % 2] {
             let from = args.objects + round * (BY_ONE + BY_MANY);
             measure(servers[turn].1, &mut connections[turn], from, args.objects, &mut figures[turn]).await?;

@@ -1,10 +1,10 @@
-//! Prints figures as JSON lines.
+//! Prints metrics as JSON lines.
 
 use std::time::Duration;
 
 use skep_benchmark::{Row, Unit};
 
-/// Prints a figure with its samples.
+/// Prints a metric with its samples.
 pub(crate) fn row(subject: &str, metric: &str, unit: Unit, samples: &[f64]) {
     Row::new(subject, metric, unit, samples.to_vec()).print();
 }
@@ -15,7 +15,7 @@ pub(crate) struct LoadResult {
     pub each: Vec<Duration>,
     /// The time from the first to the last.
     pub all: Duration,
-    /// The server's processor time.
+    /// The server's CPU time.
     pub cpu: Duration,
 }
 
@@ -25,7 +25,7 @@ impl LoadResult {
         self.each.len() as f64 / self.all.as_secs_f64()
     }
 
-    /// Prints the rate, percentiles, and the server's processor time per request.
+    /// Prints the rate, percentiles, and the server's CPU time per request.
     pub(crate) fn report(mut self, subject: &str, what: &str) {
         row(subject, &format!("{what}_rate"), Unit::PerSecond, &[self.rate()]);
         let count = self.each.len().max(1) as f64;

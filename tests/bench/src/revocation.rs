@@ -1,4 +1,4 @@
-//! Measures what 10,000 revoked certificates cost a get with a client certificate.
+//! Measures the overhead of 10,000 revoked certificates on a get with a client certificate.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
 //! Measures the scheduler: its pure plan in this process, and whole control planes with simulated
-//! nodes. `docs/scheduling.md` describes the scenarios and the figures.
+//! nodes. `docs/scheduling.md` describes the scenarios and the metrics.
 
 mod agents;
 mod plan;
@@ -21,19 +21,19 @@ const PLAN_ROUNDS_MIN: usize = 3;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// In turns with this kube-scheduler, on the same API server.
+    /// kube-scheduler binary to compare with, on the same API server.
     #[arg(long)]
     peer: Option<PathBuf>,
-    /// The clusters.
+    /// Cluster sizes, as `NODES:PODS`.
     #[arg(long, value_name = "NODES:PODS,…", value_delimiter = ',', default_value = "1000:10000,5000:50000")]
     sizes: Vec<Size>,
-    /// The kinds of pods.
+    /// Scenarios to run.
     #[arg(long, value_delimiter = ',', default_value = "plain,spread,affinity,preemption,churn")]
     scenarios: Vec<Scenario>,
-    /// How often each is measured.
+    /// Number of rounds per measurement.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// A scheduler that has not bound all pods after so many seconds is stopped.
+    /// Timeout in seconds for a scheduler to bind all pods.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
     /// Measure only the pure plan, without a server.
@@ -41,7 +41,7 @@ pub(crate) struct Args {
     plan_only: bool,
 }
 
-/// The name, the unit and the value of a figure of one round.
+/// Name, unit and value of a metric in one round.
 type Figure = (&'static str, Unit, f64);
 
 pub(crate) async fn run(skep: &Path, args: &Args) -> Result<()> {

@@ -85,15 +85,15 @@ impl Server {
 
 /// A server whose cost is measured.
 pub(crate) trait Measured: Sync {
-    /// All of it, the store too.
+    /// All processes, including the store.
     fn processes(&self) -> &[Process];
 
-    /// Its memory in bytes.
+    /// Resident memory in bytes.
     fn rss(&self) -> Result<f64> {
         self.processes().iter().map(|process| memory(process.id(), "VmRSS:")).sum()
     }
 
-    /// Its processor time since its start.
+    /// CPU time since startup.
     fn cpu(&self) -> Result<Duration> {
         self.processes().iter().map(|process| cpu_of(&process.id().to_string())).sum()
     }
@@ -112,7 +112,7 @@ pub(crate) fn memory(process: u32, field: &str) -> Result<f64> {
     Ok(line.trim().trim_end_matches(" kB").trim().parse::<f64>()? * 1024.0)
 }
 
-/// The processor time of a process (`self` is this one) since its start.
+/// The CPU time of a process (`self` is this one) since its start.
 pub(crate) fn cpu_of(process: &str) -> Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{process}/stat"))?;
     // The process name in parentheses may contain anything. User and system time are the 14th and

@@ -18,7 +18,7 @@ use crate::{baseline, load};
 pub(crate) struct Puts {
     /// Puts per second.
     pub rate: f64,
-    /// Processor time for each put.
+    /// CPU time for each put.
     pub cpu: Duration,
 }
 

@@ -18,7 +18,7 @@ use crate::MIB;
 use crate::report::percentile_ms;
 use crate::server::{Measured, memory};
 
-/// The fewest with which an interval of 95 % exists.
+/// The minimum for a 95% confidence interval.
 const ROUNDS: usize = 6;
 /// Numbers of clients, each with the puts and the gets of a turn.
 const LOADS: [(usize, usize, usize); 3] = [(1, 300, 1_000), (64, 6_000, 6_000), (512, 12_000, 10_000)];
@@ -26,9 +26,9 @@ const WATCHERS: usize = 10_000;
 /// Changes that all watchers get in a turn, and puts of other keys.
 const CHANGES: usize = 10;
 const PUTS_BESIDE: usize = 100;
-/// For work that a subject has left to do, before the other one has its turn.
+/// Time for a subject to finish background work before the other one runs.
 const PAUSE: Duration = Duration::from_millis(200);
-/// How long a put waits for a leader before it is sent again.
+/// Timeout after which a put is retried during an election.
 const ATTEMPT: Duration = Duration::from_millis(100);
 const WITHIN: Duration = Duration::from_secs(60);
 

@@ -20,7 +20,7 @@ use crate::server::{Measured as _, Server};
 const ROUNDS: usize = 5;
 const WITHIN: Duration = Duration::from_secs(120);
 
-/// Who creates the pods, in this order in each round.
+/// The pod creators, in the order of each round.
 const CREATORS: [Creator; 3] = [
     Creator { name: "client", path: PODS },
     Creator { name: "job", path: "/apis/batch/v1/namespaces/default/jobs" },
@@ -33,7 +33,7 @@ struct Creator {
     path: &'static str,
 }
 
-/// The pods per second of one creation, and the server's processor time for each.
+/// The pods per second of one creation, and the server's CPU time for each.
 struct Creation {
     rate: f64,
     cpu_us: f64,

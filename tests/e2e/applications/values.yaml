@@ -11,5 +11,5 @@ migrations:
   1-entries: CREATE TABLE IF NOT EXISTS entries (id text PRIMARY KEY)
 dump:
   schedule: "0 3 * * *"
-# Of each claim.
+# Size of each claim.
 storage: 1Gi

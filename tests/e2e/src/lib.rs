@@ -17,7 +17,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 pub use lines::Lines;
 
-/// The time limit for anything that a test waits for.
+/// Timeout for anything that a test waits for.
 pub const WITHIN: Duration = Duration::from_secs(60);
 
 /// Two tests at a time run a cluster: one alone waits for most of its time, and small machines
@@ -43,8 +43,8 @@ pub struct TestCluster {
     _turn: Turn,
 }
 
-/// Fails a test after which the node keeps something of pods that are gone. A cluster that the test
-/// has stopped is not checked.
+/// Fails the test if the node leaks resources of deleted pods. A cluster that the test has stopped
+/// is not checked.
 impl Drop for TestCluster {
     fn drop(&mut self) {
         assert_no_leaks(|| self.cluster.leaks().unwrap_or_default());
@@ -69,7 +69,7 @@ struct State {
 impl Drop for State {
     fn drop(&mut self) {
         if let Err(error) = remove(&self.name, &self.skep) {
-            eprintln!("state of cluster {} left behind: {error:#}", self.name);
+            eprintln!("failed to remove the state of cluster {}: {error:#}", self.name);
         }
     }
 }
@@ -101,7 +101,7 @@ impl TestCluster {
         Self::start_as(name, path("SKEP_FORMER").or_else(|_| skep())?, &[])
     }
 
-    /// Like [`TestCluster::start_with`], with another program in the place of `skep`.
+    /// Like [`TestCluster::start_with`], with another binary instead of `skep`.
     ///
     /// # Errors
     /// As for [`TestCluster::start`].
@@ -124,7 +124,7 @@ impl TestCluster {
     /// Applies a manifest.
     ///
     /// # Errors
-    /// The standard error of kubectl.
+    /// kubectl fails. The error has its stderr.
     pub fn apply(&self, manifest: &str) -> Result<String> {
         self.with_file("apply", manifest, &[])
     }
@@ -132,7 +132,7 @@ impl TestCluster {
     /// Runs `kubectl VERB -f FILE …` with the manifest in a file.
     ///
     /// # Errors
-    /// The standard error of kubectl.
+    /// kubectl fails. The error has its stderr.
     pub fn with_file(&self, verb: &str, manifest: &str, more: &[&str]) -> Result<String> {
         with_file(|args| self.cluster.kubectl(args), verb, manifest, more)
     }
@@ -140,7 +140,7 @@ impl TestCluster {
     /// Waits until a condition is true.
     ///
     /// # Errors
-    /// It is not true within [`WITHIN`].
+    /// The condition is not true within [`WITHIN`].
     pub fn wait_until(&self, what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
         wait_until(what, WITHIN, || Ok(holds()))
     }
@@ -148,7 +148,7 @@ impl TestCluster {
     /// Waits until `holds` accepts the output of `kubectl get …`.
     ///
     /// # Errors
-    /// It does not within [`WITHIN`]. The error has the last output.
+    /// No output is accepted within [`WITHIN`]. The error has the last output.
     pub fn wait_for(&self, get: &[&str], holds: impl Fn(&str) -> bool) -> Result<String> {
         wait_for(|args| self.cluster.kubectl(args), get, holds)
     }
@@ -195,7 +195,7 @@ impl TestFleet {
     /// Applies a manifest.
     ///
     /// # Errors
-    /// The standard error of kubectl.
+    /// kubectl fails. The error has its stderr.
     pub fn apply(&self, manifest: &str) -> Result<()> {
         with_file(|args| self.fleet.kubectl(args), "apply", manifest, &[]).map(drop)
     }
@@ -203,7 +203,7 @@ impl TestFleet {
     /// Waits until `holds` accepts the output of `kubectl get …`, and returns the output.
     ///
     /// # Errors
-    /// It does not within [`WITHIN`]. The error has the last output.
+    /// No output is accepted within [`WITHIN`]. The error has the last output.
     pub fn wait_for(&self, get: &[&str], holds: impl Fn(&str) -> bool) -> Result<String> {
         wait_for(|args| self.fleet.kubectl(args), get, holds)
     }
@@ -221,13 +221,13 @@ fn wait_for(kubectl: impl Fn(&[&str]) -> Result<String>, get: &[&str], holds: im
         last = kubectl(&[&["get"], get].concat()).unwrap_or_else(|error| format!("{error:#}"));
         Ok(holds(&last))
     });
-    outcome.with_context(|| format!("it printed: {last}")).map(|()| last)
+    outcome.with_context(|| format!("last output: {last}")).map(|()| last)
 }
 
 /// The path of the binary under test.
 ///
 /// # Errors
-/// The environment does not name it.
+/// The environment variable is not set.
 pub fn skep() -> Result<PathBuf> {
     path("SKEP_BIN")
 }
@@ -235,7 +235,7 @@ pub fn skep() -> Result<PathBuf> {
 /// The path of kubectl.
 ///
 /// # Errors
-/// The environment does not name it.
+/// The environment variable is not set.
 pub fn kubectl() -> Result<PathBuf> {
     path("SKEP_KUBECTL")
 }
@@ -256,10 +256,10 @@ pub fn is_installed(files: &[&str]) -> Result<bool> {
     Ok(false)
 }
 
-/// The programs and images that `./x test` has made.
+/// The binaries and images that `./x test` has built.
 ///
 /// # Errors
-/// The environment does not name them.
+/// An environment variable is not set.
 pub fn artifacts() -> Result<Artifacts> {
     let mut images = Vec::new();
     for entry in std::fs::read_dir(path("SKEP_IMAGES")?).context("read the directory of images")? {

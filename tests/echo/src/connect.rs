@@ -1,4 +1,4 @@
-//! connect() timed to several targets in turn, so that all of them see the same machine.
+//! Times `connect()` to several targets in turn, so that all see the same machine load.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::Instant;
@@ -8,10 +8,10 @@ use serde::Serialize;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// A target; give several to compare them.
+    /// Target address. Repeat to compare several.
     #[arg(long, required = true)]
     target: Vec<SocketAddr>,
-    /// Connections to each, after a tenth of that as a warm-up.
+    /// Connections per target, after a tenth as many for warm-up.
     #[arg(long, default_value_t = 2000)]
     count: usize,
 }

@@ -1,4 +1,4 @@
-//! DNS queries to several name servers in turn, with a fixed number of them under way.
+//! Queries several DNS servers in turn, with a fixed number of queries in flight.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -6,34 +6,34 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use serde::Serialize;
 
-/// Whether a query was lost shows after this time.
+/// Timeout after which a query counts as lost.
 const LOST_AFTER: Duration = Duration::from_millis(500);
 /// Queries for IPv4 and IPv6 addresses.
 const TYPES: [u8; 2] = [1, 28];
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// A name server; give several to compare them.
+    /// DNS server address. Repeat to compare several.
     #[arg(long, required = true)]
     server: Vec<SocketAddr>,
-    /// The names; {} stands for a number below --names.
+    /// Name pattern; {} is replaced by a number below --names.
     #[arg(long)]
     pattern: String,
-    /// How many names there are.
+    /// Number of distinct names.
     #[arg(long, default_value_t = 1)]
     names: u32,
-    /// How long each server is asked in each round.
+    /// Duration of a round per server, in milliseconds.
     #[arg(long, default_value_t = 2_000)]
     round_ms: u64,
-    /// How many rounds there are, after a short one as a warm-up.
+    /// Number of rounds, after a short warm-up round.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// How many queries are under way at any time.
+    /// Number of queries in flight.
     #[arg(long, default_value_t = 32)]
     outstanding: u16,
 }
 
-/// What a server did in one round.
+/// One server's result for one round.
 #[derive(Serialize)]
 struct Row {
     server: SocketAddr,
@@ -71,7 +71,7 @@ fn query(name: &str, kind: u8) -> Vec<u8> {
     query
 }
 
-/// Sends a query for each answer. The id of a query is its place among those under way.
+/// Sends a query for each answer. A query's id is its index among those in flight.
 fn measure(server: SocketAddr, queries: &[Vec<u8>], outstanding: u16, time: Duration) -> Result<Row> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect(server)?;

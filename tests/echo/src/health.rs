@@ -1,4 +1,4 @@
-//! gRPC's health check (`grpc.health.v1.Health/Check`), which says that all is well.
+//! The gRPC health check (`grpc.health.v1.Health/Check`), which always reports `SERVING`.
 
 use std::convert::Infallible;
 use std::net::Ipv6Addr;

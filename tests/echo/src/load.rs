@@ -1,4 +1,4 @@
-//! The load: a connection for each request or one for all, at a steady pace, every failure counted.
+//! Load generator: sends requests at a steady rate, on new connections or one, and counts failures.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,31 +16,30 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-/// What a server's answer to `/name` may hold at most.
+/// Maximum length of a response to `/name`.
 const NAME_LEN_MAX: usize = 512;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Where to connect, e.g. 10.96.0.10:80.
+    /// Target address, e.g. 10.96.0.10:80.
     #[arg(long)]
     target: SocketAddr,
-    /// How many requests; without it, until SIGTERM.
+    /// Number of requests [default: until SIGTERM].
     #[arg(long)]
     count: Option<u64>,
-    /// Requests a second; without it, as fast as answers come.
+    /// Requests per second [default: as fast as responses arrive].
     #[arg(long)]
     rate: Option<u32>,
     /// Send datagrams rather than HTTP requests.
     #[arg(long)]
     udp: bool,
-    /// Keep one connection, or one connected UDP socket, for all requests; without it, each has its
-    /// own.
+    /// Reuse one connection, or one connected UDP socket, instead of opening one per request.
     #[arg(long)]
     keep: bool,
-    /// Give a request up, and count it as failed, after so long.
+    /// Request timeout in milliseconds. A timeout counts as a failure.
     #[arg(long, default_value_t = 2000)]
     timeout_ms: u64,
-    /// Print the counts so far each second, not only at the end.
+    /// Print the counts every second, not only at the end.
     #[arg(long)]
     progress: bool,
 }
@@ -51,7 +50,7 @@ struct Counts {
     requests: u64,
     failed: u64,
     by_pod: BTreeMap<String, u64>,
-    /// What the failures said, each with its number.
+    /// Error messages, with their counts.
     errors: BTreeMap<String, u64>,
     done: bool,
 }
@@ -86,7 +85,7 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// The way to the target, as far as it is kept from one request to the next.
+/// The connection to the target, if it is reused between requests.
 #[derive(Default)]
 struct Way {
     http: Option<Http>,
@@ -99,7 +98,7 @@ struct Http {
 }
 
 impl Way {
-    /// Who answers. After a failure nothing is kept.
+    /// Returns the name of the responder. A failure discards the connection.
     async fn ask(&mut self, args: &Args) -> Result<String> {
         let kept = std::mem::take(self);
         let answer =
@@ -134,7 +133,7 @@ impl Way {
             Some(socket) => socket,
             None => UdpSocket::bind("0.0.0.0:0").await.context("bind")?,
         };
-        // A socket that is kept is connected, as programs have it that speak to one server.
+        // A reused socket is connected, as in applications that talk to one server.
         if args.keep && socket.peer_addr().is_err() {
             socket.connect(args.target).await.context("connect")?;
         }
@@ -149,7 +148,7 @@ impl Way {
             self.udp = Some(socket);
         }
         let answer: serde_json::Value = serde_json::from_slice(&buffer[..length]).context("parse the answer")?;
-        Ok(answer["pod"].as_str().context("the answer names no pod")?.to_owned())
+        Ok(answer["pod"].as_str().context("the response has no pod name")?.to_owned())
     }
 }
 

@@ -1,5 +1,4 @@
-//! What runs in the demo's containers: a server that says who answered whom, and clients that
-//! count.
+//! The binary in the demo's containers: an echo server and load generators.
 //!
 //! Built as a static binary, so that an image needs nothing but this file.
 
@@ -18,7 +17,7 @@ mod webhook;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
-/// A test server (HTTP and UDP) and the clients that measure it.
+/// An HTTP and UDP test server, and clients that measure it.
 ///
 /// Example: skep-echo serve --http 8080 --udp 8080
 #[derive(Parser)]
@@ -30,21 +29,21 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Answer HTTP and UDP with the pod's name, the client's address and what was asked.
+    /// Answer HTTP and UDP requests with the pod's name, the client's address and the request.
     Serve(serve::Args),
     /// Send requests, count answers by pod, and print the counts as JSON.
     Load(load::Args),
     /// Time connect() to several targets in turn, and print percentiles as JSON.
     Connect(connect::Args),
-    /// Ask name servers in turn, and print rates and percentiles as JSON.
+    /// Query DNS servers in turn, and print rates and percentiles as JSON.
     Dns(dns::Args),
-    /// Take the traffic of other hosts, on one port.
+    /// Receive benchmark traffic on one port.
     TrafficServe(traffic::ServeArgs),
-    /// Send traffic to a host and print what came through, as JSON.
+    /// Send benchmark traffic to a host, and print the throughput as JSON.
     Traffic(traffic::Args),
     /// Answer admission and conversion reviews, and print a line for each.
     Webhook(webhook::Args),
-    /// Do nothing until told to end: what holds a pod's namespaces.
+    /// Sleep until terminated, to hold a pod's namespaces.
     Pause,
 }
 

@@ -33,15 +33,15 @@ pub(crate) struct Args {
     /// The name to answer with.
     #[arg(long, env = "POD_NAME", default_value = "unnamed")]
     pod: String,
-    /// A word that tells one release from the next.
+    /// A label that identifies the release.
     #[arg(long, env = "RELEASE", default_value = "v1")]
     release: String,
-    /// How long to go on serving after SIGTERM, while clients move elsewhere.
+    /// Milliseconds to keep serving after SIGTERM, while clients move elsewhere.
     #[arg(long, default_value_t = 1500)]
     drain_ms: u64,
 }
 
-/// What an answer says.
+/// The body of a response.
 #[derive(Serialize)]
 struct Answer<'a> {
     pod: &'a str,
@@ -52,7 +52,7 @@ struct Answer<'a> {
 
 pub(crate) async fn run(args: Args) -> Result<()> {
     let args = Arc::new(args);
-    // Sockets of IPv6 take IPv4 as well.
+    // IPv6 sockets also accept IPv4.
     let tcp = TcpListener::bind((Ipv6Addr::UNSPECIFIED, args.http)).await.context("bind the HTTP port")?;
     let udp = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, args.udp)).await.context("bind the UDP port")?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -84,7 +84,7 @@ async fn serve_http(listener: TcpListener, args: Arc<Args>) {
         tokio::spawn(async move {
             let service =
                 service_fn(|request| std::future::ready(Ok::<_, Infallible>(answer(&args, client, &request))));
-            // A client that goes away mid-request is its own affair.
+            // A client that disconnects mid-request is not an error.
             let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         });
     }

@@ -1,7 +1,7 @@
 //! Traffic between two hosts: a stream, requests on one connection, a connection per request,
 //! datagrams.
 //!
-//! The server takes all of it on one port. The first byte of a connection says what it is for.
+//! The server accepts all kinds on one port. The first byte of a connection selects the kind.
 
 use std::io::{Read, Write};
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -18,7 +18,7 @@ use serde::Serialize;
 
 const STREAM: u8 = b's';
 const ECHO: u8 = b'r';
-/// Asks how many datagrams have come.
+/// Requests the number of datagrams received.
 const COUNT: u8 = b'u';
 
 const STREAM_BLOCK: usize = 256 << 10;
@@ -26,42 +26,42 @@ const DATAGRAM: [u8; 64] = [0; 64];
 
 #[derive(clap::Args)]
 pub(crate) struct ServeArgs {
-    /// The port of TCP and UDP.
+    /// TCP and UDP port.
     #[arg(long, default_value_t = 5001)]
     port: u16,
 }
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// What to send.
+    /// Kind of traffic.
     #[arg(long)]
     kind: Kind,
-    /// The server, e.g. 10.42.0.7:5001.
+    /// Server address, e.g. 10.42.0.7:5001.
     #[arg(long)]
     target: SocketAddr,
-    /// For how long.
+    /// Duration in milliseconds.
     #[arg(long, default_value_t = 1000)]
     for_ms: u64,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Kind {
-    /// One TCP connection, as many bytes as it takes.
+    /// Bulk transfer on one TCP connection.
     Stream,
-    /// One byte there and back, again and again, on one connection.
+    /// One-byte requests and responses on one connection.
     Rr,
-    /// Connect, one byte there and back, close.
+    /// A new connection for each one-byte request and response.
     Crr,
     /// Datagrams of 64 bytes.
     Udp,
 }
 
-/// What came through.
+/// The result of a run.
 #[derive(Serialize)]
 struct Outcome {
     /// Bytes of a stream; requests; datagrams that arrived.
     units: u64,
-    /// How long it took.
+    /// The duration.
     seconds: f64,
 }
 
@@ -102,7 +102,7 @@ fn answer(mut stream: TcpStream, datagrams: &AtomicU64) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Sends for the time asked for and prints what came through, as JSON.
+/// Sends for the given duration, and prints the result as JSON.
 pub(crate) fn run(args: &Args) -> Result<()> {
     let end = Instant::now() + Duration::from_millis(args.for_ms);
     let began = Instant::now();
@@ -149,7 +149,7 @@ fn connections(target: SocketAddr, end: Instant) -> Result<u64> {
     while Instant::now() < end {
         let mut stream = open(target, ECHO)?;
         exchange(&mut stream)?;
-        // Closed by a reset: no port is left waiting, however many there are.
+        // Closed with a RST, so that no port stays in `TIME_WAIT`.
         setsockopt(&stream, Linger, &linger { l_onoff: 1, l_linger: 0 })?;
         count += 1;
     }
@@ -171,7 +171,7 @@ fn datagrams(target: SocketAddr, end: Instant) -> Result<u64> {
     let before = count()?;
     socket.connect(target).with_context(|| format!("connect to {target}"))?;
     while Instant::now() < end {
-        // A queue that is full is a datagram that does not arrive.
+        // A full queue drops the datagram.
         let _sent = socket.send(&DATAGRAM);
     }
     Ok(count()? - before)

@@ -1,5 +1,5 @@
-//! A webhook server as operators bring one. It allows every request, except at paths that begin
-//! with `/deny`, converts objects by their `apiVersion` alone, and prints a line for each question.
+//! A typical operator webhook server. Allows every request except at paths that begin with `/deny`,
+//! converts objects by changing only `apiVersion`, and prints a line per request.
 
 use std::convert::Infallible;
 use std::fs;
@@ -35,7 +35,7 @@ pub(crate) struct Args {
     /// The directory with `tls.crt` and `tls.key`, which are read for each connection.
     #[arg(long, default_value = "/certificate")]
     certificate: PathBuf,
-    /// How long to go on serving after SIGTERM, while clients move elsewhere.
+    /// Milliseconds to keep serving after SIGTERM, while clients move elsewhere.
     #[arg(long, default_value_t = 1500)]
     drain_ms: u64,
 }
@@ -106,7 +106,7 @@ async fn answer(request: Request<Incoming>) -> Response<Full<Bytes>> {
     Response::new(Full::from(review.to_string()))
 }
 
-/// What a line of output says: which server was asked, and about what.
+/// An output line: the server that was called, and the subject of the request.
 fn question(host: &str, path: &str, request: &Value) -> Value {
     let resource = &request["resource"];
     json!({

@@ -17,7 +17,7 @@ mod text;
 use std::path::Path;
 use std::sync::OnceLock;
 
-// What the included BGP module expects at the root of its crate.
+// The included BGP module expects these at the crate root.
 use skep_bgp::{Community, Settings};
 
 /// The stack of a Tokio worker thread.

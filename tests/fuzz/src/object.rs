@@ -40,7 +40,7 @@ fn resource_of(object: &Value) -> Option<&'static Arc<Resource>> {
     REGISTRY.by_kind(group, version, object.get("kind")?.as_str()?)
 }
 
-/// Does what a creation does. An object that could be stored must read back, also in a list.
+/// Processes an object like a create request. A storable object must read back, also in a list.
 fn admit(resource: &Resource, value: Value) -> Option<Box<dyn Object>> {
     let strategy = &resource.strategy;
     let mut object = strategy.decode(value).ok()?.object;

@@ -21,7 +21,7 @@ use std::os::fd::FromRawFd as _;
 const META: std::ops::Range<usize> = 16..72;
 const CHECKSUM: std::ops::Range<usize> = 72..80;
 
-/// What the included reader expects in its parent module.
+/// The included reader expects this in its parent module.
 fn invalid(reason: &str) -> io::Error {
     io::Error::other(reason)
 }

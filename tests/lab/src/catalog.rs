@@ -25,7 +25,7 @@ const MOVED: u32 = u32::from_be_bytes([1, 0, 0, 0]);
 /// The node port of the first target.
 const NODE_PORTS: u16 = 30_100;
 
-/// How many Services there are, and how many endpoints each has.
+/// Number of Services, and of endpoints per Service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Size {
     pub(crate) services: usize,
@@ -53,7 +53,7 @@ pub(crate) enum Protocol {
 }
 
 impl Protocol {
-    /// Its name in rules.
+    /// The name in rules.
     pub(crate) fn lower(self) -> &'static str {
         match self {
             Protocol::Tcp => "tcp",
@@ -69,7 +69,7 @@ impl Protocol {
     }
 }
 
-/// Where a target is among the Services.
+/// A target's position among the Services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Position {
     First,
@@ -78,7 +78,7 @@ pub(crate) enum Position {
 }
 
 impl Position {
-    /// Its name on the command line.
+    /// The name on the command line.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Position::First => "first",
@@ -88,7 +88,7 @@ impl Position {
     }
 }
 
-/// Whose endpoints answer, at which position.
+/// A target: the location of its endpoints, and its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) position: Position,
@@ -190,12 +190,12 @@ impl Service {
         self.node_port.is_some()
     }
 
-    /// What tells it from others in the names of chains.
+    /// The number that identifies the Service in chain names.
     pub(crate) fn number(&self) -> u32 {
         self.cluster_ip.into()
     }
 
-    /// As the API has it.
+    /// The Service as an API object.
     pub(crate) fn object(&self) -> Value {
         let mut port = json!({"name": "http", "port": PORT, "protocol": self.protocol.upper()});
         if let Some(node_port) = self.node_port {
@@ -211,7 +211,7 @@ impl Service {
         })
     }
 
-    /// Its endpoints, in one slice for each port that they have.
+    /// The endpoints, in one slice for each port that they have.
     pub(crate) fn slices(&self) -> Vec<Value> {
         let of_port = |all: &[SocketAddrV4]| {
             let port = all.first().map_or(0, SocketAddrV4::port);

@@ -1,4 +1,4 @@
-//! Daemons that serve Services, as people run them: they watch an API server.
+//! Service proxy daemons as deployed in production: they watch an API server.
 
 use std::fs;
 use std::net::SocketAddrV4;
@@ -20,11 +20,11 @@ use crate::tool::{Batch, signal_group, tie_to_lab};
 
 /// kube-proxy writes rules at most once a second (`--min-sync-period`).
 const KUBE_PROXY_REST: Duration = Duration::from_millis(1_100);
-/// How often is checked whether the daemon still runs.
+/// Interval for checking that the daemon still runs.
 const TICK: Duration = Duration::from_millis(200);
 const GRACE: Duration = Duration::from_secs(30);
 
-/// Which daemon.
+/// A kind of daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Daemon {
     /// `skep node --only service-proxy`.
@@ -33,7 +33,7 @@ pub(crate) enum Daemon {
     KubeProxy(&'static str),
 }
 
-/// The programs, as they were given.
+/// Paths of the binaries.
 #[derive(Clone, Debug)]
 pub(crate) struct Programs {
     pub(crate) skep: PathBuf,
@@ -49,14 +49,14 @@ pub(crate) struct Running {
 }
 
 impl Daemon {
-    /// Whether this machine can run it.
+    /// Whether this machine can run the daemon.
     pub(crate) fn check(self, programs: &Programs) -> Result<()> {
         let Daemon::KubeProxy(mode) = self else { return Ok(()) };
-        ensure!(programs.kube_proxy.is_some(), "--kube-proxy does not say where it is");
+        ensure!(programs.kube_proxy.is_some(), "--kube-proxy is not set");
         if mode == "ipvs" { ensure_ipvs() } else { Ok(()) }
     }
 
-    /// Starts it on a node. Sockets are translated in the given cgroup.
+    /// Starts the daemon on a node. Sockets are translated in the given cgroup.
     pub(crate) fn start(self, programs: &Programs, feed: &Feed, node: &Netns, cgroup: &Cgroup) -> Result<Running> {
         let dir = tempfile::tempdir()?;
         let mut command = match self {
@@ -86,19 +86,19 @@ impl Running {
         while !answers_within(client, target, TICK)? {
             if let Some(status) = self.process.try_wait()? {
                 let log = fs::read_to_string(&self.log).unwrap_or_default();
-                bail!("it ended with {status}: {}", log.lines().last().unwrap_or("no log"));
+                bail!("the daemon exited with {status}: {}", log.lines().last().unwrap_or("no log"));
             }
             ensure!(!stopping() && began.elapsed() < timeout, "no answer in {} s (--timeout)", timeout.as_secs());
         }
         Ok(())
     }
 
-    /// Stops it, so that it takes no processor time from others. Its Services go on working.
+    /// Pauses the daemon, so that it takes no CPU time from others. Its Services keep working.
     pub(crate) fn pause(&self) {
         signal_group(self.process.id(), Signal::SIGSTOP);
     }
 
-    /// Lets it go on, and waits until it would follow a change at once.
+    /// Resumes the daemon, and waits until it would apply a change at once.
     pub(crate) fn resume(&self) {
         signal_group(self.process.id(), Signal::SIGCONT);
         if self.daemon != Daemon::Skep {
@@ -106,7 +106,7 @@ impl Running {
         }
     }
 
-    /// Its resident memory in bytes.
+    /// The resident memory in bytes.
     pub(crate) fn memory(&self) -> Result<f64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.process.id()))?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
@@ -135,7 +135,7 @@ fn kube_proxy(program: &Path, node: &Netns, mode: &str) -> Result<Command> {
     let mut command = node.command(&program.to_string_lossy())?;
     command.args(["--master", &Feed::url(), "--hostname-override", NODE_NAME, "--proxy-mode", mode]);
     command.args(["--cluster-cidr", "10.42.0.0/16"]);
-    // These settings are the whole machine's.
+    // These settings are machine-wide.
     for setting in ["--conntrack-max-per-core", "--conntrack-min"] {
         command.args([setting, "0"]);
     }

@@ -26,7 +26,7 @@ pub fn run(args: &Args) -> Result<Results> {
     let mut start = Results::begin("skep", "dispatch", "How fast is a Service, and against whom?");
     plan.describe(&mut start);
     if let Some(kube_proxy) = &args.kube_proxy {
-        ensure!(kube_proxy.is_file(), "--kube-proxy: {} is no file", kube_proxy.display());
+        ensure!(kube_proxy.is_file(), "--kube-proxy: {} is not a file", kube_proxy.display());
         start.host.add_tool(&kube_proxy.to_string_lossy(), "--version");
     }
     let skep = args.skep.clone().map_or_else(std::env::current_exe, Ok)?;
@@ -34,7 +34,7 @@ pub fn run(args: &Args) -> Result<Results> {
     let mut absent = World::default();
     if plan.loads.contains(&Load::WrkRequests) && !has_wrk() {
         plan.loads.retain(|load| !matches!(load, Load::WrkConnections | Load::WrkRequests));
-        absent.skip("wrk", "it is not installed, so it does not check our own clients");
+        absent.skip("wrk", "not installed; the built-in clients are not cross-checked");
     }
     let mut lab = Lab::start(&plan, programs, &mut absent)?;
     start.add(absent);

@@ -98,7 +98,7 @@ impl Feed {
     }
 
     fn server(&self) -> Result<&Server> {
-        self.server.as_ref().context("the API server does not run")
+        self.server.as_ref().context("the API server is not running")
     }
 
     /// Creates a Service with its endpoints.

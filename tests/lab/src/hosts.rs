@@ -18,7 +18,7 @@ pub(crate) const FAR: Ipv4Addr = Ipv4Addr::new(10, 42, 2, 1);
 /// The client's node, as clients outside see it.
 pub(crate) const NODE: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 11);
 
-/// Who joins pods.
+/// The pod network implementation.
 enum Network {
     Linux(Plain, Cgroup),
     Skep(Cluster),
@@ -57,7 +57,7 @@ impl Hosts {
         Ok(Self { _servers: [server(0, 1)?, server(1, 0)?], network: Network::Skep(cluster) })
     }
 
-    /// Skep's nodes, if these are.
+    /// Skep's nodes, if the hosts run Skep.
     pub(crate) fn cluster(&self) -> Option<&Cluster> {
         match &self.network {
             Network::Linux(..) => None,
@@ -89,7 +89,7 @@ impl Hosts {
             (Network::Linux(plain, _), Path::Outside) => f(&plain.outside),
             (Network::Linux(plain, cgroup), _) => inside(cgroup, || f(&plain.pods[0][0])),
             (Network::Skep(cluster), Path::Outside) => f(&cluster.outside),
-            // A pod of its own, because Skep remembers which pods need a translation of packets.
+            // A separate pod, because Skep remembers which pods need per-packet translation.
             (Network::Skep(cluster), _) if subject == Subject::SkepPacket => f(&cluster.pod(0, 2).netns),
             (Network::Skep(cluster), _) => cluster.nodes[0].inside(|| f(&cluster.pod(0, 0).netns)),
         }

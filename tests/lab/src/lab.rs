@@ -15,9 +15,9 @@ use crate::plan::{Plan, Series};
 use crate::site::{Site, Source, address};
 use crate::subject::{Service, Subject};
 
-/// How often a subject serves all Services, and how often it follows a change.
+/// Repetitions of the full sync and of the incremental change.
 const TIMES: usize = 6;
-/// It does so less often once that has taken this long.
+/// Repetitions stop early after this duration.
 const ENOUGH: Duration = Duration::from_secs(5);
 /// Memory for an endpoint in the lab and in the API server, at most.
 const ENDPOINT_BYTES: u64 = 2_048;
@@ -82,7 +82,7 @@ impl<'a> Lab<'a> {
         Ok(())
     }
 
-    /// The site that has a service. It is created if there is none.
+    /// The site for a service implementation. Creates it if needed.
     fn site_for(&mut self, service: Service) -> Result<usize> {
         if let Some(known) = self.sites.iter().position(|site| site.service == service) {
             return Ok(known);
@@ -247,7 +247,7 @@ fn leave_out(world: &mut World, subject: Subject, error: &anyhow::Error) -> Resu
 }
 
 fn check_interrupted() -> Result<()> {
-    ensure!(!stopping(), "interrupted: the same command with --resume continues with this size");
+    ensure!(!stopping(), "interrupted: rerun with --resume to continue at this size");
     Ok(())
 }
 

@@ -1,10 +1,10 @@
-//! The dispatch lab: how fast a Service is, beside those that others write.
+//! The dispatch lab: benchmarks Skep's Services against other implementations.
 //!
 //! [`run`] creates hosts for each [`Subject`] as network namespaces, gives all of them the same
-//! Services, and sends the same load to all in turns. Its figures are [`skep_benchmark::Results`].
+//! Services, and sends the same load to all in turns. The results are [`skep_benchmark::Results`].
 //!
 //! Invariants: the machine's own network does not change. Only the loads of one subject run at a
-//! time. What a subject cannot do on this machine is left out, with the reason in the results.
+//! time. Measurements that this machine cannot run are skipped, with the reason in the results.
 //!
 //! Threads: each pod with a server has one for it. Clients run in threads of their own.
 

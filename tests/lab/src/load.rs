@@ -19,19 +19,19 @@ use tokio::sync::oneshot;
 
 use crate::catalog::FIRST_PORT;
 
-/// What a server answers to HTTP. Everything else comes back as it is.
+/// The server's HTTP response. Everything else is echoed.
 const HTTP_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
-/// What ends an HTTP connection after the response.
+/// The header that closes an HTTP connection after the response.
 const CLOSE: &[u8] = b"Connection: close";
 /// The first byte of a datagram that gets no reply.
 const DISCARD: u8 = b'd';
 /// Clients that connect at once.
 const CLIENTS: usize = 8;
-/// A packet that takes longer is lost.
+/// Timeout after which a packet counts as lost.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// TCP and UDP servers on the ports of a target's endpoints. They run on the machine's last
-/// processor, and end on drop.
+/// TCP and UDP servers on the ports of a target's endpoints. They run on the machine's last CPU,
+/// and end on drop.
 pub(crate) struct Server {
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -122,7 +122,7 @@ async fn serve_udp(socket: tokio::net::UdpSocket) {
     }
 }
 
-/// What clients do.
+/// A kind of client load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Load {
     /// `connect()`, timed.
@@ -141,11 +141,11 @@ pub(crate) enum Load {
     Datagrams,
     /// Datagrams without replies, as many as the machine can send.
     Packets,
-    /// Skep's program alone, on a made packet ([`crate::programs`]).
+    /// Skep's program alone, on a synthetic packet ([`crate::programs`]).
     Program,
 }
 
-/// What clients saw in a turn.
+/// The clients' results for a turn.
 pub(crate) struct Seen {
     /// Microseconds of each operation, sorted. Empty if operations were only counted.
     pub(crate) times_us: Vec<f64>,
@@ -154,12 +154,12 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
-    /// Operations a second.
+    /// Operations per second.
     pub(crate) fn rate(&self) -> f64 {
         self.count as f64 / self.took.as_secs_f64()
     }
 
-    /// The microseconds within which a share of the operations ended.
+    /// A latency quantile in microseconds.
     pub(crate) fn quantile(&self, share: f64) -> f64 {
         self.times_us[((self.times_us.len() as f64 * share) as usize).min(self.times_us.len() - 1)]
     }
@@ -211,13 +211,13 @@ impl Load {
         Load::Program,
     ];
 
-    /// Whether it needs a UDP target.
+    /// Whether the load needs a UDP target.
     pub(crate) fn is_udp(self) -> bool {
         matches!(self, Load::Datagrams | Load::Packets | Load::Program)
     }
 
-    /// How long a turn takes. Processor time is only known in steps of 10 ms, and wrk runs for
-    /// whole seconds.
+    /// How long a turn takes. CPU time is only known in steps of 10 ms, and wrk runs for whole
+    /// seconds.
     pub(crate) fn turn(self) -> Duration {
         Duration::from_millis(match self {
             Load::Program => 10,
@@ -229,8 +229,7 @@ impl Load {
         })
     }
 
-    /// Takes a turn in a namespace. Clients run on the first processor, except
-    /// [`Load::ManyClients`].
+    /// Takes a turn in a namespace. Clients run on the first CPU, except [`Load::ManyClients`].
     pub(crate) fn run(self, client: &Netns, target: SocketAddrV4) -> Result<Seen> {
         let time = self.turn();
         match self {
@@ -289,7 +288,7 @@ pub(crate) fn failures_during<T>(client: &Netns, target: SocketAddrV4, f: impl F
     };
     thread::scope(|scope| {
         let client = scope.spawn(|| client.enter(connect));
-        // It ends when the sender is dropped.
+        // The thread ends when the sender is dropped.
         let _closed = has_started.recv();
         let result = f();
         done.store(true, Ordering::Relaxed);
@@ -384,7 +383,7 @@ fn ask(socket: &UdpSocket) -> io::Result<()> {
     socket.recv(&mut [0; 8]).map(drop)
 }
 
-/// Runs on the first processor. The thread ends afterwards.
+/// Runs on the first CPU. The thread ends afterwards.
 fn pinned<T>(f: impl FnOnce() -> T) -> T {
     pin(0);
     f()

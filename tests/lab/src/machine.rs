@@ -1,4 +1,4 @@
-//! The machine's processor time and memory.
+//! The machine's CPU time and memory.
 
 use std::fs;
 use std::time::Duration;
@@ -10,10 +10,10 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// The kernel's memory has settled when it changes by less than this in a step.
 const SETTLED_BYTES: f64 = 131_072.0;
 const STEP: Duration = Duration::from_millis(100);
-/// The kernel frees at least so many rules in a step.
+/// The kernel frees at least this many rules in a step.
 const RULES_A_STEP: usize = 5_000;
 
-/// The time that all processors together were not idle, interrupts included.
+/// The time that all CPUs together were not idle, interrupts included.
 pub(crate) fn busy() -> Result<Duration> {
     let text = fs::read_to_string("/proc/stat").context("read /proc/stat")?;
     let line = text.lines().next().context("/proc/stat is empty")?;
@@ -25,7 +25,7 @@ pub(crate) fn busy() -> Result<Duration> {
 }
 
 /// Bytes that the kernel has allocated for itself and cannot reclaim. It frees rules in the
-/// background, so this waits until the figure has settled, the longer the more rules there are.
+/// background, so this waits until the value has settled, which takes longer with more rules.
 pub(crate) fn kernel_memory(rules: usize) -> Result<f64> {
     let read = || meminfo(&["SUnreclaim", "VmallocUsed", "Percpu"]);
     let mut bytes = read()?;
@@ -39,7 +39,7 @@ pub(crate) fn kernel_memory(rules: usize) -> Result<f64> {
     Ok(bytes)
 }
 
-/// Fails if so many things of a size can take more memory than is free.
+/// Fails if `count` items of a size may need more memory than is free.
 pub(crate) fn ensure_memory(count: usize, what: &str, bytes_each: u64) -> Result<()> {
     let gib = |bytes: f64| bytes / f64::from(1 << 30);
     let (needed, free) = (gib(count as f64 * bytes_each as f64), gib(meminfo(&["MemAvailable"])?));

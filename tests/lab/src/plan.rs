@@ -1,4 +1,4 @@
-//! What a run measures, and where Skep is to stand.
+//! The measurement plan, and Skep's performance targets.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use crate::catalog::{Position, Size};
 use crate::load::Load;
 use crate::subject::{Path, Service, Subject};
 
-/// What a turn takes beside its load: a thread, and a move to a cgroup and back.
+/// Overhead of a turn: a thread, and a move to a cgroup and back.
 const TURN_OVERHEAD: Duration = Duration::from_millis(25);
 
-/// Measures how fast Services are, beside those of kube-proxy, on this machine.
+/// Benchmark Service load balancing against kube-proxy on this machine.
 ///
 /// All hosts are network namespaces. The machine's own network does not change.
 #[derive(clap::Args)]
@@ -26,29 +26,29 @@ pub struct Args {
     /// Numbers of Services [default: 1,100,1000,10000,40000,100000; with --quick 1,1000,10000].
     #[arg(long, value_delimiter = ',', value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     services: Vec<u32>,
-    /// Numbers of endpoints of each Service [default: 1,4,25; with --quick 4].
+    /// Numbers of endpoints per Service [default: 1,4,25; with --quick 4].
     #[arg(long, value_delimiter = ',', value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=64))]
     endpoints: Vec<u32>,
-    /// Who is compared [default: all that this machine can run].
+    /// Implementations to compare [default: all that this machine can run].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,…")]
     subjects: Vec<Subject>,
-    /// From where to where [default: all].
+    /// Traffic paths to measure [default: all].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,…")]
     paths: Vec<Path>,
-    /// Fewer sizes, figures and rounds.
+    /// Use fewer sizes, metrics and rounds.
     #[arg(long)]
     quick: bool,
-    /// Leave a subject out where it needs longer to serve all Services [default: 600; with --quick
-    /// 45].
+    /// Skip an implementation that takes more seconds than this to program all Services [default:
+    /// 600; with --quick 45].
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     timeout: Option<u64>,
-    /// Continue the interrupted run in the output directory. Give it the same arguments.
+    /// Resume the interrupted run in the output directory. Pass the same arguments.
     #[arg(long)]
     pub(crate) resume: bool,
-    /// A kube-proxy to measure as well, which gets the Services from an API server of Skep.
+    /// A kube-proxy binary to measure as well. It gets the Services from a Skep API server.
     #[arg(long, value_name = "FILE")]
     pub(crate) kube_proxy: Option<PathBuf>,
-    /// The `skep` whose daemons are measured [default: this program].
+    /// The `skep` binary whose daemons are measured [default: this binary].
     #[arg(long, value_name = "FILE", hide = true)]
     pub(crate) skep: Option<PathBuf>,
     /// The directory for results.json and the report.
@@ -56,14 +56,14 @@ pub struct Args {
     pub out: PathBuf,
 }
 
-/// What is measured.
+/// The measurement plan.
 pub(crate) struct Plan {
     /// From the smallest to the largest.
     pub(crate) sizes: Vec<Size>,
     pub(crate) subjects: Vec<Subject>,
     pub(crate) positions: Vec<Position>,
     pub(crate) loads: Vec<Load>,
-    /// The longest time in which a subject may serve all Services.
+    /// Timeout for a subject to program all Services.
     pub(crate) timeout: Duration,
     paths: Vec<Path>,
     rounds: usize,
@@ -107,8 +107,8 @@ impl Plan {
         let mut all = Vec::new();
         for (path, load) in self.paths.iter().flat_map(|path| self.loads.iter().map(|load| (*path, *load))) {
             let (positions, rounds) = match load {
-                // A position adds the time to find the Service, which `connect()` alone shows.
-                // Its aims are a few percent, which takes many short turns.
+                // A position adds the time to find the Service, which `connect()` alone shows. Its
+                // targets are a few percent, which takes many short turns.
                 Load::Connect => (self.positions.as_slice(), 3 * self.rounds),
                 // One check of our clients is enough.
                 Load::WrkConnections | Load::WrkRequests if size != self.sizes[0] => continue,
@@ -154,8 +154,8 @@ impl Plan {
         }
         results.method = [
             "Each subject has two nodes with pods, and a client outside, as network namespaces on one switch. All get the same Services. Most are never used. The targets are first, in the middle and last.",
-            "The rules of netfilter are those that kube-proxy 1.36 writes. Their time to programme is that of iptables-restore, nft or ipvsadm. For Skep, it also includes the work of its daemon.",
-            "The client runs on the first processor and the servers on the last. Processor time is that of the whole machine. Daemons are stopped while it is not their turn.",
+            "The rules of netfilter are those that kube-proxy 1.36 writes. Their time to program is that of iptables-restore, nft or ipvsadm. For Skep, it also includes the work of its daemon.",
+            "The client runs on the first CPU and the servers on the last. CPU time is that of the whole machine. Daemons are stopped while it is not their turn.",
         ]
         .map(str::to_owned)
         .into();
@@ -177,9 +177,9 @@ impl Plan {
             }
         }
         for (metric, title) in [
-            ("packet_cpu", "Processor time for a packet through a node port"),
-            ("program_all", "Time to programme all Services"),
-            ("program_one", "Time to programme one changed Service"),
+            ("packet_cpu", "CPU time for a packet through a node port"),
+            ("program_all", "Time to program all Services"),
+            ("program_one", "Time to program one changed Service"),
             ("kernel_memory", "Memory of the kernel"),
             ("daemon_start", "Time from the start of a daemon until all Services answer"),
             ("daemon_memory", "Memory of the daemon"),
@@ -190,7 +190,7 @@ impl Plan {
     }
 }
 
-/// What was given, sorted and each once; if nothing was, the default.
+/// The given values, sorted and deduplicated, or the default if there are none.
 fn given_or<T: Copy + Ord>(given: &[T], default: &[T]) -> Vec<T> {
     let mut all = if given.is_empty() { default } else { given }.to_vec();
     all.sort_unstable();
@@ -198,7 +198,7 @@ fn given_or<T: Copy + Ord>(given: &[T], default: &[T]) -> Vec<T> {
     all
 }
 
-/// Where Skep is to stand.
+/// Skep's performance targets.
 fn aims() -> Vec<Aim> {
     let skep = |metric: &str, over: Subject| Aim::new(Subject::Skep.name(), metric).over(over.name());
     let at = |services: Option<u32>, path: Option<Path>| -> Settings {

@@ -1,4 +1,4 @@
-//! Services by netfilter, as kube-proxy writes them.
+//! Services in netfilter, as kube-proxy writes them (`pkg/proxy`).
 
 mod iptables;
 mod ipvs;
@@ -18,7 +18,7 @@ const CLUSTER_CIDR: &str = "10.42.0.0/16";
 /// The mark of packets that get the node's address.
 const MASQUERADE_MARK: &str = "0x4000";
 
-/// Which part of netfilter has the rules.
+/// The netfilter backend that holds the rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Engine {
     /// iptables with its own tables in the kernel.

@@ -1,4 +1,4 @@
-//! Hosts with Services on them, in one way of doing it.
+//! Hosts that serve Services with one implementation.
 
 use std::fs;
 use std::net::SocketAddrV4;
@@ -25,14 +25,14 @@ use crate::tool::Batch;
 
 /// The client in a pod.
 const POD: (Subject, Path) = (Subject::Skep, Path::SameNode);
-/// Memory that a rule of netfilter takes at most, in the kernel and in the program that writes it.
+/// Maximum memory of a netfilter rule, in the kernel and in the tool that writes it.
 const RULE_BYTES: u64 = 2_048;
-/// From here on, a time to serve all Services is not just the time to start a program.
+/// Above this duration, programming time is no longer dominated by process startup.
 const SLOW: Duration = Duration::from_secs(2);
 /// The maps whose size depends on the Services. Those of flows do not count, and neither does the
 /// peers' connection tracking.
 const SERVICE_MAPS: [&str; 3] = [SVC.name, BACKENDS.name, NAMES.name];
-/// For rules that are few.
+/// Timeout for small rule sets.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Hosts whose first node serves a catalog.
@@ -41,13 +41,13 @@ pub(crate) struct Site {
     // Fields are dropped in this order: the daemon before its hosts.
     daemon: Option<Running>,
     hosts: Hosts,
-    /// What Skep's daemon knows of the catalog.
+    /// The catalog in the model of Skep's daemon.
     model: Model,
     /// Sizes that took long, and how long.
     slow: Vec<(Size, Duration)>,
 }
 
-/// What it took to serve Services.
+/// The cost of programming Services.
 #[derive(Default)]
 pub(crate) struct Programmed {
     pub(crate) took: Duration,
@@ -60,7 +60,7 @@ pub(crate) struct Programmed {
 /// A metric, and a sample of it.
 type Figure = (&'static str, Unit, f64);
 
-/// Where daemons get the catalog from.
+/// The daemons' source for the catalog.
 pub(crate) struct Source<'a> {
     pub(crate) programs: &'a Programs,
     pub(crate) feed: &'a Feed,
@@ -122,7 +122,7 @@ impl Site {
 
     /// Adds a Service by the API. Returns the time until it answers.
     pub(crate) fn announce(&mut self, service: &catalog::Service, feed: &Feed, timeout: Duration) -> Result<Duration> {
-        let running = self.daemon.as_mut().context("no daemon runs")?;
+        let running = self.daemon.as_mut().context("no daemon is running")?;
         running.resume();
         self.hosts.as_client(POD, |netns| {
             let began = Instant::now();
@@ -227,8 +227,8 @@ impl Site {
     }
 
     /// Hands the Services that are `changed` to the kernel, while a client connects to a target of
-    /// `traffic`. The time excludes what also the peers' daemons do before: to receive and decode
-    /// objects, and for netfilter to write the text of the rules.
+    /// `traffic`. The time excludes work that the peers' daemons also do first: receiving and
+    /// decoding objects, and generating the netfilter rules.
     fn write(
         &mut self,
         services: &[catalog::Service],
@@ -265,7 +265,7 @@ impl Site {
         let text = self.hosts.server(path != Path::SameNode).enter(read)??;
         let mut lines = text.lines().filter_map(|line| line.strip_prefix("Udp: "));
         let (names, values) = lines.next().zip(lines.next()).context("no UDP counters")?;
-        // Those that the socket had no room for have also arrived.
+        // Datagrams that overflowed the socket buffer have also arrived.
         let counted = |name: &str| matches!(name, "InDatagrams" | "RcvbufErrors");
         let counters = names.split(' ').zip(values.split(' ')).filter(|(name, _)| counted(name));
         Ok(counters.filter_map(|(_, value)| value.parse::<u64>().ok()).sum())
@@ -291,7 +291,7 @@ pub(crate) fn address(
     }
 }
 
-/// What Skep's daemon does with objects from its watches. Returns how long it took.
+/// Applies objects as Skep's daemon does for its watches. Returns the duration.
 fn apply(model: &mut Model, datapath: &Datapath, objects: &[(ServiceObject, Vec<EndpointSlice>)]) -> Result<Duration> {
     let (began, mut changes) = (Instant::now(), Vec::new());
     for (service, slices) in objects {
@@ -321,7 +321,7 @@ mod tests {
     use super::*;
     use crate::rules::ensure_ipvs;
 
-    /// All but those with a daemon, which need other programs.
+    /// All subjects except daemons, which need other binaries.
     #[test]
     fn every_subject_brings_clients_to_all_targets() {
         let positions = [Position::First, Position::Middle, Position::Last];

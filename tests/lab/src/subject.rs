@@ -1,4 +1,4 @@
-//! What is compared: ways from a client to a server.
+//! The implementations and traffic paths that are compared.
 
 use clap::ValueEnum;
 use skep_bpf::Xdp;
@@ -7,18 +7,19 @@ use crate::daemon::Daemon;
 use crate::load::Load;
 use crate::rules::Engine;
 
-/// Who brings clients to a Service.
+/// A Service implementation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Subject {
     /// No Service: straight to the address of a pod, on nodes without Skep.
     Direct,
-    /// Skep. Pods' sockets are translated, and packets from outside at the node's link by tcx.
+    /// Skep: socket-level translation for pods, and tcx on the node's interface for outside
+    /// traffic.
     Skep,
-    /// Skep, packet by packet, as for pods whose sockets it does not see.
+    /// Skep with per-packet translation, as for pods whose sockets it does not see.
     SkepPacket,
     /// No Service: straight to the address of a pod, on Skep's nodes.
     SkepDirect,
-    /// Skep with XDP in the driver of the node's link.
+    /// Skep with XDP in the driver of the node's interface.
     SkepXdp,
     /// Rules as kube-proxy writes them, in iptables' own tables.
     IptablesLegacy,
@@ -38,7 +39,7 @@ pub enum Subject {
     KubeProxyIpvs,
 }
 
-/// From where to where.
+/// A traffic path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Path {
     /// From a pod through a ClusterIP to a pod on its node.
@@ -49,7 +50,7 @@ pub enum Path {
     Outside,
 }
 
-/// What a subject needs on its nodes. Subjects with the same needs share their nodes.
+/// A subject's requirements on its nodes. Subjects with the same requirements share nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Service {
     None,
@@ -59,7 +60,7 @@ pub(crate) enum Service {
 }
 
 impl Subject {
-    /// Its name in results and on the command line.
+    /// The name in results and on the command line.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Subject::Direct => "direct",
@@ -78,7 +79,7 @@ impl Subject {
         }
     }
 
-    /// Whether it can take a load on a path, in a way that differs from that of others.
+    /// Whether the subject supports a load on a path, and differs from other subjects there.
     pub(crate) fn takes(self, path: Path, load: Load) -> bool {
         let is_outside = path == Path::Outside;
         match (self, load) {
@@ -108,7 +109,7 @@ impl Subject {
 }
 
 impl Path {
-    /// Its name in results and on the command line.
+    /// The name in results and on the command line.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Path::SameNode => "same-node",

@@ -1,4 +1,4 @@
-//! Other programs that the lab runs. None of them outlives it.
+//! External tools that the lab runs. None of them outlives it.
 
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use skep_testkit::{Netns, stopping};
 
-/// How often is checked whether a program must end.
+/// Interval for checking whether a tool must be stopped.
 const TICK: Duration = Duration::from_millis(100);
 
 /// A command line, and its standard input.
@@ -30,7 +30,7 @@ impl Batch {
     /// Runs them in a node, one after the other. Returns how long they took.
     ///
     /// # Errors
-    /// One is missing, fails, or does not end in time; or the lab is interrupted.
+    /// A tool is missing, fails or times out, or the lab is interrupted.
     pub(crate) fn run_all(batches: &[Batch], node: &Netns, timeout: Duration) -> Result<Duration> {
         batches.iter().map(|batch| batch.run(node, timeout)).sum()
     }
@@ -45,7 +45,7 @@ impl Batch {
         let (mut stdin, id) = (child.stdin.take().context("no standard input")?, child.id());
         let (running, ended) = mpsc::channel::<()>();
         let (output, took) = thread::scope(|scope| {
-            // If the program ends early, it says why.
+            // A tool that exits early reports why.
             scope.spawn(move || stdin.write_all(self.input.as_bytes()));
             scope.spawn(move || {
                 while ended.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
@@ -76,7 +76,7 @@ pub(crate) fn tie_to_lab(command: &mut Command) -> &mut Command {
     unsafe { command.process_group(0).pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) }
 }
 
-/// Sends a signal to a program that was tied to the lab, and to those that it has started.
+/// Signals a process that was tied to the lab, and its children.
 pub(crate) fn signal_group(id: u32, signal: Signal) {
     // They may have ended.
     let _sent = killpg(Pid::from_raw(id as i32), signal);

@@ -1,4 +1,4 @@
-//! Holds the time of every program against `budget.txt`. `./x lint` runs it.
+//! Checks the run time of every program against `budget.txt`. `./x lint` runs it.
 //!
 //! The kernel times the programs while the same mix of connections and datagrams is sent again and
 //! again, by one thread that is client and server. Other work can only make a program slower, so
@@ -42,7 +42,7 @@ struct Traffic {
 }
 
 fn main() -> Result<ExitCode> {
-    // On one processor, no time depends on which cache has a packet.
+    // On one CPU, no time depends on which cache has a packet.
     let mut cpus = CpuSet::new();
     cpus.set(sched_getcpu()?)?;
     sched_setaffinity(Pid::from_raw(0), &cpus)?;

@@ -1,5 +1,5 @@
 //! Random changes of Services and slices under traffic:
-//! `churn [SECONDS [CHANGES_A_SECOND [CONNECTIONS]]]`. Prints figures as JSON lines. Fails if a
+//! `churn [SECONDS [CHANGES_A_SECOND [CONNECTIONS]]]`. Prints results as JSON lines. Fails if a
 //! connection fails that had a backend, or if the kernel's tables differ at the end.
 
 use anyhow::ensure;

@@ -1,13 +1,13 @@
-//! Cost of the figures of Services, and of watching flows: short connections through a ClusterIP
-//! between pods of one node, in turns.
+//! Cost of the Service stats, and of watching flows: short connections through a ClusterIP between
+//! pods of one node, in turns.
 //!
-//! * Figures: on three nodes alike, of which one has no `sock_ops` program and one a program that
+//! * Stats: on three identical nodes, of which one has no `sock_ops` program and one a program that
 //!   does nothing. Both ends run on one CPU with real-time priority, so that other load affects all
 //!   alike.
 //! * Watching: on one node, without and with a watcher of all flows, which reads them as
 //!   `skep net flows -o json` does.
 //!
-//! `flows_cost [ROUNDS]` prints its figures as JSON lines.
+//! `flows_cost [ROUNDS]` prints its results as JSON lines.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Time until a change of policy is in the kernel, in a cluster of this size:
-//! `policy_change [PODS [POLICIES]]`. Prints figures as JSON lines.
+//! `policy_change [PODS [POLICIES]]`. Prints results as JSON lines.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};

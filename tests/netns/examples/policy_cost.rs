@@ -1,9 +1,9 @@
 //! Cost of policies: the same traffic between the same pods without and with policies, in turns.
 //! Both ends run on one CPU with real-time priority, so that other load affects both alike. It also
-//! measures the program of a pod's link alone, for a packet of an open connection and for a short
-//! connection.
+//! measures the program of a pod's interface alone, for a packet of an open connection and for a
+//! short connection.
 //!
-//! `policy_cost [POLICIES [SAMPLES]]` prints figures as JSON lines. Each sample is the median of
+//! `policy_cost [POLICIES [SAMPLES]]` prints results as JSON lines. Each sample is the median of
 //! many turns.
 
 use std::collections::BTreeMap;
@@ -48,13 +48,13 @@ enum Kind {
     Datagrams,
 }
 
-/// Addresses without pods. The program gets packets between them.
+/// Addresses without pods, for synthetic packets.
 const MADE: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 42, 1, 250), Ipv4Addr::new(10, 42, 1, 251)];
-/// Ethernet address of both, and of both ends of their link, so that the program's output is its
+/// MAC address of both, and of both ends of their veth, so that the program's output is its
 /// next input.
 const MADE_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
-/// Microseconds by name and index of a figure.
+/// Microseconds by name and index of a metric.
 type Figures = BTreeMap<(&'static str, &'static str), Vec<f64>>;
 
 fn main() -> Result<()> {
@@ -275,7 +275,7 @@ impl<'a> Made<'a> {
             self.port += 1;
             self.time(0, "s", 1)?;
             self.time(1, "sa", 1)?;
-            // At most as often as the time to live allows.
+            // At most as often as the TTL allows.
             packets.push(self.time(0, "a", 200)?);
         }
         Ok([median(packets), median(connections)])

@@ -1,4 +1,4 @@
-//! Time until Services are in the kernel: `sync [SERVICES [ENDPOINTS]]`. Prints figures as JSON
+//! Time until Services are in the kernel: `sync [SERVICES [ENDPOINTS]]`. Prints results as JSON
 //! lines.
 //!
 //! It measures all Services at once, with and without the model, and then changes of single

@@ -1,4 +1,4 @@
-//! What each program may cost, from `budget.txt`.
+//! Cost budgets of the programs, from `budget.txt`.
 
 use std::collections::BTreeMap;
 

@@ -29,13 +29,13 @@ const PASSING: usize = 12;
 pub struct Churn {
     /// Minimum number of changes.
     pub changes: usize,
-    /// Changes in a second.
+    /// Changes per second.
     pub rate: u32,
     /// Minimum number of short connections.
     pub calls: u64,
     /// Connections that stay open all the time.
     pub long_lived: usize,
-    /// How often the daemon is replaced.
+    /// Number of daemon restarts.
     pub restarts: usize,
     /// Seed of the random choices.
     pub seed: u64,
@@ -268,7 +268,7 @@ impl Objects {
             "spec": {"type": "NodePort", "clusterIP": vip(service), "clusterIPs": [vip(service)], "ports": ports,
                 "sessionAffinity": if held.affinity { "ClientIP" } else { "None" }},
         });
-        let object: Service = serde_json::from_value(object).expect("it has a Service's shape");
+        let object: Service = serde_json::from_value(object).expect("a valid Service");
         self.model.upsert_service(&object)
     }
 
@@ -293,7 +293,7 @@ impl Objects {
             "ports": [{"name": "web", "port": POD_PORT, "protocol": "TCP"},
                 {"name": "dns", "port": POD_PORT, "protocol": "UDP"}],
         });
-        let object: EndpointSlice = serde_json::from_value(object).expect("it has a slice's shape");
+        let object: EndpointSlice = serde_json::from_value(object).expect("a valid EndpointSlice");
         self.model.upsert_slice(&object)
     }
 }

@@ -26,12 +26,12 @@ use crate::world::{Home, NUMBER, ONE_AT_A_TIME, POD_PORT, Pins, split, write_sys
 
 /// IPv4 address of the host outside.
 pub const OUTSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 77, 1));
-/// Its IPv6 address.
+/// The IPv6 address.
 pub const OUTSIDE_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd00, 0x77, 0, 0, 0, 0, 0, 1));
 
-/// Time-out for replies.
+/// Timeout for replies.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Each node's link to the switch.
+/// Each node's interface to the switch.
 pub const LINK: &str = "uplink";
 
 /// Settings of a cluster.
@@ -69,16 +69,16 @@ pub struct Cluster {
 
 /// A node of a cluster.
 pub struct Member {
-    /// Its pods.
+    /// The pods.
     pub pods: Vec<MemberPod>,
-    /// Its addresses and pod ranges.
+    /// The addresses and pod ranges.
     pub spec: NodeSpec,
-    /// Its CNI side.
+    /// The CNI side.
     pub network: Arc<Network>,
-    /// Its namespace.
+    /// The namespace.
     pub netns: Arc<Netns>,
     datapath: Arc<Shared>,
-    /// Its links at the start.
+    /// The interfaces at the start.
     links: Vec<Uplink>,
     options: Options,
     pins: Pins,
@@ -87,13 +87,13 @@ pub struct Member {
 
 /// A pod that the CNI plugin has set up, with a server on [`POD_PORT`].
 pub struct MemberPod {
-    /// Its name, which its server sends.
+    /// The name, which its server sends.
     pub name: String,
-    /// Its IPv4 address, and its IPv6 address.
+    /// The IPv4 and IPv6 addresses.
     pub addresses: [IpAddr; 2],
-    /// Its interface.
+    /// The interface.
     pub attachment: Attachment,
-    /// Its namespace.
+    /// The namespace.
     pub netns: Netns,
     _server: Server,
 }
@@ -107,7 +107,7 @@ struct Shared {
 impl Shared {
     fn get(&self) -> Arc<Datapath> {
         let held = self.datapath.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(held.as_ref().expect("the daemon lives"))
+        Arc::clone(held.as_ref().expect("the daemon is running"))
     }
 }
 
@@ -284,7 +284,7 @@ impl Member {
         Ok(())
     }
 
-    /// Serves these links to the outside.
+    /// Serves these external interfaces.
     ///
     /// # Errors
     /// The datapath returns an error.
@@ -292,7 +292,7 @@ impl Member {
         serve_links(&self.datapath(), &self.netns, links)
     }
 
-    /// Its datapath.
+    /// The datapath.
     ///
     /// # Panics
     /// The daemon is dead.
@@ -346,7 +346,7 @@ impl Member {
         self.cgroup.path()
     }
 
-    /// Its pin directory.
+    /// The pin directory.
     pub fn pin_dir(&self) -> &Path {
         &self.pins.0
     }
@@ -362,7 +362,7 @@ impl Member {
     /// The value of a counter.
     ///
     /// # Panics
-    /// It cannot be read.
+    /// The counter cannot be read.
     pub fn counter(&self, metric: Metric) -> u64 {
         let rows = self.datapath().inspect().counters().expect("read counters");
         rows.iter().find(|row| row.metric == metric).map_or(0, |row| row.packets)
@@ -458,7 +458,7 @@ pub fn call_from(from: &Netns, own_port: u16, to: SocketAddr) -> std::io::Result
         setsockopt(&socket, ReuseAddr, &true)?;
         bind(socket.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(any(to), own_port)))?;
         let stream = TcpStream::from(socket);
-        // It is also the time-out of `connect`.
+        // This is also the timeout of `connect`.
         stream.set_write_timeout(Some(PATIENCE))?;
         connect(stream.as_raw_fd(), &SockaddrStorage::from(to))?;
         Ok(stream)
@@ -493,7 +493,7 @@ pub fn datagrams(from: &Netns, own_port: u16, to: IpAddr) -> UdpSocket {
 /// As for [`datagrams`].
 pub fn datagrams_at(from: &Netns, own_port: u16, to: SocketAddr) -> UdpSocket {
     let socket = from.enter(|| UdpSocket::bind((any(to), own_port)).expect("bind")).expect("enter the namespace");
-    socket.set_read_timeout(Some(PATIENCE)).expect("set a time-out");
+    socket.set_read_timeout(Some(PATIENCE)).expect("set a timeout");
     from.enter(|| socket.connect(to)).expect("enter the namespace").expect("connect");
     socket
 }
@@ -509,7 +509,7 @@ pub fn ask(socket: &UdpSocket) -> std::io::Result<(String, SocketAddr)> {
     split(&String::from_utf8_lossy(&buffer[..len]))
 }
 
-/// By how much a counter of a node rises while `f` runs.
+/// The increase of a node's counter while `f` runs.
 pub fn moved<T>(node: &Member, metric: Metric, f: impl FnOnce() -> T) -> (T, u64) {
     let before = node.counter(metric);
     let result = f();

@@ -1,4 +1,4 @@
-//! Offloads of links.
+//! Offloads of interfaces.
 
 use std::os::fd::AsRawFd as _;
 
@@ -26,7 +26,7 @@ struct Request {
 /// Switches an offload on or off.
 ///
 /// # Panics
-/// There is no such link, or its driver refuses.
+/// There is no such interface, or its driver refuses.
 pub fn set_offload(netns: &Netns, link: &str, offload: Offload, on: bool) {
     let set = || {
         let value = [offload as u32, on.into()];

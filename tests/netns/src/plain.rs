@@ -1,4 +1,4 @@
-//! Hosts that only Linux itself joins: what a Service adds to is measured on them.
+//! Hosts with plain Linux routing: the baseline for the overhead of a Service.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::Ordering;
@@ -22,7 +22,7 @@ pub struct Plain {
 }
 
 impl Plain {
-    /// Creates them, with this number of pods on each node.
+    /// Creates the hosts, with this number of pods on each node.
     ///
     /// # Errors
     /// The host does not support it.
@@ -38,7 +38,7 @@ impl Plain {
             let node = Netns::create(&format!("{tag}-node{number}"))?;
             plug(&plain._switch, &node, &format!("node{number}"), &[address(number)])?;
             write_sysctl(&node, "net/ipv4/ip_forward", "1")?;
-            // Packets from outside leave by the link that they came from.
+            // Packets from outside leave through their ingress interface.
             write_sysctl(&node, &format!("net/ipv4/conf/{LINK}/send_redirects"), "0")?;
             write_sysctl(&node, "net/ipv4/conf/all/send_redirects", "0")?;
             let other = 3 - number;

@@ -1,4 +1,4 @@
-//! Plants faults in a node's datapath, as other programs or people with `bpftool` may.
+//! Injects faults into a node's datapath, as other software or an operator with `bpftool` might.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -67,14 +67,14 @@ pub fn delete_element<K>(pin_dir: &Path, map: &MapSpec, key: &K) -> io::Result<(
 /// Detaches the program of a pinned link, for example `pod_7`.
 ///
 /// # Errors
-/// There is no such link.
+/// There is no such pinned link.
 pub fn detach(pin_dir: &Path, link: &str) -> io::Result<()> {
     let fd = open(&pin_dir.join("links").join(link))?;
     bpf(LINK_DETACH, &[fd.as_raw_fd() as u64]).map(drop)
 }
 
-/// Attaches a program of somebody else, called `firewall`, that drops every packet from a link of
-/// the calling thread's network namespace. It ends with the returned descriptor.
+/// Attaches a third-party program, `firewall`, that drops every packet on an interface in the
+/// calling thread's network namespace. Closing the returned descriptor detaches it.
 ///
 /// # Errors
 /// The kernel returns an error.
@@ -91,8 +91,8 @@ pub fn drop_all(ifindex: u32) -> io::Result<OwnedFd> {
     bpf(LINK_CREATE, &[target, TCX_INGRESS | BEFORE << 32, 0, 0]).map(owned)
 }
 
-/// Attaches a program of somebody else, called `proxy`, that sees every `connect` of IPv4 sockets
-/// in a cgroup, and lets it pass. It ends with the returned descriptor.
+/// Attaches a third-party program, `proxy`, that allows every IPv4 `connect` in a cgroup. Closing
+/// the returned descriptor detaches it.
 ///
 /// # Errors
 /// The kernel returns an error.

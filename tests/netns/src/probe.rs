@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use skep_testkit::Netns;
 
-/// Time-out for allowed connections, and for drops to be counted.
+/// Timeout for allowed connections, and for drops to be counted.
 const WITHIN: Duration = Duration::from_secs(30);
 
 /// A connection to try.
@@ -18,7 +18,7 @@ pub struct Try {
     pub from: Ipv4Addr,
     /// The server.
     pub to: SocketAddrV4,
-    /// Whether it is UDP, or else TCP.
+    /// Whether to use UDP instead of TCP.
     pub udp: bool,
 }
 
@@ -31,7 +31,7 @@ enum Socket {
 /// there are others. Returns which succeeded.
 ///
 /// # Panics
-/// The kernel refuses a socket.
+/// The kernel rejects a socket.
 pub fn try_all(
     parties: &BTreeMap<Ipv4Addr, &Netns>,
     tries: &[Try],

@@ -21,7 +21,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts them in a namespace.
+    /// Starts the servers in a namespace.
     ///
     /// # Panics
     /// The port is taken.
@@ -29,7 +29,7 @@ impl Server {
         Self::start_at(netns, name, (Ipv4Addr::UNSPECIFIED, port).into())
     }
 
-    /// Starts them for both families.
+    /// Starts the servers for both families.
     ///
     /// # Panics
     /// The port is taken.

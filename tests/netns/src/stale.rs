@@ -1,4 +1,4 @@
-//! What killed processes left behind.
+//! Cleanup after killed test processes.
 
 use std::fs;
 use std::path::Path;

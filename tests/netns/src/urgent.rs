@@ -18,6 +18,6 @@ pub fn take_cpu() -> Result<()> {
     let priority = libc::sched_param { sched_priority: 1 };
     // SAFETY: the parameter lives until the call returns.
     let ret = unsafe { libc::sched_setscheduler(0, libc::SCHED_FIFO, &raw const priority) };
-    ensure!(ret == 0, "make a thread urgent: {}", io::Error::last_os_error());
+    ensure!(ret == 0, "set real-time priority: {}", io::Error::last_os_error());
     Ok(())
 }

@@ -22,7 +22,7 @@ pub const NODE: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 2);
 /// The port that servers in pods listen on.
 pub const POD_PORT: u16 = 8080;
 
-/// Time-out for replies.
+/// Timeout for replies.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 pub(crate) static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
@@ -46,15 +46,15 @@ pub struct World {
 
 /// A pod with a server.
 pub struct Pod {
-    /// Its address.
+    /// The address.
     pub address: Ipv4Addr,
-    /// Its name, which its server sends.
+    /// The name, which its server sends.
     pub name: String,
     /// Interface index of the host side of its veth.
     pub ifindex: u32,
-    /// Its server.
+    /// The server.
     pub server: Option<Server>,
-    /// Its namespace.
+    /// The namespace.
     pub netns: Netns,
     host_mac: [u8; 6],
     pod_mac: [u8; 6],
@@ -135,10 +135,10 @@ impl World {
     /// # Panics
     /// The daemon is dead.
     pub fn datapath(&self) -> &Datapath {
-        self.datapath.as_ref().expect("the daemon lives")
+        self.datapath.as_ref().expect("the daemon is running")
     }
 
-    /// Its pin directory.
+    /// The pin directory.
     pub fn pin_dir(&self) -> &Path {
         &self.pins.0
     }
@@ -276,7 +276,7 @@ pub fn call_tcp(from: &Netns, to: SocketAddrV4) -> std::io::Result<(String, Sock
 pub fn udp_socket(from: &Netns) -> UdpSocket {
     let bind = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("bind");
     let socket = from.enter(bind).expect("enter the caller's namespace");
-    socket.set_read_timeout(Some(PATIENCE)).expect("set a time-out");
+    socket.set_read_timeout(Some(PATIENCE)).expect("set a timeout");
     socket
 }
 
@@ -302,7 +302,7 @@ pub(crate) fn split(line: &str) -> std::io::Result<(String, SocketAddr)> {
 /// The value of a counter.
 ///
 /// # Panics
-/// It cannot be read.
+/// The counter cannot be read.
 pub fn counter(world: &World, metric: Metric) -> u64 {
     let rows = world.datapath().inspect().counters().expect("read counters");
     rows.iter().find(|row| row.metric == metric).map_or(0, |row| row.packets)

@@ -1,4 +1,4 @@
-//! Requests whose status and body are looked at as they are.
+//! Raw requests, with unparsed status and body.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 pub(crate) const JSON: &str = "application/json";
 pub(crate) const MERGE_PATCH: &str = "application/merge-patch+json";
-/// How long anything may take. This finds hangs; it says nothing about speed.
+/// Timeout for any operation. It detects hangs, not slowness.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A client that acts as one user.

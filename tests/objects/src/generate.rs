@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use crate::schema::{Kind, Schemas};
 use crate::words;
 
-/// What the lists and strings of one object grow to: a little less than the API accepts.
+/// Size limit for an object's grown lists and strings: a little less than the API accepts.
 const GROWN_BYTES_MAX: usize = 1 << 20;
 /// Below this depth, generated objects have only their required fields.
 const OPTIONAL_DEPTH_MAX: usize = 4;
@@ -208,7 +208,7 @@ fn shifted(value: &Value, field: &str, by: usize) -> Value {
 fn shifted_text(text: &str, by: usize) -> String {
     let (address, length) = text.split_at(text.find('/').unwrap_or(text.len()));
     if let Ok(address) = address.parse::<Ipv4Addr>() {
-        // It stays in its /16, away from the cluster's own addresses.
+        // The address stays in its /16, away from the cluster's own addresses.
         let bits = address.to_bits();
         return format!("{}{length}", Ipv4Addr::from_bits(bits & !0xffff | bits.wrapping_add(by as u32) & 0xffff));
     }

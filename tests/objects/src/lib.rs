@@ -48,7 +48,7 @@ const IDLE: Duration = Duration::from_secs(5);
 /// Settings of a run.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// How many objects to store: accepted creates, updates and patches.
+    /// Number of objects to store: accepted creates, updates and patches.
     #[arg(long, default_value_t = 1_000_000)]
     pub objects: u64,
     /// The seed of the generators.
@@ -63,7 +63,7 @@ pub struct Options {
     pub name: String,
 }
 
-/// The figures of a run that passed.
+/// The stats of a run that passed.
 #[derive(Debug, Serialize)]
 pub struct Report {
     /// Stored objects by API version and kind.
@@ -98,7 +98,7 @@ pub fn run(options: &Options) -> Result<Report> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let report = runtime.block_on(fuzz(&test.cluster, options));
     if report.is_err() {
-        // It may be growing, or too busy to stop. An error means that it has exited.
+        // The daemon may be growing, or too busy to stop. An error means that it has exited.
         let _exited = test.cluster.kill();
     }
     runtime.shutdown_background();
@@ -128,7 +128,7 @@ async fn fuzz(cluster: &Cluster, options: &Options) -> Result<Report> {
     );
     let (memory, starts, loaded, ()) = watched.with_context(|| match keep_evidence(&tenant, &options.name) {
         Ok(directory) => format!("the daemon's log and the last requests are in {}", directory.display()),
-        Err(error) => format!("the log and the last requests are lost: {error:#}"),
+        Err(error) => format!("failed to save the log and the last requests: {error:#}"),
     })?;
     let history = std::mem::take(&mut *tenant.history());
     for kind in schemas.kinds.iter().filter(|kind| kind.is_namespaced && options.large < 50) {

@@ -1,4 +1,4 @@
-//! What `./x fuzz objects` runs.
+//! The binary behind `./x fuzz objects`.
 
 #![forbid(unsafe_code)]
 
@@ -6,7 +6,8 @@ use anyhow::Result;
 use clap::Parser;
 use skep_fuzz_objects::{MEMORY_BASE_MIB, MEMORY_PER_STORED_BYTE, Memory, Options, Report};
 
-/// Send generated objects to a real cluster as a tenant, and check that nothing else suffers.
+/// Send generated objects to a real cluster as a tenant, and check that other tenants are
+/// unaffected.
 ///
 /// The exit code is 1 after a finding.
 ///

@@ -37,7 +37,7 @@ const REPRESENTATIONS: &[&str] = &[
     "application/json;as=Table;g=meta.k8s.io;v=v1",
 ];
 
-/// What the workers of a run share.
+/// State shared by the workers of a run.
 pub(crate) struct Tenant<'a> {
     pub(crate) api: Api,
     /// For dry runs with cluster-scoped kinds, which the tenant cannot write.

@@ -13,7 +13,7 @@ pub(crate) enum Bug {
     SkippedRevision,
     /// Clients read a member's own state, which may be old.
     StaleRead,
-    /// A leader ends leases before their time, as with a clock that is much too fast.
+    /// A leader expires leases early, as with a clock that is much too fast.
     FastClock,
     /// Cut links are never restored.
     LastingCut,

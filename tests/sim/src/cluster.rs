@@ -26,7 +26,7 @@ pub(crate) struct Cluster {
 struct Member {
     dir: PathBuf,
     timing: Timing,
-    /// How often it was started.
+    /// Number of starts.
     starts: u32,
     running: Option<Life>,
 }
@@ -117,7 +117,8 @@ impl Cluster {
         };
         self.note(format_args!("member {id} crashes"));
         life.end.cancel();
-        // What it still does has no effect: it has no network, and its directory is removed.
+        // The crashed member has no further effect: it has no network, and its directory is
+        // removed.
         tokio::spawn(async move {
             let _ = life.store.shutdown().await;
             let _ = fs::remove_dir_all(lost_dir);

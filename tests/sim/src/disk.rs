@@ -1,4 +1,4 @@
-//! What a crash leaves on a member's disk.
+//! The state of a member's disk after a crash.
 
 use std::collections::BTreeMap;
 use std::fs;

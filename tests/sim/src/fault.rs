@@ -1,4 +1,4 @@
-//! What goes wrong in a simulation.
+//! Fault injection.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use skep_store::Storage;
 use crate::cluster::Cluster;
 use crate::network::Weather;
 
-/// How long a change of members may take before it is given up.
+/// Timeout for a membership change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +60,7 @@ const FAULTS: &[Fault] = &[
     Fault::TransferLeadership,
 ];
 
-/// Lets a random fault happen.
+/// Injects a random fault.
 pub(crate) async fn strike(cluster: &Cluster) -> Result<()> {
     let Some(fault) = cluster.random().pick(FAULTS) else { return Ok(()) };
     cluster.note(format_args!("fault: {fault:?}"));
@@ -122,7 +122,7 @@ async fn replace(cluster: &Cluster, id: NodeId) -> Result<()> {
     let removed = tokio::time::timeout(CHANGE_TIMEOUT, through.store.remove_member(id)).await;
     cluster.note(format_args!("member {} removes member {id}: {removed:?}", through.id));
     if !matches!(removed, Ok(Ok(()))) {
-        // It may or may not be a member from now on. Its disk stays.
+        // The member may or may not have been removed. Its disk stays.
         return Ok(());
     }
     cluster.forget(id)?;

@@ -1,4 +1,4 @@
-//! What clients asked and what they were told.
+//! The history of client requests and responses.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -32,7 +32,7 @@ impl State {
 pub(crate) struct Call {
     key: &'static str,
     called: u64,
-    /// Its place among the operations on the key, if it can have an effect without an answer.
+    /// The place among the operations on the key, if it can have an effect without an answer.
     at: Option<usize>,
 }
 

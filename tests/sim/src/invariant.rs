@@ -1,4 +1,4 @@
-//! What must hold after each step, whatever has happened.
+//! Invariants that must hold after each step.
 
 mod applied;
 mod leader;
@@ -33,7 +33,7 @@ impl Violation {
     }
 }
 
-/// What is known of the cluster's history, to compare with each member.
+/// The cluster's known history, to compare with each member.
 #[derive(Default)]
 pub(crate) struct Invariants {
     received: Mutex<Vec<Received>>,

@@ -17,14 +17,14 @@ pub(crate) struct Operation {
     pub(crate) effect: Effect,
 }
 
-/// What an operation does to the value.
+/// An operation's effect on the value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// It found one value and left another one, or the same.
+    /// The operation found one value and left another, or the same.
     Known { before: Value, after: Value },
-    /// It writes a value, if it happens.
+    /// Writes a value, if it takes effect.
     Write(Value),
-    /// It writes a value if it finds the expected one, and if it happens.
+    /// Writes a value if it takes effect and finds the expected one.
     Swap { expected: Value, new: Value },
 }
 

@@ -41,16 +41,16 @@ use crate::bug::Bug;
 /// Example: ./x sim --seeds 10000
 #[derive(Parser)]
 struct Args {
-    /// Runs many seeds, starting at `--seed` or 0, and stops at the first failure.
+    /// Run this many seeds, starting at `--seed` or 0, and stop at the first failure.
     #[arg(long)]
     seeds: Option<u64>,
-    /// Runs one seed, and prints its last steps. With `--seeds`, the first one.
+    /// Run one seed and print its last steps. With `--seeds`, the first seed.
     #[arg(long)]
     seed: Option<u64>,
-    /// The number of members. By default, even seeds have 3 and odd ones 5.
+    /// Number of members [default: 3 for even seeds, 5 for odd ones].
     #[arg(long, value_parser = ["3", "5"])]
     members: Option<String>,
-    /// Plants a bug, which an invariant must notice.
+    /// Plant a bug that an invariant must detect.
     #[arg(long)]
     bug: Option<Bug>,
 }

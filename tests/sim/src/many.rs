@@ -1,4 +1,4 @@
-//! Runs many seeds, each in its own process, on all processors.
+//! Runs many seeds, each in its own process, on all CPUs.
 
 use std::ops::Range;
 use std::process::{Command, ExitCode, Output};

@@ -17,12 +17,12 @@ use crate::bug::Bug;
 use crate::random::Random;
 use crate::trace::Trace;
 
-/// How long a member waits for an answer that was lost, unless it gives up before.
+/// Timeout for a lost answer, unless the member gives up earlier.
 const LOST_AFTER: Duration = Duration::from_secs(15);
 /// Each value that a client writes starts with this.
 pub(crate) const VALUE_MARK: &str = "value-";
 
-/// How well the network works.
+/// Network quality.
 #[derive(Clone, Debug)]
 pub(crate) struct Weather {
     pub(crate) loss_percent: u64,

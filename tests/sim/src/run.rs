@@ -22,7 +22,7 @@ use crate::{client, fault, lease, watcher};
 
 const CLIENTS: u64 = 4;
 const WATCHES: usize = 3;
-/// How long a cluster may take to work again after all faults are over.
+/// Timeout for the cluster to recover after all faults have ended.
 const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a seed and prints the result. The exit code says whether every invariant held.

@@ -37,7 +37,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>, invariants: Arc<Invariants>, numb
             _ => next,
         };
         let mut stream = life.store.watch(start.clone(), end.clone(), from);
-        // Now and then, clients connect anew although nothing has happened.
+        // Clients occasionally reconnect without a cause.
         let patience = tokio::time::sleep(cluster.random().millis(100..20_000));
         tokio::pin!(patience);
         loop {

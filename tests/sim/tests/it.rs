@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 
 /// How many seeds run here. `./x sim --seeds 10000` runs more.
 const SEEDS: &str = "100";
-/// Each bug shows itself within so many seeds.
+/// Each bug is detected within this many seeds.
 const SEEDS_WITH_BUG: u32 = 200;
 
 fn simulate(args: &[&str]) -> (bool, String) {
@@ -32,7 +32,7 @@ fn a_seed_is_repeatable() {
 fn is_noticed(bug: &str, invariant: &str) {
     // Another invariant may be the first to notice it: the planted bug has more than one effect.
     let notices = |seed: u32| simulate(&["--seed", &seed.to_string(), "--bug", bug]).1.contains(invariant);
-    assert!((0..SEEDS_WITH_BUG).any(notices), "{bug} does not break this: {invariant}");
+    assert!((0..SEEDS_WITH_BUG).any(notices), "{bug} does not violate: {invariant}");
 }
 
 #[test]

@@ -53,7 +53,7 @@ impl Unit {
         }
     }
 
-    /// What normal operation adds and removes: memtables, connections, write-ahead logs.
+    /// Allowance for normal fluctuation: memtables, connections, write-ahead logs.
     fn slack(self) -> f64 {
         match self {
             Unit::Memory => 8.0,

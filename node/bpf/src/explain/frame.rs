@@ -1,4 +1,4 @@
-//! Made packets: the first of a connection.
+//! Synthetic first packets of connections.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -45,13 +45,13 @@ fn six(address: IpAddr) -> [u8; 16] {
     }
 }
 
-/// Replaces both Ethernet addresses.
+/// Replaces both MAC addresses.
 pub(super) fn set_macs(packet: &mut [u8], macs: [Mac; 2]) {
     packet[..6].copy_from_slice(&macs[0]);
     packet[6..12].copy_from_slice(&macs[1]);
 }
 
-/// The ends of a packet that was made here. Programs do not make it anything else than IP.
+/// The ends of a synthetic packet. Programs never turn it into anything but IP.
 pub(super) fn ends(packet: &[u8]) -> Ends {
     let frame = Frame::parse(packet).ok().flatten().unwrap_or_default();
     let ports = frame.ip.ports(packet).ok().flatten();

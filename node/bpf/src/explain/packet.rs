@@ -1,4 +1,4 @@
-//! The way of a packet through the programs of links.
+//! Traces a packet through the tc programs.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
@@ -28,18 +28,18 @@ const PROGRAMS_MAX: usize = 8;
 const ATTEMPTS: u32 = 8;
 const ATTEMPTS_MAX: u32 = 256;
 
-/// What follows a program.
+/// The next stage after a program.
 enum After {
-    /// A program at a link.
+    /// A tc program.
     Program(&'static str, u32),
-    /// The node's stack decides about a packet from this link.
+    /// The host stack decides about a packet from this interface.
     Stack(u32),
     /// Nothing.
     End(Outcome),
 }
 
 impl Explainer<'_> {
-    /// Runs a program of a link on a packet, and whatever follows.
+    /// Runs a tc program on a packet, then the following stages.
     pub(super) fn run_from(
         &self,
         program: &'static str,
@@ -72,7 +72,7 @@ impl Explainer<'_> {
         }
         let ran = self.trial.run(program, packet, link)?;
         let is_answered = ran.counted.contains(&Metric::Rejected) || ran.counted.contains(&Metric::Echo);
-        // The packet has become its answer.
+        // The program turned the packet into its reply.
         let seen = if is_answered { before } else { ends(packet) };
         let at = format!("{program} at {}", link_name(link));
         if seen != before {
@@ -101,11 +101,11 @@ impl Explainer<'_> {
     /// The program has put the packet into a pod.
     fn deliver(&self, at: &str, peer: &Endpoint, seen: &Ends, steps: &mut Vec<Step>) -> Outcome {
         let entries = self.owner_entry(seen.destination.ip()).into_iter().collect();
-        steps.push(step(at, &format!("puts it into the pod behind {}", link_name(peer.ifindex)), entries));
+        steps.push(step(at, &format!("delivers it to the pod behind {}", link_name(peer.ifindex)), entries));
         self.arrive_at_pod(seen.source, seen.destination, seen.proto, seen.destination.ip(), steps)
     }
 
-    /// The program has sent the packet out of a link.
+    /// The program has sent the packet out of an interface.
     fn redirect(&self, at: &str, link: u32, seen: &Ends, ran: &Ran, steps: &mut Vec<Step>) -> Result<After, Error> {
         if let Some((why, via)) = self.via(seen, ran)?
             && let Some((entry, node)) = self.remote(via)?
@@ -123,14 +123,14 @@ impl Explainer<'_> {
         let from = (!is_own).then_some((seen.source.ip(), link));
         let out = route(seen.destination.ip(), from)?.map_or(link, |route| route.link);
         if self.config.flags & CONFIG_FOREIGN != 0 && self.kernel.maps.links.get(&out)?.is_none() {
-            steps.push(step(at, &format!("sends it by {}, which is not the node's own", link_name(out)), Vec::new()));
+            steps.push(step(at, &format!("sends it via {}, which is not the node's own", link_name(out)), Vec::new()));
             return Ok(After::End(forwarded(seen.source, seen.destination, "pod network")));
         }
-        steps.push(step(at, &format!("sends it by {}", link_name(out)), Vec::new()));
+        steps.push(step(at, &format!("sends it via {}", link_name(out)), Vec::new()));
         Ok(After::Program("host_egress", out))
     }
 
-    /// An address of the node to which a packet went although its destination is not there, and
+    /// The node address through which a packet was sent although its destination is elsewhere, and
     /// why.
     fn via(&self, seen: &Ends, ran: &Ran) -> Result<Option<(&'static str, IpAddr)>, Error> {
         let source = Ip::from(seen.source.ip());
@@ -144,25 +144,25 @@ impl Explainer<'_> {
         Ok(egress.map(|egress| ("which has its egress address", egress.via.into())))
     }
 
-    /// What follows a program that lets the packet pass.
+    /// The next stage after a program passes the packet.
     fn pass(&self, program: &str, link: u32, seen: &Ends, steps: &mut Vec<Step>) -> Result<After, Error> {
         match program {
             "pod_ingress" => {
                 let Ends { source, destination, proto, .. } = *seen;
                 Ok(After::End(self.arrive_at_pod(source, destination, proto, destination.ip(), steps)))
             }
-            "host_egress" => Ok(After::End(self.leave(&link_name(link), "by this link", seen, steps)?)),
+            "host_egress" => Ok(After::End(self.leave(&link_name(link), "via this interface", seen, steps)?)),
             _ => Ok(After::Stack(link)),
         }
     }
 
-    /// The node's stack gets a packet from a link, and decides by its routes.
+    /// The host stack gets a packet from an interface, and decides by its routes.
     fn route_by_stack(&self, link: u32, seen: &Ends, steps: &mut Vec<Step>) -> Result<After, Error> {
         let Ends { source, destination, proto, .. } = *seen;
         let route = match route(destination.ip(), Some((source.ip(), link)))? {
             Ok(route) => route,
             Err(why) => {
-                let decision = format!("the node's stack has no route from {} to {}", source.ip(), destination.ip());
+                let decision = format!("the host stack has no route from {} to {}", source.ip(), destination.ip());
                 steps.push(step("route", &decision, Vec::new()));
                 // Sockets for datagrams ignore this error.
                 let is_told = why == NoRoute::Unreachable && proto != PROTO_UDP;
@@ -173,7 +173,7 @@ impl Explainer<'_> {
         if route.is_local {
             return Ok(After::End(self.arrive_at_node(source, destination, proto, steps)));
         }
-        steps.push(step("route", &format!("the node's stack sends it by {}", link_name(route.link)), Vec::new()));
+        steps.push(step("route", &format!("the host stack sends it via {}", link_name(route.link)), Vec::new()));
         Ok(match self.endpoint(destination.ip())? {
             Some(endpoint) => After::Program("pod_ingress", endpoint.ifindex),
             None => After::Program("host_egress", route.link),
@@ -228,7 +228,7 @@ impl Explainer<'_> {
         Ok(Outcome { verdict: if is_refused { Verdict::Refused } else { Verdict::Dropped }, ..outcome })
     }
 
-    /// Says how the program has changed the packet's ends.
+    /// Adds a step for the program's translation of the packet.
     fn note_translation(&self, at: &str, before: &Ends, seen: &Ends, steps: &mut Vec<Step>) -> Result<(), Error> {
         if (before.source, before.destination) == (seen.source, seen.destination) {
             return Ok(());
@@ -237,7 +237,7 @@ impl Explainer<'_> {
         let flow = self.trial.nat.get(&key)?;
         let translation = flow.map(|flow| entry(NAT.name, &key, &flow));
         if before.destination == seen.destination {
-            let decision = format!("gives it the node's address: {}", text(seen.source));
+            let decision = format!("masquerades it as {}", text(seen.source));
             steps.push(step(at, &decision, translation.into_iter().collect()));
             return Ok(());
         }
@@ -254,7 +254,7 @@ impl Explainer<'_> {
         Ok(())
     }
 
-    /// Whether our program is at its hook. Says so if not, and names the programs of others.
+    /// Whether our program is at its hook. Adds steps if it is not, and for third-party programs.
     fn is_attached(&self, program: &'static str, link: u32, steps: &mut Vec<Step>) -> Result<bool, Error> {
         let (pin, attach_type) = place(program, link, self.config.overlay);
         let hook = self.kernel.hook(&pin, link, attach_type)?;
@@ -267,7 +267,7 @@ impl Explainer<'_> {
         match hook.own {
             None => steps.push(step(&at, &format!("{program} is not attached: see skep net verify"), Vec::new())),
             Some(tag) if link != self.config.overlay && tag != self.trial.tag(program)? => {
-                let decision = format!("{program} is attached in another version, which may decide otherwise");
+                let decision = format!("another version of {program} is attached, which may decide differently");
                 steps.push(step(&at, &decision, Vec::new()));
             }
             Some(_) => {}
@@ -289,7 +289,7 @@ impl Explainer<'_> {
         Ok(held.is_some())
     }
 
-    /// How packets to the other backends of a Service end, where a program chooses the backend.
+    /// Outcomes for a Service's other backends, if a program chooses the backend.
     pub(super) fn other_backends(
         &self,
         question: &Question,

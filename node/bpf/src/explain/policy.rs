@@ -1,4 +1,4 @@
-//! Which policies decide.
+//! Explains policy verdicts.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,7 +13,7 @@ use crate::Error;
 
 impl Explainer<'_> {
     /// Adds a step for each direction in which policies select an end of the packet, until one does
-    /// not allow it. `from_stack`: the node's stack sends the packet to a pod.
+    /// not allow it. `from_stack`: the host stack sends the packet to a pod.
     pub(super) fn judge(&self, ends: &Ends, from_stack: bool, steps: &mut Vec<Step>) -> Result<(), Error> {
         let (from, to) = (ends.source.ip(), ends.destination.ip());
         let flags = |address| Ok::<u32, Error>(self.endpoint(address)?.map_or(0, |endpoint| endpoint.flags));
@@ -56,7 +56,7 @@ impl Explainer<'_> {
         Ok(allowed)
     }
 
-    /// Rows that match, by each name of the peer: as [`skep_logic::allows`] looks them up.
+    /// Matching rows for each peer id, as [`skep_logic::allows`] looks them up.
     fn rows(
         &self,
         own: &Ip,

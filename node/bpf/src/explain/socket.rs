@@ -1,4 +1,4 @@
-//! What the programs of sockets decide: the same code, on the kernel's tables.
+//! Runs the logic of the socket programs in user space, on the kernel's tables.
 
 use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +19,7 @@ use crate::{Error, probe};
 /// How many backends of a Service are tried.
 const BACKENDS_MAX: u32 = 64;
 
-/// The node's tables, for the code of the programs. It only reads them.
+/// Read-only view of the node's tables for the program logic.
 pub(super) struct Lookup<'a> {
     maps: &'a Maps,
     rows: &'a MappedRows<Backend>,
@@ -28,12 +28,12 @@ pub(super) struct Lookup<'a> {
     in_node: bool,
     /// Whether the caller is inside the cluster.
     inside: bool,
-    /// Instead of a random number.
+    /// Stands in for a random number.
     random: Cell<u32>,
 }
 
 impl Lookup<'_> {
-    /// Makes the next choice that one among `count`.
+    /// Forces the next choice among `count` backends.
     fn choose(&self, place: u32, count: u32) {
         // The choice is the high half of a product with `count`.
         let number = (u64::from(place) << 32).div_ceil(u64::from(count));
@@ -107,8 +107,7 @@ impl Explainer<'_> {
         Lookup { maps, rows, config, in_node, inside, random: Cell::new(0) }
     }
 
-    /// What `connect` does: the addresses to which the socket may be sent, or the error of the
-    /// call.
+    /// Simulates `connect`: returns the possible backends, or the call's error.
     pub(super) fn connect(
         &self,
         question: &Question,
@@ -124,11 +123,11 @@ impl Explainer<'_> {
         if !find(&tables, &mut key, &mut head) {
             let whole = SvcKey::address(destination.into());
             if !is_service_address(&tables, whole.addr) {
-                steps.push(step(at, "no Service has this address and port, so it stays", Vec::new()));
+                steps.push(step(at, "no Service has this address and port; not translated", Vec::new()));
                 return Ok(Ok(vec![asked]));
             }
             let held = self.kernel.maps.services.get(&whole)?.unwrap_or_default();
-            let decision = "the address is a Service's, which does not have this port";
+            let decision = "the Service IP does not expose this port";
             steps.push(step(at, decision, vec![entry(SVC.name, &whole, &held)]));
             return Ok(Err(refused(asked, Metric::Rejected)));
         }
@@ -145,7 +144,11 @@ impl Explainer<'_> {
                 failed => {
                     let reason =
                         if failed == Selection::NoBackend { Metric::DropNoBackend } else { Metric::DropBackendRace };
-                    let why = if failed == Selection::NoBackend { "has no backend" } else { "has rows of another" };
+                    let why = if failed == Selection::NoBackend {
+                        "has no backend"
+                    } else {
+                        "has backend rows of another Service"
+                    };
                     let decision = format!("Service {} {why}, so the call is refused", self.service_name(&head));
                     steps.push(step(at, &decision, vec![entry(SVC.name, &key, &head)]));
                     return Ok(Err(refused(asked, reason)));
@@ -161,7 +164,7 @@ impl Explainer<'_> {
         entries.extend(kept.filter(|_| is_kept).map(|kept| entry(AFFINITY.name, &held, &kept)));
         let how = match (count, is_kept) {
             (1, _) => "its only backend".to_owned(),
-            (_, true) => "the backend that this client had before".to_owned(),
+            (_, true) => "this client's previous backend".to_owned(),
             (count, false) => format!("one of {count} backends at random"),
         };
         let to = SocketAddr::new(backend.addr.into(), backend.port.get());
@@ -181,8 +184,8 @@ impl Explainer<'_> {
         find(&self.lookup(inside, false), &mut key, &mut head).then(|| (head, entry(SVC.name, &key, &head)))
     }
 
-    /// Who the client is for session affinity: the cookie of its network namespace. Without the
-    /// path of that, nobody has been there before.
+    /// The client's identity for session affinity: its netns cookie. Without a namespace path, the
+    /// client counts as new.
     fn client(&self, origin: &Origin) -> Ip {
         let cookie = match origin {
             Origin::Pod(_, address) | Origin::ForeignPod(address) => {

@@ -23,7 +23,7 @@ pub(crate) struct Config {
     /// The result of ADD, for CHECK and DEL.
     #[serde(default)]
     pub(crate) prev_result: Option<serde_json::Value>,
-    /// What the runtime knows about the pod, for the capabilities that the configuration declares.
+    /// Runtime-supplied pod settings, for the capabilities that the configuration declares.
     #[serde(default)]
     pub(crate) runtime_config: RuntimeConfig,
     /// GC: the attachments that are still in use.
@@ -73,7 +73,7 @@ impl Config {
         if VERSIONS.contains(&config.cni_version.as_str()) {
             return Ok(config);
         }
-        let details = format!("cniVersion is {:?}, supported are {VERSIONS:?}", config.cni_version);
+        let details = format!("cniVersion is {:?}; supported versions: {VERSIONS:?}", config.cni_version);
         Err(Error::new(Error::INCOMPATIBLE_VERSION, "incompatible CNI version", details))
     }
 }

@@ -187,7 +187,7 @@ pub(crate) async fn exec(client: &Client, container_id: &str, command: &[&str]) 
 pub(crate) async fn remove_sandbox(client: &Client, id: &str) {
     let pod_sandbox_id = id.to_owned();
     client.stop_pod_sandbox(v1::StopPodSandboxRequest { pod_sandbox_id: pod_sandbox_id.clone() }).await.unwrap();
-    // Added twice, as a restarted node agent may do.
+    // Added twice, as a restarted kubelet may do.
     client.stop_pod_sandbox(v1::StopPodSandboxRequest { pod_sandbox_id: pod_sandbox_id.clone() }).await.unwrap();
     client.remove_pod_sandbox(v1::RemovePodSandboxRequest { pod_sandbox_id }).await.unwrap();
 }

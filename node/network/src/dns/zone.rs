@@ -22,7 +22,7 @@ pub(super) async fn follow(
     quarantine: Quarantine,
 ) {
     if zone.is_poisoned() {
-        // A panic may have left it half updated. The server does not answer from it until now.
+        // A panic may have left the zone half updated. The server has not answered from it so far.
         zone.write().unwrap_or_else(PoisonError::into_inner).clear();
         zone.clear_poison();
     }

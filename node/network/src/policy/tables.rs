@@ -27,7 +27,7 @@ struct State {
     model: PolicyModel,
     /// A server of the node that policies select like a pod.
     server: Option<Arc<Pod>>,
-    /// The pods of this node, for a new model.
+    /// The local pods, for a new model.
     attached: BTreeMap<IpAddr, ObjectName>,
     /// Cancelled when this state is replaced after a panic.
     discarded: CancellationToken,
@@ -89,7 +89,7 @@ impl PolicyTables {
         if state.synced { state.write(&self.datapath).map(drop) } else { Ok(()) }
     }
 
-    /// Cancelled when a panic has discarded the model. The new one needs new lists.
+    /// Cancelled when a panic has discarded the model. The new one needs a relist.
     pub(crate) fn discarded(&self) -> CancellationToken {
         self.state().discarded.clone()
     }

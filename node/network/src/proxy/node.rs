@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 /// The state of the Node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct NodeState {
-    /// Its zone.
+    /// The zone.
     pub(super) zone: Option<String>,
     /// Whether load balancers should send new connections to it.
     pub(super) eligible: bool,
@@ -39,7 +39,7 @@ pub(super) fn watch(
                 Some(Err(error)) => {
                     tracing::warn!(
                         error = &error as &dyn std::error::Error,
-                        "the watch of this node's Node object failed; retrying"
+                        "failed to watch this node's Node object; retrying"
                     );
                     continue;
                 }

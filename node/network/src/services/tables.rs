@@ -40,7 +40,7 @@ impl ServiceTables {
     /// Applies `update` and returns the number of table operations. Blocks.
     ///
     /// # Errors
-    /// Some of it may have been written. A later [`TableUpdate::Full`] repairs the tables.
+    /// A write fails, possibly partway. A later [`TableUpdate::Full`] repairs the tables.
     pub(super) fn apply(&self, update: &TableUpdate) -> Result<usize> {
         let mut desired = self.desired.lock().unwrap_or_else(PoisonError::into_inner);
         let applied = match update {

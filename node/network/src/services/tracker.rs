@@ -46,7 +46,7 @@ pub(crate) enum TableUpdate {
     },
 }
 
-/// The state of all watches. It accepts events in any order.
+/// The state of all watches. Accepts events in any order.
 pub(crate) struct ServiceTracker {
     model: Model,
     /// For a list in progress only the names are kept, and each object is processed at once.
@@ -90,7 +90,7 @@ impl ServiceTracker {
         }
     }
 
-    /// Handles a batch, and computes each Service only for its last event. What `guard` returns is
+    /// Handles a batch, and computes each Service only for its last event. The result of `guard` is
     /// held while an input is handled.
     pub(crate) fn handle_all<G>(&mut self, batch: Vec<Input>, mut guard: impl FnMut(&Input) -> G) {
         let mut later = HashSet::new();
@@ -292,7 +292,7 @@ mod tests {
         assert!(tracker.next_update().is_none());
         tracker.handle(Input::Slice(Event::InitDone));
         let Some(TableUpdate::Full { specs, .. }) = tracker.next_update() else {
-            panic!("the first step is of the whole")
+            panic!("the first update is a full one")
         };
         assert_eq!((specs.len(), specs[0].backends.len()), (1, 1));
         assert!(tracker.next_update().is_none());
@@ -312,7 +312,7 @@ mod tests {
         let pod = HostPorts { pod: vec![[10, 42, 0, 5].into()], ports: vec![ports] };
         tracker.handle(Input::HostPorts(BTreeMap::from([(ObjectName::new("a", "p"), pod)])));
         let Some(TableUpdate::Full { specs, .. }) = tracker.next_update() else {
-            panic!("the first step is of the whole")
+            panic!("the first update is a full one")
         };
         assert_eq!(specs[0].name.to_string(), "a/pod/p:8080-tcp");
     }

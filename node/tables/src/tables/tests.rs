@@ -59,14 +59,20 @@ impl Kernel {
         for (base, rows) in &plan.rows {
             for head in self.heads.values() {
                 let end = head.base + head.active + head.terminating;
-                assert!(base + rows.len() as u32 <= head.base || *base >= end, "rows of a live head are written");
+                assert!(
+                    base + rows.len() as u32 <= head.base || *base >= end,
+                    "rows of a live frontend were overwritten"
+                );
             }
             self.rows[*base as usize..*base as usize + rows.len()].copy_from_slice(rows);
         }
         for (base, table) in &plan.tables {
             for head in self.heads.values().filter(|head| head.slots > 0) {
                 let end = head.maglev + head.slots.div_ceil(4);
-                assert!(base + table.len() as u32 <= head.maglev || *base >= end, "a live head's table is written");
+                assert!(
+                    base + table.len() as u32 <= head.maglev || *base >= end,
+                    "the table of a live frontend was overwritten"
+                );
             }
             self.tables[*base as usize..*base as usize + table.len()].copy_from_slice(table);
         }
@@ -318,7 +324,7 @@ fn decoding_joins_pods() {
 }
 
 proptest! {
-    /// After any changes, restarts and grace periods, the tables are what the last specs ask for.
+    /// After any changes, restarts and grace periods, the tables match the last specs.
     #[test]
     fn walks_end_in_what_was_asked_for(
         steps in prop::collection::vec((0u8..6, 0u8..6, prop::collection::vec((1u8..30, any::<bool>()), 0..5)), 1..60),

@@ -1,5 +1,5 @@
-//! Simulated nodes. As real agents, they renew their Leases, report bound pods as running, and end
-//! deleted ones. Unlike those, they share one watch.
+//! Simulated nodes. Like real kubelets, they renew their Leases, report bound pods as running, and
+//! terminate deleted ones. Unlike real ones, they share one watch.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,17 +21,17 @@ use crate::connection::{Connection, Endpoint};
 
 pub(super) const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 const RENEWAL: Duration = Duration::from_secs(10);
-/// How many requests about pods all agents have open at once.
+/// Maximum number of pod requests in flight, over all kubelets.
 const REQUESTS_MAX: usize = 64;
 
-/// What the watch has seen, by the numbers of the pods.
+/// The pods that the watch has seen, by number.
 #[derive(Default)]
 pub(super) struct Seen {
     /// When a scheduler first wrote to a pending pod.
     pub(super) first_write: Option<Instant>,
     /// When each pod that was pending got its node.
     pub(super) bound: HashMap<usize, Instant>,
-    /// The agents' requests that have no answer yet.
+    /// The kubelets' requests in flight.
     pub(super) open_requests: usize,
     pending: HashSet<usize>,
     started: HashSet<usize>,
@@ -68,7 +68,7 @@ struct Spec {
 }
 
 impl Agents {
-    /// Starts the agents of nodes whose Leases exist, before any pod does.
+    /// Starts kubelets for the nodes whose Leases exist, before any pod is created.
     pub(super) async fn start(endpoint: &Endpoint, nodes: usize) -> Result<Self> {
         let (seen, mut tasks) = (Arc::default(), JoinSet::new());
         let watch = endpoint.connect().await?.open(Method::GET, &format!("{PODS}?watch=true"), Bytes::new()).await?;
@@ -142,7 +142,7 @@ async fn follow(mut watch: hyper::body::Incoming, connection: Connection, seen: 
 }
 
 impl Seen {
-    /// Notes a version of a pod. Returns the request with which its agent answers.
+    /// Records a version of a pod. Returns the request with which its kubelet responds.
     fn answer(&mut self, pod: &Pod) -> Result<Option<(Method, String, Bytes)>> {
         let (name, now) = (&pod.metadata.name, Instant::now());
         let number: usize = name.trim_start_matches("pod-").parse()?;

@@ -13,10 +13,10 @@ use skep_scheduler::{
 
 use super::workload::{Scenario, Workload, node, node_name, pod_name};
 
-/// With churn, a node is replaced and a pod is deleted after so many pods.
+/// With churn, a node is replaced and a pod is deleted after this many pods.
 const CHURN_EVERY: usize = 100;
 
-/// Pods a second.
+/// Pods per second.
 pub(super) fn rate(workload: Workload) -> Result<f64> {
     let profile = Profile::all(&Config::default(), &default_plugins(), &Handle::default())?.remove(0);
     let (mut snapshot, nodes) = (Snapshot::default(), workload.size.nodes);

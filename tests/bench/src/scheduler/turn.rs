@@ -28,7 +28,7 @@ const NODES: &str = "/api/v1/nodes";
 const SCHEDULER_LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-scheduler";
 const CONNECTIONS: usize = 64;
 const SETUP_WITHIN: Duration = Duration::from_secs(180);
-/// For how long pods are created while their latency is measured.
+/// Duration of the latency measurement.
 const LATENCY_SECONDS: f64 = 3.0;
 const CHURN_EVERY: Duration = Duration::from_millis(50);
 
@@ -110,7 +110,7 @@ async fn prepare(server: &Server, connections: &[Connection], workload: Workload
 async fn poll(what: &str, mut holds: impl AsyncFnMut() -> bool) -> Result<()> {
     let began = Instant::now();
     while !holds().await {
-        ensure!(began.elapsed() < SETUP_WITHIN, "waited too long for {what}");
+        ensure!(began.elapsed() < SETUP_WITHIN, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
     Ok(())

@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 use super::WITHIN;
 use crate::server::Measured;
 
-/// So many clients share a connection.
+/// Number of clients that share a connection.
 const CLIENTS_PER_CONNECTION: usize = 8;
 /// The data is of no use afterwards, and the last member would wait for the others.
 const GRACE: Duration = Duration::ZERO;
@@ -26,7 +26,7 @@ const POLL: Duration = Duration::from_millis(100);
 /// In the first member's `pki/`, as Skep names them.
 const CREDENTIALS: [&str; 3] = ["etcd-ca.crt", "etcd-client.crt", "etcd-client.key"];
 
-/// What is measured.
+/// The store under test.
 pub(super) enum Program {
     Skep(PathBuf),
     Etcd(PathBuf),
@@ -34,7 +34,7 @@ pub(super) enum Program {
 
 pub(super) struct Cluster {
     program: Program,
-    /// Of each member: for clients, and for the others.
+    /// Client and peer ports of each member.
     ports: Vec<[u16; 2]>,
     processes: Vec<Process>,
     dir: TempDir,
@@ -115,7 +115,7 @@ impl Cluster {
                 return Ok(member);
             }
         }
-        anyhow::bail!("no member leads")
+        anyhow::bail!("no leader")
     }
 
     /// `kill -9`.
@@ -144,7 +144,7 @@ impl Cluster {
                 return Ok(());
             }
             let runs = self.processes[member].try_wait()?.is_none();
-            ensure!(runs && began.elapsed() < WITHIN, "member {member} does not start: {}", self.describe());
+            ensure!(runs && began.elapsed() < WITHIN, "member {member} failed to start: {}", self.describe());
             tokio::time::sleep(POLL).await;
         }
     }

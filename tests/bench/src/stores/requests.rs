@@ -11,16 +11,16 @@ use crate::load;
 use crate::report::LoadResult;
 
 const VALUE_BYTES: usize = 256;
-/// Values are parts of so many random bytes, so that neighbours cannot be compressed.
+/// Values are slices of this many random bytes, so that adjacent values do not compress.
 const RANDOM_BYTES: usize = 1 << 20;
 /// Gets read the keys with the numbers below this.
 const KEYS_READ: usize = 10_000;
-/// A prime, which leads from one key that is read to the next.
+/// A prime stride between the keys that are read.
 const STRIDE: usize = 7919;
 
 #[derive(Clone, Copy)]
 pub(super) enum Verb {
-    /// Of a new key.
+    /// A put of a new key.
     Put,
     Get,
 }

@@ -57,7 +57,7 @@ async fn watch(connection: Channel, watchers: usize, report: mpsc::Sender<()>) -
     let mut events = 0;
     loop {
         for _ in 0..watchers {
-            let response = responses.message().await?.context("a stream of watches has ended")?;
+            let response = responses.message().await?.context("a watch stream ended")?;
             ensure!(!response.canceled && response.events.len() == events, "a watcher got {response:?}");
         }
         events = 1;

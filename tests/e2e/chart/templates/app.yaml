@@ -40,7 +40,7 @@ spec:
           httpGet: {path: /healthz, port: http}
           periodSeconds: 1
 ---
-# Its definition comes with the chart.
+# The definition comes with the chart.
 apiVersion: apiary.example.com/v1
 kind: Swarm
 metadata:

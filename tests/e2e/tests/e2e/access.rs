@@ -42,13 +42,13 @@ fn a_pod_calls_the_api_with_its_own_token() -> anyhow::Result<()> {
         log = kubectl(&["logs", "client"]).unwrap_or_else(|error| format!("{error:#}"));
         log.contains("configmap/kube-root-ca.crt") && log.contains(denied)
     });
-    assert!(seen.is_ok(), "it printed: {log}");
+    assert!(seen.is_ok(), "output: {log}");
 
     let can = |verb: &str, resource: &str| {
         kubectl(&["auth", "can-i", verb, resource, "--as=system:serviceaccount:default:bot"])
     };
     assert_eq!(can("list", "configmaps")?.trim(), "yes");
-    assert!(can("list", "secrets").is_err(), "it exits with 1 where the answer is no");
+    assert!(can("list", "secrets").is_err(), "can-i exits with 1 if the answer is no");
     let list = kubectl(&["auth", "can-i", "--list", "--as=system:serviceaccount:default:bot"])?;
     assert!(list.contains("configmaps") && list.contains("selfsubjectrulesreviews"), "{list}");
     let who = kubectl(&["auth", "whoami", "--as=jane", "--as-group=people"])?;

@@ -1,5 +1,5 @@
-//! An API server outside the cluster that answers one of its groups, with `kubectl` and the
-//! controllers. It is a control plane of its own, with a custom resource.
+//! API aggregation, with `kubectl` and the controllers. The extension API server is a separate
+//! control plane outside the cluster, with a custom resource.
 
 use std::fs;
 use std::path::Path;
@@ -21,8 +21,7 @@ const NAME: &str = "e2e-aggregation";
 const OUTSIDE: &str = "198.18.0.2";
 const API_SERVICE: &str = "apiservice/v1.bees.example.com";
 
-/// The other API server. Its authority is that of the cluster's front proxy, whose user may do
-/// everything there.
+/// The extension API server. Its CA is the cluster's front proxy CA, whose user has full access.
 struct Extension {
     dir: TempDir,
     process: Process,

@@ -21,7 +21,7 @@ const WORKLOADS: [&str; 4] =
 /// A release of the chart, and a pod with clients.
 struct Shop {
     test: TestFleet,
-    /// Helm's.
+    /// Helm's home directory.
     home: tempfile::TempDir,
 }
 
@@ -43,7 +43,7 @@ impl Shop {
         WORKLOADS.iter().try_for_each(|name| self.kubectl(&["rollout", "status", name, "--timeout=120s"]).map(drop))
     }
 
-    /// What a client has printed: a line for each request.
+    /// A client's output: one line per request.
     fn requests(&self, client: &str) -> Result<Vec<String>> {
         Ok(self.kubectl(&["logs", "clients", "-c", client])?.lines().map(str::to_owned).collect())
     }

@@ -20,7 +20,7 @@ const ANYWHERE: &str = "203.0.113.1";
 const ANYWHERE_V6: &str = "2001:db8::1";
 const LOCAL: &str = "203.0.113.2";
 
-/// It only takes routes with the community, and puts them into the kernel.
+/// BIRD accepts only routes with the community, and installs them in the kernel.
 const ROUTER: &str = "
 router id 198.18.0.254;
 protocol device {}

@@ -17,7 +17,7 @@ use skep_e2e::{Lines, WITHIN};
 use skep_testkit::wait_until;
 use url::{ParseError, Url};
 
-/// Nothing that looks for other hosts. Certificates are those of test clusters.
+/// Disables background networking, and accepts the certificates of test clusters.
 const ARGUMENTS: [&str; 11] = [
     "--headless",
     // With a pipe in the place of a port, Chromium ends when its driver does.
@@ -56,7 +56,7 @@ impl WebDriverCompatibleCommand for DevTools {
     }
 }
 
-/// What the browser's console says.
+/// The browser's console log.
 #[derive(Debug)]
 struct Console;
 
@@ -88,7 +88,7 @@ impl Browser {
                 port.is_some()
             }))
         })?;
-        let port: u16 = port.into_inner().ok().flatten().context("ChromeDriver names no port")?;
+        let port: u16 = port.into_inner().ok().flatten().context("ChromeDriver printed no port")?;
         let mut arguments: Vec<String> = ARGUMENTS.iter().map(|argument| (*argument).to_owned()).collect();
         arguments.push(format!("--user-data-dir={}", profile.path().display()));
         if nix::unistd::geteuid().is_root() {
@@ -157,10 +157,10 @@ impl Browser {
         Ok(())
     }
 
-    /// Keeps a picture of the page as `NAME.png`.
+    /// Saves a screenshot as `NAME.png`.
     pub(crate) async fn screenshot(&self, name: &str) -> Result<()> {
         let picture = self.page.issue_cmd(DevTools("Page.captureScreenshot", json!({"format": "png"}))).await?;
-        let picture = STANDARD.decode(picture["data"].as_str().context("no picture")?)?;
+        let picture = STANDARD.decode(picture["data"].as_str().context("no screenshot")?)?;
         std::fs::write(self.screenshots.join(format!("{name}.png")), picture)?;
         Ok(())
     }

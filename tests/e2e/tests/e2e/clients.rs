@@ -42,7 +42,7 @@ fn python(test: &TestCluster) -> Result<()> {
     Ok(())
 }
 
-/// Names of what the tour with kubectl holds us to: `[sig-cli] Kubectl client Kubectl api-versions
+/// The kubectl tour covers these conformance tests: `[sig-cli] Kubectl client Kubectl api-versions
 /// should check if v1 is in available api versions`, `[sig-cli] Kubectl client Kubectl cluster-info
 /// should check if Kubernetes control plane services is included in cluster-info`, `[sig-cli]
 /// Kubectl client Kubectl diff should check if kubectl diff finds a difference for Deployments`,

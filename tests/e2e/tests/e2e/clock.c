@@ -1,5 +1,5 @@
-// Preloaded, it adds to a process's wall clock the seconds that the symbolic link OFFSET points to.
-// libfaketime does not get along with the daemon's allocator.
+// An LD_PRELOAD library that shifts the wall clock by the number of seconds in the target of the
+// symbolic link OFFSET. libfaketime conflicts with the daemon's allocator.
 #include <stdlib.h>
 #include <sys/syscall.h>
 #include <time.h>

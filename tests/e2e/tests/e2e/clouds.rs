@@ -1,4 +1,4 @@
-//! Clusters in a cloud: with a plugin, and with a cloud-controller-manager outside.
+//! Cloud providers: a plugin, and an external cloud-controller-manager.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -7,7 +7,7 @@ use anyhow::Result;
 use skep_e2e::{TestCluster, WITHIN};
 use skep_testkit::wait_until;
 
-/// A cloud in a directory.
+/// A fake cloud, backed by a directory.
 const PLUGIN: &str = r#"#!/bin/sh
 cd "$(dirname "$0")"
 read -r request
@@ -77,7 +77,7 @@ fn a_plugin_gives_machines_routes_and_load_balancers() -> Result<()> {
     test.wait_for(&address, |name| name == "lb.cloud.test")?;
     holds("balancer-web", r#""nodePort":30080"#)?;
 
-    // A machine comes, is shut down, and goes.
+    // A machine is added, shut down and deleted.
     fs::write(file("machine-other"), r#"{"providerId": "test://2", "shutDown": true}"#)?;
     test.apply("apiVersion: v1\nkind: Node\nmetadata: {name: other}\nspec: {providerID: 'test://2'}")?;
     test.wait_for(&["node", "other", "-o", NODE], |text| text.contains("node.cloudprovider.kubernetes.io/shutdown"))?;

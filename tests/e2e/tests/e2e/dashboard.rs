@@ -23,7 +23,7 @@ const PODS: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: crash}\nspec:\n 
                     apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: friends}\nspec:\n  \
                     podSelector: {matchLabels: {app: echo}}\n  ingress: [{from: [{podSelector: {matchLabels: {role: friend}}}]}]\n";
 
-/// Controls without a name, and what makes a phone scroll sideways.
+/// Finds unlabelled controls, horizontal overflow on a phone, and cross-origin resources.
 const FAULTS: &str = "
     const name = (e) => e.getAttribute('aria-label') || e.textContent.trim() || e.title || e.value
         || [...(e.labels ?? [])].map((label) => label.textContent.trim()).join('');
@@ -34,7 +34,7 @@ const FAULTS: &str = "
         .filter((name) => !name.startsWith(location.origin));
     return [...nameless, ...wide, ...others];";
 
-/// By how much the page's parts have moved (Layout Instability API).
+/// Cumulative layout shift (Layout Instability API).
 const MOVED: &str = "
     return new Promise((done) => {
         let moved = 0;
@@ -43,7 +43,7 @@ const MOVED: &str = "
         setTimeout(() => done(moved), 300);
     });";
 
-/// Looks at a page on a desk and on a phone, by day and by night.
+/// Checks a page at desktop and phone width, in light and dark mode.
 async fn look(browser: &Browser, name: &str) -> Result<()> {
     for (width, device) in [(1280, "desk"), (390, "phone")] {
         for (dark, time) in [(true, "dark"), (false, "light")] {

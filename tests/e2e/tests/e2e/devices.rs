@@ -18,7 +18,7 @@ const AMOUNTS: &[&str] = &[
     r"jsonpath={.status.allocatable.files\.skep\.io/file} of {.status.capacity.files\.skep\.io/file}",
 ];
 
-/// Prints what the container has got. Opening a device file needs the cgroup's permission.
+/// Prints the container's devices. Opening a device file needs the cgroup's permission.
 const SHOW: &str = "echo $(env | grep ^FILE | sort) $(cat /files/*) \
                     $(for file in /dev/files /dev/dra*; do true 2>&- <$file && echo $file; done)";
 
@@ -37,7 +37,7 @@ fn files(count: u32) -> Value {
     json!({"limits": {"files.skep.io/file": count}})
 }
 
-/// What a container has printed.
+/// A container's output.
 fn shown(test: &TestCluster, pod: &str, container: &str) -> Result<String> {
     let mut line = String::new();
     wait_until(&format!("a line of {pod}"), WITHIN, || {

@@ -1,4 +1,4 @@
-//! Cluster DNS, as programs with glibc and with musl use it in pods.
+//! Cluster DNS, as used by glibc and musl clients in pods.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +34,7 @@ fn service(name: &str, spec: &serde_json::Value) -> String {
     format!("{service}\n---\n")
 }
 
-/// The addresses that a program in a pod gets for a name; the library's error if there are none.
+/// The addresses that a process in a pod resolves a name to, or the library's error.
 fn lookup(
     kubectl: impl Fn(&[&str]) -> Result<String>,
     pod: &str,
@@ -108,7 +108,7 @@ fn pods_resolve_names_with_either_library() -> Result<()> {
     Ok(())
 }
 
-/// Policies allow DNS by the label of upstream's name servers.
+/// Policies allow DNS by the label of upstream's DNS servers.
 #[test]
 fn names_outlive_the_api_server_and_obey_policies() -> Result<()> {
     let mut test = TestFleet::start("e2e-dns-away", Options { nodes: 1, ..Options::default() })?;
@@ -141,7 +141,7 @@ fn names_outlive_the_api_server_and_obey_policies() -> Result<()> {
 
     let node = test.fleet.nodes().swap_remove(0);
     test.fleet.kill_server(SERVER)?;
-    // Without the API server there is no exec, so a program of the node asks.
+    // Exec needs the API server, so a process on the node sends the query.
     let asked = test
         .fleet
         .on_node(&node, "busybox")?
@@ -154,8 +154,8 @@ fn names_outlive_the_api_server_and_obey_policies() -> Result<()> {
 
 const SERVERS: [&str; 2] = ["10.96.0.10", "fd00:96::a"];
 
-/// Name servers of both families, answers over TCP, a pod that asks without end, and another name
-/// server instead of the node's own.
+/// DNS servers of both families, answers over TCP, a pod that floods queries, and a replacement for
+/// the node's DNS server.
 #[test]
 fn every_pod_gets_its_answers_whatever_way_it_asks() -> Result<()> {
     let node_args = vec!["--cluster-dns".to_owned(), SERVERS.join(",")];
@@ -245,7 +245,7 @@ fn another_name_server_takes_over(test: &TestFleet) -> Result<()> {
     wait_for_answer(test, (&node, Some("four")), &over_udp(SERVERS[0], 53), "other")?;
     select(&serde_json::Value::Null)?;
     let known = BTreeSet::from(["10.96.0.1".to_owned()]);
-    wait_until("the node's own name server", WITHIN, || {
+    wait_until("the node's own DNS server", WITHIN, || {
         Ok(lookup(kubectl, "four", "lookup-glibc", "kubernetes")? == known)
     })
 }

@@ -6,8 +6,8 @@ use skep_e2e::{TestFleet, WITHIN};
 use skep_testkit::fleet::Options;
 use skep_testkit::wait_until;
 
-/// The server goes on for a moment after SIGTERM, as applications must until all nodes know that it
-/// ends.
+/// The server keeps serving briefly after SIGTERM, as applications must until all nodes know that
+/// it is terminating.
 const APPLICATION: &str = r#"
 apiVersion: apps/v1
 kind: Deployment

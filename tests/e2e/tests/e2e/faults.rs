@@ -115,8 +115,11 @@ fn a_full_disk_refuses_writes_and_serves_on_once_there_is_room() -> Result<()> {
     });
     let refused = refused.context("a full disk took every write")?.to_string();
     assert!(refused.contains("no space: "), "{refused}\n{}", log_tail(name));
-    assert!(ask(&test)?.starts_with("echo-"), "what runs goes on");
-    assert!(test.cluster.kubectl(&["get", "deployment", "echo", "-o", "name"])?.contains("echo"), "reads go on");
+    assert!(ask(&test)?.starts_with("echo-"), "running pods keep running");
+    assert!(
+        test.cluster.kubectl(&["get", "deployment", "echo", "-o", "name"])?.contains("echo"),
+        "reads still succeed"
+    );
 
     disk.free()?;
     test.wait_until("writes again", || test.cluster.kubectl(&["create", "configmap", "after"]).is_ok())?;

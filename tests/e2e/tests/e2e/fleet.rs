@@ -44,7 +44,7 @@ fn wait_for_answer(test: &TestFleet, node: &str, url: &str, pod: &str) -> Result
 /// Waits until the kernel's tables on every node are as they should be.
 fn wait_for_agreement(test: &TestFleet) -> Result<()> {
     for node in test.fleet.nodes() {
-        wait_until(&format!("the kernel of {node} to hold what it should"), WITHIN, || {
+        wait_until(&format!("the kernel tables of {node} to converge"), WITHIN, || {
             Ok(test.fleet.net(&node, &["verify"]).is_ok())
         })?;
     }
@@ -119,8 +119,7 @@ fn pods_of_two_nodes_reach_each_other() -> Result<()> {
         Ok(log.contains("echo-one") && log.contains("echo-two"))
     })?;
 
-    // The client's node tells of each connection by which Service it came, to which pod, and how
-    // long it took.
+    // The client's node reports each connection's Service, backend pod and latency.
     let flows = ["net", "flows", "--cluster", "--service", "default/echo", "-o", "json"];
     let flows = Lines::of(&mut test.fleet.skep_command(&flows))?;
     for server in ["default/echo-one", "default/echo-two"] {
@@ -201,11 +200,11 @@ fn nodes_outlive_their_daemon_and_their_object() -> Result<()> {
     // The node has joined before, so it needs neither token nor hash.
     test.fleet.start_node(&two, &[])?;
     wait_until("the daemon to serve logs", WITHIN, || Ok(test.fleet.kubectl(&["logs", "echo-two"]).is_ok()))?;
-    assert_eq!(test.fleet.kubectl(&container)?, before, "no container was started anew");
+    assert_eq!(test.fleet.kubectl(&container)?, before, "no container was restarted");
 
     let uid = node_field(&test, &two, "{.metadata.uid}")?;
     test.fleet.kubectl(&["delete", "node", &two])?;
-    // Its certificate ends with the Node, so it joins again.
+    // The certificate is revoked with the Node, so the node joins again.
     let join = test.fleet.join_command(&[])?;
     let join: Vec<&str> = join.iter().map(String::as_str).collect();
     test.wait_for(&["issuedcertificates", "--field-selector=spec.revoked=true"], |now| now.contains(&two))?;
@@ -286,7 +285,7 @@ fn joining_says_what_is_wrong_and_certificates_are_renewed() -> Result<()> {
     assert!(text.contains("give a bootstrap token with --token"), "{text}");
 
     test.fleet.skep(&["token", "create", "abcdef.0123456789abcdef", "--ttl", "1s"])?;
-    wait_until("the token's end", WITHIN, || Ok(!test.fleet.skep(&["token", "list"])?.contains("abcdef.")))?;
+    wait_until("the token to expire", WITHIN, || Ok(!test.fleet.skep(&["token", "list"])?.contains("abcdef.")))?;
     let text = refused(&["--token", "abcdef.0123456789abcdef", "--ca-cert-hash", hash])?;
     assert!(text.contains("does not accept the bootstrap token abcdef") && text.contains("expired"), "{text}");
     let id = token.split('.').next().unwrap_or_default();
@@ -354,7 +353,7 @@ fn pods_reach_each_other_through_a_tunnel_unless_policy_forbids() -> Result<()> 
     test.apply(deny)?;
     says("ask-v4", "none")?;
     says("ask-v6", "none")?;
-    // What is dropped on the way to a backend concerns those who watch its Service.
+    // Watchers of a Service see drops on the way to its backends.
     let flows = Lines::of(&mut test.fleet.skep_command(&["net", "flows", "--cluster", "--service", "default/echo"]))?;
     wait_until("a drop at the backend", WITHIN, || Ok(flows.any(|line| line.contains("default/closed"))))?;
     // The connection is followed to each backend, on whichever node it is.

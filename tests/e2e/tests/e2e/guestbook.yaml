@@ -1,4 +1,4 @@
-# A guestbook: frontends pass what they are told to the primary, and read it from replicas, which ask the primary.
+# A guestbook: frontends write to the primary, and read from replicas, which query the primary.
 apiVersion: v1
 kind: List
 items:

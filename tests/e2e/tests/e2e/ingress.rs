@@ -175,7 +175,7 @@ fn ingresses_and_gateways_lead_clients_outside_to_pods() -> Result<()> {
     test.fleet.start_node(&one, &[])?;
     answers(&["echo-one"], || get("h", "/name"))?;
 
-    // A node that is no proxy any more loses its permission. In the end, nothing is left.
+    // A node that is no longer a proxy loses its permission. In the end, nothing is left.
     test.fleet.kubectl(&["label", "node", &two, "node-role.kubernetes.io/ingress="])?;
     wait_until("the permission to end", WITHIN, || Ok(!may_read(&test, "skep-ingress")))?;
     test.fleet.kubectl(&["delete", "ingressclass,gatewayclass", "skep"])?;

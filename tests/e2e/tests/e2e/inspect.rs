@@ -71,7 +71,7 @@ fn debug_lines_of_the_programs_are_followed() -> Result<()> {
     serve_echo(&test)?;
     let lines = Lines::of(&mut test.cluster.skep_net_command(&["debug"]))?;
     // Repeated, because the first packet may arrive before debug output is on.
-    test.wait_until("a line of the programs", || {
+    test.wait_until("an eBPF debug line", || {
         let _answer = ask(&test);
         lines.any(|line| line.contains("goes to"))
     })?;

@@ -1,5 +1,5 @@
-//! One node at a time answers for an address on its link: for a load balancer, and as the gateway
-//! of a namespace.
+//! L2 announcements: one node at a time answers for a load balancer address or a namespace's egress
+//! IP.
 
 use std::time::Instant;
 

@@ -71,7 +71,7 @@ fn serve_echo(test: &TestCluster) -> anyhow::Result<()> {
 
 /// Waits until the kernel's tables are as they should be.
 fn wait_for_agreement(test: &TestCluster) -> anyhow::Result<()> {
-    test.wait_until("the kernel to hold what it should", || test.cluster.skep_net(&["verify"]).is_ok())
+    test.wait_until("the kernel tables to converge", || test.cluster.skep_net(&["verify"]).is_ok())
 }
 
 /// The test server's answer through a ClusterIP, for a process on the node.

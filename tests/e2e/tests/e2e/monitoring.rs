@@ -1,5 +1,5 @@
-//! What people watch a cluster with: metrics, `kubectl top`, and the logs of all pods. Tests of
-//! other things call these with their clusters.
+//! Monitoring: metrics, `kubectl top`, and pod logs. Other tests call these checks on their
+//! clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,7 +75,7 @@ pub(crate) fn check_top(test: &TestCluster, node: &str, pod: &str) -> Result<()>
     Ok(())
 }
 
-/// An autoscaler adds a pod, since the one there is uses more memory than it shall.
+/// An autoscaler adds a pod, because the existing one exceeds its memory target.
 pub(crate) fn check_autoscaler(test: &TestCluster) -> Result<()> {
     const SCALED: &str = r#"
 apiVersion: apps/v1

@@ -1,4 +1,4 @@
-//! What a node keeps for itself, and what its pods share, may use and may do.
+//! Node resource reservations, and pods' shared resources, limits and privileges.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
@@ -166,12 +166,12 @@ fn own_processors(test: &mut TestCluster) -> Result<()> {
         let both = cpus_of(test, "alone").zip(cpus_of(test, other));
         both.is_some_and(|(own, others)| own.count_ones() == 1 && own & others == 0)
     };
-    test.wait_until("running containers to leave the processor", || is_apart(test, "confined"))?;
+    test.wait_until("running containers to leave the CPU", || is_apart(test, "confined"))?;
     test.cluster.kill()?;
     test.cluster.restart()?;
     apply(test, "later", json!({"containers": [container("c", ":", json!({}))]}))?;
     test.wait_until("the next daemon to keep it free", || is_apart(test, "later"))?;
     field(test, "rounds", "{.status.containerStatuses[*].restartCount}", "1 1")?;
     test.cluster.kubectl(&["delete", "pod", "alone"])?;
-    test.wait_until("the processor to be shared again", || cpus_of(test, "confined") == all)
+    test.wait_until("the CPU to be shared again", || cpus_of(test, "confined") == all)
 }

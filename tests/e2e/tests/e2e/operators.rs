@@ -1,5 +1,5 @@
-//! Operators as their projects publish them: their definitions and webhook configurations are
-//! applied as they are, and webhook servers in pods count what they are asked.
+//! Operators as published: their CRDs and webhook configurations are applied unchanged, and webhook
+//! servers in pods count the requests.
 //!
 //! Without a setting, the operator in `operators/apiary.yaml` is tried, whose configurations have
 //! the shapes of the real ones. `SKEP_OPERATORS` names a directory of others, with a directory of
@@ -24,7 +24,7 @@ use crate::webhooks::{Certificate, ca_bundle, serve_hooks};
 const NAME: &str = "e2e-operators";
 const APIARY: &str = include_str!("operators/apiary.yaml");
 
-/// What happened to a project's manifests.
+/// The result for a project's manifests.
 #[derive(Default)]
 struct Report {
     definitions: usize,
@@ -49,7 +49,7 @@ fn operators_are_installed_as_published() -> Result<()> {
     serve_hooks(&test, &certificate)?;
     lead_to_hooks(&test, &services)?;
     let api = Api::connect(&kubeconfig(NAME))?;
-    println!("\n| project | definitions | rules of webhooks | asked | for absent resources | faults |");
+    println!("\n| project | definitions | rules of webhooks | asked | for absent resources | failures |");
     println!("|---|---|---|---|---|---|");
     let mut is_well = true;
     for project in &projects {
@@ -58,7 +58,7 @@ fn operators_are_installed_as_published() -> Result<()> {
         println!("| {} | {definitions} | {tried} | {asked} | {absent} | {} |", project.name, faults.join("; "));
         is_well &= faults.is_empty() && definitions + tried > 0;
     }
-    assert!(is_well, "the table lists the faults");
+    assert!(is_well, "the table lists the failures");
     Ok(())
 }
 

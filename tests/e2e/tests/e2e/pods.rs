@@ -88,7 +88,7 @@ fn pods(test: &TestCluster) -> Result<BTreeMap<String, Value>> {
 /// Waits until all pods have their expected values, and compares their output.
 fn check(test: &TestCluster, cases: &[Case]) -> Result<()> {
     let (mut last, mut restarts) = (String::new(), BTreeMap::new());
-    test.wait_until("all pods to come to what they should", || {
+    test.wait_until("all pods to reach their expected state", || {
         let Ok(pods) = pods(test) else { return false };
         for (name, pod) in &pods {
             let count = pod.pointer("/status/containerStatuses/0/restartCount").and_then(Value::as_u64).unwrap_or(0);
@@ -108,7 +108,7 @@ fn check(test: &TestCluster, cases: &[Case]) -> Result<()> {
         let said = test.cluster.kubectl(&["logs", &case.name, "-c", "c"])?;
         let (said, wanted) = (said.trim_end(), filled(prints, &pods[&case.name]));
         if said != wanted.trim_end() {
-            wrong.push(format!("{} wrote:\n{said}\nand should:\n{wanted}", case.name));
+            wrong.push(format!("{} wrote:\n{said}\nexpected:\n{wanted}", case.name));
         }
     }
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));

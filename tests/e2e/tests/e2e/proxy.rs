@@ -1,6 +1,6 @@
 //! The service proxy alone, in a cluster with other nodes. The test has an API server, and plain
 //! processes in network namespaces on a bridge as pods. Also tests the removal of kube-proxy's
-//! remains.
+//! leftover rules.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -307,13 +307,13 @@ fn the_service_proxy_serves_a_cluster_of_others() -> Result<()> {
     stock.start_proxy(&["--keep"])?;
     stock.wait_for_answer_of("pod0")?;
     assert_eq!(stock.call_from_outside(30_080)?, answer("pod0", CLIENT_IP));
-    wait_until("the kernel to hold what it should", WITHIN, || Ok(stock.net(&["verify"]).is_ok()))?;
+    wait_until("the kernel tables to converge", WITHIN, || Ok(stock.net(&["verify"]).is_ok()))?;
 
     both_families_are_served_at_a_link_that_comes_later(&stock)?;
     let listed = |stock: &Stock| Ok::<_, anyhow::Error>(stock.net(&["service", "list"])?.contains("default/web"));
     for label in ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"] {
         stock.kubectl(&["label", "service", "web", &format!("{label}=other")])?;
-        wait_until("the Service to be another's", WITHIN, || Ok(!listed(&stock)?))?;
+        wait_until("the Service to belong to another proxy", WITHIN, || Ok(!listed(&stock)?))?;
         assert!(stock.call_from_outside(30_080).is_err(), "nobody is at the node's port");
         stock.kubectl(&["label", "service", "web", &format!("{label}-")])?;
         stock.wait_for_answer_of("pod0")?;
@@ -347,12 +347,12 @@ fn both_families_are_served_at_a_link_that_comes_later(stock: &Stock) -> Result<
     late.ip(&["link", "set", "eth0", "up"])?;
     stock.node.ip(&["link", "set", "eth1", "up"])?;
     for (own, port, peer) in [("198.18.41.1", 30_080, "198.18.41.2"), ("fd00:41::1", 30_081, "[fd00:41::2]")] {
-        wait_until("an answer at the later link", WITHIN, || Ok(call_unserved(&late, own, port).is_ok()))
+        wait_until("an answer on the interface added later", WITHIN, || Ok(call_unserved(&late, own, port).is_ok()))
             .with_context(|| stock.log("proxy.log"))?;
         assert_eq!(call_unserved(&late, own, port)?, answer("pod0", peer));
         let ask =
             format!("exec 3<>/dev/tcp/{own}/30999 && printf 'GET / HTTP/1.0\\r\\n\\r\\n' >&3 && timeout 10 cat <&3");
-        wait_until("the health check at the later link", WITHIN, || {
+        wait_until("the health check on the interface added later", WITHIN, || {
             let health = read(late.command("bash")?.args(["-c", &ask])).unwrap_or_default();
             Ok(health.contains(" 200 OK") && health.contains("\"localEndpoints\": 1"))
         })?;

@@ -1,4 +1,4 @@
-//! A node that is short of memory and processors, and its static pods.
+//! A node that is short of memory and CPU, and its static pods.
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};

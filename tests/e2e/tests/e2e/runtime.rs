@@ -1,4 +1,4 @@
-//! A node with a runtime that somebody else runs: containerd 2, from the directory `SKEP_CONTAINERD`.
+//! A node with an externally managed runtime: containerd 2, from the directory `SKEP_CONTAINERD`.
 //! All other tests use the installed one.
 
 use std::fs;

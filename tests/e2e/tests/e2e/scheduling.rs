@@ -1,7 +1,7 @@
 //! `skep scheduler explain` against what schedulers really do with random pods.
 //!
-//! With `SKEP_KUBE_SCHEDULER`, that program runs beside our scheduler under another
-//! `schedulerName`, and gets three of four pods. `SKEP_SEEDS` sets the number of clusters.
+//! With `SKEP_KUBE_SCHEDULER`, that binary runs beside our scheduler under another `schedulerName`,
+//! and gets three of four pods. `SKEP_SEEDS` sets the number of clusters.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -99,7 +99,8 @@ fn a_revoked_certificate_is_refused_by_servers_and_nodes_also_on_open_connection
         &[&["--server", &server_of(&file("john"))?, "get", "--raw", "/version"]]
     )));
 
-    // A token does not get the name of a node that exists, and a node's certificate ends with it.
+    // A token cannot claim the name of an existing node, and a node's certificate is revoked with
+    // its Node.
     let join = test.fleet.join_command(&[])?;
     test.apply("apiVersion: v1\nkind: Node\nmetadata: {name: e2e-revoke-stranger}\n")?;
     let refused = test
@@ -139,7 +140,8 @@ fn exposed(top: &Path, path: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
 
 #[test]
 fn a_local_user_can_read_no_state_of_the_cluster() -> Result<()> {
-    /// Programs and their settings, what `ip route` and `ps` show too, and the log that tests keep.
+    /// Binaries and their settings, data that `ip route` and `ps` also show, and the log that tests
+    /// keep.
     const PUBLIC: &[&str] = &[
         "cni/bin",
         "cni/net.d",

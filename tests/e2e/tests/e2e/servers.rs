@@ -160,7 +160,7 @@ fn any_server_can_die() -> Result<()> {
         created.extend(acknowledged);
     }
 
-    // It comes back, and has everything that was acknowledged without it.
+    // The server returns, and has every write that was acknowledged while it was down.
     test.fleet.start_server(SERVER)?;
     wait_for_endpoints(&test, SERVER, 3)?;
     let found = names(&test, SERVER)?;
@@ -190,7 +190,7 @@ fn servers_of_two_versions_work_together() -> Result<()> {
     start_client(&test)?;
     test.fleet.kubectl(&["create", "deployment", "grows", "--image=busybox:1", "--", "sleep", "3600"])?;
     let mut created = BTreeSet::new();
-    // Each restart moves the lead of the store and of the controllers, if that server had it.
+    // Each restart moves store and controller leadership, if that server had it.
     for (step, upgraded) in servers.iter().enumerate() {
         let load = |test: &TestFleet, server: &String, when: &str| {
             Load::start(test.fleet.kubeconfig(server), format!("{when}-{step}-{server}"))
@@ -201,7 +201,7 @@ fn servers_of_two_versions_work_together() -> Result<()> {
         test.fleet.start_server(upgraded)?;
         loads.push(load(&test, upgraded, "after"));
 
-        // What one server writes, each other one reads: also a Secret, which is encrypted.
+        // Every server reads the others' writes, including an encrypted Secret.
         for writer in &servers {
             let name = format!("{writer}-{step}");
             test.fleet.kubectl_at(writer, &["create", "secret", "generic", &name, "--from-literal=key=v"])?;

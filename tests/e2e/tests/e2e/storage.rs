@@ -10,7 +10,7 @@ use crate::monitoring;
 
 const MANIFEST: &str = include_str!("storage.yaml");
 
-/// A claim that says nothing but how much it needs.
+/// A claim that specifies only its size.
 const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, \
                      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}";
 
@@ -103,7 +103,7 @@ fn a_pod_can_have_a_device_of_its_own() -> Result<()> {
     let spec = json!({"terminationGracePeriodSeconds": 1, "containers": [container], "volumes": volumes});
     test.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "user"}, "spec": spec}).to_string())?;
     kubectl(&["wait", "--for=condition=Ready", "pod/user", "--timeout=60s"])?;
-    wait_until("what was written to the device", WITHIN, || Ok(kubectl(&["logs", "user"])? == "kept\n"))?;
+    wait_until("the data written to the device", WITHIN, || Ok(kubectl(&["logs", "user"])? == "kept\n"))?;
 
     let node = kubectl(&["get", "pod", "user", "-o", "jsonpath={.spec.nodeName}"])?;
     let ask = |path: &str| kubectl(&["get", "--raw", &format!("/api/v1/nodes/{node}/proxy/{path}")]);

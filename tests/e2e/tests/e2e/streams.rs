@@ -114,7 +114,7 @@ fn commands_run_in_containers_and_files_go_both_ways() -> Result<()> {
         ensure!(copied.status.success(), "{}", text(&copied.stderr));
         let copied = kubectl(&["cp", "box:/tmp/file", &back.to_string_lossy()], b"")?;
         ensure!(copied.status.success(), "{}", text(&copied.stderr));
-        assert!(std::fs::read(&back)? == file, "the file came back as another");
+        assert!(std::fs::read(&back)? == file, "the copied file differs");
     }
     // With a terminal of the client's size.
     let kubectl = test.cluster.kubectl_command(&[]);

@@ -69,7 +69,7 @@ fn killed_daemon_leaves_traffic_running_and_its_successor_adopts_all() -> Result
         assert!(output.status.success(), "without the daemon: {}", String::from_utf8_lossy(&output.stderr));
     }
     test.upgrade()?;
-    assert_eq!(test.cluster.kubectl(&containers)?, before, "no container was started anew");
+    assert_eq!(test.cluster.kubectl(&containers)?, before, "no container was restarted");
     wait_for_agreement(&test)?;
     all_go_on(&test)?;
     test.cluster.kubectl(&["scale", "deployment/echo", "--replicas=4"])?;

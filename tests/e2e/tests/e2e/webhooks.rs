@@ -16,7 +16,7 @@ use skep_testkit::cluster::kubeconfig;
 use crate::client;
 
 const NAME: &str = "e2e-webhooks";
-/// The webhook's time-out.
+/// The webhook's timeout.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const CLIENTS: usize = 4;
 
@@ -48,7 +48,7 @@ metadata: {name: server, namespace: hooks}
 spec: {selector: {app: hooks}, ports: [{port: 443, targetPort: https}]}
 ";
 
-/// A certificate that signs itself, and its key, as PEM.
+/// A self-signed certificate and its key, as PEM.
 pub(crate) struct Certificate {
     chain: String,
     key: String,
@@ -68,7 +68,7 @@ impl Certificate {
     }
 }
 
-/// As `caBundle` has it.
+/// In the format of `caBundle`.
 pub(crate) fn ca_bundle(certificates: &[&Certificate]) -> Result<Value> {
     let all: String = certificates.iter().map(|certificate| certificate.chain.as_str()).collect();
     Ok(serde_json::to_value(ByteString(all.into_bytes()))?)

@@ -1,5 +1,6 @@
 //! kube-proxy's IPVS mode: virtual servers, their addresses on the node, and the sets and rules
-//! that masquerade. kube-proxy has the addresses on a dummy link; here they are on the loopback.
+//! that masquerade. kube-proxy has the addresses on a dummy interface; here they are on the
+//! loopback.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -23,7 +24,7 @@ pub(crate) fn ensure_ipvs() -> Result<()> {
     Ok(())
 }
 
-/// What every node has, without any Service.
+/// The base rules of every node, without any Service.
 pub(super) fn base() -> Vec<Batch> {
     let mark = MASQUERADE_MARK;
     let sets = SETS.map(|(name, kind)| format!("create {name} {kind}\nflush {name}\n")).concat();

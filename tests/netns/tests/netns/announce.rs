@@ -1,5 +1,4 @@
-//! Addresses that one node has: its answers to neighbours, direct server return, and egress
-//! addresses.
+//! Addresses owned by one node: L2 announcements, direct server return, and egress IPs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -42,7 +41,7 @@ fn serve(node: &Member, pods: &[&MemberPod], dsr: bool) {
     }
 }
 
-/// The Ethernet address that the host outside knows.
+/// The MAC address that the host outside knows.
 fn known(cluster: &Cluster, address: IpAddr) -> Option<String> {
     let shown = cluster.outside.command("ip").unwrap().args(["neigh", "show", &address.to_string()]).output().unwrap();
     Some(String::from_utf8_lossy(&shown.stdout).split_once("lladdr ")?.1.split(' ').next()?.to_owned())

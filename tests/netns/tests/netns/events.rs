@@ -1,4 +1,4 @@
-//! Flows as watchers see them, and the figures of services.
+//! Flow events and service stats.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
@@ -137,7 +137,7 @@ fn decisions_about_a_followed_connection_are_reported() {
     assert_eq!(decided, expected);
     assert_eq!((last.verdict, last.src_port.get()), (FLOW_FORWARDED, port));
 
-    // Who watches flows does not get them.
+    // Plain flow watchers do not get these events.
     drop(stream);
     let mut events = watch(&world, &[FlowWatch { verdicts: ALL, ..FlowWatch::default() }]);
     call_tcp(&client.netns, VIP).unwrap();

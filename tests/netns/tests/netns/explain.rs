@@ -13,13 +13,13 @@ use skep_netmodel::{Change, Frontend, FrontendAddress, Protocol, Scope, ServiceS
 use skep_netns::{Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, backend, cluster_ip, node_port, service};
 use skep_testkit::Netns;
 
-/// How long a dropped datagram is waited for.
+/// Timeout for a dropped datagram.
 const SILENCE: Duration = Duration::from_millis(500);
-/// How long a dropped connection is waited for. IPv6 sockets report that there is no route after
-/// their second attempt, a second later.
+/// Timeout for a dropped connection. IPv6 sockets report that there is no route after their second
+/// attempt, a second later.
 const SILENCE_TCP: Duration = Duration::from_millis(1_500);
 
-/// Who connects.
+/// The client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Caller {
     /// A pod of the first node, whose sockets the programs see.
@@ -34,7 +34,7 @@ enum Caller {
 
 const CALLERS: [Caller; 4] = [Caller::Pod, Caller::Machine, Caller::Node, Caller::Outside];
 
-/// What happens to a connection: the server's name and the client's address that it sees.
+/// The outcome of a connection: the server's name, and the client address that it sees.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Seen {
     Reached(String, IpAddr),

@@ -1,5 +1,5 @@
-//! Broken nodes: `verify` and `explain` find each fault, and `verify --repair` mends it. The guide
-//! `docs/service-does-not-answer.md` says what the commands show.
+//! Broken nodes: `verify` and `explain` find each fault, and `verify --repair` fixes it. The guide
+//! `docs/service-does-not-answer.md` shows the commands' output.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
@@ -113,8 +113,7 @@ fn a_missing_row() {
     let stage = Stage::new();
     let key = SvcKey { addr: VIP.into(), port: Be16::new(80), proto: PROTO_TCP, scope: SCOPE_EXTERNAL };
     delete_element(stage.world.pin_dir(), &SVC, &key).unwrap();
-    let answer =
-        stage.finds("SVC 10.96.0.10 80/TCP external", "the address is a Service's, which does not have this port");
+    let answer = stage.finds("SVC 10.96.0.10 80/TCP external", "the Service IP does not expose this port");
     assert_eq!((answer.outcome.verdict, answer.outcome.reason.as_str()), (Verdict::Refused, "rejected"));
     stage.repair();
 }
@@ -126,7 +125,7 @@ fn a_stale_row() {
     // The address of a pod that is gone.
     let gone = Backend { addr: Ipv4Addr::new(10, 42, 0, 99).into(), ..held };
     write_element(stage.world.pin_dir(), &BACKENDS, &row, &gone).unwrap();
-    let answer = stage.finds("10.42.0.99:8080", "the node's stack has no route from 10.42.0.2 to 10.42.0.99");
+    let answer = stage.finds("10.42.0.99:8080", "the host stack has no route from 10.42.0.2 to 10.42.0.99");
     assert_eq!(answer.outcome.reason, "no_route");
     stage.repair();
     let terminating = Backend { flags: BACKEND_TERMINATING, ..held };
@@ -167,7 +166,7 @@ fn a_foreign_program() {
     let found = stage.verify();
     assert!(found[0].contains("firewall (id "), "{found:?}");
     drop(foreign);
-    // The kernel frees the link a moment later.
+    // The kernel frees the bpf link a moment later.
     skep_testkit::wait_until("the program is gone", std::time::Duration::from_secs(10), || {
         Ok(stage.verify().is_empty())
     })
@@ -179,7 +178,7 @@ fn a_foreign_program() {
     assert!(found.len() == 1 && found[0].starts_with("PROGRAMS cgroup connect4 [] [proxy (id "), "{found:?}");
     guide_has("PROGRAMS cgroup connect4 - proxy (id ");
     drop(foreign);
-    skep_testkit::wait_until("the program of sockets is gone", std::time::Duration::from_secs(10), || {
+    skep_testkit::wait_until("the socket program is gone", std::time::Duration::from_secs(10), || {
         Ok(stage.verify().is_empty())
     })
     .unwrap();
@@ -193,7 +192,7 @@ fn a_detached_link() {
     stage.repair();
     detach(stage.world.pin_dir(), "cgroup_connect4").unwrap();
     let answer = stage.finds("PROGRAMS cgroup connect4", "connect4 is not attached");
-    // The pod's own link serves the Service.
+    // The program on the pod's veth serves the Service.
     assert_eq!(answer.outcome.verdict, Verdict::Forwarded, "{answer:#?}");
     stage.repair();
 }
@@ -211,7 +210,7 @@ fn a_missing_prefix_of_another_node() {
     assert_eq!(node.datapath().verify_remotes().unwrap(), []);
 }
 
-/// These are no faults of the node, so `verify` finds nothing.
+/// These are not faults of the node, so `verify` finds nothing.
 #[test]
 fn a_service_without_backends_and_one_with_the_wrong_port() {
     let mut stage = Stage::new();

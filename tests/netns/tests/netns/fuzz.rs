@@ -1,5 +1,6 @@
-//! Malformed, spoofed and unusual packets for each program of a link. The same parsing runs here,
-//! and where it alone decides, the verdicts must be equal. `./x fuzz packets` runs more packets.
+//! Malformed, spoofed and unusual packets for each program of an interface. The same parsing runs
+//! here, and where it alone decides, the verdicts must be equal. `./x fuzz packets` runs more
+//! packets.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -66,7 +66,7 @@ fn a_pinned_map_of_another_layout_is_not_read() {
     world.datapath = None;
     lengthen(&world, "ENDPOINTS");
     let error = Inspector::open(world.pin_dir()).unwrap_err().to_string();
-    let why = "has value size 36, this version needs 28: another version of the daemon serves the node";
+    let why = "has value size 36, this version needs 28: another version of the daemon manages the node";
     assert!(error.ends_with(why), "{error}");
 }
 

@@ -1,4 +1,4 @@
-//! A node with two links to the outside, and clients and servers behind each.
+//! A node with two external interfaces, and clients and servers behind each.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use skep_testkit::Netns;
 
 const PORT: u16 = 30_080;
 const SECOND: &str = "second";
-/// Addresses of the node on its second link, and of the host behind it.
+/// Addresses of the node on its second interface, and of the host behind it.
 const OWN: [&str; 2] = ["192.168.78.11", "fd00:78::11"];
 const BEYOND: [&str; 2] = ["192.168.78.1", "fd00:78::1"];
 /// Flags of `ip` for the families.
@@ -24,7 +24,7 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// A cluster whose first node gets a second link.
+/// A cluster whose first node gets a second interface.
 struct TwoLinks {
     cluster: Cluster,
     uplinks: Uplinks,
@@ -33,7 +33,7 @@ struct TwoLinks {
 }
 
 impl TwoLinks {
-    /// Without the second link.
+    /// Without the second interface.
     fn new() -> Self {
         let cluster = Cluster::new(&Setup::default());
         let beyond = Netns::create(&format!("{}-beyond", cluster.outside.name())).unwrap();
@@ -54,13 +54,13 @@ impl TwoLinks {
             netns.ip(&["link", "set", device, "up"]).unwrap();
         }
         self.take_up(|links| links.len() == 2 && links[1].addresses == OWN.map(ip));
-        // The node is the gateway to the network of the first link.
+        // The node is the gateway to the network of the first interface.
         for (family, [to, via]) in [["192.168.77.0/24", OWN[0]], ["fd00:77::/64", OWN[1]]].into_iter().enumerate() {
             self.beyond.ip(&[FAMILIES[family], "route", "add", to, "via", via]).unwrap();
         }
     }
 
-    /// Waits for a state of the links, and serves them.
+    /// Waits for a state of the interfaces, and serves them.
     fn take_up(&self, mut is_so: impl FnMut(&[Uplink]) -> bool) {
         let mut seen = self.uplinks.subscribe();
         let wait = async {
@@ -82,8 +82,8 @@ impl TwoLinks {
     }
 }
 
-/// Node ports work at every address of both links, for clients behind either, with backends on this
-/// node and another.
+/// Node ports work at every address of both interfaces, for clients behind either, with backends on
+/// this node and another.
 #[test]
 fn callers_behind_every_link_are_served_at_every_address() {
     let links = TwoLinks::new();
@@ -113,8 +113,8 @@ fn callers_behind_every_link_are_served_at_every_address() {
     }
 }
 
-/// Sends from a client behind a router of the second link. `route` adds the node's routes to that
-/// router, and `gateway` is what the link then has for IPv6.
+/// Sends from a client behind a router of the second interface. `route` adds the node's routes to
+/// that router, and `gateway` is what the interface then has for IPv6.
 fn a_client_is_answered_by_its_link(gateway: Option<&str>, route: impl Fn(&Netns, usize)) {
     const FAR: [&str; 2] = ["203.0.113.7", "2001:db8:7::7"];
     let links = TwoLinks::new();
@@ -148,8 +148,8 @@ fn a_client_is_answered_by_its_link(gateway: Option<&str>, route: impl Fn(&Netns
     }
 }
 
-/// A rule by source address sends packets of the second link's address by that link, as is usual on
-/// hosts with several links.
+/// A rule by source address sends packets of the second interface's address by that interface, as
+/// is usual on hosts with several interfaces.
 #[test]
 fn a_client_is_answered_by_its_link_with_rules() {
     a_client_is_answered_by_its_link(None, |node, family| {
@@ -159,7 +159,7 @@ fn a_client_is_answered_by_its_link_with_rules() {
     });
 }
 
-/// Each link has a default route, and that of the other one has the lower metric.
+/// Each interface has a default route, and that of the other one has the lower metric.
 #[test]
 fn a_client_is_answered_by_its_link_with_two_default_routes() {
     a_client_is_answered_by_its_link(Some(BEYOND[1]), |node, family| {
@@ -226,7 +226,7 @@ fn addresses_and_links_are_taken_up_as_they_come_and_go() {
     node.netns.ip(&["link", "del", SECOND]).unwrap();
     links.take_up(|links| links.len() == 1);
     assert_eq!(attached(), 2);
-    // The new link has another index. Connections continue.
+    // The new interface has another index. Connections continue.
     links.connect_second();
     assert_eq!(attached(), 4);
     streams.iter_mut().for_each(|stream| there_and_back(stream, 100_000));

@@ -85,7 +85,7 @@ fn affinity_ends_with_its_time() {
     let change = with(&[cluster_ip(*VIP.ip(), 80)], &world.backends(), |spec| spec.affinity_timeout_s = 1);
     world.datapath().apply_services(&[change]).unwrap();
     let held = names(&world, VIP, 5);
-    // Each wait is longer than the time-out, so that each connection is like that of a new client.
+    // Each wait is longer than the timeout, so that each connection is like that of a new client.
     let moved = (0..20).any(|_| {
         std::thread::sleep(Duration::from_millis(1_100));
         names(&world, VIP, 1) != held

@@ -102,18 +102,18 @@ pub(crate) fn learns(socket: &UdpSocket, payload: usize, expected: i32) {
             let error = socket.send(&vec![b'x'; payload]).unwrap_err();
             assert_eq!(error.raw_os_error(), Some(libc::EMSGSIZE), "{error}");
             // Later errors may still be queued, and each makes one call fail.
-            assert!((0..10).any(|_| ask(socket).is_ok()), "what fits does not arrive");
+            assert!((0..10).any(|_| ask(socket).is_ok()), "a datagram within the MTU did not arrive");
             return;
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    panic!("towards {:?} the socket believes in {}, not {expected}", socket.peer_addr(), path_mtu(socket));
+    panic!("the path MTU to {:?} is {}, not {expected}", socket.peer_addr(), path_mtu(socket));
 }
 
 #[test]
 fn a_pod_learns_what_the_tunnel_takes() {
     let cluster = cluster(Vxlan);
-    // Both ends of the pod's link get an MTU as if there were no tunnel.
+    // Both ends of the pod's veth get an MTU as if there were no tunnel.
     cluster.pod(0, 0).netns.ip(&["link", "set", "eth0", "mtu", "1500"]).unwrap();
     let host_end = cluster.block_on(cluster.nodes[0].network.attachments()).remove(0).host_ifname;
     cluster.nodes[0].netns.ip(&["link", "set", &host_end, "mtu", "1500"]).unwrap();
@@ -138,8 +138,8 @@ fn a_pod_learns_what_the_way_to_another_node_takes() {
     }
 }
 
-/// A link with a smaller MTU is behind the host outside. Its errors come to the node's address and
-/// port.
+/// An interface with a smaller MTU is behind the host outside. Its errors come to the node's
+/// address and port.
 #[test]
 fn a_pod_learns_what_a_router_outside_takes() {
     let cluster = cluster(Native);

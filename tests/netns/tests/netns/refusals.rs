@@ -92,7 +92,7 @@ fn without_a_backend_options_and_parts_are_refused_too() {
     }
 }
 
-/// Programs connect UDP sockets, at any port, to learn which address they have.
+/// Applications connect UDP sockets, to any port, to learn their source address.
 #[test]
 fn a_udp_socket_connects_at_other_ports_and_its_datagrams_are_refused() {
     let cluster = Cluster::new(&Setup::default());

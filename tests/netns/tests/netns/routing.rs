@@ -34,7 +34,7 @@ fn past_the_stacks(routing: RoutingMode, sent: Metric) {
     for address in cluster.pod(1, 0).addresses {
         let socket = datagrams(&cluster.pod(0, 0).netns, 0, address);
         let rises = |node, metric| moved(node, metric, || (0..10).for_each(|_| drop(ask(&socket).unwrap()))).1;
-        assert_eq!((rises(a, sent), rises(b, sent)), (10, 10), "both directions leave past the stack");
+        assert_eq!((rises(a, sent), rises(b, sent)), (10, 10), "both directions bypass the host stack");
         assert_eq!((rises(a, Metric::RemoteDelivery), rises(b, Metric::RemoteDelivery)), (10, 10));
         assert_eq!((rises(a, Metric::PodToStack), rises(b, Metric::PodToStack)), (0, 0));
     }
@@ -156,7 +156,7 @@ fn a_pod_sends_only_from_its_own_addresses() {
     assert_eq!(spoof(neighbour[0], cluster.pod(1, 0).addresses[0]), 1);
     let socket = datagrams(&pod.netns, 0, neighbour[0]);
     ask(&socket).unwrap();
-    // The right IP address with another Ethernet address. The change clears the link's neighbours.
+    // The right IP address with another MAC address. The change clears the interface's neighbours.
     pod.netns.ip(&["link", "set", "eth0", "address", "0a:70:00:00:00:01"]).unwrap();
     let held = cluster.block_on(node.network.attachments());
     let mac = held.iter().find(|one| one.pod_name == pod.name).unwrap().host_mac.to_string();
@@ -172,7 +172,7 @@ fn no_neighbour_is_asked_for_on_a_pods_link() {
     all_reach_all(&cluster);
     let node = &cluster.nodes[0];
     call(&node.netns, cluster.pod(0, 0).addresses[1]).unwrap();
-    // A look-up leaves an entry that is not permanent, even without a reply.
+    // A lookup leaves an entry that is not permanent, even without a reply.
     let asked = |netns: &skep_testkit::Netns, device: &str| -> Vec<String> {
         let output = netns.command("ip").unwrap().args(["neigh", "show", "nud", "all"]).output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();

@@ -1,4 +1,4 @@
-//! Forwarding in a link's driver.
+//! XDP forwarding.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -122,7 +122,7 @@ fn flows_go_on_while_the_way_of_sending_changes() {
     }
 }
 
-/// Version 6 of the tables had other names for a map and for the link of the XDP program.
+/// Version 6 of the tables had other names for a map and for the bpf link of the XDP program.
 #[test]
 fn pins_with_former_names_are_adopted() {
     let mut cluster = cluster();
@@ -162,8 +162,8 @@ fn unless_told_otherwise_a_driver_gets_the_program_if_it_can() {
     assert_eq!(serve("bridge", false), at_tcx);
 }
 
-/// The XDP program makes the same packets as the tc program, except for Ethernet addresses, which
-/// the kernel writes later for tc. Packets that it does not forward stay unchanged.
+/// The XDP program makes the same packets as the tc program, except for MAC addresses, which the
+/// kernel writes later for tc. Packets that it does not forward stay unchanged.
 #[test]
 fn a_packet_is_sent_on_as_tcx_does() {
     let cluster = wired();

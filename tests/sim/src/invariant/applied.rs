@@ -1,4 +1,4 @@
-//! What members apply is a prefix of one sequence of entries, and leads to the same state.
+//! The entries that a member applies are a prefix of one sequence, and lead to the same state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -283,7 +283,7 @@ async fn tour(kubeconfig: &Path) -> Result<()> {
     gardens.delete("rose", &DeleteParams::default()).await?;
     let uid = created.uid().context("no uid")?;
     seen(&gardens, "rose", "gone", |garden| garden.is_none_or(|garden| garden.uid().as_ref() != Some(&uid))).await?;
-    ensure!(maps.get_opt("rose-record").await?.is_none(), "the finalizer had its turn before the garden went");
+    ensure!(maps.get_opt("rose-record").await?.is_none(), "the finalizer ran before the garden was deleted");
     seen(&maps, "rose", "collected", |map| map.is_none()).await?;
     second.abort();
     definitions.delete(DEFINITION, &DeleteParams::default()).await?;

@@ -44,7 +44,7 @@ def config_maps(core):
     made = core.create_namespaced_config_map("default", {"metadata": {"name": "py"}, "data": {"a": "1"}})
     since = made.metadata.resource_version
     core.patch_namespaced_config_map("py", "default", {"data": {"a": "2"}})
-    # Every watch goes on where the one before it ended.
+    # Every watch resumes where the previous one ended.
     seen = []
     for _ in range(2):
         watcher = watch.Watch()

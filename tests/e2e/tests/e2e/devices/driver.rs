@@ -33,7 +33,7 @@ type Answer<T> = Result<Response<T>, Status>;
 pub(super) struct Driver {
     /// The node's directory.
     root: PathBuf,
-    /// It names another port after a restart of the cluster.
+    /// The kubeconfig has another port after a restart of the cluster.
     kubeconfig: PathBuf,
     /// The files of the device plugin that are not healthy.
     pub(super) broken: watch::Sender<&'static str>,

@@ -25,9 +25,9 @@ pub(super) struct Api {
     count: Cell<usize>,
 }
 
-/// What became of a request for a webhook.
+/// The outcome of a request for a webhook.
 pub(super) enum Outcome {
-    /// It was accepted, for an object of this name.
+    /// The request was accepted, for an object of this name.
     Sent(String),
     /// The resource is not served.
     Absent,
@@ -221,7 +221,7 @@ fn sample_of(target: &Target, definitions: &[Value]) -> Value {
     object
 }
 
-/// What the webhook servers were asked: the host, the path and the object's name.
+/// The requests that the webhook servers received: host, path and object name.
 pub(super) struct Asked(HashSet<(String, String, String)>);
 
 impl Asked {

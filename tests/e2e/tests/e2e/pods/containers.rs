@@ -33,7 +33,7 @@ spec:
     readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}
 "#;
 
-/// Names of what is told from pods that run to their ends: `[sig-node] ConfigMap should be
+/// Covered by pods that run to completion: `[sig-node] ConfigMap should be
 /// consumable via environment variable [NodeConformance]`, `[sig-node] ConfigMap should be
 /// consumable via the environment [NodeConformance]`, `[sig-node] Secrets should be consumable from
 /// pods in env vars [NodeConformance]`, `[sig-node] Secrets should be consumable via the
@@ -97,7 +97,7 @@ spec:
 /// [LinuxOnly] [NodeConformance]`, `[sig-node] Sysctls [LinuxOnly] [NodeConformance] should support
 /// sysctls [MinimumKubeletVersion:1.21] [Environment:NotInUserNS]`.
 ///
-/// And from those that are looked after while they run: `[sig-node] Container Lifecycle Hook when
+/// Covered by pods that keep running: `[sig-node] Container Lifecycle Hook when
 /// create a pod with lifecycle hook should execute poststart exec hook properly [NodeConformance]`,
 /// `[sig-node] Container Lifecycle Hook when create a pod with lifecycle hook should execute
 /// poststart http hook properly [NodeConformance]`, `[sig-node] Container Lifecycle Hook when
@@ -154,7 +154,7 @@ fn containers_get_what_their_pods_say() -> Result<()> {
     kubectl(&[&["delete", "pod", "ends-badly", "--timeout=60s"], &hooks[..]].concat())?;
     assert_eq!(kubectl(&["get", "pods", "--ignore-not-found", "-o", "name", hooks[0], hooks[1], "ends-badly"])?, "");
     let requests = ["/started-by-command", "/started-by-request", "/stopped-by-command", "/stopped-by-request"];
-    test.wait_until("all hooks to be heard of", || {
+    test.wait_until("all hooks to be called", || {
         kubectl(&["logs", "ears"]).is_ok_and(|heard| requests.iter().all(|request| heard.contains(request)))
     })?;
     a_crowded_namespace_sets_no_service_links(&test)

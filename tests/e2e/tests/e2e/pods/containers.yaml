@@ -1,5 +1,4 @@
-# Pods as pods.rs reads them. $EARS is the address of a pod that writes down what it is asked over HTTP, $CPU and $MEMORY are what
-# the node has.
+# Pods for pods.rs. $EARS is the address of a pod that records HTTP requests; $CPU and $MEMORY are the node's resources.
 
 # Environment.
 - name: env-of-objects
@@ -58,7 +57,7 @@
     args: ["$(FOO)!"]
   prints: foo-bar;$(NONE);$(FOO) foo!
 
-# Ends, and what is said of them.
+# Termination and termination messages.
 - name: ends-well
   script: echo said; exit 0
   container: {terminationMessagePolicy: FallbackToLogsOnError}
@@ -154,13 +153,13 @@
   spec: {volumes: [{name: own, configMap: {name: things}}]}
   prints: "1"
 
-# Name servers.
+# DNS servers.
 - name: asks-its-own
   script: cat /etc/resolv.conf
   spec: {dnsPolicy: None, dnsConfig: {nameservers: [1.1.1.1], searches: [resolv.conf.local], options: [{name: ndots, value: "2"}]}}
   prints: "search resolv.conf.local\nnameserver 1.1.1.1\noptions ndots:2"
 
-# Who a container is, and what it may do.
+# Security context.
 - name: may-not-write
   script: touch /here 2> /dev/null && echo written || echo refused
   container: {securityContext: {readOnlyRootFilesystem: true}}
@@ -191,7 +190,7 @@
   spec: {runtimeClassName: runc}
   prints: runs
 
-# Paths in volumes that variables name.
+# Subpaths with variable expansion.
 - name: path-of-name
   script: echo written > /sub/file; cat /whole/path-of-name/file
   container:

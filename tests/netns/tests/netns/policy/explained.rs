@@ -1,4 +1,4 @@
-//! What `skep net explain` says about policies is what connections do.
+//! The policy verdicts of `skep net explain` match real connections.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! Hits of rules, and what watchers see of drops.
+//! Rule hit counters, and drop events.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddrV4, TcpStream};
