@@ -422,7 +422,7 @@ fn write(state: &mut State, inspector: &Inspector, plan: &Plan) -> Result<(), Er
     maps.names.put_all(&names)?;
     // The id may have belonged to another service, whose stats must not carry over.
     for (id, _) in &plan.names {
-        maps.figures.delete(id)?;
+        maps.stats.delete(id)?;
     }
     for (base, list) in &plan.rows {
         state.rows.store(*base, list);
@@ -439,7 +439,7 @@ fn write(state: &mut State, inspector: &Inspector, plan: &Plan) -> Result<(), Er
     let unnamed: Vec<_> = plan.removed_names.iter().map(|&id| key(id)).collect();
     for key in unnamed {
         maps.names.delete(&key)?;
-        maps.figures.delete(&key.id)?;
+        maps.stats.delete(&key.id)?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use skep_abi::{
 };
 
 use crate::error::Context as _;
-use crate::figures::port_name;
+use crate::stats::port_name;
 use crate::{Datapath, Error, Inspector, probe};
 
 /// Reads the events. There must be only one reader.

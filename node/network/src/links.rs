@@ -143,7 +143,7 @@ mod tests {
     use super::validate;
 
     #[test]
-    fn names_that_no_link_can_have_are_refused() {
+    fn invalid_interface_names_are_refused() {
         let check = |name: &str| validate(&["eth0".to_owned(), name.to_owned()]);
         for good in ["eth1", "bond0.100", "enp0s31f6"] {
             assert!(check(good).is_ok(), "{good}");

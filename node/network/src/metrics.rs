@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use skep_bpf::FiguresRow;
+use skep_bpf::ServiceStatsRow;
 use skep_observe::Inspector;
 use skep_telemetry::{Registry, Sample, labels, write_histograms, write_metric};
 
@@ -39,15 +39,16 @@ fn write(text: &mut String, inspector: &Inspector) -> Result<(), Box<dyn std::er
     );
 
     let services: Vec<_> =
-        inspector.figures()?.into_iter().map(|row| (labels([("service", row.service.as_str())]), row)).collect();
-    let figures =
-        |of: fn(&FiguresRow) -> u64| services.iter().map(move |(name, row)| Sample::new(name.as_str(), of(row) as f64));
+        inspector.service_stats()?.into_iter().map(|row| (labels([("service", row.service.as_str())]), row)).collect();
+    let stats = |of: fn(&ServiceStatsRow) -> u64| {
+        services.iter().map(move |(name, row)| Sample::new(name.as_str(), of(row) as f64))
+    };
     let help = "Connections from local clients, and flows from outside";
-    write_metric(text, "skep_service_connections_total", "counter", help, figures(|row| row.connections));
+    write_metric(text, "skep_service_connections_total", "counter", help, stats(|row| row.connections));
     let help = "Socket calls and flows refused because the Service had no backend";
-    write_metric(text, "skep_service_refused_total", "counter", help, figures(|row| row.refused));
+    write_metric(text, "skep_service_refused_total", "counter", help, stats(|row| row.refused));
     let help = "TCP segments retransmitted by local clients";
-    write_metric(text, "skep_service_retransmits_total", "counter", help, figures(|row| row.retransmits));
+    write_metric(text, "skep_service_retransmits_total", "counter", help, stats(|row| row.retransmits));
     let latencies: Vec<_> = services.iter().map(|(name, row)| (name.clone(), buckets(&row.latency))).collect();
     let help = "TCP connect latency of local clients";
     write_histograms(text, "skep_service_connect_duration_seconds", help, &latencies);

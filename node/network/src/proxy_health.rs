@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_goes_is_alive_and_not_healthy() {
+    async fn a_node_being_removed_is_live_but_unhealthy() {
         let state = Arc::new(ProxyHealth::default());
         let (status, body) = ask(&state, "/healthz").await;
         assert_eq!((status, &body["lastUpdated"]), (503, &"".into()), "nothing is written yet");

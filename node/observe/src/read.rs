@@ -73,7 +73,7 @@ pub fn policy(kernel: &Inspector) -> Result<Vec<v1::PolicyRow>, Error> {
 /// # Errors
 /// A map cannot be read.
 pub fn service_stats(kernel: &Inspector) -> Result<Vec<v1::ServiceStats>, Error> {
-    Ok(kernel.figures()?.into_iter().map(stats::service_stats).collect())
+    Ok(kernel.service_stats()?.into_iter().map(stats::service_stats).collect())
 }
 
 /// Pods of the cluster and address blocks, with their ids.

@@ -1,10 +1,10 @@
 //! Service stats as messages.
 
-use skep_bpf::FiguresRow;
+use skep_bpf::ServiceStatsRow;
 
 use crate::v1;
 
-pub(crate) fn service_stats(row: FiguresRow) -> v1::ServiceStats {
+pub(crate) fn service_stats(row: ServiceStatsRow) -> v1::ServiceStats {
     v1::ServiceStats {
         service: row.service,
         connections: row.connections,

@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn differences_are_found_and_a_plan_mends_them() {
+    fn differences_are_found_and_a_plan_fixes_them() {
         let (state, mut held) = (state(), encode(&state()));
         assert_eq!(verify_policy(&state, &held), []);
         let (gone, _) = held.rows.pop_last().unwrap();

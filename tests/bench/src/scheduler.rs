@@ -1,7 +1,7 @@
 //! Measures the scheduler: its pure plan in this process, and whole control planes with simulated
 //! nodes. `docs/scheduling.md` describes the scenarios and the metrics.
 
-mod agents;
+mod kubelets;
 mod plan;
 mod turn;
 mod workload;

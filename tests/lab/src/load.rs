@@ -28,7 +28,7 @@ const DISCARD: u8 = b'd';
 /// Clients that connect at once.
 const CLIENTS: usize = 8;
 /// Timeout after which a packet counts as lost.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// TCP and UDP servers on the ports of a target's endpoints. They run on the machine's last CPU,
 /// and end on drop.
@@ -171,8 +171,8 @@ pub(crate) fn answers(client: &Netns, target: SocketAddrV4, udp: bool) -> Result
         if udp {
             return ask(&socket(target)?);
         }
-        let mut stream = TcpStream::connect_timeout(&target.into(), PATIENCE)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        let mut stream = TcpStream::connect_timeout(&target.into(), REPLY_TIMEOUT)?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         exchange(&mut stream)
     };
     client.enter(ask)?.with_context(|| format!("{target} does not answer"))
@@ -276,7 +276,7 @@ pub(crate) fn failures_during<T>(client: &Netns, target: SocketAddrV4, f: impl F
         let mut failed = 0;
         drop(started);
         loop {
-            match TcpStream::connect_timeout(&target.into(), PATIENCE) {
+            match TcpStream::connect_timeout(&target.into(), REPLY_TIMEOUT) {
                 Ok(stream) => failed += u64::from(reset_on_close(&stream).is_err()),
                 Err(_) => failed += 1,
             }
@@ -373,7 +373,7 @@ fn exchange(stream: &mut TcpStream) -> io::Result<()> {
 
 fn socket(target: SocketAddrV4) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
     socket.connect(target)?;
     Ok(socket)
 }

@@ -30,7 +30,7 @@ pub const OUTSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 77, 1));
 pub const OUTSIDE_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd00, 0x77, 0, 0, 0, 0, 0, 1));
 
 /// Timeout for replies.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each node's interface to the switch.
 pub const LINK: &str = "uplink";
 
@@ -423,7 +423,7 @@ pub fn call(from: &Netns, to: IpAddr) -> std::io::Result<(String, SocketAddr, Tc
 /// # Panics
 /// As for [`call`].
 pub fn call_at(from: &Netns, to: SocketAddr) -> std::io::Result<(String, SocketAddr, TcpStream)> {
-    let connect = || TcpStream::connect_timeout(&to, PATIENCE);
+    let connect = || TcpStream::connect_timeout(&to, REPLY_TIMEOUT);
     greeted(from.enter(connect).expect("enter the caller's namespace")?)
 }
 
@@ -459,7 +459,7 @@ pub fn call_from(from: &Netns, own_port: u16, to: SocketAddr) -> std::io::Result
         bind(socket.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(any(to), own_port)))?;
         let stream = TcpStream::from(socket);
         // This is also the timeout of `connect`.
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
         connect(stream.as_raw_fd(), &SockaddrStorage::from(to))?;
         Ok(stream)
     };
@@ -472,7 +472,7 @@ fn any(of: SocketAddr) -> IpAddr {
 }
 
 fn greeted(stream: TcpStream) -> std::io::Result<(String, SocketAddr, TcpStream)> {
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     let mut line = String::new();
     BufReader::with_capacity(64, &stream).read_line(&mut line)?;
     let (name, peer) = split(&line)?;
@@ -493,7 +493,7 @@ pub fn datagrams(from: &Netns, own_port: u16, to: IpAddr) -> UdpSocket {
 /// As for [`datagrams`].
 pub fn datagrams_at(from: &Netns, own_port: u16, to: SocketAddr) -> UdpSocket {
     let socket = from.enter(|| UdpSocket::bind((any(to), own_port)).expect("bind")).expect("enter the namespace");
-    socket.set_read_timeout(Some(PATIENCE)).expect("set a timeout");
+    socket.set_read_timeout(Some(REPLY_TIMEOUT)).expect("set a timeout");
     from.enter(|| socket.connect(to)).expect("enter the namespace").expect("connect");
     socket
 }

@@ -23,7 +23,7 @@ pub const NODE: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 2);
 pub const POD_PORT: u16 = 8080;
 
 /// Timeout for replies.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 pub(crate) static NUMBER: AtomicU32 = AtomicU32::new(0);
@@ -262,7 +262,7 @@ impl Pod {
 /// There is no connection, or no reply in time.
 pub fn call_tcp(from: &Netns, to: SocketAddrV4) -> std::io::Result<(String, SocketAddr, TcpStream)> {
     let stream = from.enter(|| TcpStream::connect(to)).expect("enter the caller's namespace")?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     let mut line = String::new();
     BufReader::with_capacity(64, &stream).read_line(&mut line)?;
     let (name, peer) = split(&line)?;
@@ -276,7 +276,7 @@ pub fn call_tcp(from: &Netns, to: SocketAddrV4) -> std::io::Result<(String, Sock
 pub fn udp_socket(from: &Netns) -> UdpSocket {
     let bind = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("bind");
     let socket = from.enter(bind).expect("enter the caller's namespace");
-    socket.set_read_timeout(Some(PATIENCE)).expect("set a timeout");
+    socket.set_read_timeout(Some(REPLY_TIMEOUT)).expect("set a timeout");
     socket
 }
 

@@ -320,7 +320,7 @@ fn silence_ends_a_flow() {
 }
 
 #[test]
-fn a_flood_takes_what_is_not_answered_or_beyond_its_owners_share() {
+fn a_flood_evicts_only_unestablished_or_over_quota_flows() {
     for (share, held) in [(CT_SHARE_MAX - 1, Verdict::Pass), (CT_SHARE_MAX, Verdict::Egress)] {
         let node = Node { crowded: true, ..Node::with_rows(&[(100, POLICY_ALLOW)]) };
         node.shares.borrow_mut().insert(1, share);
@@ -400,7 +400,7 @@ proptest! {
     /// Shares match the entries after any packets. As long as buckets have room, the caches allow
     /// no packet that the tables deny.
     #[test]
-    fn shares_count_what_is_settled(packets in prop::collection::vec((0u16..7, any::<bool>(), 0u8..32, 0u32..40, any::<bool>(), 0u32..9), 0..60), crowded: bool) {
+    fn shares_match_the_ct_entries(packets in prop::collection::vec((0u16..7, any::<bool>(), 0u8..32, 0u32..40, any::<bool>(), 0u32..9), 0..60), crowded: bool) {
         let mut node = Node { crowded, ..Node::with_rows(&[(100, POLICY_ALLOW)]) };
         let mut plain = Node { forgetful: true, crowded, ..Node::with_rows(&[(100, POLICY_ALLOW)]) };
         let rows = node.rows.clone();

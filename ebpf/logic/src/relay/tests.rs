@@ -98,14 +98,14 @@ fn both() -> impl Strategy<Value = (Sent, Sent)> {
 
 proptest! {
     #[test]
-    fn a_relayed_packet_is_as_if_sent_so((from, to) in both()) {
+    fn a_forwarded_packet_equals_a_freshly_built_one((from, to) in both()) {
         // Mapped IPv4 addresses are not valid in IPv6 packets.
         prop_assume!([from.dst.0, to.src.0, to.dst.0].iter().all(|ip| ip.is_v4() == from.src.0.is_v4()));
         prop_assert_eq!(relayed(from.bytes(), &flow(&to)).unwrap(), to.bytes());
     }
 
     #[test]
-    fn a_checksum_that_is_left_to_a_device_is_told((sent, _) in both()) {
+    fn partial_checksums_are_detected((sent, _) in both()) {
         let mut packet = sent.bytes();
         let frame = Frame::parse(&packet[..]).unwrap().unwrap();
         let relayed = Relayed::of(&frame, frame.ip.ports(&packet[..]).unwrap().unwrap()).unwrap();
@@ -135,7 +135,7 @@ fn a_datagram_without_a_checksum_stays_without() {
 }
 
 #[test]
-fn what_is_not_whole_and_plain_or_has_no_hop_left_is_not_relayed() {
+fn fragments_options_and_expired_packets_are_not_forwarded() {
     let to = flow(&sent(PROTO_TCP));
     assert!(relayed(Sent { hops: 1, ..sent(PROTO_TCP) }.bytes(), &to).is_none());
     let mut first = sent(PROTO_TCP).bytes();

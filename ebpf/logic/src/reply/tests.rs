@@ -93,7 +93,7 @@ fn a_datagram_is_unreachable_and_quoted() {
 }
 
 #[test]
-fn what_is_too_big_is_told_how_big_it_may_be() {
+fn oversized_packets_get_an_error_with_the_mtu() {
     let reply = answer(&v4(PROTO_TCP, &segment(TCP_ACK)), Cause::TooBig(1_450));
     assert_eq!((&reply[34..36], &reply[40..42]), (&[3, 4][..], &1_450u16.to_be_bytes()[..]));
     let reply = answer(&v6(PROTO_TCP, &segment(TCP_ACK)), Cause::TooBig(1_430));

@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_follow_and_a_failure_asks_for_the_whole() {
+    fn updates_are_incremental_and_a_failure_forces_a_full_sync() {
         let mut tracker = ServiceTracker::new(NodeIdentity::default());
         listed(&mut tracker);
         tracker.handle(Input::Slice(Event::Init));
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_that_begins_anew_removes_what_went_meanwhile() {
+    fn a_relist_removes_deleted_objects() {
         let mut tracker = ServiceTracker::new(NodeIdentity::default());
         listed(&mut tracker);
         tracker.handle(Input::Slice(Event::Init));

@@ -117,7 +117,7 @@ impl Kernel {
 }
 
 #[test]
-fn a_list_goes_to_a_fresh_range_before_its_head() {
+fn backends_are_written_to_a_new_range_before_their_frontend() {
     let mut tables = Tables::new(LIMITS);
     let mut hosts = active(&[5, 7]);
     hosts.push((9, BackendState::Terminating));
@@ -150,7 +150,7 @@ fn a_changed_list_retires_the_former() {
 }
 
 #[test]
-fn only_heads_change_where_the_list_does_not() {
+fn only_frontends_change_if_the_backends_do_not() {
     let mut tables = Tables::new(LIMITS);
     tables.plan_changes(&[set(spec("web", 1, Some(30_080), &active(&[5])))]).unwrap();
     let plan = tables.plan_changes(&[set(spec("web", 1, Some(30_081), &active(&[5])))]).unwrap();
@@ -184,7 +184,7 @@ fn a_table_too_small_is_refused_with_the_size_it_needs() {
 }
 
 #[test]
-fn heads_without_a_name_stay_until_the_full_view() {
+fn unnamed_frontends_stay_until_the_full_sync() {
     let mut tables = Tables::new(LIMITS);
     let mut kernel = Kernel::default();
     kernel.apply(&tables.plan_changes(&[set(spec("a", 1, None, &active(&[1])))]).unwrap());
@@ -198,7 +198,7 @@ fn heads_without_a_name_stay_until_the_full_view() {
 }
 
 #[test]
-fn heads_that_a_crash_left_behind_keep_their_rows_until_they_are_rewritten() {
+fn frontends_left_by_a_crash_keep_their_rows_until_rewritten() {
     let mut tables = Tables::new(LIMITS);
     let mut kernel = Kernel::default();
     kernel.apply(&tables.plan_changes(&[set(spec("a", 1, Some(30_001), &active(&[1])))]).unwrap());
@@ -238,7 +238,7 @@ fn an_address_as_a_whole_goes_with_its_last_port() {
 }
 
 #[test]
-fn ranges_of_callers_come_before_their_heads_and_go_with_their_service() {
+fn source_ranges_precede_their_frontends_and_go_with_their_service() {
     let mut tables = Tables::new(LIMITS);
     let mut kernel = Kernel::default();
     let closed = |ranges: &[&str]| {
@@ -265,7 +265,7 @@ fn ranges_of_callers_come_before_their_heads_and_go_with_their_service() {
 }
 
 #[test]
-fn a_table_of_slots_is_written_for_callers_from_outside_alone() {
+fn maglev_tables_are_written_only_for_external_clients() {
     let mut tables = Tables::new(LIMITS);
     let mut kernel = Kernel::default();
     let maglev = |on, hosts: &[u8]| ServiceSpec { maglev: on, ..spec("web", 1, Some(30_080), &active(hosts)) };
@@ -304,7 +304,7 @@ fn a_table_of_slots_is_written_for_callers_from_outside_alone() {
 }
 
 #[test]
-fn without_room_for_a_table_of_slots_nothing_changes() {
+fn without_room_for_a_maglev_table_nothing_changes() {
     let mut tables = Tables::new(Limits { maglev: 100, ..LIMITS });
     let maglev = |name, hosts: &[u8]| ServiceSpec { maglev: true, ..spec(name, 1, Some(30_080), &active(hosts)) };
     let full = tables.plan_changes(&[set(maglev("web", &[1, 2, 3]))]).unwrap_err();
@@ -326,7 +326,7 @@ fn decoding_joins_pods() {
 proptest! {
     /// After any changes, restarts and grace periods, the tables match the last specs.
     #[test]
-    fn walks_end_in_what_was_asked_for(
+    fn random_changes_converge_to_the_specs(
         steps in prop::collection::vec((0u8..6, 0u8..6, prop::collection::vec((1u8..30, any::<bool>()), 0..5)), 1..60),
     ) {
         let mut tables = Tables::new(LIMITS);

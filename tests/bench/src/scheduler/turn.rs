@@ -16,7 +16,7 @@ use skep_testkit::Process;
 use tokio::task::JoinSet;
 
 use super::Figure;
-use super::agents::{Agents, LEASES, lease};
+use super::kubelets::{Kubelets, LEASES, lease};
 use super::workload::{PRIORITY, Scenario, Workload, node, node_name, pod_name};
 use crate::api::{IDLE_WAIT, PODS};
 use crate::connection::Connection;
@@ -42,22 +42,22 @@ pub(super) async fn measure(
     let server = Server::start_with(skep, &["--cluster-cidr", "10.128.0.0/9"]).await?;
     let connections = server.endpoint()?.connect_all(CONNECTIONS).await?;
     let mut admin = connections[0].clone();
-    let mut agents = prepare(&server, &connections, workload).await?;
+    let mut kubelets = prepare(&server, &connections, workload).await?;
     let peer = match peer {
         Some(program) => Some(start_peer(program, &server)?),
         None => hold_lease(&mut admin, &Value::Null).await.map(|()| None)?,
     };
     let of_peer = peer.as_ref().map(Process::id);
     let cpu = || anyhow::Ok(server.cpu()? + of_peer.map_or(Ok(Duration::ZERO), |id| cpu_of(&id.to_string()))?);
-    let has_begun = agents.wait(Instant::now() + SETUP_WITHIN, |seen| seen.first_write.is_some()).await?;
-    let began = agents.seen().first_write.filter(|_| has_begun).context("the scheduler wrote nothing")?;
+    let has_begun = kubelets.wait(Instant::now() + SETUP_WITHIN, |seen| seen.first_write.is_some()).await?;
+    let began = kubelets.seen().first_write.filter(|_| has_begun).context("the scheduler wrote nothing")?;
     let (cpu_before, mut churning) = (cpu()?, JoinSet::new());
     if workload.scenario == Scenario::Churn {
         churning.spawn(churn(admin.clone(), workload));
     }
-    let is_done = agents.wait(began + within, |seen| seen.bound.len() >= workload.pending()).await?;
-    let bound = agents.seen().bound.len();
-    let last = agents.seen().bound.values().max().copied();
+    let is_done = kubelets.wait(began + within, |seen| seen.bound.len() >= workload.pending()).await?;
+    let bound = kubelets.seen().bound.len();
+    let last = kubelets.seen().bound.values().max().copied();
     let end = last.filter(|_| is_done).unwrap_or_else(Instant::now);
     ensure!(bound > 0, "no pod was bound in {within:?}; try more --seconds");
     churning.try_join_next().transpose()?.transpose()?;
@@ -69,11 +69,11 @@ pub(super) async fn measure(
         ("pod_cpu", Unit::Microseconds, (cpu()? - cpu_before).as_secs_f64() * 1e6 / bound as f64),
     ];
     if is_done && workload.scenario == Scenario::Plain {
-        agents.wait(Instant::now() + SETUP_WITHIN, |seen| seen.open_requests == 0).await?;
+        kubelets.wait(Instant::now() + SETUP_WITHIN, |seen| seen.open_requests == 0).await?;
         tokio::time::sleep(IDLE_WAIT).await;
         let rss = server.rss()? + of_peer.map_or(Ok(0.0), |id| memory(id, "VmRSS:"))?;
         figures.push(("rss", Unit::Mebibytes, rss / MIB));
-        let mut each = latencies(&connections, &mut agents, workload, rate / 2.0).await?;
+        let mut each = latencies(&connections, &mut kubelets, workload, rate / 2.0).await?;
         for (name, share) in [("latency_p50", 0.5), ("latency_p99", 0.99)] {
             figures.push((name, Unit::Milliseconds, percentile_ms(&mut each, share)));
         }
@@ -82,7 +82,7 @@ pub(super) async fn measure(
 }
 
 /// Creates the nodes and all pods, while no scheduler works.
-async fn prepare(server: &Server, connections: &[Connection], workload: Workload) -> Result<Agents> {
+async fn prepare(server: &Server, connections: &[Connection], workload: Workload) -> Result<Kubelets> {
     let (mut admin, nodes) = (connections[0].clone(), workload.size.nodes);
     let account = "/api/v1/namespaces/default/serviceaccounts/default";
     poll("the server to lead", async || admin.read(account).await.and(admin.read(SCHEDULER_LEASE).await).is_ok())
@@ -94,7 +94,7 @@ async fn prepare(server: &Server, connections: &[Connection], workload: Workload
     admin.json(Method::POST, "/apis/scheduling.k8s.io/v1/priorityclasses", &class).await?;
     load::run(server, connections, (0, nodes), |number| post(LEASES, &lease(number))).await?;
     load::run(server, connections, (0, nodes), |number| post(NODES, &node(number))).await?;
-    let mut agents = Agents::start(&server.endpoint()?, nodes).await?;
+    let mut kubelets = Kubelets::start(&server.endpoint()?, nodes).await?;
     let all = workload.first_pending() + workload.pending();
     load::run(server, connections, (0, all), move |number| post(PODS, &workload.pod(number))).await?;
     poll("the nodes to lose their taints", async || {
@@ -102,9 +102,9 @@ async fn prepare(server: &Server, connections: &[Connection], workload: Workload
         list.is_ok_and(|list| !String::from_utf8_lossy(&list).contains("node.kubernetes.io/not-ready"))
     })
     .await?;
-    agents.wait(Instant::now() + SETUP_WITHIN, |seen| seen.open_requests == 0).await?;
-    ensure!(agents.seen().first_write.is_none(), "the scheduler did not stand by");
-    Ok(agents)
+    kubelets.wait(Instant::now() + SETUP_WITHIN, |seen| seen.open_requests == 0).await?;
+    ensure!(kubelets.seen().first_write.is_none(), "the scheduler did not stand by");
+    Ok(kubelets)
 }
 
 async fn poll(what: &str, mut holds: impl AsyncFnMut() -> bool) -> Result<()> {
@@ -169,7 +169,7 @@ async fn churn(admin: Connection, workload: Workload) -> Result<()> {
 /// Creates more pods at a steady rate. Returns the time from each request to its pod's binding.
 async fn latencies(
     connections: &[Connection],
-    agents: &mut Agents,
+    kubelets: &mut Kubelets,
     workload: Workload,
     rate: f64,
 ) -> Result<Vec<Duration>> {
@@ -183,8 +183,8 @@ async fn latencies(
         requests.spawn(async move { connection.send(method, &path, body).await.map(drop) });
     }
     requests.join_all().await.into_iter().collect::<Result<()>>()?;
-    let are_bound = agents.wait(Instant::now() + SETUP_WITHIN, |seen| seen.bound.len() == first + count).await?;
+    let are_bound = kubelets.wait(Instant::now() + SETUP_WITHIN, |seen| seen.bound.len() == first + count).await?;
     ensure!(are_bound, "not all pods were bound");
-    let seen = agents.seen();
+    let seen = kubelets.seen();
     Ok((first..).zip(sent).map(|(number, sent)| seen.bound[&number] - sent).collect())
 }

@@ -216,11 +216,11 @@ fn write_credentials(dir: &Path) -> Result<()> {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, "bench-ca");
-    let authority = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
     let mut params = CertificateParams::new(["127.0.0.1".to_owned()])?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let key = KeyPair::generate()?;
-    let texts = [authority.pem(), params.signed_by(&key, &authority)?.pem(), key.serialize_pem()];
+    let texts = [ca.pem(), params.signed_by(&key, &ca)?.pem(), key.serialize_pem()];
     fs::create_dir_all(dir)?;
     CREDENTIALS.into_iter().zip(texts).try_for_each(|(name, text)| Ok(fs::write(dir.join(name), text)?))
 }

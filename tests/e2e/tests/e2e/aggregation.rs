@@ -72,7 +72,7 @@ impl Extension {
 
     /// The APIService, and a Service that leads to this server.
     fn manifest(&self) -> Result<String> {
-        let authority = serde_json::to_value(ByteString(fs::read(self.dir.path().join("pki/ca.crt"))?))?;
+        let ca_bundle = serde_json::to_value(ByteString(fs::read(self.dir.path().join("pki/ca.crt"))?))?;
         let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "hives"},
             "spec": {"ports": [{"name": "https", "port": 443}]}});
         let endpoints = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
@@ -81,7 +81,7 @@ impl Extension {
         let api_service = json!({"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService",
             "metadata": {"name": "v1.bees.example.com"},
             "spec": {"group": "bees.example.com", "version": "v1", "groupPriorityMinimum": 1000, "versionPriority": 10,
-                "caBundle": authority, "service": {"namespace": "default", "name": "hives"}}});
+                "caBundle": ca_bundle, "service": {"namespace": "default", "name": "hives"}}});
         Ok(format!("{service}\n---\n{endpoints}\n---\n{api_service}\n"))
     }
 }

@@ -57,7 +57,7 @@ async fn look(browser: &Browser, name: &str) -> Result<()> {
 }
 
 #[test]
-fn people_find_and_mend_things_in_the_dashboard() -> Result<()> {
+fn users_find_and_fix_problems_in_the_dashboard() -> Result<()> {
     if !skep_e2e::is_installed(&["/usr/bin/chromium", "/usr/bin/chromedriver"])? {
         return Ok(());
     }

@@ -196,7 +196,7 @@ fn every_pod_gets_its_answers_whatever_way_it_asks() -> Result<()> {
         }
     }
     a_flood_takes_nothing_from_others(&test)?;
-    another_name_server_takes_over(&test)
+    another_dns_server_takes_over(&test)
 }
 
 fn a_flood_takes_nothing_from_others(test: &TestFleet) -> Result<()> {
@@ -225,7 +225,7 @@ fn a_flood_takes_nothing_from_others(test: &TestFleet) -> Result<()> {
 }
 
 /// The Service `kube-dns` leads to the pods of its selector, as soon as it has one.
-fn another_name_server_takes_over(test: &TestFleet) -> Result<()> {
+fn another_dns_server_takes_over(test: &TestFleet) -> Result<()> {
     let kubectl = |args: &[&str]| test.fleet.kubectl(args);
     let container = json!({
         "name": "c", "image": "skep-echo:v1", "args": ["serve"], "env": [{"name": "POD_NAME", "value": "other"}],

@@ -40,7 +40,7 @@ fn prints(test: &TestCluster, pod: &str, script: &str, wanted: &str) -> Result<(
 }
 
 #[test]
-fn pods_get_what_the_node_is_told_to_give() -> Result<()> {
+fn node_settings_apply_to_pods() -> Result<()> {
     let options = [
         "--system-reserved=cpu=300m,memory=1Gi",
         "--kube-reserved=cpu=200m",
@@ -66,7 +66,7 @@ fn pods_get_what_the_node_is_told_to_give() -> Result<()> {
     shared_limits(&test)?;
     all_containers_restart(&test)?;
     user_namespaces(&test, node["status"]["runtimeHandlers"][0]["features"]["userNamespaces"] == true)?;
-    if cpus > 1 { own_processors(&mut test) } else { Ok(()) }
+    if cpus > 1 { exclusive_cpus(&mut test) } else { Ok(()) }
 }
 
 fn advertised_resources(test: &TestCluster) -> Result<()> {
@@ -153,7 +153,7 @@ fn user_namespaces(test: &TestCluster, are_supported: bool) -> Result<()> {
     test.wait_for(&events, |text| text.contains("does not support user namespaces")).map(drop)
 }
 
-fn own_processors(test: &mut TestCluster) -> Result<()> {
+fn exclusive_cpus(test: &mut TestCluster) -> Result<()> {
     const CPUS: &str = "grep Cpus_allowed: /proc/1/status | cut -f2 | tr -d ,";
     let cpus_of = |test: &TestCluster, pod: &str| {
         let mask = test.cluster.kubectl(&["exec", pod, "--", "sh", "-c", CPUS]).ok()?;

@@ -168,7 +168,7 @@ fn each_watcher_gets_what_it_asked_for() {
 }
 
 #[test]
-fn figures_of_services_are_kept() {
+fn service_stats_are_recorded() {
     let mut world = World::new(2);
     serve(&world);
     let pod = &world.pods[0].netns;
@@ -183,30 +183,30 @@ fn figures_of_services_are_kept() {
         call_tcp(pod, EMPTY).unwrap_err();
     }
     world.outside(|| call_tcp(&world.client, SocketAddrV4::new(NODE, 30_080)).unwrap());
-    let rows = world.datapath().inspect().figures().unwrap();
-    let figures: Vec<_> =
+    let rows = world.datapath().inspect().service_stats().unwrap();
+    let stats: Vec<_> =
         rows.iter().map(|row| (row.service.as_str(), row.connections, row.refused, row.retransmits)).collect();
     let expected = [("test/dns", 1, 0, 0), ("test/empty", 0, 2, 0), ("test/outside", 1, 0, 0), ("test/web", 5, 0, 0)];
-    assert_eq!(figures, expected);
-    let measured = |row: &skep_bpf::FiguresRow| row.latency.iter().map(|(_, count)| count).sum::<u64>();
+    assert_eq!(stats, expected);
+    let measured = |row: &skep_bpf::ServiceStatsRow| row.latency.iter().map(|(_, count)| count).sum::<u64>();
     assert_eq!(rows.iter().map(measured).collect::<Vec<_>>(), [0, 0, 0, 5], "only sockets know their latency");
 
     // They survive the daemon, and end with their service.
     world.datapath = None;
     world.open().unwrap();
-    assert_eq!(world.datapath().inspect().figures().unwrap(), rows);
+    assert_eq!(world.datapath().inspect().service_stats().unwrap(), rows);
     let web = skep_netmodel::Change::Remove(match service("web", Protocol::Tcp, &[], &[]) {
         skep_netmodel::Change::Set(spec) => spec.name.clone(),
         skep_netmodel::Change::Remove(name) => name,
     });
     world.datapath().apply_services(&[web]).unwrap();
     let left: BTreeSet<String> =
-        world.datapath().inspect().figures().unwrap().into_iter().map(|row| row.service).collect();
+        world.datapath().inspect().service_stats().unwrap().into_iter().map(|row| row.service).collect();
     assert!(!left.contains("test/web") && left.contains("test/dns"), "{left:?}");
 }
 
 #[test]
-fn what_is_sent_again_counts_for_the_service() {
+fn retransmits_count_for_the_service() {
     let world = World::new(2);
     serve(&world);
     // Nobody accepts, and the queue has room for one connection. Further SYNs are ignored and sent
@@ -220,7 +220,7 @@ fn what_is_sent_again_counts_for_the_service() {
     world.datapath().apply_services(&[change]).unwrap();
     let connect = || TcpStream::connect_timeout(&slow.into(), Duration::from_millis(1_500));
     let streams = world.pods[0].netns.enter(|| [connect(), connect(), connect()]).unwrap();
-    let rows = world.datapath().inspect().figures().unwrap();
+    let rows = world.datapath().inspect().service_stats().unwrap();
     let row = rows.iter().find(|row| row.service == "test/slow").unwrap();
     assert!(row.retransmits > 0, "{row:?}");
 
@@ -233,7 +233,7 @@ fn what_is_sent_again_counts_for_the_service() {
     });
     world.pods[0].netns.enter(|| TcpStream::connect_timeout(&slow.into(), Duration::from_secs(20)).unwrap()).unwrap();
     accept.join().unwrap();
-    let rows = world.datapath().inspect().figures().unwrap();
+    let rows = world.datapath().inspect().service_stats().unwrap();
     let row = rows.iter().find(|row| row.service == "test/slow").unwrap();
     let slowest = row.latency.iter().rfind(|(_, count)| *count > 0).unwrap();
     assert!((500_000..8_000_000).contains(&slowest.0), "{row:?}");

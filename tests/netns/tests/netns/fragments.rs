@@ -11,7 +11,7 @@ use skep_testkit::Netns;
 
 use crate::policy::{rises, set_policy};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const SCTP_PORT: u16 = 9;
 
 /// A node with two pods. The second one accepts UDP and SCTP at one port each, and may open no
@@ -92,7 +92,7 @@ fn raw(netns: &Netns, own: IpAddr, protocol: u8) -> UdpSocket {
     assert!(fd >= 0, "{}", std::io::Error::last_os_error());
     // SAFETY: the descriptor is new, and nothing else owns it.
     let socket = unsafe { UdpSocket::from_raw_fd(fd) };
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
     socket
 }
 

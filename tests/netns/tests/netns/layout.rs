@@ -15,7 +15,7 @@ use skep_testkit::Netns;
 
 const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 10), 80);
 const DNS: SocketAddrV4 = SocketAddrV4::new(*VIP.ip(), 53);
-const PATIENCE: Duration = Duration::from_secs(30);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// bpf(2) with the commands and attributes of `linux/bpf.h`. Each word has two attributes of 32
 /// bits.
@@ -71,7 +71,7 @@ fn a_pinned_map_of_another_layout_is_not_read() {
 }
 
 #[test]
-fn programs_go_over_to_tables_of_another_layout_when_these_are_full() {
+fn programs_switch_to_migrated_maps_once_they_are_populated() {
     let mut world = World::new(3);
     let dns = service("dns", Protocol::Udp, &[cluster_ip(*DNS.ip(), DNS.port())], &world.backends());
     let outside = service("outside", Protocol::Tcp, &[node_port(30_080)], &world.backends()[..1]);
@@ -135,10 +135,10 @@ impl Load {
         let talk = move || {
             while !ends.load(Ordering::Relaxed) {
                 let mut stream = TcpStream::connect(VIP).unwrap();
-                stream.set_read_timeout(Some(PATIENCE)).unwrap();
+                stream.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
                 assert_ne!(stream.read(&mut [0; 64]).unwrap(), 0);
                 let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-                socket.set_read_timeout(Some(PATIENCE)).unwrap();
+                socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
                 ask_udp(&socket, DNS).unwrap();
                 answered.fetch_add(1, Ordering::Relaxed);
             }

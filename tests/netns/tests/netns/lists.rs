@@ -80,7 +80,7 @@ fn a_client_with_affinity_stays_with_its_backend_and_moves_when_that_goes() {
 }
 
 #[test]
-fn affinity_ends_with_its_time() {
+fn affinity_expires() {
     let world = World::new(4);
     let change = with(&[cluster_ip(*VIP.ip(), 80)], &world.backends(), |spec| spec.affinity_timeout_s = 1);
     world.datapath().apply_services(&[change]).unwrap();

@@ -51,7 +51,7 @@ fn the_outside_sees_the_node() {
 }
 
 #[test]
-fn many_flows_to_one_place_never_meet() {
+fn flows_to_one_destination_never_collide() {
     let cluster = Cluster::new(&Setup { pods: 3, ports: Some(10_000..=10_499), ..Setup::default() });
     for to in OUTSIDES {
         let mut sockets: Vec<(usize, UdpSocket)> = Vec::new();

@@ -48,7 +48,7 @@ fn a_mebibyte_arrives_through_the_tunnel() {
 }
 
 #[test]
-fn pods_get_what_the_link_leaves_them() {
+fn pod_mtu_follows_the_uplink() {
     for (routing, mtu) in [(Native, 1500), (Vxlan, 1450)] {
         let cluster = cluster(routing);
         assert_eq!(cluster.nodes[0].network.mtu(), mtu);
@@ -111,7 +111,7 @@ pub(crate) fn learns(socket: &UdpSocket, payload: usize, expected: i32) {
 }
 
 #[test]
-fn a_pod_learns_what_the_tunnel_takes() {
+fn a_pod_learns_the_tunnel_mtu() {
     let cluster = cluster(Vxlan);
     // Both ends of the pod's veth get an MTU as if there were no tunnel.
     cluster.pod(0, 0).netns.ip(&["link", "set", "eth0", "mtu", "1500"]).unwrap();
@@ -123,7 +123,7 @@ fn a_pod_learns_what_the_tunnel_takes() {
 }
 
 #[test]
-fn a_pod_learns_what_the_way_to_another_node_takes() {
+fn a_pod_learns_the_path_mtu_to_another_node() {
     let cluster = cluster(Native);
     let netns = &cluster.nodes[0].netns;
     netns
@@ -141,7 +141,7 @@ fn a_pod_learns_what_the_way_to_another_node_takes() {
 /// An interface with a smaller MTU is behind the host outside. Its errors come to the node's
 /// address and port.
 #[test]
-fn a_pod_learns_what_a_router_outside_takes() {
+fn a_pod_learns_the_mtu_of_an_external_router() {
     let cluster = cluster(Native);
     let (router, far) = (&cluster.outside, Netns::create(&format!("skr{}-far", std::process::id())).unwrap());
     router

@@ -123,7 +123,7 @@ fn without_a_backend_or_a_service_the_client_is_refused_at_once() {
 }
 
 #[test]
-fn the_nodes_own_addresses_are_held_against_what_they_should_be() {
+fn node_addresses_are_verified() {
     let world = World::new(0);
     let differences = |addresses: &[IpAddr]| {
         let found = world.datapath().inspect().verify_node_addresses(addresses).unwrap();

@@ -137,7 +137,7 @@ fn the_fragments_of_a_datagram_reach_one_backend() {
 }
 
 #[test]
-fn ranges_of_callers_close_the_load_balancers_address_alone() {
+fn source_ranges_restrict_only_the_load_balancer_address() {
     let cluster = Cluster::new(&Setup::default());
     let node = &cluster.nodes[0];
     let open = ["192.168.77.0/24", "fd00:77::/64"];

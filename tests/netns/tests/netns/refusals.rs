@@ -14,7 +14,7 @@ use skep_testkit::{Netns, wait_until};
 
 use crate::mtu::{learns, path_mtu, unfragmented};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 const VIPS: [&str; 2] = ["10.96.0.10", "fd00:96::10"];
 const PORT: u16 = 30_080;
 
@@ -58,7 +58,7 @@ fn connect_with_options(from: &Netns, to: SocketAddr) -> std::io::Result<()> {
     let socket = unsafe { TcpStream::from_raw_fd(fd) };
     add_options(&socket, to);
     // This limits `connect`, too.
-    socket.set_write_timeout(Some(PATIENCE)).unwrap();
+    socket.set_write_timeout(Some(REPLY_TIMEOUT)).unwrap();
     let connected = match to {
         SocketAddr::V4(to) => nix::sys::socket::connect(fd, &nix::sys::socket::SockaddrIn::from(to)),
         SocketAddr::V6(to) => nix::sys::socket::connect(fd, &nix::sys::socket::SockaddrIn6::from(to)),
@@ -67,7 +67,7 @@ fn connect_with_options(from: &Netns, to: SocketAddr) -> std::io::Result<()> {
 }
 
 fn is_refused(socket: &UdpSocket, payload: &[u8]) {
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
     socket.send(payload).unwrap();
     let error = socket.recv(&mut [0; 8]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{:?}: {error}", socket.peer_addr());
@@ -114,7 +114,7 @@ fn a_udp_socket_connects_at_other_ports_and_its_datagrams_are_refused() {
 }
 
 #[test]
-fn a_client_outside_learns_what_the_tunnel_takes() {
+fn an_external_client_learns_the_tunnel_mtu() {
     let cluster = Cluster::new(&Setup { routing: Vxlan, ..Setup::default() });
     for (node, other) in [(0, 1), (1, 0)] {
         let changes = serve(Protocol::Udp, |family| vec![backend(cluster.pod(other, 0).addresses[family], POD_PORT)]);
@@ -131,7 +131,7 @@ fn a_client_outside_learns_what_the_tunnel_takes() {
     let socket = datagrams_at(&cluster.outside, 0, to);
     socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     let block = [7; 8_000];
-    wait_until("a datagram in parts", PATIENCE, || {
+    wait_until("a datagram in parts", REPLY_TIMEOUT, || {
         let _ = socket.send(&block);
         Ok(socket.recv(&mut [0; 9_000]).is_ok_and(|len| len == block.len()))
     })

@@ -22,7 +22,7 @@ fn spec(change: &Change) -> &ServiceSpec {
 }
 
 #[test]
-fn swapping_heads_under_load_fails_no_connection() {
+fn swapping_frontends_under_load_fails_no_connection() {
     let world = World::new(4);
     world.datapath().apply_services(&[web(&world, 0..4)]).unwrap();
     let (done, calls) = (AtomicBool::new(false), AtomicU32::new(0));

@@ -51,7 +51,7 @@ fn pod(cluster: &Cluster, node: usize, pod: usize) -> impl Fn(usize) -> Vec<Back
 }
 
 #[test]
-fn a_links_driver_sends_packets_of_known_flows_on() {
+fn xdp_forwards_packets_of_known_flows() {
     let cluster = wired();
     let node = &cluster.nodes[0];
     for to in 0..2 {
@@ -104,7 +104,7 @@ fn a_datagram_goes_to_a_backend_that_its_service_still_has() {
 }
 
 #[test]
-fn flows_go_on_while_the_way_of_sending_changes() {
+fn flows_survive_a_change_of_xdp_mode() {
     let mut cluster = wired();
     serve(&cluster, pod(&cluster, 1, 0));
     let place = SocketAddr::new(cluster.nodes[0].spec.addresses[0], PORT);
@@ -144,7 +144,7 @@ fn pins_with_former_names_are_adopted() {
 }
 
 #[test]
-fn unless_told_otherwise_a_driver_gets_the_program_if_it_can() {
+fn auto_mode_attaches_xdp_if_the_driver_supports_it() {
     let cluster = Cluster::new(&Setup { nodes: 1, pods: 0, ..Setup::default() });
     let node = &cluster.nodes[0];
     node.netns.ip(&["link", "add", "bridge", "type", "bridge"]).unwrap();
@@ -165,7 +165,7 @@ fn unless_told_otherwise_a_driver_gets_the_program_if_it_can() {
 /// The XDP program makes the same packets as the tc program, except for MAC addresses, which the
 /// kernel writes later for tc. Packets that it does not forward stay unchanged.
 #[test]
-fn a_packet_is_sent_on_as_tcx_does() {
+fn xdp_and_tcx_forward_identical_packets() {
     let cluster = wired();
     let node = &cluster.nodes[0];
     serve(&cluster, pod(&cluster, 1, 0));

@@ -11,7 +11,7 @@ use skep_netns::{call_tcp, counter};
 
 use super::Stage;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
 fn an_open_connection_follows_the_policy() {
@@ -45,7 +45,7 @@ fn an_open_connection_follows_the_policy() {
     // TCP sends lost data again.
     stage.set_policy("x", "policy", &from_b);
     stage.write();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
     let mut buffer = [0; 4];
     stream.read_exact(&mut buffer).unwrap();
 }

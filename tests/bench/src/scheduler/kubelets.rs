@@ -38,7 +38,7 @@ pub(super) struct Seen {
     ended: HashSet<usize>,
 }
 
-pub(super) struct Agents {
+pub(super) struct Kubelets {
     seen: Arc<Mutex<Seen>>,
     tasks: JoinSet<Result<()>>,
 }
@@ -67,7 +67,7 @@ struct Spec {
     node_name: Option<IgnoredAny>,
 }
 
-impl Agents {
+impl Kubelets {
     /// Starts kubelets for the nodes whose Leases exist, before any pod is created.
     pub(super) async fn start(endpoint: &Endpoint, nodes: usize) -> Result<Self> {
         let (seen, mut tasks) = (Arc::default(), JoinSet::new());

@@ -8,7 +8,7 @@ use crate::{Error, Inspector};
 
 /// Stats of a service port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FiguresRow {
+pub struct ServiceStatsRow {
     /// `namespace/name:port`. The stats of all its backend lists are summed.
     pub service: String,
     /// TCP connections, UDP sockets and translated flows.
@@ -27,24 +27,24 @@ impl Inspector {
     ///
     /// # Errors
     /// A map cannot be read.
-    pub fn figures(&self) -> Result<Vec<FiguresRow>, Error> {
+    pub fn service_stats(&self) -> Result<Vec<ServiceStatsRow>, Error> {
         let names = self.names(NAME_SERVICE)?;
-        let mut rows: BTreeMap<&str, FiguresRow> = BTreeMap::new();
-        for (id, per_cpu) in self.maps.figures.dump_per_cpu()? {
+        let mut rows: BTreeMap<&str, ServiceStatsRow> = BTreeMap::new();
+        for (id, per_cpu) in self.maps.stats.dump_per_cpu()? {
             let Some(name) = names.get(&id) else { continue };
             let name = port_name(name);
-            let row = rows.entry(name).or_insert_with(|| FiguresRow {
+            let row = rows.entry(name).or_insert_with(|| ServiceStatsRow {
                 service: name.to_owned(),
                 connections: 0,
                 refused: 0,
                 retransmits: 0,
                 latency: (0..LATENCY_BUCKETS).map(|bucket| (latency_floor_us(bucket), 0)).collect(),
             });
-            for figures in per_cpu {
-                row.connections += figures.connections;
-                row.refused += figures.refused;
-                row.retransmits += figures.retransmits;
-                for ((_, sum), count) in row.latency.iter_mut().zip(figures.latency) {
+            for stats in per_cpu {
+                row.connections += stats.connections;
+                row.refused += stats.refused;
+                row.retransmits += stats.retransmits;
+                for ((_, sum), count) in row.latency.iter_mut().zip(stats.latency) {
                     *sum += u64::from(count);
                 }
             }
