@@ -168,7 +168,7 @@ impl ControlPlane {
             api: api.clone(),
             client: publisher.clone(),
             trust: watch::Sender::default(),
-            applied: Default::default(),
+            progress: Default::default(),
         });
         startup::retry(|| rotation.load()).await?;
         let trust = rotation.trust.subscribe();

@@ -4,6 +4,7 @@
 //! it. An administrator's client asks for the next phase when the current one is complete, so two
 //! servers are never more than one phase apart.
 
+mod exchange;
 mod record;
 mod status;
 
@@ -20,10 +21,11 @@ use skep_store::{Revision, Storage};
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
+use self::exchange::TransferKey;
 use self::record::Record;
 pub use self::status::RotationStatus;
 pub(crate) use self::status::Step;
-use crate::pki::{Ca, Pki, Version};
+use crate::pki::{Ca, Phase, Pki, Version};
 use crate::{discovery, store};
 
 const ROTATION_PATH: &str = "/skep/rotation";
@@ -44,8 +46,14 @@ pub(crate) struct Rotation {
     pub(crate) api: ApiServer,
     pub(crate) client: Client,
     pub(crate) trust: watch::Sender<ClusterTrust>,
-    /// The revision of the record that was applied last.
-    pub(crate) applied: Mutex<Option<Revision>>,
+    pub(crate) progress: Mutex<Progress>,
+}
+
+#[derive(Default)]
+pub(crate) struct Progress {
+    /// The record's revision and the version of the keys when they were last announced.
+    applied: Option<(Revision, Option<Version>)>,
+    transfer_key: Option<TransferKey>,
 }
 
 /// The cluster's CAs as the server knows them.
@@ -91,10 +99,10 @@ impl Rotation {
                 Ok(()) => {}
                 // The store reports its own failures.
                 Err(error) if error.is::<skep_store::StoreError>() => {
-                    tracing::debug!(%error, "failed to sync CA rotation; retrying")
+                    tracing::debug!(%error, "failed to sync CA rotation; retrying");
                 }
                 Err(error) => {
-                    tracing::warn!(error = format!("{error:#}"), "failed to follow the CA rotation; retrying")
+                    tracing::warn!(error = format!("{error:#}"), "failed to follow the CA rotation; retrying");
                 }
             }
         }
@@ -103,21 +111,31 @@ impl Rotation {
     /// Applies the record, announces the keys, and acknowledges. Returns the record with its
     /// revision. A record that does not match this server's keys, as after a restore, is ignored.
     pub(crate) async fn sync(&self) -> Result<(Option<Record>, Revision)> {
-        let mut applied = self.applied.lock().await;
-        let (record, revision) = record::read(&*self.store).await?;
-        let is_changed = *applied != Some(revision);
+        let mut progress = self.progress.lock().await;
+        let (mut record, mut revision) = record::read(&*self.store).await?;
+        if let Some(changed) = self.exchange(record.as_ref(), &mut progress.transfer_key).await? {
+            // After a conflict, the next sync tries again.
+            record::replace(&*self.store, revision, &changed, Vec::new()).await?;
+            (record, revision) = record::read(&*self.store).await?;
+        }
+        let is_changed = progress.applied != Some((revision, self.pki.version()));
         if is_changed {
             self.use_keys(record.clone()).await?;
         }
-        let record = record.filter(|record| self.pki.version().is_some_and(|own| own.id == record.version.id));
+        let own = self.pki.version();
+        let record = record.filter(|Record { version, .. }| {
+            own.map_or(version.phase == Phase::Trust, |own| {
+                own.id == version.id || (own.id < version.id && version.phase == Phase::Trust)
+            })
+        });
         if is_changed {
             let bundle = |ca| self.pki.authority(ca).map(|authority| authority.bundle_pem());
             discovery::publish(&self.client, &self.url, &bundle(Ca::Cluster)?, &bundle(Ca::FrontProxy)?).await?;
             discovery::publish_node_ca(&self.client, &bundle(Ca::Nodes)?).await?;
-            if let Some(record) = &record {
+            if let Some(record) = record.as_ref().filter(|record| own.is_some_and(|own| own.id == record.version.id)) {
                 record::acknowledge(&*self.store, &self.server, record.version).await?;
             }
-            *applied = Some(revision);
+            progress.applied = Some((revision, own));
         }
         Ok((record, revision))
     }
@@ -161,19 +179,18 @@ impl Rotation {
 /// Brings the keys on disk and in memory to the record's phase.
 fn apply(pki: &Pki, record: &Record) -> Result<()> {
     let (Version { id, phase }, before) = (record.version, pki.version());
-    if before.is_none_or(|own| own.id != id) {
-        let current = pki.authority(Ca::Cluster)?;
-        let Some(new) = record.sealed_keys.as_ref().and_then(|sealed| record::unseal(sealed, &current)) else {
-            tracing::warn!(
-                rotation = id,
-                "the store's last CA rotation does not match this server's keys; ignoring it"
-            );
-            return Ok(());
-        };
-        pki.begin(id, new)?;
-    }
     // First, so that no connection of a late node is closed in between.
     pki.pin(record.late_nodes.values().flatten().cloned().collect())?;
+    if before.is_none_or(|own| own.id != id) {
+        if phase != Phase::Trust && before.is_none_or(|own| own.id < id) {
+            tracing::error!(
+                rotation = id,
+                "the pki directory predates the last CA rotation, so replaced keys are trusted again; restore a newer \
+                 one, or run `skep certificate rotate-ca`"
+            );
+        }
+        return Ok(());
+    }
     pki.advance(phase)?;
     if pki.version() != before {
         tracing::info!(version = %record.version, "entered a phase of the CA rotation");

@@ -33,6 +33,11 @@ const USER_CONNECTIONS_MAX: usize = 10_000;
 #[doc(alias = "limit")]
 const UNAUTHENTICATED_REQUESTS_MAX: usize = 16;
 
+/// How long requests in progress may continue after the CA of their client certificate, or the key
+/// of their token, was dropped. Then the connection is closed.
+#[doc(alias = "limit")]
+const UNTRUSTED_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The delay after a failed accept, whose cause may persist.
 const ACCEPT_WAIT: Duration = Duration::from_millis(100);
 
@@ -60,6 +65,9 @@ struct State {
     requests: AtomicUsize,
     closing: CancellationToken,
     closed: CancellationToken,
+    draining: CancellationToken,
+    /// The names of the credentials whose end drains the connection.
+    credentials: Mutex<Vec<String>>,
     /// The socket and its permits. A [`Socket`] takes them before it closes its file descriptor.
     open: Mutex<Option<(RawFd, Vec<Permit>)>>,
 }
@@ -155,6 +163,8 @@ impl Connections {
             requests: AtomicUsize::new(0),
             closing: self.0.stop.child_token(),
             closed: CancellationToken::new(),
+            draining: CancellationToken::new(),
+            credentials: Mutex::default(),
             open: Mutex::new(Some((stream.as_raw_fd(), Vec::new()))),
         });
         table.unauthenticated.insert(state.id, source, Arc::clone(&state));
@@ -239,6 +249,29 @@ impl Connection {
     #[must_use]
     pub fn closing(&self) -> CancellationToken {
         self.state.closing.clone()
+    }
+
+    /// When `distrust` completes, stops the connection from taking requests, and closes it after a
+    /// timeout, also if it was upgraded. Only the first call for each `credential` counts.
+    pub fn drain_after<F: Future<Output = ()> + Send + 'static>(&self, credential: &str, distrust: impl FnOnce() -> F) {
+        let mut credentials = self.state.credentials.lock().unwrap_or_else(PoisonError::into_inner);
+        if credentials.iter().any(|known| known == credential) {
+            return;
+        }
+        credentials.push(credential.to_owned());
+        let (connection, distrust) = (self.clone(), distrust());
+        tokio::spawn(self.closed().run_until_cancelled_owned(async move {
+            distrust.await;
+            connection.count_close("untrusted");
+            connection.state.draining.cancel();
+            tokio::time::sleep(UNTRUSTED_DRAIN_TIMEOUT).await;
+            connection.close();
+        }));
+    }
+
+    /// Completes when the connection must take no further requests.
+    pub(crate) async fn draining(&self) {
+        self.state.draining.cancelled().await;
     }
 
     /// Shuts the socket down, whoever owns it.

@@ -59,11 +59,6 @@ const HTTP1_HEAD_BYTES_MAX: usize = 256 << 10;
 #[doc(alias = "limit")]
 const HEALTH_CONNECTIONS_MAX: usize = 1_024;
 
-/// How long requests in progress may continue after the CA of their client certificate was dropped.
-/// Then the connection is closed.
-#[doc(alias = "limit")]
-const UNTRUSTED_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// The interval and the timeout of HTTP/2 pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
@@ -128,7 +123,7 @@ pub async fn serve<F, S, B>(
 {
     let acceptor = Acceptor::new(tls.into());
     accept(listener, limits.clone(), stop.clone(), move |socket| {
-        let (connection, limits, stop) = (socket.connection().clone(), limits.clone(), stop.child_token());
+        let (connection, limits, stop) = (socket.connection().clone(), limits.clone(), stop.clone());
         let handshakes = acceptor.current();
         let (handshake, service, peer) = (handshakes.acceptor.accept(socket), service.clone(), connection.peer());
         async move {
@@ -139,7 +134,7 @@ pub async fn serve<F, S, B>(
             };
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
             if let Some(distrust) = handshakes.distrust(chain) {
-                drain_after(distrust, &connection, stop.clone());
+                connection.drain_after("client CA", || distrust);
             }
             let certificate = chain.first();
             let credential = certificate.and_then(Credential::of);
@@ -156,19 +151,6 @@ pub async fn serve<F, S, B>(
         }
     })
     .await;
-}
-
-/// After `event`, stops a connection from taking requests, and then closes it, also if it was
-/// upgraded.
-fn drain_after(event: impl Future<Output = ()> + Send + 'static, connection: &Connection, stop: CancellationToken) {
-    let connection = connection.clone();
-    tokio::spawn(connection.closed().run_until_cancelled_owned(async move {
-        event.await;
-        connection.count_close("untrusted");
-        stop.cancel();
-        tokio::time::sleep(UNTRUSTED_DRAIN_TIMEOUT).await;
-        connection.close();
-    }));
 }
 
 /// Like [`serve`], for health checks and metrics: without TLS and without authentication. All such
@@ -271,6 +253,7 @@ where
             None
         }
         () = stop.cancelled() => None,
+        () = connection.draining() => None,
     };
     let served = match served {
         Some(served) => served,

@@ -10,8 +10,9 @@ use arc_swap::ArcSwap;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use skep_https::PREVIOUS_TOKEN_ANNOTATION;
+use skep_https::{Connection, PREVIOUS_TOKEN_ANNOTATION};
 use skep_registry::Registry;
+use tokio::sync::watch;
 
 use super::jwt::{KeyError, SigningKey};
 use super::token_cache::TokenCache;
@@ -85,7 +86,8 @@ struct Keys {
     signing: SigningKey,
     /// During a rotation, the next key or the previous one.
     others: Vec<SigningKey>,
-    token_cache: TokenCache<TokenClaims>,
+    /// Each token's claims, with the ID of its key.
+    token_cache: TokenCache<(String, TokenClaims)>,
 }
 
 impl Keys {
@@ -103,6 +105,8 @@ impl Keys {
 /// Issues and authenticates tokens.
 pub(crate) struct ServiceAccountTokens {
     keys: ArcSwap<Keys>,
+    /// The IDs of the keys that were removed.
+    dropped: watch::Sender<Vec<String>>,
     issuer: String,
     audiences: Vec<String>,
     accounts: Option<Served>,
@@ -118,6 +122,7 @@ impl ServiceAccountTokens {
         let find = |plural| Served::find(registry, "", "v1", plural);
         Ok(Self {
             keys: ArcSwap::from_pointee(Keys::new(key)?),
+            dropped: watch::Sender::default(),
             issuer: issuer.to_owned(),
             audiences: vec![issuer.to_owned()],
             accounts: find("serviceaccounts"),
@@ -131,7 +136,10 @@ impl ServiceAccountTokens {
     /// Returns the ID of the first.
     pub(crate) fn replace_keys(&self, pem: &str) -> Result<String, KeyError> {
         let keys = Arc::new(Keys::new(Some(pem))?);
-        self.keys.store(Arc::clone(&keys));
+        let before = self.keys.swap(Arc::clone(&keys));
+        for key in before.all().filter(|key| keys.all().all(|kept| kept.id() != key.id())) {
+            self.dropped.send_modify(|dropped| dropped.push(key.id().to_owned()));
+        }
         Ok(keys.signing.id().to_owned())
     }
 
@@ -190,16 +198,24 @@ impl ServiceAccountTokens {
     }
 
     /// The user of a token, and those of `audiences` for which it is valid. The error says why the
-    /// token is invalid.
+    /// token is invalid. The `connection` that carries the token is closed when its key is dropped.
     pub(crate) fn authenticate(
         &self,
         cache: &Cache,
         token: &str,
         audiences: &[String],
         now: Timestamp,
+        connection: Option<&Connection>,
     ) -> Result<(UserInfo, Vec<String>), String> {
         let keys = self.keys.load();
-        match &*keys.token_cache.get(token, || self.read(&keys, token))? {
+        let (key, claims) = &*keys.token_cache.get(token, || self.read(&keys, token))?;
+        if let Some(connection) = connection {
+            connection.drain_after(key, || {
+                let (mut dropped, key) = (self.dropped.subscribe(), key.clone());
+                async move { dropped.wait_for(|dropped| dropped.contains(&key)).await.map_or((), drop) }
+            });
+        }
+        match claims {
             TokenClaims::Legacy(claims) => {
                 self.check_legacy(cache, claims, token, now)?;
                 let good = accepted(&self.audiences, audiences)?;
@@ -215,14 +231,15 @@ impl ServiceAccountTokens {
     }
 
     /// Verifies a token and returns its claims. The error is empty if the token has another issuer.
-    fn read(&self, keys: &Keys, token: &str) -> Result<TokenClaims, String> {
-        let claims: Value = keys.all().find_map(|key| key.verify(token).ok()).ok_or_else(String::new)?;
+    fn read(&self, keys: &Keys, token: &str) -> Result<(String, TokenClaims), String> {
+        let verified = keys.all().find_map(|key| Some((key.id().to_owned(), key.verify::<Value>(token).ok()?)));
+        let (key, claims) = verified.ok_or_else(String::new)?;
         let read = |error: serde_json::Error| error.to_string();
         if claims.get("iss").is_some_and(|issuer| issuer == LEGACY_ISSUER) {
-            return serde_json::from_value(claims).map(TokenClaims::Legacy).map_err(read);
+            return Ok((key, TokenClaims::Legacy(serde_json::from_value(claims).map_err(read)?)));
         }
         let claims: Claims = serde_json::from_value(claims).map_err(read)?;
-        if claims.iss == self.issuer { Ok(TokenClaims::Bound(claims.into())) } else { Err(String::new()) }
+        if claims.iss == self.issuer { Ok((key, TokenClaims::Bound(claims.into()))) } else { Err(String::new()) }
     }
 
     fn check(&self, cache: &Cache, claims: &Claims, now: Timestamp) -> Result<(), String> {

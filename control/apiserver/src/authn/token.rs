@@ -7,6 +7,7 @@ use arc_swap::ArcSwap;
 use http::{HeaderMap, header};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
+use skep_https::Connection;
 use skep_registry::Registry;
 
 use super::configured::Configured;
@@ -50,9 +51,10 @@ impl TokenAuthenticator {
         &self,
         storage: &Storage,
         headers: &HeaderMap,
+        connection: Option<&Connection>,
     ) -> Result<Option<UserInfo>, ApiError> {
         let Some(token) = bearer(headers) else { return Ok(None) };
-        match self.review(storage, token, &[]).await {
+        match self.review(storage, token, &[], connection).await {
             Ok((user, _)) => Ok(Some(user)),
             Err(why) => {
                 tracing::debug!(why, "rejected a bearer token");
@@ -68,12 +70,13 @@ impl TokenAuthenticator {
         storage: &Storage,
         token: &str,
         audiences: &[String],
+        connection: Option<&Connection>,
     ) -> Result<(UserInfo, Vec<String>), String> {
         let own = self.accounts.audiences();
         let audiences = if audiences.is_empty() { own } else { audiences };
         let now = Timestamp::now();
         let good: Vec<String> = audiences.iter().filter(|audience| own.contains(audience)).cloned().collect();
-        let may_be_ours = match self.accounts.authenticate(&storage.cache, token, audiences, now) {
+        let may_be_ours = match self.accounts.authenticate(&storage.cache, token, audiences, now, connection) {
             Ok(found) => return Ok(found),
             // The token has another issuer.
             Err(why) if why.is_empty() => {
@@ -90,7 +93,7 @@ impl TokenAuthenticator {
         if may_be_ours {
             storage.catch_up().await.map_err(|error| error.to_string())?;
         }
-        let why = match self.accounts.authenticate(&storage.cache, token, audiences, now) {
+        let why = match self.accounts.authenticate(&storage.cache, token, audiences, now, connection) {
             Ok(found) => return Ok(found),
             Err(why) => why,
         };

@@ -150,7 +150,7 @@ async fn token(context: &Context<'_>, object: &mut dyn Object) -> Result<Option<
         return Err(ApiError::bad_request("token is required for TokenReview in authentication"));
     }
     let audiences = review.spec.audiences.clone().unwrap_or_default();
-    review.status = Some(match context.tokens.review(&context.writer.storage, &token, &audiences).await {
+    review.status = Some(match context.tokens.review(&context.writer.storage, &token, &audiences, None).await {
         Ok((user, audiences)) => TokenReviewStatus {
             authenticated: Some(true),
             audiences: Some(audiences).filter(|audiences| !audiences.is_empty()),

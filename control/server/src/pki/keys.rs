@@ -155,6 +155,11 @@ impl Pki {
         Ok(files)
     }
 
+    /// The new keys of the rotation in progress.
+    pub(crate) fn new_keys(&self) -> Files {
+        self.lock().rotation.new.clone()
+    }
+
     /// Enters the first phase of a rotation, with the result of [`Pki::successors`].
     pub(crate) fn begin(&self, id: i64, new: Files) -> Result<()> {
         let known: Vec<String> = Ca::ALL.into_iter().flat_map(Ca::files).chain([TOKEN_KEY_FILE.to_owned()]).collect();

@@ -31,6 +31,8 @@ const PAGE_LEN: u32 = 100;
 pub struct RotationStatus {
     /// `None` before the first rotation.
     pub version: Option<Version>,
+    /// Whether that rotation is over, so that the next step begins another.
+    pub is_finished: bool,
     /// The expiry of each CA that signs, by its file in `pki/`.
     pub cas: BTreeMap<String, Timestamp>,
     /// Servers that have not entered the phase, by their addresses or identities.
@@ -43,7 +45,7 @@ pub struct RotationStatus {
     pub offline_nodes: Vec<String>,
 }
 
-/// A request for the next phase, or for a new rotation after the last phase.
+/// A request for the next phase, for the end of a rotation, or for a new one.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Step {
@@ -77,32 +79,37 @@ impl Rotation {
         if !status.is_ready(force) {
             return conflict("the current phase is not complete");
         }
-        let mut late_nodes = held.map(|held| held.late_nodes).unwrap_or_default();
-        let (mut sealed_keys, mut more) = (None, Vec::new());
-        let version = match from {
-            Some(from @ Version { phase: Phase::Trust, .. }) => Version { phase: Phase::Issue, ..from },
-            Some(from @ Version { phase: Phase::Issue, .. }) => {
-                late_nodes = self.fingerprints(status.waiting_nodes.iter().chain(&status.offline_nodes)).await?;
+        let (mut next, mut more) = (held.clone().filter(|held| !held.is_finished), Vec::new());
+        match &mut next {
+            Some(record) if record.version.phase == Phase::Trust => {
+                (record.version.phase, record.transfers) = (Phase::Issue, BTreeMap::new());
+            }
+            Some(record) if record.version.phase == Phase::Issue => {
+                record.late_nodes = self.fingerprints(status.waiting_nodes.iter().chain(&status.offline_nodes)).await?;
+                record.version.phase = Phase::Drop;
                 if self.members.is_none() {
                     more.push(owner_update(authority_hash(&self.pki.authority(Ca::Cluster)?.bundle_pem())?));
                 }
-                Version { phase: Phase::Drop, ..from }
             }
-            Some(Version { phase: Phase::Drop, .. }) | None => {
-                let id = Timestamp::now().as_second().max(self.pki.version().map_or(0, |last| last.id + 1));
-                sealed_keys = Some(record::seal(&self.pki.successors(id)?, &*self.pki.authority(Ca::Cluster)?)?);
-                Version { id, phase: Phase::Trust }
-            }
-        };
-        if !record::replace(&*self.store, revision, &Record { version, sealed_keys, late_nodes }, more).await? {
+            Some(record) => record.is_finished = true,
+            None => {}
+        }
+        let next = next.unwrap_or_else(|| {
+            let id = Timestamp::now().as_second().max(self.pki.version().map_or(0, |last| last.id + 1));
+            let late_nodes = held.map(|held| held.late_nodes).unwrap_or_default();
+            Record { late_nodes, ..Record::new(Version { id, phase: Phase::Trust }, &self.server) }
+        });
+        if !record::replace(&*self.store, revision, &next, more).await? {
             return conflict("the rotation state changed concurrently");
         }
-        tracing::info!(%version, force, "advanced the rotation of the cluster's keys");
+        tracing::info!(version = %next.version, finished = next.is_finished, force, "advanced the rotation of the cluster's keys");
         Ok(self.status().await?)
     }
 
     async fn status_of(&self, record: Option<&Record>) -> Result<RotationStatus> {
-        let mut status = RotationStatus { version: record.map(|record| record.version), ..RotationStatus::default() };
+        let (version, is_finished) =
+            (record.map(|record| record.version), record.is_none_or(|record| record.is_finished));
+        let mut status = RotationStatus { version, is_finished, ..RotationStatus::default() };
         for (ca, authority) in self.pki.authorities()? {
             status.cas.insert(ca.certificate_file(), authority.expiry()?);
         }
@@ -113,12 +120,12 @@ impl Rotation {
             match version.as_ref() {
                 Some(version) if node.annotations().get(TRUST_ANNOTATION) == Some(version) => {}
                 _ if !is_ready => status.offline_nodes.push(node.name_any()),
-                Some(_) => status.waiting_nodes.push(node.name_any()),
-                None => {}
+                _ if is_finished => {}
+                _ => status.waiting_nodes.push(node.name_any()),
             }
         };
         self.for_each(ListParams::default(), each_node).await?;
-        let Some(version) = status.version else { return Ok(status) };
+        let Some(version) = status.version.filter(|_| !is_finished) else { return Ok(status) };
         for (id, name) in self.servers().await? {
             if !record::has_acknowledged(&*self.store, &id, version).await? {
                 status.waiting_servers.push(name);
@@ -148,7 +155,7 @@ impl Rotation {
 
     /// The IDs and names of the servers that must follow: all members of the embedded store, or
     /// else the running API servers.
-    async fn servers(&self) -> Result<BTreeMap<String, String>> {
+    pub(super) async fn servers(&self) -> Result<BTreeMap<String, String>> {
         if let Some(members) = &self.members {
             let members = members.members().await.context("list the members of the store")?;
             return Ok(members.into_iter().map(|member| (member.id.to_string(), member.address)).collect());

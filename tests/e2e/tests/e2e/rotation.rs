@@ -70,6 +70,13 @@ fn all_keys_are_rotated_without_a_failed_request_and_despite_interruptions() -> 
     let (servers, nodes, dir) = (test.fleet.servers(), test.fleet.nodes(), tempfile::tempdir()?);
     let file = |name: &str| dir.path().join(name).display().to_string();
     test.apply(&[pod("running", &nodes[0]), pod("offline", &nodes[1]), TOKEN_SECRET.to_owned()].join("---\n"))?;
+    test.fleet.kubectl(&[
+        "create",
+        "clusterrolebinding",
+        "view",
+        "--clusterrole=view",
+        "--serviceaccount=default:default",
+    ])?;
     test.fleet.kubectl(PODS_ARE_READY)?;
     let (old_keys, old_join) = (keys(&servers[0]), test.fleet.join_command(&[])?);
     let (old_token, old_legacy) = (account_file(&test.fleet, "running", "token")?, test.fleet.kubectl(LEGACY_TOKEN)?);
@@ -120,11 +127,16 @@ fn all_keys_are_rotated_without_a_failed_request_and_despite_interruptions() -> 
             "--raw",
             "/api/v1/namespaces?watch=true",
         ]))?;
+        let mut with_old_token = old.command(fleet, &["--token", &old_token])?;
+        let mut by_token = Stream::open(with_old_token.args(["get", "--raw", "/api/v1/services?watch=true"]))?;
         let locked_out =
             fleet.skep(&[ROTATE, &["--kubeconfig", &file("admin")]].concat()).err().context("it went on")?;
         anyhow::ensure!(format!("{locked_out:#}").contains("this kubeconfig would stop working"), "{locked_out:#}");
         let output = fleet.skep(ROTATE)?;
-        wait_until("the end of the old watch", WITHIN, || Ok(watch.0.try_wait()?.is_some())).map(|()| output)
+        wait_until("the end of the old watches", WITHIN, || {
+            Ok(watch.0.try_wait()?.and(by_token.0.try_wait()?).is_some())
+        })
+        .map(|()| output)
     };
     let output = std::thread::scope(|scope| {
         let (requests, output) = (scope.spawn(requests), rotate());

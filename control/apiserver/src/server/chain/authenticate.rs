@@ -10,7 +10,7 @@ use crate::server::{Inner, non_resource};
 pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
     Box::pin(async move {
         if call.user.is_anonymous() {
-            match server.tokens.authenticate(&server.writer.storage, &call.headers).await? {
+            match server.tokens.authenticate(&server.writer.storage, &call.headers, call.connection.as_ref()).await? {
                 Some(user) => call.user = Arc::new(user),
                 None if server.tokens.allows_anonymous(&call.path) || non_resource::is_health(&call.path) => {}
                 None => return Err(ApiError::unauthorized()),
