@@ -1,4 +1,4 @@
-//! Compiles the pause program. It is static, so that its image needs no other file.
+//! Compiles the pause binary. It is statically linked, so its image needs no other file.
 
 use std::env;
 use std::path::Path;

@@ -105,7 +105,7 @@ documented package first
 documented archive second
 documented package third
 on first 'test -s /usr/share/man/man1/skep-install-node.1.gz; grep -q uninstall /usr/share/bash-completion/completions/skep'
-refused first 'skep install server --set node.max-pod=9' 'node.max-pod is no setting'
+refused first 'skep install server --set node.max-pod=9' 'unknown setting node.max-pod'
 refused first 'skep install server --set server.advertise=192.0.2.99:6443' 'cannot listen on 192.0.2.99:6443'
 refused first 'skep install server' 'add --yes'
 on first 'skep install server --dry-run; test ! -e /etc/skep; test ! -e /opt/skep'
@@ -154,7 +154,7 @@ eventually kubectl "get node second -o 'jsonpath={.status.capacity.pods}' | grep
 step "upgrade under load"
 documented upgrade first
 on third 'skep upgrade --binary new/skep --yes'
-refused second 'skep upgrade --binary broken --yes' 'the daemons run the old program'
+refused second 'skep upgrade --binary broken --yes' 'rolled back to the old binary'
 on second 'skep status; new/skep upgrade --yes'
 for name in first second third; do on $name 'cmp new/skep /opt/skep/skep; new/skep upgrade | grep already'; done
 documented rollback second

@@ -8,10 +8,10 @@ use kube::{Client, Config};
 
 use crate::settings::default_state_dir;
 
-/// Which cluster to administer.
+/// Flags that select the cluster to administer.
 #[derive(clap::Args)]
 pub(crate) struct Admin {
-    /// The admin kubeconfig [default: that of the cluster NAME].
+    /// Path to the admin kubeconfig [default: the kubeconfig of cluster NAME].
     #[arg(long, env = "KUBECONFIG", global = true)]
     kubeconfig: Option<PathBuf>,
     /// The cluster's name.
@@ -25,7 +25,7 @@ impl Admin {
         Kubeconfig::read_from(&path).with_context(|| format!("read {}", path.display()))
     }
 
-    /// A client with the administrator's rights.
+    /// Returns a client with admin credentials.
     pub(crate) async fn client(&self) -> Result<Client> {
         client(self.read()?).await
     }

@@ -1,4 +1,4 @@
-//! `skep bench`: the dispatch lab, and what benchmarks measured.
+//! `skep bench`: runs the dispatch lab, and compares and reports benchmark results.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -16,27 +16,27 @@ pub(crate) struct Args {
 #[derive(Subcommand)]
 enum Verb {
     Dispatch(skep_lab::Args),
-    /// Say which differences between two runs of a benchmark are real: larger than the intervals of
-    /// their figures, and than the machine's noise.
+    /// Compare two benchmark runs. A difference is significant if it exceeds the confidence
+    /// intervals and the machine's noise.
     #[command(after_help = "Example: skep bench compare before/results.json after/results.json")]
     Compare {
         /// The results.json of the first run, or its directory.
         a: PathBuf,
         /// The results.json of the second run, or its directory.
         b: PathBuf,
-        /// Show all figures, not only those that differ.
+        /// Show all metrics, not only those that differ.
         #[arg(long)]
         all: bool,
         /// The output format.
         #[arg(short, long, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
-    /// Print the figures of a run, and write its report with plots.
+    /// Print the results of a run, and write a report with plots.
     #[command(after_help = "Example: skep bench report results.json --out report")]
     Report {
         /// The run's results.json, or its directory.
         results: PathBuf,
-        /// Where to write report.html and the plots [default: beside results.json].
+        /// Output directory for report.html and the plots [default: next to results.json].
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
     },
@@ -46,14 +46,14 @@ enum Verb {
 enum Output {
     /// A table.
     Table,
-    /// JSON, always with all figures.
+    /// JSON, always with all metrics.
     Json,
 }
 
-/// Prints what was asked for.
+/// Runs the subcommand.
 ///
 /// # Errors
-/// If a file is no results.json, or if two runs have nothing in common.
+/// A file is not a valid results.json, or the two runs have no metric in common.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     match &args.verb {
         Verb::Dispatch(lab) => {

@@ -20,7 +20,7 @@ use crate::net::{Format, Printer, Text, table};
 use crate::settings::{self, duration};
 use crate::token;
 
-/// The API refuses requests for a shorter lifetime.
+/// The shortest certificate lifetime that the API accepts.
 const TTL_MIN: Duration = Duration::from_mins(10);
 
 #[derive(clap::Args)]
@@ -45,15 +45,15 @@ enum CertificateVerb {
   skep certificate revoke --user jane
   skep certificate revoke --file leaked.kubeconfig
 
-Deleting a Node revokes its certificate. After revoking that of admin.kubeconfig, restart the server to get a new one.")]
+Deleting a Node revokes its certificate. If you revoke admin.kubeconfig, restart the server to get a new one.")]
     Revoke(Selection),
-    /// Replace all CAs and the key of service account tokens, while the cluster keeps running.
+    /// Rotate all CAs and the service account signing key, without downtime.
     #[command(after_help = "Examples:
   skep certificate rotate-ca --dry-run
   skep certificate rotate-ca
-  skep certificate rotate-ca --keep-old     then hand out new kubeconfigs, and run it again
+  skep certificate rotate-ca --keep-old     then distribute new kubeconfigs, and run it again
 
-Everything first trusts both the old and the new keys, then gets new credentials, and then drops the old keys.
+Rotation has three phases: trust both the old and the new keys, issue new credentials, drop the old keys.
 If the command is interrupted, run it again.")]
     RotateCa(rotate::Args),
 }
@@ -81,7 +81,7 @@ pub(crate) struct KubeconfigArgs {
 
 #[derive(clap::Subcommand)]
 enum KubeconfigVerb {
-    /// Create a kubeconfig with a short-lived certificate for a user.
+    /// Create a kubeconfig with a short-lived client certificate for a user.
     #[command(after_help = "Example:
   skep kubeconfig create jane --group developers --ttl 8h --file jane.kubeconfig
   kubectl -n shop create rolebinding developers --clusterrole edit --group developers
@@ -90,7 +90,7 @@ The user has no permissions until a binding grants some.")]
     Create {
         /// The user's name.
         user: String,
-        /// A group of the user. May be repeated.
+        /// A group that the user belongs to. May be repeated.
         #[arg(long = "group", value_name = "GROUP", value_delimiter = ',')]
         groups: Vec<String>,
         /// The certificate's lifetime: at least 10m, and at most --cluster-signing-duration.
@@ -99,7 +99,7 @@ The user has no permissions until a binding grants some.")]
         /// The API server's URL in the kubeconfig [default: the address that nodes use].
         #[arg(long, value_name = "URL")]
         server: Option<String>,
-        /// Write to this file, which only its owner can read [default: standard output].
+        /// Write to this file, readable only by its owner [default: standard output].
         #[arg(long)]
         file: Option<PathBuf>,
     },
@@ -113,7 +113,7 @@ pub(crate) fn run_certificate(args: &CertificateArgs) -> Result<ExitCode> {
             CertificateVerb::RotateCa(rotation) => rotate::run(rotation, &args.admin).await,
             CertificateVerb::Revoke(selection) => {
                 let mut records = select(&client, selection).await?;
-                // The caller's own goes last, because that closes this connection.
+                // Revoke the caller's certificate last, because that closes this connection.
                 let own = of_kubeconfig(args.admin.read()?).map(|own| own.name_any());
                 records.sort_by_key(|record| record.metadata.name == own);
                 for record in records {
@@ -136,7 +136,7 @@ pub(crate) fn run_kubeconfig(args: &KubeconfigArgs) -> Result<ExitCode> {
     );
     settings::block_on(async {
         let client = args.admin.client().await?;
-        let authority = token::authority(&client, &args.admin.read()?).await?;
+        let ca_bundle = token::ca_bundle(&client, &args.admin.read()?).await?;
         let servers = match server {
             Some(server) => server.clone(),
             None => token::servers(&client).await?,
@@ -145,8 +145,8 @@ pub(crate) fn run_kubeconfig(args: &KubeconfigArgs) -> Result<ExitCode> {
         let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
         let identity = skep_server::request_user(&client, user, &groups, *ttl).await?;
         match file {
-            Some(file) => skep_server::write_kubeconfig(file, cluster, server, &authority, &identity)?,
-            None => print!("{}", skep_server::kubeconfig(cluster, server, &authority, &identity)?),
+            Some(file) => skep_server::write_kubeconfig(file, cluster, server, &ca_bundle, &identity)?,
+            None => print!("{}", skep_server::kubeconfig(cluster, server, &ca_bundle, &identity)?),
         }
         let record = IssuedCertificate::of_pem(identity.certificate_pem.as_bytes()).context("parse the certificate")?;
         eprintln!("certificate {} of {user} expires at {}", record.name_any(), record.spec.not_after.0);
@@ -177,7 +177,7 @@ async fn select(client: &Client, Selection { ids, user, file }: &Selection) -> R
     }
 }
 
-/// The certificate in a PEM file or a kubeconfig.
+/// Reads the certificate from a PEM file or a kubeconfig.
 fn read(file: &Path) -> Result<IssuedCertificate> {
     let record =
         IssuedCertificate::of_pem(&std::fs::read(file)?).or_else(|| of_kubeconfig(Kubeconfig::read_from(file).ok()?));
@@ -188,7 +188,7 @@ fn of_kubeconfig(config: Kubeconfig) -> Option<IssuedCertificate> {
     IssuedCertificate::of_pem(&only_certificate(config)?)
 }
 
-/// The certificate of the only user who has one, in PEM.
+/// Returns the PEM certificate, if exactly one user has one.
 fn only_certificate(config: Kubeconfig) -> Option<Vec<u8>> {
     let mut certificates = config.auth_infos.into_iter().filter_map(|user| user.auth_info?.client_certificate_data);
     STANDARD.decode(certificates.next().filter(|_| certificates.next().is_none())?).ok()

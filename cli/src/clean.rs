@@ -1,4 +1,4 @@
-//! `skep clean`: removes what a killed node left behind.
+//! `skep clean`: cleans up after a node that was killed.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -1,4 +1,4 @@
-//! Settings in a file: a section for each daemon, whose keys are the daemon's flags.
+//! The config file: one section per daemon, with the daemon's flags as keys.
 //!
 //! Flag names are therefore a stable interface: a renamed flag must keep its old name as an alias.
 
@@ -10,25 +10,25 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
 use serde_json::{Map, Value};
 
-/// The file of an installed machine.
+/// The config file of an installed machine.
 pub(crate) const PATH: &str = "/etc/skep/config.yaml";
 
 const SECTIONS: [&str; 3] = ["server", "node", "up"];
 
-/// The flag of the daemons. [`expand`] reads it before the other flags are parsed.
+/// The daemons' `--config` flag. [`expand`] reads it before the other flags are parsed.
 #[derive(clap::Args)]
 pub(crate) struct Flag {
-    /// A YAML file with a section that is named like this command, and has flags as its keys. Flags
-    /// that are given here take precedence.
+    /// Path to a YAML config file. The section named after this command has flags as its keys.
+    /// Command-line flags take precedence.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
-/// The content of a file.
+/// A parsed config file.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Config(BTreeMap<String, Map<String, Value>>);
 
-/// Adds the settings from the file of `--config` to a daemon's command line.
+/// Adds the settings from the `--config` file to a daemon's command line.
 pub(crate) fn expand(mut words: Vec<OsString>) -> Result<Vec<OsString>> {
     let text: Vec<String> = words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let Some(section) = text.get(1).filter(|verb| SECTIONS.contains(&verb.as_str())) else { return Ok(words) };
@@ -47,14 +47,14 @@ pub(crate) fn expand(mut words: Vec<OsString>) -> Result<Vec<OsString>> {
 }
 
 impl Config {
-    /// Checks the keys of all sections, but not yet their values.
+    /// Reads a file and validates its keys, but not their values.
     pub(crate) fn read(path: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
         Config::decode(&text).with_context(|| path.display().to_string())
     }
 
     fn decode(text: &str) -> Result<Self> {
-        // `off` is a value of flags, and no boolean.
+        // `off` is a flag value, not a boolean.
         let options = serde_saphyr::options! { strict_booleans: true };
         let sections: Option<BTreeMap<String, Option<Map<String, Value>>>> =
             serde_saphyr::from_str_with_options(text, options)?;
@@ -75,7 +75,7 @@ impl Config {
         self.0.contains_key(section)
     }
 
-    /// The values of a flag, under whichever of its names.
+    /// Returns the values of a flag, under its name or any alias.
     pub(crate) fn get(&self, section: &str, key: &str) -> Vec<String> {
         let start = format!("--{key}=");
         let words = self.words(section).unwrap_or_default();
@@ -95,9 +95,9 @@ impl Config {
         Ok(())
     }
 
-    /// A section, and `more` flags, as its daemon parses them.
+    /// Parses a section and `more` flags as the daemon would.
     pub(crate) fn parse<T: clap::Args>(&self, section: &'static str, more: &[String]) -> Result<T> {
-        // The environment is that of the caller, and not the daemon's.
+        // Ignore the environment: it is the caller's, not the daemon's.
         let command = T::augment_args(Command::new(section)).no_binary_name(true).mut_args(|arg| arg.env(None));
         let matches = command.try_get_matches_from(self.words(section)?.iter().chain(more));
         matches.and_then(|matches| T::from_arg_matches(&matches)).map_err(|error| {
@@ -113,7 +113,7 @@ impl Config {
         }
     }
 
-    /// A section as flags.
+    /// Converts a section to flags.
     fn words(&self, section: &str) -> Result<Vec<String>> {
         let command = section_command(section)?;
         let mut words = Vec::new();
@@ -129,7 +129,7 @@ fn daemon(section: &str) -> Command {
 }
 
 fn section_command(section: &str) -> Result<Command> {
-    ensure!(SECTIONS.contains(&section), "there is no section {section:?}: only {}", SECTIONS.join(", "));
+    ensure!(SECTIONS.contains(&section), "unknown section {section:?}: expected one of {}", SECTIONS.join(", "));
     Ok(daemon(section))
 }
 
@@ -144,11 +144,10 @@ fn is_named(arg: &Arg, name: &str) -> bool {
 fn setting<'a>(command: &'a Command, key: &str) -> Result<&'a Arg> {
     let section = command.get_name();
     let found = flag(command, key).filter(|_| key != "config");
-    found
-        .with_context(|| format!("{section}.{key} is no setting: `skep {section} --help` lists them, with -- in front"))
+    found.with_context(|| format!("unknown setting {section}.{key}: the keys are the flags in `skep {section} --help`"))
 }
 
-/// The flags for one key. A list repeats the flag, and a map does so with `KEY=VALUE`.
+/// Converts one key to flags. A list repeats the flag; a map repeats it with `KEY=VALUE`.
 fn flags(arg: &Arg, value: &Value) -> Result<Vec<String>> {
     let flag = format!("--{}", arg.get_long().unwrap_or_default());
     if !arg.get_action().takes_values() {
@@ -173,7 +172,7 @@ fn scalar(value: &Value) -> Result<String> {
     match value {
         Value::String(text) => Ok(text.clone()),
         Value::Bool(_) | Value::Number(_) => Ok(value.to_string()),
-        Value::Null => bail!("has no value: give one, or remove the key"),
+        Value::Null => bail!("has no value: set one, or remove the key"),
         Value::Array(_) | Value::Object(_) => bail!("must be a value, a list of values, or a map of values"),
     }
 }
@@ -198,9 +197,9 @@ mod tests {
     #[test]
     fn errors_name_the_key() {
         for (text, expected) in [
-            ("nodes: {}", "there is no section \"nodes\""),
-            ("node: {max_pods: 1}", "node.max_pods is no setting"),
-            ("node: {config: a}", "node.config is no setting"),
+            ("nodes: {}", "unknown section \"nodes\""),
+            ("node: {max_pods: 1}", "unknown setting node.max_pods"),
+            ("node: {config: a}", "unknown setting node.config"),
             ("node: {keep: yes}", "node.keep: must be true or false"),
             ("node: {max-pods: [1, 2]}", "node.max-pods: must be one value"),
             ("node: {name: }", "node.name: has no value"),

@@ -1,8 +1,7 @@
-//! Skep as it is installed on this machine (ADR 285).
+//! Commands that manage the Skep installation on this machine (ADR 285).
 //!
-//! The daemons run a copy of this program, which only `skep install` and `skep upgrade` change.
-//! Each command first makes a [`plan::Plan`] without changing anything, shows it, and then carries
-//! it out.
+//! The daemons run a copy of this binary, which only `skep install` and `skep upgrade` change. Each
+//! command builds a [`plan::Plan`] without side effects, prints it, and then applies it.
 
 pub(crate) mod check;
 mod daemon;
@@ -29,35 +28,35 @@ use crate::config::{self, Config};
 use crate::subprocess::output;
 
 const DIR: &str = "/opt/skep";
-/// What the daemons run.
-const PROGRAM: &str = "/opt/skep/skep";
-/// What they ran before the last upgrade.
+/// The binary that the daemons run.
+const BINARY: &str = "/opt/skep/skep";
+/// The binary from before the last upgrade.
 const PREVIOUS: &str = "/opt/skep/skep.previous";
 const RECORD: &str = "/opt/skep/installed.json";
-/// Variables for the daemons, a line `NAME=VALUE` for each.
+/// Environment variables for the daemons, one `NAME=VALUE` per line.
 const ENVIRONMENT: &str = "/etc/skep/environment";
-/// This program, also if its file has been replaced.
-const OWN_PROGRAM: &str = "/proc/self/exe";
+/// The running binary, even if its file has been replaced.
+const OWN_BINARY: &str = "/proc/self/exe";
 
-/// The user that the server runs as, unless the settings name another.
+/// The default user that the server runs as.
 const USER: &str = "skep";
 
-/// What `skep install` has done.
+/// The record of the changes made by `skep install`.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Record {
     has_server: bool,
     has_node: bool,
-    /// Whether [`USER`] did not exist before.
+    /// Whether the installation created [`USER`].
     #[serde(default)]
     owns_user: bool,
-    /// The kernel's settings that a node changes, with their earlier values.
+    /// The sysctls that a node changes, with their original values.
     sysctls: BTreeMap<PathBuf, String>,
 }
 
 impl Record {
     fn find() -> Result<Option<Self>> {
-        ensure!(nix::unistd::geteuid().is_root(), "this needs root: run it with sudo");
+        ensure!(nix::unistd::geteuid().is_root(), "this command requires root: run it with sudo");
         load_environment()?;
         let text = if_found(fs::read(RECORD)).with_context(|| format!("read {RECORD}"))?;
         text.map(|text| serde_json::from_slice(&text).with_context(|| format!("parse {RECORD}"))).transpose()
@@ -67,15 +66,15 @@ impl Record {
         Record::find()?.context("Skep is not installed on this machine: see `skep install --help`")
     }
 
-    /// The daemons, with the settings that they would start with now.
+    /// Returns the daemons with their current configuration.
     fn machine(&self) -> Result<Machine> {
         let config = Config::read(Path::new(config::PATH))?;
         Machine::new(&config, self.has_server, self.has_node).context(config::PATH)
     }
 }
 
-/// Takes on the daemons' variables, because some settings need them, such as a bucket for backups.
-/// The process must not have other threads yet.
+/// Loads the daemons' environment variables, which some settings need, such as an S3 backup bucket.
+/// The process must still be single-threaded.
 fn load_environment() -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         return Ok(());
@@ -95,14 +94,14 @@ fn user_exists() -> Result<bool> {
     Ok(nix::unistd::User::from_name(USER).with_context(|| format!("look up the user {USER}"))?.is_some())
 }
 
-/// Keeps other commands from changing the installation, until the value is dropped.
+/// Locks the installation against other commands until the guard is dropped.
 fn lock() -> Result<Flock<File>> {
     fs::create_dir_all(DIR).with_context(|| format!("create {DIR}"))?;
     let dir = File::open(DIR).with_context(|| format!("open {DIR}"))?;
     Flock::lock(dir, FlockArg::LockExclusiveNonblock).ok().context("another command is changing this installation")
 }
 
-/// Writes a file, so that it has either its old or its whole new content.
+/// Writes a file atomically.
 fn write(path: impl AsRef<Path>, mut content: impl Read, mode: u32) -> Result<()> {
     let path = path.as_ref();
     let dir = path.parent().map_or(Ok(()), fs::create_dir_all);
@@ -114,7 +113,7 @@ fn open(path: impl AsRef<Path>) -> Result<File> {
     File::open(&path).with_context(|| format!("open {}", path.as_ref().display()))
 }
 
-/// Removes a file, or a directory with all in it. A missing one is not an error.
+/// Removes a file or a directory tree. A missing path is not an error.
 fn remove(path: impl AsRef<Path>) -> Result<()> {
     let path = path.as_ref();
     let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
@@ -128,9 +127,9 @@ fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Whether the daemons' program has the same bytes as this file.
-fn is_installed_program(path: impl AsRef<Path>) -> Result<bool> {
-    let (mut installed, mut other) = (open(PROGRAM)?, open(path)?);
+/// Whether this file is identical to the installed binary.
+fn is_installed_binary(path: impl AsRef<Path>) -> Result<bool> {
+    let (mut installed, mut other) = (open(BINARY)?, open(path)?);
     let mut left = installed.metadata()?.len();
     let mut is_same = left == other.metadata()?.len();
     let (mut ours, mut theirs) = (vec![0; 1 << 20], vec![0; 1 << 20]);
@@ -144,7 +143,7 @@ fn is_installed_program(path: impl AsRef<Path>) -> Result<bool> {
     Ok(is_same)
 }
 
-/// Skep's version in that of Kubernetes, such as `v1.37.0+skep.0.1.0`.
+/// Extracts Skep's version from a Kubernetes version such as `v1.37.0+skep.0.1.0`.
 fn skep_version(kubernetes: &str) -> Option<semver::Version> {
     kubernetes.split_once("+skep.")?.1.parse().ok()
 }

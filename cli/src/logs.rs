@@ -1,4 +1,4 @@
-//! `skep logs`: the logs of many pods, merged by time.
+//! `skep logs`: prints the logs of many pods, merged by timestamp.
 
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
@@ -20,8 +20,8 @@ Examples:
   skep logs --selector app=web -f
   skep logs --since 0s -o json | jq -r .pod | sort | uniq -c
 
-Logs of deleted pods are included, as long as their nodes have space for them (--kept-logs-mib of the
-node). You need the permission to get pods/log, in the namespace or in the whole cluster.";
+Logs of deleted pods are included, as long as their nodes have space for them (see the node's
+--kept-logs-mib). Requires permission to get pods/log, in the namespace or cluster-wide.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -29,13 +29,13 @@ pub(crate) struct Args {
     /// Only this namespace [default: all].
     #[arg(long, short)]
     namespace: Option<String>,
-    /// Only pods with these labels, e.g. app=web,tier!=db.
+    /// Label selector for pods, e.g. app=web,tier!=db.
     #[arg(long, short = 'l', default_value = "")]
     selector: String,
-    /// Only lines that this regular expression matches.
+    /// Only lines that match this regular expression.
     #[arg(long, value_name = "RE")]
     grep: Option<String>,
-    /// Only lines that are newer than this, e.g. 5m. 0s means all.
+    /// Only lines newer than this duration, e.g. 5m. 0s means all.
     #[arg(long, default_value = "1h", value_parser = duration)]
     since: Duration,
     /// Print new lines until interrupted.
@@ -44,10 +44,10 @@ pub(crate) struct Args {
     /// The format: text, or json with one object per line.
     #[arg(long, short, value_enum, default_value_t = Output::Text)]
     output: Output,
-    /// Print the time of each line.
+    /// Print the timestamp of each line.
     #[arg(long, short)]
     timestamps: bool,
-    /// The kubeconfig [default: that of the cluster NAME, else ~/.kube/config].
+    /// Path to the kubeconfig [default: the kubeconfig of cluster NAME, else ~/.kube/config].
     #[arg(long, env = "KUBECONFIG")]
     kubeconfig: Option<PathBuf>,
     /// The cluster's name.
@@ -65,7 +65,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     settings::block_on(print(args))
 }
 
-/// A line of the answer, as the API server describes it.
+/// A line of the API server's response.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Line {
@@ -73,7 +73,7 @@ enum Line {
     Missing { node: String, error: String },
 }
 
-/// Fails if a node did not answer, so that scripts see that lines may be missing.
+/// Fails if a node did not respond, so that scripts know that lines may be missing.
 async fn print(args: &Args) -> Result<ExitCode> {
     let client = client(args.kubeconfig.clone(), &args.name).await?;
     let request = http::Request::get(path(args, Timestamp::now())?).body(Vec::new())?;
@@ -81,10 +81,10 @@ async fn print(args: &Args) -> Result<ExitCode> {
     let (mut out, colored) = (std::io::stdout().lock(), std::io::stdout().is_terminal());
     let mut code = ExitCode::SUCCESS;
     while let Some(line) = lines.try_next().await.context("the API server closed the connection")? {
-        let parsed: Line = serde_json::from_str(&line).with_context(|| format!("unexpected answer {line:?}"))?;
+        let parsed: Line = serde_json::from_str(&line).with_context(|| format!("unexpected response {line:?}"))?;
         let written = match &parsed {
             Line::Missing { node, error } => {
-                eprintln!("skep: lines of node {node} are missing: {error}");
+                eprintln!("skep: failed to get logs from node {node}: {error}");
                 code = ExitCode::FAILURE;
                 continue;
             }
@@ -97,7 +97,7 @@ async fn print(args: &Args) -> Result<ExitCode> {
             }
         };
         match written {
-            // The reader, such as `head`, has enough.
+            // The reader, such as `head`, closed the pipe.
             Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(code),
             written => written?,
         }
@@ -105,7 +105,7 @@ async fn print(args: &Args) -> Result<ExitCode> {
     Ok(code)
 }
 
-/// A client by a kubeconfig, else by that of the cluster `name`, else by the user's.
+/// Returns a client for `kubeconfig`, else for the cluster `name`, else for the user's default.
 pub(crate) async fn client(kubeconfig: Option<PathBuf>, name: &str) -> Result<Client> {
     let own = default_state_dir(name).join("admin.kubeconfig");
     let path = kubeconfig.or_else(|| Some(own).filter(|own| own.exists()));
@@ -118,16 +118,16 @@ pub(crate) async fn client(kubeconfig: Option<PathBuf>, name: &str) -> Result<Cl
         }
         None => Config::from_kubeconfig(&options).await.context("find a kubeconfig")?,
     };
-    // Nothing may happen for hours.
+    // The stream may be idle for hours.
     config.read_timeout = None;
     Ok(Client::try_from(config)?)
 }
 
-/// The path of the request: that of the logs of the pod `-`, which stands for many.
+/// Builds the request path: the log of the pod `-`, which stands for all pods.
 fn path(args: &Args, now: Timestamp) -> Result<String> {
     let scope = args.namespace.as_ref().map(|name| format!("/namespaces/{name}")).unwrap_or_default();
     let mut query = format!("follow={}&labelSelector={}", args.follow, encoded(&args.selector));
-    // No log is older than the clock's beginning.
+    // No log is older than the Unix epoch.
     let since = now.checked_sub(args.since).ok().filter(|since| *since >= Timestamp::UNIX_EPOCH);
     if let Some(since) = since.filter(|_| !args.since.is_zero()) {
         query.push_str(&format!("&sinceTime={}", encoded(&since.to_string())));
@@ -142,7 +142,7 @@ fn encoded(text: &str) -> String {
     percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
-/// Each source has a color of its own.
+/// Gives each source its own color.
 fn painted(source: &str) -> String {
     let sum = source.bytes().fold(0_u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
     format!("\u{1b}[{}m{source}\u{1b}[0m", 31 + sum % 6)

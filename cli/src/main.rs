@@ -1,5 +1,4 @@
-//! The `skep` command. If it is started as `skep-cni` or `loopback`, it is the CNI plugin that the
-//! container runtime calls.
+//! The `skep` command. When invoked as `skep-cni` or `loopback`, it acts as the CNI plugin.
 
 mod admin;
 mod bench;
@@ -26,13 +25,13 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 use tikv_jemallocator::Jemalloc;
 
-/// Used for all code of the process, including C++. Writes spent a third of their time in glibc's
-/// allocator, which also returned little memory to the kernel.
+/// The allocator for the whole process, including C++. Writes spent a third of their time in
+/// glibc's allocator, which also returned little memory to the kernel.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
-/// Free memory returns to the kernel after a quarter of a second. With the default of ten seconds,
-/// temporary memory from the start counts as in use.
+/// Returns free memory to the kernel after 250 ms. With the default of ten seconds, temporary
+/// allocations from startup count as in use.
 #[unsafe(export_name = "malloc_conf")]
 static ALLOCATOR_OPTIONS: &[u8; 36] = b"dirty_decay_ms:250,muzzy_decay_ms:0\0";
 
@@ -54,35 +53,35 @@ enum Verb {
     Server(server::Args),
     /// Run only a node, and join it to a cluster.
     Node(node::Args),
-    /// Make this machine a server or a node, whose daemons run in the background.
+    /// Install a server or a node on this machine, as background daemons.
     Install(host::install::Args),
-    /// Say how this machine and its cluster are, and what will need a person.
+    /// Show the health of this machine and its cluster, and whether action is needed.
     Status(host::status::Args),
-    /// Check the settings, and restart this machine's daemons with them. Pods keep running.
+    /// Validate the config and restart this machine's daemons. Pods keep running.
     Restart(host::restart::Args),
-    /// Let this machine's daemons run another version. Pods keep running.
+    /// Upgrade this machine's daemons to another version. Pods keep running.
     Upgrade(host::upgrade::Args),
     /// Remove daemons, pods, data and settings from this machine.
     Uninstall(host::uninstall::Args),
-    /// Check a file with settings.
+    /// Validate a config file.
     Config(host::check::Args),
-    /// Create, list and delete bootstrap tokens, with which nodes join.
+    /// Create, list and delete the bootstrap tokens that nodes join with.
     Token(token::Args),
-    /// List and revoke client certificates.
+    /// List and revoke client certificates, and rotate the CAs.
     Certificate(certificate::CertificateArgs),
-    /// Create kubeconfigs for people, so that they need not share the admin's.
+    /// Create per-user kubeconfigs.
     Kubeconfig(certificate::KubeconfigArgs),
-    /// Look after the store of a cluster: figures, snapshots, backups. Or run a store alone.
+    /// Manage the cluster's store (status, snapshots, backups), or run a standalone store.
     Store(store::Args),
-    /// Show what the node's kernel holds: services, backends, endpoints, maps, programs.
+    /// Inspect the node's datapath: services, backends, endpoints, maps, programs.
     Net(net::NetArgs),
-    /// Print the logs of many pods, merged by time.
+    /// Print the logs of many pods, merged by timestamp.
     Logs(logs::Args),
     /// Explain where a pod can run, and why.
     Scheduler(scheduler::Args),
-    /// Compare the results of benchmarks, and make reports of them.
+    /// Compare benchmark results, and generate reports.
     Bench(bench::Args),
-    /// Remove what a killed node left behind on this machine.
+    /// Clean up after a node that was killed on this machine.
     Clean(clean::Args),
     /// Print a completion script, e.g. `skep completion bash`.
     Completion {
@@ -134,8 +133,8 @@ fn run(verb: Verb) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// An error and its causes on one line. Of a refusal by the API server only the message, because
-/// the error's own text has the whole answer.
+/// Formats an error chain on one line. For an API error, prints only the message, because its
+/// `Display` includes the whole response.
 fn describe(error: &anyhow::Error) -> String {
     let mut parts = Vec::new();
     for cause in error.chain() {
@@ -154,7 +153,7 @@ mod tests {
     use clap::CommandFactory as _;
 
     #[test]
-    fn refusals_are_told_in_the_servers_words() {
+    fn api_errors_show_only_the_message() {
         let status = kube::core::Status { message: "there is none".to_owned(), ..Default::default() };
         let error = anyhow::Error::from(kube::Error::Api(Box::new(status))).context("remove the server 3");
         assert_eq!(super::describe(&error), "remove the server 3: there is none");

@@ -1,4 +1,4 @@
-//! `skep manual`: the texts of `--help` as a chapter of the book, and as man pages.
+//! `skep manual`: renders the `--help` texts as a chapter of the book, and as man pages.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 
 fn markdown() -> String {
     let mut text = "# Commands and flags\n\n<!-- `./x docs` writes this file. Change the texts in cli/src. -->\n\n\
-                    A command also has the flags of the one above it, if they are marked with a star.\n"
+                    Subcommands inherit the flags that are marked with a star.\n"
         .to_owned();
     for command in shown(&crate::Args::command()) {
         section(&mut text, command, "skep");
@@ -43,7 +43,7 @@ fn section(text: &mut String, command: &Command, parent: &str) {
     let _ = write!(text, "\n{} {name}\n\n{}\n", if parent == "skep" { "##" } else { "###" }, escape(&about));
     let rows: String = command.get_arguments().filter(|arg| !arg.is_hide_set()).map(row).collect();
     if !rows.is_empty() {
-        let _ = write!(text, "\n| argument | default | what |\n|---|---|---|\n{rows}");
+        let _ = write!(text, "\n| argument | default | description |\n|---|---|---|\n{rows}");
     }
     if let Some(examples) = command.get_after_help() {
         let _ = write!(text, "\n```text\n{examples}\n```\n");
@@ -89,7 +89,7 @@ mod tests {
         assert!(markdown() == include_str!("../../docs/commands.md"), "docs/commands.md is out of date: run ./x docs");
     }
 
-    /// The first word of a command line that is none of its command's subcommands or flags.
+    /// Returns the first word of a command line that is not a known subcommand or flag.
     fn unknown<'a>(mut command: &Command, words: impl Iterator<Item = &'a str>) -> Option<&'a str> {
         let mut is_after_flag = false;
         for word in words.take_while(|word| !["|", "&&", "#", ">", "--"].contains(word)) {

@@ -1,4 +1,4 @@
-//! `skep net`: shows what the node's kernel holds.
+//! `skep net`: inspects the node's datapath.
 
 mod bugreport;
 mod events;
@@ -34,58 +34,56 @@ use self::source::Source;
 pub(crate) use self::output::{Format, Printer};
 pub(crate) use self::table::{Text, table};
 
-/// How often `--watch` looks again.
+/// The polling interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
 Examples:
   skep net service list
   skep net service get default/web            every port of a Service
-  skep net service get 10.96.0.1:443/TCP      what answers there
+  skep net service get 10.96.0.1:443/TCP      the Service at an address
   skep net backend list --pod default/web-0
-  skep net explain default/client default/web what a connection meets, and which entry decides
+  skep net explain default/client default/web trace a connection, with the deciding map entries
   skep net explain node 10.42.0.7:80/TCP
-  skep net explain --live default/client default/web    the next real connection, as it happens
+  skep net explain --live default/client default/web    trace the next real connection
   skep net service stats                      connections, latency, refusals and retransmits
-  skep net flows --verdict refused,dropped    what does not work, as it happens
+  skep net flows --verdict refused,dropped    stream failed connections
   skep net flows --cluster --service default/web
   skep net endpoint get 10.42.0.7
   skep net ipcache get 10.42.1.7              which node has an address
   skep net route list
-  skep net policy get default/web             rules of a policy, or about a pod's address
+  skep net policy get default/web             rules of a policy, or for a pod's address
   skep net ct get 10.42.0.7
-  skep net nat stats                          whether source ports run out
-  skep net verify --repair                    show what is wrong, and put it right after a question
+  skep net nat stats                          source port usage
+  skep net verify --repair                    show differences, and repair them after confirmation
   skep net --node worker-2 service list       another node, through the API server
-  skep net prog stats                         how often each program runs, and how long
+  skep net prog stats                         run count and run time of each program
   skep net service list -o 'jsonpath={[*].name}'
-  skep net debug                              follow the programs' own lines
+  skep net debug                              stream the programs' debug output
 
-Exit codes: 0 done, 1 failed, not found, different or not forwarded, 2 wrong usage,
-3 explain could not ask a node on the way.";
+Exit codes: 0 success, 1 failed, not found, different or not forwarded, 2 usage error,
+3 explain could not reach a node on the path.";
 
 /// Arguments of `skep net`.
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct NetArgs {
-    /// The node's socket [default: that of the node on this machine,
-    /// /var/lib/skep/NAME/run/skep.sock].
+    /// Path to the node's socket [default: the local node's, /var/lib/skep/NAME/run/skep.sock].
     #[arg(long, env = "SKEP_SOCKET", global = true, value_name = "FILE")]
     socket: Option<PathBuf>,
     /// The node's name, if several nodes run on this machine.
     #[arg(long, global = true)]
     name: Option<String>,
-    /// Another node of the cluster. The API server forwards the request if you may use
-    /// `nodes/proxy`.
+    /// Query another node through the API server. Requires access to `nodes/proxy`.
     #[arg(long, global = true, value_name = "NAME", conflicts_with = "name")]
     node: Option<String>,
-    /// The kubeconfig for --node [default: that of kubectl].
+    /// The kubeconfig for --node [default: the one that kubectl uses].
     #[arg(long, global = true, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     /// The output format: table, wide, json, yaml, or jsonpath=TEMPLATE as for kubectl.
     #[arg(short, long, global = true, default_value = "table", value_name = "FORMAT")]
     output: Format,
-    /// Look again every second, and print what has changed, until interrupted.
+    /// Poll every second and print changes, until interrupted.
     #[arg(short, long, global = true)]
     watch: bool,
     #[command(flatten)]
@@ -96,75 +94,74 @@ pub(crate) struct NetArgs {
 
 #[derive(Subcommand)]
 enum Noun {
-    /// An overview of the node: counters, and how fast endpoint changes reach the kernel.
+    /// Node overview: counters, and the latency from an endpoint change to the kernel.
     Status,
-    /// Services: the addresses that the programs translate.
+    /// Services: the frontends that the eBPF programs translate.
     #[command(subcommand, visible_alias = "svc")]
     Service(Service),
     /// Backends: the entries that services point to.
     #[command(subcommand)]
     Backend(Lookup),
-    /// Maglev tables: how many slots of a Service each backend has.
+    /// Maglev tables: the number of slots per backend of a Service.
     #[command(subcommand)]
     Maglev(Lookup),
-    /// Session affinity: the backend that each client had last.
+    /// Session affinity: the last backend of each client.
     #[command(subcommand)]
     Affinity(Lookup),
-    /// Translated flows: of clients of Services, and of pods that leave the cluster.
+    /// NAT entries: Service connections and masqueraded pod traffic.
     #[command(subcommand)]
     Nat(Nat),
     /// Endpoints: the pods of this node.
     #[command(subcommand, visible_alias = "ep")]
     Endpoint(Lookup),
-    /// The cluster's prefixes: whose they are, and how the programs send packets there.
+    /// IP cache: the cluster's prefixes, their owners, and how packets reach them.
     #[command(subcommand)]
     Ipcache(Prefix),
     /// Routes to pods in the node's routing table.
     #[command(subcommand)]
     Route(List),
-    /// Sessions with routers, and the addresses of load balancers that they get.
+    /// BGP sessions, and the load balancer addresses that they announce.
     #[command(subcommand)]
     Bgp(List),
-    /// Neighbours of the node: the Ethernet addresses of other hosts.
+    /// Neighbour table: the MAC addresses of other hosts.
     #[command(subcommand)]
     Neigh(List),
-    /// The programs' maps.
+    /// eBPF maps.
     #[command(subcommand)]
     Map(Map),
-    /// Programs that are loaded, and where they are attached.
+    /// Loaded eBPF programs, and where they are attached.
     #[command(subcommand)]
     Prog(Prog),
-    /// Settings of the programs.
+    /// Datapath configuration.
     Config,
-    /// Policy: which connections the pods of this node may have, and the rule that allows them.
+    /// Policy: the connections allowed for this node's pods, and the rule that allows each.
     #[command(subcommand)]
     Policy(Lookup),
     /// Identities: the IDs that policies use for pods and address blocks.
     #[command(subcommand, visible_alias = "id")]
     Identity(Lookup),
-    /// Connections of pods that a policy selects.
+    /// Connection tracking: the connections of pods that a policy selects.
     #[command(subcommand)]
     Ct(Lookup),
-    /// Connections, refusals and drops as they happen, until interrupted.
+    /// Stream connections, refusals and drops until interrupted.
     Flows(FlowsArgs),
-    /// Drops: how many packets and connections were dropped, and why.
+    /// Drops: the number of dropped packets and connections, by reason.
     Drops,
-    /// Follow a connection that does not exist through the node's programs, without changing
-    /// anything, and show what decides. With --live, follow a real one.
+    /// Trace a simulated connection through the datapath, without side effects, and show each
+    /// decision. With --live, trace a real one.
     Explain(ExplainArgs),
-    /// Compare the kernel's tables and programs with what they should be. Exits with 1 if they
-    /// differ.
+    /// Compare the kernel's maps and programs with the desired state. Exits with 1 if they differ.
     Verify {
-        /// Put them right, after a question.
+        /// Repair the differences, after confirmation.
         #[arg(long)]
         repair: bool,
-        /// Do not ask.
+        /// Do not prompt for confirmation.
         #[arg(long, requires = "repair")]
         yes: bool,
     },
-    /// Services by connections, new ones a second, refusals, retransmits and connect latency, live.
+    /// Live view of Services by connections, connection rate, refusals, retransmits and latency.
     Top,
-    /// Write everything that these commands show to a tar archive, without secrets.
+    /// Write the output of all these commands to a tar archive. It contains no secrets.
     Bugreport {
         /// The archive [default: skep-net-NODE.tar].
         #[arg(long, value_name = "FILE")]
@@ -176,78 +173,78 @@ enum Noun {
 
 #[derive(Subcommand)]
 enum Lookup {
-    /// Show all.
+    /// List all entries.
     List,
-    /// What to show: NAMESPACE/NAME, NAMESPACE/NAME:PORT, ADDRESS, ADDRESS:PORT,
-    /// ADDRESS:PORT/PROTOCOL, or the ID of an identity.
+    /// Show entries by NAMESPACE/NAME, NAMESPACE/NAME:PORT, ADDRESS, ADDRESS:PORT,
+    /// ADDRESS:PORT/PROTOCOL, or identity ID.
     Get {
-        /// What to look for.
+        /// The name, address or ID to look up.
         target: String,
     },
 }
 
 #[derive(Subcommand)]
 enum Service {
-    /// Show all.
+    /// List all Services.
     List,
-    /// What to show: NAMESPACE/NAME, NAMESPACE/NAME:PORT, ADDRESS, ADDRESS:PORT or
+    /// Show Services by NAMESPACE/NAME, NAMESPACE/NAME:PORT, ADDRESS, ADDRESS:PORT or
     /// ADDRESS:PORT/PROTOCOL.
     Get {
-        /// What to look for.
+        /// The name or address to look up.
         target: String,
     },
-    /// Figures of the Services that had clients on this node: connections, refusals for want of a
-    /// backend, segments that were sent again, and microseconds until a connection was established.
+    /// Show stats of the Services with clients on this node: connections, refusals for lack of a
+    /// backend, retransmits, and connect latency in microseconds.
     Stats,
 }
 
 #[derive(Subcommand)]
 enum Prefix {
-    /// Show all.
+    /// List all prefixes.
     List,
-    /// What to show: ADDRESS (the longest prefix that contains it), PREFIX or NODE.
+    /// Show prefixes by ADDRESS (longest prefix match), PREFIX or NODE.
     Get {
-        /// What to look for.
+        /// The address, prefix or node to look up.
         target: String,
     },
 }
 
 #[derive(Subcommand)]
 enum Nat {
-    /// Show all.
+    /// List all NAT entries.
     List,
-    /// What to show: ADDRESS, ADDRESS:PORT or SERVICE.
+    /// Show NAT entries by ADDRESS, ADDRESS:PORT or SERVICE.
     Get {
-        /// What to look for.
+        /// The address or Service to look up.
         target: String,
     },
-    /// How full the table is, and which destinations run out of source ports.
+    /// Show table usage, and the destinations that are closest to source port exhaustion.
     Stats,
 }
 
 #[derive(Subcommand)]
 enum Map {
-    /// Show all.
+    /// List all maps.
     List,
-    /// Show the elements of one map.
+    /// Show the entries of one map.
     Get {
         /// The map's name.
         map: String,
     },
     /// Follow changes until interrupted.
     Events {
-        /// The map's name [default: all that only the daemon writes].
+        /// The map's name [default: all maps that only the daemon writes].
         map: Option<String>,
     },
 }
 
 #[derive(Subcommand)]
 enum Prog {
-    /// Show all.
+    /// List all programs.
     List,
-    /// Count the runs of each program for a while.
+    /// Sample the run count and run time of each program.
     Stats {
-        /// How long, in seconds.
+        /// The sampling interval, in seconds.
         #[arg(long, default_value_t = 1.0, value_name = "SECONDS")]
         interval: f32,
     },
@@ -255,14 +252,14 @@ enum Prog {
 
 #[derive(Subcommand)]
 enum List {
-    /// Show all.
+    /// List all entries.
     List,
 }
 
 /// Prints the requested rows.
 ///
 /// # Errors
-/// No node answers, or it returns an error.
+/// The node is unreachable or returns an error.
 pub(crate) fn run(args: NetArgs) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
     runtime.block_on(answer(args))
@@ -270,7 +267,7 @@ pub(crate) fn run(args: NetArgs) -> Result<ExitCode> {
 
 async fn answer(args: NetArgs) -> Result<ExitCode> {
     let out = Printer::new(args.output, args.filter, args.watch);
-    // This needs no node on this machine.
+    // `--cluster` needs no local node.
     if let Noun::Flows(flows) = &args.noun
         && flows.cluster
     {
@@ -378,10 +375,7 @@ async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Optio
         }
         Noun::Verify { repair, yes } => {
             let can_repair = matches!(source, Source::Daemon(_));
-            ensure!(
-                !repair || can_repair,
-                "only the daemon on this machine puts its tables right: run this on the node"
-            );
+            ensure!(!repair || can_repair, "repair requires the local daemon: run this command on the node");
             let mut differences = source.verify().await?;
             out.rows(&differences, policy::differences)?;
             if *repair && !differences.is_empty() && (*yes || confirm()?) {
@@ -399,12 +393,12 @@ async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Optio
     }
 }
 
-/// Asks on the terminal whether to go on.
+/// Prompts for confirmation on the terminal.
 fn confirm() -> Result<bool> {
     let input = std::io::stdin();
-    ensure!(input.is_terminal(), "nobody can answer here: add --yes to put the tables right without a question");
-    eprint!("\nPut these right? [y/N] ");
-    std::io::stderr().flush().context("ask")?;
+    ensure!(input.is_terminal(), "cannot prompt without a terminal: add --yes to repair without confirmation");
+    eprint!("\nRepair these entries? [y/N] ");
+    std::io::stderr().flush().context("write the prompt")?;
     let mut answer = String::new();
     input.lock().read_line(&mut answer).context("read the answer")?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))

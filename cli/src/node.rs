@@ -15,26 +15,26 @@ use crate::settings::{self, default_state_dir};
 const EXAMPLES: &str = "\
 Examples:
   skep node --server https://192.0.2.10:6443 --token abcdef.0123456789abcdef --ca-cert-hash sha256:…
-  skep node --name n2 --server https://192.0.2.10:6443          once it has joined, it needs neither
+  skep node --name n2 --server https://192.0.2.10:6443          after joining, no token or hash is needed
   skep node --server https://192.0.2.10:6443 --token … --ca-file ca.crt
-  skep node --only service-proxy --kubeconfig /etc/kubernetes/skep.conf    in place of a kube-proxy, in any cluster
-  skep node --cleanup-kube-proxy                                           removes what a kube-proxy left on this machine
+  skep node --only service-proxy --kubeconfig /etc/kubernetes/skep.conf    replaces kube-proxy, in any cluster
+  skep node --cleanup-kube-proxy                                           removes kube-proxy's leftover rules
 
-`skep token create --print-join-command`, where the admin's kubeconfig is, prints the first of these in full.";
+`skep token create --print-join-command` prints the first command in full. It needs the admin kubeconfig.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
     config: crate::config::Flag,
-    /// The node's name [default: this machine's host name].
+    /// The node's name [default: the hostname].
     #[arg(long)]
     name: Option<String>,
     /// The state directory [default: /var/lib/skep/NAME].
     #[arg(long)]
     state_dir: Option<PathBuf>,
-    /// The API servers, https://HOST:PORT. One is enough: the node learns the others, and moves to
-    /// another one if its own fails.
+    /// The API servers, https://HOST:PORT. One is enough: the node discovers the others, and fails
+    /// over to them.
     #[arg(
         long = "server",
         visible_alias = "join",
@@ -43,22 +43,21 @@ pub(crate) struct Args {
         required_unless_present_any = ["only", "cleanup_kube_proxy"]
     )]
     servers: Vec<String>,
-    /// Run only this part of a node, beside other software on the node.
+    /// Run only this component, alongside another kubelet and pod network.
     #[arg(long, value_enum, value_name = "PART", conflicts_with_all = ["token", "ca_cert_hashes", "ca_file"])]
     only: Option<Only>,
     #[command(flatten)]
     proxy: proxy::ServiceProxy,
-    /// Remove the chains, tables and interfaces that a kube-proxy left on this machine, print them,
-    /// and exit.
+    /// Remove and print kube-proxy's leftover chains, tables and interfaces, then exit.
     #[arg(long, conflicts_with = "only")]
     cleanup_kube_proxy: bool,
-    /// A bootstrap token, with which the node requests its first certificate.
+    /// The bootstrap token that the node uses to request its first certificate.
     #[arg(long, env = "SKEP_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// The hash of the cluster authority's public key, sha256:HEX. May be repeated.
+    /// Hash of the cluster CA's public key, sha256:HEX. May be repeated.
     #[arg(long = "ca-cert-hash", value_name = "HASH", conflicts_with = "ca_file")]
     ca_cert_hashes: Vec<CaHash>,
-    /// The certificate of the cluster's authority.
+    /// Path to the cluster's CA certificate.
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
     /// Run in this network namespace, e.g. /run/netns/node-2.
@@ -73,11 +72,10 @@ pub(crate) struct Args {
     log: settings::Log,
 }
 
-/// The parts of a node that can run alone.
+/// The node components that can run standalone.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Only {
-    /// Services, as a replacement for kube-proxy. Needs no agent, container runtime or pod network
-    /// of Skep.
+    /// A kube-proxy replacement. Does not need Skep's kubelet, container runtime or pod network.
     ServiceProxy,
 }
 
@@ -108,7 +106,7 @@ async fn join_and_run(args: &Args, name: String) -> Result<()> {
         _ = terminate.recv() => return Ok(()),
         joined = Identity::join(options) => joined.with_context(|| format!("join the cluster as {name}"))?,
     };
-    tracing::info!(node = name, "the node has joined the cluster");
+    tracing::info!(node = name, "joined the cluster");
 
     let (stop, rotation_stop) = (CancellationToken::new(), CancellationToken::new());
     let rotation = tokio::spawn(identity.clone().rotate(rotation_stop.clone()));
@@ -122,7 +120,7 @@ async fn join_and_run(args: &Args, name: String) -> Result<()> {
     stop.cancel();
     let ended = running.await.context("the node panicked")?;
     rotation_stop.cancel();
-    rotation.await.context("the rotation of certificates panicked")?;
+    rotation.await.context("certificate rotation panicked")?;
     outcome.and(ended)
 }
 
@@ -134,7 +132,7 @@ impl Args {
         self.node.options(&name, state_dir, &self.service_cidr)
     }
 
-    /// How that node joins its cluster.
+    /// Returns the options for joining the cluster.
     pub(crate) fn identity(&self, node: &skep_noded::Options) -> skep_join::Options {
         let trust = match (&self.ca_file, self.ca_cert_hashes.as_slice()) {
             (Some(file), _) => Some(Trust::File(file.clone())),
@@ -156,8 +154,8 @@ impl Args {
     }
 }
 
-/// Lower case, as the kubelet does it.
+/// Returns the hostname in lower case, as the kubelet does.
 pub(crate) fn host_name() -> Result<String> {
-    let text = std::fs::read_to_string("/proc/sys/kernel/hostname").context("read the host name (or give --name)")?;
+    let text = std::fs::read_to_string("/proc/sys/kernel/hostname").context("read the hostname (or pass --name)")?;
     Ok(text.trim().to_ascii_lowercase())
 }

@@ -1,4 +1,4 @@
-//! `skep scheduler explain`: what the scheduler's plugins say about each node for a pod.
+//! `skep scheduler explain`: shows how the scheduler's plugins filter and score nodes for a pod.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -19,9 +19,9 @@ Examples:
   skep scheduler explain web-0 -n shop
   skep scheduler explain web-0 --config scheduler.yaml -o json | jq '.nodes[0]'
 
-The scheduler's own plugins run here, on the cluster as it is now. A pod that has a node is explained as
-if it had none. Extenders are not asked. You need to list and watch what the scheduler does: pods, nodes,
-volumes, Services and workloads of all namespaces.";
+The scheduler's plugins run locally, against the current cluster state. A bound pod is treated as
+unscheduled. Extenders are not called. Requires the scheduler's list and watch permissions: pods, nodes,
+volumes, Services and workloads in all namespaces.";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -31,7 +31,7 @@ pub(crate) struct Args {
 
 #[derive(clap::Subcommand)]
 enum Verb {
-    /// For each node: which plugins refuse it for a pod, or how each scores it.
+    /// Show, for each node, which plugins reject it for a pod, or how each plugin scores it.
     #[command(after_help = EXAMPLES)]
     Explain(Explain),
 }
@@ -40,19 +40,19 @@ enum Verb {
 struct Explain {
     /// The pod: NAME, or NAMESPACE/NAME.
     pod: String,
-    /// Its namespace [default: that of the kubeconfig].
+    /// The pod's namespace [default: the namespace in the kubeconfig].
     #[arg(long, short)]
     namespace: Option<String>,
-    /// The KubeSchedulerConfiguration, if the servers have one (their --scheduler-config).
+    /// Path to the servers' KubeSchedulerConfiguration (--scheduler-config), if they have one.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// The format: table, json, yaml or jsonpath=TEMPLATE.
     #[arg(long, short, default_value = "table")]
     output: Format,
-    /// How long reading the cluster may take.
+    /// Timeout for reading the cluster state.
     #[arg(long, default_value = "1m", value_parser = duration)]
     timeout: Duration,
-    /// The kubeconfig [default: that of the cluster NAME, else ~/.kube/config].
+    /// Path to the kubeconfig [default: the kubeconfig of cluster NAME, else ~/.kube/config].
     #[arg(long, env = "KUBECONFIG")]
     kubeconfig: Option<PathBuf>,
     /// The cluster's name.
@@ -70,12 +70,12 @@ async fn explain(args: &Explain) -> Result<Explanation> {
     let client = crate::logs::client(args.kubeconfig.clone(), &args.name).await?;
     let namespace = args.namespace.as_deref().unwrap_or(client.default_namespace());
     let (namespace, pod) = args.pod.split_once('/').unwrap_or((namespace, &args.pod));
-    ensure!(!namespace.is_empty() && !pod.is_empty(), "{:?} is neither NAME nor NAMESPACE/NAME of a pod", args.pod);
-    // Informers retry for ever, and this fails at once.
+    ensure!(!namespace.is_empty() && !pod.is_empty(), "invalid pod {:?}: expected NAME or NAMESPACE/NAME", args.pod);
+    // Informers retry forever, so make one request that fails fast.
     Api::<Pod>::namespaced(client.clone(), namespace).get(pod).await?;
     let informers = Informers::new(client.clone(), CancellationToken::new());
     let explained = tokio::time::timeout(args.timeout, explain_pod(&informers, &options, namespace, pod)).await;
-    explained.context("read the cluster; you may lack a permission that --help names, or need a longer --timeout")?
+    explained.context("read the cluster; check the permissions listed in --help, or raise --timeout")?
 }
 
 fn describe(explanation: &Explanation) -> Text {

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use crate::settings::{self, default_state_dir};
 use crate::uplink;
 
-/// How often the kubeconfigs get new certificates, which are valid for a year.
+/// Renewal interval for the kubeconfigs' certificates, which are valid for a year.
 const KUBECONFIG_RENEWAL: Duration = Duration::from_hours(24 * 100);
 const KUBECONFIG_RETRY: Duration = Duration::from_secs(10);
 
@@ -28,10 +28,10 @@ Examples:
   skep server --advertise 192.0.2.10:6443 --cluster-cidr 10.42.0.0/16,fd00:42::/48
   skep server --without scheduler,controllers     for upstream's kube-scheduler and kube-controller-manager
   skep server --store https://192.0.2.1:2379 --store-ca ca.crt --store-cert client.crt --store-key client.key
-  skep token create --print-join-command          what to run on each node
-  skep token create --server --print-join-command what to run on each further server
+  skep token create --print-join-command          prints the command for nodes
+  skep token create --server --print-join-command prints the command for more servers
 
-The admin's kubeconfig is for this machine and says 127.0.0.1; elsewhere put the advertised address in its place.";
+The admin kubeconfig points to 127.0.0.1. On other machines, replace that with the advertised address.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
@@ -46,8 +46,8 @@ pub(crate) struct Args {
     /// The state directory [default: /var/lib/skep/NAME].
     #[arg(long)]
     state_dir: Option<PathBuf>,
-    /// The address of the API server for nodes and pods [default: the address of the default
-    /// route's link, port 6443].
+    /// The API server address advertised to nodes and pods [default: the address of the default
+    /// route's interface, port 6443].
     #[arg(long, value_name = "ADDRESS:PORT")]
     advertise: Option<SocketAddr>,
     /// The address of the API server for kubectl on this machine. Port 0 selects a free one.
@@ -56,21 +56,21 @@ pub(crate) struct Args {
     /// The path of the admin kubeconfig [default: STATE_DIR/admin.kubeconfig].
     #[arg(long)]
     kubeconfig: Option<PathBuf>,
-    /// Run as this user, once the API's ports are bound. It becomes the owner of the state
-    /// directory, and needs access to all other paths in the settings.
+    /// Drop privileges to this user after binding the API ports. The user becomes the owner of the
+    /// state directory, and needs access to all other configured paths.
     #[arg(long, value_name = "NAME")]
     pub(crate) user: Option<String>,
-    /// An additional name for the server's certificate. May be repeated.
+    /// An additional subject alternative name for the serving certificate. May be repeated.
     #[arg(long = "tls-san", value_name = "NAME")]
     names: Vec<String>,
-    /// Parts that run elsewhere: `scheduler`, `controllers`, or single controllers by their names
-    /// in kube-controller-manager. Kubeconfigs for upstream's programs are written beside the
-    /// admin's. With `dns`, the Service kube-dns is left to another name server. With `dashboard`,
-    /// there are no pages at /ui.
+    /// Components to disable: `scheduler`, `controllers`, or single controllers by their
+    /// kube-controller-manager names. Kubeconfigs for the upstream binaries are written next to the
+    /// admin kubeconfig. `dns` leaves the kube-dns Service to another DNS server, and `dashboard`
+    /// disables /ui.
     #[arg(long, value_name = "PART,…")]
     without: Option<Without>,
     /// Serve nodes in this network namespace, e.g. /run/netns/node-1. --listen stays in the
-    /// caller's.
+    /// caller's namespace.
     #[arg(long)]
     netns: Option<PathBuf>,
     /// Serve etcd's API at this address, for upstream's kube-apiserver or etcdctl, with the CA and
@@ -79,18 +79,17 @@ pub(crate) struct Args {
     store_listen: Option<SocketAddr>,
     #[command(flatten)]
     store: settings::Store,
-    /// Join the cluster of these servers, https://HOST:PORT. Once this server has joined, it needs
-    /// neither this nor a token.
+    /// Join the cluster of these servers, https://HOST:PORT. After joining, neither this flag nor a
+    /// token is needed.
     #[arg(long, value_name = "URL,…", value_delimiter = ',')]
     join: Vec<String>,
     /// A token for servers (`skep token create --server`).
     #[arg(long, env = "SKEP_TOKEN", hide_env_values = true, requires = "join")]
     token: Option<String>,
-    /// The hash of the cluster authority's public key, sha256:HEX. May be repeated.
+    /// Hash of the cluster CA's public key, sha256:HEX. May be repeated.
     #[arg(long = "ca-cert-hash", value_name = "HASH", requires = "join")]
     ca_cert_hashes: Vec<CaHash>,
-    /// The port for other members of the store, on the address of --advertise. 0 means that there
-    /// are none.
+    /// The store's peer port, on the --advertise address. 0 disables peering.
     #[arg(long, default_value_t = 2380)]
     peer_port: u16,
     #[command(flatten)]
@@ -99,14 +98,14 @@ pub(crate) struct Args {
     log: settings::Log,
 }
 
-/// When the kubeconfigs of a server are written again.
+/// The renewal schedule of a server's kubeconfigs.
 #[derive(Default)]
 pub(crate) struct Renewal {
     has_failed: bool,
 }
 
 impl Renewal {
-    /// Waits until their certificates get old, or the cluster's CAs change.
+    /// Waits until the certificates are due for renewal, or the cluster's CAs change.
     pub(crate) async fn due(&self, trust: &mut watch::Receiver<ClusterTrust>) {
         tokio::select! {
             () = tokio::time::sleep(if self.has_failed { KUBECONFIG_RETRY } else { KUBECONFIG_RENEWAL }) => {}
@@ -133,14 +132,14 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     settings::block_on(serve(args, outside)).map(|()| ExitCode::SUCCESS)
 }
 
-/// Gets the cluster's keys from one of its servers, if this one shall join and has not done so.
+/// Fetches the cluster's keys from another server, if `--join` is set and this one has not joined.
 pub(crate) async fn join(args: &Args, options: &skep_server::Options) -> Result<()> {
     if args.join.is_empty() || skep_server::has_joined(&options.state_dir)? {
         return Ok(());
     }
-    // With the usual mode, so that `--user` can pass through its parents.
+    // Use the default mode, so that `--user` can traverse the parent directories.
     std::fs::create_dir_all(&options.state_dir).with_context(|| format!("create {}", options.state_dir.display()))?;
-    // Where the authority's certificate is kept until the server has its own files.
+    // Holds the CA certificate until the server has its own files.
     let dir = options.state_dir.join("join");
     let trusted = skep_join::Options {
         servers: args.join.iter().map(|server| server.trim_end_matches('/').to_owned()).collect(),
@@ -153,22 +152,21 @@ pub(crate) async fn join(args: &Args, options: &skep_server::Options) -> Result<
     let client = skep_join::connect(&trusted).await?;
     skep_server::join(&client, options).await?;
     std::fs::remove_dir_all(&dir).with_context(|| format!("remove {}", dir.display()))?;
-    tracing::info!("this server has joined the cluster");
+    tracing::info!("joined the cluster");
     Ok(())
 }
 
 impl Args {
-    /// The settings of the control plane. `store_listen` is bound at once.
+    /// Returns the control plane's options. Binds `store_listen` immediately.
     pub(crate) fn options(&self, store_listen: Option<SocketAddr>) -> Result<skep_server::Options> {
         let advertise = match self.advertise {
             Some(advertise) => {
                 settings::is_reached_from_pods("--advertise", advertise.ip())
-                    .context("give this machine's address for the nodes with --advertise")?;
+                    .context("set --advertise to an address that nodes can reach")?;
                 advertise
             }
             None => {
-                let link =
-                    uplink::default_link().context("give the server's address for the nodes with --advertise")?;
+                let link = uplink::default_link().context("set --advertise to an address that nodes can reach")?;
                 SocketAddr::from((uplink::address_of(&link)?, 6443))
             }
         };
@@ -221,7 +219,7 @@ async fn serve(args: &Args, outside: TcpListener) -> Result<()> {
             _ = interrupt.recv() => break Ok(()),
             _ = terminate.recv() => break Ok(()),
             failed = plane.failed() => {
-                break failed.and_then(|()| bail!("a part of the control plane stopped unexpectedly"));
+                break failed.and_then(|()| bail!("a control plane component stopped unexpectedly"));
             }
             () = renewal.due(&mut trust) => renewal.finish(write_kubeconfigs(&plane).await),
         }

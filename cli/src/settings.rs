@@ -26,8 +26,8 @@ pub(crate) struct Log {
     /// Log as JSON lines.
     #[arg(long)]
     log_json: bool,
-    /// Send traces of requests to an OpenTelemetry collector: a TracingConfiguration, as in
-    /// kube-apiserver. The collector is reached from the network that the command is started in.
+    /// Path to a TracingConfiguration, as in kube-apiserver, for sending request traces to an
+    /// OpenTelemetry collector. The collector is reached from the caller's network namespace.
     #[arg(long, value_name = "FILE")]
     tracing_config_file: Option<PathBuf>,
 }
@@ -47,8 +47,7 @@ const DENY_EXTERNAL_IPS: &str = "DenyServiceExternalIPs";
 /// The cluster's addresses and certificates.
 #[derive(clap::Args)]
 pub(crate) struct Cluster {
-    /// The range of pod addresses, from which each node gets a part: one IPv4 range, one IPv6
-    /// range, or both, separated by a comma.
+    /// The pod CIDR, from which each node gets a subnet: IPv4, IPv6, or both, separated by a comma.
     #[arg(long, default_value = "10.42.0.0/16", value_delimiter = ',', value_name = "CIDR,…")]
     cluster_cidr: Vec<IpNet>,
     /// The prefix length of a node's IPv4 pod CIDR.
@@ -57,35 +56,35 @@ pub(crate) struct Cluster {
     /// The prefix length of a node's IPv6 pod CIDR.
     #[arg(long, default_value_t = 64, value_name = "LENGTH")]
     node_cidr_mask_size_ipv6: u8,
-    /// The range of cluster IPs: one range, or one of each address family, separated by a comma.
-    /// The first one is the default.
+    /// The CIDR for cluster IPs: one, or one per address family, separated by a comma. The first is
+    /// the default.
     #[arg(long, default_value = "10.96.0.0/16", value_delimiter = ',', value_name = "CIDR,…")]
     pub(crate) service_cidr: Vec<IpNet>,
     /// The lifetime of the nodes' certificates, e.g. 8760h.
-    #[arg(long, default_value = "8760h", value_parser = duration, value_name = "TIME")]
+    #[arg(long, default_value = "8760h", value_parser = duration, value_name = "DURATION")]
     cluster_signing_duration: Duration,
-    /// Answer requests without credentials, with the permissions of system:anonymous. If off, only
-    /// health checks are answered, and nodes need the authority's certificate to join (--ca-file).
+    /// Allow anonymous requests, as system:anonymous. If false, only health checks are allowed, and
+    /// nodes need the CA certificate to join (--ca-file).
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL")]
     anonymous_auth: bool,
-    /// Admission plugins to turn on, besides those that always run.
+    /// Admission plugins to enable in addition to the default ones.
     #[arg(long, value_delimiter = ',', value_name = "PLUGIN,…", value_parser = [DENY_EXTERNAL_IPS])]
     enable_admission_plugins: Vec<String>,
-    /// The keys that encrypt stored objects: an EncryptionConfiguration, as in kube-apiserver. It
-    /// is read again when it changes [default: STATE_DIR/pki/encryption.yaml, which encrypts
-    /// Secrets with a key of this cluster].
+    /// Path to an EncryptionConfiguration for encryption at rest, as in kube-apiserver. Reloaded on
+    /// change [default: STATE_DIR/pki/encryption.yaml, which encrypts Secrets with a per-cluster
+    /// key].
     #[arg(long, value_name = "FILE")]
     encryption_provider_config: Option<PathBuf>,
-    /// The scheduler's profiles, plugins and extenders: a KubeSchedulerConfiguration, as in
-    /// kube-scheduler. Give all servers the same one.
+    /// Path to a KubeSchedulerConfiguration with profiles, plugins and extenders, as in
+    /// kube-scheduler. Must be the same on all servers.
     #[arg(long, value_name = "FILE")]
     scheduler_config: Option<PathBuf>,
-    /// Serve Gateways and Ingresses of the class skep. If off, the cluster gets neither these
-    /// classes nor the definitions of the Gateway API.
+    /// Serve Gateways and Ingresses of class skep. If false, neither these classes nor the Gateway
+    /// API CRDs are installed.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL")]
     ingress: bool,
-    /// What knows the machines, routes and load balancers of the cloud: the path of a program, or a
-    /// gRPC server as unix:///PATH or http://HOST:PORT. Give all servers the same one.
+    /// Cloud provider plugin: the path of an executable, or a gRPC endpoint as unix:///PATH or
+    /// http://HOST:PORT. Must be the same on all servers.
     #[arg(long, value_name = "PLUGIN")]
     cloud_plugin: Option<skep_server::CloudPlugin>,
     #[command(flatten)]
@@ -94,22 +93,21 @@ pub(crate) struct Cluster {
     audit: Audit,
 }
 
-/// Who is let in besides nodes, service accounts and client certificates. The options are those of
-/// kube-apiserver. All files are read again when they change.
+/// Authentication and authorization options, as in kube-apiserver. All files are reloaded on
+/// change.
 #[derive(clap::Args)]
 struct Access {
-    /// OpenID issuers, and who may send requests without credentials: an
-    /// AuthenticationConfiguration.
+    /// Path to an AuthenticationConfiguration with OIDC issuers and anonymous access rules.
     #[arg(long, value_name = "FILE")]
     authentication_config: Option<PathBuf>,
-    /// Let the server in this kubeconfig check bearer tokens that are not known here.
+    /// Path to the kubeconfig of a webhook that authenticates unknown bearer tokens.
     #[arg(long, value_name = "FILE")]
     authentication_token_webhook_config_file: Option<PathBuf>,
-    /// How long its answers are kept.
-    #[arg(long, default_value = "2m", value_parser = duration, value_name = "TIME")]
+    /// Cache TTL for the token webhook's responses.
+    #[arg(long, default_value = "2m", value_parser = duration, value_name = "DURATION")]
     authentication_token_webhook_cache_ttl: Duration,
-    /// The order of authorizers, and webhooks among them: an AuthorizationConfiguration [default:
-    /// Node, RBAC].
+    /// Path to an AuthorizationConfiguration with the chain of authorizers, including webhooks
+    /// [default: Node, RBAC].
     #[arg(long, value_name = "FILE")]
     authorization_config: Option<PathBuf>,
 }
@@ -125,29 +123,29 @@ impl Access {
     }
 }
 
-/// The audit log. The options are those of kube-apiserver.
+/// Audit options, as in kube-apiserver.
 #[derive(clap::Args)]
 struct Audit {
-    /// Record requests as this Policy of audit.k8s.io/v1 says. It is read again when it changes.
+    /// Path to an audit.k8s.io/v1 Policy. Reloaded on change.
     #[arg(long, value_name = "FILE")]
     audit_policy_file: Option<PathBuf>,
-    /// The file for audit events, a line of JSON for each. `-` means standard output.
+    /// Path of the audit log, with one JSON event per line. `-` means standard output.
     #[arg(long, value_name = "FILE", requires = "audit_policy_file")]
     audit_log_path: Option<PathBuf>,
-    /// The size at which a new file is started, in megabytes.
+    /// Maximum size of the audit log before it is rotated, in megabytes.
     #[arg(long, default_value_t = 100, value_name = "MB")]
     audit_log_maxsize: u64,
-    /// How many old files are kept. 0 keeps all.
+    /// Maximum number of rotated audit logs to keep. 0 keeps all.
     #[arg(long, default_value_t = 0, value_name = "COUNT")]
     audit_log_maxbackup: usize,
-    /// How many days old files are kept. 0 keeps them forever.
+    /// Maximum number of days to keep rotated audit logs. 0 keeps them forever.
     #[arg(long, default_value_t = 0, value_name = "DAYS")]
     audit_log_maxage: u64,
-    /// Send audit events to the server in this kubeconfig.
+    /// Path to the kubeconfig of a webhook that receives audit events.
     #[arg(long, value_name = "FILE", requires = "audit_policy_file")]
     audit_webhook_config_file: Option<PathBuf>,
-    /// How long events for that server are collected.
-    #[arg(long, default_value = "30s", value_parser = duration, value_name = "TIME")]
+    /// Maximum time to buffer audit events before sending a batch to the webhook.
+    #[arg(long, default_value = "30s", value_parser = duration, value_name = "DURATION")]
     audit_webhook_batch_max_wait: Duration,
 }
 
@@ -208,45 +206,44 @@ impl Cluster {
     }
 }
 
-/// Where the cluster's state is.
+/// Storage options.
 #[derive(clap::Args)]
 #[command(next_help_heading = "Store")]
 pub(crate) struct Store {
-    /// An etcd outside that has the cluster's state, instead of the store in the state directory,
-    /// e.g. https://192.0.2.1:2379,https://192.0.2.2:2379.
+    /// Endpoints of an external etcd to use instead of the embedded store, e.g.
+    /// https://192.0.2.1:2379,https://192.0.2.2:2379.
     #[arg(long = "store", value_delimiter = ',', value_name = "URL,…")]
     endpoints: Vec<String>,
-    /// The CA of that etcd.
+    /// CA certificate of the external etcd.
     #[arg(long, requires = "endpoints", value_name = "FILE")]
     store_ca: Option<PathBuf>,
-    /// The client certificate for it.
+    /// Client certificate for the external etcd.
     #[arg(long, requires_all = ["endpoints", "store_key"], value_name = "FILE")]
     store_cert: Option<PathBuf>,
-    /// The key of that certificate.
+    /// Client key for the external etcd.
     #[arg(long, requires_all = ["endpoints", "store_cert"], value_name = "FILE")]
     store_key: Option<PathBuf>,
-    /// Remove old history from that etcd. If off, it must do so itself
-    /// (--auto-compaction-retention).
+    /// Compact the external etcd's history. If false, etcd needs --auto-compaction-retention.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL")]
     store_compaction: bool,
     #[command(flatten)]
     embedded: EmbeddedStore,
 }
 
-/// The store of this process.
+/// Options of the embedded store.
 #[derive(clap::Args)]
 pub(crate) struct EmbeddedStore {
-    /// Refuse writes when the data is larger. 0 means that only the disk limits it.
+    /// Reject writes when the store exceeds this size. 0 means no quota.
     #[arg(long, default_value_t = 0, value_name = "MIB")]
     store_quota_mib: u64,
     /// Back up the store to a directory or to s3://BUCKET/PREFIX, with AWS_ACCESS_KEY_ID,
     /// AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL in the environment.
-    #[arg(long, conflicts_with = "endpoints", value_name = "PLACE")]
+    #[arg(long, conflicts_with = "endpoints", value_name = "LOCATION")]
     backup_to: Option<skep_server::Place>,
-    /// The time between two backups.
-    #[arg(long, default_value = "6h", value_parser = duration, value_name = "TIME")]
+    /// Interval between backups.
+    #[arg(long, default_value = "6h", value_parser = duration, value_name = "DURATION")]
     backup_interval: Duration,
-    /// How many backups are kept.
+    /// Number of backups to keep.
     #[arg(long, default_value_t = 28, value_name = "NUMBER")]
     backup_keep: usize,
 }
@@ -293,50 +290,50 @@ impl EmbeddedStore {
 /// The options of a node besides its name and its cluster.
 #[derive(clap::Args)]
 pub(crate) struct Node {
-    /// The node's addresses: one, or one of each family, separated by a comma. The first one is its
-    /// primary address [default: that of the first --link].
+    /// The node's addresses: one, or one per family, separated by a comma. The first is the primary
+    /// address [default: the address of the first --link].
     #[arg(long, value_delimiter = ',', value_name = "ADDRESS,…")]
     node_ip: Vec<IpAddr>,
-    /// The node's external interfaces, first the one to the other nodes. Node ports are open on all
-    /// their addresses, also on later ones [default: that of the default route].
+    /// The node's external interfaces, starting with the one that reaches other nodes. Node ports
+    /// are open on all their addresses, including future ones [default: the default route's
+    /// interface].
     #[arg(long, value_delimiter = ',', value_name = "NAME,…")]
     link: Vec<String>,
-    /// How packets reach the pods of other nodes: native (by routes) or vxlan (in a tunnel).
+    /// Routing mode for pods on other nodes: native (direct routes) or vxlan (tunnel).
     #[arg(long, default_value_t = skep_noded::RoutingMode::Native)]
     routing: skep_noded::RoutingMode,
-    /// Where packets from outside to backends on other nodes are forwarded: native (in the network
-    /// drivers), off (at tcx), or auto (native if the drivers can and there is no tunnel).
+    /// XDP mode for forwarding external traffic to backends on other nodes: native (in the driver),
+    /// off (at tcx), or auto (native if the drivers support it and there is no tunnel).
     #[arg(long, default_value_t = skep_noded::Xdp::Auto, value_name = "MODE")]
     pub(crate) xdp: skep_noded::Xdp,
     /// A prefix outside the cluster that can route to pod addresses. Packets to it are not
     /// masqueraded. May be repeated.
     #[arg(long, value_name = "CIDR")]
     masquerade_except: Vec<IpNet>,
-    /// Space for the logs of pods that are gone, in MiB. The oldest are removed first.
+    /// Disk space for the logs of deleted pods, in MiB. The oldest are removed first.
     #[arg(long, default_value_t = 256, value_name = "MIB")]
     kept_logs_mib: u64,
     /// An OCI archive to import at start. May be repeated.
     #[arg(long = "image", visible_alias = "images", value_name = "FILE")]
     images: Vec<PathBuf>,
-    /// The image of the pause container, which holds a pod's namespaces. The default is a part of
-    /// this program, and needs no registry.
+    /// The pause image, which holds a pod's namespaces. The default is built in, and needs no
+    /// registry.
     #[arg(long, default_value = crate::pause::IMAGE)]
     sandbox_image: String,
-    /// Let all processes of the machine reach cluster IPs, and not only pods. Only for a machine
-    /// with one node; `skep install` turns it on.
+    /// Make cluster IPs reachable from host processes, not only from pods. Only for a machine with
+    /// one node; `skep install` enables it.
     #[arg(long, default_value_t = false, action = clap::ArgAction::Set, value_name = "BOOL")]
     serve_host: bool,
-    /// The directory with manifests of static pods, which run without the API [default:
-    /// STATE_DIR/manifests].
+    /// Directory of static pod manifests [default: STATE_DIR/manifests].
     #[arg(long, value_name = "DIR")]
     pod_manifest_path: Option<PathBuf>,
-    /// Plugins that know credentials of registries: the kubelet's CredentialProviderConfig.
+    /// Path to the kubelet's CredentialProviderConfig, for registry credential plugins.
     #[arg(long, value_name = "FILE", requires = "image_credential_provider_bin_dir")]
     image_credential_provider_config: Option<PathBuf>,
-    /// The directory of their programs.
+    /// Directory of the credential provider binaries.
     #[arg(long, value_name = "DIR", requires = "image_credential_provider_config")]
     image_credential_provider_bin_dir: Option<PathBuf>,
-    /// Leave pods and their network running at the end. The next start adopts them.
+    /// Leave pods and their network running on exit. The next start adopts them.
     #[arg(long)]
     keep: bool,
     #[command(flatten)]
@@ -347,41 +344,41 @@ pub(crate) struct Node {
     eviction: Eviction,
 }
 
-/// What a node does when memory, disk or process ids run out. The options are those of the kubelet.
+/// Node-pressure eviction and garbage collection options, as in the kubelet.
 #[derive(clap::Args)]
 struct Eviction {
-    /// Evict pods at once when this is met. Signals: memory.available, nodefs.available,
-    /// nodefs.inodesFree, pid.available; those that are not named keep their defaults [default:
+    /// Thresholds that trigger immediate eviction. Signals: memory.available, nodefs.available,
+    /// nodefs.inodesFree, pid.available; omitted signals keep their defaults [default:
     /// memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,pid.available<5%].
     #[arg(long, value_delimiter = ',', value_name = "SIGNAL<AMOUNT,…")]
     eviction_hard: Vec<Threshold>,
-    /// Evict pods when this has been met for a while, and give them time to end.
+    /// Thresholds that trigger graceful eviction once they have been met for a grace period.
     #[arg(long, value_delimiter = ',', value_name = "SIGNAL<AMOUNT,…", requires = "eviction_soft_grace_period")]
     eviction_soft: Vec<Threshold>,
-    /// For how long, e.g. memory.available=90s.
-    #[arg(long, value_delimiter = ',', value_name = "SIGNAL=TIME,…", value_parser = signal_time)]
+    /// Grace periods for the soft thresholds, e.g. memory.available=90s.
+    #[arg(long, value_delimiter = ',', value_name = "SIGNAL=DURATION,…", value_parser = signal_time)]
     eviction_soft_grace_period: Vec<(Signal, Duration)>,
-    /// The most of their own grace period that these pods get.
+    /// Maximum termination grace period for pods in a soft eviction.
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     eviction_max_pod_grace_period: u32,
-    /// How long the node reports pressure after it has ended.
-    #[arg(long, default_value = "5m", value_parser = duration, value_name = "TIME")]
+    /// Duration to wait before clearing a pressure condition.
+    #[arg(long, default_value = "5m", value_parser = duration, value_name = "DURATION")]
     eviction_pressure_transition_period: Duration,
-    /// Remove unused images when more of the disk is in use, in percent. 100 never does.
+    /// Disk usage, in percent, above which unused images are removed. 100 disables this.
     #[arg(long, default_value_t = 85, value_parser = clap::value_parser!(u8).range(..=100), value_name = "PERCENT")]
     #[arg(overrides_with = "image_gc_high_threshold")]
     image_gc_high_threshold: u8,
-    /// Remove them until less of it is in use.
+    /// Disk usage, in percent, that image garbage collection frees down to.
     #[arg(long, default_value_t = 80, value_parser = clap::value_parser!(u8).range(..=100), value_name = "PERCENT")]
     image_gc_low_threshold: u8,
-    /// Remove images that have not been used for this long, counted from the daemon's start at the
-    /// earliest [default: no limit].
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    /// Maximum time that an image may stay unused before it is removed, counted from the daemon's
+    /// start at the earliest [default: no limit].
+    #[arg(long, value_parser = duration, value_name = "DURATION")]
     image_maximum_gc_age: Option<Duration>,
-    /// The size at which the log of a container is rotated.
+    /// Maximum size of a container log file before it is rotated.
     #[arg(long, default_value = "10Mi", value_parser = bytes, value_name = "AMOUNT")]
     container_log_max_size: u64,
-    /// How many files such a log has at most.
+    /// Maximum number of log files per container.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(2..), value_name = "COUNT")]
     container_log_max_files: u32,
 }
@@ -409,7 +406,9 @@ impl Eviction {
             let time = self.eviction_soft_grace_period.iter().find(|(signal, _)| *signal == soft.signal);
             let signal = soft.signal;
             let (_, grace) = time.with_context(|| {
-                format!("--eviction-soft {signal}: say for how long, e.g. --eviction-soft-grace-period {signal}=90s")
+                format!(
+                    "--eviction-soft {signal}: missing grace period, e.g. --eviction-soft-grace-period {signal}=90s"
+                )
             })?;
             options.thresholds.push(Threshold { grace: *grace, ..*soft });
         }
@@ -421,42 +420,42 @@ fn bytes(text: &str) -> Result<u64, String> {
     skep_noded::Reserved::new("memory", &Quantity(text.to_owned())).map(|amount| amount.memory_bytes)
 }
 
-/// `SIGNAL=TIME`
+/// `SIGNAL=DURATION`
 fn signal_time(text: &str) -> Result<(Signal, Duration), String> {
-    let (signal, time) = text.split_once('=').ok_or_else(|| format!("{text:?} is not SIGNAL=TIME"))?;
+    let (signal, time) = text.split_once('=').ok_or_else(|| format!("{text:?} is not SIGNAL=DURATION"))?;
     Ok((signal.parse().map_err(|error: ThresholdError| error.to_string())?, duration(time)?))
 }
 
-/// How names are resolved in pods.
+/// DNS options.
 #[derive(clap::Args)]
 struct Dns {
-    /// The address of cluster DNS [default: the tenth one of the first --service-cidr].
+    /// The cluster DNS address [default: the tenth address of the first --service-cidr].
     #[arg(long, value_delimiter = ',', value_name = "ADDRESS,…")]
     cluster_dns: Vec<IpAddr>,
     /// The cluster's domain.
     #[arg(long, default_value = "cluster.local", value_name = "DOMAIN")]
     cluster_domain: String,
-    /// Answer DNS queries on this node. If off, another name server must have the address of
-    /// cluster DNS, e.g. CoreDNS as the Service kube-dns.
+    /// Serve DNS on this node. If false, another DNS server must listen on the cluster DNS address,
+    /// e.g. CoreDNS behind the kube-dns Service.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL")]
     serve_dns: bool,
-    /// The file with the name servers for names outside the cluster [default: /etc/resolv.conf, or
-    /// the servers behind systemd-resolved].
+    /// Resolver config with the upstream DNS servers [default: /etc/resolv.conf, or the upstream
+    /// servers of systemd-resolved].
     #[arg(long, value_name = "FILE")]
     resolv_conf: Option<PathBuf>,
-    /// A domain outside the cluster with its own name servers. May be repeated.
+    /// An external domain with its own DNS servers. May be repeated.
     #[arg(long = "stub-domain", value_name = "DOMAIN=ADDRESS[:PORT],…")]
     stub_domains: Vec<skep_noded::StubDomain>,
 }
 
 impl Node {
-    /// The node's external links, its addresses, and whether its pods keep running at the end.
+    /// Returns the node's external interfaces, its addresses, and whether pods outlive the daemon.
     pub(crate) fn links_and_addresses(&self) -> Result<(Vec<String>, Vec<IpAddr>, bool)> {
         let links = if self.link.is_empty() { vec![uplink::default_link()?] } else { self.link.clone() };
         let node_ips =
             if self.node_ip.is_empty() { vec![uplink::address_of(&links[0])?] } else { self.node_ip.clone() };
         for ip in &node_ips {
-            is_reached_from_pods("--node-ip", *ip).context("give the node's own address on --link")?;
+            is_reached_from_pods("--node-ip", *ip).context("use the node's address on the --link interface")?;
         }
         Ok((links, node_ips, self.keep))
     }
@@ -516,8 +515,8 @@ impl Node {
     }
 }
 
-/// The file with the machine's name servers. Pods cannot reach the address at which
-/// systemd-resolved listens, so its file with the servers behind it is used.
+/// Returns the host's resolver config. Pods cannot reach systemd-resolved's stub listener, so its
+/// list of upstream servers is used instead.
 fn usual_resolv_conf() -> PathBuf {
     const RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
     let usual = Path::new("/etc/resolv.conf");
@@ -525,8 +524,8 @@ fn usual_resolv_conf() -> PathBuf {
     if is_stub && Path::new(RESOLVED).exists() { RESOLVED.into() } else { usual.to_owned() }
 }
 
-/// Checks an address that is written to API objects for other hosts. Refuses addresses that mean
-/// something else on each host, such as loopback.
+/// Validates an address that is published in API objects. Rejects addresses whose meaning differs
+/// between hosts, such as loopback.
 pub(crate) fn is_reached_from_pods(flag: &str, ip: IpAddr) -> Result<()> {
     let link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
@@ -555,10 +554,10 @@ fn one_of_each<'a>(flag: &str, ranges: &'a [IpNet]) -> Result<&'a [IpNet]> {
     Ok(ranges)
 }
 
-/// Numbers with units: 90s, 24h, 1m30s.
+/// Parses a duration such as 90s, 24h or 1m30s.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let time = text.parse::<jiff::SignedDuration>().ok().and_then(|time| time.try_into().ok());
-    time.ok_or_else(|| format!("{text:?} is not a time such as 90s, 30m or 24h"))
+    time.ok_or_else(|| format!("invalid duration {text:?}: expected e.g. 90s, 30m or 24h"))
 }
 
 /// The default directory for the state of nodes and clusters.
@@ -582,12 +581,12 @@ pub(crate) fn enter_netns(netns: Option<&Path>) -> Result<()> {
     setns(file.as_fd(), CloneFlags::CLONE_NEWNET).with_context(|| format!("enter network namespace {}", path.display()))
 }
 
-/// Moves this thread, and the threads that it starts, into the network namespace of a node. There
-/// the host has the node's name, which pods with `hostNetwork` see.
+/// Moves this thread, and the threads that it starts, into a node's network namespace. Also sets
+/// the hostname to the node's name, which pods with `hostNetwork` see.
 pub(crate) fn enter_node(netns: Option<&Path>, name: &str) -> Result<()> {
     if netns.is_some() {
-        unshare(CloneFlags::CLONE_NEWUTS).context("make a namespace for the node's host name")?;
-        std::fs::write("/proc/sys/kernel/hostname", name).context("set the node's host name")?;
+        unshare(CloneFlags::CLONE_NEWUTS).context("create a UTS namespace")?;
+        std::fs::write("/proc/sys/kernel/hostname", name).context("set the node's hostname")?;
     }
     enter_netns(netns)
 }

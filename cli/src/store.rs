@@ -1,4 +1,4 @@
-//! `skep store`: looks after the store of a cluster, and runs a store alone.
+//! `skep store`: manages a cluster's store, or runs a standalone store.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -22,12 +22,12 @@ use crate::settings::{self, default_state_dir, duration};
 
 const EXAMPLES: &str = "\
 Examples:
-  skep store status                               on a server's machine, as its administrator
+  skep store status                               on a server, as its administrator
   skep store snapshot save store.snapshot
   skep store snapshot restore store.snapshot --state-dir /var/lib/skep/new
   skep store members --endpoints https://192.0.2.1:2379 --cacert ca.crt --cert client.crt --key client.key
 
-All commands but restore also work with an etcd, and etcdctl works with the store.";
+All commands except restore also work with etcd, and etcdctl works with the store.";
 
 const SERVE_EXAMPLES: &str = "\
 Examples:
@@ -36,8 +36,8 @@ Examples:
   kube-apiserver --etcd-servers https://192.0.2.1:2379 --etcd-cafile PKI/etcd-ca.crt \\
     --etcd-certfile PKI/etcd-client.crt --etcd-keyfile PKI/etcd-client.key …
 
-PKI is STATE_DIR/pki. Copy it from the first member to those that join. Who has the client certificate
-may read and change everything.";
+PKI is STATE_DIR/pki. Copy it from the first member to those that join. Anyone with the client certificate
+can read and write everything.";
 
 const RESTORE_EXAMPLES: &str = "\
 Example: skep store snapshot restore store.snapshot --state-dir /var/lib/skep/skep
@@ -50,16 +50,16 @@ snapshot, and the CA that nodes and users trust. Then start `skep server` as bef
 pub(crate) struct Args {
     #[command(subcommand)]
     verb: Verb,
-    /// The members to ask [default: the store of the server on this machine].
+    /// The members to query [default: the store of the local server].
     #[arg(long, global = true, value_delimiter = ',', value_name = "URL,…")]
     endpoints: Vec<String>,
-    /// The CA of the members' certificates.
+    /// CA certificate for verifying the members.
     #[arg(long, global = true, value_name = "FILE")]
     cacert: Option<PathBuf>,
-    /// A client certificate.
+    /// Client certificate.
     #[arg(long, global = true, value_name = "FILE")]
     cert: Option<PathBuf>,
-    /// Its key.
+    /// Client key.
     #[arg(long, global = true, value_name = "FILE")]
     key: Option<PathBuf>,
     /// The cluster's name.
@@ -75,48 +75,48 @@ pub(crate) struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Figures of each member.
+    /// Show the status of each member.
     Status,
-    /// The members of the cluster, as the first one knows them.
+    /// List the cluster's members, as seen by the first endpoint.
     Members,
-    /// Give the space of deleted data back to the disk. The store does so itself, but later.
+    /// Reclaim the disk space of deleted data now. The store also does this in the background.
     Defrag,
     /// Save, check and restore snapshots.
     #[command(subcommand)]
     Snapshot(Snapshot),
-    /// Make a backup now, as `skep server --backup-to` does it on a schedule.
+    /// Take a backup now, as `skep server --backup-to` does on a schedule.
     #[command(after_help = "Example: skep store backup /mnt/backups --keep 7")]
     Backup {
         /// A directory, or s3://BUCKET/PREFIX.
         place: Place,
-        /// How many backups are kept there.
+        /// Number of backups to keep.
         #[arg(long, default_value_t = 28)]
         keep: usize,
     },
-    /// Run a store alone, which serves etcd's API.
+    /// Run a standalone store that serves the etcd API.
     #[command(after_help = SERVE_EXAMPLES)]
     Serve(Box<Serve>),
 }
 
 #[derive(Subcommand)]
 enum Snapshot {
-    /// Save a snapshot of a running store. Its hash is checked.
+    /// Save a snapshot of a running store, and verify its hash.
     Save {
-        /// The new file.
+        /// The file to create.
         file: PathBuf,
     },
-    /// Check a snapshot, and show what it contains.
+    /// Verify a snapshot, and print a summary.
     Status {
-        /// A snapshot, also one of an etcd.
+        /// A Skep or etcd snapshot.
         file: PathBuf,
     },
-    /// Make the store of a new cluster from a snapshot, in a state directory without a store.
+    /// Restore a snapshot as a new cluster, into a state directory without a store.
     #[command(after_help = RESTORE_EXAMPLES)]
     Restore {
-        /// A snapshot, also one of an etcd.
+        /// A Skep or etcd snapshot.
         file: PathBuf,
-        /// Continue with the snapshot's revisions. Only for a cluster whose clients start anew:
-        /// others know later revisions, and would miss changes.
+        /// Do not bump the revision. Only safe if all clients restart: a client that has seen a
+        /// later revision would miss changes.
         #[arg(long)]
         keep_revision: bool,
     },
@@ -124,20 +124,20 @@ enum Snapshot {
 
 #[derive(clap::Args)]
 struct Serve {
-    /// Where clients connect.
+    /// The address to listen on for clients.
     #[arg(long, default_value = "127.0.0.1:2379", value_name = "ADDRESS:PORT")]
     listen: SocketAddr,
-    /// An additional name or address for the server's certificate. May be repeated.
+    /// An additional subject alternative name for the serving certificate. May be repeated.
     #[arg(long = "tls-san", value_name = "NAME")]
     names: Vec<String>,
-    /// Where other members reach this one. Without it, the store has one member.
+    /// The address to listen on for peers. Without it, the store has a single member.
     #[arg(long, value_name = "ADDRESS:PORT")]
     peer_listen: Option<SocketAddr>,
-    /// Join the cluster of the member that serves clients there. Without effect once it has joined.
+    /// Client URL of a member whose cluster to join. Ignored after joining.
     #[arg(long, requires = "peer_listen", value_name = "URL")]
     join: Option<String>,
-    /// Remove history that is older. 0s leaves this to clients, as kube-apiserver does it.
-    #[arg(long, default_value = "1h", value_parser = duration, value_name = "TIME")]
+    /// Compact history older than this. 0s leaves compaction to clients such as kube-apiserver.
+    #[arg(long, default_value = "1h", value_parser = duration, value_name = "DURATION")]
     history: Duration,
     #[command(flatten)]
     store: settings::EmbeddedStore,
@@ -191,7 +191,7 @@ async fn serve_until_stopped(options: StoreServerOptions) -> Result<()> {
     skep_server::serve_store(options, stop).await
 }
 
-/// The commands for running stores.
+/// Runs the subcommands that query a running store.
 async fn ask(args: Args, state_dir: PathBuf) -> Result<ExitCode> {
     let credentials = Credentials { ca: args.cacert, identity: args.cert.zip(args.key) };
     let mut endpoints = args.endpoints;
@@ -199,7 +199,7 @@ async fn ask(args: Args, state_dir: PathBuf) -> Result<ExitCode> {
         let socket = store_socket(&state_dir);
         ensure!(
             socket.exists(),
-            "there is no {}: start the server; or, if its store is outside, pass --endpoints and the certificates",
+            "{} not found: start the server or, for an external store, pass --endpoints and the certificates",
             socket.display()
         );
         endpoints.push(format!("unix://{}", socket.display()));
@@ -209,28 +209,28 @@ async fn ask(args: Args, state_dir: PathBuf) -> Result<ExitCode> {
         Ok((endpoint, channel))
     });
     let members = members.collect::<Result<Vec<_>>>()?;
-    let Some((endpoint, first)) = members.first().cloned() else { bail!("there is no endpoint") };
+    let Some((endpoint, first)) = members.first().cloned() else { bail!("no endpoints") };
     let printer = Printer::new_plain(args.output);
     match args.verb {
         Verb::Status => {
             let mut rows = Vec::new();
             for (endpoint, channel) in members {
                 let asked = MaintenanceClient::new(channel).status(StatusRequest {}).await;
-                let status = asked.map_err(refused).with_context(|| format!("ask {endpoint}"))?.into_inner();
+                let status = asked.map_err(refused).with_context(|| format!("query {endpoint}"))?.into_inner();
                 rows.push(MemberRow::of(endpoint, &status));
             }
             printer.rows(&rows, member_text)
         }
         Verb::Members => {
             let asked = ClusterClient::new(first).member_list(MemberListRequest { linearizable: true }).await;
-            let found = asked.map_err(refused).with_context(|| format!("ask {endpoint}"))?.into_inner().members;
+            let found = asked.map_err(refused).with_context(|| format!("query {endpoint}"))?.into_inner().members;
             let rows: Vec<PeerRow> = found.into_iter().map(PeerRow::from).collect();
             printer.rows(&rows, peer_text)
         }
         Verb::Defrag => {
             for (endpoint, channel) in members {
                 let asked = MaintenanceClient::new(channel).defragment(DefragmentRequest {}).await;
-                asked.map_err(refused).with_context(|| format!("ask {endpoint}"))?;
+                asked.map_err(refused).with_context(|| format!("query {endpoint}"))?;
                 println!("{endpoint} is defragmented");
             }
             Ok(ExitCode::SUCCESS)
@@ -245,7 +245,7 @@ async fn ask(args: Args, state_dir: PathBuf) -> Result<ExitCode> {
             println!("{}", skep_backup::save(&first, &schedule).await?);
             Ok(ExitCode::SUCCESS)
         }
-        Verb::Serve(_) | Verb::Snapshot(_) => bail!("this command asks no running store"),
+        Verb::Serve(_) | Verb::Snapshot(_) => bail!("this command does not use a running store"),
     }
 }
 
@@ -264,7 +264,7 @@ struct SnapshotRow {
 
 fn warn_without_hash(file: &std::path::Path) {
     if file.metadata().is_ok_and(|held| !snapshot::has_hash(held.len())) {
-        eprintln!("warning: {} has no hash at its end, so damage may go unnoticed", file.display());
+        eprintln!("warning: {} has no trailing hash; corruption cannot be detected", file.display());
     }
 }
 
@@ -373,7 +373,7 @@ fn peer_text(rows: &[PeerRow]) -> Text {
     table(&["ID", "NAME", "VOTES", "PEERS", "CLIENTS"], rows.iter().map(row))
 }
 
-/// A size for people, as kubectl prints them.
+/// Formats a size in binary units.
 #[allow(clippy::cast_precision_loss, reason = "one digit is shown")]
 fn size(bytes: u64) -> String {
     let units = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];

@@ -31,16 +31,16 @@ enum Verb {
     /// Create a token and print it.
     #[command(after_help = "Example: skep token create --ttl 2h --print-join-command")]
     Create {
-        /// The token itself [default: a random one].
+        /// The token to create [default: a random one].
         token: Option<Token>,
-        /// Let servers join with it. It opens the cluster's keys: keep it secret. Nodes need tokens
-        /// without this.
+        /// Create a token for joining servers instead of nodes. It grants access to the cluster's
+        /// keys: keep it secret.
         #[arg(long)]
         server: bool,
         /// The token's lifetime, e.g. 24h. 0s means unlimited [default: 24h, and 1h for servers].
         #[arg(long, value_parser = duration)]
         ttl: Option<Duration>,
-        /// A description.
+        /// A description of the token.
         #[arg(long, default_value = "")]
         description: String,
         /// Print the complete command that joins a node or a server.
@@ -74,8 +74,8 @@ async fn answer(args: &Args) -> Result<()> {
             let lifetime = Some(ttl.unwrap_or(usual)).filter(|ttl| !ttl.is_zero());
             skep_server::create_token(&client, &token, purpose, lifetime, description).await?;
             if *print_join_command || *print_install_command {
-                let cas = authority(&client, &args.admin.read()?).await?;
-                // Two during a rotation, so that the command also works after it.
+                let cas = ca_bundle(&client, &args.admin.read()?).await?;
+                // There are two CAs during a rotation. Print both, so that the command stays valid.
                 let hash = skep_server::authority_hashes(&cas)?.join(" --ca-cert-hash ");
                 let servers = servers(&client).await?;
                 let command = if *server { "server --join" } else { "node --server" };
@@ -101,19 +101,19 @@ async fn answer(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// The cluster's CAs in PEM. Those in the kubeconfig may be from before a rotation, and serve only
-/// if the server does not tell its own.
-pub(crate) async fn authority(client: &Client, kubeconfig: &Kubeconfig) -> Result<String> {
+/// Returns the cluster's CAs in PEM. The kubeconfig's may predate a rotation, so they are only a
+/// fallback if the server does not publish its own.
+pub(crate) async fn ca_bundle(client: &Client, kubeconfig: &Kubeconfig) -> Result<String> {
     if let Ok(trust) = skep_server::cluster_trust(client).await {
         return Ok(trust.ca_bundle);
     }
     let cluster = kubeconfig.clusters.first().and_then(|named| named.cluster.as_ref());
     let data = cluster.and_then(|cluster| cluster.certificate_authority_data.clone());
-    let data = data.context("the kubeconfig does not hold the authority's certificate")?;
-    String::from_utf8(STANDARD.decode(data)?).context("the authority's certificate is not text")
+    let data = data.context("the kubeconfig has no CA certificate")?;
+    String::from_utf8(STANDARD.decode(data)?).context("the CA certificate is not valid UTF-8")
 }
 
-/// The URLs of the API servers for nodes, which may differ from the one for this machine.
+/// Returns the API server URLs for nodes, which may differ from the local one.
 pub(crate) async fn servers(client: &Client) -> Result<String> {
     let api = kube::Api::<EndpointSlice>::namespaced(client.clone(), "default");
     let slice = api.get("kubernetes").await.context("read the endpoints of the API")?;

@@ -17,7 +17,7 @@ Examples:
   skep up --kubeconfig ~/.kube/skep --image web.tar
   skep up --name n1 --netns /run/netns/n1 --link eth0 --listen 127.0.0.1:0
 
-More nodes join with `skep node`; `skep token create --print-join-command` says how.";
+More nodes join with `skep node`; `skep token create --print-join-command` prints the command.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -37,7 +37,7 @@ pub(crate) struct Args {
     #[arg(long)]
     kubeconfig: Option<PathBuf>,
     /// Run the node in this network namespace, e.g. /run/netns/node-1. --listen stays in the
-    /// caller's.
+    /// caller's namespace.
     #[arg(long)]
     netns: Option<PathBuf>,
     /// The port of the API server on the node's address.
@@ -87,8 +87,7 @@ async fn up(args: &Args, outside: TcpListener) -> Result<()> {
 
     let client = plane.client(&format!("system:node:{}", args.name), &["system:nodes"]);
     let credentials = (plane.node_tls(&args.name, &node.node_ips)?, plane.trust());
-    // The control plane stops after the node, which still writes its last status and the end of its
-    // pods.
+    // Stop the control plane last: the node still writes its own and its pods' final status.
     let node_stop = CancellationToken::new();
     let mut node = tokio::spawn(skep_noded::run(node, client, credentials, node_stop.clone()));
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
@@ -98,7 +97,7 @@ async fn up(args: &Args, outside: TcpListener) -> Result<()> {
             _ = terminate.recv() => break Ok(()),
             ended = &mut node => return ended.context("the node panicked")?.and_then(|()| bail!("the node stopped unexpectedly")),
             failed = plane.failed() => {
-                break failed.and_then(|()| bail!("a part of the control plane stopped unexpectedly"));
+                break failed.and_then(|()| bail!("a control plane component stopped unexpectedly"));
             }
             () = renewal.due(&mut trust) => renewal.finish(write_kubeconfig(&plane).await),
         }

@@ -13,7 +13,7 @@ pub(crate) fn default_link() -> Result<String> {
     // Without IPv6 in the kernel this file does not exist.
     let six = fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default();
     let link = parse_default_link(&routes).or_else(|| parse_default_link_v6(&six));
-    link.context("no default route: give the node's interface with --link")
+    link.context("no default route: set the node's interface with --link")
 }
 
 /// A line of `/proc/net/route` is: interface, destination, gateway, flags, … For the default route,
@@ -42,11 +42,11 @@ pub(crate) fn address_of(link: &str) -> Result<IpAddr> {
     let mut own = own.peekable();
     ensure!(
         own.peek().is_some(),
-        "there is no interface {link:?}: change --link, or give the node's address with --node-ip"
+        "no such interface {link:?}: change --link, or set the node's address with --node-ip"
     );
     let addresses: Vec<IpAddr> = own.filter_map(|interface| ip(&interface.address?)).collect();
     let first = addresses.iter().find(|ip| ip.is_ipv4()).or(addresses.first());
-    first.copied().with_context(|| format!("interface {link} has no address: give one with --node-ip"))
+    first.copied().with_context(|| format!("interface {link} has no address: set one with --node-ip"))
 }
 
 fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
@@ -59,14 +59,14 @@ mod tests {
     use super::{address_of, parse_default_link, parse_default_link_v6};
 
     #[test]
-    fn a_name_that_no_interface_has_is_told_from_one_without_an_address() {
+    fn an_unknown_interface_is_reported() {
         assert!(address_of("lo").is_ok());
         let error = address_of("a/b").expect_err("there is none").to_string();
-        assert!(error.starts_with("there is no interface \"a/b\""), "{error}");
+        assert!(error.starts_with("no such interface \"a/b\""), "{error}");
     }
 
     #[test]
-    fn default_route_of_ipv6_names_the_link() {
+    fn ipv6_default_route_names_the_interface() {
         let zero = "0".repeat(32);
         let none = format!("{zero} 00 {zero} 00 {zero} ffffffff 00000001 00000000 00200200       lo\n");
         assert_eq!(parse_default_link_v6(&none), None);
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn default_route_names_the_link() {
+    fn default_route_names_the_interface() {
         let routes = "Iface\tDestination\tGateway\neth1\t000012C6\t00000000\neth0\t00000000\t020012C6\n";
         assert_eq!(parse_default_link(routes).as_deref(), Some("eth0"));
         assert_eq!(parse_default_link("Iface\tDestination\n"), None);

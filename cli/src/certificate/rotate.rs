@@ -1,4 +1,4 @@
-//! `skep certificate rotate-ca`: leads the cluster through the phases of a rotation (ADR 296).
+//! `skep certificate rotate-ca`: drives the phases of a CA rotation (ADR 296).
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -15,9 +15,9 @@ use crate::net::{Format, Printer, Text, table};
 use crate::settings::duration;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the server has to write the new kubeconfig that this command reads.
+/// Timeout for the server to write the new kubeconfig that this command reads.
 const KUBECONFIG_TIMEOUT: Duration = Duration::from_secs(15);
-/// Names in one line of progress.
+/// Maximum number of names in a progress line.
 const NAMES_MAX: usize = 5;
 
 #[derive(clap::Args)]
@@ -25,13 +25,13 @@ pub(super) struct Args {
     /// Show what would be replaced and what would stop working, and change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Stop when everything has new credentials, while the old ones still work.
+    /// Stop after issuing new credentials, and keep the old ones valid.
     #[arg(long)]
     keep_old: bool,
-    /// The time for programs in pods to read their new tokens, before the old ones stop working.
+    /// Grace period for pods to reload their tokens before the old ones become invalid.
     #[arg(long, default_value = "2m", value_parser = duration)]
     grace: Duration,
-    /// How long to wait for each phase.
+    /// Timeout for each phase.
     #[arg(long, default_value = "10m", value_parser = duration)]
     timeout: Duration,
     /// Do not wait for nodes and Secrets. Requests with their old tokens may then fail.
@@ -52,7 +52,7 @@ struct Effect {
 pub(super) async fn run(args: &Args, admin: &Admin) -> Result<ExitCode> {
     let mut status = rotation_status(&admin.client().await?).await?;
     let is_over = status.version.is_none_or(|version| version.phase == Phase::Drop);
-    // If the last phase is incomplete, the command finishes it and does not begin another rotation.
+    // If the last phase is incomplete, finish it instead of starting another rotation.
     let is_new = is_over && status.is_ready(args.force);
     if args.dry_run || is_new {
         let code = Printer::new_plain(args.output.clone()).rows(&plan(admin, &status, is_new).await?, text)?;
@@ -72,7 +72,7 @@ pub(super) async fn run(args: &Args, admin: &Admin) -> Result<ExitCode> {
             }
             Some(Phase::Issue) => {
                 check_kubeconfig(admin).await?;
-                eprintln!("waiting {}s for programs to read their new tokens", args.grace.as_secs());
+                eprintln!("waiting {}s for pods to reload their tokens", args.grace.as_secs());
                 sleep(args.grace).await;
             }
             Some(Phase::Trust) => {}
@@ -81,8 +81,8 @@ pub(super) async fn run(args: &Args, admin: &Admin) -> Result<ExitCode> {
         status = advance(args, admin, status).await?;
     }
     let hash = skep_server::authority_hash(&cluster_trust(&admin.client().await?).await?.ca_bundle)?;
-    println!("The CAs and the token key are replaced. Join commands now need --ca-cert-hash {hash}");
-    println!("Save the pki directory of a server again, for your backups.");
+    println!("Rotated the CAs and the service account key. Join commands now need --ca-cert-hash {hash}");
+    println!("Back up a server's pki directory again.");
     if !status.offline_nodes.is_empty() {
         println!("These nodes get new certificates when they return: {}", names(&status.offline_nodes));
     }
@@ -109,7 +109,7 @@ async fn plan(admin: &Admin, status: &RotationStatus, is_new: bool) -> Result<Ve
         let spec = &record.spec;
         let is_renewed = spec.user.starts_with("system:node:") || spec.user == "kubernetes-admin";
         if !is_renewed && !spec.revoked && spec.not_after.0 > Timestamp::now() {
-            add(&format!("user {}", spec.user), "needs a new kubeconfig, made while --keep-old pauses or afterwards");
+            add(&format!("user {}", spec.user), "needs a new kubeconfig, created during the --keep-old pause or later");
         }
     }
     rows.dedup_by(|a, b| a.subject == b.subject);
@@ -135,8 +135,8 @@ async fn wait_for_phase(args: &Args, admin: &Admin, mut status: RotationStatus) 
     while !status.is_ready(args.force) {
         if Instant::now() >= deadline {
             bail!(
-                "timed out, {}. See the logs there, and run this command again; --force skips nodes and Secrets, and \
-                 `skep server remove` a server that is gone",
+                "timed out, {}. Check their logs, and run this command again; --force skips nodes and Secrets, and \
+                 `skep server remove` removes a lost server",
                 problem.unwrap_or_default()
             );
         }
@@ -153,7 +153,7 @@ async fn wait_for_phase(args: &Args, admin: &Admin, mut status: RotationStatus) 
     Ok(status)
 }
 
-/// Begins the next phase. If the cluster has changed meanwhile, returns its state instead.
+/// Starts the next phase. On a concurrent change, returns the cluster's current status instead.
 async fn advance(args: &Args, admin: &Admin, status: RotationStatus) -> Result<RotationStatus> {
     let client = admin.client().await?;
     match advance_rotation(&client, status.version, args.force).await {
@@ -164,7 +164,7 @@ async fn advance(args: &Args, admin: &Admin, status: RotationStatus) -> Result<R
     }
 }
 
-/// Refuses to lock this command out.
+/// Fails if the next phase would invalidate this command's own kubeconfig.
 async fn check_kubeconfig(admin: &Admin) -> Result<()> {
     let (trust, deadline) = (cluster_trust(&admin.client().await?).await?, Instant::now().plus(KUBECONFIG_TIMEOUT));
     while only_certificate(admin.read()?).is_some_and(|pem| trust.is_stale_certificate(&pem)) {

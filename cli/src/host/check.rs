@@ -1,4 +1,4 @@
-//! `skep config check`: whether the daemons would accept a file with settings.
+//! `skep config check`: validates a config file.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -27,10 +27,10 @@ pub(crate) struct Args {
 
 #[derive(clap::Subcommand)]
 enum Verb {
-    /// Check whether the daemons would accept these settings on this machine.
+    /// Check that the daemons would accept a config file on this machine.
     #[command(after_help = EXAMPLE)]
     Check {
-        /// The file.
+        /// Path to the config file.
         #[arg(default_value = PATH)]
         file: PathBuf,
     },
@@ -44,7 +44,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         if config.has("up") {
             config.parse::<crate::up::Args>("up", &[])?;
         }
-        // The file of a server without a node may have settings that it passes on to nodes.
+        // A server without a node may still have node settings, which it passes on to nodes.
         let installed = if file == Path::new(PATH) { Record::find()? } else { None };
         let (has_server, has_node) =
             installed.map_or((config.has("server"), config.has("node")), |record| (record.has_server, record.has_node));

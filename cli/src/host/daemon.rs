@@ -1,4 +1,4 @@
-//! Starts and stops the daemons: as units of systemd, or without it as processes in the background.
+//! Starts and stops the daemons as systemd units or, without systemd, as background processes.
 
 use std::fmt;
 use std::fs::{self, OpenOptions};
@@ -12,13 +12,13 @@ use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::{PROGRAM, output, remove, write};
+use super::{BINARY, output, remove, write};
 
-/// For daemons without systemd.
+/// Log directory for daemons that run without systemd.
 pub(super) const LOG_DIR: &str = "/var/log/skep";
 pub(super) const RUN_DIR: &str = "/run/skep";
 
-/// As long as systemd waits.
+/// The same as systemd's stop timeout.
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 const STOP_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -28,7 +28,7 @@ pub(super) enum Daemon {
     Node,
 }
 
-/// A process. Its start time tells it from a later one with the same id.
+/// A process, identified by PID and start time because PIDs are reused.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Process {
     pub(super) pid: i32,
@@ -46,7 +46,7 @@ impl fmt::Display for Daemon {
 }
 
 impl Daemon {
-    /// Makes systemd start it at each boot. Writes its unit, unless the package has brought it.
+    /// Enables the systemd unit. Writes the unit file, unless the package provides it.
     pub(super) fn enable(self) -> Result<()> {
         let packaged = fs::read_to_string(format!("/lib/systemd/system/{self}.service"));
         if packaged.is_ok_and(|text| text == self.unit()) {
@@ -58,7 +58,7 @@ impl Daemon {
         systemctl(&["reenable", &self.to_string()]).map(drop)
     }
 
-    /// Stops it, and removes its unit with the operator's changes.
+    /// Stops the daemon, and removes its unit and drop-ins.
     pub(super) fn disable(self) -> Result<()> {
         self.stop()?;
         remove(format!("/etc/systemd/system/multi-user.target.wants/{self}.service"))?;
@@ -67,7 +67,7 @@ impl Daemon {
         if has_systemd() { systemctl(&["daemon-reload"]).map(drop) } else { Ok(()) }
     }
 
-    /// Stops it if it runs, and starts it. Returns nothing if it has ended at once.
+    /// Restarts or starts the daemon. Returns `None` if it exited immediately.
     pub(super) fn restart(self) -> Result<Option<Process>> {
         if has_systemd() {
             systemctl(&["restart", &self.to_string()])?;
@@ -77,12 +77,12 @@ impl Daemon {
         fs::create_dir_all(LOG_DIR).with_context(|| format!("create {LOG_DIR}"))?;
         let log = OpenOptions::new().create(true).append(true).mode(0o600).open(self.log_path());
         let log = log.with_context(|| format!("open {}", self.log_path()))?;
-        let mut command = Command::new(PROGRAM);
+        let mut command = Command::new(BINARY);
         command.args(self.arguments()).current_dir("/").env_remove("SKEP_TOKEN");
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         // SAFETY: setsid is async-signal-safe, and the closure owns nothing.
         unsafe { command.pre_exec(|| Ok(nix::unistd::setsid().map(drop)?)) };
-        let child = command.spawn().with_context(|| format!("start {PROGRAM}"))?;
+        let child = command.spawn().with_context(|| format!("start {BINARY}"))?;
         let process = Process::of(child.id().try_into()?);
         if let Some(Process { pid, start_ticks }) = process {
             write(self.pid_path(), format!("{pid}\n{start_ticks}\n").as_bytes(), 0o644)?;
@@ -103,14 +103,14 @@ impl Daemon {
         Ok(recorded().filter(|process| process.is_running()))
     }
 
-    /// The command that shows its log. The node leaves its unit's cgroup, so the journal knows its
-    /// lines only by their identifier.
+    /// The command that shows the daemon's log. The node leaves its unit's cgroup, so the journal
+    /// can only match its lines by identifier.
     pub(super) fn log_command(self) -> String {
         if has_systemd() { format!("journalctl -t {self}") } else { format!("tail {}", self.log_path()) }
     }
 
-    /// The last line of its log.
-    pub(super) fn last_words(self) -> String {
+    /// The last line of the daemon's log.
+    pub(super) fn last_log_line(self) -> String {
         let text = if has_systemd() {
             let _ = output(Command::new("journalctl").arg("--sync"));
             output(Command::new("journalctl").args(["--lines=1", "--output=cat", "-t", &self.to_string()]))
@@ -122,14 +122,14 @@ impl Daemon {
 
     fn stop(self) -> Result<()> {
         if has_systemd() {
-            // Also without a process, because systemd may be about to start the next one.
+            // Stop the unit even without a process: systemd may be about to restart it.
             let state = systemctl(&["show", "--property=ActiveState", "--value", &self.to_string()])?;
             return if state.trim() == "inactive" { Ok(()) } else { systemctl(&["stop", &self.to_string()]).map(drop) };
         }
         let Some(process) = self.process()? else { return Ok(()) };
         for signal in [Signal::SIGTERM, Signal::SIGKILL] {
             if process.is_running() {
-                // An error means that it has just ended.
+                // An error means that the process has just exited.
                 let _ = kill(Pid::from_raw(process.pid), signal);
             }
             let began = Instant::now();
@@ -137,7 +137,7 @@ impl Daemon {
                 std::thread::sleep(STOP_INTERVAL);
             }
         }
-        ensure!(!process.is_running(), "{self} (pid {}) does not end", process.pid);
+        ensure!(!process.is_running(), "{self} (pid {}) did not exit", process.pid);
         remove(self.pid_path())
     }
 
@@ -148,10 +148,10 @@ impl Daemon {
         }
     }
 
-    /// Those in its unit, so that it runs the same way without systemd.
+    /// The arguments from the unit file, so that the daemon runs the same way without systemd.
     fn arguments(self) -> impl Iterator<Item = &'static str> {
-        let line = self.unit().lines().find_map(|line| line.strip_prefix("ExecStart=")?.strip_prefix(PROGRAM));
-        line.expect("each unit starts the program").split_whitespace()
+        let line = self.unit().lines().find_map(|line| line.strip_prefix("ExecStart=")?.strip_prefix(BINARY));
+        line.expect("each unit starts the binary").split_whitespace()
     }
 
     fn unit_path(self) -> PathBuf {
@@ -168,12 +168,12 @@ impl Daemon {
 }
 
 impl Process {
-    /// Nothing if it has ended. The fields are those of `proc_pid_stat(5)`, from the third on.
+    /// Returns `None` if the process has exited. `fields` starts at field 3 of `proc_pid_stat(5)`.
     fn of(pid: i32) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
         let (state, threads, start_ticks) = (*fields.first()?, *fields.get(17)?, fields.get(19)?.parse().ok()?);
-        // Its last thread may still hold files and ports.
+        // A zombie's last thread may still hold files and ports.
         (state != "Z" || threads != "1").then_some(Process { pid, start_ticks })
     }
 
@@ -181,10 +181,10 @@ impl Process {
         Process::of(self.pid) == Some(self)
     }
 
-    /// Whether it was started from the file that is installed now.
-    pub(super) fn runs_installed_program(self) -> bool {
+    /// Whether the process runs the currently installed binary.
+    pub(super) fn runs_installed_binary(self) -> bool {
         let file = |path: &str| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-        file(&format!("/proc/{}/exe", self.pid)) == file(PROGRAM)
+        file(&format!("/proc/{}/exe", self.pid)) == file(BINARY)
     }
 }
 
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_not_taken_for_another_with_its_id() {
+    fn a_reused_pid_is_detected() {
         let own = Process::of(std::process::id().try_into().unwrap()).unwrap();
         assert!(own.is_running());
         assert!(!Process { start_ticks: own.start_ticks + 1, ..own }.is_running());

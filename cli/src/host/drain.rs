@@ -9,7 +9,7 @@ use kube::{Api, Client, ResourceExt as _};
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Fails if a pod would be lost. Returns whether the node is cordoned already.
+/// Fails if draining would lose a pod. Returns whether the node is already cordoned.
 pub(super) async fn check(client: Client, node: &str) -> Result<bool> {
     let lost = leaving(&client, node).await?.into_iter().filter(|pod| !is_replaced(pod));
     let lost: Vec<String> = lost.map(|pod| full_name(&pod)).collect();
@@ -28,11 +28,15 @@ pub(super) async fn drain(client: Client, node: &str, timeout: Duration) -> Resu
             return Ok(());
         }
         let names: Vec<String> = pods.iter().map(full_name).collect();
-        ensure!(began.elapsed() < timeout, "pods have not left (see their disruption budgets): {}", names.join(", "));
+        ensure!(
+            began.elapsed() < timeout,
+            "timed out evicting pods (check their disruption budgets): {}",
+            names.join(", ")
+        );
         for pod in pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none()) {
             let api = Api::<Pod>::namespaced(client.clone(), &pod.namespace().unwrap_or_default());
             match api.evict(&pod.name_any(), &EvictParams::default()).await {
-                // It is gone, or its budget allows no eviction yet.
+                // The pod is gone, or its disruption budget blocks the eviction for now.
                 Err(kube::Error::Api(status)) if [404, 429].contains(&status.code) => {}
                 evicted => drop(evicted.with_context(|| format!("evict {}", full_name(pod)))?),
             }
@@ -51,7 +55,7 @@ async fn leaving(client: &Client, node: &str) -> Result<Vec<Pod>> {
     Ok(pods.into_iter().filter(must_leave).collect())
 }
 
-/// Finished pods stay, and so do those that belong to the node.
+/// Finished pods, mirror pods and `DaemonSet` pods are not evicted.
 fn must_leave(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     !matches!(phase, Some("Succeeded" | "Failed"))

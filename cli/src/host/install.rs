@@ -1,4 +1,4 @@
-//! `skep install`: makes this machine a server or a node.
+//! `skep install`: installs a server or a node on this machine.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,15 +12,14 @@ use skep_join::{CaHash, Identity, Trust};
 use skep_server::{Token, TokenUse};
 
 use super::daemon::{Daemon, has_systemd};
-use super::machine::{NODE_HEALTH, Node, Patience, Server};
+use super::machine::{NODE_HEALTH, Node, Server, Wait};
 use super::plan::{Consent, Plan};
 use super::{
-    DIR, Machine, OWN_PROGRAM, PROGRAM, RECORD, Record, USER, is_installed_program, lock, open, output, user_exists,
-    write,
+    BINARY, DIR, Machine, OWN_BINARY, RECORD, Record, USER, is_installed_binary, lock, open, output, user_exists, write,
 };
 use crate::config::{self, Config};
 
-/// What a node changes, below `/proc/sys/net`.
+/// The sysctls that a node changes, relative to `/proc/sys/net`.
 const SYSCTLS: [&str; 4] =
     ["ipv4/ip_forward", "ipv4/conf/all/rp_filter", "ipv4/conf/default/rp_filter", "ipv6/conf/all/forwarding"];
 
@@ -36,49 +35,49 @@ const SHARED: [(&str, &str); 8] = [
     ("node", "cluster-dns"),
 ];
 
-/// The lifetime of the token with which a server's own node joins.
+/// TTL of the bootstrap token for a server's own node.
 const OWN_TOKEN_TTL: Duration = Duration::from_mins(5);
 
 const EXAMPLES: &str = "\
 Examples:
   skep install server                              the first machine: control plane and node
   skep install server --set node.routing=vxlan --images all.tar --dry-run
-  skep token create --print-install-command        there: prints the command for each node
-  skep token create --server --print-install-command    and that for each further server";
+  skep token create --print-install-command        run there: prints the command for nodes
+  skep token create --server --print-install-command    prints the command for more servers";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(subcommand)]
     role: Role,
-    /// The settings to start from [default: /etc/skep/config.yaml, if it exists].
+    /// The config file to start from [default: /etc/skep/config.yaml, if it exists].
     #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// A flag of `skep server` or `skep node`, e.g. node.max-pods=200. May be repeated.
+    /// Set a flag of `skep server` or `skep node`, e.g. node.max-pods=200. May be repeated.
     #[arg(long = "set", global = true, value_name = "SECTION.KEY=VALUE", value_parser = assignment)]
     assignments: Vec<(String, String, String)>,
-    /// An archive of images for a node without a registry, in OCI's or Docker's format. It is
-    /// copied, and its images are never removed from the node. May be repeated.
+    /// An OCI or Docker image archive, for a node without a registry. The archive is copied, and
+    /// its images are never garbage-collected. May be repeated.
     #[arg(long, global = true, value_name = "FILE")]
     images: Vec<PathBuf>,
-    /// The token to join with. It is not stored.
+    /// The bootstrap token to join with. It is not stored.
     #[arg(long, global = true, env = "SKEP_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// The hash of the cluster authority's public key, sha256:HEX. May be repeated.
+    /// Hash of the cluster CA's public key, sha256:HEX. May be repeated.
     #[arg(long = "ca-cert-hash", global = true, value_name = "HASH")]
     ca_cert_hashes: Vec<CaHash>,
     #[command(flatten)]
-    patience: Patience,
+    wait: Wait,
     #[command(flatten)]
     consent: Consent,
 }
 
 #[derive(clap::Subcommand)]
 enum Role {
-    /// Install a control plane, and a node beside it.
+    /// Install a control plane and a node.
     #[command(after_help = "Example: skep install server --set server.tls-san=cluster.example")]
     Server {
-        /// Join the cluster of these servers, https://HOST:PORT [default: found a new cluster].
+        /// Join the cluster of these servers, https://HOST:PORT [default: create a new cluster].
         #[arg(long, value_name = "URL,…", value_delimiter = ',')]
         join: Vec<String>,
         /// Run no pods on this machine.
@@ -103,7 +102,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let source = args.config.as_deref().or(held);
     let given = source.map(Config::read).transpose()?.unwrap_or_default();
     let mut config = args.complete(given.clone(), &record)?;
-    // An earlier installation may name files that only root can use.
+    // An existing installation may refer to files that only root can access.
     if record.has_server && earlier.is_none() && config.get("server", "user").is_empty() {
         config.set("server", "user", &[USER.to_owned()])?;
     }
@@ -111,7 +110,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     machine.validate()?;
     check_host(&machine)?;
     let images = args.add_images(&mut config, &mut machine)?;
-    // The operator's comments stay if nothing is added.
+    // Keep the operator's comments if the config is unchanged.
     let text = match source.filter(|_| config == given) {
         Some(source) => fs::read_to_string(source)?,
         None => config.encode()?,
@@ -122,10 +121,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         write(config::PATH, text.as_bytes(), 0o600)?;
         write(RECORD, serde_json::to_vec_pretty(&record)?.as_slice(), 0o644)
     });
-    if Path::new(PROGRAM).exists() {
-        ensure!(is_installed_program(OWN_PROGRAM)?, "another version is installed: use `skep upgrade`");
+    if Path::new(BINARY).exists() {
+        ensure!(is_installed_binary(OWN_BINARY)?, "another version is installed: use `skep upgrade`");
     } else {
-        plan.add(format!("copy this program to {PROGRAM}"), || write(PROGRAM, open(OWN_PROGRAM)?, 0o755));
+        plan.add(format!("copy this binary to {BINARY}"), || write(BINARY, open(OWN_BINARY)?, 0o755));
     }
     for (from, to) in &images {
         plan.add(format!("copy {} to {}", from.display(), to.display()), move || write(to, open(from)?, 0o600));
@@ -144,7 +143,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         args.plan_node(&mut plan, node, machine.server.as_ref())?;
         args.plan_start(&mut plan, &machine, Daemon::Node, &node.options.state_dir);
     }
-    println!("The settings are valid, and this machine has all that they need.");
+    println!("The settings are valid, and all preflight checks passed.");
     if plan.propose(&args.consent)? {
         let _lock = lock()?;
         plan.apply().context("the installation is incomplete; repeat the command, or run `skep uninstall`")?;
@@ -153,7 +152,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The flags with which another machine gets the settings that it shares with this one.
+/// Returns the `--set` flags that pass the cluster-wide settings to another machine.
 pub(crate) fn shared_settings(is_for_server: bool) -> Result<String> {
     if !Path::new(RECORD).exists() {
         return Ok(String::new());
@@ -173,7 +172,7 @@ fn share_service_cidr(config: &mut Config) -> Result<()> {
     set_default(config, "service-cidr", &config.get("server", "service-cidr"))
 }
 
-/// Sets a key of the node, unless it has a value.
+/// Sets a key in the node section, unless it is already set.
 fn set_default(config: &mut Config, key: &str, values: &[String]) -> Result<()> {
     if values.is_empty() || !config.get("node", key).is_empty() { Ok(()) } else { config.set("node", key, values) }
 }
@@ -194,7 +193,8 @@ impl Args {
         Ok(Record { has_server, has_node, owns_user: has_server && !user_exists()?, sysctls })
     }
 
-    /// Adds the flags to the settings, and what must not change later or follows from the server's.
+    /// Merges the flags into the config, pins values that must not change later, and derives node
+    /// settings from the server's.
     fn complete(&self, mut config: Config, record: &Record) -> Result<Config> {
         let mut assigned = BTreeMap::<_, Vec<String>>::new();
         for (section, key, value) in &self.assignments {
@@ -214,7 +214,7 @@ impl Args {
             Role::Node { servers } => config.set("node", "server", servers)?,
             Role::Server { .. } => {
                 let server: crate::server::Args = config.parse("server", &[])?;
-                // This one stays right if the machine gets another address.
+                // The local address stays valid if the machine's address changes.
                 let is_local = server.listen.ip().is_loopback() && server.listen.port() != 0;
                 let address = if is_local { server.listen } else { server.options(None).context("server")?.advertise };
                 set_default(&mut config, "server", &[format!("https://{address}")])?;
@@ -224,15 +224,16 @@ impl Args {
         Ok(config)
     }
 
-    /// Adds the copies of the archives to the node's settings, and returns each archive and copy.
+    /// Adds the archives' destinations to the node's settings. Returns source and destination
+    /// pairs.
     fn add_images(&self, config: &mut Config, machine: &mut Machine) -> Result<Vec<(PathBuf, PathBuf)>> {
         let mut copies: Vec<(PathBuf, PathBuf)> = Vec::new();
         for from in &self.images {
             let node = machine.node.as_mut().context("--images: a machine without a node runs no pods")?;
             let name = from.file_name().filter(|_| from.is_file());
             let to =
-                Path::new(DIR).join("images").join(name.with_context(|| format!("--images: {from:?} is no file"))?);
-            ensure!(copies.iter().all(|(_, other)| *other != to), "--images: two files are named like {from:?}");
+                Path::new(DIR).join("images").join(name.with_context(|| format!("--images: {from:?} is not a file"))?);
+            ensure!(copies.iter().all(|(_, other)| *other != to), "--images: duplicate file name: {from:?}");
             if !node.options.images.contains(&to) {
                 node.options.images.push(to.clone());
                 let all: Vec<String> = node.options.images.iter().map(|path| path.display().to_string()).collect();
@@ -246,7 +247,7 @@ impl Args {
     fn plan_server<'a>(&self, plan: &mut Plan<'a>, config: &Config, server: &'a Server) -> Result<()> {
         let Role::Server { join, .. } = &self.role else { return Ok(()) };
         if join.is_empty() {
-            ensure!(self.ca_cert_hashes.is_empty(), "--ca-cert-hash is for joining: add --join with a server's URL");
+            ensure!(self.ca_cert_hashes.is_empty(), "--ca-cert-hash requires --join: pass a server's URL");
         } else if !skep_server::has_joined(&server.options.state_dir)? {
             let token = self.token.as_ref().filter(|_| !self.ca_cert_hashes.is_empty()).context(NO_TOKEN)?;
             let join = join.join(",");
@@ -283,9 +284,9 @@ impl Args {
         if has_systemd() {
             plan.add(format!("enable the unit {daemon}.service"), move || daemon.enable());
         }
-        let network = if daemon == Daemon::Node { "; it turns on IP forwarding and adds routes to pods" } else { "" };
+        let network = if daemon == Daemon::Node { "; this enables IP forwarding and adds routes to pods" } else { "" };
         let what = format!("start {daemon} with its data in {}{network}", state_dir.display());
-        plan.add_async(what, machine.restart(daemon, self.patience.timeout));
+        plan.add_async(what, machine.restart(daemon, self.wait.timeout));
     }
 }
 
@@ -300,7 +301,7 @@ async fn join_own_server(mut options: skep_join::Options, server: &Server) -> Re
     skep_server::delete_token(&client, token.id()).await.map(drop)
 }
 
-/// Reports all that is missing at once.
+/// Runs the preflight checks, and reports all failures at once.
 fn check_host(machine: &Machine) -> Result<()> {
     let mut problems = Vec::new();
     let mut addresses = Vec::new();
@@ -310,8 +311,9 @@ fn check_host(machine: &Machine) -> Result<()> {
     if let Some(Node { options, .. }) = &machine.node {
         problems.extend(skep_noded::check_host(options.outside_runtime.is_none()).err().map(|e| crate::describe(&e)));
         if !Path::new("/etc/hosts").exists() {
-            problems
-                .push("containerd starts no pod without /etc/hosts: echo 127.0.0.1 localhost >/etc/hosts".to_owned());
+            problems.push(
+                "containerd cannot start pods without /etc/hosts: echo 127.0.0.1 localhost >/etc/hosts".to_owned(),
+            );
         }
         if Daemon::Node.process()?.is_none() {
             addresses.extend([NODE_HEALTH, SocketAddr::from((Ipv4Addr::UNSPECIFIED, options.kubelet_port))]);
@@ -319,7 +321,7 @@ fn check_host(machine: &Machine) -> Result<()> {
     }
     for address in addresses {
         if let Err(error) = TcpListener::bind(address) {
-            problems.push(format!("cannot listen on {address}: {error}; `ss -ltnp` shows who does"));
+            problems.push(format!("cannot listen on {address}: {error}; `ss -ltnp` shows what uses it"));
         }
     }
     ensure!(problems.is_empty(), "this machine is not ready:\n  {}", problems.join("\n  "));
@@ -327,19 +329,20 @@ fn check_host(machine: &Machine) -> Result<()> {
 }
 
 fn print_next_steps(machine: &Machine) {
-    println!("\nSkep is installed. `skep status` says how it is.");
+    println!("\nSkep is installed. Check it with `skep status`.");
     if let Some(server) = &machine.server {
         println!("For kubectl:   export KUBECONFIG={}", server.kubeconfig.display());
         println!("To add nodes:  skep token create --print-install-command");
     }
     if !has_systemd() {
-        println!("There is no systemd, so nothing starts the daemons after a crash or a boot: `skep restart` does.");
+        println!("systemd is not running: run `skep restart` after a crash or a reboot to start the daemons.");
     }
 }
 
 fn assignment(text: &str) -> Result<(String, String, String), String> {
     let parts = text.split_once('=').and_then(|(name, value)| Some((name.split_once('.')?, value)));
-    let ((section, key), value) = parts.ok_or_else(|| format!("{text:?} is not like node.max-pods=200"))?;
+    let ((section, key), value) =
+        parts.ok_or_else(|| format!("invalid setting {text:?}: expected e.g. node.max-pods=200"))?;
     Ok((section.to_owned(), key.to_owned(), value.to_owned()))
 }
 

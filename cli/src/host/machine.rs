@@ -1,4 +1,4 @@
-//! The daemons of this machine with their settings, and whether they work.
+//! This machine's daemons: their configuration and health checks.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -19,18 +19,18 @@ use super::daemon::Daemon;
 use super::plan::Plan;
 use crate::config::Config;
 
-/// Where a node says whether the kernel's tables match the API.
+/// The node's health endpoint, which reports whether the eBPF maps are in sync with the API.
 pub(super) const NODE_HEALTH: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 10249);
 
 const READY_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a daemon may take to become ready.
+/// The `--timeout` flag.
 #[derive(clap::Args)]
-pub(super) struct Patience {
-    /// How long to wait for each daemon, and for pods to leave.
-    #[arg(long, global = true, default_value = "5m", value_parser = crate::settings::duration, value_name = "TIME")]
+pub(super) struct Wait {
+    /// Timeout for each daemon to become ready, and for pods to be evicted.
+    #[arg(long, global = true, default_value = "5m", value_parser = crate::settings::duration, value_name = "DURATION")]
     pub(super) timeout: Duration,
 }
 
@@ -70,7 +70,7 @@ impl Machine {
         Ok(Machine { server: has_server.then(server).transpose()?, node: has_node.then(node).transpose()? })
     }
 
-    /// Checks what the flags alone do not.
+    /// Runs the checks that flag parsing does not cover.
     pub(crate) fn validate(&self) -> Result<()> {
         if let Some(node) = &self.node {
             node.options.validate().context("node")?;
@@ -99,7 +99,7 @@ impl Machine {
         Ok(())
     }
 
-    /// In the order in which they start.
+    /// The installed daemons, in start order.
     pub(super) fn daemons(&self) -> impl Iterator<Item = Daemon> {
         let (server, node) = (self.server.is_some(), self.node.is_some());
         server.then_some(Daemon::Server).into_iter().chain(node.then_some(Daemon::Node))
@@ -113,21 +113,21 @@ impl Machine {
         dirs
     }
 
-    /// Restarts one daemon after the other.
+    /// Restarts the daemons one at a time.
     pub(super) fn plan_restart<'a>(&'a self, plan: &mut Plan<'a>, timeout: Duration) {
         for daemon in self.daemons() {
             plan.add_async(format!("restart {daemon}, and wait until it is ready"), self.restart(daemon, timeout));
         }
     }
 
-    /// Returns when the new process works, and fails as soon as it ends.
+    /// Returns once the new process is ready, and fails as soon as it exits.
     pub(super) async fn restart(&self, daemon: Daemon, timeout: Duration) -> Result<()> {
         let process = daemon.restart()?;
         let (began, started) = (Instant::now(), Timestamp::now());
         loop {
             let outcome = self.check(daemon, Some(started)).await;
             if !process.is_some_and(|process| process.is_running()) {
-                bail!("{daemon} has ended: {} (see `{}`)", daemon.last_words(), daemon.log_command());
+                bail!("{daemon} exited: {} (see `{}`)", daemon.last_log_line(), daemon.log_command());
             }
             if outcome.is_ok() || began.elapsed() > timeout {
                 return outcome.with_context(|| format!("{daemon} is not ready (see `{}`)", daemon.log_command()));
@@ -136,7 +136,7 @@ impl Machine {
         }
     }
 
-    /// Whether a daemon works. A node must have sent a heartbeat after `since`.
+    /// Checks a daemon's health. A node must have sent a heartbeat after `since`.
     pub(super) async fn check(&self, daemon: Daemon, since: Option<Timestamp>) -> Result<()> {
         match (daemon, &self.server, &self.node) {
             (Daemon::Server, Some(server), _) => in_time(server.check()).await,
@@ -147,7 +147,7 @@ impl Machine {
 }
 
 impl Server {
-    /// A client with the administrator's rights.
+    /// Returns a client with admin credentials.
     pub(super) async fn client(&self) -> Result<Client> {
         client(&self.kubeconfig).await
     }
@@ -156,20 +156,20 @@ impl Server {
         matches!(self.options.store, StoreOptions::Embedded(_))
     }
 
-    /// The members of the store: this one, and the others. There are none with an etcd, or if no
-    /// other server can join.
+    /// Returns this store member and the others. There are no members with an external etcd, or if
+    /// no other server can join.
     pub(super) async fn members(&self) -> Result<(Option<ServerEntry>, Vec<ServerEntry>)> {
         let Some(peer) = self.options.peer.filter(|_| self.has_own_store()) else { return Ok((None, Vec::new())) };
         let mut others = in_time(skep_server::list_servers(&self.client().await?)).await?;
         let own = others.iter().position(|member| member.address == peer.to_string());
-        // A single member may still be listed with an earlier address.
+        // A sole member may still be listed under an old address.
         let own = own.or((others.len() == 1).then_some(0)).map(|at| others.remove(at));
         Ok((own, others))
     }
 
     async fn check(&self) -> Result<()> {
         let request = http::Request::get("/readyz").body(Vec::new())?;
-        self.client().await?.request_text(request).await.context("ask for /readyz")?;
+        self.client().await?.request_text(request).await.context("get /readyz")?;
         let (own, _) = self.members().await?;
         ensure!(own.is_none_or(|own| own.role != "learner"), "its store is still catching up");
         Ok(())
@@ -177,7 +177,8 @@ impl Server {
 }
 
 impl Node {
-    /// A client with the node's rights, of the first server that answers, and that one's version.
+    /// Returns a client with the node's credentials for the first reachable server, and its
+    /// version.
     pub(super) async fn client(&self) -> Result<(Client, String)> {
         let (dir, mut last) = (&self.identity.dir, anyhow!("no server is known"));
         let learned = std::fs::read_to_string(dir.join("servers")).unwrap_or_default();
@@ -192,30 +193,30 @@ impl Node {
             let client = crate::admin::client(kubeconfig).await.context("read the node's certificate")?;
             match tokio::time::timeout(CONNECT_TIMEOUT, client.apiserver_version()).await {
                 Ok(Ok(version)) => return Ok((client, version.git_version)),
-                Ok(Err(error)) => last = anyhow!(error).context(format!("ask {server}")),
-                Err(_) => last = anyhow!("{server} does not answer"),
+                Ok(Err(error)) => last = anyhow!(error).context(format!("query {server}")),
+                Err(_) => last = anyhow!("{server} is not responding"),
             }
         }
         Err(last)
     }
 
     async fn check(&self, since: Option<Timestamp>) -> Result<()> {
-        let mut stream = TcpStream::connect(NODE_HEALTH).await.context("it has not started all its parts")?;
+        let mut stream = TcpStream::connect(NODE_HEALTH).await.context("the node is still starting")?;
         stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await?;
         let mut status = [0; 12];
         stream.read_exact(&mut status).await?;
-        ensure!(status.ends_with(b" 200"), "the kernel does not have the cluster's Services");
+        ensure!(status.ends_with(b" 200"), "Services are not synced to the kernel");
         let ((client, _), name) = (self.client().await?, &self.options.name);
         if since.is_some() {
             let lease = Api::<Lease>::namespaced(client.clone(), "kube-node-lease").get(name).await?;
             let renewed = lease.spec.and_then(|spec| spec.renew_time).map(|time| time.0);
-            ensure!(renewed >= since, "it has sent no heartbeat");
+            ensure!(renewed >= since, "the node has not sent a heartbeat");
         }
         readiness(&Api::<core::Node>::all(client).get(name).await?)
     }
 }
 
-/// Fails with the reason why a Node is not ready.
+/// Returns the reason as an error if the Node is not ready.
 pub(super) fn readiness(node: &core::Node) -> Result<()> {
     let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let ready = conditions.find(|condition| condition.type_ == "Ready").context("the Node has no status")?;
@@ -228,5 +229,5 @@ pub(super) async fn client(kubeconfig: &Path) -> Result<Client> {
 }
 
 pub(super) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
-    tokio::time::timeout(REQUEST_TIMEOUT, request).await.ok().context("there is no answer")?
+    tokio::time::timeout(REQUEST_TIMEOUT, request).await.ok().context("request timed out")?
 }

@@ -1,17 +1,17 @@
-//! What a command will change. People see the same steps that are then carried out.
+//! The steps of a command. The user is shown exactly the steps that are then applied.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 
-/// Whether a plan is carried out.
+/// Flags that decide whether a plan is applied.
 #[derive(clap::Args)]
 pub(super) struct Consent {
-    /// Do not ask before changing this machine.
+    /// Do not prompt for confirmation.
     #[arg(long, short, global = true)]
     yes: bool,
-    /// Only check this machine, and show what would be done.
+    /// Only run the checks and print the plan.
     #[arg(long, global = true, conflicts_with = "yes")]
     dry_run: bool,
 }
@@ -26,12 +26,12 @@ impl<'a> Plan<'a> {
         self.steps.push((what.into(), Box::new(action)));
     }
 
-    /// Adds a step that waits for others.
+    /// Adds an async step.
     pub(super) fn add_async(&mut self, what: impl Into<String>, action: impl Future<Output = Result<()>> + 'a) {
         self.add(what, || crate::settings::block_on(action));
     }
 
-    /// Shows the steps, and returns whether they shall be carried out.
+    /// Prints the steps, and returns whether to apply them.
     pub(super) fn propose(&self, consent: &Consent) -> Result<bool> {
         println!("Plan:");
         for (index, (what, _)) in self.steps.iter().enumerate() {
@@ -40,8 +40,8 @@ impl<'a> Plan<'a> {
         if consent.yes || consent.dry_run {
             return Ok(consent.yes);
         }
-        ensure!(std::io::stdin().is_terminal(), "there is no terminal to ask at: add --yes");
-        print!("Go on? [y/N] ");
+        ensure!(std::io::stdin().is_terminal(), "cannot prompt without a terminal: add --yes");
+        print!("Continue? [y/N] ");
         std::io::stdout().flush()?;
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer)?;
@@ -49,12 +49,12 @@ impl<'a> Plan<'a> {
         Ok(true)
     }
 
-    /// Carries out the steps, up to the first that fails.
+    /// Applies the steps, and stops at the first failure.
     pub(super) fn apply(self) -> Result<()> {
         for (what, action) in self.steps {
             let began = Instant::now();
             action().with_context(|| what.clone())?;
-            // The steps go on if the terminal is gone.
+            // Continue even if the terminal is gone.
             let _ = writeln!(std::io::stdout(), "done in {:4.1} s: {what}", began.elapsed().as_secs_f32());
         }
         Ok(())

@@ -1,10 +1,10 @@
-//! `skep restart`: starts the daemons again, with the settings as they are now.
+//! `skep restart`: restarts the daemons with the current configuration.
 
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 
-use super::machine::Patience;
+use super::machine::Wait;
 use super::plan::Plan;
 use super::{Record, lock};
 
@@ -12,7 +12,7 @@ use super::{Record, lock};
 #[command(after_help = "Example: editor /etc/skep/config.yaml && skep restart")]
 pub(crate) struct Args {
     #[command(flatten)]
-    patience: Patience,
+    wait: Wait,
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
@@ -20,6 +20,6 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     machine.validate().context(crate::config::PATH)?;
     let _lock = lock()?;
     let mut plan = Plan::default();
-    machine.plan_restart(&mut plan, args.patience.timeout);
+    machine.plan_restart(&mut plan, args.wait.timeout);
     plan.apply().map(|()| ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! `skep status`: how this machine and its cluster are, what will need a person, and when.
+//! `skep status`: reports the health of this machine and its cluster, and when action is needed.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -16,31 +16,31 @@ use skep_server::{ServerEntry, StoreOptions};
 
 use super::daemon::{Daemon, has_systemd};
 use super::machine::{Server, in_time, readiness};
-use super::{Machine, OWN_PROGRAM, PROGRAM, Record, is_installed_program, skep_version};
+use super::{BINARY, Machine, OWN_BINARY, Record, is_installed_binary, skep_version};
 use crate::net::{Format, Printer, Text, table};
 use crate::{config, describe};
 
-/// From this long before its end, an authority is reported: every machine must get a new one.
-const AUTHORITY_NOTICE: SignedDuration = SignedDuration::from_hours(180 * 24);
-/// By default, a node removes images below the first, and evicts pods below the second.
+/// How long before its expiry a CA is reported. Every machine must get the new one.
+const CA_NOTICE: SignedDuration = SignedDuration::from_hours(180 * 24);
+/// Default free-space thresholds for image garbage collection and for pod eviction.
 const DISK_FREE_PERCENT: (u64, u64) = (15, 10);
-/// How many nodes are named in one line.
+/// Maximum number of node names in a line.
 const NAMES_MAX: usize = 5;
 
 #[derive(clap::Args)]
-#[command(after_help = "Example: skep status -o json\n\nThe exit code is 1 if something needs a person now.")]
+#[command(after_help = "Example: skep status -o json\n\nThe exit code is 1 if action is needed now.")]
 pub(crate) struct Args {
     /// The output format: table, wide, json, yaml, or jsonpath=TEMPLATE as for kubectl.
     #[arg(short, long, default_value = "table", value_name = "FORMAT")]
     output: Format,
 }
 
-/// When something needs a person.
+/// How urgently action is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Need {
     No,
-    /// It works, but somebody should look at it.
+    /// Working, but needs attention.
     Soon,
     Now,
 }
@@ -49,8 +49,8 @@ enum Need {
 #[serde(rename_all = "camelCase")]
 struct Finding {
     subject: String,
-    needs_person: Need,
-    /// When it stops working if nobody does anything.
+    action_needed: Need,
+    /// The deadline for action.
     #[serde(skip_serializing_if = "Option::is_none")]
     due: Option<Timestamp>,
     detail: String,
@@ -62,12 +62,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         Err(error) => vec![finding("settings", Need::Now, describe(&error))],
     };
     Printer::new_plain(args.output.clone()).rows(&findings, text)?;
-    Ok(if findings.iter().any(|one| one.needs_person == Need::Now) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(if findings.iter().any(|one| one.action_needed == Need::Now) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 fn text(findings: &[Finding]) -> Text {
     let row = |one: &Finding| {
-        let when = match (one.needs_person, one.due) {
+        let when = match (one.action_needed, one.due) {
             (Need::Now, _) => "NOW".to_owned(),
             (Need::Soon, _) => "soon".to_owned(),
             (Need::No, Some(due)) => format!("by {}", day(due)),
@@ -75,14 +75,14 @@ fn text(findings: &[Finding]) -> Text {
         };
         vec![one.subject.clone(), when, one.detail.clone()]
     };
-    table(&["SUBJECT", "NEEDS A PERSON", "DETAIL"], findings.iter().map(row))
+    table(&["SUBJECT", "ACTION NEEDED", "DETAIL"], findings.iter().map(row))
 }
 
 async fn observe(machine: &Machine) -> Result<Vec<Finding>> {
     let mut findings = vec![finding("settings", Need::No, format!("{} is valid", config::PATH))];
-    findings.push(match is_installed_program(OWN_PROGRAM)? {
+    findings.push(match is_installed_binary(OWN_BINARY)? {
         true => finding("version", Need::No, env!("CARGO_PKG_VERSION")),
-        false => finding("version", Need::Soon, format!("{PROGRAM} is not this program: see `skep upgrade --dry-run`")),
+        false => finding("version", Need::Soon, format!("{BINARY} is not this binary: see `skep upgrade --dry-run`")),
     });
     for daemon in machine.daemons() {
         findings.push(observe_daemon(machine, daemon).await?);
@@ -97,9 +97,9 @@ async fn observe(machine: &Machine) -> Result<Vec<Finding>> {
         findings.push(or_failure(subject, found));
     };
     if let Some(server) = &machine.server {
-        certificate("authority", &server.options.state_dir.join("pki/ca.crt"), authority);
+        certificate("CA", &server.options.state_dir.join("pki/ca.crt"), ca_expiry);
     } else if let Some(node) = &machine.node {
-        certificate("authority", &node.identity.dir.join("ca.crt"), authority);
+        certificate("CA", &node.identity.dir.join("ca.crt"), ca_expiry);
     }
     if let Some(node) = &machine.node {
         certificate("node certificate", &node.identity.dir.join("client.pem"), renewable);
@@ -111,8 +111,8 @@ async fn observe(machine: &Machine) -> Result<Vec<Finding>> {
         if let StoreOptions::Embedded(store) = &server.options.store {
             findings.push(or_failure("servers", server.members().await.map(|(_, others)| servers(&others))));
             findings.push(match &store.backup {
-                Some(schedule) => finding("backups", Need::No, format!("are set up, and {} are kept", schedule.keep)),
-                None => finding("backups", Need::Soon, "there are none: set server.backup-to"),
+                Some(schedule) => finding("backups", Need::No, format!("enabled, keeping {}", schedule.keep)),
+                None => finding("backups", Need::Soon, "not configured: set server.backup-to"),
             });
         }
         findings.push(or_failure("nodes", in_time(observe_nodes(server)).await));
@@ -123,14 +123,14 @@ async fn observe(machine: &Machine) -> Result<Vec<Finding>> {
 async fn observe_daemon(machine: &Machine, daemon: Daemon) -> Result<Finding> {
     let (subject, log) = (daemon.to_string(), daemon.log_command());
     let Some(process) = daemon.process()? else {
-        return Ok(finding(&subject, Need::Now, format!("does not run: see `{log}`, then `skep restart`")));
+        return Ok(finding(&subject, Need::Now, format!("not running: see `{log}`, then `skep restart`")));
     };
     Ok(match machine.check(daemon, None).await {
-        Err(error) => finding(&subject, Need::Now, format!("is not ready: {}; see `{log}`", describe(&error))),
-        Ok(()) if !process.runs_installed_program() => {
-            finding(&subject, Need::Soon, "still runs a replaced program: `skep restart`")
+        Err(error) => finding(&subject, Need::Now, format!("not ready: {}; see `{log}`", describe(&error))),
+        Ok(()) if !process.runs_installed_binary() => {
+            finding(&subject, Need::Soon, "running an outdated binary: run `skep restart`")
         }
-        Ok(()) => finding(&subject, Need::No, format!("is ready, pid {}", process.pid)),
+        Ok(()) => finding(&subject, Need::No, format!("ready, pid {}", process.pid)),
     })
 }
 
@@ -142,7 +142,7 @@ fn observe_disk(dir: &Path) -> Result<Finding> {
         (little, _) if percent < little => Need::Soon,
         _ => Need::No,
     };
-    Ok(finding("disk", need, format!("{percent} % are free in {}", dir.display())))
+    Ok(finding("disk", need, format!("{percent}% free in {}", dir.display())))
 }
 
 async fn observe_nodes(server: &Server) -> Result<Finding> {
@@ -151,23 +151,23 @@ async fn observe_nodes(server: &Server) -> Result<Finding> {
     Ok(nodes(&Api::<core::Node>::all(client).list(&ListParams::default()).await?.items, &version))
 }
 
-fn authority(subject: &str, lifetime: Lifetime, now: Timestamp) -> Finding {
+fn ca_expiry(subject: &str, lifetime: Lifetime, now: Timestamp) -> Finding {
     let need = match lifetime.ends.duration_since(now) {
-        left if left < AUTHORITY_NOTICE.checked_div(6).unwrap_or_default() => Need::Now,
-        left if left < AUTHORITY_NOTICE => Need::Soon,
+        left if left < CA_NOTICE.checked_div(6).unwrap_or_default() => Need::Now,
+        left if left < CA_NOTICE => Need::Soon,
         _ => Need::No,
     };
-    let detail = format!("ends on {}, and does not renew itself", day(lifetime.ends));
+    let detail = format!("expires on {}; not renewed automatically", day(lifetime.ends));
     Finding { due: Some(lifetime.ends), ..finding(subject, need, detail) }
 }
 
-/// A certificate that its daemon renews.
+/// Checks a certificate that its daemon renews automatically.
 fn renewable(subject: &str, lifetime: Lifetime, now: Timestamp) -> Finding {
     let (latest, ends) = (lifetime.renew_at(1.0), day(lifetime.ends));
     if now <= latest {
-        return finding(subject, Need::No, format!("renews itself by {}, and would end on {ends}", day(latest)));
+        return finding(subject, Need::No, format!("renews automatically by {}; expires on {ends}", day(latest)));
     }
-    let detail = format!("was not renewed; after {ends}, the node needs `skep install node` with a new token");
+    let detail = format!("renewal failed; after {ends}, the node needs `skep install node` with a new token");
     Finding { due: Some(lifetime.ends), ..finding(subject, Need::Now, detail) }
 }
 
@@ -175,9 +175,9 @@ fn servers(others: &[ServerEntry]) -> Finding {
     let away: Vec<&str> = others.iter().filter(|one| !one.is_reachable).map(|one| one.address.as_str()).collect();
     match others.len() + 1 {
         _ if !away.is_empty() => {
-            finding("servers", Need::Now, format!("no answer from {}: see `skep server list`", away.join(", ")))
+            finding("servers", Need::Now, format!("cannot reach {}: see `skep server list`", away.join(", ")))
         }
-        2 => finding("servers", Need::Soon, "2, and the store needs both: add a third"),
+        2 => finding("servers", Need::Soon, "2, and quorum needs both: add a third"),
         count => finding("servers", Need::No, format!("{count}, of which {} may fail", (count - 1) / 2)),
     }
 }
@@ -194,14 +194,14 @@ fn nodes(nodes: &[core::Node], server_version: &str) -> Finding {
     if let Some(names) = named(&|node| readiness(node).is_err()) {
         finding("nodes", Need::Now, format!("not ready: {names}"))
     } else if let Some(names) = named(&|node| version(node).is_some_and(|version| Some(version) != own)) {
-        finding("nodes", Need::Soon, format!("with another version than this server: {names}"))
+        finding("nodes", Need::Soon, format!("version differs from this server: {names}"))
     } else {
         finding("nodes", Need::No, format!("{} of {0} are ready", nodes.len()))
     }
 }
 
-fn finding(subject: &str, needs_person: Need, detail: impl Into<String>) -> Finding {
-    Finding { subject: subject.to_owned(), needs_person, due: None, detail: detail.into() }
+fn finding(subject: &str, action_needed: Need, detail: impl Into<String>) -> Finding {
+    Finding { subject: subject.to_owned(), action_needed, due: None, detail: detail.into() }
 }
 
 fn or_failure(subject: &str, found: Result<Finding>) -> Finding {
@@ -224,28 +224,28 @@ mod tests {
     }
 
     #[test]
-    fn certificates_need_a_person_only_if_nothing_renews_them() {
+    fn certificates_need_action_only_if_nothing_renews_them() {
         let year = Lifetime { begins: at("2030-01-01"), ends: at("2031-01-01") };
-        for (today, for_authority, for_node) in [
+        for (today, for_ca, for_node) in [
             ("2030-06-01", Need::No, Need::No),
             ("2030-11-01", Need::Soon, Need::No),
             ("2030-12-15", Need::Now, Need::Now),
             ("2031-06-01", Need::Now, Need::Now),
         ] {
-            assert_eq!(authority("", year, at(today)).needs_person, for_authority, "{today}");
-            assert_eq!(renewable("", year, at(today)).needs_person, for_node, "{today}");
+            assert_eq!(ca_expiry("", year, at(today)).action_needed, for_ca, "{today}");
+            assert_eq!(renewable("", year, at(today)).action_needed, for_node, "{today}");
         }
-        assert!(text(&[authority("", year, year.begins)]).render(false).contains("by 2031-01-01"));
+        assert!(text(&[ca_expiry("", year, year.begins)]).render(false).contains("by 2031-01-01"));
     }
 
     #[test]
-    fn servers_are_judged_by_the_majority() {
+    fn server_count_is_checked_against_quorum() {
         let other =
             |is_reachable| ServerEntry { id: "2".into(), address: "a:1".into(), role: "voter".into(), is_reachable };
         assert_eq!(servers(&[]).detail, "1, of which 0 may fail");
-        assert_eq!(servers(&[other(true)]).needs_person, Need::Soon);
+        assert_eq!(servers(&[other(true)]).action_needed, Need::Soon);
         assert_eq!(servers(&[other(true), other(true)]).detail, "3, of which 1 may fail");
-        assert_eq!(servers(&[other(true), other(false)]).needs_person, Need::Now);
+        assert_eq!(servers(&[other(true), other(false)]).action_needed, Need::Now);
     }
 
     #[test]
@@ -257,7 +257,7 @@ mod tests {
         };
         let judge = |second| nodes(&[node("a", "True", "0.2.0"), second], "v1.37.0+skep.0.2.0").detail;
         assert_eq!(judge(node("b", "True", "0.2.0")), "2 of 2 are ready");
-        assert_eq!(judge(node("b", "True", "0.1.0")), "with another version than this server: 1 of 2 (b)");
+        assert_eq!(judge(node("b", "True", "0.1.0")), "version differs from this server: 1 of 2 (b)");
         assert_eq!(judge(node("b", "Unknown", "0.2.0")), "not ready: 1 of 2 (b)");
     }
 }

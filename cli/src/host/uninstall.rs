@@ -1,4 +1,4 @@
-//! `skep uninstall`: removes all that `skep install` and the daemons have made.
+//! `skep uninstall`: removes everything that `skep install` and the daemons created.
 
 use std::fs;
 use std::path::Path;
@@ -15,15 +15,15 @@ use super::plan::{Consent, Plan};
 use super::{DIR, Record, USER, if_found, lock, output, remove, user_exists};
 use crate::settings::block_on;
 
-/// Directories that others may use too. They are removed if they are empty.
+/// Directories shared with other software. They are removed only if empty.
 const SHARED_DIRS: [&str; 3] = ["/var/lib/skep", CNI_RESULTS, "/var/lib/cni"];
-/// Where the runtime keeps the answers of CNI plugins, as `NETWORK-SANDBOX-INTERFACE`.
+/// The runtime's cache of CNI results, with files named `NETWORK-SANDBOX-INTERFACE`.
 const CNI_RESULTS: &str = "/var/lib/cni/results";
 
 #[derive(clap::Args)]
 #[command(after_help = "Example: skep uninstall --dry-run
 
-Drain a node first. A server leaves its cluster; the last one takes the cluster's data with it.")]
+Drain a node first. A server leaves its cluster; uninstalling the last one deletes the cluster's data.")]
 pub(crate) struct Args {
     #[command(flatten)]
     consent: Consent,
@@ -36,27 +36,28 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let (mut plan, mut afterwards) = (Plan::default(), Vec::new());
     let daemons: Vec<_> = machine.daemons().collect();
     for (index, daemon) in daemons.into_iter().enumerate().rev() {
-        // The node has stopped, and the server still answers.
+        // At this point the node is stopped, and the server is still running.
         if let (0, Some((server, Ok((Some(own), others))))) = (index, &members)
             && !others.is_empty()
         {
-            let what = format!("leave the cluster, which goes on with {} of its servers", others.len());
+            let what = format!("leave the cluster, which continues with {} of its servers", others.len());
             plan.add_async(what, leave(server, machine.node.as_ref(), &own.id));
         }
-        plan.add(format!("stop {daemon} for good"), move || daemon.disable());
+        plan.add(format!("stop and disable {daemon}"), move || daemon.disable());
     }
     match (&members, &machine.node) {
         (Some((_, Err(_))), _) => {
-            afterwards.push("If the cluster has other servers, there: skep server remove ID".into());
+            afterwards.push("If the cluster has other servers, run on one: skep server remove ID".into());
         }
         (None, Some(node)) => afterwards.push(format!("On a server: kubectl delete node {}", node.options.name)),
         _ => {}
     }
     if let Some(node) = &machine.node {
-        let what = "stop all pods, remove eBPF programs, routes and addresses, and set IP forwarding back";
+        let what = "stop all pods, remove eBPF programs, routes and addresses, and restore IP forwarding";
         plan.add_async(what, clean(node, &record));
         if node.options.outside_runtime.is_some() {
-            afterwards.push("The container runtime is not Skep's, and keeps its pods: crictl rmp --all --force".into());
+            afterwards
+                .push("The external container runtime keeps its pods. To remove them: crictl rmp --all --force".into());
         }
     }
     for dir in machine.state_dirs() {
@@ -82,7 +83,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Without this, the others would still count this server for their majority.
+/// Leaves the cluster, so that this server no longer counts towards quorum.
 async fn leave(server: &Server, node: Option<&Node>, id: &str) -> Result<()> {
     let client = server.client().await?;
     if let Some(node) = node {
@@ -117,7 +118,7 @@ async fn clean(node: &Node, record: &Record) -> Result<()> {
     Ok(())
 }
 
-/// Those of other networks' sandboxes stay.
+/// Keeps the results of other networks' sandboxes.
 fn remove_cni_results(dir: &Path) -> Result<()> {
     for entry in if_found(fs::read_dir(dir))?.into_iter().flatten() {
         let name = entry?.file_name();
@@ -129,7 +130,7 @@ fn remove_cni_results(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The directory itself stays if it is a mount point.
+/// Keeps the directory itself if it is a mount point.
 fn remove_state(dir: &Path) -> Result<()> {
     for entry in if_found(fs::read_dir(dir))?.into_iter().flatten() {
         remove(entry?.path())?;

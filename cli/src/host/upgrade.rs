@@ -1,4 +1,4 @@
-//! `skep upgrade`: lets the daemons run another program, and goes back if it does not work.
+//! `skep upgrade`: switches the daemons to another binary, and rolls back on failure.
 
 use std::cell::Cell;
 use std::fs;
@@ -11,43 +11,43 @@ use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use semver::Version;
 
 use super::daemon::{Daemon, has_systemd};
-use super::machine::{Patience, Server, client};
+use super::machine::{Server, Wait, client};
 use super::plan::{Consent, Plan};
-use super::{Machine, OWN_PROGRAM, PREVIOUS, PROGRAM, Record};
-use super::{drain, is_installed_program, lock, open, output, remove, skep_version, write};
+use super::{BINARY, Machine, OWN_BINARY, PREVIOUS, Record};
+use super::{drain, is_installed_binary, lock, open, output, remove, skep_version, write};
 use crate::settings::block_on;
 
-/// The new program until it is in its place, and then the old one until the new one works.
+/// Holds the new binary before the swap, then the old one until the new one is ready.
 const SPARE: &str = "/opt/skep/skep.spare";
-/// In the server's state directory. Only root may enter its directory.
+/// Relative to the server's state directory. Only root can access `upgrade/`.
 const SNAPSHOT: &str = "upgrade/before.snapshot";
 
 const EXAMPLES: &str = "\
 Examples:
-  apt-get install ./skep.deb && skep upgrade      one machine after the other, servers first
+  apt-get install ./skep.deb && skep upgrade      one machine at a time, servers first
   skep upgrade --binary ./skep --dry-run
   skep upgrade --rollback";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The new program [default: this one].
+    /// Path to the new binary [default: this one].
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// Go back to the program from before the last upgrade.
+    /// Roll back to the binary from before the last upgrade.
     #[arg(long, conflicts_with = "binary")]
     rollback: bool,
-    /// Move the pods to other nodes first. Without this, they keep running here.
+    /// Drain the node first. Without this flag, its pods keep running.
     #[arg(long)]
     drain: bool,
-    /// An administrator's kubeconfig, for --drain [default: that of this machine's server].
+    /// The admin kubeconfig for --drain [default: the kubeconfig of this machine's server].
     #[arg(long, env = "KUBECONFIG", value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// Go on although the cluster is not healthy, or its servers are older. Saves no snapshot.
+    /// Continue even if the cluster is unhealthy or its servers are older. Skips the snapshot.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    patience: Patience,
+    wait: Wait,
     #[command(flatten)]
     consent: Consent,
 }
@@ -55,20 +55,20 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let machine = Record::read()?.machine()?;
     let _lock = lock()?;
-    let new = args.new_program()?;
-    let is_same = is_installed_program(&new)?;
-    let is_current = |daemon: Daemon| daemon.process().ok().flatten().is_some_and(|one| one.runs_installed_program());
+    let new = args.new_binary()?;
+    let is_same = is_installed_binary(&new)?;
+    let is_current = |daemon: Daemon| daemon.process().ok().flatten().is_some_and(|one| one.runs_installed_binary());
     if is_same && machine.daemons().all(is_current) {
-        println!("The daemons run this program already.");
+        println!("The daemons already run this binary.");
         return Ok(ExitCode::SUCCESS);
     }
-    let (from, to) = (version(Path::new(PROGRAM))?, version(&new)?);
-    output(Command::new(&new).args(["config", "check"])).context("the new program refuses the settings")?;
+    let (from, to) = (version(Path::new(BINARY))?, version(&new)?);
+    output(Command::new(&new).args(["config", "check"])).context("the new binary rejects the settings")?;
     if !args.force && !args.rollback {
         block_on(check_cluster(&machine, &to)).context("nothing was changed (--force skips this check)")?;
     }
 
-    let (is_replaced, timeout) = (Cell::new(false), args.patience.timeout);
+    let (is_replaced, timeout) = (Cell::new(false), args.wait.timeout);
     let mut plan = Plan::default();
     let server = machine.server.as_ref().filter(|server| server.has_own_store() && !args.force && !args.rollback);
     if let Some(server) = server {
@@ -77,19 +77,19 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     let drained = args.plan_drain(&mut plan, &machine)?;
     if !is_same {
-        plan.add(format!("replace {PROGRAM} ({from}) by {} ({to})", new.display()), || {
+        plan.add(format!("replace {BINARY} ({from}) with {} ({to})", new.display()), || {
             write(SPARE, open(&new)?, 0o755)?;
             exchange().map(|()| is_replaced.set(true))
         });
     }
-    // Another program may have other units.
+    // The new binary may ship different unit files.
     if has_systemd() && args.binary.is_none() && !args.rollback {
         plan.add("update the units", || machine.daemons().try_for_each(Daemon::enable));
     }
     machine.plan_restart(&mut plan, timeout);
-    // An interrupted upgrade has left the old program there.
+    // An interrupted upgrade left the old binary there.
     if !is_same || Path::new(SPARE).exists() {
-        plan.add("keep the old program for --rollback; if a step fails, go back to it at once", || {
+        plan.add("keep the old binary for --rollback; roll back immediately if a step fails", || {
             Ok(fs::rename(SPARE, PREVIOUS)?)
         });
     }
@@ -99,8 +99,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let mut outcome = plan.apply();
     if let (Err(error), true) = (&outcome, is_replaced.get()) {
         eprintln!("skep: {}", crate::describe(error));
-        go_back(&machine, args).context("going back has failed too; see docs/operate.md, \"Going back\"")?;
-        outcome = Err(anyhow::anyhow!("the upgrade has failed, and the daemons run the old program ({from}) again"));
+        roll_back(&machine, args).context("rollback also failed; see docs/operate.md, \"Rolling back\"")?;
+        outcome = Err(anyhow::anyhow!("upgrade failed; rolled back to the old binary ({from})"));
     }
     if let Some((kubeconfig, node)) = drained {
         block_on(async { drain::uncordon(client(kubeconfig).await?, node).await }).context("uncordon the node")?;
@@ -109,12 +109,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 }
 
 impl Args {
-    fn new_program(&self) -> Result<PathBuf> {
+    fn new_binary(&self) -> Result<PathBuf> {
         if self.rollback {
-            ensure!(Path::new(PREVIOUS).exists(), "there was no upgrade to go back from");
+            ensure!(Path::new(PREVIOUS).exists(), "no upgrade to roll back");
             return Ok(PREVIOUS.into());
         }
-        let path = self.binary.as_deref().unwrap_or(Path::new(OWN_PROGRAM));
+        let path = self.binary.as_deref().unwrap_or(Path::new(OWN_BINARY));
         path.canonicalize().with_context(|| format!("find {}", path.display()))
     }
 
@@ -125,28 +125,28 @@ impl Args {
         let kubeconfig = self.kubeconfig.as_deref().or(own).context("--drain needs an administrator's --kubeconfig")?;
         let name = node.options.name.as_str();
         let was_cordoned = block_on(async { drain::check(client(kubeconfig).await?, name).await })?;
-        plan.add_async(format!("cordon {name} for the time of the upgrade, and evict its pods"), async move {
-            drain::drain(client(kubeconfig).await?, name, self.patience.timeout).await
+        plan.add_async(format!("cordon {name} during the upgrade, and evict its pods"), async move {
+            drain::drain(client(kubeconfig).await?, name, self.wait.timeout).await
         });
         Ok((!was_cordoned).then_some((kubeconfig, name)))
     }
 }
 
-fn version(program: &Path) -> Result<Version> {
-    let text = output(Command::new(program).arg("--version"))?;
+fn version(binary: &Path) -> Result<Version> {
+    let text = output(Command::new(binary).arg("--version"))?;
     let version = text.trim().strip_prefix("skep ").and_then(|version| version.parse().ok());
-    version.with_context(|| format!("{} is not Skep", program.display()))
+    version.with_context(|| format!("{} is not a Skep binary", binary.display()))
 }
 
-/// A daemon that does not work now would make the new program look broken. And while another server
-/// is away, the store may need this one for its majority.
+/// Checks cluster health. An already unhealthy daemon would make the new binary look broken, and
+/// while another server is down, the store may need this one for quorum.
 async fn check_cluster(machine: &Machine, new: &Version) -> Result<()> {
     for daemon in machine.daemons() {
         machine.check(daemon, None).await.with_context(|| format!("{daemon} is not ready"))?;
     }
     if let Some(server) = &machine.server {
         for other in server.members().await?.1 {
-            ensure!(other.is_reachable, "the server at {} does not answer", other.address);
+            ensure!(other.is_reachable, "the server at {} is unreachable", other.address);
         }
     } else if let Some(node) = &machine.node
         && let Some(servers) = skep_version(&node.client().await?.1)
@@ -164,14 +164,14 @@ async fn save_snapshot(server: &Server, file: PathBuf) -> Result<()> {
     Ok(())
 }
 
-/// At each moment there is a whole program in its place, also if the machine fails.
+/// Swaps the binaries atomically, so that a crash always leaves a complete one in place.
 fn exchange() -> Result<()> {
-    renameat2(AT_FDCWD, SPARE, AT_FDCWD, PROGRAM, RenameFlags::RENAME_EXCHANGE).context("exchange the programs")
+    renameat2(AT_FDCWD, SPARE, AT_FDCWD, BINARY, RenameFlags::RENAME_EXCHANGE).context("exchange the binaries")
 }
 
-fn go_back(machine: &Machine, args: &Args) -> Result<()> {
+fn roll_back(machine: &Machine, args: &Args) -> Result<()> {
     let mut plan = Plan::default();
-    plan.add("put the old program back", || exchange().and_then(|()| remove(SPARE)));
-    machine.plan_restart(&mut plan, args.patience.timeout);
+    plan.add("restore the old binary", || exchange().and_then(|()| remove(SPARE)));
+    machine.plan_restart(&mut plan, args.wait.timeout);
     plan.apply()
 }

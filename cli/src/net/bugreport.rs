@@ -1,4 +1,4 @@
-//! `skep net bugreport`: everything that the commands show, in one file.
+//! `skep net bugreport`: collects the output of all `skep net` commands in one archive.
 
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -9,7 +9,7 @@ use skep_observe::v1;
 
 use super::source::Source;
 
-/// The tables, with their parameters. Names, labels and addresses are in them, but nothing secret.
+/// The tables and their query parameters. They contain names, labels and addresses, but no secrets.
 const NOUNS: [(&str, &[(&str, &str)]); 20] = [
     ("status", &[]),
     ("service", &[]),
@@ -33,8 +33,8 @@ const NOUNS: [(&str, &[(&str, &str)]); 20] = [
     ("verify", &[]),
 ];
 
-/// Writes a tar archive with a JSON file for each noun. What a node cannot answer is in
-/// `errors.txt`. Returns the archive's path.
+/// Writes a tar archive with one JSON file per noun, and failed queries in `errors.txt`. Returns
+/// the archive's path.
 ///
 /// # Errors
 /// The file cannot be written.

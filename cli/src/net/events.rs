@@ -1,4 +1,4 @@
-//! `skep net map events`: changes of maps, as they are seen.
+//! `skep net map events`: polls eBPF maps and prints their changes.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -11,7 +11,7 @@ use skep_observe::v1;
 use super::output::Printer;
 use super::source::Source;
 
-/// Maps that only the daemon writes. Those that programs write change with every connection.
+/// Maps that only the daemon writes. The others change with every connection.
 const MAPS: [&str; 12] = [
     "SVC",
     "BACKENDS",
@@ -28,7 +28,7 @@ const MAPS: [&str; 12] = [
 ];
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// A change of an element.
+/// A change to a map entry.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Event {
     /// `added`, `changed` or `removed`.
@@ -38,8 +38,7 @@ struct Event {
     value: String,
 }
 
-/// Prints changes until the user interrupts. Elements that come and go within half a second are
-/// not seen.
+/// Prints changes until interrupted. Entries that live for less than half a second may be missed.
 ///
 /// # Errors
 /// A map cannot be listed.
@@ -87,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn elements_come_change_and_go() {
+    fn entries_are_added_changed_and_removed() {
         let map = |rows: &[(&str, &str)]| {
             let row = |(key, value): &(&str, &str)| (("SVC".to_owned(), (*key).to_owned()), (*value).to_owned());
             rows.iter().map(row).collect::<BTreeMap<_, _>>()

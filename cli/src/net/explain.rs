@@ -1,4 +1,4 @@
-//! `skep net explain`: follows a connection, from node to node where that is possible.
+//! `skep net explain`: traces a connection, across nodes where possible.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -8,35 +8,34 @@ use anyhow::{Context as _, Result};
 use futures::future::join_all;
 use skep_observe::v1;
 
-use super::remote::{PATIENCE, RemoteNode};
+use super::remote::{NODE_TIMEOUT, RemoteNode};
 use super::source::Source;
 use super::table::{Text, or_dash};
 
-/// Nodes that one packet can pass: that of the client, that of the Service's address, that of the
-/// backend.
+/// Bounds the nodes on a packet's path: those of the client, the frontend and the backend.
 const NODES_MAX: usize = 4;
 
-/// A connection.
+/// The connection to trace.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct ExplainArgs {
-    /// Who connects: a pod (NAMESPACE/NAME), an ADDRESS, or `node` for a process of the node.
+    /// The client: a pod (NAMESPACE/NAME), an ADDRESS, or `node` for a host process.
     pub(super) source: String,
-    /// Where to: SERVICE or POD (NAMESPACE/NAME), ADDRESS or `node`, then [:PORT] and [/PROTOCOL].
-    /// Without a port, it is a ping.
+    /// The destination: SERVICE or POD (NAMESPACE/NAME), ADDRESS or `node`, then [:PORT] and
+    /// [/PROTOCOL]. Without a port, a ping is traced.
     pub(super) destination: String,
-    /// Wait for the next real connection between these two, and print what the programs decide
-    /// about it, on all nodes that the kubeconfig leads to.
+    /// Wait for the next real connection between the two, and print the datapath's decisions on all
+    /// nodes that are reachable through the kubeconfig.
     #[arg(long, conflicts_with = "without_socket")]
     pub(super) live: bool,
-    /// The programs do not see the pod's sockets, as with virtual machines (Kata) and gVisor.
+    /// Assume that the programs cannot see the pod's sockets, as with Kata Containers and gVisor.
     #[arg(long)]
     without_socket: bool,
 }
 
-/// Asks the node, and then the nodes on which the packet's way goes on.
+/// Queries this node, then the following nodes on the packet's path.
 ///
 /// # Errors
-/// The first node does not answer the question.
+/// The query to the first node fails.
 pub(super) async fn ask(
     source: &mut Source,
     args: &ExplainArgs,
@@ -48,11 +47,11 @@ pub(super) async fn ask(
         without_socket: args.without_socket,
     };
     let answer: v1::Explanation = source.get("explain", &query(&question)).await?;
-    let further = go_on(answer.outcome.as_ref(), kubeconfig).await;
+    let further = query_next_nodes(answer.outcome.as_ref(), kubeconfig).await;
     let mut answers: Vec<_> = std::iter::once(answer).chain(further).collect();
-    // Of the other backends, only the ends of their ways are shown.
+    // For the other backends, only the final outcome is shown.
     let finish = async |other: &mut v1::Outcome| {
-        if let Some(end) = go_on(Some(other), kubeconfig).await.pop().and_then(|answer| answer.outcome) {
+        if let Some(end) = query_next_nodes(Some(other), kubeconfig).await.pop().and_then(|answer| answer.outcome) {
             *other = end;
         }
     };
@@ -60,8 +59,8 @@ pub(super) async fn ask(
     Ok(answers)
 }
 
-/// The answers of the nodes that follow an outcome, as far as they can be asked.
-async fn go_on(first: Option<&v1::Outcome>, kubeconfig: Option<&Path>) -> Vec<v1::Explanation> {
+/// Queries the nodes that follow an outcome, until one is unreachable.
+async fn query_next_nodes(first: Option<&v1::Outcome>, kubeconfig: Option<&Path>) -> Vec<v1::Explanation> {
     let mut answers: Vec<v1::Explanation> = Vec::new();
     while answers.len() + 1 < NODES_MAX
         && let Some(outcome) = answers.last().map_or(first, |answer| answer.outcome.as_ref()).cloned()
@@ -70,17 +69,17 @@ async fn go_on(first: Option<&v1::Outcome>, kubeconfig: Option<&Path>) -> Vec<v1
         let asked = async {
             let node = RemoteNode::new(kubeconfig, &outcome.next).await?;
             let text = node.text("explain", &query(&question)).await?;
-            serde_json::from_str(&text).context("decode the answer")
+            serde_json::from_str(&text).context("decode the response")
         };
-        match tokio::time::timeout(PATIENCE, asked).await {
+        match tokio::time::timeout(NODE_TIMEOUT, asked).await {
             Ok(Ok(answer)) => answers.push(answer),
-            // The first answer says how to go on.
+            // The first response tells the user how to continue.
             Ok(Err(error)) => {
-                eprintln!("skep: node {} cannot be asked from here: {error:#}", outcome.next);
+                eprintln!("skep: failed to query node {}: {error:#}", outcome.next);
                 break;
             }
             Err(_) => {
-                eprintln!("skep: node {} does not answer", outcome.next);
+                eprintln!("skep: node {} is not responding", outcome.next);
                 break;
             }
         }
@@ -93,7 +92,7 @@ fn query(question: &v1::ExplainRequest) -> [(&str, &str); 3] {
     [("source", &question.source), ("destination", &question.destination), ("without_socket", without_socket)]
 }
 
-/// 0 if the connection succeeds, 1 if it does not, and 3 if a node on its way could not be asked.
+/// Returns 0 if the connection succeeds, 1 if it fails, and 3 if a node on the path is unreachable.
 pub(super) fn exit_code(answers: &[v1::Explanation]) -> ExitCode {
     match answers.last().and_then(|answer| answer.outcome.as_ref()) {
         Some(outcome) if outcome.question.is_some() => ExitCode::from(3),
@@ -118,7 +117,7 @@ pub(super) fn text(answers: &[v1::Explanation]) -> Text {
             let _ = writeln!(out, "\n{}", sentence(outcome));
             if let Some(question) = outcome.question.as_ref().filter(|_| number + 1 == answers.len()) {
                 let (node, source, destination) = (&outcome.next, &question.source, &question.destination);
-                let _ = writeln!(out, "to go on, on node {node}: skep net explain {source} {destination}");
+                let _ = writeln!(out, "to continue on node {node}: skep net explain {source} {destination}");
             }
         }
         if !answer.others.is_empty() {
@@ -202,7 +201,7 @@ a/client (10.42.0.7) to a/web (10.96.0.10:80) TCP, on node a
               SVC 10.96.0.10:80/TCP = service 3, rows from 16, 2 active
 
 sent on to b (10.42.1.5:8080)
-to go on, on node b: skep net explain 10.42.0.7 10.42.1.5:8080/TCP
+to continue on node b: skep net explain 10.42.0.7 10.42.1.5:8080/TCP
 with the other backends:
   dropped: ingress_policy, by a/deny, on the way to 10.42.0.9:8080
 

@@ -1,4 +1,4 @@
-//! Selects rows of any table by what they are about.
+//! Row filters that apply to every table.
 
 use std::net::IpAddr;
 
@@ -10,22 +10,20 @@ use skep_observe::{full_name, port_name, v1};
 const SERVICE_FIELDS: [&str; 2] = ["service", "name"];
 const POD_FIELDS: [&str; 2] = ["pod", "receiver"];
 
-/// Only rows that have all of these. A row has what one of its parts has, such as a backend of a
-/// Service.
+/// A row must match all filters. Nested fields count, such as the backends of a Service.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(next_help_heading = "Filters")]
 pub(super) struct Filter {
-    /// Only rows about this Service: [NAMESPACE/]NAME, or NAMESPACE/NAME:PORT with the name of
-    /// a port.
+    /// Filter by Service: [NAMESPACE/]NAME, or NAMESPACE/NAME:PORT with a port name.
     #[arg(long, global = true, value_name = "SERVICE", value_parser = |text: &str| anyhow::Ok(full_name(text)))]
     service: Option<String>,
-    /// Only rows about this pod: [NAMESPACE/]NAME. Tables name only the pods of their own node.
+    /// Filter by pod: [NAMESPACE/]NAME. Tables name only the pods of their own node.
     #[arg(long, global = true, value_name = "POD", value_parser = |text: &str| anyhow::Ok(full_name(text)))]
     pod: Option<String>,
-    /// Only rows with this address, or with a prefix that contains it.
+    /// Filter by address. Also matches prefixes that contain it.
     #[arg(long, global = true, value_name = "IP")]
     address: Option<IpAddr>,
-    /// Only rows with this port.
+    /// Filter by port.
     #[arg(long, global = true, value_name = "PORT")]
     port: Option<u16>,
 }
@@ -35,7 +33,7 @@ impl Filter {
         self.service.is_none() && self.pod.is_none() && self.address.is_none() && self.port.is_none()
     }
 
-    /// The same for flows, which the kernel filters.
+    /// Converts the filter to a flow request, which the kernel evaluates.
     pub(super) fn flows(&self, verdicts: &[String]) -> v1::WatchFlowsRequest {
         let address = self.address.map(|address| address.to_string());
         v1::WatchFlowsRequest {
@@ -46,8 +44,7 @@ impl Filter {
         }
     }
 
-    /// Fails if no row has a field that a filter looks at. The empty result would read as an
-    /// answer.
+    /// Fails if no row has the field that a filter needs, because an empty result would mislead.
     pub(super) fn check(&self, rows: &[Value]) -> Result<()> {
         let is_address = |text: &str| text.parse::<IpAddr>().is_ok() || text.parse::<IpNet>().is_ok();
         let filters: [(&str, bool, &dyn Fn(&str, &Value) -> bool); 4] = [
@@ -58,7 +55,7 @@ impl Filter {
         ];
         for (name, is_given, fits) in filters {
             let applies = !is_given || rows.is_empty() || rows.iter().any(|row| any(row, fits));
-            ensure!(applies, "these rows name no {name}, so --{name} cannot select any: leave it out, or use `get`");
+            ensure!(applies, "this table has no {name} field: omit --{name}, or use `get`");
         }
         Ok(())
     }
@@ -78,7 +75,7 @@ impl Filter {
     }
 }
 
-/// Whether a field of a value or of its parts fits.
+/// Whether any field of a value matches, at any depth.
 fn any(value: &Value, fits: &dyn Fn(&str, &Value) -> bool) -> bool {
     match value {
         Value::Object(fields) => fields.iter().any(|(name, value)| fits(name, value) || any(value, fits)),
@@ -87,7 +84,7 @@ fn any(value: &Value, fits: &dyn Fn(&str, &Value) -> bool) -> bool {
     }
 }
 
-/// Whether a list of backends is of a Service, or of a port of it.
+/// Whether a backend list belongs to a Service, or to one of its ports.
 pub(super) fn is_service(held: &str, wanted: &str) -> bool {
     let held = port_name(held);
     held == wanted || held.rsplit_once(':').is_some_and(|(service, _)| service == wanted)
@@ -113,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_has_what_its_parts_have() {
+    fn filters_match_nested_fields() {
         let row = json!({"name": "a/web:http", "address": "10.96.0.5", "port": 80,
             "backends": [{"address": "10.42.0.7", "port": 8080, "pod": "a/web-0"}]});
         let filter = |service: &str, pod: &str, address: &str, port: u16| Filter {

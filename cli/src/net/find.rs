@@ -8,7 +8,7 @@ use skep_observe::v1;
 use super::filter::is_service;
 use super::translation::end;
 
-/// `NAMESPACE/NAME[:PORT]`, `ADDRESS[:PORT[/PROTOCOL]]`, or `node:PORT` for a node port.
+/// Selects by `NAMESPACE/NAME[:PORT]`, `ADDRESS[:PORT[/PROTOCOL]]`, or `node:PORT` for a node port.
 ///
 /// # Errors
 /// The port after an address is invalid.
@@ -17,7 +17,7 @@ pub(super) fn services(rows: Vec<v1::Service>, target: &str) -> Result<Vec<v1::S
     Ok(rows.into_iter().filter(|row| wanted.matches(row)).collect())
 }
 
-/// By row, `ADDRESS`, `ADDRESS:PORT`, Service or pod.
+/// Selects by row, `ADDRESS`, `ADDRESS:PORT`, Service or pod.
 pub(super) fn backends(rows: Vec<v1::Backend>, target: &str) -> Vec<v1::Backend> {
     let is = |row: &v1::Backend| {
         is_service(&row.service, target)
@@ -28,18 +28,17 @@ pub(super) fn backends(rows: Vec<v1::Backend>, target: &str) -> Vec<v1::Backend>
     rows.into_iter().filter(is).collect()
 }
 
-/// By Service or address.
+/// Selects by Service or address.
 pub(super) fn maglev(rows: Vec<v1::Maglev>, target: &str) -> Vec<v1::Maglev> {
     rows.into_iter().filter(|row| is_service(&row.service, target) || row.address == target).collect()
 }
 
-/// By `ADDRESS`, `NAMESPACE/NAME`, or interface name.
+/// Selects by `ADDRESS`, `NAMESPACE/NAME`, or interface name.
 pub(super) fn endpoints(rows: Vec<v1::Endpoint>, target: &str) -> Vec<v1::Endpoint> {
     rows.into_iter().filter(|row| row.address == target || row.pod == target || row.link == target).collect()
 }
 
-/// `ADDRESS` selects the longest prefix that contains it, as a packet does. `PREFIX` and `NODE`
-/// select equal ones.
+/// Selects by longest prefix match for `ADDRESS`, and by exact match for `PREFIX` and `NODE`.
 pub(super) fn remotes(rows: Vec<v1::Remote>, target: &str) -> Vec<v1::Remote> {
     if let Ok(address) = target.parse::<IpAddr>() {
         let prefix =
@@ -113,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn backends_are_found_by_all_that_they_have() {
+    fn backends_are_found_by_any_field() {
         let row = v1::Backend {
             row: 17,
             service: "a/web:http (external)".to_owned(),

@@ -1,4 +1,4 @@
-//! `skep net flows`: connections, refusals and drops as they happen.
+//! `skep net flows`: streams connections, refusals and drops.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -13,18 +13,18 @@ use super::output::Printer;
 /// Batches of events, until the node stops.
 pub(super) type Batches = BoxStream<'static, Result<Vec<v1::FlowEvent>>>;
 
-/// How long an event waits for earlier ones of other nodes.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// How long an event is buffered to wait for earlier events from other nodes.
+const REORDER_DELAY: Duration = Duration::from_millis(500);
 const INTERVAL: Duration = Duration::from_millis(100);
 
 const FLOWS: &str = "\
 Examples:
-  skep net flows --service default/web                 who calls a Service, and how long it takes
-  skep net flows --verdict refused,dropped             what does not work on this node
+  skep net flows --service default/web                 clients of a Service, with connect latency
+  skep net flows --verdict refused,dropped             failed connections on this node
   skep net flows --cluster --pod default/web-0 -o json
 
-Each connection is shown by the node of its client, or by the node at which it enters the cluster. What the
-policies of a pod drop is shown by the pod's node. A line `lost` says how many events came too fast.
+A connection is reported by the client's node, or by the node where it enters the cluster. Policy drops
+are reported by the pod's node. A `lost` line counts the events that overflowed the buffer.
 
 REASON of refusals: no_backend, unknown_port (the Service does not have it), reset (nothing listens at the
 backend), unanswered. REASON of drops: as in `skep net drops`.";
@@ -36,7 +36,7 @@ pub(super) struct FlowsArgs {
     /// Only these verdicts: forwarded, refused, dropped.
     #[arg(long, value_delimiter = ',', value_name = "VERDICT")]
     pub(super) verdict: Vec<String>,
-    /// Of all nodes, through the API server, in the order of their time.
+    /// Show the flows of all nodes in time order, through the API server.
     #[arg(long, conflicts_with_all = ["node", "name"])]
     pub(super) cluster: bool,
 }
@@ -58,8 +58,8 @@ pub(super) async fn follow(mut batches: Batches, out: &Printer) -> Result<ExitCo
     }
 }
 
-/// Prints the events of several nodes by time, until the user interrupts. Nodes that stop are
-/// reported, and the others go on.
+/// Prints the events of several nodes in time order until interrupted. A node that stops is
+/// reported, and the others continue.
 ///
 /// # Errors
 /// The last node has stopped.
@@ -76,7 +76,7 @@ pub(super) async fn merge(nodes: Vec<(String, Batches)>, out: &Printer) -> Resul
     }
 }
 
-/// The events of several nodes by time. Nodes that stop are reported, and the others go on.
+/// Merges the events of several nodes in time order. A node that stops is reported and skipped.
 pub(super) struct Merged {
     events: SelectAll<BoxStream<'static, (String, Result<Vec<v1::FlowEvent>>)>>,
     waiting: Waiting,
@@ -86,13 +86,13 @@ pub(super) struct Merged {
 impl Merged {
     pub(super) fn new(nodes: Vec<(String, Batches)>) -> Self {
         let named = nodes.into_iter().map(|(name, batches)| {
-            let end = futures::stream::once(std::future::ready(Err(anyhow::anyhow!("it stopped"))));
+            let end = futures::stream::once(std::future::ready(Err(anyhow::anyhow!("the stream ended"))));
             batches.chain(end).map(move |batch| (name.clone(), batch)).boxed()
         });
         Self { events: select_all(named), waiting: Waiting::default(), tick: tokio::time::interval(INTERVAL) }
     }
 
-    /// The next events. The call can be cancelled.
+    /// Returns the next events. Cancel safe.
     ///
     /// # Errors
     /// The last node has stopped.
@@ -108,14 +108,14 @@ impl Merged {
                 batch = self.events.next() => match batch {
                     Some((_, Ok(batch))) => self.waiting.add(batch, Instant::now()),
                     Some((node, Err(error))) => eprintln!("skep: node {node}: {error:#}"),
-                    None => bail!("no node answers any more"),
+                    None => bail!("lost the connection to all nodes"),
                 },
             }
         }
     }
 }
 
-/// Events that wait for earlier ones of other nodes.
+/// The reorder buffer for events from several nodes.
 #[derive(Default)]
 struct Waiting(Vec<(Instant, v1::FlowEvent)>);
 
@@ -124,9 +124,9 @@ impl Waiting {
         self.0.extend(events.into_iter().map(|event| (arrived, event)));
     }
 
-    /// Events that have waited long enough, and all before them, in the order of their time.
+    /// Removes the events that are due, and all earlier ones, in time order.
     fn take_due(&mut self, now: Instant) -> Vec<v1::FlowEvent> {
-        let old = self.0.iter().filter(|(arrived, _)| now.duration_since(*arrived) >= PATIENCE);
+        let old = self.0.iter().filter(|(arrived, _)| now.duration_since(*arrived) >= REORDER_DELAY);
         let Some(until) = old.map(|(_, event)| event.time.clone()).max() else { return Vec::new() };
         let (due, waiting): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.0).into_iter().partition(|(_, event)| event.time <= until);
@@ -137,7 +137,7 @@ impl Waiting {
     }
 }
 
-/// An event for people.
+/// Formats an event as a line of text.
 fn line(event: &v1::FlowEvent, with_node: bool) -> String {
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
     let node = if with_node { format!("{}  ", text(&event.node)) } else { String::new() };
@@ -159,7 +159,7 @@ fn line(event: &v1::FlowEvent, with_node: bool) -> String {
     out
 }
 
-/// The pod's name, if it is known, with the address.
+/// Formats the address, with the pod's name if it is known.
 pub(super) fn end(end: Option<&v1::FlowEnd>) -> String {
     let Some(end) = end else { return "?".to_owned() };
     let ip = end.ip.as_deref().unwrap_or("?");
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_says_all_that_is_known() {
+    fn a_line_has_all_known_fields() {
         let one = event("03:04:05.000120", "a");
         assert_eq!(
             line(&one, false),
@@ -216,13 +216,13 @@ mod tests {
     }
 
     #[test]
-    fn events_of_several_nodes_come_by_time() {
+    fn events_of_several_nodes_are_sorted_by_time() {
         let (mut waiting, start) = (Waiting::default(), Instant::now());
         waiting.add(vec![event("00:00:02.000000", "a"), event("00:00:03.000000", "a")], start);
-        waiting.add(vec![event("00:00:01.000000", "b"), event("00:00:04.000000", "b")], start + PATIENCE / 2);
-        assert!(waiting.take_due(start + PATIENCE / 2).is_empty());
+        waiting.add(vec![event("00:00:01.000000", "b"), event("00:00:04.000000", "b")], start + REORDER_DELAY / 2);
+        assert!(waiting.take_due(start + REORDER_DELAY / 2).is_empty());
         let nodes = |events: Vec<v1::FlowEvent>| events.iter().filter_map(|one| one.node.clone()).collect::<String>();
-        assert_eq!(nodes(waiting.take_due(start + PATIENCE)), "baa");
-        assert_eq!(nodes(waiting.take_due(start + PATIENCE * 2)), "b");
+        assert_eq!(nodes(waiting.take_due(start + REORDER_DELAY)), "baa");
+        assert_eq!(nodes(waiting.take_due(start + REORDER_DELAY * 2)), "b");
     }
 }

@@ -1,4 +1,4 @@
-//! `-o jsonpath=`, as kubectl has it: text, `{PATH}`, `{"\n"}`, and `{range PATH}…{end}`.
+//! `-o jsonpath=` with kubectl's syntax: text, `{PATH}`, `{"\n"}`, and `{range PATH}…{end}`.
 
 use std::str::FromStr;
 
@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use jsonpath_rust::JsonPath as _;
 use serde_json::Value;
 
-/// A template.
+/// A parsed template.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Template(Vec<Part>);
 
@@ -21,7 +21,7 @@ impl FromStr for Template {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        // kubectl also takes a path alone.
+        // kubectl also accepts a bare path.
         if !text.contains('{') {
             return Ok(Self(vec![Part::Path(text.to_owned())]));
         }
@@ -31,7 +31,7 @@ impl FromStr for Template {
     }
 }
 
-/// Parts until the text ends, or until `{end}` of a range.
+/// Parses up to the end of the text, or the `{end}` of a range.
 fn parse(rest: &mut &str, in_range: bool) -> Result<Vec<Part>> {
     let mut parts = Vec::new();
     while !rest.is_empty() {
@@ -43,23 +43,25 @@ fn parse(rest: &mut &str, in_range: bool) -> Result<Vec<Part>> {
             *rest = "";
             break;
         }
-        let (inner, next) = next.split_once('}').context("a { has no } in the template")?;
+        let (inner, next) = next.split_once('}').context("unclosed { in the template")?;
         *rest = next;
         let inner = inner.trim();
         match inner.strip_prefix("range ") {
             Some(path) => parts.push(Part::Range(path.trim().to_owned(), parse(rest, true)?)),
             None if inner == "end" => {
-                ensure!(in_range, "{{end}} has no {{range …}} in the template");
+                ensure!(in_range, "{{end}} without {{range …}} in the template");
                 return Ok(parts);
             }
             None if inner.starts_with('"') => {
-                parts.push(Part::Text(serde_json::from_str(inner).with_context(|| format!("{inner} is no text"))?));
+                parts.push(Part::Text(
+                    serde_json::from_str(inner).with_context(|| format!("invalid string literal {inner}"))?,
+                ));
             }
             None => parts.push(Part::Path(inner.to_owned())),
         }
     }
     if in_range {
-        bail!("{{range …}} has no {{end}} in the template");
+        bail!("{{range …}} without {{end}} in the template");
     }
     Ok(parts)
 }

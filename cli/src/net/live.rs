@@ -1,4 +1,4 @@
-//! `skep net explain --live`: what the programs decide about one real connection.
+//! `skep net explain --live`: traces the datapath's decisions for one real connection.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -16,15 +16,15 @@ use super::output::Printer;
 use super::remote::RemoteNode;
 use super::source::Source;
 
-/// How long the other nodes have to answer.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// How long a flow without an end is followed, such as one of datagrams.
-const ENDLESS: Duration = Duration::from_secs(1);
+/// Timeout for connecting to the other nodes.
+const NODE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to follow a flow that reports no end, such as UDP.
+const DATAGRAM_FLOW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Prints the events of the next connection until it is established or fails.
 ///
 /// # Errors
-/// The node does not answer, or does not know the source.
+/// The node is unreachable, or does not know the source.
 pub(super) async fn follow(
     source: &mut Source,
     args: &ExplainArgs,
@@ -45,12 +45,12 @@ pub(super) async fn follow(
     };
     let own = source.status().await?.node;
     let mut nodes = Vec::new();
-    match timeout(PATIENCE, RemoteNode::flows_of_others(kubeconfig, &own, &wanted)).await {
+    match timeout(NODE_TIMEOUT, RemoteNode::flows_of_others(kubeconfig, &own, &wanted)).await {
         Ok(Ok(others)) => nodes.extend(others),
-        Ok(Err(error)) => eprintln!("skep: only node {own} is followed: {error:#}"),
-        Err(_) => eprintln!("skep: only node {own} is followed: the API server does not answer"),
+        Ok(Err(error)) => eprintln!("skep: failed to watch other nodes; tracing only {own}: {error:#}"),
+        Err(_) => eprintln!("skep: the API server is not responding; tracing only node {own}"),
     }
-    // The last one, so that the others see all of the connection.
+    // Watch this node last, so that the other nodes see the whole connection.
     nodes.push((own, source.watch_flows(wanted).await?));
     eprintln!("waiting for a connection from {} to {}, until Ctrl-C", args.source, args.destination);
 
@@ -72,9 +72,9 @@ pub(super) async fn follow(
             match event.verdict.as_deref() {
                 Some("refused" | "dropped") => return Ok(ExitCode::FAILURE),
                 Some("forwarded") if event.latency_us.is_some() => return Ok(ExitCode::SUCCESS),
-                // Only sockets of TCP report an end.
+                // Only TCP sockets report an end.
                 _ if event.protocol.as_deref() != Some("TCP") => {
-                    until.get_or_insert_with(|| Instant::now().plus(ENDLESS));
+                    until.get_or_insert_with(|| Instant::now().plus(DATAGRAM_FLOW_TIMEOUT));
                 }
                 _ => {}
             }
@@ -89,7 +89,7 @@ async fn wait(until: Option<Instant>) {
     }
 }
 
-/// Where the connection goes to.
+/// The destination of the connection.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Target {
     /// Service ports, as `namespace/name:port`.
@@ -100,7 +100,7 @@ struct Target {
 }
 
 impl Target {
-    /// `SERVICE`, `POD`, `ADDRESS` or `node`, then `[:PORT]`.
+    /// Parses `SERVICE`, `POD`, `ADDRESS` or `node`, then `[:PORT]`.
     fn new(text: &str, services: &[v1::Service], config: &v1::Config) -> Self {
         let text = ["/TCP", "/UDP", "/tcp", "/udp"].iter().find_map(|end| text.strip_suffix(end)).unwrap_or(text);
         let (host, port) = match text.parse::<std::net::SocketAddr>() {
@@ -137,10 +137,10 @@ impl Target {
     }
 }
 
-/// The connection that is followed, as far as it is known.
+/// The known state of the traced connection.
 #[derive(Default)]
 struct Connection {
-    /// Earlier connections are not followed: only their ends are left.
+    /// Connections that started earlier are ignored, because their first events are missing.
     since: Timestamp,
     protocol: Option<String>,
     from: (Option<String>, Option<u32>),
@@ -148,7 +148,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// Whether an event is about it. The first one that leads to the target begins it.
+    /// Whether an event belongs to the connection. The first event that matches `target` starts it.
     fn has(&mut self, event: &v1::FlowEvent, target: &Target) -> bool {
         let (Some(source), Some(destination)) = (ends(event.source.as_ref()), ends(event.destination.as_ref())) else {
             return false;
@@ -163,7 +163,7 @@ impl Connection {
         if event.protocol != self.protocol {
             return false;
         }
-        // Only the first call is its own. It has no port yet, which later events tell.
+        // Only the first `connect()` belongs to it. Later events supply the source port.
         let is_from = |end: &(Option<String>, Option<u32>)| {
             end.0 == self.from.0 && end.1.is_some() && (end.1 == self.from.1 || self.from.1.is_none())
         };
@@ -177,17 +177,17 @@ impl Connection {
         is_own
     }
 
-    /// An event for people.
+    /// Formats an event as a line of text.
     fn line(&self, event: &v1::FlowEvent) -> String {
         let time = event.time.clone().unwrap_or_default();
         let clock = time.split_once('T').map_or(time.as_str(), |(_, clock)| clock.trim_end_matches('Z'));
         let is_answer = ends(event.source.as_ref()).is_some_and(|source| source == self.to);
-        let answer = if is_answer { "answer: " } else { "" };
+        let answer = if is_answer { "reply: " } else { "" };
         format!("{clock}  {}  {answer}{}", event.node.as_deref().unwrap_or_default(), decision(event))
     }
 }
 
-/// When a connection that is now established began.
+/// Returns the start time of an established connection.
 fn began(event: &v1::FlowEvent) -> Option<Timestamp> {
     let time: Timestamp = event.time.as_ref()?.parse().ok()?;
     time.checked_sub(SignedDuration::from_micros(event.latency_us?.into())).ok()
@@ -206,14 +206,14 @@ fn decision(event: &v1::FlowEvent) -> String {
         ("decided", "connect") => {
             format!("connect() to Service {} goes to {to}", event.service.as_deref().unwrap_or_default())
         }
-        ("decided", "allowed") => "the policies allow it".to_owned(),
+        ("decided", "allowed") => "allowed by policy".to_owned(),
         ("decided", "local_delivery") => format!("goes to {to} on the same node"),
         ("decided", "remote_delivery") => format!("comes in from outside the node, for {to}"),
-        ("decided", "pod_to_link") => "leaves by a link of the node".to_owned(),
+        ("decided", "pod_to_link") => "leaves through a host interface".to_owned(),
         ("decided", "pod_to_tunnel") => "leaves through the tunnel".to_owned(),
-        ("decided", "pod_to_stack") => "is left to the node's network stack".to_owned(),
-        ("decided", "masquerade_forward") => "leaves the cluster with the node's address".to_owned(),
-        ("decided", "dsr_forward") => "goes unchanged to the node of its backend".to_owned(),
+        ("decided", "pod_to_stack") => "is passed to the node's network stack".to_owned(),
+        ("decided", "masquerade_forward") => "is masqueraded to the node's address".to_owned(),
+        ("decided", "dsr_forward") => "is forwarded to the backend's node (DSR)".to_owned(),
         ("forwarded", _) => match (event.latency_us, &event.service) {
             (Some(latency_us), _) => format!("established with {to} after {latency_us} µs"),
             (None, Some(service)) => format!("Service {service} sends it to {to}"),
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn one_connection_is_told_from_others() {
+    fn only_one_connection_is_traced() {
         let (client, backend) = ("10.42.0.7", ("10.42.1.5", 8080));
         let call = v1::FlowEvent {
             service: Some("default/web:http".to_owned()),
@@ -273,18 +273,21 @@ mod tests {
         };
         let done = v1::FlowEvent { latency_us: Some(90), ..event("a", "forwarded", "", (client, 40_001), backend) };
         let story = [
-            // Of another pod, and to another Service.
+            // Events from another pod, and to another Service.
             (event("a", "decided", "pod_to_link", ("10.42.0.8", 40_001), backend), None),
             (event("a", "decided", "pod_to_link", (client, 40_001), ("10.42.1.6", 80)), None),
             (call, Some("a  connect() to Service default/web:http goes to 10.42.1.5:8080")),
-            (event("a", "decided", "pod_to_link", (client, 40_001), backend), Some("a  leaves by a link of the node")),
-            // The same pod calls the same backend again.
+            (
+                event("a", "decided", "pod_to_link", (client, 40_001), backend),
+                Some("a  leaves through a host interface"),
+            ),
+            // The same pod connects to the same backend again.
             (event("a", "decided", "connect", (client, 0), backend), None),
             (event("a", "decided", "pod_to_link", (client, 40_002), backend), None),
-            (event("b", "decided", "allowed", (client, 40_001), backend), Some("b  the policies allow it")),
+            (event("b", "decided", "allowed", (client, 40_001), backend), Some("b  allowed by policy")),
             (
                 event("b", "decided", "pod_to_link", backend, (client, 40_001)),
-                Some("b  answer: leaves by a link of the node"),
+                Some("b  reply: leaves through a host interface"),
             ),
             (done, Some("a  established with 10.42.1.5:8080 after 90 µs")),
         ];

@@ -1,4 +1,4 @@
-//! Prints tables, JSON, YAML, and parts of them.
+//! Prints tables, JSON, YAML and jsonpath output.
 
 use std::cell::RefCell;
 use std::io::{self, Write as _};
@@ -35,7 +35,7 @@ impl FromStr for Format {
             "yaml" => Format::Yaml,
             _ => match text.strip_prefix("jsonpath=") {
                 Some(template) => Format::JsonPath(template.parse()?),
-                None => anyhow::bail!("{text:?} is none of table, wide, json, yaml and jsonpath=TEMPLATE"),
+                None => anyhow::bail!("unknown format {text:?}: expected table, wide, json, yaml or jsonpath=TEMPLATE"),
             },
         })
     }
@@ -45,22 +45,22 @@ impl FromStr for Format {
 pub(crate) struct Printer {
     format: Format,
     filter: Filter,
-    /// What was printed last, while a command repeats.
+    /// The previous output, with `--watch`.
     last: Option<RefCell<String>>,
 }
 
 impl Printer {
-    /// Prints once, and everything.
+    /// Returns a printer without filters or `--watch`.
     pub(crate) fn new_plain(format: Format) -> Self {
         Printer::new(format, Filter::default(), false)
     }
 
-    /// With `watch`, it prints only what differs from the last output.
+    /// With `watch`, the printer prints only output that has changed.
     pub(super) fn new(format: Format, filter: Filter, watch: bool) -> Self {
         Printer { format, filter, last: watch.then(RefCell::default) }
     }
 
-    /// Whether people read the output, so that fields that no column shows can be left out.
+    /// Whether the output is a table, so that fields without a column need not be fetched.
     pub(super) fn is_table(&self) -> bool {
         matches!(self.format, Format::Table | Format::Wide) && self.filter.is_empty()
     }
@@ -95,13 +95,13 @@ impl Printer {
         })
     }
 
-    /// As [`Printer::line`] for several elements, which are written at once.
+    /// Like [`Printer::line`], but writes several elements at once.
     pub(super) fn lines<T: Serialize>(&self, values: &[T], text: impl Fn(&T) -> String) -> Result<bool> {
         let lines: Result<Vec<String>> = values.iter().map(|value| self.line_text(value, || text(value))).collect();
         if values.is_empty() { Ok(true) } else { write(&lines?.join("\n")) }
     }
 
-    /// Which flows the user wants to see.
+    /// Builds the flow request from the user's filters.
     pub(super) fn flows(&self, verdicts: &[String]) -> v1::WatchFlowsRequest {
         self.filter.flows(verdicts)
     }
@@ -132,7 +132,7 @@ fn yaml<T: Serialize>(value: &T) -> Result<String> {
     serde_saphyr::to_string(value).context("encode as YAML")
 }
 
-/// Ignores a closed pipe, as of a pager that was closed.
+/// Ignores a broken pipe, e.g. after a pager exits.
 fn write(text: &str) -> Result<bool> {
     let mut out = io::stdout().lock();
     match writeln!(out, "{text}").and_then(|()| out.flush()) {

@@ -4,8 +4,7 @@ use skep_observe::v1;
 
 use super::table::{Text, or_dash, table};
 
-/// Selects the rows of a policy (`NAMESPACE/NAME`), or of the pods with an address, an ID or a text
-/// in their labels.
+/// Selects rows by policy (`NAMESPACE/NAME`), or by a pod's address, ID or label substring.
 pub(super) fn find_rows(rows: Vec<v1::PolicyRow>, identities: &[v1::Identity], target: &str) -> Vec<v1::PolicyRow> {
     let id = identities.iter().find(|one| one.address == target).map(|one| one.id);
     let id = id.or_else(|| target.parse().ok());
@@ -14,7 +13,7 @@ pub(super) fn find_rows(rows: Vec<v1::PolicyRow>, identities: &[v1::Identity], t
     rows.into_iter().filter(|row| named(row) || about(row) || row.subject.contains(target)).collect()
 }
 
-/// Selects by address, ID, or a text in the labels.
+/// Selects by address, ID, or label substring.
 pub(super) fn find_identities(rows: Vec<v1::Identity>, target: &str) -> Vec<v1::Identity> {
     let is = |row: &v1::Identity| row.address == target || row.id.to_string() == target || row.labels.contains(target);
     rows.into_iter().filter(is).collect()
@@ -48,7 +47,7 @@ pub(super) fn rows(rows: &[v1::PolicyRow]) -> Text {
 pub(super) fn identities(rows: &[v1::Identity]) -> Text {
     let row =
         |one: &v1::Identity| vec![one.address.clone(), one.id.to_string(), or_dash(&one.policed), one.labels.clone()];
-    table(&["ADDRESS", "ID", "POLICED", "LABELS"], rows.iter().map(row))
+    table(&["ADDRESS", "ID", "ENFORCED", "LABELS"], rows.iter().map(row))
 }
 
 pub(super) fn flows(rows: &[v1::Flow]) -> Text {
@@ -77,7 +76,7 @@ pub(super) fn differences(rows: &[v1::Difference]) -> Text {
     }
     let row =
         |one: &v1::Difference| vec![one.table.clone(), one.key.clone(), or_dash(&one.desired), or_dash(&one.held)];
-    table(&["TABLE", "KEY", "DESIRED", "HELD"], rows.iter().map(row))
+    table(&["TABLE", "KEY", "DESIRED", "ACTUAL"], rows.iter().map(row))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Another node, by way of the API server.
+//! Queries another node through the API server.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,21 +16,21 @@ use skep_observe::v1;
 
 use super::flows::Batches;
 
-/// Events that are printed at once.
+/// Maximum number of events that are printed at once.
 const BATCH_MAX: usize = 1024;
-/// How long another node has for its answer.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
-/// How long the node that the user named has: its tables may be large.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+/// Timeout for requests to other nodes.
+pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the node that the user named, whose tables may be large.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A node whose kubelet API the API server forwards requests to (`nodes/proxy`).
+/// A node whose kubelet API is reached through the API server (`nodes/proxy`).
 pub(super) struct RemoteNode {
     client: Client,
     name: String,
 }
 
 impl RemoteNode {
-    /// The node with this name. Without a file, the kubeconfig is the one that kubectl uses.
+    /// Creates a client for the named node. `kubeconfig` defaults to the one that kubectl uses.
     ///
     /// # Errors
     /// There is no valid kubeconfig.
@@ -38,56 +38,56 @@ impl RemoteNode {
         Ok(Self { client: client(kubeconfig).await?, name: name.to_owned() })
     }
 
-    /// The rows of `skep net NOUN list` there.
+    /// Returns the node's rows for `skep net NOUN list`.
     ///
     /// # Errors
-    /// The node does not answer, or the user may not use its `proxy`.
+    /// The node is unreachable, or the user has no access to `nodes/proxy`.
     pub(super) async fn get<T: DeserializeOwned>(&self, noun: &str) -> Result<T> {
-        serde_json::from_str(&self.text(noun, &[]).await?).with_context(|| format!("decode the answer for {noun}"))
+        serde_json::from_str(&self.text(noun, &[]).await?).with_context(|| format!("decode the response for {noun}"))
     }
 
-    /// As [`RemoteNode::get`], as text and with parameters.
+    /// Like [`RemoteNode::get`], but takes query parameters and returns the raw text.
     ///
     /// # Errors
     /// As for [`RemoteNode::get`].
     pub(super) async fn text(&self, noun: &str, query: &[(&str, &str)]) -> Result<String> {
-        let answer = tokio::time::timeout(ANSWER_MAX, self.client.request_text(self.request(noun, query)?)).await;
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, self.client.request_text(self.request(noun, query)?)).await;
         answer
             .ok()
-            .with_context(|| format!("node {} does not answer", self.name))?
-            .with_context(|| format!("ask node {} for its {noun}", self.name))
+            .with_context(|| format!("node {} is not responding", self.name))?
+            .with_context(|| format!("get {noun} from node {}", self.name))
     }
 
     /// Follows the node's flows until the stream is dropped.
     ///
     /// # Errors
-    /// As for [`RemoteNode::get`], or it has no such pod or Service.
+    /// As for [`RemoteNode::get`], or the node has no such pod or Service.
     pub(super) async fn watch_flows(&self, wanted: &v1::WatchFlowsRequest) -> Result<Batches> {
         let port = wanted.port.to_string();
         let query = [("pod", &wanted.pod), ("service", &wanted.service), ("port", &port), ("verdict", &wanted.verdict)];
         let request = self.request("flows", &query.map(|(name, value)| (name, value.as_str())))?;
-        let lines = tokio::time::timeout(PATIENCE, self.client.request_stream(request)).await;
-        let lines = lines.ok().with_context(|| format!("node {} does not answer", self.name))?;
-        let lines = lines.with_context(|| format!("ask node {} for its flows", self.name))?.lines();
+        let lines = tokio::time::timeout(NODE_TIMEOUT, self.client.request_stream(request)).await;
+        let lines = lines.ok().with_context(|| format!("node {} is not responding", self.name))?;
+        let lines = lines.with_context(|| format!("get flows from node {}", self.name))?.lines();
         let event = |line: std::io::Result<String>| Ok(serde_json::from_str(&line?)?);
         Ok(lines.map(event).ready_chunks(BATCH_MAX).map(|batch| batch.into_iter().collect()).boxed())
     }
 
-    /// Follows the flows of all nodes. Those that do not answer are reported.
+    /// Follows the flows of all nodes, and reports those that are unreachable.
     ///
     /// # Errors
-    /// The nodes cannot be listed, or none answers.
+    /// The nodes cannot be listed, or none is reachable.
     pub(super) async fn flows_of_all(
         kubeconfig: Option<&Path>,
         wanted: &v1::WatchFlowsRequest,
     ) -> Result<Vec<(String, Batches)>> {
         let followed = Self::flows_of_others(kubeconfig, "", wanted).await?;
-        ensure!(!followed.is_empty(), "no node shows its flows");
+        ensure!(!followed.is_empty(), "failed to get flows from any node");
         Ok(followed)
     }
 
-    /// As [`RemoteNode::flows_of_all`], without those of one node, which the cluster must have. An
-    /// empty name is none.
+    /// Like [`RemoteNode::flows_of_all`], but excludes `own`, which must be empty or a cluster
+    /// node.
     ///
     /// # Errors
     /// The nodes cannot be listed, or this one is not among them.
@@ -116,18 +116,18 @@ impl RemoteNode {
     }
 }
 
-/// A client of the cluster that a kubeconfig is for: the given one, or the one that kubectl uses.
+/// Returns a client for the given kubeconfig, or for the one that kubectl uses.
 async fn client(kubeconfig: Option<&Path>) -> Result<Client> {
     let mut config = match kubeconfig {
         Some(path) => {
             let file = Kubeconfig::read_from(path).with_context(|| format!("read {}", path.display()))?;
             Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?
         }
-        None => Config::infer().await.context("find the cluster: set KUBECONFIG, or give --kubeconfig")?,
+        None => Config::infer().await.context("find the cluster: set KUBECONFIG, or pass --kubeconfig")?,
     };
     // There may be no flows for a long time.
     config.read_timeout = None;
-    // A node that is down is a 503, which the client would repeat for minutes.
+    // A node that is down yields a 503, which the client would retry for minutes.
     config.default_retry = false;
     Ok(Client::try_from(config)?)
 }

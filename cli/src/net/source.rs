@@ -20,15 +20,15 @@ const SOCKET: &str = "run/skep.sock";
 
 pub(super) enum Source {
     Daemon(InspectClient<Channel>),
-    /// Names of interfaces are unknown here, because they belong to the node's network namespace.
+    /// Pinned maps. Interface names are unknown, because they belong to the node's namespace.
     Pins(Box<Inspector>),
-    /// A node of the cluster that the kubeconfig is for.
+    /// Another node, reached through the API server.
     Remote(RemoteNode),
 }
 
 impl Source {
     /// # Errors
-    /// There is no node or more than one, or the node neither answers nor left pinned maps.
+    /// There is no node or more than one, or the node is not running and left no pinned maps.
     pub(super) async fn open(socket: Option<&Path>, name: Option<&str>) -> Result<Self> {
         let socket = match (socket, name) {
             (Some(socket), _) => socket.to_owned(),
@@ -45,11 +45,11 @@ impl Source {
         }
         let name = name.map(str::to_owned).or_else(|| node_of(&socket));
         if let Some(kernel) = name.and_then(|name| Inspector::open(&pin_dir(&name)).ok()) {
-            eprintln!("skep: no daemon answers on {}; showing the tables that remain in the kernel", socket.display());
+            eprintln!("skep: cannot reach the daemon at {}; showing the pinned maps", socket.display());
             return Ok(Source::Pins(Box::new(kernel)));
         }
         bail!(
-            "no node answers on {}: start it with `skep up`, or give its socket with --socket (requires root)",
+            "cannot reach a node at {}: start it with `skep up`, or pass its socket with --socket (requires root)",
             socket.display()
         )
     }
@@ -64,7 +64,7 @@ impl Source {
         }
     }
 
-    /// The JSON of a noun.
+    /// Returns the JSON for a noun.
     pub(super) async fn json(&mut self, noun: &str, query: &[(&str, &str)]) -> Result<String> {
         let owned = || query.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         match self {
@@ -85,18 +85,18 @@ impl Source {
             }
             Source::Pins(kernel) => {
                 let found = skep_observe::get(kernel, noun, &owned().collect(), false)?;
-                found.with_context(|| format!("no daemon answers, and only it has `skep net {noun}`"))
+                found.with_context(|| format!("cannot reach the daemon, which `skep net {noun}` requires"))
             }
             Source::Remote(node) => node.text(noun, query).await,
         }
     }
 
-    /// The rows of a noun.
+    /// Returns the rows for a noun.
     pub(super) async fn get<T: DeserializeOwned>(&mut self, noun: &str, query: &[(&str, &str)]) -> Result<T> {
-        serde_json::from_str(&self.json(noun, query).await?).with_context(|| format!("decode the answer for {noun}"))
+        serde_json::from_str(&self.json(noun, query).await?).with_context(|| format!("decode the response for {noun}"))
     }
 
-    /// Services with or (`brief`) without their backends.
+    /// Returns the Services. `brief` omits their backends.
     pub(super) async fn services(&mut self, brief: bool) -> Result<Vec<v1::Service>> {
         match self {
             Source::Daemon(client) => {
@@ -134,9 +134,9 @@ impl Source {
             Source::Daemon(client) => {
                 Ok(client.list_routes(v1::ListRoutesRequest {}).await.map_err(node_error)?.into_inner().routes)
             }
-            Source::Pins(_) => bail!(
-                "no daemon answers: list the routes with `ip route list proto 213` in the node's network namespace"
-            ),
+            Source::Pins(_) => {
+                bail!("cannot reach the daemon: run `ip route list proto 213` in the node's network namespace")
+            }
             Source::Remote(node) => node.get("route").await,
         }
     }
@@ -195,26 +195,26 @@ impl Source {
     }
 
     /// # Errors
-    /// No daemon answers. Only the daemon knows what the tables should hold.
+    /// The daemon is unreachable. Only the daemon knows the desired state.
     pub(super) async fn verify(&mut self) -> Result<Vec<v1::Difference>> {
         match self {
             Source::Daemon(client) => {
                 Ok(client.verify(v1::VerifyRequest {}).await.map_err(node_error)?.into_inner().differences)
             }
             Source::Pins(_) => {
-                bail!("no daemon answers, and only it knows what the tables should hold: start the node with `skep up`")
+                bail!("cannot reach the daemon, which has the desired state: start the node with `skep up`")
             }
             Source::Remote(node) => node.get("verify").await,
         }
     }
 
-    /// Puts the tables right. Returns the differences that remain.
+    /// Repairs the maps. Returns the remaining differences.
     ///
     /// # Errors
-    /// No daemon answers on this machine.
+    /// The local daemon is unreachable.
     pub(super) async fn repair(&mut self) -> Result<Vec<v1::Difference>> {
         let Source::Daemon(client) = self else {
-            bail!("only the daemon on this machine puts its tables right: run this on the node");
+            bail!("repair requires the local daemon: run this command on the node");
         };
         Ok(client.repair(v1::RepairRequest {}).await.map_err(node_error)?.into_inner().differences)
     }
@@ -222,14 +222,14 @@ impl Source {
     /// Follows flows until the stream is dropped.
     ///
     /// # Errors
-    /// No daemon answers, or it has no such pod or Service.
+    /// The daemon is unreachable, or has no such pod or Service.
     pub(super) async fn watch_flows(&mut self, wanted: v1::WatchFlowsRequest) -> Result<Batches> {
         match self {
             Source::Daemon(client) => {
                 let batches = client.watch_flows(wanted).await.map_err(node_error)?.into_inner();
                 Ok(batches.map(|batch| Ok(batch.map_err(node_error)?.events)).boxed())
             }
-            Source::Pins(_) => bail!("no daemon answers, and flows come from it: start the node with `skep up`"),
+            Source::Pins(_) => bail!("cannot reach the daemon, which reports the flows: start the node with `skep up`"),
             Source::Remote(node) => node.watch_flows(&wanted).await,
         }
     }
@@ -237,7 +237,7 @@ impl Source {
     /// Prints lines until the node stops, the output is closed, or the user interrupts.
     pub(super) async fn debug(&mut self, out: &Printer) -> Result<ExitCode> {
         let Source::Daemon(client) = self else {
-            bail!("debug output comes only from the daemon on this machine: start the node with `skep up`");
+            bail!("debug output requires the local daemon: start the node with `skep up`");
         };
         let mut lines = client.debug(v1::DebugRequest {}).await.map_err(node_error)?.into_inner();
         loop {
@@ -255,17 +255,17 @@ impl Source {
 
 /// The node's error message.
 fn node_error(status: tonic::Status) -> anyhow::Error {
-    anyhow::anyhow!("the node answers: {}", status.message())
+    anyhow::anyhow!("error from node: {}", status.message())
 }
 
-/// Whether the daemon is there, and neither stopped nor frozen.
+/// Whether the daemon responds, i.e. is neither stopped nor frozen.
 async fn answers(client: &mut InspectClient<Channel>) -> bool {
     let asked = client.get(v1::GetRequest { noun: "config".to_owned(), ..v1::GetRequest::default() }).await;
-    // An error with a source is one of the connection.
+    // An error with a source is a transport error.
     asked.err().is_none_or(|status| std::error::Error::source(&status).is_none())
 }
 
-/// The sockets of the nodes on this machine, also of those that share a directory as one cluster's.
+/// Lists the sockets of all local nodes, including those nested in a cluster's directory.
 fn sockets() -> Vec<PathBuf> {
     let inside = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let dirs = inside(Path::new(STATE_ROOT)).flat_map(|dir| inside(&dir).chain([dir]).collect::<Vec<_>>());
@@ -278,12 +278,12 @@ fn sockets() -> Vec<PathBuf> {
 fn only_socket() -> Result<PathBuf> {
     match sockets().as_slice() {
         [] => {
-            bail!("there is no node in {STATE_ROOT}: start one with `skep up`, or give its socket with --socket")
+            bail!("no node found in {STATE_ROOT}: start one with `skep up`, or pass its socket with --socket")
         }
         [socket] => Ok(socket.clone()),
         several => {
             let names: Vec<String> = several.iter().filter_map(|socket| node_of(socket)).collect();
-            bail!("there are several nodes in {STATE_ROOT}: choose one with --name {}", names.join(" or --name "));
+            bail!("found several nodes in {STATE_ROOT}: choose one with --name {}", names.join(" or --name "));
         }
     }
 }

@@ -6,11 +6,11 @@ use skep_observe::v1;
 
 use super::translation::end;
 
-/// What a command prints for people.
+/// Human-readable output.
 pub(crate) enum Text {
     /// Columns and rows. Columns that start with `+` are only shown by `-o wide`.
     Table(Vec<&'static str>, Vec<Vec<String>>),
-    /// Lines.
+    /// Preformatted text.
     Plain(String),
 }
 
@@ -34,7 +34,7 @@ impl Text {
     }
 }
 
-/// Cells side by side, with numbers to the right.
+/// Joins cells into a line, with numbers right-aligned.
 fn join(cells: &[String], widths: &[usize]) -> String {
     let mut line = String::new();
     for (cell, &width) in cells.iter().zip(widths) {
@@ -160,7 +160,7 @@ pub(super) fn endpoints(rows: &[v1::Endpoint]) -> Text {
             one.host_mac.clone(),
         ]
     };
-    table(&["ADDRESS", "POD", "LINK", "IFINDEX", "MAC", "ID", "+HOST-MAC"], rows.iter().map(row))
+    table(&["ADDRESS", "POD", "INTERFACE", "IFINDEX", "MAC", "ID", "+HOST-MAC"], rows.iter().map(row))
 }
 
 pub(super) fn remotes(rows: &[v1::Remote]) -> Text {
@@ -206,7 +206,7 @@ pub(super) fn programs(rows: &[v1::Program]) -> Text {
     table(&["PROGRAM", "ID", "KIND", "ATTACHED", "VERIFIED", "BYTES"], rows.iter().map(row))
 }
 
-/// Runs within the interval.
+/// Formats the runs within the sampling interval.
 pub(super) fn program_stats(rows: &[v1::Program]) -> Text {
     let row = |one: &v1::Program| {
         let each = one.run_time_ns.checked_div(one.run_count).map_or_else(|| "-".to_owned(), |ns| ns.to_string());
@@ -226,7 +226,7 @@ pub(super) fn neighbours(rows: &[v1::Neighbour]) -> Text {
     let row = |one: &v1::Neighbour| {
         vec![one.address.clone(), or_dash(&one.link), or_dash(&one.mac), one.state.clone(), or_dash(&one.node)]
     };
-    table(&["ADDRESS", "LINK", "MAC", "STATE", "NODE"], rows.iter().map(row))
+    table(&["ADDRESS", "INTERFACE", "MAC", "STATE", "NODE"], rows.iter().map(row))
 }
 
 pub(super) fn sessions(rows: &[v1::BgpSession]) -> Text {
@@ -262,7 +262,7 @@ pub(super) fn maglev(rows: &[v1::Maglev]) -> Text {
 pub(super) fn maglev_details(rows: &[v1::Maglev]) -> Text {
     let mut out = String::new();
     for one in rows {
-        let valid = if one.valid { "" } else { ", of another list of backends" };
+        let valid = if one.valid { "" } else { ", built for another backend list" };
         let at = end(&one.address, one.port);
         let _ = writeln!(out, "{}  {at}/{}  {} slots{valid}", or_dash(&one.service), one.protocol, one.slots);
         let row = |share: &v1::Share| vec![String::new(), end(&share.address, share.port), share.slots.to_string()];
@@ -274,7 +274,7 @@ pub(super) fn maglev_details(rows: &[v1::Maglev]) -> Text {
 pub(super) fn config(config: &v1::Config) -> Text {
     let yes = |is: bool| if is { "yes" } else { "no" }.to_owned();
     let overlay =
-        if config.overlay == 0 { "-".to_owned() } else { format!("link {}, VNI {}", config.overlay, config.vni) };
+        if config.overlay == 0 { "-".to_owned() } else { format!("ifindex {}, VNI {}", config.overlay, config.vni) };
     let rows = [
         ("node ports", config.node_ports.clone()),
         ("source ports of translated flows", config.nat_ports.clone()),
@@ -283,8 +283,8 @@ pub(super) fn config(config: &v1::Config) -> Text {
         ("node's IPv4 address", or_dash(&config.node_ipv4)),
         ("node's IPv6 address", or_dash(&config.node_ipv6)),
         ("tunnel", overlay),
-        ("debug lines", yes(config.debug)),
-        ("version of the maps", config.abi.to_string()),
+        ("debug output", yes(config.debug)),
+        ("map ABI version", config.abi.to_string()),
     ];
     table(&["SETTING", "VALUE"], rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]))
 }
@@ -334,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_of_services() {
+    fn service_stats_table() {
         let latency = v1::Latency { p50: 87.0, p99: 1_024.0, buckets: Vec::new() };
         let stats = |service: &str, connections, refused, latency| v1::ServiceStats {
             service: service.to_owned(),
@@ -415,8 +415,8 @@ connect4  cgroup connect4 /skep     0  -               0"
         assert_eq!(
             neighbours(&[neighbour]).render(false),
             "\
-ADDRESS    LINK  MAC  STATE   NODE
-192.0.2.7  eth0  -    FAILED  b"
+ADDRESS    INTERFACE  MAC  STATE   NODE
+192.0.2.7  eth0       -    FAILED  b"
         );
         let share = |address: &str, slots| v1::Share { address: address.to_owned(), port: 80, slots };
         let table = v1::Maglev {

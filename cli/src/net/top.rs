@@ -1,4 +1,4 @@
-//! `skep net top`: Services by connections, live.
+//! `skep net top`: a live view of Services by connections.
 
 use std::collections::HashMap;
 use std::io::{IsTerminal as _, stdout};
@@ -19,7 +19,7 @@ use super::source::Source;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A column by which Services are sorted, with its key.
+/// The sort column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Order {
     New,
@@ -37,11 +37,11 @@ const ORDERS: [(char, Order, &str); 5] = [
     ('l', Order::Latency, "P99-US"),
 ];
 
-/// A Service within the last interval.
+/// The load on a Service in the last interval.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Load {
     service: String,
-    /// Since the node counts.
+    /// The total since the node started counting.
     connections: u64,
     new: f64,
     refused: f64,
@@ -51,13 +51,13 @@ struct Load {
     p99: Option<u32>,
 }
 
-/// Shows the screen until the user ends it.
+/// Runs the display until the user quits.
 ///
 /// # Errors
-/// There is no terminal, or the node does not answer.
+/// There is no terminal, or the node is unreachable.
 pub(super) async fn run(source: &mut Source) -> Result<ExitCode> {
-    ensure!(stdout().is_terminal(), "top needs a terminal: see `skep net service stats` for the figures");
-    // Before the screen changes, so that an error is readable.
+    ensure!(stdout().is_terminal(), "top requires a terminal: use `skep net service stats` instead");
+    // Query before switching screens, so that an error stays readable.
     let mut last: (Instant, Vec<v1::ServiceStats>) = (Instant::now(), source.get("service-stats", &[]).await?);
     let mut terminal = ratatui::try_init().context("set up the terminal")?;
     let ended = async {
@@ -84,7 +84,7 @@ pub(super) async fn run(source: &mut Source) -> Result<ExitCode> {
     ended
 }
 
-/// The next key; `None` when it is time for new figures. Ctrl-C counts as `q`.
+/// Returns the next key, or `None` when it is time to refresh. Ctrl-C counts as `q`.
 fn next_key(until: Instant) -> Result<Option<KeyCode>> {
     while event::poll(until.saturating_duration_since(Instant::now())).context("wait for a key")? {
         if let Event::Key(key) = event::read().context("read a key")? {
@@ -121,7 +121,7 @@ fn compare(before: &[v1::ServiceStats], now: &[v1::ServiceStats], passed: Durati
     now.iter().map(load).collect()
 }
 
-/// The upper limit of the bucket that has this part of the connections.
+/// Returns the upper bound of the bucket that contains the percentile.
 fn quantile(buckets: &[v1::LatencyBucket], percent: u64) -> Option<u32> {
     let total: u64 = buckets.iter().map(|bucket| bucket.count).sum();
     let mut left = (total * percent).div_ceil(100);
@@ -144,7 +144,7 @@ fn draw(frame: &mut Frame<'_>, loads: &mut [Load], order: Order) {
         by(b).total_cmp(&by(a)).then_with(|| a.service.cmp(&b.service))
     });
     let [head, body] = Layout::vertical([Constraint::Length(2), Constraint::Fill(1)]).areas(frame.area());
-    // The sum of no numbers is -0.
+    // An empty float sum is -0.
     let new = loads.iter().fold(0.0, |sum, load| sum + load.new);
     let keys: Vec<String> = ORDERS.iter().map(|(key, _, name)| format!("{key} {name}")).collect();
     let text = format!("{} Services, {new:.0} new connections/s   q quit   sort: {}", loads.len(), keys.join(", "));
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_those_of_the_last_interval() {
+    fn stats_cover_the_last_interval() {
         let before = [stats("a/web:http", 100, 0), stats("a/idle", 5, 0)];
         let now = [stats("a/idle", 5, 0), stats("a/web:http", 300, 100), stats("a/new", 10, 0)];
         let mut loads = compare(&before, &now, Duration::from_secs(2));

@@ -1,4 +1,4 @@
-//! Prints translated flows, and the backends that clients had last.
+//! Prints NAT entries and session affinity.
 
 use std::fmt::Write as _;
 
@@ -35,7 +35,7 @@ pub(super) fn flows(rows: &[v1::Translation]) -> Text {
     table(&columns, rows.iter().map(row))
 }
 
-/// How full the table is, and for which destinations ports may run out.
+/// Formats table usage, and the destinations that are closest to source port exhaustion.
 pub(super) fn stats(stats: &v1::TranslationStats) -> Text {
     let mut out = format!("{} of {} entries in use, two for each flow\n\n", stats.entries, stats.entries_max);
     let row = |one: &v1::TranslationCount| {
@@ -50,7 +50,7 @@ pub(super) fn stats(stats: &v1::TranslationStats) -> Text {
     Text::Plain(out)
 }
 
-/// Selects by the address, `ADDRESS:PORT` or Service of any end.
+/// Selects by the address, `ADDRESS:PORT` or Service of either end.
 pub(super) fn find(rows: Vec<v1::Translation>, target: &str) -> Vec<v1::Translation> {
     let is = |row: &v1::Translation| {
         let ends = [

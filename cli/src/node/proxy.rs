@@ -1,4 +1,4 @@
-//! `skep node --only service-proxy`, and the removal of kube-proxy's remains.
+//! `skep node --only service-proxy` and `--cleanup-kube-proxy`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,11 +14,10 @@ use crate::settings::default_state_dir;
 
 #[derive(clap::Args)]
 pub(super) struct ServiceProxy {
-    /// A kubeconfig for the API server [default: the service account of the pod that this runs in].
+    /// Path to a kubeconfig [default: the in-cluster service account].
     #[arg(long, requires = "only", value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// The cgroup2 directory below which sockets are translated [default: the root of the
-    /// hierarchy].
+    /// The cgroup v2 directory whose sockets are load-balanced [default: the root cgroup].
     #[arg(long, requires = "only", value_name = "DIR")]
     cgroup_root: Option<PathBuf>,
     /// The directory in which the container runtime keeps the pods' network namespaces.
@@ -66,7 +65,7 @@ async fn config(args: &super::Args) -> Result<Config> {
                 .await
                 .with_context(|| format!("use {}", path.display()))?
         }
-        None => Config::incluster().context("this does not run in a pod with a service account: give --kubeconfig")?,
+        None => Config::incluster().context("no in-cluster service account found: pass --kubeconfig")?,
     };
     if let Some(server) = args.servers.first() {
         config.cluster_url = server.parse().with_context(|| format!("--server {server}"))?;
@@ -74,14 +73,14 @@ async fn config(args: &super::Args) -> Result<Config> {
     Ok(config)
 }
 
-/// Removes what a kube-proxy left behind, and prints it.
+/// Removes and prints kube-proxy's leftover state.
 pub(super) fn clean_up() -> Result<ExitCode> {
     let removed = skep_noded::remove_kube_proxy()?;
     for line in &removed {
         println!("removed {line}");
     }
     if removed.is_empty() {
-        println!("found nothing from a kube-proxy");
+        println!("no kube-proxy state found");
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,6 +1,6 @@
-//! The first process of a pod's sandbox. It holds the pod's namespaces until it is told to end.
+//! PID 1 of a pod sandbox. Holds the pod's namespaces until it is terminated.
 //!
-//! This is a program of its own, which `build.rs` compiles without any crate.
+//! `build.rs` compiles this file as a standalone binary without dependencies.
 
 const SIGINT: i32 = 2;
 const SIGTERM: i32 = 15;
@@ -22,7 +22,7 @@ fn main() {
     unsafe {
         // The kernel then reaps the orphans that this process inherits.
         signal(SIGCHLD, SIG_IGN);
-        // The first process of a namespace gets only signals that it handles.
+        // PID 1 receives only the signals that it has handlers for.
         signal(SIGINT, end as *const () as usize);
         signal(SIGTERM, end as *const () as usize);
     }

@@ -1,4 +1,4 @@
-//! `skep server list` and `skep server remove`: the servers of a cluster, as members of its store.
+//! `skep server list` and `skep server remove`: manage the servers' membership in the store.
 
 use std::process::ExitCode;
 
@@ -19,12 +19,12 @@ pub(crate) enum Verb {
         #[command(flatten)]
         admin: Admin,
     },
-    /// Remove a server for good, also if its machine is gone.
+    /// Permanently remove a server, even if its machine is gone.
     #[command(after_help = "Example: skep server remove 2742135561
 
 Then stop the server, and delete its state directory.")]
     Remove {
-        /// The server's ID in the list.
+        /// The server's ID, from `skep server list`.
         id: String,
         #[command(flatten)]
         admin: Admin,

@@ -1,4 +1,4 @@
-//! The options of a node that decide what its pods get. They have the kubelet's names.
+//! Kubelet options. The flags have the upstream kubelet's names.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,83 +16,81 @@ const CRITICAL: i32 = 2_000_000_000;
 
 #[derive(clap::Args)]
 pub(super) struct Kubelet {
-    /// Labels of the Node.
+    /// Labels to add to the Node.
     #[arg(long, value_delimiter = ',', value_name = "KEY=VALUE,…", value_parser = pair)]
     node_labels: Vec<(String, String)>,
-    /// Taints that the Node has when it is created.
+    /// Taints to register the Node with.
     #[arg(long, value_delimiter = ',', value_name = "KEY[=VALUE]:EFFECT,…", value_parser = taint)]
     pub(super) register_with_taints: Vec<Taint>,
-    /// With external, the Node is tainted until a cloud's plugin or a cloud-controller-manager has
-    /// initialized it, and that keeps its addresses.
+    /// With external, the Node is tainted until a cloud plugin or cloud-controller-manager
+    /// initializes it. The provider then manages its addresses.
     #[arg(long, value_parser = ["external"], value_name = "PROVIDER")]
     cloud_provider: Option<String>,
-    /// The cloud's name for this machine [default: the cloud finds it].
+    /// The cloud provider's ID for this machine [default: discovered by the provider].
     #[arg(long, requires = "cloud_provider", value_name = "ID")]
     provider_id: Option<String>,
-    /// The most pods that the node runs.
+    /// Maximum number of pods on the node.
     #[arg(long, default_value_t = 110, value_name = "COUNT")]
     pub(super) max_pods: u32,
-    /// What pods do not get, because the operating system needs it, e.g. cpu=500m,memory=1Gi. Also
-    /// ephemeral-storage.
+    /// Resources reserved for the OS, e.g. cpu=500m,memory=1Gi. Also supports ephemeral-storage.
     #[arg(long, value_delimiter = ',', value_name = "RESOURCE=AMOUNT,…", value_parser = reserved)]
     system_reserved: Vec<Reserved>,
-    /// The same for this daemon and the container runtime.
+    /// Resources reserved for this daemon and the container runtime.
     #[arg(long, value_delimiter = ',', value_name = "RESOURCE=AMOUNT,…", value_parser = reserved)]
     kube_reserved: Vec<Reserved>,
-    /// The most processes and threads of a pod [default: no limit].
+    /// Maximum number of processes and threads per pod [default: no limit].
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pod_max_pids: Option<u32>,
-    /// With static, containers of Guaranteed pods that request whole processors have these for
-    /// themselves. It needs reserved cpu, which stays for all others.
+    /// With static, containers of Guaranteed pods with integer CPU requests get exclusive CPUs.
+    /// Requires a CPU reservation, which stays in the shared pool.
     #[arg(long, default_value = "none", value_parser = ["none", "static"], value_name = "POLICY")]
     cpu_manager_policy: String,
-    /// With LimitedSwap, containers of Burstable pods may use as much of the swap as they request
-    /// of the memory. It needs cgroup2.
+    /// With LimitedSwap, containers of Burstable pods may use swap in proportion to their memory
+    /// request. Requires cgroup v2.
     #[arg(long, default_value = "NoSwap", value_parser = ["NoSwap", "LimitedSwap"], value_name = "BEHAVIOR")]
     swap_behavior: String,
-    /// Slow containers down at nine tenths of the way from their memory request to their limit. It
-    /// needs cgroup2.
+    /// Throttle containers at 90% of the way from their memory request to their limit. Requires
+    /// cgroup v2.
     #[arg(long)]
     memory_qos: bool,
-    /// With systemd, pods are slices and containers are scopes of systemd. A runtime that runs
-    /// already must use the same driver. Drain the node before you change it.
+    /// With systemd, pods are slices and containers are scopes. An external runtime must use the
+    /// same driver. Drain the node before changing it.
     #[arg(long, default_value = "cgroupfs", value_parser = ["cgroupfs", "systemd"], value_name = "DRIVER")]
     cgroup_driver: String,
-    /// The CRI socket of a runtime that runs already, e.g. unix:///run/containerd/containerd.sock.
-    /// All its pods are this node's [default: the node runs a containerd of its own].
+    /// The CRI socket of an external runtime, e.g. unix:///run/containerd/containerd.sock. This
+    /// node manages all its pods [default: the node runs its own containerd].
     #[arg(long, value_name = "SOCKET", value_parser = socket, conflicts_with_all = ["runtime_handlers", "registry_mirrors"])]
     container_runtime_endpoint: Option<PathBuf>,
-    /// Where that runtime looks for CNI plugins.
+    /// The external runtime's directory for CNI plugins.
     #[arg(long, default_value = "/opt/cni/bin", value_name = "DIR", requires = "container_runtime_endpoint")]
     cni_bin_dir: PathBuf,
-    /// Where it looks for their configuration.
+    /// The external runtime's directory for CNI configuration.
     #[arg(long, default_value = "/etc/cni/net.d", value_name = "DIR", requires = "container_runtime_endpoint")]
     cni_conf_dir: PathBuf,
-    /// A mirror that is asked before a registry, e.g. registry.example=https://mirror.example. May
-    /// be repeated.
+    /// A mirror to try before a registry, e.g. registry.example=https://mirror.example. May be
+    /// repeated.
     #[arg(long = "registry-mirror", value_name = "REGISTRY=URL", value_parser = mirror)]
     pub(super) registry_mirrors: Vec<(String, String)>,
-    /// A handler that RuntimeClasses can name, and its program, which is used like runc, e.g.
-    /// crun=crun. May be repeated.
-    #[arg(long = "runtime-handler", value_name = "NAME=PROGRAM", value_parser = handler)]
+    /// A RuntimeClass handler and its runc-compatible binary, e.g. crun=crun. May be repeated.
+    #[arg(long = "runtime-handler", value_name = "NAME=BINARY", value_parser = handler)]
     pub(super) runtime_handlers: Vec<(String, PathBuf)>,
-    /// Containers without a seccomp profile get the runtime's, instead of none.
+    /// Use the runtime's default seccomp profile for containers that specify none.
     #[arg(long)]
     seccomp_default: bool,
-    /// Further sysctls that pods may set: names, or their beginnings with a *.
+    /// Unsafe sysctls that pods may set: names, or prefixes that end in *.
     #[arg(long, value_delimiter = ',', value_name = "NAME,…")]
     allowed_unsafe_sysctls: Vec<String>,
-    /// When systemd announces a shutdown, and at the end unless with --keep, the node reports that
-    /// it shuts down and gives its pods this long to end, e.g. 30s. Controllers replace them at
-    /// once [default: pods are stopped without a report].
-    #[arg(long, value_parser = duration, value_name = "TIME")]
+    /// Time for pods to terminate on a systemd shutdown, or on exit without --keep, e.g. 30s. The
+    /// node reports the shutdown, so controllers replace the pods immediately [default: pods are
+    /// stopped without a report].
+    #[arg(long, value_parser = duration, value_name = "DURATION")]
     shutdown_grace_period: Option<Duration>,
-    /// The last part of that time, which is kept for critical pods.
-    #[arg(long, value_parser = duration, value_name = "TIME", requires = "shutdown_grace_period")]
+    /// The part of --shutdown-grace-period that is reserved for critical pods.
+    #[arg(long, value_parser = duration, value_name = "DURATION", requires = "shutdown_grace_period")]
     shutdown_grace_period_critical_pods: Option<Duration>,
-    /// Instead of these two: a time for the pods from each priority on, e.g. 0=30s,1000=10s. The
-    /// lowest end first.
-    #[arg(long, value_delimiter = ',', value_name = "PRIORITY=TIME,…", value_parser = stage)]
+    /// Alternative to the two flags above: a grace period per minimum pod priority, e.g.
+    /// 0=30s,1000=10s. The lowest priority terminates first.
+    #[arg(long, value_delimiter = ',', value_name = "PRIORITY=DURATION,…", value_parser = stage)]
     #[arg(conflicts_with = "shutdown_grace_period")]
     shutdown_grace_period_by_pod_priority: Vec<(i32, Duration)>,
 }
@@ -120,7 +118,7 @@ impl Kubelet {
         let has_static_cpus = self.cpu_manager_policy == "static";
         ensure!(
             !has_static_cpus || reserved.cpu_millis > 0,
-            "--cpu-manager-policy static needs processors that stay shared: add e.g. --system-reserved cpu=1"
+            "--cpu-manager-policy static requires a CPU reservation: add e.g. --system-reserved cpu=1"
         );
         let (has_swap, has_memory_qos) = (self.swap_behavior == "LimitedSwap", self.memory_qos);
         Ok(ResourceOptions { reserved, pod_pids_max: self.pod_max_pids, has_static_cpus, has_swap, has_memory_qos })
@@ -135,22 +133,19 @@ impl Kubelet {
             return Ok(self.shutdown_grace_period_by_pod_priority.iter().copied().collect());
         };
         let critical = self.shutdown_grace_period_critical_pods.unwrap_or_default();
-        ensure!(
-            critical <= all,
-            "--shutdown-grace-period-critical-pods is a part of --shutdown-grace-period and must not be longer"
-        );
+        ensure!(critical <= all, "--shutdown-grace-period-critical-pods must not exceed --shutdown-grace-period");
         Ok([(0, all.saturating_sub(critical)), (CRITICAL, critical)].into())
     }
 }
 
 fn pair(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or_else(|| format!("{text:?} has no ="))?;
+    let (key, value) = text.split_once('=').ok_or_else(|| format!("missing = in {text:?}"))?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
 fn socket(text: &str) -> Result<PathBuf, &'static str> {
     let path = PathBuf::from(text.strip_prefix("unix://").unwrap_or(text));
-    path.is_absolute().then_some(path).ok_or("it must be unix:///PATH or /PATH")
+    path.is_absolute().then_some(path).ok_or("must be unix:///PATH or /PATH")
 }
 
 fn mirror(text: &str) -> Result<(String, String), String> {
@@ -185,7 +180,7 @@ fn stage(text: &str) -> Result<(i32, Duration), String> {
 fn taint(text: &str) -> Result<Taint, String> {
     let known = |(_, effect): &(&str, &str)| ["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(effect);
     let (rest, effect) =
-        text.rsplit_once(':').filter(known).ok_or("it must end in :NoSchedule, :PreferNoSchedule or :NoExecute")?;
+        text.rsplit_once(':').filter(known).ok_or("must end in :NoSchedule, :PreferNoSchedule or :NoExecute")?;
     let (key, value) = rest.split_once('=').map_or((rest, None), |(key, value)| (key, Some(value.to_owned())));
     Ok(Taint { key: key.to_owned(), value, effect: effect.to_owned(), time_added: None })
 }

@@ -443,6 +443,6 @@ fn a_former_kube_proxy_is_cleaned_up() -> Result<()> {
     let tables = run("nft", "list tables")?;
     assert!(!tables.contains("kube-proxy") && tables.contains("table ip somebody-elses"), "{tables}");
     assert!(run("ip", "link show dev kube-ipvs0").is_err());
-    assert_eq!(clean()?, "found nothing from a kube-proxy");
+    assert_eq!(clean()?, "no kube-proxy state found");
     Ok(())
 }
