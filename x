@@ -1,11 +1,11 @@
 #!/bin/sh
-# Prepares this host for Skep's verbs, then hands over to xtask. `./x help` lists the verbs.
+# Installs the build dependencies, then runs xtask. `./x help` lists the commands.
 set -eu
 cd "$(dirname "$0")"
 started=$(date +%s)
 
 if [ "$(id -u)" = 0 ]; then default_cache=/var/cache/skep; else default_cache="${XDG_CACHE_HOME:-$HOME/.cache}/skep"; fi
-# Everything that is built or fetched is kept here, outside the checkout.
+# Build outputs and downloads are cached here, outside the checkout.
 export SKEP_CACHE_DIR="${SKEP_CACHE_DIR:-$default_cache}"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$SKEP_CACHE_DIR/target}"
 export PATH="$SKEP_CACHE_DIR/tools/bin:$PATH:$HOME/.cargo/bin"
@@ -15,19 +15,19 @@ export LLVM_PREFIX="${LLVM_PREFIX:-/usr/lib/llvm-22}"
 say() { printf 'x: %s\n' "$*" >&2; }
 die() { say "$*"; exit 1; }
 
-# To compile; for RocksDB's bindings and gRPC; to run nodes; to show that no rule list is used; for kubectl; to resolve
-# names with another C library.
+# By line: compiling; RocksDB bindings and gRPC; running nodes; checking that no netfilter rules are used; fetching
+# kubectl; DNS tests with a second C library.
 packages="gcc g++ make libc6-dev
 libclang-dev protobuf-compiler
 containerd runc busybox-static iproute2
 iptables nftables
 python3-pip
 musl-tools"
-# What Kubernetes' tests run in containers, and a certificate for their server.
+# Tools that the Kubernetes e2e tests run in containers, and openssl for their server certificate.
 conformance_packages="curl bind9-dnsutils netcat-openbsd openssl wget"
-# To build the eBPF programs from their source. The repository holds them built.
+# The eBPF toolchain. Only needed to change the programs: the repository has the built objects.
 ebpf_packages="rustc-web cargo-web libstd-rust-web-dev-bpf llvm-22-dev libpolly-22-dev"
-# To click through the dashboard; to boot a machine in namespaces. Other hosts may skip these tests.
+# For the dashboard's browser tests, and for booting systemd in namespaces. Other hosts may skip these tests.
 ci_packages="chromium chromium-driver
 systemd dbus-daemon dbus-system-bus-common crun"
 
@@ -37,7 +37,7 @@ install_packages() {
     missing=
     for package in "$@"; do installed "$package" || missing="$missing $package"; done
     [ -n "$missing" ] || return 0
-    [ "$(id -u)" = 0 ] || die "these packages are missing; as root: apt-get install --no-install-recommends$missing"
+    [ "$(id -u)" = 0 ] || die "missing packages; run as root: apt-get install --no-install-recommends$missing"
     say "installing Debian packages:$missing"
     apt-get -qq update
     # shellcheck disable=SC2086
@@ -52,7 +52,7 @@ install_bpf_linker() {
     rm -rf "$SKEP_CACHE_DIR/tools/build"
 }
 
-# CI holds the built eBPF programs against their source.
+# CI checks that the committed eBPF objects match their source.
 case "${1:-help}${CI:+-ci}" in ebpf* | test-ci) builds_ebpf=yes ;; *) builds_ebpf= ;; esac
 [ "${1:-}" != conformance ] || packages="$packages $conformance_packages"
 [ "${1:-}${CI:+-ci}" != test-ci ] || packages="$packages $ci_packages"
@@ -66,15 +66,15 @@ help | --help | -h) ;;
         install_packages $packages ${builds_ebpf:+$ebpf_packages}
         [ -z "$builds_ebpf" ] || install_bpf_linker
     else
-        say "not a Debian host: have a C++ compiler, libclang, protoc, containerd, runc, busybox and iproute2 at hand"
-        say "to change eBPF programs: bpf-linker and nightly Rust with rust-src, too"
+        say "not a Debian host: install a C++ compiler, libclang, protoc, containerd, runc, busybox and iproute2"
+        say "to change eBPF programs, also install bpf-linker and nightly Rust with rust-src"
     fi
     ;;
 esac
 
-# For the table of how long each step took.
+# Timestamps for the table of step durations.
 SKEP_STEPS="$started $(date +%s)"
 export SKEP_STEPS
-# With the features that the whole workspace uses, so that nothing is compiled twice.
+# Use the workspace's unified features, so that nothing is compiled twice.
 cargo build --quiet --locked --workspace --bin xtask
 exec "$CARGO_TARGET_DIR/debug/xtask" "$@"

@@ -1,4 +1,4 @@
-//! `./x bench NAME`: figures, as a table and as a report. No test depends on any.
+//! `./x bench NAME`: runs a benchmark, and prints a table and a report. No test depends on it.
 
 mod api;
 mod churn;
@@ -25,80 +25,77 @@ use skep_benchmark::{Results, table, write_report};
 use crate::build::{self, Profile};
 use crate::shell::{self, say};
 
-/// Measures, and prints medians with their confidence intervals. `docs/benchmarks.md` explains how
-/// to read them, and `skep bench compare` says which differences between two runs are real.
+/// Run a benchmark, and print medians with confidence intervals. See `docs/benchmarks.md` for how
+/// to read them, and `skep bench compare` to compare two runs.
 #[derive(clap::Args)]
 #[command(after_help = "\
 Examples:
   ./x bench pods --out /tmp/pods
-  ./x bench dispatch --quick        takes what `skep bench dispatch --help` lists
+  ./x bench dispatch --quick        for its flags, see `skep bench dispatch --help`
   ./x bench scheduler --peer kube-scheduler --sizes 1000:10000        see docs/scheduling.md")]
 pub(crate) struct Args {
-    /// Which question.
+    /// The benchmark to run.
     name: Name,
     /// Write results.json, report.html and the plots into this directory.
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Measure the development build instead of the released one, which takes long to compile.
+    /// Measure the development build instead of the release build, which is slow to compile.
     #[arg(long)]
     dev: bool,
-    /// Measure the binary as it was built last, without a look at the sources.
+    /// Measure the existing binary without rebuilding it.
     #[arg(long)]
     built: bool,
-    /// `api`: in turns with this kube-apiserver, on the same disk. `scheduler`: with this
-    /// kube-scheduler. `node`: with this kubelet.
-    #[arg(long, value_name = "PROGRAM")]
+    /// The upstream binary to compare with, in alternating runs: kube-apiserver for `api`,
+    /// kube-scheduler for `scheduler`, kubelet for `node`.
+    #[arg(long, value_name = "BINARY")]
     peer: Option<PathBuf>,
-    /// `api`: the etcd for it. `store`: another etcd than Debian's.
+    /// The etcd binary: for the peer of `api`, or to replace Debian's in `store`.
     #[arg(long)]
     etcd: Option<PathBuf>,
-    /// `dispatch` and `scheduler`: their own arguments.
+    /// Extra arguments for `dispatch` and `scheduler`.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
     rest: Vec<OsString>,
 }
 
-/// The help text of each is the question that its report has as a title.
+/// The benchmarks. Each help text is also the title of the report.
 #[derive(Clone, Copy, ValueEnum)]
 enum Name {
-    /// How fast is a Service, and against whom? Beside rules of kube-proxy, for up to 100,000
-    /// Services.
+    /// Service load balancing with up to 100,000 Services, compared with kube-proxy's rules.
     Dispatch,
-    /// How long do a cluster and a pod take to start, and what does a Service cost?
+    /// Cluster and pod startup time, and the overhead of a Service.
     Smoke,
-    /// How fast is traffic between pods, beside plain veths and a bridge with iptables, and what do
-    /// policies cost?
+    /// Pod-to-pod traffic, compared with plain veths and a bridge with iptables, and policy
+    /// overhead.
     Pods,
-    /// Does traffic notice 200 changes of Services a second?
+    /// Traffic disruption during 200 Service changes per second.
     Churn,
-    /// How long do 10,000 and 40,000 Services take to be in the kernel, and what memory?
+    /// Time and memory to program 10,000 and 40,000 Services into the kernel.
     Sync,
-    /// How fast are `skep net` and the dashboard in a large cluster, and what does it cost to count
-    /// and watch connections?
+    /// Latency of `skep net` and the dashboard in a large cluster, and the overhead of Service
+    /// stats and flow events.
     Inspect,
-    /// How fast are names of Services resolved, beside dnsmasq and unbound?
+    /// DNS lookups of Services, compared with dnsmasq and unbound.
     Dns,
-    /// How fast do controllers create pods, beside a client that creates the same ones?
+    /// Pod creation rate of controllers, compared with a client that creates the same pods.
     Workloads,
-    /// How fast is the API server, beside its own store or a kube-apiserver, and what memory does
-    /// it take?
+    /// API server throughput and memory, compared with its own store or with kube-apiserver.
     Api,
-    /// How fast do pods start, and what do idle ones cost, beside bare CRI calls and a kubelet?
+    /// Pod startup time and idle overhead, compared with bare CRI calls and the upstream kubelet.
     Node,
-    /// How many pods a second are scheduled on thousands of nodes, beside kube-scheduler?
+    /// Scheduling throughput on thousands of nodes, compared with kube-scheduler.
     Scheduler,
-    /// How fast is the store beside etcd, with one member and with three, and what memory does it
-    /// take?
+    /// Store throughput and memory with one and three members, compared with etcd.
     Store,
 }
 
-/// All benchmarks with their questions, for `./x help`.
+/// Lists the benchmarks with their descriptions, for `./x help`.
 pub(crate) fn questions() -> String {
     let line = |value: PossibleValue| Some(format!("\n  {:<10} {}", value.get_name(), value.get_help()?));
     let lines: String = Name::value_variants().iter().filter_map(|name| line(name.to_possible_value()?)).collect();
     format!("Benchmarks (./x bench NAME):{lines}")
 }
 
-/// Runs one benchmark, and prints its figures.
+/// Runs one benchmark, and prints its results.
 pub(crate) fn run(args: &Args) -> Result<()> {
     let takes_etcd = args.peer.is_some() || matches!(args.name, Name::Store);
     ensure!(args.etcd.is_none() || takes_etcd, "--etcd is for `store`, and for `api` with --peer");
@@ -141,12 +138,12 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     if let Some(directory) = &args.out {
         let page = write_report(&results, directory)?;
         results.write(&directory.join("results.json"))?;
-        say(&format!("the report is {}", page.display()));
+        say(&format!("report written to {}", page.display()));
     }
     Ok(())
 }
 
-/// Runs the lab, which is a part of the binary.
+/// Runs the dispatch lab, which is built into `skep`.
 fn dispatch(args: &Args, profile: Profile) -> Result<()> {
     let mut command = Command::new(build::binary("skep", profile));
     command.args(["bench", "dispatch"]).args(&args.rest);

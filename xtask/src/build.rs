@@ -1,4 +1,4 @@
-//! The skep binary.
+//! Builds the workspace's binaries.
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -12,15 +12,15 @@ use crate::{ebpf, paths, rocksdb};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Optimised and small, for packages.
+    /// Build the optimized release binary.
     #[arg(long)]
     release: bool,
 }
 
-/// Arguments are cargo's own.
+/// All arguments are passed to cargo.
 #[derive(clap::Args)]
 pub(crate) struct Cargo {
-    /// What cargo gets, e.g. `test --package skep-store`.
+    /// Arguments for cargo, e.g. `test --package skep-store`.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     words: Vec<String>,
 }
@@ -40,23 +40,23 @@ impl Args {
     }
 }
 
-/// The binary that the other verbs run.
+/// The path of the `skep` binary that the other commands run.
 pub(crate) fn skep(profile: Profile) -> PathBuf {
     binary("skep", profile)
 }
 
-/// One of the workspace's binaries.
+/// The path of a workspace binary.
 pub(crate) fn binary(name: &str, profile: Profile) -> PathBuf {
     paths::target().join(if profile == Profile::Release { "release" } else { "debug" }).join(name)
 }
 
-/// Makes what cargo does not: the eBPF programs, if their source has changed, and RocksDB.
+/// Builds what cargo does not: RocksDB, and the eBPF programs if their source has changed.
 pub(crate) fn prepare() -> Result<()> {
     ebpf::refresh()?;
     if rocksdb::is_built()? { Ok(()) } else { step("compile RocksDB", rocksdb::build) }
 }
 
-/// Becomes cargo.
+/// Replaces this process with cargo.
 pub(crate) fn cargo(args: &Cargo) -> Result<ExitCode> {
     prepare()?;
     Err(shell::cargo().args(&args.words).exec()).context("run cargo")
@@ -71,12 +71,12 @@ pub(crate) fn run(profile: Profile) -> Result<()> {
 pub(crate) fn binaries(profile: Profile, names: &[&str]) -> Result<()> {
     prepare()?;
     let mut command = shell::cargo();
-    // Over the whole workspace, so that features are the same in every build and nothing is
-    // compiled twice.
+    // Build with `--workspace`, so that features match in every build and nothing is compiled
+    // twice.
     command.args(["build", "--locked", "--workspace"]);
     command.args(names.iter().flat_map(|name| ["--bin", name]));
     if profile == Profile::Release {
         command.arg("--release");
     }
-    step("compile Skep and the crates that it uses", || shell::run(&mut command)).context("build skep")
+    step("compile Skep and its dependencies", || shell::run(&mut command)).context("build skep")
 }

@@ -1,4 +1,4 @@
-//! Removing what killed runs left.
+//! `./x clean`: cleans up after killed runs.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! The clusters that the verbs start: `skep_testkit`'s, made of what this checkout builds.
+//! Starts `skep_testkit` clusters from this checkout's build.
 
 use std::net::SocketAddr;
 
@@ -16,7 +16,7 @@ pub(crate) fn artifacts(profile: Profile) -> Result<Artifacts> {
     Ok(Artifacts { skep: build::skep(profile), kubectl: kubectl::path()?, images: image::archives(profile)? })
 }
 
-/// Starts a cluster made of them.
+/// Starts a cluster from this checkout's artifacts.
 pub(crate) fn start(name: &str, listen: SocketAddr, profile: Profile) -> Result<Cluster> {
     Cluster::start(name, &artifacts(profile)?, listen)
 }

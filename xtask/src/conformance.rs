@@ -1,8 +1,8 @@
-//! `./x conformance`: Kubernetes' own test suite, against clusters of two nodes. Tests that disturb
-//! others run in a cluster of their own at the same time, because they mostly wait.
+//! `./x conformance`: runs the Kubernetes e2e suite against two-node clusters. Serial tests run
+//! concurrently in a separate cluster, because they mostly wait.
 //!
-//! Each test runs in a process of its own: so it has a log and a time limit, and an interruption
-//! costs only the tests that were running.
+//! Each test runs in its own process, so it has its own log and timeout, and an interruption loses
+//! only the running tests.
 
 mod images;
 mod missing;
@@ -31,10 +31,10 @@ use record::{Outcome, Record, Seen};
 use suite::Suite;
 
 const CLUSTER: &str = "conformance";
-/// The cluster of tests that disturb others.
+/// The cluster for serial tests.
 const SERIAL_CLUSTER: &str = "conformance-serial";
 
-/// Marks of tests that an ordinary cluster need not pass, or that take long.
+/// Tags of tests that are optional or slow.
 const OPTIONAL: [&str; 4] = ["[Feature:", "[Slow]", "[Disruptive]", "[Flaky]"];
 
 const EXAMPLES: &str = "\
@@ -43,63 +43,61 @@ Examples:
   ./x conformance --suite e2e.test 'sig-network.*Services'
   ./x conformance --suite e2e.test --continue
 
-CONTRIBUTING.md says where e2e.test and agnhost come from. Ctrl-C takes the cluster down; --continue then runs what is \
-left, and a run without it begins anew. Tests that need a part which Skep lacks do not run: tests/conformance.txt names \
-them.";
+See CONTRIBUTING.md for how to get e2e.test and agnhost. Ctrl-C stops the cluster; --continue then runs the remaining \
+tests. Tests that need a feature which Skep lacks are skipped: tests/conformance.txt lists them.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Kubernetes' test program, of any release.
+    /// Path to the Kubernetes e2e.test binary, of any release.
     #[arg(long, value_name = "E2E_TEST")]
     suite: PathBuf,
-    /// The server that most tests run in their pods, of the same release [default: agnhost, beside
-    /// the suite].
+    /// Path to agnhost, of the same release [default: agnhost next to the suite].
     #[arg(long, value_name = "FILE")]
     agnhost: Option<PathBuf>,
-    /// The archive of one more image that tests need; may be repeated.
+    /// An additional image archive for the tests. May be repeated.
     #[arg(long = "image", value_name = "FILE")]
     images: Vec<PathBuf>,
-    /// Go on where the last run stopped.
+    /// Resume the last run.
     #[arg(long = "continue")]
-    go_on: bool,
-    /// How many tests run at once. Those marked [Serial] run one by one in a cluster of their own.
+    resume: bool,
+    /// Number of parallel tests. [Serial] tests run one at a time in a separate cluster.
     #[arg(long, default_value_t = 6)]
     jobs: usize,
-    /// The nodes of the cluster in which tests run at once. Each has all of this machine's
-    /// processors as its capacity, and a test of autoscaling requests 2.5.
+    /// Number of nodes in the parallel cluster. Each reports all of this machine's CPUs as its
+    /// capacity, and an autoscaling test requests 2.5.
     #[arg(long, default_value_t = 2)]
     nodes: u8,
-    /// The time limit of a test. Some wait ten minutes for a pod that must not start.
+    /// Timeout per test. Some tests wait ten minutes for a pod that must not start.
     #[arg(long, value_name = "SECONDS", default_value_t = 900)]
     limit: u64,
-    /// Also tests that are not part of conformance. docs/conformance.md does not list them.
+    /// Also run non-conformance tests. docs/conformance.md does not list them.
     #[arg(long)]
     all: bool,
-    /// As many tests that are not part of conformance, spread evenly over the suite. None that is
-    /// slow, disruptive, or for a feature that clusters need not have.
+    /// Run this many non-conformance tests, sampled evenly from the suite. Excludes slow,
+    /// disruptive and optional-feature tests.
     #[arg(long, value_name = "COUNT", conflicts_with = "all")]
     sample: Option<usize>,
-    /// Only tests whose names match, in Go's syntax.
+    /// Run only tests whose names match this Go regular expression.
     #[arg(default_value = ".")]
     regex: String,
 }
 
-/// What the threads of a run share.
+/// State shared by the threads of a run.
 struct Run<'a> {
     suite: &'a Suite,
     kubectl: &'a Path,
     logs: &'a Path,
     limit: Duration,
     jobs: usize,
-    /// Tests that can run at the same time.
+    /// Parallel tests.
     together: Vec<String>,
-    /// Tests that disturb others.
+    /// Serial tests.
     alone: Vec<String>,
     record: Mutex<Record>,
 }
 
-/// Runs the tests, and writes docs/conformance.md from what came of them.
+/// Runs the tests, and writes the results to docs/conformance.md.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let (suite, missing) = (Suite::open(&args.suite)?, Missing::read()?);
     let directory = paths::cache().join(CLUSTER);
@@ -114,7 +112,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         None => names.retain(|name| args.all || page::lists(name)),
     }
     names.retain(|name| missing.part(name).is_none());
-    names.retain(|name| !args.go_on || record.find(name).is_none());
+    names.retain(|name| !args.resume || record.find(name).is_none());
     if !names.is_empty() {
         record = run_tests(args, &suite, &directory, names, record)?;
     }
@@ -126,12 +124,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     println!("\n{}; see docs/conformance.md", record.summary());
     if up::stopping() {
-        say("interrupted; the same command with --continue runs the tests that are left");
+        say("interrupted; rerun with --continue to run the remaining tests");
     }
     Ok(if failed.is_empty() && !up::stopping() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// The same tests each time, so that `--continue` works.
+/// Samples deterministically, so that `--continue` works.
 fn sample(mut names: Vec<String>, count: usize) -> Vec<String> {
     names.retain(|name| !page::lists(name) && !OPTIONAL.iter().any(|mark| name.contains(mark)));
     names.sort_unstable();
@@ -148,19 +146,19 @@ fn run_tests(
     mut record: Record,
 ) -> Result<Record> {
     let agnhost = args.agnhost.clone().unwrap_or_else(|| args.suite.with_file_name("agnhost"));
-    ensure!(agnhost.exists(), "there is no {}: pass --agnhost; CONTRIBUTING.md says how to get it", agnhost.display());
+    ensure!(agnhost.exists(), "{} not found: pass --agnhost (see CONTRIBUTING.md)", agnhost.display());
     build::run(Profile::Dev)?;
     let mut artifacts = cluster::artifacts(Profile::Dev)?;
     let archive = directory.join("images.tar");
-    step("make the images that the tests name", || images::write(&archive, &suite.images()?, &agnhost))?;
+    step("build the test images", || images::write(&archive, &suite.images()?, &agnhost))?;
     artifacts.images.push(archive);
     artifacts.images.extend(args.images.iter().cloned());
 
     up::stop_on_signals()?;
-    if !args.go_on {
+    if !args.resume {
         record.clear()?;
     }
-    // The longest first, so that they do not run on alone at the end.
+    // Longest first, so that they do not run alone at the end.
     names.sort_by_key(|name| Reverse(record.expected_s(name)));
     let (alone, together) = names.into_iter().partition(|name| name.contains("[Serial]"));
     let run = Run {
@@ -182,7 +180,7 @@ fn run_tests(
 }
 
 impl Run<'_> {
-    /// Runs tests in a new cluster, some at once, until all have run or Ctrl-C asks for the end.
+    /// Runs tests in a new cluster, `jobs` at a time, until they finish or Ctrl-C is pressed.
     fn in_cluster(&self, name: &str, artifacts: &Artifacts, tests: &[String], jobs: usize, nodes: u8) -> Result<()> {
         if tests.is_empty() {
             return Ok(());
@@ -192,9 +190,9 @@ impl Run<'_> {
         let options = Options { nodes, node_args, ..Options::default() };
         let cluster = step(&format!("start the cluster {name}"), || Fleet::start(name, artifacts, options))?;
         let roomy = ["wait", "nodes", "--all", "--for=condition=DiskPressure=false", "--timeout=10s"];
-        cluster.kubectl(&roomy).context("the disk of /var/lib/skep is nearly full, so that nodes take no pods")?;
-        // Long tests mostly wait, and short ones need the processors: half of the workers take the
-        // longest that is left, the others the shortest.
+        cluster.kubectl(&roomy).context("the disk of /var/lib/skep is nearly full; nodes will not accept pods")?;
+        // Long tests mostly wait, and short ones are CPU-bound: half of the workers take the
+        // longest remaining test, the others the shortest.
         let left: Mutex<VecDeque<&String>> = Mutex::new(tests.iter().collect());
         let next = |worker: usize| {
             let mut left = left.lock().unwrap_or_else(PoisonError::into_inner);
@@ -218,7 +216,7 @@ impl Run<'_> {
         })
     }
 
-    /// Runs a test; `None` if Ctrl-C asked for the end.
+    /// Runs a test. Returns `None` if interrupted.
     fn one(&self, cluster: &str, test: &str) -> Result<Option<Seen>> {
         if up::stopping() {
             return Ok(None);
@@ -236,7 +234,7 @@ impl Run<'_> {
         Ok(Some(Seen { test: test.to_owned(), outcome, seconds: started.elapsed().as_secs(), reason }))
     }
 
-    /// Keeps what came of a test, and prints it with the time that is left.
+    /// Records a test's result, and prints it with the estimated remaining time.
     fn report(&self, seen: Seen) -> Result<()> {
         let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
         record.add(seen.clone())?;

@@ -1,5 +1,5 @@
-//! Container images of Debian's packages with all that they depend on, and single programs, for
-//! tests with what nobody here wrote. Nothing is installed on this machine.
+//! Builds container images and fetches binaries from Debian packages, for tests with third-party
+//! software. Nothing is installed on this machine.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,7 +12,7 @@ use crate::image::{self, Entry, Image, Layer};
 use crate::paths;
 use crate::shell::{read, run, say};
 
-/// An image, and the packages that it is made of.
+/// An image and its packages.
 #[derive(Debug)]
 struct Recipe {
     name: &'static str,
@@ -31,8 +31,7 @@ const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
 const PATH: &str = "PATH=/usr/lib/postgresql/15/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// What the packages' installation scripts would create: users, of which no package contains a
-/// list.
+/// The users that the packages' maintainer scripts would create.
 const USERS: &str = "\
 root:x:0:0:root:/root:/bin/sh
 www-data:x:33:33:www-data:/var/www:/usr/sbin/nologin
@@ -41,8 +40,7 @@ postgres:x:999:999::/var/lib/postgresql:/bin/sh
 nobody:x:65534:65534:nobody:/nonexistent:/usr/sbin/nologin
 ";
 
-/// No container needs these: Perl is for installation scripts, and LLVM only for PostgreSQL's JIT
-/// compiler.
+/// Excluded paths. Perl is only for maintainer scripts, and LLVM only for PostgreSQL's JIT.
 const LEFT_OUT: [&str; 9] = [
     "usr/share/doc",
     "usr/share/man",
@@ -89,7 +87,7 @@ pub(crate) fn containerd() -> Result<PathBuf> {
             "Origin: Debian",
             "Label: Debian",
         ]))?;
-        let site = site.lines().next().context("apt has no source of Debian")?;
+        let site = site.lines().next().context("apt has no Debian source")?;
         fs::write(work.path().join("sources.list"), format!("deb [signed-by={KEYRING}] {site} unstable main\n"))?;
         fs::create_dir_all(work.path().join("lists/partial"))?;
         for verb in [&["update"][..], &["download", "containerd"]] {
@@ -111,7 +109,7 @@ pub(crate) fn containerd() -> Result<PathBuf> {
     Ok(directory)
 }
 
-/// Returns a root directory with a package and all that it needs.
+/// Returns a root directory with a package and its dependencies.
 pub(crate) fn root(package: &str) -> Result<PathBuf> {
     let root = paths::cache().join("tools").join(package);
     if !root.exists() {
@@ -126,22 +124,21 @@ pub(crate) fn root(package: &str) -> Result<PathBuf> {
     Ok(root)
 }
 
-/// Returns the archive of all these images. Makes it if there is none, or if Debian has newer
-/// packages.
+/// Returns the archive of all images. Builds it if it is missing or Debian has newer packages.
 pub(crate) fn archive() -> Result<PathBuf> {
     let directory = paths::images().join("debian");
     let (archive, stamp) = (directory.join("debian.tar"), directory.join("packages.txt"));
     if archive.exists() && fs::read_to_string(&stamp).is_ok_and(|text| contents().is_ok_and(|now| now == text)) {
         return Ok(archive);
     }
-    say("making images of Debian packages");
+    say("building images from Debian packages");
     fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))?;
     make(&archive)?;
     fs::write(&stamp, contents()?)?;
     Ok(archive)
 }
 
-/// What the images consist of.
+/// Describes the images' contents, to detect changes.
 fn contents() -> Result<String> {
     let all: Vec<&str> = RECIPES.iter().flat_map(|recipe| recipe.packages).copied().collect();
     Ok(format!("{RECIPES:?}\n{PATH}\n{USERS}\n{LEFT_OUT:?}\n{:?}", closure(&all)?))
@@ -163,10 +160,10 @@ fn make(archive: &Path) -> Result<()> {
     image::write(archive, &images.collect::<Vec<_>>())
 }
 
-/// The archives of these packages and of all that they depend on, as apt names them.
+/// Returns the archive names of these packages and their transitive dependencies.
 fn closure(packages: &[&str]) -> Result<BTreeSet<String>> {
     // 'http://…/redis-server_5%3a7.0.15-1_amd64.deb' redis-server_5%3a7.0.15-1_amd64.deb 73908 …
-    // apt leaves out what is in the directory already.
+    // apt omits archives that are already in the directory.
     let listed = read(apt(Path::new("/nonexistent")).arg("--print-uris").args(packages)).context("apt-get update")?;
     Ok(listed.lines().filter_map(|line| line.split(' ').nth(1)).map(str::to_owned).collect())
 }
@@ -175,14 +172,14 @@ fn download(packages: &[&str], to: &Path) -> Result<()> {
     fs::create_dir_all(to.join("partial"))?;
     let mut download = apt(to);
     download.args(["--yes", "--download-only"]).args(packages);
-    // Debian removes old versions, which an old list still has.
+    // Debian removes old versions, which a stale package index still lists.
     run(&mut download).or_else(|_| {
         run(Command::new("apt-get").args(["-qq", "update"]))?;
         run(&mut download)
     })
 }
 
-/// `apt-get install` for a machine on which nothing is installed yet, with a directory for archives.
+/// Returns an `apt-get install` that assumes an empty system, and downloads to `archives`.
 fn apt(archives: &Path) -> Command {
     let mut command = Command::new("apt-get");
     command.args(["install", "-qq", "--no-install-recommends", "--option", "Dir::State::status=/dev/null"]);

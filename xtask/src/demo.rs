@@ -1,4 +1,4 @@
-//! `./x demo`: the main job, start to end, with a report.
+//! `./x demo`: an end-to-end run with a report.
 
 mod report;
 mod traffic;
@@ -21,15 +21,15 @@ const ROLLOUT_WITHIN: &str = "--timeout=120s";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Where this machine's kubectl reaches the API server; port 0 takes a free one.
+    /// The API server address for local kubectl. Port 0 selects a free one.
     #[arg(long, default_value = "127.0.0.1:0")]
     listen: SocketAddr,
-    /// Leave the cluster running when all is done; `./x clean` removes it.
+    /// Leave the cluster running at the end; `./x clean` removes it.
     #[arg(long)]
     keep: bool,
 }
 
-/// Builds, starts, sends, reports, takes down. An error if a single request failed.
+/// Builds, starts a cluster, sends traffic, reports, and tears down. Fails if any request failed.
 pub(crate) fn run(args: &Args) -> Result<()> {
     let mut report = Report::default();
     build::run(Profile::Dev)?;
@@ -41,10 +41,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let cluster = report.step("start the cluster", || cluster::start(NAME, args.listen, Profile::Dev))?;
     let outcome = exercise(&cluster, &mut report);
     if args.keep {
-        say("the cluster stays; ./x clean removes it");
+        say("the cluster keeps running; ./x clean removes it");
         cluster.keep_running();
     } else {
-        report.step("take everything down", || cluster.stop())?;
+        report.step("stop the cluster", || cluster.stop())?;
     }
     outcome?;
     report.close()
@@ -98,7 +98,7 @@ fn service_address(cluster: &Cluster) -> Result<SocketAddr> {
     address.parse().with_context(|| format!("the Service's address {address}"))
 }
 
-/// Asks every 100 ms until `condition` gives a value; ends early when Ctrl-C asks for it.
+/// Polls every 100 ms until `condition` returns a value. Stops early on Ctrl-C.
 pub(crate) fn poll<T>(what: &str, bound: Duration, mut condition: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let deadline = Instant::now() + bound;
     loop {
@@ -109,7 +109,7 @@ pub(crate) fn poll<T>(what: &str, bound: Duration, mut condition: impl FnMut() -
             bail!("interrupted while waiting for {what}");
         }
         if Instant::now() > deadline {
-            bail!("waited {} s in vain for {what}", bound.as_secs());
+            bail!("timed out after {} s waiting for {what}", bound.as_secs());
         }
         std::thread::sleep(Duration::from_millis(100));
     }

@@ -1,4 +1,4 @@
-//! `./x docs`: the parts of the book that are made from other files. Tests hold them up to date.
+//! `./x docs`: writes the generated parts of the book. Tests check that they are up to date.
 
 mod limits;
 
@@ -12,10 +12,10 @@ use crate::build::{self, Profile};
 use crate::paths;
 use crate::shell::read;
 
-/// In a chapter, all after this line is generated.
+/// Everything after this line in a chapter is generated.
 const MARK: &str = "<!-- `./x docs` writes the rest of this file. -->\n";
 
-/// Makes the generated part of a chapter from the checkout.
+/// Generates part of a chapter from the checkout.
 type Make = fn(&Path) -> Result<String>;
 
 const CHAPTERS: [(&str, Make); 3] = [

@@ -1,7 +1,7 @@
-//! The eBPF programs: a workspace, a target and a toolchain of their own.
+//! Builds the eBPF programs, which have their own workspace, target and toolchain.
 //!
-//! The repository holds them built, in `ebpf/objects`, so that only who changes them needs the
-//! toolchain. The file `source` beside them is the digest of what they were built from.
+//! The built objects are committed in `ebpf/objects`, so the toolchain is only needed to change
+//! them. The file `source` next to them has the digest of their sources.
 //!
 //! Two toolchains are known to work: Debian's `rustc-web` with a prebuilt `core`
 //! (`libstd-rust-web-dev-bpf`), and a rustup nightly with `rust-src`.
@@ -20,7 +20,7 @@ const TARGET: &str = "bpfel-unknown-none";
 /// Separates the words of `CARGO_ENCODED_RUSTFLAGS`.
 const UNIT_SEPARATOR: &str = "\u{1f}";
 
-/// Builds every program anew and puts the objects into the repository.
+/// Rebuilds all programs, and writes the objects into the repository.
 pub(crate) fn build() -> Result<()> {
     let (source, built) = (source()?, compile()?);
     let objects = objects();
@@ -36,7 +36,7 @@ pub(crate) fn build() -> Result<()> {
     Ok(())
 }
 
-/// Builds the programs anew if their source has changed since.
+/// Rebuilds the programs if their source has changed.
 pub(crate) fn refresh() -> Result<()> {
     if is_current()? {
         return Ok(());
@@ -45,18 +45,18 @@ pub(crate) fn refresh() -> Result<()> {
     run(Command::new(paths::root().join("x")).arg("ebpf"))
 }
 
-/// Fails where an object in the repository is not what its source gives.
+/// Fails if a committed object does not match its source.
 pub(crate) fn verify() -> Result<()> {
     const ADVICE: &str = "run ./x ebpf and commit ebpf/objects";
     ensure!(is_current()?, "the source of the eBPF programs has changed since they were built: {ADVICE}");
     for (name, object) in compile()? {
         let held = code(&objects().join(&name)).context(ADVICE)?;
-        ensure!(held == code(&object)?, "the object of {name} is not what its source gives: {ADVICE}");
+        ensure!(held == code(&object)?, "the object of {name} does not match its source: {ADVICE}");
     }
     Ok(())
 }
 
-/// An object without its type information, whose order differs between builds of the same source.
+/// Returns an object without its BTF, whose order differs between builds of the same source.
 fn code(object: &Path) -> Result<Vec<u8>> {
     let stripped = tempfile::NamedTempFile::new()?;
     let sections =
@@ -65,7 +65,7 @@ fn code(object: &Path) -> Result<Vec<u8>> {
     Ok(fs::read(stripped.path())?)
 }
 
-/// One of LLVM's tools.
+/// Returns the command for an LLVM tool.
 fn llvm(name: &str) -> Command {
     Command::new(std::env::var_os("LLVM_PREFIX").map_or_else(PathBuf::new, PathBuf::from).join("bin").join(name))
 }
@@ -79,7 +79,7 @@ fn is_current() -> Result<bool> {
     Ok(fs::read_to_string(objects().join("source")).is_ok_and(|held| held == source))
 }
 
-/// The digest of all that the programs are made of, as `sha256sum` prints it.
+/// Returns the digest of all sources, in `sha256sum` format.
 fn source() -> Result<String> {
     let directory = paths::root().join("ebpf");
     let files = read(Command::new("find").arg(directory).args(["-name", "*.rs", "-o", "-name", "Cargo.*"]))?;
@@ -92,7 +92,7 @@ fn source() -> Result<String> {
     Ok(format!("{:x}\n", hash.finalize()))
 }
 
-/// Every program with its object.
+/// Compiles all programs. Returns their names and object paths.
 fn compile() -> Result<Vec<(String, PathBuf)>> {
     let target_dir = paths::target().join("bpf-build");
     let mut command = toolchain()?;
@@ -101,10 +101,10 @@ fn compile() -> Result<Vec<(String, PathBuf)>> {
         "--cfg=bpf_target_arch=\"x86_64\"",
         "-Clinker=bpf-linker",
         "-Clink-arg=--btf",
-        // In order, LLVM sets memory by a call, whose loop goes byte by byte.
+        // With in-order expansion, LLVM calls memset, which loops byte by byte.
         "-Clink-arg=--disable-expand-memcpy-in-order",
         "-Cdebuginfo=2",
-        // Equal sources give equal objects, wherever they lie.
+        // Make the objects independent of the checkout's path.
         &format!("--remap-path-prefix={}/=", paths::root().display()),
         &format!("--remap-path-prefix={home}/="),
     ];
@@ -116,7 +116,7 @@ fn compile() -> Result<Vec<(String, PathBuf)>> {
     run(&mut command).context("build the eBPF programs")?;
     let built = target_dir.join(TARGET).join("release");
     let object = |name: String| {
-        // The kernel reads BTF alone.
+        // The kernel needs only BTF, not DWARF.
         let stripped = built.join(format!("{name}.stripped"));
         run(llvm("llvm-strip").args(["--strip-debug", "-o"]).args([&stripped, &built.join(&name)]))?;
         Ok((name, stripped))
@@ -124,7 +124,7 @@ fn compile() -> Result<Vec<(String, PathBuf)>> {
     programs()?.into_iter().map(object).collect()
 }
 
-/// The cargo that can build for the kernel.
+/// Returns a cargo that can build for the BPF target.
 fn toolchain() -> Result<Command> {
     let debian = Path::new("/usr/bin/rustc");
     if debian.exists() && has_core(debian) {

@@ -1,4 +1,4 @@
-//! `./x cluster`: many nodes on this machine, in the background.
+//! `./x cluster`: runs a multi-node cluster on this machine, in the background.
 
 use std::net::SocketAddr;
 use std::os::unix::process::ExitStatusExt;
@@ -23,7 +23,7 @@ Examples:
   ./x cluster down
   ./x cluster up --servers 3               # three control planes; see `skep server list`
 
-Nodes are named NAME-1, NAME-2, …; their numbers do as well.";
+Nodes are named NAME-1, NAME-2, …; commands also accept just the number.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -39,19 +39,19 @@ pub(crate) struct Args {
 enum Verb {
     /// Build, start, and return when all nodes are Ready.
     Up(Up),
-    /// Take it down and remove all that it made, also after a crash.
+    /// Stop the cluster and remove everything it created, even after a crash.
     Down,
-    /// Stop all traffic between two nodes.
+    /// Partition two nodes from each other.
     Cut { a: String, b: String },
-    /// Undo every cut.
+    /// Remove all partitions.
     Heal,
-    /// Print the path of the admin's kubeconfig.
+    /// Print the path of the admin kubeconfig.
     Kubeconfig,
-    /// Run a program in a node's namespace and cgroup.
+    /// Run a command in a node's namespace and cgroup.
     Exec {
         /// The node.
         node: String,
-        /// The program and its arguments.
+        /// The command and its arguments.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
         words: Vec<String>,
     },
@@ -64,27 +64,26 @@ enum Verb {
 
 #[derive(clap::Args)]
 struct Up {
-    /// How many control planes.
+    /// Number of servers.
     #[arg(long, default_value_t = 1)]
     servers: u8,
-    /// How many nodes.
+    /// Number of nodes.
     #[arg(long, default_value_t = 2)]
     nodes: u8,
     /// The address families of nodes, pods and Services: ipv4, ipv6 or dual.
     #[arg(long, default_value = "ipv4", value_parser = family)]
     family: Family,
-    /// How packets get to other nodes' pods, as `skep node --routing` has it; native is its
-    /// default.
+    /// The routing mode, as for `skep node --routing`.
     #[arg(long, default_value = "native")]
     routing: String,
-    /// Where this machine's kubectl reaches the API server; port 0 takes a free one.
+    /// The API server address for local kubectl. Port 0 selects a free one.
     #[arg(long, default_value = "127.0.0.1:0")]
     listen: SocketAddr,
-    /// One more argument for `skep server`, e.g. --server-arg=--cluster-signing-duration=1h; may be
+    /// An extra argument for `skep server`, e.g. --server-arg=--cluster-signing-duration=1h. May be
     /// repeated.
     #[arg(long = "server-arg", value_name = "ARG", allow_hyphen_values = true)]
     server_args: Vec<String>,
-    /// One more argument for each `skep node`, e.g. --node-arg=--log=debug; may be repeated.
+    /// An extra argument for each `skep node`, e.g. --node-arg=--log=debug. May be repeated.
     #[arg(long = "node-arg", value_name = "ARG", allow_hyphen_values = true)]
     node_args: Vec<String>,
 }
@@ -147,10 +146,10 @@ fn start(name: &str, up: &Up) -> Result<()> {
 }
 
 fn exec(fleet: &Fleet, node: &str, words: &[String]) -> Result<ExitCode> {
-    let (program, args) = words.split_first().context("no program is named")?;
+    let (program, args) = words.split_first().context("no command given")?;
     let status =
         fleet.on_node(&fleet.find(node)?, program)?.args(args).status().with_context(|| format!("start {program}"))?;
-    // A program that a signal has ended has 128 and its number, as in a shell.
+    // A command killed by a signal exits with 128 plus the signal number, as in a shell.
     let code = status.code().or_else(|| Some(128 + status.signal()?)).unwrap_or(1);
     Ok(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from))
 }

@@ -16,12 +16,13 @@ pub(crate) struct Args {
 
 #[derive(clap::Subcommand)]
 enum Subject {
-    /// Run generated packets through the programs in the kernel, and compare with what the same
-    /// code says outside of it.
+    /// Run generated packets through the eBPF programs, and compare with the same code in user
+    /// space.
     Packets(packets::Args),
     /// Fuzz the decoders of untrusted bytes with libFuzzer.
     Decoders(decoders::Args),
-    /// Send generated objects to a real cluster as a tenant, and check that nothing else suffers.
+    /// Send generated objects to a real cluster as a tenant, and check that nothing else is
+    /// affected.
     #[command(disable_help_flag = true)]
     Objects(objects::Args),
 }

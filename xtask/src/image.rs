@@ -1,4 +1,4 @@
-//! The container images of the demo and the tests, made of programs of this machine.
+//! Builds the container images for the demo and the tests from this machine's binaries.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,8 +11,7 @@ use crate::build::{self, Profile};
 use crate::paths;
 use crate::shell::{read, run};
 
-/// Makes the demo's images as archives and returns their paths. The binaries are those of the last
-/// build.
+/// Writes the demo's image archives from the last build, and returns their paths.
 pub(crate) fn archives(profile: Profile) -> Result<Vec<PathBuf>> {
     let echo = [&Layer::new(program(&build::binary("skep-echo", profile), "skep-echo", 0o755)?)?];
     let (busybox, resolvers) = (Layer::new(busybox()?)?, Layer::new(resolvers()?)?);
@@ -48,7 +47,7 @@ pub(crate) fn archives(profile: Profile) -> Result<Vec<PathBuf>> {
     images.iter().map(write_one).collect()
 }
 
-/// A program of this machine, with the shared libraries that it needs at their own paths.
+/// Returns a host binary and its shared libraries, which keep their paths.
 pub(crate) fn program(from: &Path, path: &str, mode: u32) -> Result<Vec<Entry>> {
     let mut entries = vec![Entry::copy(from, path, mode)?];
     if is_static(from)? {
@@ -62,7 +61,7 @@ pub(crate) fn program(from: &Path, path: &str, mode: u32) -> Result<Vec<Entry>> 
     Ok(entries)
 }
 
-/// Whether a program needs no loader, and so no shared library.
+/// Whether a binary is statically linked.
 pub(crate) fn is_static(program: &Path) -> Result<bool> {
     Ok(!read(Command::new("readelf").arg("--program-headers").arg(program))?.contains("INTERP"))
 }
@@ -78,7 +77,7 @@ pub(crate) fn busybox() -> Result<Vec<Entry>> {
     Ok(entries)
 }
 
-/// `lookup-glibc` and `lookup-musl`, which resolve a name as programs with these C libraries do.
+/// Builds `lookup-glibc` and `lookup-musl`, which resolve a name with the respective C library.
 fn resolvers() -> Result<Vec<Entry>> {
     let directory = tempfile::tempdir()?;
     let compile = |compiler: &str, flag: &str, name: &str| -> Result<PathBuf> {

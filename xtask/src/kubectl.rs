@@ -1,4 +1,4 @@
-//! The real `kubectl`.
+//! `./x kubectl`: runs the upstream `kubectl`.
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -9,15 +9,15 @@ use anyhow::{Context, Result, bail};
 use crate::cluster::UP;
 use crate::tools;
 
-/// Arguments are kubectl's own.
+/// All arguments are passed to kubectl.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// What kubectl gets.
+    /// Arguments for kubectl.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     words: Vec<String>,
 }
 
-/// Becomes kubectl, pointed at the cluster of `./x up`.
+/// Replaces this process with kubectl, pointed at the cluster of `./x up`.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let kubeconfig = skep_testkit::cluster::kubeconfig(UP);
     if !kubeconfig.exists() {
@@ -26,7 +26,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Err(Command::new(path()?).args(&args.words).env("KUBECONFIG", kubeconfig).exec()).context("run kubectl")
 }
 
-/// Where kubectl is, fetching it if need be.
+/// Returns the path of kubectl, downloading it if necessary.
 pub(crate) fn path() -> Result<PathBuf> {
     Ok(tools::KUBECTL.directory()?.join("kubectl"))
 }

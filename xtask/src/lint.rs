@@ -1,4 +1,4 @@
-//! `./x lint`: what a reviewer should not have to say.
+//! `./x lint`: runs all linters.
 
 mod layers;
 mod size;
@@ -16,12 +16,12 @@ const CARGO_DENY: &str = "0.20.2";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Let rustfmt mend what it can.
+    /// Apply rustfmt's fixes.
     #[arg(long)]
     fix: bool,
 }
 
-/// Runs all linters, and says at the end which did not pass.
+/// Runs all linters, and lists the failed ones at the end.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     build::prepare()?;
     let mut failed = Vec::new();
@@ -63,10 +63,10 @@ fn clippy() -> Result<()> {
     shell::run(&mut command)
 }
 
-/// The time of each eBPF program, against `tests/netns/budget.txt`.
+/// Checks the run time of each eBPF program against `tests/netns/budget.txt`.
 fn budget() -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
-        say("only root can load the eBPF programs, so their times are not checked");
+        say("loading eBPF programs requires root; skipping the run time check");
         return Ok(());
     }
     let mut command = cargo();
@@ -74,7 +74,7 @@ fn budget() -> Result<()> {
     shell::run(&mut Command::new(paths::target().join("debug/examples/budget")))
 }
 
-/// Licences and sources of all dependencies.
+/// Checks the licences and sources of all dependencies.
 fn deny() -> Result<()> {
     let installed = Command::new("cargo-deny").arg("--version").output().is_ok_and(|output| output.status.success());
     if !installed {
@@ -83,7 +83,7 @@ fn deny() -> Result<()> {
         command.args(["install", "--quiet", "--locked", "cargo-deny", "--version", CARGO_DENY, "--root"]);
         command.arg(paths::cache().join("tools")).env("CARGO_TARGET_DIR", paths::cache().join("tools/build"));
         shell::run(&mut command)?;
-        std::fs::remove_dir_all(paths::cache().join("tools/build")).context("remove what cargo-deny was built in")?;
+        std::fs::remove_dir_all(paths::cache().join("tools/build")).context("remove cargo-deny's build directory")?;
     }
     for directory in [paths::root(), paths::root().join("ebpf/programs")] {
         let mut command = cargo();
@@ -96,7 +96,7 @@ fn deny() -> Result<()> {
     Ok(())
 }
 
-/// A path as people write it: from the root of the checkout.
+/// Formats a path relative to the checkout.
 fn relative(path: &Path) -> String {
     path.strip_prefix(paths::root()).unwrap_or(path).display().to_string()
 }

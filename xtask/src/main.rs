@@ -1,4 +1,4 @@
-//! Everything that `./x` offers.
+//! The commands of `./x`.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
@@ -45,47 +45,46 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Build everything, start a cluster, send connections through its Services, report, and take
-    /// it all down.
+    /// Build, start a cluster, send traffic through its Services, print a report, and tear it down.
     Demo(demo::Args),
-    /// Build everything and keep a cluster in the foreground until Ctrl-C.
+    /// Build, and run a cluster in the foreground until Ctrl-C.
     Up(up::Args),
-    /// Start, use and take down a cluster of many nodes on this machine, in the background.
+    /// Manage a multi-node cluster on this machine, in the background.
     Cluster(fleet::Args),
-    /// Remove what a killed `up` or `demo` left on this machine.
+    /// Clean up after a killed `up` or `demo`.
     Clean,
     /// Run kubectl against the cluster of `./x up`.
     #[command(disable_help_flag = true)]
     Kubectl(kubectl::Args),
-    /// Run every test, or those of one package or with a word in their names.
+    /// Run all tests, or filter them by package or name.
     Test(test::Args),
-    /// Run Kubernetes' own test suite against a cluster, and write docs/conformance.md.
+    /// Run the Kubernetes e2e suite against a cluster, and write docs/conformance.md.
     Conformance(conformance::Args),
     /// Look for bugs with generated input.
     Fuzz(fuzz::Args),
-    /// Simulate clusters of the replicated store, with faults of network, disks and processes.
+    /// Simulate the replicated store under network, disk and process faults.
     ///
     /// Example: ./x sim --seeds 10000
     Sim(sim::Args),
     /// Kill daemons, partition hosts and fill disks in a cluster under load, and check that nothing
     /// is lost, broken or leaked.
     Soak(soak::Args),
-    /// Formatting, clippy, layering, file sizes, times of the eBPF programs, licences.
+    /// Check formatting, clippy, layering, file sizes, eBPF run times and licences.
     Lint(lint::Args),
-    /// Measure how fast Skep is, with one of the benchmarks below.
+    /// Run one of the benchmarks below.
     Bench(bench::Args),
-    /// Build the eBPF programs anew, into ebpf/objects.
+    /// Rebuild the eBPF programs into ebpf/objects.
     Ebpf,
     /// Build the skep binary and the eBPF programs.
     Build(build::Args),
-    /// Make a Debian package, a tar archive and an OCI image.
+    /// Build a Debian package, a tar archive and an OCI image.
     ///
     /// Example: ./x package --out dist
     Package(package::Args),
     /// Write the generated parts of docs/: commands and flags, drop reasons, limits, the list of
     /// decisions.
     Docs,
-    /// Run cargo as the other verbs do: with their target directory and RocksDB.
+    /// Run cargo with the same target directory and RocksDB as the other commands.
     #[command(disable_help_flag = true)]
     Cargo(build::Cargo),
 }

@@ -1,4 +1,4 @@
-//! `./x package`: a Debian package, a tar archive and an OCI image, all with the same program.
+//! `./x package`: builds a Debian package, a tar archive and an OCI image from the same binary.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -24,13 +24,13 @@ const COMPLETIONS: [(&str, &str, &str); 3] = [
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Package the development build, which is quicker to make and slower to run.
+    /// Package the development build, which compiles faster and runs slower.
     #[arg(long, conflicts_with = "binary")]
     dev: bool,
-    /// Package this program, and build none.
+    /// Package this binary instead of building one.
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// Where the packages go [default: packages in the build cache].
+    /// Output directory [default: packages in the build cache].
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
 }
@@ -48,11 +48,12 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     // Backtraces need the symbol table.
     shell::run(Command::new("strip").args(["--strip-debug", "-o"]).arg(&skep).arg(&binary))?;
     let version = read(Command::new(&skep).arg("--version"))?;
-    let version = version.trim().strip_prefix("skep ").with_context(|| format!("{} is not Skep", binary.display()))?;
+    let version =
+        version.trim().strip_prefix("skep ").with_context(|| format!("{} is not a Skep binary", binary.display()))?;
     if !image::is_static(&skep)? {
-        say("this program is not static: the archive needs the C and C++ libraries of this machine, or newer ones");
+        say("the binary is not static; the archive needs this machine's C and C++ libraries, or newer ones");
     }
-    // Nobody downloads other builds than releases, so they are packed quickly.
+    // Only release builds are distributed, so the others get fast compression.
     let level = if args.dev || args.binary.is_some() { 1 } else { 9 };
     let packer = Packer { skep, version, level, work: work.path(), out: &out };
     let names = step("make the packages", || Ok([packer.debian()?, packer.archive()?, packer.image()?]))?;
@@ -61,7 +62,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Links the C and C++ libraries into the program.
+/// Builds the binary with the C and C++ libraries linked statically.
 fn build_static(profile: Profile) -> Result<PathBuf> {
     build::prepare()?;
     // RocksDB's crate asks for the shared C++ library. The linker looks here first.
@@ -75,14 +76,14 @@ fn build_static(profile: Profile) -> Result<PathBuf> {
     command.args((profile == Profile::Release).then_some("--release"));
     command.args(["--", "-Ctarget-feature=+crt-static", "-Cstrip=debuginfo", "-L"]).arg(&libraries);
     step("compile a static Skep", || shell::run(&mut command))?;
-    ensure!(image::is_static(&build::skep(profile))?, "the linker has made a program that is not static");
+    ensure!(image::is_static(&build::skep(profile))?, "the linked binary is not static");
     Ok(build::skep(profile))
 }
 
 struct Packer<'a> {
     skep: PathBuf,
     version: &'a str,
-    /// Of compression.
+    /// The compression level.
     level: u8,
     work: &'a Path,
     out: &'a Path,
@@ -111,7 +112,7 @@ impl Packer<'_> {
         read(dpkg.arg(&root).arg(self.out.join(&name))).map(|_| name)
     }
 
-    /// To be unpacked in `/usr/local`.
+    /// Builds the archive, which unpacks into `/usr/local`.
     fn archive(&self) -> Result<String> {
         let root = self.work.join("archive");
         self.fill(&root, false)?;
@@ -123,18 +124,18 @@ impl Packer<'_> {
         shell::run(tar.arg("--directory").arg(&root).args(["bin", "share"])).map(|()| name)
     }
 
-    /// For servers, stores and the service proxy. A whole node needs the programs of its host.
+    /// Builds the image for servers, stores and the service proxy. A full node needs host binaries.
     fn image(&self) -> Result<String> {
         let mut entries = image::program(&self.skep, "bin/skep", 0o755)?;
-        let authorities = "etc/ssl/certs/ca-certificates.crt";
-        entries.push(Entry::copy(&Path::new("/").join(authorities), authorities, 0o644)?);
+        let ca_bundle = "etc/ssl/certs/ca-certificates.crt";
+        entries.push(Entry::copy(&Path::new("/").join(ca_bundle), ca_bundle, 0o644)?);
         let (layer, tag) = (Layer::new(entries)?, format!("localhost/skep:{}", self.version.replace('+', "_")));
         let image = Image { name: &tag, entrypoint: &["/bin/skep"], env: &["PATH=/bin"], ..Image::default() };
         let name = format!("skep-{}-{ARCHITECTURE}.oci.tar", self.version);
         image::write(&self.out.join(&name), &[Image { layers: &[&layer], ..image }]).map(|()| name)
     }
 
-    /// The program, completions, man pages and licence.
+    /// Installs the binary, completions, man pages and licence below `prefix`.
     fn fill(&self, prefix: &Path, is_debian: bool) -> Result<()> {
         let (share, man) = (prefix.join("share"), prefix.join("share/man/man1"));
         [&prefix.join("bin"), &man].into_iter().try_for_each(fs::create_dir_all)?;

@@ -1,13 +1,13 @@
-//! Where things are.
+//! Paths of the checkout and the cache.
 
 use std::path::PathBuf;
 
-/// The checkout, in which `./x` starts this program.
+/// The checkout, which `./x` makes the working directory.
 pub(crate) fn root() -> PathBuf {
     std::env::current_dir().unwrap_or_else(|_| PathBuf::from("."))
 }
 
-/// What is built or fetched and kept between checkouts.
+/// The cache for build outputs and downloads, shared between checkouts.
 pub(crate) fn cache() -> PathBuf {
     std::env::var_os("SKEP_CACHE_DIR").map_or_else(|| root().join("target/cache"), PathBuf::from)
 }

@@ -1,4 +1,4 @@
-# Compiles RocksDB in the current directory, where xtask's rocksdb.rs has put the parts: files that include many of its sources.
+# Compiles RocksDB from the unity files that xtask's rocksdb.rs has written to the current directory.
 # CRATE and LZ4 are the directories of librocksdb-sys and of lz4-sys. The flags are the crate's own for Linux.
 FLAGS = -std=c++20 -O2 -w -fPIC -include cstdint -DNDEBUG -DLZ4 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX \
 	-DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT \

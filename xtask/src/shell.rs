@@ -1,4 +1,4 @@
-//! Running programs: one line that says what runs, an error that says what failed.
+//! Runs commands, with errors that name the failed command line.
 
 use std::process::{Command, Output, Stdio};
 
@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::{paths, rocksdb};
 
-/// `cargo` as the caller runs it, with RocksDB as [`rocksdb::build`] makes it.
+/// Returns a `cargo` command that links the RocksDB from [`rocksdb::build`].
 pub(crate) fn cargo() -> Command {
     let mut command = Command::new("cargo");
     command.current_dir(paths::root());
@@ -16,26 +16,26 @@ pub(crate) fn cargo() -> Command {
     command
 }
 
-/// Runs to its end; output goes where ours goes.
+/// Runs a command to completion, with inherited output.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let status = command.status().with_context(|| format!("start {}", line(command)))?;
     if !status.success() {
-        bail!("{} ended with {status}", line(command));
+        bail!("{} failed with {status}", line(command));
     }
     Ok(())
 }
 
-/// Runs to its end and returns what it printed.
+/// Runs a command to completion, and returns its stdout.
 pub(crate) fn read(command: &mut Command) -> Result<String> {
     let Output { status, stdout, stderr } =
         command.stdin(Stdio::null()).output().with_context(|| format!("start {}", line(command)))?;
     if !status.success() {
-        bail!("{} ended with {status}: {}", line(command), String::from_utf8_lossy(&stderr).trim());
+        bail!("{} failed with {status}: {}", line(command), String::from_utf8_lossy(&stderr).trim());
     }
     Ok(String::from_utf8_lossy(&stdout).into_owned())
 }
 
-/// A step's heading.
+/// Prints a progress line.
 pub(crate) fn say(text: &str) {
     eprintln!("x: {text}");
 }

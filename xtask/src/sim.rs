@@ -8,7 +8,7 @@ use crate::shell::cargo;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Run so many seeds, starting at `--seed` or 0, and stop at the first failure. [default: 1000]
+    /// Number of seeds to run, from `--seed` or 0. Stops at the first failure [default: 1000].
     #[arg(long)]
     seeds: Option<u64>,
     /// Run only this seed, and print the last steps if it fails.

@@ -1,4 +1,4 @@
-//! How long each step of a verb took: a first run takes minutes, and says for what.
+//! Times the steps of a command, to show where the minutes of a first run go.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -7,13 +7,13 @@ use anyhow::Result;
 
 use crate::shell::say;
 
-/// Runs that take less need no table.
+/// Shorter runs print no table.
 const LONG: Duration = Duration::from_mins(1);
 
 static STEPS: Mutex<Vec<(String, Duration)>> = Mutex::new(Vec::new());
 
-/// Counts what `./x` did before it started this program. `SKEP_STEPS` holds the seconds since 1970
-/// at which it began, and at which the Debian packages were there.
+/// Records the steps of `./x` before it started xtask. `SKEP_STEPS` holds two Unix timestamps: its
+/// start, and the end of package installation.
 pub(crate) fn begin() {
     let times = std::env::var("SKEP_STEPS").unwrap_or_default();
     let mut times = times.split(' ').filter_map(|time| time.parse().ok()).map(Duration::from_secs);
@@ -23,7 +23,7 @@ pub(crate) fn begin() {
     add("compile this tool (xtask)", now.saturating_sub(packages));
 }
 
-/// Runs a step, and keeps how long it took.
+/// Runs a step, and records its duration.
 pub(crate) fn step<T>(name: &str, f: impl FnOnce() -> Result<T>) -> Result<T> {
     say(name);
     let start = Instant::now();
@@ -34,7 +34,7 @@ pub(crate) fn step<T>(name: &str, f: impl FnOnce() -> Result<T>) -> Result<T> {
 
 /// Prints every step since the last call.
 pub(crate) fn print() {
-    println!("\nHow long each step took");
+    println!("\nStep durations");
     for (name, duration) in std::mem::take(&mut *STEPS.lock().unwrap_or_else(PoisonError::into_inner)) {
         println!("  {:>8.1} s  {name}", duration.as_secs_f64());
     }

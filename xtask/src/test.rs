@@ -1,4 +1,4 @@
-//! `./x test`: every test there is.
+//! `./x test`: runs all tests.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -15,29 +15,29 @@ pub(crate) struct Args {
     /// Only this package, e.g. `skep-store`.
     #[arg(long, short)]
     package: Option<String>,
-    /// Only tests whose name holds this word.
+    /// Only tests whose name contains this string.
     name: Option<String>,
-    /// What the test runner gets, after `--`.
+    /// Arguments for the test runner, after `--`.
     #[arg(last = true)]
     rest: Vec<String>,
 }
 
-/// The most failures that are tried again: where more fail, something is broken.
-const TRIED_AGAIN_MAX: usize = 5;
+/// Maximum number of failed tests to retry. More failures mean that something is broken.
+const RETRIES_MAX: usize = 5;
 
-/// How many tests ran.
+/// Test counts.
 #[derive(Default)]
 struct Tally {
     passed: u64,
     failed: u64,
     ignored: u64,
-    /// Test programs that began and did not say how they ended.
+    /// Test binaries that started but printed no result.
     unfinished: u64,
     /// Tests that failed, as the runner names them.
     failures: BTreeSet<String>,
 }
 
-/// Builds what the tests run, runs them, and closes with a line that counts them.
+/// Builds the artifacts, runs the tests, and prints a summary line.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if std::env::var_os("CI").is_some() {
         ebpf::verify()?;
@@ -61,25 +61,25 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let mut first = command();
     first.args(&args.name).arg("--").args(&args.rest);
     let (mut tally, mut well) = execute(&mut first)?;
-    if (1..=TRIED_AGAIN_MAX).contains(&tally.failures.len()) && tally.failed == tally.failures.len() as u64 {
-        say("trying again, each alone, what failed");
+    if (1..=RETRIES_MAX).contains(&tally.failures.len()) && tally.failed == tally.failures.len() as u64 {
+        say("retrying the failed tests one at a time");
         // One at a time, since not every runner takes several names.
         for name in std::mem::take(&mut tally.failures) {
             let (again, _) = execute(command().args(["--", "--exact", &name]))?;
             if tally.amend(&again) {
-                println!("\n{name} failed, and passed alone: it depends on time or on others, and is to be mended");
+                println!("\n{name} is flaky and needs a fix: it failed, then passed alone");
             }
         }
         well = tally.failed == 0 && tally.unfinished == 0;
     }
-    // A program that was killed counts nothing of what it ran.
-    let unfinished = if well || tally.failed > 0 { "" } else { "; a test program did not end (see above)" };
+    // A killed test binary reports no counts.
+    let unfinished = if well || tally.failed > 0 { "" } else { "; a test binary did not finish (see above)" };
     println!("\n{} passed, {} failed, {} skipped{unfinished}", tally.passed, tally.failed, tally.ignored);
     Ok(if well && tally.passed > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Runs tests, shows what they print, and counts them; `false` where one failed or its program did
-/// not end well.
+/// Runs tests, echoes their output, and counts them. Returns `false` if a test or its binary
+/// failed.
 fn execute(command: &mut Command) -> Result<(Tally, bool)> {
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("start cargo test")?;
     let stdout = child.stdout.take().context("cargo test has no output")?;
@@ -93,7 +93,7 @@ fn execute(command: &mut Command) -> Result<(Tally, bool)> {
 }
 
 impl Tally {
-    /// Adds what a line such as `test result: ok. 3 passed; 0 failed; 0 ignored; …` counts.
+    /// Adds the counts from a line such as `test result: ok. 3 passed; 0 failed; 0 ignored; …`.
     fn count(&mut self, line: &str) {
         if line.starts_with("running ") && (line.ends_with(" tests") || line.ends_with(" test")) {
             self.unfinished += 1;
@@ -119,7 +119,7 @@ impl Tally {
         }
     }
 
-    /// Puts the second attempt at a test that failed in the place of the first: whether it passed.
+    /// Replaces a failed test's result with that of its retry. Returns whether the retry passed.
     fn amend(&mut self, again: &Self) -> bool {
         let passed = again.passed > 0 && again.failed == 0;
         if passed {
@@ -135,7 +135,7 @@ mod tests {
     use super::{BTreeSet, Tally};
 
     #[test]
-    fn a_second_attempt_counts_in_the_place_of_the_first() {
+    fn a_retry_replaces_the_first_result() {
         let tally = |lines: &[&str]| {
             let mut tally = Tally::default();
             lines.iter().for_each(|line| tally.count(line));

@@ -14,12 +14,12 @@ use crate::{kubectl, steps};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Where this machine's kubectl reaches the API server.
+    /// The API server address for local kubectl.
     #[arg(long, default_value = "127.0.0.1:6443")]
     listen: SocketAddr,
 }
 
-/// Builds, starts, and stays until Ctrl-C.
+/// Builds, starts the cluster, and runs until Ctrl-C.
 pub(crate) fn run(args: &Args) -> Result<()> {
     build::run(Profile::Dev)?;
     let kubectl = kubectl::path()?;
@@ -33,13 +33,13 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     steps::print_if_long();
     println!("\nexport KUBECONFIG={}", kubeconfig(UP).display());
     println!("{} get nodes\n\nor: ./x kubectl get nodes\n", kubectl.display());
-    say("Ctrl-C takes the cluster down");
+    say("Ctrl-C stops the cluster");
     while !stopping() {
         if let Some(status) = cluster.process().try_wait()? {
-            bail!("skep up ended with {status}:\n{}", log_tail(UP));
+            bail!("skep up exited with {status}:\n{}", log_tail(UP));
         }
         std::thread::sleep(Duration::from_millis(100));
     }
-    say("taking the cluster down");
+    say("stopping the cluster");
     cluster.stop()
 }

@@ -49,7 +49,7 @@ fn main() -> Result<()> {
         let cluster = &clusters[turn.subject];
         let took = cluster.nodes[0].inside(|| latency(cluster))?;
         if turn.round.is_some() {
-            world.add(["figures", "plain", "idle-hook"][turn.subject], "connect_p50", Unit::Microseconds, took);
+            world.add(["stats", "plain", "idle-hook"][turn.subject], "connect_p50", Unit::Microseconds, took);
         }
     }
 

@@ -1,5 +1,4 @@
-//! The API server: requests over many connections, lists, watches, memory, and the store's own rate
-//! beside them.
+//! API server benchmark: concurrent requests, lists, watches and memory, and the store's raw rate.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -11,16 +10,15 @@ use crate::build::{self, Profile};
 use crate::paths;
 use crate::shell::say;
 
-/// Pods in the end. The development build would take minutes to make as many.
+/// The final number of pods. The development build would take minutes to create this many.
 const PODS: usize = 100_000;
 const PODS_DEV: usize = 20_000;
 const PEER: &str = "kube-apiserver";
 
-/// Runs the program that measures, which starts the server. `peer` is a kube-apiserver and its
-/// etcd.
+/// Runs `skep-bench`, which starts the server. `peer` is a kube-apiserver and its etcd.
 pub(crate) fn run(profile: Profile, peer: Option<(&Path, &Path)>, results: &mut Results) -> Result<()> {
     if let Some((apiserver, etcd)) = peer {
-        say("our server and kube-apiserver in turns, 64 connections");
+        say("alternating between Skep and kube-apiserver, 64 connections");
         let [apiserver, etcd] = [apiserver, etcd].map(|program| program.display().to_string());
         results.host.add_tool(&apiserver, "--version");
         results.host.add_tool(&etcd, "--version");
@@ -28,7 +26,7 @@ pub(crate) fn run(profile: Profile, peer: Option<(&Path, &Path)>, results: &mut 
         beside_peer(results);
         return Ok(());
     }
-    say("a server of its own, 64 connections");
+    say("Skep's API server, 64 connections");
     let pods = if profile == Profile::Release { PODS } else { PODS_DEV };
     measure(profile, &["--pods", &pods.to_string()], "api", results)?;
     say("creations with a webhook and with policies for other kinds");
@@ -41,7 +39,7 @@ pub(crate) fn run(profile: Profile, peer: Option<(&Path, &Path)>, results: &mut 
     Ok(())
 }
 
-/// What is to be true beside kube-apiserver, and the plots of it.
+/// Sets the targets relative to kube-apiserver, and their plots.
 fn beside_peer(results: &mut Results) {
     results.baseline = Some(PEER.to_owned());
     let aim = |metric: &str| Aim::new("skep", metric).over(PEER);
@@ -56,18 +54,18 @@ fn beside_peer(results: &mut Results) {
         ("create", "Creations over 64 connections", "create_rate"),
         ("get", "Reads over 64 connections", "get_rate"),
         ("list", "List of 10,000 ConfigMaps", "list_time"),
-        ("memory", "Memory after the start", "rss_idle"),
+        ("memory", "Memory after startup", "rss_idle"),
     ]
     .map(|(name, title, metric)| Plot::new(name, title, metric, PlotKind::Bars))
     .into();
 }
 
-/// Runs `skep-bench` on the binary of a profile, and adds what it measured.
+/// Runs `skep-bench` against a profile's binary, and adds its results.
 pub(super) fn measure(profile: Profile, args: &[&str], subject: &str, results: &mut Results) -> Result<()> {
     let skep = build::skep(profile);
     let mut command = Command::new(skep.with_file_name("skep-bench"));
     command.arg("--skep").arg(&skep).args(args).current_dir(paths::root());
     let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output().context("start skep-bench")?;
-    ensure!(output.status.success(), "skep-bench ended with {}", output.status);
+    ensure!(output.status.success(), "skep-bench failed with {}", output.status);
     Ok(results.add_lines(subject, &String::from_utf8_lossy(&output.stdout))?)
 }

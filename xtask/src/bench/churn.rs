@@ -1,4 +1,4 @@
-//! Services that change at random beside traffic that must not notice.
+//! Churn benchmark: random Service changes that must not disrupt traffic.
 
 use anyhow::Result;
 use skep_benchmark::Results;
@@ -7,8 +7,8 @@ use super::example;
 use crate::build::Profile;
 use crate::shell::say;
 
-/// Two minutes of 200 changes a second beside 1,000 connections that stay and many that do not;
-/// fails where one of these does.
+/// Makes 200 changes per second for two minutes, with 1,000 long-lived connections and many short
+/// ones. Fails if any connection fails.
 pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
     say("two minutes of 200 changes a second");
     example::run("churn", &["120", "200", "1000"], "skep", profile, results)

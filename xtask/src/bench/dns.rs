@@ -1,5 +1,5 @@
-//! Cluster DNS: one pod asks for the names of Services. Our name server, dnsmasq and unbound have
-//! the same names and take turns in the same run.
+//! Cluster DNS benchmark: one pod resolves Service names. Our DNS server, dnsmasq and unbound serve
+//! the same names, and alternate within one run.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -19,19 +19,19 @@ use crate::demo::poll;
 use crate::shell::say;
 use crate::up;
 
-/// Services, and the pattern of their names.
+/// The number of Services, and the pattern of their names.
 const NAMES: usize = 1_000;
 const PATTERN: &str = "web-{}.default.svc.cluster.local";
-/// The server that ours is compared with.
+/// The baseline server.
 const DNSMASQ: &str = "dnsmasq";
 /// The ports of the other servers at the node's address.
 const DNSMASQ_PORT: u16 = 5_301;
 const UNBOUND_PORT: u16 = 5_302;
 const WITHIN: Duration = Duration::from_secs(120);
-/// With this many queries under way, the servers are busy; with one, the time is that of a lookup.
+/// Numbers of outstanding queries: 32 saturates the servers, and 1 measures lookup latency.
 const OUTSTANDING: [u16; 2] = [32, 1];
 
-/// A server beside ours, which ends with this value.
+/// A peer DNS server, killed on drop.
 struct Other(Child);
 
 impl Drop for Other {
@@ -85,8 +85,8 @@ pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
         Aim::new("skep", "query_p99").over(DNSMASQ).at(busy()).at_most(0.5),
     ];
     results.plots = vec![
-        Plot::new("queries", "Names resolved for one busy pod", "queries", PlotKind::Bars).at(busy()),
-        Plot::new("times", "Time of a lookup for one busy pod", "query", PlotKind::Quantiles).at(busy()),
+        Plot::new("queries", "Queries per second from one busy pod", "queries", PlotKind::Bars).at(busy()),
+        Plot::new("times", "Lookup latency for one busy pod", "query", PlotKind::Quantiles).at(busy()),
     ];
     cluster.stop()
 }
@@ -144,7 +144,7 @@ fn measure(cluster: &Cluster, servers: &[SocketAddr], outstanding: u16) -> Resul
     args.extend([format!("--names={NAMES}"), format!("--outstanding={outstanding}")]);
     args.extend(servers.iter().map(|server| format!("--server={server}")));
     cluster.kubectl(&args.iter().map(String::as_str).collect::<Vec<_>>())?;
-    let text = poll("the pod that asks", WITHIN, || {
+    let text = poll("the client pod", WITHIN, || {
         let phase = cluster.kubectl(&["get", "pod", &name, "-o", "jsonpath={.status.phase}"])?;
         ensure!(phase != "Failed", "the pod failed: {}", cluster.kubectl(&["logs", &name])?);
         if phase == "Succeeded" { cluster.kubectl(&["logs", &name]).map(Some) } else { Ok(None) }

@@ -1,5 +1,5 @@
-//! Measurements that need the tables themselves: examples of the netns tests, which print a line of
-//! JSON for each figure.
+//! Benchmarks that need direct access to the maps. They are examples in the netns test crate, and
+//! print one JSON line per result.
 
 use std::process::Command;
 
@@ -10,10 +10,10 @@ use crate::build::Profile;
 use crate::paths;
 use crate::shell::{self, cargo, read};
 
-/// Runs one, and adds its figures.
+/// Runs an example, and adds its results.
 pub(super) fn run(name: &str, args: &[&str], subject: &str, profile: Profile, results: &mut Results) -> Result<()> {
     let mut build = cargo();
-    // Over the whole workspace, so that features are those of every other build.
+    // Build with `--workspace`, so that features match every other build.
     build.args(["build", "--locked", "--workspace", "--example", name]);
     let directory = match profile {
         Profile::Dev => "debug/examples",

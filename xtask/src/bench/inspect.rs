@@ -1,5 +1,5 @@
-//! What it costs to look at a cluster: `skep net` and the dashboard in a large one, the figures of
-//! Services, and a watcher of flows.
+//! Observability overhead: `skep net` and the dashboard in a large cluster, Service stats, and a
+//! flow watcher.
 
 use anyhow::Result;
 use skep_benchmark::{Aim, Plot, PlotKind, Results};
@@ -15,17 +15,17 @@ pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
     api::measure(profile, &["--proxy", "10000", "--endpoints", "25"], SUBJECT, results)?;
     say("the dashboard, with 10,000 pods");
     api::measure(profile, &["--dashboard", "10000"], SUBJECT, results)?;
-    say("connections with and without figures, and with and without a watcher");
+    say("connections with and without stats, and with and without a watcher");
     example::run("flows_cost", &[], SUBJECT, profile, results)?;
     results.baseline = Some("plain".to_owned());
     results.aims = vec![
         Aim::new(SUBJECT, "service_list").at_most(500.0),
         Aim::new(SUBJECT, "dashboard_overview").at_most(100.0),
-        Aim::new("figures", "connect_p50").over("plain").at_most(1.01),
+        Aim::new("stats", "connect_p50").over("plain").at_most(1.01),
         Aim::new("watched", "new_connections").over("plain").at_least(0.95),
     ];
     results.plots = vec![
-        Plot::new("figures", "connect() with and without the figures of Services", "connect_p50", PlotKind::Bars),
+        Plot::new("stats", "connect() with and without Service stats", "connect_p50", PlotKind::Bars),
         Plot::new("flows", "New connections with and without a watcher", "new_connections", PlotKind::Bars),
     ];
     Ok(())

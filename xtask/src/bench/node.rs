@@ -1,4 +1,4 @@
-//! The node's agent, beside bare calls to its runtime and beside a kubelet.
+//! Kubelet benchmark, compared with bare CRI calls and with the upstream kubelet.
 
 use std::path::Path;
 

@@ -1,6 +1,5 @@
-//! From pod to pod, on one node and across nodes: plain veths with routes, a bridge with iptables,
-//! and Skep with routes and with a tunnel, round by round in one run; and what many policies on the
-//! pods cost.
+//! Pod-to-pod benchmark, on one node and across nodes. Alternates between plain routed veths, a
+//! bridge with iptables, and Skep in native and tunnel mode. Also measures policy overhead.
 
 mod cluster;
 mod peers;
@@ -21,18 +20,18 @@ use crate::up;
 
 const ROUNDS: usize = 7;
 const FOR_MS: u64 = 600;
-/// The subject that the aims are for, and those that it is compared with.
+/// The subject that the targets apply to, and its baselines.
 const NATIVE: &str = "skep-native";
 const PLAIN: &str = "plain-veth";
 const BRIDGE: &str = "bridge-iptables";
-/// How many policies there are where there are any.
+/// The number of policies in runs with policies.
 const POLICIES: &str = "1000";
-/// How many pods and policies are known when the delay of a change of policy is measured.
+/// The numbers of pods and policies when policy change latency is measured.
 const KNOWN: [&str; 2] = ["10000", "1000"];
-/// Clock ticks in which the kernel counts time (`USER_HZ`).
+/// Clock ticks per second (`USER_HZ`).
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// What is sent, the name of its figure, in what it is counted, and the title of its plot.
+/// Traffic kinds: argument, metric name, unit, scale factor and plot title.
 const KINDS: [(&str, &str, Unit, f64, &str); 4] = [
     ("stream", "tcp_stream", Unit::Gigabits, 8e-9, "One TCP connection between pods"),
     ("rr", "tcp_request_response", Unit::PerSecond, 1.0, "Requests over an open connection between pods"),
@@ -46,24 +45,24 @@ const KINDS: [(&str, &str, Unit, f64, &str); 4] = [
     ("udp", "udp_datagrams", Unit::PerSecond, 1.0, "Datagrams between pods"),
 ];
 
-/// One that is measured.
+/// A network setup under test.
 struct Subject<'a> {
     name: &'static str,
     site: &'a Site,
 }
 
-/// One subject's samples of one kind, a round each.
+/// One subject's samples for one traffic kind, one per round.
 #[derive(Default)]
 struct Samples {
     rate: Vec<f64>,
     cpu_ns_per_unit: Vec<f64>,
 }
 
-/// Lays all subjects out at once, so that every round meets the same machine.
+/// Sets up all subjects at once, so that every round runs under the same conditions.
 pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
     up::stop_on_signals()?;
     let program = build::binary("skep-echo", profile);
-    say("lay out the subjects");
+    say("set up the subjects");
     let (plain, bridge) = (peers::plain(&program)?, peers::bridge(&program)?);
     let start = |routing| Measured::start(routing, &program, profile);
     let (native, vxlan) = (start("native")?, start("vxlan")?);
@@ -75,9 +74,9 @@ pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
     ];
     measure(&subjects, results)?;
     drop((plain, bridge, native, vxlan));
-    say("the cost of policies");
+    say("policy overhead");
     example::run("policy_cost", &[POLICIES], NATIVE, profile, results)?;
-    say("the delay of a change of policy");
+    say("policy change latency");
     example::run("policy_change", &KNOWN, NATIVE, profile, results)?;
     results.baseline = Some(PLAIN.to_owned());
     results.aims = aims(results);
@@ -93,7 +92,7 @@ pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
     Ok(())
 }
 
-/// What the figures are to be.
+/// Returns the performance targets.
 fn aims(results: &Results) -> Vec<Aim> {
     let near = |metric: &str, over: &str| Aim::new(NATIVE, metric).over(over).at(settings([("place", "same-node")]));
     let mut aims = vec![
@@ -111,14 +110,15 @@ fn aims(results: &Results) -> Vec<Aim> {
     aims
 }
 
-/// All kinds of traffic of all subjects, from the client to both servers.
+/// Measures each traffic kind for each subject, from the client to both servers.
 fn measure(subjects: &[Subject<'_>], results: &mut Results) -> Result<()> {
     let mut samples: BTreeMap<(usize, usize, usize), Samples> = BTreeMap::new();
     for round in 1..=ROUNDS {
         say(&format!("round {round} of {ROUNDS}"));
         for (kind, (word, _, _, factor, _)) in KINDS.iter().enumerate() {
             for (place, at) in Place::ALL.into_iter().enumerate() {
-                // Each round begins with another, since the first may meet a colder machine.
+                // Rotate the order each round, because the first subject may run on a colder
+                // machine.
                 for subject in (0..subjects.len()).map(|turn| (turn + round) % subjects.len()) {
                     ensure!(!up::stopping(), "interrupted");
                     let busy = busy_seconds()?;
@@ -144,7 +144,7 @@ fn measure(subjects: &[Subject<'_>], results: &mut Results) -> Result<()> {
     Ok(())
 }
 
-/// Seconds that all processors together were not idle, interrupts included.
+/// Returns the total non-idle CPU time in seconds, including interrupts.
 fn busy_seconds() -> Result<f64> {
     let text = fs::read_to_string("/proc/stat").context("read /proc/stat")?;
     let line = text.lines().next().context("/proc/stat is empty")?;

@@ -1,5 +1,5 @@
-//! The scheduler: its pure plan, and whole control planes with simulated nodes, beside
-//! kube-scheduler.
+//! Scheduler benchmark: the planning function alone, and full control planes with simulated nodes,
+//! compared with kube-scheduler.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -12,7 +12,7 @@ use crate::build::Profile;
 
 const PEER: &str = "kube-scheduler";
 
-/// Runs the program that measures, with the arguments `own`.
+/// Runs `skep-bench` with the extra arguments `own`.
 pub(crate) fn run(profile: Profile, peer: Option<&Path>, own: &[OsString], results: &mut Results) -> Result<()> {
     let peer = peer.map(|program| program.display().to_string());
     let mut args = vec!["scheduler"];
@@ -35,7 +35,7 @@ pub(crate) fn run(profile: Profile, peer: Option<&Path>, own: &[OsString], resul
     let rates = results.rows.iter().filter(|row| row.subject == "skep" && row.metric == "pods_rate");
     let plot = |row: &skep_benchmark::Row| {
         let (scenario, nodes) = (row.settings["scenario"].as_str().unwrap_or_default(), &row.settings["nodes"]);
-        let title = format!("Pods a second: {scenario}, {nodes} nodes");
+        let title = format!("Pods per second: {scenario}, {nodes} nodes");
         Plot::new(&format!("{scenario}-{nodes}"), &title, "pods_rate", PlotKind::Bars).at(row.settings.clone())
     };
     results.plots = rates.map(plot).collect();

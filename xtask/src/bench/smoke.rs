@@ -1,4 +1,4 @@
-//! The skeleton's first figures, all from one cluster per start.
+//! Smoke benchmark: startup time, memory and Service overhead of a single-node cluster.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -18,13 +18,13 @@ use crate::shell::say;
 use crate::up;
 
 const SUBJECT: &str = "skep";
-/// Straight to the pods' addresses.
+/// The baseline: connections directly to pod addresses.
 const DIRECT: &str = "direct";
 const STARTS: usize = 3;
 const PODS: usize = 20;
 const WITHIN: Duration = Duration::from_secs(120);
 
-/// Starts three clusters; measures the rest in the last.
+/// Measures three cluster starts, and everything else in the last cluster.
 pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
     up::stop_on_signals()?;
     let mut add = |metric: &str, unit, samples| results.rows.push(Row::new(SUBJECT, metric, unit, samples));
@@ -46,10 +46,10 @@ pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
     say("time from a pod's creation to Ready");
     add("pod_ready", Unit::Milliseconds, pod_ready_ms(&cluster)?);
     add("rss_20_pods", Unit::Mebibytes, vec![cluster.rss_mib()? as f64]);
-    say("connect() through the ClusterIP and straight to a pod");
+    say("connect() through the ClusterIP and directly to a pod");
     let [through, straight] = connect(&cluster)?;
     add("connect_p50", Unit::Microseconds, through);
-    say("time from an EndpointSlice's change to the kernel");
+    say("latency from an EndpointSlice change to the kernel");
     add("endpointslice_to_kernel_p50", Unit::Milliseconds, programming_ms(&cluster, "p50_ms")?);
     add("endpointslice_to_kernel_p99", Unit::Milliseconds, programming_ms(&cluster, "p99_ms")?);
     results.rows.push(Row::new(DIRECT, "connect_p50", Unit::Microseconds, straight));
@@ -59,7 +59,7 @@ pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
     cluster.stop()
 }
 
-/// Makes the pods at once and follows the watch: from ADDED to Ready, as a client sees them.
+/// Creates the pods at once, and measures the time from ADDED to Ready on a watch.
 fn pod_ready_ms(cluster: &Cluster) -> Result<Vec<f64>> {
     let mut watch =
         cluster.kubectl_command(&["get", "pods", "-l", "bench=pod", "--watch", "--output-watch-events", "-o", "json"]);
@@ -107,13 +107,13 @@ struct Connect {
     p50_us: f64,
 }
 
-/// The same socket calls through the ClusterIP and straight to pods, in turn, from one pod.
+/// Measures `connect()` from one pod, alternating between the ClusterIP and pod addresses.
 fn connect(cluster: &Cluster) -> Result<[Vec<f64>; 2]> {
     let service: SocketAddr = cluster
         .kubectl(&["get", "service", "echo", "-o", "jsonpath={.spec.clusterIP}:80"])?
         .parse()
         .context("ClusterIP")?;
-    // All pods that the Service leads to, so that both ways meet the same servers.
+    // Use all of the Service's backends, so that both paths reach the same servers.
     let pods = cluster.kubectl(&[
         "get",
         "pods",
@@ -143,7 +143,7 @@ fn connect(cluster: &Cluster) -> Result<[Vec<f64>; 2]> {
     Ok([through, straight])
 }
 
-/// The daemon's own histogram.
+/// Reads a quantile from the daemon's own histogram.
 fn programming_ms(cluster: &Cluster, key: &str) -> Result<Vec<f64>> {
     let status: Value = serde_json::from_str(&cluster.skep_net(&["status", "-o", "json"])?)?;
     Ok(status["programming"][key].as_f64().into_iter().collect())

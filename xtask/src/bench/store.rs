@@ -1,4 +1,4 @@
-//! The store beside etcd: puts, linearizable gets, watches, the loss of the leader, and memory.
+//! Store benchmark against etcd: puts, linearizable gets, watches, leader failover, and memory.
 
 use std::path::Path;
 
@@ -12,27 +12,27 @@ use crate::shell::say;
 
 const PEER: &str = "etcd";
 const METHOD: [&str; 4] = [
-    "`skep store serve` and etcd run as processes in the same temporary directory, and sync each write. Their \
-     settings are the defaults, but an etcd that can has its port for gRPC alone, which is faster. Clients and members \
-     speak TLS with certificates on both sides. The same gRPC client asks both, in turns, and shares the processors \
+    "`skep store serve` and etcd run as processes in the same temporary directory, and sync each write. They use \
+     default settings, except that etcd gets a faster gRPC-only port if it supports one. Clients and members \
+     use mutual TLS. The same gRPC client alternates between the two, and shares the CPUs \
      with them.",
-    "Each client has one request at a time, and eight clients share a connection. One client asks the leader, and \
-     more are spread over all members. Puts write new keys of 8 bytes with random values of 256. Gets are \
-     linearizable, and read one of the first 10,000 keys each. `_cpu` is the processor time of all members for a request.",
-    "10,000 watchers of one key share 100 streams. The next put is sent when all have the last one. \
-     `put_beside_watchers_rate` is that of one client, for keys that none of them watches.",
-    "`rss` is the memory of a member after each turn, when both subjects have got the same requests; `rss_anon` leaves \
+    "Each client has one request in flight, and eight clients share a connection. A single client uses the leader, and \
+     multiple clients are spread over all members. Puts write new 8-byte keys with random 256-byte values. Gets are \
+     linearizable, and read one of the first 10,000 keys each. `_cpu` is the CPU time of all members per request.",
+    "10,000 watchers of one key share 100 streams. The next put is sent when all have received the last one. \
+     `put_beside_watchers_rate` is the rate of one client, for keys that none of them watches.",
+    "`rss` is the memory of a member after each round, when both have served the same requests; `rss_anon` leaves \
      out mapped files. `failover_time` lasts from `kill -9` of the leader until another member acknowledges a put.",
 ];
 
-/// Measures beside this etcd, or Debian's.
+/// Compares with the given etcd, or with Debian's.
 pub(crate) fn run(profile: Profile, etcd: Option<&Path>, results: &mut Results) -> Result<()> {
     let etcd = match etcd {
         Some(etcd) => std::path::absolute(etcd)?,
         None => debian::etcd()?.join("etcd"),
     };
     let etcd = etcd.display().to_string();
-    say("the store and etcd in turns, with one member and with three: about four minutes");
+    say("alternating between the store and etcd, with one member and with three: about four minutes");
     results.host.add_tool(&etcd, "--version");
     measure(profile, &["--stores", &etcd, "--seed", &results.seed.to_string()], "skep", results)?;
     results.method = METHOD.map(str::to_owned).into();
@@ -59,7 +59,7 @@ pub(crate) fn run(profile: Profile, etcd: Option<&Path>, results: &mut Results) 
             Plot::new(&format!("{name}-{members}"), &title, metric, kind).at(settings([("members", members)]))
         }));
     }
-    // Twice the longest election time-out.
+    // Twice the maximum election timeout.
     results.aims.push(Aim::new("skep", "failover_time").at_most(4.0));
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Services to the kernel: all from cold, one endpoint at that size, what `connect()` costs beside
-//! so many, and what memory a service proxy takes.
+//! Service sync benchmark: a cold sync, a single endpoint change at scale, `connect()` latency at
+//! scale, and the service proxy's memory.
 
 use anyhow::Result;
 use skep_benchmark::{Plot, PlotKind, Results};
@@ -9,10 +9,10 @@ use crate::build::Profile;
 use crate::shell::say;
 
 const SUBJECT: &str = "skep";
-/// Services and endpoints of each.
+/// The numbers of Services and of endpoints per Service.
 const SIZES: [(u32, u32); 2] = [(10_000, 25), (40_000, 25)];
 
-/// Runs the example that measures, once for each size, and a service proxy with the first.
+/// Runs the `sync` example for each size, and a service proxy at the first size.
 pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
     for (services, endpoints) in SIZES {
         say(&format!("{services} Services of {endpoints} endpoints"));
@@ -28,7 +28,7 @@ pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
     };
     results.plots = vec![
         against("cold", "Time until all Services are in the kernel", "total_cold"),
-        against("change", "Time until a changed endpoint is in the kernel (99 of 100)", "endpoint_change_p99"),
+        against("change", "Time until a changed endpoint is in the kernel (p99)", "endpoint_change_p99"),
         against("connect", "connect() through a ClusterIP", "connect_p50"),
     ];
     Ok(())

@@ -1,4 +1,4 @@
-//! How fast controllers create pods, beside a client that creates the same pods itself.
+//! Pod creation rate of controllers, compared with a client that creates the same pods.
 
 use anyhow::Result;
 use skep_benchmark::{Aim, Plot, PlotKind, Results};
@@ -10,9 +10,9 @@ use crate::shell::say;
 const PODS: usize = 500;
 const CLIENT: &str = "client";
 
-/// Runs the program that measures, which starts the server.
+/// Runs `skep-bench`, which starts the server.
 pub(crate) fn run(profile: Profile, results: &mut Results) -> Result<()> {
-    say(&format!("{PODS} pods of a client, a Job and a StatefulSet in turn"));
+    say(&format!("{PODS} pods each from a client, a Job and a StatefulSet"));
     api::measure(profile, &["--workloads", &PODS.to_string()], CLIENT, results)?;
     results.baseline = Some(CLIENT.to_owned());
     results.aims =

@@ -1,5 +1,5 @@
-//! The images that the suite names, made of this host's programs, of `agnhost`, Kubernetes' test
-//! server, and of programs that lie beside it and have the name of an image.
+//! Builds the suite's images from this host's binaries, from `agnhost` (the Kubernetes test
+//! server), and from binaries next to it that are named after an image.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,10 +11,10 @@ use crate::build::{self, Profile};
 use crate::image::{self, Entry, Image, Layer};
 use crate::shell::read;
 
-/// What tests run in containers, besides busybox's programs.
+/// Binaries that tests run in containers, besides the busybox applets.
 const PROGRAMS: [&str; 7] = ["bash", "curl", "dig", "getent", "nc", "ss", "wget"];
 const PATH: &str = "PATH=/usr/local/bin:/usr/bin:/bin";
-/// Those of `agnhost`. Other images have no names for the groups that tests choose.
+/// The users of `agnhost`. Other images have no names for the groups that tests choose.
 const USERS: &str = "\
 root:x:0:0:root:/root:/bin/sh
 user-defined-in-image:x:1000:1000::/:/bin/sh
@@ -25,7 +25,7 @@ user-defined-in-image:x:1000:
 group-defined-in-image:x:50000:user-defined-in-image
 ";
 
-/// Writes those that can be made into one archive.
+/// Writes all images that can be built into one archive.
 pub(super) fn write(path: &Path, names: &[String], agnhost: &Path) -> Result<()> {
     let (busybox, tools) = (Layer::new(image::busybox()?)?, Layer::new(tools()?)?);
     let server = Layer::new(server(agnhost)?)?;
@@ -33,7 +33,7 @@ pub(super) fn write(path: &Path, names: &[String], agnhost: &Path) -> Result<()>
     let [kitten, nautilus] = ["kitten", "nautilus"]
         .map(|name| Layer::new(vec![Entry::text("data.json", &format!("{{\"image\": \"{name}.jpg\"}}\n"))]));
     let (kitten, nautilus) = (kitten?, nautilus?);
-    // Runs with the rights of its owner, root, unless the container forbids it.
+    // Setuid root, unless the container forbids privilege escalation.
     let id = Layer::new(image::program(Path::new("/usr/bin/id"), "usr/local/bin/id", 0o4755)?)?;
     let pause = Layer::new(image::program(&build::binary("skep-echo", Profile::Dev), "skep-echo", 0o755)?)?;
 
@@ -49,10 +49,10 @@ pub(super) fn write(path: &Path, names: &[String], agnhost: &Path) -> Result<()>
     for name in names.iter().filter_map(|name| short_name(name)) {
         let path = directory.join(name);
         if path.exists() {
-            // `ldd` fails for static programs.
+            // `ldd` fails for static binaries.
             let mut entries = image::program(&path, name, 0o755)
                 .or_else(|_| Ok::<_, anyhow::Error>(vec![Entry::copy(&path, name, 0o755)?]))?;
-            // Some tests name the program by this path.
+            // Some tests use this path.
             entries.push(Entry::Link { path: format!("usr/local/bin/{name}"), target: format!("/{name}") });
             programs.insert(name, (format!("/{name}"), Layer::new(entries)?));
         }
@@ -79,7 +79,7 @@ pub(super) fn write(path: &Path, names: &[String], agnhost: &Path) -> Result<()>
     image::write(path, &images)
 }
 
-/// For example `pause`. Images of other registries are meant to be unknown, or to need a password.
+/// Returns e.g. `pause`. Images from other registries are meant to be missing or private.
 fn short_name(image: &str) -> Option<&str> {
     image.strip_prefix("registry.k8s.io/")?.rsplit('/').next()?.split(':').next()
 }
@@ -90,7 +90,7 @@ fn tools() -> Result<Vec<Entry>> {
         Entry::Directory { path: "var/tmp".into(), mode: 0o1777 },
         // Debian's busybox drops variables with a dash in their names. Its shell stays `/bin/sh`.
         Entry::Link { path: "usr/bin/sh".into(), target: "bash".into() },
-        // Some tests name it by this path.
+        // Some tests use this path.
         Entry::Link { path: "bin/bash".into(), target: "/usr/bin/bash".into() },
     ];
     for name in PROGRAMS {
@@ -112,7 +112,7 @@ fn server(agnhost: &Path) -> Result<Vec<Entry>> {
         Entry::text("etc/passwd", USERS),
         Entry::text("etc/group", GROUPS),
         Entry::copy(agnhost, "agnhost", 0o755)?,
-        // The same program under another name, for tests that replace an image's command.
+        // The same binary under another name, for tests that override an image's command.
         Entry::Link { path: "agnhost-2".into(), target: "agnhost".into() },
         // Busybox's shell would run busybox's own nc and wget.
         Entry::Link { path: "bin/sh".into(), target: "/usr/bin/bash".into() },

@@ -1,4 +1,4 @@
-//! The table of parts that Skep lacks, and of the tests that need them.
+//! The table of features that Skep lacks, and the tests that need them.
 
 use std::fs;
 
@@ -8,8 +8,8 @@ use crate::paths;
 
 const TABLE: &str = "tests/conformance.txt";
 
-/// Lines such as `admission webhooks: AdmissionWebhook`: a part, and what the names of the tests
-/// contain that need it.
+/// Lines such as `admission webhooks: AdmissionWebhook`: a feature, and a substring of the names of
+/// the tests that need it.
 pub(super) struct Missing(String);
 
 impl Missing {
@@ -17,7 +17,7 @@ impl Missing {
         fs::read_to_string(paths::root().join(TABLE)).with_context(|| format!("read {TABLE}")).map(Self)
     }
 
-    /// The part that a test needs and Skep lacks.
+    /// Returns the missing feature that a test needs, if any.
     pub(super) fn part(&self, test: &str) -> Option<&str> {
         let rows = self.0.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(": "));
         rows.into_iter().find(|(_, text)| test.contains(text)).map(|(part, _)| part)

@@ -1,4 +1,4 @@
-//! `docs/conformance.md`: every conformance test, and what came of it.
+//! Generates `docs/conformance.md`, with the result of every conformance test.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -16,7 +16,7 @@ pub(super) fn lists(test: &str) -> bool {
     test.contains("[Conformance]")
 }
 
-/// Writes the page anew. A test that is not in the record keeps the result that the page has.
+/// Rewrites the page. A test that is not in the record keeps its previous result.
 pub(super) fn write(version: &str, tests: &[Test], record: &Record, missing: &Missing) -> Result<()> {
     let path = paths::root().join("docs/conformance.md");
     let former = fs::read_to_string(&path).unwrap_or_default();
@@ -29,7 +29,7 @@ pub(super) fn write(version: &str, tests: &[Test], record: &Record, missing: &Mi
     fs::write(&path, page(version, &names, result, &former)).with_context(|| format!("write {}", path.display()))
 }
 
-/// `result` is what this run says of a test; `former` is the page as it was.
+/// `result` returns a test's result in this run; `former` is the previous page.
 fn page(version: &str, names: &[&str], result: impl Fn(&str) -> Option<String>, former: &str) -> String {
     let former: BTreeMap<&str, &str> =
         former.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit_once(" | ")).collect();
@@ -47,13 +47,13 @@ fn page(version: &str, names: &[&str], result: impl Fn(&str) -> Option<String>, 
     let kinds = [
         ("pass", "pass"),
         ("fail", "fail"),
-        ("needs", "need a part that Skep lacks"),
+        ("needs", "need a feature that Skep lacks"),
         ("skip", "cannot run on this cluster"),
         ("not", "have not run"),
     ];
     let count = |(word, text)| counts.get(word).map(|count| format!("{count} {text}"));
     format!(
-        "# Conformance\n\nKubernetes' conformance tests ({version}), and what came of them on a cluster of two nodes. \
+        "# Conformance\n\nResults of the Kubernetes conformance tests ({version}) on a two-node cluster. \
          Written by `./x conformance`.\n\n{}.\n\n| area | test | result |\n| --- | --- | --- |\n{rows}",
         kinds.into_iter().filter_map(count).collect::<Vec<_>>().join(", "),
     )
@@ -73,6 +73,6 @@ mod tests {
         );
         let second = page("v1", &names, |name| name.contains('z').then(|| "needs more".to_owned()), &first);
         assert!(second.contains("| sig-a | x | fail |\n| sig-a | y | not run |\n| sig-b | z\\|1 | needs more |\n"));
-        assert!(second.contains("\n1 fail, 1 need a part that Skep lacks, 1 have not run.\n"), "{second}");
+        assert!(second.contains("\n1 fail, 1 need a feature that Skep lacks, 1 have not run.\n"), "{second}");
     }
 }

@@ -1,6 +1,6 @@
-//! What came of each test: a line of JSON each, in a file that outlives the run.
+//! Test results, persisted as one JSON line per test.
 //!
-//! An empty line begins a run anew. The lines before it still tell how long a test takes.
+//! An empty line starts a new run. Earlier lines still provide test durations.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -11,7 +11,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-/// For a test that has never run, if none has.
+/// The expected duration of a test when no test has run yet.
 const EXPECTED_S: u64 = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ const EXPECTED_S: u64 = 20;
 pub(super) enum Outcome {
     Pass,
     Fail,
-    /// The test found that it cannot run here.
+    /// The test skipped itself.
     Skip,
 }
 
@@ -33,26 +33,26 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// What came of one test.
+/// The result of one test.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Seen {
     pub(super) test: String,
     pub(super) outcome: Outcome,
     pub(super) seconds: u64,
-    /// Why it did not pass.
+    /// The reason for a failure or skip.
     pub(super) reason: String,
 }
 
 pub(super) struct Record {
     file: File,
-    /// This run's, by test.
+    /// This run's results, by test name.
     seen: BTreeMap<String, Seen>,
-    /// How long each test took when it last ran.
+    /// The last duration of each test.
     seconds: HashMap<String, u64>,
 }
 
 impl Record {
-    /// Reads what the last run left.
+    /// Loads the results of the last run.
     pub(super) fn open(path: &Path) -> Result<Self> {
         let file = OpenOptions::new().create(true).read(true).append(true).open(path);
         let file = file.with_context(|| format!("open {}", path.display()))?;
@@ -63,7 +63,7 @@ impl Record {
             if line.is_empty() {
                 record.seen.clear();
             } else if let Ok(seen) = serde_json::from_str(line) {
-                // A killed run can leave half a line, which is none.
+                // A killed run can leave a partial line, which is ignored.
                 record.keep(seen);
             }
         }
@@ -75,7 +75,7 @@ impl Record {
         self.seen.insert(seen.test.clone(), seen);
     }
 
-    /// Begins anew.
+    /// Starts a new run.
     pub(super) fn clear(&mut self) -> Result<()> {
         self.seen.clear();
         self.file.write_all(b"\n").context("write the results")
@@ -95,7 +95,7 @@ impl Record {
         self.seen.values()
     }
 
-    /// How long a test will take: as long as the last time, or as others do.
+    /// Estimates a test's duration from its last run, or else from the other tests.
     pub(super) fn expected_s(&self, test: &str) -> u64 {
         let mean = || self.seconds.values().sum::<u64>().checked_div(self.seconds.len() as u64);
         self.seconds.get(test).copied().or_else(mean).unwrap_or(EXPECTED_S)
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_goes_on_after_any_end() {
+    fn a_run_resumes_after_a_kill() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let seen =
             |test: &str, seconds| Seen { test: test.into(), outcome: Outcome::Pass, seconds, reason: String::new() };

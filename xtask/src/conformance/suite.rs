@@ -1,4 +1,4 @@
-//! Kubernetes' test program, `e2e.test`: what it holds, and one run of it.
+//! Lists and runs the tests in the Kubernetes `e2e.test` binary.
 
 use std::fs::{self, File};
 use std::io::BufReader;
@@ -18,28 +18,28 @@ use super::record::Outcome;
 use crate::shell::read;
 use crate::{paths, up};
 
-/// How much longer than its time limit a test may take, to remove what it made.
+/// Extra time after a test's timeout, for cleanup.
 const CLEANUP: Duration = Duration::from_secs(60);
 const REASON_MAX: usize = 300;
 /// The driver that the tests named "External Storage" use.
 const STORAGE_DRIVER: &str = "tests/storage-driver.yaml";
-/// How Ginkgo marks the ends of tests that did not pass.
+/// Ginkgo's markers for tests that did not pass.
 const ENDS: [&str; 6] = ["FAILED", "SKIPPED", "TIMEDOUT", "PANICKED", "INTERRUPTED", "ABORTED"];
 
 pub(super) struct Suite {
     program: PathBuf,
-    /// Its release, e.g. `v1.36.2`.
+    /// The Kubernetes release, e.g. `v1.36.2`.
     pub(super) version: String,
 }
 
 pub(super) struct Test {
-    /// As the suite writes it, with all marks.
+    /// The full name, with all tags.
     pub(super) name: String,
-    /// Whether the expression that was asked for matches.
+    /// Whether the name matches the requested regex.
     pub(super) matches: bool,
 }
 
-/// What the suite's test framework, Ginkgo, reports.
+/// Ginkgo's JSON report.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Report {
@@ -68,7 +68,7 @@ impl Suite {
         Ok(names.lines().map(str::to_owned).collect())
     }
 
-    /// Every test, from a run that only pretends.
+    /// Lists all tests with a dry run.
     pub(super) fn tests(&self, regex: &str) -> Result<Vec<Test>> {
         let report = tempfile::NamedTempFile::new()?;
         let mut command = Command::new(&self.program);
@@ -83,16 +83,15 @@ impl Suite {
         Ok(tests)
     }
 
-    /// The command that runs one test, without the cluster.
+    /// Returns the command that runs one test, without the cluster's flags.
     pub(super) fn command(&self, test: &str, limit: Duration) -> Command {
         let mut command = Command::new(&self.program);
         command.args(["--provider=skeleton", "--ginkgo.v", "--ginkgo.no-color", "--dump-logs-on-failure=false"]);
-        // A test that runs at the same time can make a node that is never ready.
+        // A concurrent test may create a Node that never becomes ready.
         command.arg("--allowed-not-ready-nodes=1").arg(storage_driver());
         command.arg(format!("--ginkgo.timeout={}s", limit.as_secs()));
         command.arg(format!("--ginkgo.focus={}$", quote(test)));
-        // Each start builds the tree of all tests. With more room it takes a quarter less processor
-        // time.
+        // Each start builds the tree of all tests. A higher `GOGC` saves a quarter of the CPU time.
         command.env("GOGC", "400");
         command
     }
@@ -111,7 +110,7 @@ impl Spec {
     }
 }
 
-/// An expression that only this text matches.
+/// Escapes text for use in a regular expression.
 fn quote(text: &str) -> String {
     let mut quoted = String::new();
     for char in text.chars() {
@@ -123,8 +122,7 @@ fn quote(text: &str) -> String {
     quoted
 }
 
-/// The log of a test: its name without what file names should not have, and a hash, since names can
-/// be long.
+/// Returns a test's log path: its sanitized name, truncated, plus a hash.
 pub(super) fn log_path(directory: &Path, test: &str) -> PathBuf {
     let words = test.to_lowercase();
     let words: Vec<&str> = words.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
@@ -132,24 +130,24 @@ pub(super) fn log_path(directory: &Path, test: &str) -> PathBuf {
     directory.join(format!("{:.100}-{}.log", words.join("-"), &hash[hash.len() - 8..]))
 }
 
-/// Runs a command until it ends, its time is over, or Ctrl-C asks for the end. Then kills all that
-/// it left running. Whether it ended well.
+/// Runs a command until it exits, times out or is interrupted, then kills its process group.
+/// Returns whether it succeeded.
 pub(super) fn execute(command: &mut Command, log: &Path, limit: Duration) -> Result<bool> {
     let output = File::create(log).with_context(|| format!("create {}", log.display()))?;
     command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).process_group(0);
     let mut child = command.spawn().context("start the suite")?;
     let pid = Pid::from_raw(i32::try_from(child.id()).context("process id")?);
     let started = Instant::now();
-    // The process stays a zombie, so that no other gets the id of its group.
+    // Leave the process a zombie, so that its group ID is not reused.
     let ended = || waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT);
     while ended()? == WaitStatus::StillAlive && !up::stopping() && started.elapsed() < limit + CLEANUP {
         thread::sleep(Duration::from_millis(50));
     }
-    killpg(pid, Signal::SIGKILL).context("end the suite")?;
+    killpg(pid, Signal::SIGKILL).context("kill the suite")?;
     Ok(child.wait()?.success())
 }
 
-/// What a test's log says came of it, and why.
+/// Extracts a test's outcome and reason from its log.
 pub(super) fn judge(log: &str, ended_well: bool) -> (Outcome, String) {
     match (ended_well, log.contains("1 Passed | 0 Failed")) {
         (true, true) => (Outcome::Pass, String::new()),
@@ -158,8 +156,7 @@ pub(super) fn judge(log: &str, ended_well: bool) -> (Outcome, String) {
     }
 }
 
-/// The message after a mark such as `[FAILED]`, up to where it happened; the last line if there is
-/// none.
+/// Returns the message after a marker such as `[FAILED]`, without the location, or the last line.
 fn reason(log: &str) -> String {
     let is_message = |line: &str| {
         let parts = line.trim_start().strip_prefix('[').and_then(|line| line.split_once("] "));
@@ -194,7 +191,7 @@ FAIL! -- 0 Passed | 1 Failed | 0 Pending | 7905 Skipped
 ";
 
     #[test]
-    fn a_log_says_what_came_of_a_test() {
+    fn the_outcome_is_parsed_from_the_log() {
         assert_eq!(judge("SUCCESS! -- 1 Passed | 0 Failed | 0 Pending", true), (Outcome::Pass, String::new()));
         assert_eq!(judge(FAILED, false), (Outcome::Fail, "[FAILED] Expected <int>: 1 to equal 2".to_owned()));
         let skipped = "S [SKIPPED] [0.1 seconds]\n  [SKIPPED] Only for clouds\n  In [It] at: a.go\n0 Passed | 0 Failed";

@@ -1,4 +1,4 @@
-//! What the demo prints.
+//! The demo's report.
 
 use anyhow::{Result, bail};
 use skep_testkit::cluster::Cluster;
@@ -8,20 +8,20 @@ use super::traffic::Counts;
 use crate::shell::read;
 use crate::{steps, up};
 
-/// Everything that was seen.
+/// The observations of a run.
 #[derive(Default)]
 pub(crate) struct Report {
-    /// From the start of the process to the node's Ready.
+    /// Time from process start until the node is Ready.
     pub(crate) ready_ms: u128,
     counts: Vec<(String, Counts)>,
     backends: usize,
     rss_mib: u64,
-    /// Rules found in the node's namespace, a line each; there must be none.
+    /// The netfilter rules in the node's namespace, one per line. There must be none.
     rules: Vec<String>,
 }
 
 impl Report {
-    /// Runs a step, unless Ctrl-C asked for the end.
+    /// Runs a step, unless interrupted.
     pub(crate) fn step<T>(&self, name: &str, f: impl FnOnce() -> Result<T>) -> Result<T> {
         if up::stopping() {
             bail!("interrupted before: {name}");
@@ -29,17 +29,16 @@ impl Report {
         steps::step(name, f)
     }
 
-    /// Keeps what a client counted.
+    /// Records a client's counts.
     pub(crate) fn count(&mut self, name: &str, counts: Counts) {
         self.counts.push((name.to_owned(), counts));
     }
 
-    /// Reads the kernel's tables, the programs, the rules and the memory while the cluster is up,
-    /// and prints them.
+    /// Prints the maps, programs, netfilter rules and memory usage of the running cluster.
     pub(crate) fn observe(&mut self, cluster: &Cluster) -> Result<()> {
         println!("\nPods\n{}", cluster.kubectl(&["get", "pods", "-o", "wide"])?);
         println!("Services\n{}", cluster.kubectl(&["get", "services", "-o", "wide"])?);
-        println!("The Service as the kernel holds it (skep net service get default/echo)");
+        println!("The Service in the kernel (skep net service get default/echo)");
         println!("{}", cluster.skep_net(&["service", "get", "default/echo"])?);
         println!("Programs (skep net prog list)\n{}", cluster.skep_net(&["prog", "list"])?);
         let backends: serde_json::Value =
@@ -56,9 +55,9 @@ impl Report {
         Ok(())
     }
 
-    /// Prints the counts and the closing line.
+    /// Prints the counts and the summary line.
     pub(crate) fn close(&self) -> Result<()> {
-        println!("Who answered");
+        println!("Responses by pod");
         for (name, counts) in &self.counts {
             println!("  {name}: {} requests, {} failed", counts.requests, counts.failed);
             for (pod, number) in &counts.by_pod {

@@ -17,21 +17,21 @@ const NODE_PORT: u16 = 30080;
 const CLIENT_WITHIN: Duration = Duration::from_secs(180);
 const LOAD_WITHIN: Duration = Duration::from_secs(30);
 
-/// What a client counted.
+/// A client's request counts.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub(crate) struct Counts {
     /// Connections, or datagrams.
     pub(crate) requests: u64,
-    /// Those without the right answer in time.
+    /// Requests with a wrong or late response.
     pub(crate) failed: u64,
-    /// Answers by the pod that gave them.
+    /// Responses by pod.
     pub(crate) by_pod: BTreeMap<String, u64>,
-    /// What the failures said.
+    /// Failures by error message.
     #[serde(default)]
     pub(crate) errors: BTreeMap<String, u64>,
 }
 
-/// 3,000 connections through the ClusterIP, by busybox in a pod of its own.
+/// Makes 3,000 connections to the ClusterIP from a busybox pod.
 pub(crate) fn from_pod(cluster: &Cluster) -> Result<Counts> {
     cluster.kubectl(&["apply", "-f", &manifest("client.yaml")])?;
     poll("the client pod to finish", CLIENT_WITHIN, || {
@@ -47,21 +47,21 @@ pub(crate) fn from_pod(cluster: &Cluster) -> Result<Counts> {
     Ok(counts)
 }
 
-/// 300 connections through the ClusterIP by a process of the node.
+/// Makes 300 connections to the ClusterIP from a host process.
 pub(crate) fn from_node(cluster: &Cluster, address: SocketAddr) -> Result<Counts> {
     let echo = build::binary("skep-echo", Profile::Dev);
     let mut command = cluster.on_node(&echo.to_string_lossy())?;
     decode_last(&read(command.args(["load", "--count", "300", "--target", &address.to_string()]))?)
 }
 
-/// 300 connections to the NodePort by a host that is not in the cluster.
+/// Makes 300 connections to the NodePort from outside the cluster.
 pub(crate) fn from_outside(cluster: &Cluster) -> Result<Counts> {
     let echo = build::binary("skep-echo", Profile::Dev);
     let mut command = cluster.outside.command(&echo.to_string_lossy())?;
     decode_last(&read(command.args(["load", "--count", "300", "--target", &format!("{NODE}:{NODE_PORT}")]))?)
 }
 
-/// Starts the load pods, and waits until answers come.
+/// Starts the load pods, and waits for the first responses.
 pub(crate) fn start_load(cluster: &Cluster) -> Result<()> {
     cluster.kubectl(&["apply", "-f", &manifest("load.yaml")])?;
     for pod in ["load-http", "load-udp"] {
@@ -72,8 +72,7 @@ pub(crate) fn start_load(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Waits until both loads have counted past what they had when they were asked, so that the last
-/// change is in, and ends them.
+/// Waits until both load pods report new counts, which then cover the last change, and stops them.
 pub(crate) fn stop_load(cluster: &Cluster) -> Result<(Counts, Counts)> {
     let mut last = Vec::new();
     for pod in ["load-http", "load-udp"] {
@@ -93,13 +92,13 @@ fn counts_of(cluster: &Cluster, pod: &str) -> Result<Counts> {
     decode_last(&cluster.kubectl(&["logs", pod, "--tail=1"])?)
 }
 
-/// The last line that a load printed.
+/// Parses the last line of a load pod's output.
 fn decode_last(text: &str) -> Result<Counts> {
     let line = text.lines().last().context("the load printed nothing")?;
     serde_json::from_str(line).with_context(|| format!("parse {line}"))
 }
 
-/// What `uniq -c` printed: a number and a pod's name on each line.
+/// Parses the output of `uniq -c`: a count and a pod name per line.
 fn decode_uniq(text: &str) -> Result<Counts> {
     let mut counts = Counts::default();
     for line in text.lines() {

@@ -34,7 +34,7 @@ pub(crate) struct Args {
 struct Row {
     cpu: Duration,
     executions: u64,
-    /// Edges of the control flow that the corpus reaches.
+    /// Control flow edges that the corpus covers.
     coverage: u64,
     finding: Option<String>,
 }
@@ -76,8 +76,8 @@ fn build() -> Result<PathBuf> {
     Ok(target.join(host.trim()).join("debug/decoders"))
 }
 
-/// Runs a target until it has had its CPU time, or has a finding. libFuzzer limits only wall time,
-/// so on a busy machine it runs again, from its corpus.
+/// Runs a target until it uses up its CPU time or finds a bug. libFuzzer limits only wall time, so
+/// on a busy machine it is restarted from its corpus.
 fn fuzz(binary: &Path, target: &str, cpu: Duration) -> Result<Row> {
     let directory = paths::cache().join("fuzz").join(target);
     let (corpus, log) = (directory.join("corpus"), directory.join("log"));

@@ -1,4 +1,4 @@
-//! `./x fuzz objects`: builds what the object fuzzer in `tests/objects` needs, and runs it.
+//! `./x fuzz objects`: builds and runs the object fuzzer in `tests/objects`.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! `./x fuzz packets`: generated packets through the programs in the kernel, and through the same
-//! parsing outside of it.
+//! `./x fuzz packets`: runs generated packets through the eBPF programs, and through the same
+//! parser in user space.
 
 use std::process::ExitCode;
 
@@ -8,12 +8,12 @@ use anyhow::Result;
 use crate::build::{self, Profile};
 use crate::shell::{cargo, say};
 
-/// Programs that packets are run through.
+/// The number of programs under test.
 const PROGRAMS: u64 = 5;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// How many packets, over all programs.
+    /// Total number of packets across all programs.
     #[arg(long, default_value_t = 1_000_000)]
     packets: u64,
 }

@@ -1,4 +1,4 @@
-//! Which crate may depend on what: the rules of ARCHITECTURE.md, over `cargo metadata`.
+//! Checks the dependency rules of ARCHITECTURE.md against `cargo metadata`.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::shell::{cargo, read};
 
-/// Dependencies that only one crate may name.
+/// Dependencies that are restricted to specific crates.
 const OWNED: &[(&str, &[&str])] = &[
     ("aya", &["skep-bpf", "skep-abi"]),
     ("aya-log", &["skep-bpf"]),
@@ -16,7 +16,7 @@ const OWNED: &[(&str, &[&str])] = &[
     ("rtnetlink", &["skep-cni"]),
 ];
 
-/// What a pure crate has no use for: a clock, randomness, files, sockets, tasks.
+/// Crates that a pure crate must not use: clocks, randomness, files, sockets, tasks.
 const IMPURE: &[&str] = &[
     "tokio",
     "rand",
@@ -66,53 +66,54 @@ impl Package {
     }
 }
 
-/// Fails with every dependency that breaks a rule.
+/// Fails with a list of all dependencies that break a rule.
 pub(crate) fn check() -> Result<()> {
     let text = read(cargo().args(["metadata", "--no-deps", "--format-version", "1", "--locked"]))?;
     let metadata: Metadata = serde_json::from_str(&text)?;
-    let faults = faults(&metadata.packages);
-    if faults.is_empty() {
+    let violations = violations(&metadata.packages);
+    if violations.is_empty() {
         return Ok(());
     }
-    bail!("layering:\n  {}", faults.join("\n  "))
+    bail!("layering:\n  {}", violations.join("\n  "))
 }
 
-fn faults(packages: &[Package]) -> Vec<String> {
+fn violations(packages: &[Package]) -> Vec<String> {
     let ours: BTreeMap<&str, &Package> = packages.iter().map(|package| (package.name.as_str(), package)).collect();
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for package in packages {
         let name = &package.name;
         let Some(class) = package.class().filter(|class| CLASSES.contains(class)) else {
-            faults.push(format!("{name}: package.metadata.skep.class must be one of {}", CLASSES.join(", ")));
+            violations.push(format!("{name}: package.metadata.skep.class must be one of {}", CLASSES.join(", ")));
             continue;
         };
         for dependency in package.dependencies.iter().filter(|dependency| dependency.kind.is_none()) {
             let other = dependency.name.as_str();
             if OWNED.iter().any(|(owned, owners)| *owned == other && !owners.contains(&name.as_str())) {
-                faults.push(format!("{name} names {other}, which belongs to one crate"));
+                violations.push(format!("{name} must not depend on {other} directly"));
             }
             if class == "pure" && IMPURE.contains(&other) {
-                faults.push(format!("{name} is pure and depends on {other}"));
+                violations.push(format!("{name} is pure and depends on {other}"));
             }
             let Some(other) = ours.get(other) else { continue };
             if class == "pure" && other.class() != Some("pure") {
-                faults.push(format!("{name} is pure and depends on {}, which is not", other.name));
+                violations.push(format!("{name} is pure and depends on {}, which is not", other.name));
             }
             let planes = [package.plane(), other.plane()];
             if planes == ["control", "node"] || planes == ["node", "control"] {
-                faults.push(format!("{name} ({}) depends on {} ({})", planes[0], other.name, planes[1]));
+                violations.push(format!("{name} ({}) depends on {} ({})", planes[0], other.name, planes[1]));
             }
             if planes[0] == "lib" && (planes[1] == "control" || planes[1] == "node") {
-                faults.push(format!("{name} is shared by both planes and depends on {} ({})", other.name, planes[1]));
+                violations
+                    .push(format!("{name} is shared by both planes and depends on {} ({})", other.name, planes[1]));
             }
         }
     }
-    faults
+    violations
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Dependency, Package, faults};
+    use super::{Dependency, Package, violations};
 
     fn package(directory: &str, name: &str, class: &str, dependencies: &[&str]) -> Package {
         let metadata = [("skep".to_owned(), serde_json::json!({"class": class}))].into();
@@ -130,7 +131,7 @@ mod tests {
             package("node", "skep-kubelet", "shell", &["aya"]),
             package("lib", "skep-odd", "whatever", &[]),
         ];
-        let faults = faults(&packages);
-        assert_eq!(faults.len(), 5, "{faults:?}");
+        let violations = violations(&packages);
+        assert_eq!(violations.len(), 5, "{violations:?}");
     }
 }

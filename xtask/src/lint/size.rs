@@ -1,4 +1,4 @@
-//! Files and comments that are longer or wider than a reader likes.
+//! Checks file length and comment width.
 
 use std::fs;
 
@@ -21,24 +21,24 @@ pub(crate) fn check() -> Result<()> {
         "--exclude-standard",
         "*.rs",
     ]))?;
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for name in listed.lines() {
         let path = root.join(name);
         let text = fs::read_to_string(&path).unwrap_or_default();
         let lines = text.lines().count();
         let most = if name.starts_with("ebpf/programs/src/bin/") { PROGRAM_LINES_MAX } else { LINES_MAX };
         if lines > most {
-            faults.push(format!("{}: {lines} lines, at most {most}", relative(&path)));
+            violations.push(format!("{}: {lines} lines, at most {most}", relative(&path)));
         }
         let wide = text.lines().enumerate().filter(|(_, line)| is_wide_comment(line));
-        faults.extend(wide.map(|(index, _)| {
+        violations.extend(wide.map(|(index, _)| {
             format!("{}:{}: a comment over {COMMENT_COLUMNS_MAX} columns", relative(&path), index + 1)
         }));
     }
-    if faults.is_empty() {
+    if violations.is_empty() {
         return Ok(());
     }
-    bail!("files to split by subject, comments to wrap:\n  {}", faults.join("\n  "))
+    bail!("files too long or comments too wide:\n  {}", violations.join("\n  "))
 }
 
 fn is_wide_comment(line: &str) -> bool {

@@ -1,4 +1,4 @@
-//! Skep's own pods: a cluster of two nodes for each mode of routing.
+//! Skep's setup: a two-node cluster for each routing mode.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -16,25 +16,25 @@ use crate::shell::read;
 
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// A cluster, and its pods that are measured.
+/// A cluster and its benchmark pods.
 pub(super) struct Measured {
     pub(super) site: Site,
     _fleet: Fleet,
 }
 
 impl Measured {
-    /// Starts it.
+    /// Starts the cluster and its pods.
     pub(super) fn start(routing: &str, program: &Path, profile: Profile) -> Result<Measured> {
         let options = Options { node_args: vec!["--routing".to_owned(), routing.to_owned()], ..Options::default() };
         let fleet = Fleet::start(&format!("bench-{routing}"), &cluster::artifacts(profile)?, options)?;
         let nodes = fleet.nodes();
-        let [first, second] = nodes.as_slice() else { bail!("two nodes were asked for") };
+        let [first, second] = nodes.as_slice() else { bail!("expected two nodes") };
         let pods = [pod(&fleet, "client", first)?, pod(&fleet, "near", first)?, pod(&fleet, "far", second)?];
         Ok(Measured { site: Site::open(pods, program, Vec::new())?, _fleet: fleet })
     }
 }
 
-/// Makes a pod that does nothing.
+/// Creates an idle pod.
 fn pod(fleet: &Fleet, name: &str, node: &str) -> Result<Pod> {
     let on_node = json!({"spec": {"nodeName": node}}).to_string();
     let overrides = format!("--overrides={on_node}");
@@ -46,13 +46,13 @@ fn pod(fleet: &Fleet, name: &str, node: &str) -> Result<Pod> {
     Ok(Pod { netns: netns_of(&fleet.node_dir(node), address)?, address })
 }
 
-/// The namespace, among those that a node's containerd keeps, whose eth0 has the address.
+/// Finds the pod network namespace whose eth0 has the address.
 fn netns_of(node_dir: &Path, address: Ipv4Addr) -> Result<PathBuf> {
     let directory = node_dir.join("containerd/state/io.containerd.grpc.v1.cri/netns");
     for entry in std::fs::read_dir(&directory).with_context(|| format!("read {}", directory.display()))? {
         let path = entry?.path();
         let text = read(enter(&path, Path::new("ip")).args(["-json", "addr", "show", "dev", "eth0"]))?;
-        let links: Value = serde_json::from_str(&text).context("parse what ip printed")?;
+        let links: Value = serde_json::from_str(&text).context("parse the output of ip")?;
         if links[0]["addr_info"].as_array().into_iter().flatten().any(|info| info["local"] == json!(address)) {
             return Ok(path);
         }

@@ -1,4 +1,4 @@
-//! What Skep is held against: two nodes on a segment as Linux alone joins their pods.
+//! The baselines: two nodes on one L2 segment, with pods connected by plain Linux networking.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -10,10 +10,10 @@ use super::site::{Pod, Site};
 use crate::shell::run;
 
 const PREFIX_LEN: u8 = 24;
-/// Which pods there are: a node's number and its own on it.
+/// The pods, as node number and pod number.
 const PODS: [(u8, u8); 3] = [(1, 2), (1, 3), (2, 2)];
 
-/// A veth for each pod, and a route to each: what a node does at the least.
+/// The minimal setup: a veth and a route per pod.
 pub(super) fn plain(program: &Path) -> Result<Site> {
     let segment = Segment::lay("plain", 43)?;
     let mut pods = Vec::new();
@@ -33,7 +33,7 @@ pub(super) fn plain(program: &Path) -> Result<Site> {
     segment.open(pods, program)
 }
 
-/// On each node a bridge whose frames pass iptables, as the classic plugins have it.
+/// A bridge per node whose frames pass through iptables, as with the classic CNI plugins.
 pub(super) fn bridge(program: &Path) -> Result<Site> {
     let segment = Segment::lay("bridge", 44)?;
     for node in [1, 2] {
@@ -69,7 +69,7 @@ pub(super) fn bridge(program: &Path) -> Result<Site> {
 /// Two nodes on a switch, each with a route to the other's pods.
 struct Segment {
     subject: &'static str,
-    /// Of the pods' addresses: `10.SECOND.NODE.POD`.
+    /// The second octet of pod addresses: `10.SECOND.NODE.POD`.
     second: u8,
     nodes: [Netns; 2],
     switch: Netns,
@@ -119,14 +119,14 @@ impl Segment {
     }
 }
 
-/// A new one, whatever an interrupted run left of it gone.
+/// Creates a namespace, replacing one left by an interrupted run.
 fn namespace(subject: &str, part: &str) -> Result<Netns> {
     let name = format!("skep-bench-{subject}-{part}");
     Netns::remove_stale(&name)?;
     Netns::create(&name)
 }
 
-/// Switches a setting of the namespace on.
+/// Enables a sysctl in the namespace.
 fn sysctl(netns: &Netns, name: &str) -> Result<()> {
     let path = Path::new("/proc/sys").join(name);
     netns.enter(|| std::fs::write(&path, "1"))?.with_context(|| format!("write {}", path.display()))

@@ -1,5 +1,4 @@
-//! Pods as a system lays them out: a client, a server on the client's node, and one on another
-//! node.
+//! The pods of one setup: a client, a server on the same node, and a server on another node.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -15,23 +14,23 @@ use crate::shell::read;
 const PORT: u16 = 5001;
 const GRACE: Duration = Duration::from_secs(2);
 const WITHIN: Duration = Duration::from_secs(20);
-/// How much longer than asked sending may take, its connection's set-up included.
-const PATIENCE_S: u64 = 3;
+/// Slack for a traffic run beyond its requested duration, including connection setup.
+const SLACK_S: u64 = 3;
 
-/// What was sent in a time, in the unit of its kind: bytes, exchanges, datagrams.
+/// The amount sent and the elapsed time. The unit is bytes, exchanges or datagrams, by kind.
 #[derive(Deserialize)]
 pub(super) struct Outcome {
     pub(super) units: u64,
     pub(super) seconds: f64,
 }
 
-/// Where a pod is, and its address.
+/// A pod's network namespace and address.
 pub(super) struct Pod {
     pub(super) netns: PathBuf,
     pub(super) address: Ipv4Addr,
 }
 
-/// From where to where.
+/// The server's location relative to the client.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
     SameNode,
@@ -49,7 +48,7 @@ impl Place {
     }
 }
 
-/// A system's pods, with their servers running.
+/// The pods of one setup, with their servers running.
 pub(super) struct Site {
     client: Pod,
     near: Pod,
@@ -60,8 +59,7 @@ pub(super) struct Site {
 }
 
 impl Site {
-    /// Starts the servers, and waits until the client reaches both. The namespaces are kept as long
-    /// as the site.
+    /// Starts the servers, and waits until the client reaches both. The site owns the namespaces.
     pub(super) fn open([client, near, far]: [Pod; 3], program: &Path, namespaces: Vec<Netns>) -> Result<Site> {
         let serve = |pod: &Pod| {
             let mut command = enter(&pod.netns, program);
@@ -87,23 +85,23 @@ impl Site {
         }
     }
 
-    /// Whether an exchange comes to its end.
+    /// Whether a request gets a response.
     pub(super) fn is_reached(&self, place: Place) -> bool {
         self.traffic(place, "rr", 1).is_ok()
     }
 
-    /// Sends for so long.
+    /// Sends traffic for `for_ms` milliseconds.
     pub(super) fn traffic(&self, place: Place, kind: &str, for_ms: u64) -> Result<Outcome> {
         let target = format!("{}:{PORT}", self.server(place).address);
         let mut command = enter(&self.client.netns, Path::new("timeout"));
-        command.arg((for_ms / 1000 + PATIENCE_S).to_string()).arg(&self.program);
+        command.arg((for_ms / 1000 + SLACK_S).to_string()).arg(&self.program);
         command.args(["traffic", "--kind", kind, "--target", &target, "--for-ms", &for_ms.to_string()]);
         let text = read(&mut command)?;
         serde_json::from_str(text.trim()).with_context(|| format!("parse {text}"))
     }
 }
 
-/// A program as a process of a namespace.
+/// Returns a command that runs a binary in a network namespace.
 pub(super) fn enter(netns: &Path, program: &Path) -> Command {
     let mut command = Command::new("nsenter");
     command.arg(format!("--net={}", netns.display())).arg(program);
