@@ -1,11 +1,11 @@
-# Skep's service proxy on every node of any Kubernetes cluster, in place of kube-proxy. It needs kernel 6.6 or newer with cgroup2 and bpffs.
+# Runs Skep's service proxy as a kube-proxy replacement in any Kubernetes cluster. Requires kernel 6.6 or newer, cgroup v2 and bpffs.
 #
-# 1. Put the control plane's own address below, at SERVER: the address of the Service `kubernetes` works only once a proxy runs.
+# 1. Replace SERVER below with the control plane's address. The `kubernetes` Service works only once a proxy runs.
 # 2. kubectl apply -f service-proxy.yaml
 # 3. Stop kube-proxy (kubectl -n kube-system delete daemonset kube-proxy), and on each node run `skep node --cleanup-kube-proxy`,
-#    which removes its rules and says which these were. Sockets and packets go by this proxy from step 2 on; the rules are only in the way.
+#    which removes and prints its rules. This proxy handles all traffic from step 2 on, so the rules are unused.
 #
-# A pod that ends leaves everything in place in the kernel, and the next one takes it over: an update loses no connection.
+# The datapath stays in the kernel when a pod exits, and the next pod adopts it, so an update drops no connections.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -68,7 +68,7 @@ spec:
       terminationGracePeriodSeconds: 10
       containers:
         - name: service-proxy
-          image: localhost/skep:0.1.0  # of ./x package: import it on each node, or push it to your registry
+          image: localhost/skep:0.1.0  # from ./x package: import it on each node, or push it to your registry
           imagePullPolicy: IfNotPresent
           command: [skep, node, --only, service-proxy]
           args:

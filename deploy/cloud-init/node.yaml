@@ -1,7 +1,7 @@
 #cloud-config
-# A node, for example of a group that grows and shrinks. Replace URL and hash as in server.yaml, and the last line by what
-# `skep token create --ttl 24h --print-install-command` prints on a server, with --yes.
-# Pods that reach the cloud's metadata can read this file, and so the token: give it a short life.
+# A node, e.g. in an autoscaling group. Replace the URL and hash as in server.yaml, and the last line with the output of
+# `skep token create --ttl 24h --print-install-command` on a server, plus --yes.
+# Pods that can reach the metadata service can read this file and its token, so use a short TTL.
 package_update: true
 packages: [containerd, runc, curl, ca-certificates]
 runcmd:

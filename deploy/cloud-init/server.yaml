@@ -1,6 +1,6 @@
 #cloud-config
-# The first machine of a cluster, from an image of Debian 13 or of another system with kernel 6.6 or newer.
-# Replace the URL by that of your package (./x package), and the hash by its line in SHA256SUMS.
+# The first server of a cluster, on Debian 13 or another system with kernel 6.6 or newer.
+# Set the URL of your package (./x package), and its hash from SHA256SUMS.
 package_update: true
 packages: [containerd, runc, curl, ca-certificates]
 write_files:
@@ -10,7 +10,7 @@ write_files:
       server:
         backup-to: /var/backups/skep
       node:
-        # A cloud's network drops packets with the addresses of pods, so they go through a tunnel.
+        # Cloud networks drop packets with pod addresses, so use a tunnel.
         routing: vxlan
 runcmd:
   - |

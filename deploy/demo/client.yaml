@@ -1,4 +1,4 @@
-# Asks the Service 3,000 times, a connection each, and prints how often each pod answered.
+# Sends 3,000 requests to the Service, each on a new connection, and prints the number of responses per pod.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,4 +1,4 @@
-# Sends the logs of a node's containers to an OTLP receiver with Fluent Bit: docs/logging.md says how to use it.
+# Sends a node's container logs to an OTLP receiver with Fluent Bit. See docs/logging.md.
 parsers:
   # NAMESPACE_POD_UID/CONTAINER/RESTARTS.log
   - name: skep_file
@@ -23,7 +23,7 @@ pipeline:
       key_name: file
       parser: skep_file
       reserve_data: true
-    # Names as in the other settings. The time is the record's own.
+    # Attribute names match the other configs. The record keeps its own timestamp.
     - name: modify
       match: pods
       rename:

@@ -1,4 +1,4 @@
-# Sends the logs of a node's containers to Loki with Vector: docs/logging.md says how to use it.
+# Sends a node's container logs to Loki with Vector. See docs/logging.md.
 data_dir: ${SKEP_STATE_DIR}/vector
 
 sources:

@@ -1,4 +1,4 @@
-# What Prometheus may read: kubectl apply -f access.yaml
+# RBAC for Prometheus: kubectl apply -f access.yaml
 apiVersion: v1
 kind: Namespace
 metadata:

@@ -1,6 +1,6 @@
-# Settings of Prometheus for a Skep cluster: docs/monitoring.md says how to use them. Inside the cluster, they work as
-# they are, with the ServiceAccount of access.yaml. Outside, set `kubeconfig_file` in each `kubernetes_sd_configs`, and
-# the files of the token and of the authority's certificate.
+# Prometheus configuration for a Skep cluster; see docs/monitoring.md. Inside the cluster, it works unchanged with the
+# ServiceAccount from access.yaml. Outside, set `kubeconfig_file` in each `kubernetes_sd_configs`, and the paths of the
+# token and the CA certificate.
 global:
   scrape_interval: 15s
 
@@ -37,7 +37,7 @@ scrape_configs:
       - source_labels: [__meta_kubernetes_node_name]
         target_label: node
 
-  # What containers use.
+  # Container resource usage.
   - job_name: cadvisor
     metrics_path: /metrics/cadvisor
     scheme: https

@@ -23,7 +23,7 @@ tests:
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: critical, job: node, node: a, instance: "a:10250"}
-            exp_annotations: {summary: The daemon of node a does not answer.}
+            exp_annotations: {summary: The daemon on node a is down.}
       - alertname: ApiServerDown
         eval_time: 20m
       - alertname: PacketsDropped
@@ -31,7 +31,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, node: a, reason: table_full}
             exp_annotations:
-              summary: "Node a drops 10 packets a second (table_full). See `skep net drops`."
+              summary: "Node a drops 10 packets per second (table_full). See `skep net drops`."
       - alertname: MapAlmostFull
         eval_time: 20m
         exp_alerts:

@@ -27,7 +27,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: No API server answers.
+          summary: No API server is reachable.
       - alert: ApiServerErrors
         expr: >-
           sum(code:apiserver_request_total:rate5m{code=~"5.."}) / sum(code:apiserver_request_total:rate5m) > 0.03
@@ -40,30 +40,30 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "One in a hundred {{ $labels.verb }} requests takes longer than {{ $value | humanizeDuration }}."
+          summary: "The p99 latency of {{ $labels.verb }} requests is {{ $value | humanizeDuration }}."
       - alert: StoreDiskSlow
         expr: histogram_quantile(0.99, sum by (le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="apiserver"}[5m]))) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The store's disk needs {{ $value | humanizeDuration }} for a write. All writes wait for it."
+          summary: "The store's disk write latency is {{ $value | humanizeDuration }}, which delays all writes."
       - alert: WatchesTooSlow
         expr: sum by (resource) (increase(apiserver_terminated_watchers_total{job="apiserver"}[10m])) > 5
         labels: {severity: warning}
         annotations:
-          summary: "Clients that watch {{ $labels.resource }} read too slowly, and have to begin again."
+          summary: "Watchers of {{ $labels.resource }} are too slow, and have to restart their watches."
       - alert: PodsUnschedulable
         expr: scheduler_pending_pods{job="apiserver", queue="unschedulable"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} pods fit on no node. Their events say why."
+          summary: "{{ $value }} pods are unschedulable. See their events."
       - alert: ControllerFails
         expr: sum by (name) (rate(workqueue_retries_total{job="apiserver"}[10m])) > 0.5
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The controller {{ $labels.name }} fails again and again. The server's log says why."
+          summary: "The controller {{ $labels.name }} keeps failing. See the server's log."
 
   - name: skep.nodes
     rules:
@@ -72,14 +72,14 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "The daemon of node {{ $labels.node }} does not answer."
+          summary: "The daemon on node {{ $labels.node }} is down."
       - alert: PodsStartSlowly
         expr: >-
           histogram_quantile(0.9, sum by (node, le) (rate(kubelet_pod_start_duration_seconds_bucket{job="node"}[15m]))) > 60
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Pods on node {{ $labels.node }} need {{ $value | humanizeDuration }} until they run."
+          summary: "Pods on node {{ $labels.node }} take {{ $value | humanizeDuration }} to start."
       - alert: ContainerThrottled
         expr: >-
           sum by (namespace, pod, container) (rate(container_cpu_cfs_throttled_periods_total{job="cadvisor", container!=""}[10m]))
@@ -87,7 +87,7 @@ groups:
         for: 15m
         labels: {severity: info}
         annotations:
-          summary: "The limit of processor time stops {{ $labels.namespace }}/{{ $labels.pod }} ({{ $labels.container }}) often."
+          summary: "{{ $labels.namespace }}/{{ $labels.pod }} ({{ $labels.container }}) is often throttled by its CPU limit."
       - alert: VolumeAlmostFull
         expr: kubelet_volume_stats_available_bytes{job="node"} / kubelet_volume_stats_capacity_bytes{job="node"} < 0.1
         for: 5m
@@ -102,7 +102,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.node }} sends connections to new endpoints only after {{ $value | humanizeDuration }}."
+          summary: "Node {{ $labels.node }} takes {{ $value | humanizeDuration }} to program new endpoints."
       - alert: MapAlmostFull
         expr: skep_bpf_map_pressure{job="node", map!~"CT|CT_CACHE|NAT"} > 0.9
         for: 5m
@@ -114,7 +114,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.node }} drops {{ $value | humanize }} packets a second ({{ $labels.reason }}). See `skep net drops`."
+          summary: "Node {{ $labels.node }} drops {{ $value | humanize }} packets per second ({{ $labels.reason }}). See `skep net drops`."
       - alert: ServiceWithoutBackend
         expr: node:skep_drops_total:rate5m{reason="no_backend"} > 1
         for: 10m

@@ -1,4 +1,4 @@
-# Makes a cluster of Debian machines that any provider has created, over SSH. Tokens go from the server straight to the
+# Installs a cluster over SSH on Debian machines from any provider. Tokens go from the server directly to the
 # new machine, so they are neither in Terraform's state nor in a cloud's metadata.
 #
 #   module "skep" {
@@ -8,14 +8,14 @@
 #     nodes   = { for name, node in aws_instance.nodes : name => "admin@${node.public_ip}" }
 #   }
 #
-# It only installs. Use `skep upgrade` and `skep uninstall` on the machines.
+# This module only installs. Use `skep upgrade` and `skep uninstall` on the machines.
 
 terraform {
   required_version = ">= 1.4"
 }
 
 variable "package" {
-  description = "The Debian package, on this machine."
+  description = "Local path of the Debian package."
   type        = string
 }
 
@@ -31,13 +31,13 @@ variable "nodes" {
 }
 
 variable "flags" {
-  description = "For `skep install server`. Nodes get the settings that they must share with it."
+  description = "Arguments for `skep install server`. Nodes inherit the cluster-wide settings."
   type        = string
   default     = "--set node.routing=vxlan"
 }
 
 variable "ssh" {
-  description = "The command that reaches a machine."
+  description = "The SSH command."
   type        = string
   default     = "ssh -o BatchMode=yes -o StrictHostKeyChecking=accept-new -o ConnectionAttempts=60"
 }
@@ -79,6 +79,6 @@ resource "terraform_data" "node" {
 }
 
 output "kubeconfig_command" {
-  description = "Prints the administrator's kubeconfig. Replace 127.0.0.1 in it by the server's address."
+  description = "Prints the admin kubeconfig. Replace 127.0.0.1 in it with the server's address."
   value       = "${var.ssh} ${var.server} sudo cat /var/lib/skep/skep/admin.kubeconfig"
 }
