@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use jiff::Timestamp;
 use skep_clock::InstantExt as _;
 use skep_server::{Phase, RotationStatus, advance_rotation, cluster_trust, rotation_status};
@@ -51,9 +51,7 @@ struct Effect {
 
 pub(super) async fn run(args: &Args, admin: &Admin) -> Result<ExitCode> {
     let mut status = rotation_status(&admin.client().await?).await?;
-    let is_over = status.version.is_none_or(|version| version.phase == Phase::Drop);
-    // If the last phase is incomplete, finish it instead of starting another rotation.
-    let is_new = is_over && status.is_ready(args.force);
+    let is_new = status.is_finished;
     if args.dry_run || is_new {
         let code = Printer::new_plain(args.output.clone()).rows(&plan(admin, &status, is_new).await?, text)?;
         if args.dry_run {
@@ -61,8 +59,10 @@ pub(super) async fn run(args: &Args, admin: &Admin) -> Result<ExitCode> {
         }
         status = advance_rotation(&admin.client().await?, status.version, args.force).await?;
     }
-    loop {
+    let id = status.version.map(|version| version.id);
+    while !status.is_finished {
         status = wait_for_phase(args, admin, status).await?;
+        ensure!(status.version.map(|version| version.id) == id, "another rotation has begun; see --dry-run");
         match status.version.map(|version| version.phase) {
             Some(Phase::Issue) if args.keep_old => {
                 println!(
@@ -75,8 +75,9 @@ pub(super) async fn run(args: &Args, admin: &Admin) -> Result<ExitCode> {
                 eprintln!("waiting {}s for pods to reload their tokens", args.grace.as_secs());
                 sleep(args.grace).await;
             }
-            Some(Phase::Trust) => {}
-            Some(Phase::Drop) | None => break,
+            // Another client has finished it.
+            _ if status.is_finished => break,
+            _ => {}
         }
         status = advance(args, admin, status).await?;
     }
