@@ -38,7 +38,7 @@ impl Machine {
         let applied: Applied = state.db().meta(db::APPLIED)?.unwrap_or_default();
         let snapshot = snapshots.current().and_then(|(meta, _)| meta.last_log_id).map_or(0, |id| id.index);
         let entries = applied.log_id.map_or(0, |id| id.index).saturating_sub(snapshot);
-        // Counting from 0 would let the log of a member that often restarts grow without a snapshot.
+        // Counting from 0, a member that restarts often would never make a snapshot.
         let (start, end, db) = (snapshot.saturating_add(1).to_be_bytes(), u64::MAX.to_be_bytes(), state.db());
         let sizes = db.rocks().get_approximate_sizes_cf(db.family(db::LOG), &[rocksdb::Range::new(&start, &end)]);
         let bytes = sizes.iter().sum();

@@ -144,7 +144,7 @@ impl Candidate {
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => tracing::debug!(lease = self.lease, %error, "failed to acquire the Lease; retrying"),
                 Err(_) => {
-                    tracing::debug!(lease = self.lease, "timed out acquiring the Lease; retrying")
+                    tracing::debug!(lease = self.lease, "timed out acquiring the Lease; retrying");
                 }
             }
             // The holder may release the Lease at any time.

@@ -41,7 +41,7 @@ pub enum ReportError {
     },
 }
 
-/// Writes `report.html` and each plot as `NAME.svg` into a directory, which is created if necessary.
+/// Writes `report.html` and each plot as `NAME.svg` into a directory, creating it if necessary.
 /// Returns the page's path.
 ///
 /// # Errors

@@ -63,7 +63,7 @@ pub(crate) async fn run(datapath: Arc<Datapath>, pods: PodNamespaces, gone: Arc<
             Ok(Ok(0)) => {}
             Ok(Ok(ended)) => tracing::info!(ended, "closed sockets and flows to removed backends"),
             Ok(Err(error)) => {
-                tracing::warn!(error = format!("{error:#}"), "failed to close sockets to removed backends")
+                tracing::warn!(error = format!("{error:#}"), "failed to close sockets to removed backends");
             }
             Err(_) => tracing::warn!("the thread that closes sockets to removed backends panicked"),
         }

@@ -133,7 +133,7 @@ impl RenewableCertificate {
             match renewed(&self.authority, &*self.issue, self.lifetime) {
                 Ok(next) => *current = next,
                 Err(error) => {
-                    tracing::error!(error = &*error, "failed to renew server certificate; keeping the current one")
+                    tracing::error!(error = &*error, "failed to renew server certificate; keeping the current one");
                 }
             }
         }

@@ -71,7 +71,7 @@ impl Rotation {
         let own = self.pki.version();
         let is_ahead = |own: &Version| held.is_none_or(|held| held.version.id < own.id);
         if let Some(own) = own.filter(is_ahead) {
-            // The store was restored from before this rotation, which still has to drop its old keys.
+            // The store was restored from before this rotation, which must still finish.
             return Ok((own.phase != Phase::Drop).then(|| Record::new(own, &self.server)));
         }
         let Some(mut record) = held.filter(|held| held.version.phase == Phase::Trust).cloned() else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! Static pods: manifests in a directory of the node, one pod in each file, as YAML or JSON. They run
+//! Static pods: manifests in a directory of the node, one pod per file, as YAML or JSON. They run
 //! without the API server, which shows them as mirror pods.
 
 use std::collections::{BTreeMap, BTreeSet};

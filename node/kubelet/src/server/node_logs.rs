@@ -27,7 +27,7 @@ enum Found {
     Directory(String),
 }
 
-/// The directory, or what a query asks for. A service that the journal does not know may have a file.
+/// The directory, or what a query asks for. A service unknown to the journal may have a file.
 pub(super) async fn list(Query(parameters): Query<Vec<(String, String)>>) -> Result<Response, Rejection> {
     let query = LogQuery::parse(parameters).map_err(bad)?;
     if !query.names.is_empty()
