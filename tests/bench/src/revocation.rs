@@ -25,18 +25,20 @@ pub(crate) async fn run(skep: &Path, connections: usize) -> Result<()> {
         let mut connections = server.endpoint()?.connect_all(connections).await?;
         load::run(&server, &connections, (0, revoked), record).await?;
         wait_until_idle(&mut connections[0]).await?;
-        subjects.push((name, server, connections, Vec::new()));
+        subjects.push((name, server, Vec::new()));
     }
     // The first round finds cold caches.
     for round in 0..=ROUNDS {
-        for (_, server, connections, costs) in &mut subjects {
+        for (_, server, costs) in &mut subjects {
+            // The server closes connections that send no request.
+            let connections = server.endpoint()?.connect_all(connections).await?;
             let get = |_| (Method::GET, "/api/v1/namespaces/default".to_owned(), Bytes::new());
-            let load = load::run(server, connections, (0, GETS), get).await?;
+            let load = load::run(server, &connections, (0, GETS), get).await?;
             costs.extend((round > 0).then_some(load.cpu.as_secs_f64() * 1e6 / GETS as f64));
         }
         subjects.reverse();
     }
-    for (name, _, _, costs) in &subjects {
+    for (name, _, costs) in &subjects {
         row(name, "get_cpu", Unit::Microseconds, costs);
     }
     Ok(())

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -12,6 +13,9 @@ use skep_testkit::{Netns, Process, wait_until};
 use tempfile::TempDir;
 
 use crate::connection::Endpoint;
+
+/// The number of servers that this process has started. Each has its own network namespace.
+static STARTED: AtomicUsize = AtomicUsize::new(0);
 
 /// The advertised address.
 pub(crate) const ADVERTISE: &str = "192.0.2.1";
@@ -39,7 +43,8 @@ impl Server {
         let dir = tempfile::tempdir()?;
         let log = dir.path().join("log");
         // Nodes would be in this namespace. The clients here use loopback.
-        let netns = Netns::create(&format!("skep-bench-{}", std::process::id()))?;
+        let netns =
+            Netns::create(&format!("skep-bench-{}-{}", std::process::id(), STARTED.fetch_add(1, Ordering::Relaxed)))?;
         netns.ip(&["address", "add", ADVERTISE, "dev", "lo"])?;
         let mut command = Command::new(skep);
         command.args(["server", "--name", "bench", "--listen", "127.0.0.1:0", "--log", "warn"]);
