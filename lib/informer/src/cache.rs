@@ -116,9 +116,12 @@ impl<K: Watchable> Cache<K> {
         &self.indexes[number]
     }
 
+    /// Decodes a change. This is the last use of the old version, so it does not stay decoded.
     pub(crate) fn decode_change(&self, change: &EntryChange<K>) -> Change<K> {
         let object = |entry: &Option<Arc<Entry<K>>>| entry.as_ref()?.object(&self.recent);
-        Change { old: object(&change.old), new: object(&change.new) }
+        let decoded = Change { old: object(&change.old), new: object(&change.new) };
+        change.old.iter().for_each(|old| self.recent.remove(old));
+        decoded
     }
 
     /// Stores an object that the watch delivered.

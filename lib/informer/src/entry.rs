@@ -104,6 +104,11 @@ impl<K> RecentlyDecoded<K> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).objects.get(&id).cloned()
     }
 
+    /// Drops the decoded object of an entry that is no longer in the cache.
+    pub(crate) fn remove(&self, entry: &Entry<K>) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).objects.remove(&entry.id);
+    }
+
     fn insert(&self, id: u64, object: &Arc<K>, bytes: usize) {
         let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         recent.bytes += bytes;

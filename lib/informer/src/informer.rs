@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use futures::{Stream, StreamExt};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -30,7 +30,8 @@ pub struct Informer<K> {
 
 struct Shared<K> {
     cache: RwLock<Cache<K>>,
-    handlers: Mutex<Arc<Vec<Handler<K>>>>,
+    /// `None` once the informer is stopped.
+    handlers: Mutex<Option<Arc<Vec<Handler<K>>>>>,
     synced: watch::Sender<bool>,
 }
 
@@ -49,7 +50,7 @@ impl<K: Watchable> Default for Informer<K> {
 impl<K: Watchable> Informer<K> {
     /// An empty cache without a watch.
     pub fn new() -> Self {
-        let handlers = Mutex::new(Arc::new(Vec::new()));
+        let handlers = Mutex::new(Some(Arc::default()));
         let (synced, _) = watch::channel(false);
         Self { shared: Arc::new(Shared { cache: RwLock::new(Cache::default()), handlers, synced }) }
     }
@@ -87,8 +88,9 @@ impl<K: Watchable> Informer<K> {
     where
         Handler<K>: 'static,
     {
-        let mut handlers = self.shared.handlers.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::make_mut(&mut handlers).push(Arc::new(handler));
+        if let Some(handlers) = &mut *self.handlers() {
+            Arc::make_mut(handlers).push(Arc::new(handler));
+        }
     }
 
     /// Waits until the first list is complete.
@@ -127,9 +129,19 @@ impl<K: Watchable> Informer<K> {
         }
     }
 
+    /// Drops the handlers. They may own this informer, and would keep its cache allocated.
+    pub(crate) fn stop(&self) {
+        let handlers = self.handlers().take();
+        drop(handlers);
+    }
+
+    fn handlers(&self) -> MutexGuard<'_, Option<Arc<Vec<Handler<K>>>>> {
+        self.shared.handlers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Calls the handlers for each change. Only one change is decoded at a time.
     fn notify(&self, changes: impl IntoIterator<Item = EntryChange<K>>) {
-        let handlers = Arc::clone(&self.shared.handlers.lock().unwrap_or_else(PoisonError::into_inner));
+        let handlers = self.handlers().clone().unwrap_or_default();
         for change in changes {
             let change = self.read(|cache| cache.decode_change(&change));
             for handler in handlers.iter() {
@@ -157,6 +169,36 @@ mod tests {
     use kube::ResourceExt as _;
 
     use super::*;
+    use crate::list_watch::tests::raw;
+
+    fn record(informer: &Informer<ConfigMap>, version: u64) -> std::sync::Weak<ConfigMap> {
+        let (name, resource_version) = (Some("a".into()), Some(version.to_string()));
+        let metadata = ObjectMeta { name, resource_version, ..Default::default() };
+        let object = raw(&ConfigMap { metadata, ..ConfigMap::default() });
+        informer.notify(informer.write(|cache| cache.on_apply(object)));
+        Arc::downgrade(&informer.get("", "a").unwrap())
+    }
+
+    #[test]
+    fn replaced_and_deleted_objects_are_freed() {
+        let informer = Informer::new();
+        let (first, second) = (record(&informer, 1), record(&informer, 2));
+        assert_eq!((first.strong_count(), second.strong_count()), (0, 1));
+        informer.forget(&second.upgrade().unwrap());
+        assert_eq!(second.strong_count(), 0);
+    }
+
+    #[test]
+    fn a_stopped_informer_is_freed_although_its_handlers_own_it() {
+        let informer = Informer::new();
+        let object = record(&informer, 1);
+        let add_handler = |owned: Informer<ConfigMap>| informer.on_change(move |_| drop(owned.all()));
+        add_handler(informer.clone());
+        informer.stop();
+        add_handler(informer.clone());
+        drop(informer);
+        assert_eq!(object.strong_count(), 0);
+    }
 
     #[test]
     fn a_panic_over_one_object_spares_other_handlers_and_objects() {

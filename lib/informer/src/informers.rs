@@ -71,7 +71,11 @@ impl Informers {
             representation: Representation::Object,
         };
         let (runs, watch) = (informer.clone(), list_and_watch(self.client.clone(), watch));
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move { runs.run(watch).await }));
+        let stop = self.stop.clone();
+        tokio::spawn(async move {
+            stop.run_until_cancelled(runs.run(watch)).await;
+            runs.stop();
+        });
         informer
     }
 
