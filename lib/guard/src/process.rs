@@ -1,4 +1,4 @@
-//! Child processes that end with their test, and waiting with a timeout.
+//! Child processes that end with their guard, and waiting with a timeout.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::process::{Child, Command, ExitStatus};
