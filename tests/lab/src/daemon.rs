@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use nix::sys::signal::Signal;
-use skep_netns::LINK;
-use skep_testkit::{Cgroup, Netns, Process, stopping};
+use skep_guard::{Cgroup, Netns, Process, stopping};
+use skep_topology::LINK;
 use tempfile::TempDir;
 
 use crate::feed::{Feed, NODE_NAME};

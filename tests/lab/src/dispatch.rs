@@ -3,8 +3,8 @@
 use anyhow::{Result, ensure};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use skep_benchmark::{Journal, Progress, Results, World, settings};
-use skep_netns::remove_stale;
-use skep_testkit::stop_on_signals;
+use skep_guard::stop_on_signals;
+use skep_topology::remove_stale;
 
 use crate::daemon::Programs;
 use crate::lab::Lab;

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kube::config::{Config, KubeConfigOptions, Kubeconfig};
 use serde_json::{Value, json};
-use skep_testkit::{Netns, Process, VethEnd, connect, stopping, wait_until};
+use skep_guard::{Netns, Process, VethEnd, connect, stopping, wait_until};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Result, ensure};
 use skep_bpf::Xdp;
-use skep_netns::{Cluster, LINK, Offload, Plain, Setup, inside, set_offload};
-use skep_testkit::{Cgroup, Netns};
+use skep_guard::{Cgroup, Netns};
+use skep_topology::{Cluster, LINK, Offload, Plain, Setup, inside, set_offload};
 
 use crate::load::Server;
 use crate::subject::{Path, Subject};

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use skep_benchmark::{Turns, Unit, World, settings};
-use skep_testkit::stopping;
+use skep_guard::stopping;
 
 use crate::catalog::{Catalog, Protocol, Size};
 use crate::daemon::Programs;

@@ -13,7 +13,7 @@ use nix::libc::linger;
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::sys::socket::{Backlog, listen, setsockopt, sockopt::Linger};
 use nix::unistd::Pid;
-use skep_testkit::Netns;
+use skep_guard::Netns;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::oneshot;
 

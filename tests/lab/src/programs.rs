@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use etherparse::PacketBuilder;
 use nix::net::if_::if_nametoindex;
-use skep_netns::{Cluster, LINK, OUTSIDE};
+use skep_topology::{Cluster, LINK, OUTSIDE};
 
 use crate::subject::Subject;
 

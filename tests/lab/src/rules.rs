@@ -7,7 +7,7 @@ mod nftables;
 use std::time::Duration;
 
 use anyhow::Result;
-use skep_testkit::Netns;
+use skep_guard::Netns;
 
 use crate::catalog::Service;
 use crate::tool::Batch;

@@ -10,8 +10,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use skep_abi::{BACKENDS, NAMES, SVC};
 use skep_benchmark::Unit;
 use skep_bpf::Datapath;
+use skep_guard::Netns;
 use skep_netmodel::{Model, NodeIdentity};
-use skep_testkit::Netns;
 
 use crate::catalog::{self, Catalog, FIRST_PORT, PORT, Position, Protocol, Size, Target};
 use crate::daemon::{Daemon, Programs, Running, clean_up};
@@ -350,7 +350,7 @@ mod tests {
                 let target = address(&catalog, *subject, Path::Outside, Position::Last, Protocol::Udp).unwrap();
                 let node = &site.hosts.cluster().unwrap().nodes[0];
                 let turn = || site.take_turn((*subject, Path::Outside), Load::Packets, target).unwrap();
-                assert!(skep_netns::moved(node, skep_abi::Metric::XdpForward, turn).1 > 0);
+                assert!(skep_topology::moved(node, skep_abi::Metric::XdpForward, turn).1 > 0);
             }
             // A Service that is added answers too.
             let target = SocketAddrV4::new(catalog.add_answering().cluster_ip, PORT);

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use skep_testkit::{Netns, stopping};
+use skep_guard::{Netns, stopping};
 
 /// Interval for checking whether a tool must be stopped.
 const TICK: Duration = Duration::from_millis(100);

@@ -22,8 +22,11 @@ struct Attr {
     next: u64,
 }
 
-/// Deletes all translated flows of the node with these pins.
-pub(crate) fn forget_flows(pin_dir: &Path) -> io::Result<()> {
+/// Deletes all translated flows of the node with these pins, as if the table had evicted them.
+///
+/// # Errors
+/// The kernel returns an error.
+pub fn forget_flows(pin_dir: &Path) -> io::Result<()> {
     let path = CString::new(pin_dir.join("maps").join(NAT.name).as_os_str().as_bytes())?;
     let fd = bpf(BPF_OBJ_GET, &Attr { first: path.as_ptr() as u64, ..Attr::default() })?;
     // SAFETY: the kernel has just returned this descriptor.

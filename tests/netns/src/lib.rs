@@ -9,45 +9,27 @@
 //!                                                         ──veth── 10.42.0.3 pod 1 …
 //! ```
 //!
-//! [`Cluster`] is several nodes on a switch, with pods of both families that the real CNI plugin
-//! sets up, and a host outside:
-//!
-//! ```text
-//!   pod 10.42.1.1 ──veth── node 192.168.77.11 ──┐
-//!   pod 10.42.2.1 ──veth── node 192.168.77.12 ──┤ switch
-//!                       outside 192.168.77.1  ──┘
-//! ```
-//!
-//! [`Plain`] has the same hosts without any of Skep.
+//! [`Cluster`], from [`skep_topology`], has several nodes.
 
 #![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
 
 mod budget;
 mod churn;
-mod cluster;
+mod client;
 mod evict;
-mod offload;
-mod plain;
 mod plant;
 mod probe;
-mod server;
 mod service;
-mod stale;
 mod urgent;
 mod world;
 
 pub use budget::{Budget, budgets};
 pub use churn::{Churn, Churned};
-pub use cluster::{
-    Cluster, LINK, Member, MemberPod, OUTSIDE, OUTSIDE_V6, Setup, ask, call, call_at, call_from, call_often, datagrams,
-    datagrams_at, inside, moved,
-};
-pub use offload::{Offload, set_offload};
-pub use plain::Plain;
+pub use client::{ask, call, call_at, call_from, call_often, datagrams, datagrams_at, there_and_back};
+pub use evict::forget_flows;
 pub use plant::{delete_element, detach, drop_all, ignore_sock_ops, let_all_connect, write_element};
 pub use probe::{Try, try_all};
-pub use server::{Server, there_and_back};
 pub use service::{backend, cluster_ip, node_port, service};
-pub use stale::remove_stale;
+pub use skep_topology::*;
 pub use urgent::take_cpu;
-pub use world::{CLIENT, NODE, POD_PORT, Pod, World, ask_udp, call_tcp, counter, udp_socket};
+pub use world::{CLIENT, NODE, Pod, World, ask_udp, call_tcp, counter, udp_socket};

@@ -3,30 +3,21 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::path::Path;
+use std::sync::{MutexGuard, PoisonError};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use skep_abi::Metric;
-use skep_bpf::{Datapath, EndpointSpec, LinkSpec, Options, detach_all};
-use skep_testkit::{Cgroup, Netns, cgroup2_root};
+use skep_bpf::{Datapath, EndpointSpec, LinkSpec, Options};
+use skep_testkit::{Cgroup, Netns};
+use skep_topology::{Home, ONE_AT_A_TIME, POD_PORT, Pins, Server, unique_tag, write_sysctl};
 
-use crate::Server;
+use crate::client::{REPLY_TIMEOUT, split};
 
 /// The client's address, outside the node.
 pub const CLIENT: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 1);
 /// The node's address.
 pub const NODE: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 2);
-/// The port that servers in pods listen on.
-pub const POD_PORT: u16 = 8080;
-
-/// Timeout for replies.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-
-pub(crate) static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-pub(crate) static NUMBER: AtomicU32 = AtomicU32::new(0);
 
 /// A node with pods and a client.
 pub struct World {
@@ -60,38 +51,6 @@ pub struct Pod {
     pod_mac: [u8; 6],
 }
 
-/// Pins that are removed on drop.
-pub(crate) struct Pins(pub(crate) PathBuf);
-
-impl Drop for Pins {
-    fn drop(&mut self) {
-        if let Err(error) = detach_all(&self.0) {
-            eprintln!("left behind {}: {error}", self.0.display());
-        }
-    }
-}
-
-/// The process's original cgroup, which it returns to on drop.
-pub(crate) struct Home(PathBuf);
-
-impl Home {
-    pub(crate) fn leave_for(cgroup: &Cgroup) -> Result<Self> {
-        let text = fs::read_to_string("/proc/self/cgroup").context("read /proc/self/cgroup")?;
-        let path = text.lines().find_map(|line| line.strip_prefix("0::/")).context("no cgroup2 membership")?;
-        let home = Self(cgroup2_root()?.join(path));
-        fs::write(cgroup.procs(), "0").context("move into the test's cgroup")?;
-        Ok(home)
-    }
-}
-
-impl Drop for Home {
-    fn drop(&mut self) {
-        if let Err(error) = fs::write(self.0.join("cgroup.procs"), "0") {
-            eprintln!("cannot go back to {}: {error}", self.0.display());
-        }
-    }
-}
-
 impl World {
     /// Creates a world with this number of pods. Their servers run and the datapath is attached.
     ///
@@ -103,7 +62,7 @@ impl World {
     }
 
     fn build(pods: u8, lock: MutexGuard<'static, ()>) -> Result<Self> {
-        let tag = format!("skt{}-{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
+        let tag = unique_tag();
         let cgroup = Cgroup::create(&tag)?;
         let home = Home::leave_for(&cgroup)?;
         let node = Netns::create(&format!("{tag}-node"))?;
@@ -293,12 +252,6 @@ pub fn ask_udp(socket: &UdpSocket, to: SocketAddrV4) -> std::io::Result<(String,
     Ok((name, peer, source))
 }
 
-pub(crate) fn split(line: &str) -> std::io::Result<(String, SocketAddr)> {
-    let bad = || std::io::Error::other(format!("unexpected answer {line:?}"));
-    let (name, peer) = line.trim().split_once(' ').ok_or_else(bad)?;
-    Ok((name.to_owned(), peer.parse().map_err(|_| bad())?))
-}
-
 /// The value of a counter.
 ///
 /// # Panics
@@ -306,11 +259,6 @@ pub(crate) fn split(line: &str) -> std::io::Result<(String, SocketAddr)> {
 pub fn counter(world: &World, metric: Metric) -> u64 {
     let rows = world.datapath().inspect().counters().expect("read counters");
     rows.iter().find(|row| row.metric == metric).map_or(0, |row| row.packets)
-}
-
-pub(crate) fn write_sysctl(netns: &Netns, path: &str, value: &str) -> Result<()> {
-    let path = Path::new("/proc/sys").join(path);
-    netns.enter(|| fs::write(&path, value))?.with_context(|| format!("write {}", path.display()))
 }
 
 fn mac_text(mac: [u8; 6]) -> String {

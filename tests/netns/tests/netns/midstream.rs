@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use skep_abi::Metric;
 use skep_netmodel::{Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
-use skep_netns::{Cluster, POD_PORT, Setup, backend, call_at, moved, node_port, service};
+use skep_netns::{Cluster, POD_PORT, Setup, backend, call_at, forget_flows, moved, node_port, service};
 
 const PORT: u16 = 30_080;
 /// Load balancers' addresses of each family. No host has them.
@@ -48,7 +48,7 @@ fn all_go_on(cluster: &Cluster, what: &str) {
         for place in places(cluster, family) {
             for _ in 0..8 {
                 let (name, _, mut stream) = call_at(&cluster.outside, place).unwrap();
-                cluster.nodes[0].forget_flows().unwrap();
+                forget_flows(cluster.nodes[0].pin_dir()).unwrap();
                 stream.write_all(b"still there?").unwrap();
                 let mut echo = [0; 12];
                 let read = stream.read_exact(&mut echo);
@@ -78,7 +78,7 @@ fn where_any_backend_may_have_had_it_the_connection_is_reset() {
     for family in 0..2 {
         for place in places(&cluster, family) {
             let (_, _, mut stream) = call_at(&cluster.outside, place).unwrap();
-            cluster.nodes[0].forget_flows().unwrap();
+            forget_flows(cluster.nodes[0].pin_dir()).unwrap();
             let speak = || stream.write_all(b"still there?").and_then(|()| stream.read(&mut [0; 12]));
             let (heard, refused) = moved(&cluster.nodes[0], Metric::Rejected, speak);
             // The write fails if a RST has arrived before.

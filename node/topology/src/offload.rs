@@ -2,7 +2,7 @@
 
 use std::os::fd::AsRawFd as _;
 
-use skep_testkit::Netns;
+use skep_guard::Netns;
 
 const SIOCETHTOOL: u64 = 0x8946;
 

@@ -1,13 +1,12 @@
 //! Hosts with plain Linux routing: the baseline for the overhead of a Service.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::atomic::Ordering;
 
 use anyhow::Result;
-use skep_testkit::{Netns, VethEnd, connect};
+use skep_guard::{Netns, VethEnd, connect};
 
 use crate::cluster::{LINK, OUTSIDE, plug};
-use crate::world::{NUMBER, write_sysctl};
+use crate::host::{unique_tag, write_sysctl};
 
 /// Two nodes on a switch with routes to each other's pods, and a host outside. Addresses are those
 /// of a [`crate::Cluster`].
@@ -27,7 +26,7 @@ impl Plain {
     /// # Errors
     /// The host does not support it.
     pub fn new(pods: u8) -> Result<Self> {
-        let tag = format!("skr{}-{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
+        let tag = unique_tag();
         let switch = Netns::create(&format!("{tag}-sw"))?;
         switch.ip(&["link", "add", "br0", "type", "bridge"])?;
         switch.ip(&["link", "set", "br0", "up"])?;

@@ -8,7 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use skep_testkit::Netns;
+use skep_guard::Netns;
+
+/// The port that servers in pods listen on.
+pub const POD_PORT: u16 = 8080;
 
 /// How often a server checks whether it must end.
 const TICK: Duration = Duration::from_millis(50);
@@ -112,19 +115,4 @@ fn serve_udp(socket: &UdpSocket, stop: &AtomicBool, name: &str) {
 /// The peer's address, as IPv4 if it is a mapped one.
 fn canonical(peer: SocketAddr) -> SocketAddr {
     SocketAddr::new(peer.ip().to_canonical(), peer.port())
-}
-
-/// Sends bytes to such a server and compares what comes back.
-///
-/// # Panics
-/// The connection ends, there is no reply in time, or the data differs.
-pub fn there_and_back(stream: &mut TcpStream, len: usize) {
-    let block: Vec<u8> = (0..len as u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
-    let mut writer = stream.try_clone().expect("a second handle");
-    std::thread::scope(|scope| {
-        scope.spawn(|| writer.write_all(&block).expect("the server reads"));
-        let mut echo = vec![0; len];
-        stream.read_exact(&mut echo).expect("the server answers");
-        assert!(echo == block, "the data differs");
-    });
 }

@@ -1,10 +1,10 @@
-//! Cleanup after killed test processes.
+//! Cleanup after killed processes.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::Result;
-use skep_testkit::{Netns, cgroup2_root, remove_cgroup_tree};
+use skep_guard::{Netns, cgroup2_root, remove_cgroup_tree};
 
 /// Removes the hosts of processes that were killed: namespaces, pinned objects and cgroups.
 ///
@@ -30,7 +30,7 @@ fn stale(dir: &Path) -> Vec<String> {
 
 /// The process that created a host with this name.
 fn owner(name: &str) -> Option<u32> {
-    let rest = name.strip_prefix("skr").or_else(|| name.strip_prefix("skt"))?;
+    let rest = name.strip_prefix("skr")?;
     rest.split_once('-')?.0.parse().ok()
 }
 
@@ -40,7 +40,7 @@ mod tests {
 
     #[test]
     fn hosts_have_the_id_of_their_process() {
-        assert_eq!([owner("skr17-0-node1"), owner("skt4-1-pod0")], [Some(17), Some(4)]);
+        assert_eq!([owner("skr17-0-node1"), owner("skr4-1-pod0")], [Some(17), Some(4)]);
         assert_eq!([owner("skep-up"), owner("skr17"), owner("skrx-1")], [None; 3]);
     }
 }

@@ -1,36 +1,28 @@
 //! Nodes on a switch, their pods, and a host outside the cluster.
 
-use std::io::{BufRead as _, BufReader};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
-use std::os::fd::AsRawFd as _;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use ipnet::IpNet;
-use nix::sys::socket::sockopt::{Linger, ReuseAddr};
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket};
 use skep_abi::Metric;
 use skep_bpf::{Datapath, EndpointSpec, LinkSpec, OVERLAY_VNI, Options, TUNNEL_PORT, Xdp};
 use skep_cni::{
     Attachment, CniRequest, Endpoints, Network, OVERHEAD_V4, OVERHEAD_V6, OVERLAY, Uplink, Uplinks, ensure_overlay,
 };
+use skep_guard::{Cgroup, Netns};
 use skep_netmodel::{NodeSpec, RoutingMode, plan_routing};
-use skep_testkit::{Cgroup, Netns};
 use tokio::runtime::Runtime;
 
-use crate::Server;
-use crate::world::{Home, NUMBER, ONE_AT_A_TIME, POD_PORT, Pins, split, write_sysctl};
+use crate::host::{Home, ONE_AT_A_TIME, Pins, unique_tag, write_sysctl};
+use crate::server::{POD_PORT, Server};
 
 /// IPv4 address of the host outside.
 pub const OUTSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 77, 1));
 /// The IPv6 address.
 pub const OUTSIDE_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd00, 0x77, 0, 0, 0, 0, 0, 1));
 
-/// Timeout for replies.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each node's interface to the switch.
 pub const LINK: &str = "uplink";
 
@@ -165,7 +157,7 @@ impl Cluster {
     /// # Errors
     /// The host does not support it.
     pub fn beside_others(setup: &Setup) -> Result<Self> {
-        let tag = format!("skr{}-{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
+        let tag = unique_tag();
         let dir = tempfile::tempdir()?;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let switch = Netns::create(&format!("{tag}-sw"))?;
@@ -351,14 +343,6 @@ impl Member {
         &self.pins.0
     }
 
-    /// Deletes all translated flows, as if the table had evicted them.
-    ///
-    /// # Errors
-    /// The kernel returns an error.
-    pub fn forget_flows(&self) -> std::io::Result<()> {
-        crate::evict::forget_flows(&self.pins.0)
-    }
-
     /// The value of a counter.
     ///
     /// # Panics
@@ -401,112 +385,6 @@ pub(crate) fn plug(switch: &Netns, netns: &Netns, port: &str, addresses: &[IpAdd
         netns.ip(&[&["addr", "add", &text, "dev", LINK], nodad].concat())?;
     }
     netns.ip(&["link", "set", LINK, "up"])
-}
-
-/// Connects to a server. Returns its name, the client's address as the server saw it, and the
-/// connection.
-///
-/// # Errors
-/// There is no connection, or no reply in time.
-///
-/// # Panics
-/// The namespace is gone.
-pub fn call(from: &Netns, to: IpAddr) -> std::io::Result<(String, SocketAddr, TcpStream)> {
-    call_at(from, SocketAddr::new(to, POD_PORT))
-}
-
-/// As [`call`], at any port.
-///
-/// # Errors
-/// As for [`call`].
-///
-/// # Panics
-/// As for [`call`].
-pub fn call_at(from: &Netns, to: SocketAddr) -> std::io::Result<(String, SocketAddr, TcpStream)> {
-    let connect = || TcpStream::connect_timeout(&to, REPLY_TIMEOUT);
-    greeted(from.enter(connect).expect("enter the caller's namespace")?)
-}
-
-/// Makes connections one after the other. Every second one ends with a RST, the others with FINs.
-///
-/// # Errors
-/// As for [`call`].
-///
-/// # Panics
-/// As for [`call`].
-pub fn call_often(from: &Netns, to: SocketAddr, times: usize) -> std::io::Result<()> {
-    for number in 0..times {
-        let (_, _, stream) = call_at(from, to)?;
-        if number % 2 == 0 {
-            setsockopt(&stream, Linger, &libc::linger { l_onoff: 1, l_linger: 0 })?;
-        }
-    }
-    Ok(())
-}
-
-/// As [`call_at`], from a port that other connections of the client may have too.
-///
-/// # Errors
-/// As for [`call`].
-///
-/// # Panics
-/// As for [`call`].
-pub fn call_from(from: &Netns, own_port: u16, to: SocketAddr) -> std::io::Result<(String, SocketAddr, TcpStream)> {
-    let connect = || -> std::io::Result<TcpStream> {
-        let family = if to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
-        let socket = socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
-        setsockopt(&socket, ReuseAddr, &true)?;
-        bind(socket.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(any(to), own_port)))?;
-        let stream = TcpStream::from(socket);
-        // This is also the timeout of `connect`.
-        stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
-        connect(stream.as_raw_fd(), &SockaddrStorage::from(to))?;
-        Ok(stream)
-    };
-    greeted(from.enter(connect).expect("enter the caller's namespace")?)
-}
-
-/// The unspecified address of the same family.
-fn any(of: SocketAddr) -> IpAddr {
-    if of.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
-}
-
-fn greeted(stream: TcpStream) -> std::io::Result<(String, SocketAddr, TcpStream)> {
-    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
-    let mut line = String::new();
-    BufReader::with_capacity(64, &stream).read_line(&mut line)?;
-    let (name, peer) = split(&line)?;
-    Ok((name, peer, stream))
-}
-
-/// A UDP socket that is connected to a server. `own_port` is 0 for any port.
-///
-/// # Panics
-/// The kernel returns an error.
-pub fn datagrams(from: &Netns, own_port: u16, to: IpAddr) -> UdpSocket {
-    datagrams_at(from, own_port, SocketAddr::new(to, POD_PORT))
-}
-
-/// As [`datagrams`], to any port.
-///
-/// # Panics
-/// As for [`datagrams`].
-pub fn datagrams_at(from: &Netns, own_port: u16, to: SocketAddr) -> UdpSocket {
-    let socket = from.enter(|| UdpSocket::bind((any(to), own_port)).expect("bind")).expect("enter the namespace");
-    socket.set_read_timeout(Some(REPLY_TIMEOUT)).expect("set a timeout");
-    from.enter(|| socket.connect(to)).expect("enter the namespace").expect("connect");
-    socket
-}
-
-/// Sends a datagram to a server. Returns its name, and the client's address as the server saw it.
-///
-/// # Errors
-/// The datagram is rejected, or there is no reply in time.
-pub fn ask(socket: &UdpSocket) -> std::io::Result<(String, SocketAddr)> {
-    socket.send(b"who")?;
-    let mut buffer = [0; 256];
-    let len = socket.recv(&mut buffer)?;
-    split(&String::from_utf8_lossy(&buffer[..len]))
 }
 
 /// The increase of a node's counter while `f` runs.

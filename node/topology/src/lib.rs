@@ -1,0 +1,28 @@
+//! Hosts as network namespaces with Skep's datapath, for the dispatch lab and the tests.
+//!
+//! [`Cluster`] is several nodes on a switch, with pods of both families that the real CNI plugin
+//! sets up, and a host outside:
+//!
+//! ```text
+//!   pod 10.42.1.1 ──veth── node 192.168.77.11 ──┐
+//!   pod 10.42.2.1 ──veth── node 192.168.77.12 ──┤ switch
+//!                       outside 192.168.77.1  ──┘
+//! ```
+//!
+//! [`Plain`] has the same hosts without any of Skep.
+
+#![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
+
+mod cluster;
+mod host;
+mod offload;
+mod plain;
+mod server;
+mod stale;
+
+pub use cluster::{Cluster, LINK, Member, MemberPod, OUTSIDE, OUTSIDE_V6, Setup, inside, moved};
+pub use host::{Home, ONE_AT_A_TIME, Pins, unique_tag, write_sysctl};
+pub use offload::{Offload, set_offload};
+pub use plain::Plain;
+pub use server::{POD_PORT, Server};
+pub use stale::remove_stale;
