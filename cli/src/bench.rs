@@ -1,81 +1,47 @@
-//! `skep bench`: runs the dispatch lab, and compares and reports benchmark results.
+//! `skep bench`: starts `skep-lab`. The lab is a separate binary, so that the daemons do not
+//! contain it.
 
+use std::env;
+use std::io::ErrorKind;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 
-use anyhow::{Context, Result};
-use clap::{Subcommand, ValueEnum};
-use skep_benchmark::{Results, compare, table, write_report};
+use anyhow::{Context as _, Result, ensure};
+use skep_lab_args::SKEP_BINARY;
 
-#[derive(clap::Args)]
-pub(crate) struct Args {
-    #[command(subcommand)]
-    verb: Verb,
+const LAB: &str = "skep-lab";
+
+/// Replaces this process with the lab, and passes on the arguments after `skep bench`.
+pub(crate) fn run() -> Result<ExitCode> {
+    let skep = env::current_exe().context("find this binary")?;
+    let lab = lab(&skep);
+    let error = Command::new(&lab).args(env::args_os().skip(2)).env(SKEP_BINARY, &skep).exec();
+    ensure!(
+        error.kind() != ErrorKind::NotFound,
+        "{LAB} is neither next to {} nor on PATH: install Skep's package or archive, or build it with `./x build`",
+        skep.display()
+    );
+    Err(error).with_context(|| format!("start {}", lab.display()))
 }
 
-#[derive(Subcommand)]
-enum Verb {
-    Dispatch(skep_lab::Args),
-    /// Compare two benchmark runs. A difference is significant if it exceeds the confidence
-    /// intervals and the machine's noise.
-    #[command(after_help = "Example: skep bench compare before/results.json after/results.json")]
-    Compare {
-        /// The results.json of the first run, or its directory.
-        a: PathBuf,
-        /// The results.json of the second run, or its directory.
-        b: PathBuf,
-        /// Show all metrics, not only those that differ.
-        #[arg(long)]
-        all: bool,
-        /// The output format.
-        #[arg(short, long, value_enum, default_value_t = Output::Table)]
-        output: Output,
-    },
-    /// Print the results of a run, and write a report with plots.
-    #[command(after_help = "Example: skep bench report results.json --out report")]
-    Report {
-        /// The run's results.json, or its directory.
-        results: PathBuf,
-        /// Output directory for report.html and the plots [default: next to results.json].
-        #[arg(long, value_name = "DIR")]
-        out: Option<PathBuf>,
-    },
+/// The lab next to `skep`, or else its bare name, which is looked up on `PATH`.
+fn lab(skep: &Path) -> PathBuf {
+    let beside = skep.with_file_name(LAB);
+    if beside.is_file() { beside } else { LAB.into() }
 }
 
-#[derive(Clone, Copy, ValueEnum)]
-enum Output {
-    /// A table.
-    Table,
-    /// JSON, always with all metrics.
-    Json,
-}
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
 
-/// Runs the subcommand.
-///
-/// # Errors
-/// A file is not a valid results.json, or the two runs have no metric in common.
-pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    match &args.verb {
-        Verb::Dispatch(lab) => {
-            let results = skep_lab::run(lab)?;
-            println!("{}", table(&results));
-            println!("\n{}", write_report(&results, &lab.out)?.display());
-        }
-        Verb::Compare { a, b, all, output } => {
-            let (first, second) = (Results::read(a)?, Results::read(b)?);
-            let comparison = compare(&first, &second)
-                .with_context(|| format!("{} and {} cannot be compared", a.display(), b.display()))?;
-            match output {
-                Output::Table => println!("{}", comparison.table(*all)),
-                Output::Json => println!("{}", serde_json::to_string_pretty(&comparison)?),
-            }
-        }
-        Verb::Report { results: path, out } => {
-            let results = Results::read(path)?;
-            let beside = if path.is_dir() { path } else { path.parent().unwrap_or(Path::new(".")) };
-            println!("{}", table(&results));
-            println!("\n{}", write_report(&results, out.as_deref().unwrap_or(beside))?.display());
-        }
+    #[test]
+    fn the_lab_next_to_the_binary_comes_before_the_one_on_path() {
+        let dir = tempfile::tempdir().unwrap();
+        let (skep, beside) = (dir.path().join("skep"), dir.path().join(LAB));
+        assert_eq!(lab(&skep), Path::new(LAB));
+        std::fs::write(&beside, "").unwrap();
+        assert_eq!(lab(&skep), beside);
     }
-    Ok(ExitCode::SUCCESS)
 }

@@ -79,8 +79,8 @@ enum Verb {
     Logs(logs::Args),
     /// Explain where a pod can run, and why.
     Scheduler(scheduler::Args),
-    /// Compare benchmark results, and generate reports.
-    Bench(bench::Args),
+    /// Run the dispatch lab, and compare and report benchmark results. Needs `skep-lab`.
+    Bench(skep_lab_args::Args),
     /// Clean up after a node that was killed on this machine.
     Clean(clean::Args),
     /// Print a completion script, e.g. `skep completion bash`.
@@ -124,7 +124,7 @@ fn run(verb: Verb) -> anyhow::Result<ExitCode> {
         Verb::Net(args) => net::run(args),
         Verb::Logs(args) => logs::run(&args),
         Verb::Scheduler(args) => scheduler::run(&args),
-        Verb::Bench(args) => bench::run(&args),
+        Verb::Bench(_) => bench::run(),
         Verb::Clean(args) => clean::run(&args),
         Verb::Completion { shell } => {
             clap_complete::generate(shell, &mut Args::command(), "skep", &mut std::io::stdout());

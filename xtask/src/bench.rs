@@ -103,9 +103,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     if !args.built {
         match args.name {
             Name::Churn => build::prepare()?,
-            Name::Dispatch => build::binaries(profile, &["skep"])?,
+            Name::Dispatch => build::binaries(profile, &["skep", "skep-lab"])?,
             _ => {
-                build::binaries(profile, &["skep", "skep-echo", "skep-bench"])?;
+                build::binaries(profile, &["skep", "skep-lab", "skep-echo", "skep-bench"])?;
             }
         }
     }
@@ -143,7 +143,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Runs the dispatch lab, which is built into `skep`.
+/// Runs the dispatch lab, which `skep` finds next to itself.
 fn dispatch(args: &Args, profile: Profile) -> Result<()> {
     let mut command = Command::new(build::binary("skep", profile));
     command.args(["bench", "dispatch"]).args(&args.rest);

@@ -75,7 +75,7 @@ enum Verb {
     Bench(bench::Args),
     /// Rebuild the eBPF programs into ebpf/objects.
     Ebpf,
-    /// Build the skep binary and the eBPF programs.
+    /// Build the skep and skep-lab binaries, and the eBPF programs.
     Build(build::Args),
     /// Build a Debian package, a tar archive and an OCI image.
     ///
@@ -119,7 +119,7 @@ fn run(verb: Verb) -> Result<ExitCode> {
         Verb::Lint(args) => lint::run(&args),
         Verb::Bench(args) => bench::run(&args).map(done),
         Verb::Ebpf => ebpf::build().map(done),
-        Verb::Build(args) => build::run(args.profile()).map(done),
+        Verb::Build(args) => build::binaries(args.profile(), &["skep", "skep-lab", "skep-echo"]).map(done),
         Verb::Package(args) => package::run(&args).map(done),
         Verb::Docs => docs::run().map(done),
         Verb::Cargo(args) => build::cargo(&args),

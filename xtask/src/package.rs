@@ -1,4 +1,4 @@
-//! `./x package`: builds a Debian package, a tar archive and an OCI image from the same binary.
+//! `./x package`: builds a Debian package, a tar archive and an OCI image from the same binaries.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -15,6 +15,9 @@ use crate::paths;
 use crate::shell::{self, read, say};
 use crate::steps::step;
 
+/// The binary that `skep bench` starts.
+const LAB: &str = "skep-lab";
+
 /// Where each shell looks for completions, below `share`, in `/usr` and in `/usr/local`.
 const COMPLETIONS: [(&str, &str, &str); 3] = [
     ("bash", "bash-completion/completions/skep", "bash-completion/completions/skep"),
@@ -27,7 +30,7 @@ pub(crate) struct Args {
     /// Package the development build, which compiles faster and runs slower.
     #[arg(long, conflicts_with = "binary")]
     dev: bool,
-    /// Package this binary instead of building one.
+    /// Package this binary instead of building one, and skep-lab if it is next to it.
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
     /// Output directory [default: packages in the build cache].
@@ -38,15 +41,22 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<()> {
     let binary = match &args.binary {
         Some(binary) => binary.clone(),
-        None => build_static(if args.dev { Profile::Dev } else { Profile::Release })?,
+        None => {
+            let profile = if args.dev { Profile::Dev } else { Profile::Release };
+            build_static(LAB, profile)?;
+            build_static("skep", profile)?
+        }
     };
     umask(Mode::from_bits_truncate(0o022));
     let out = args.out.clone().unwrap_or_else(|| paths::cache().join("packages"));
     fs::create_dir_all(&out).with_context(|| format!("create {}", out.display()))?;
     let work = tempfile::tempdir_in(&out)?;
-    let skep = work.path().join("skep");
-    // Backtraces need the symbol table.
-    shell::run(Command::new("strip").args(["--strip-debug", "-o"]).arg(&skep).arg(&binary))?;
+    let skep = strip(&binary, work.path().join("skep"))?;
+    let lab = binary.with_file_name(LAB);
+    let lab = lab.is_file().then(|| strip(&lab, work.path().join(LAB))).transpose()?;
+    if lab.is_none() {
+        say("skep-lab is not next to the binary; the packages will not include it");
+    }
     let version = read(Command::new(&skep).arg("--version"))?;
     let version =
         version.trim().strip_prefix("skep ").with_context(|| format!("{} is not a Skep binary", binary.display()))?;
@@ -55,15 +65,20 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     }
     // Only release builds are distributed, so the others get fast compression.
     let level = if args.dev || args.binary.is_some() { 1 } else { 9 };
-    let packer = Packer { skep, version, level, work: work.path(), out: &out };
+    let packer = Packer { skep, lab, version, level, work: work.path(), out: &out };
     let names = step("make the packages", || Ok([packer.debian()?, packer.archive()?, packer.image()?]))?;
     fs::write(out.join("SHA256SUMS"), read(Command::new("sha256sum").args(&names).current_dir(&out))?)?;
     names.iter().for_each(|name| println!("{}", out.join(name).display()));
     Ok(())
 }
 
-/// Builds the binary with the C and C++ libraries linked statically.
-fn build_static(profile: Profile) -> Result<PathBuf> {
+/// Copies a binary without its debug information. Backtraces need the symbol table.
+fn strip(from: &Path, to: PathBuf) -> Result<PathBuf> {
+    shell::run(Command::new("strip").args(["--strip-debug", "-o"]).arg(&to).arg(from)).map(|()| to)
+}
+
+/// Builds a binary with the C and C++ libraries linked statically.
+fn build_static(name: &str, profile: Profile) -> Result<PathBuf> {
     build::prepare()?;
     // RocksDB's crate asks for the shared C++ library. The linker looks here first.
     let libraries = paths::cache().join("static");
@@ -72,16 +87,18 @@ fn build_static(profile: Profile) -> Result<PathBuf> {
     let _ = fs::remove_file(libraries.join("libstdc++.a"));
     symlink(library.trim(), libraries.join("libstdc++.a"))?;
     let mut command = shell::cargo();
-    command.args(["rustc", "--locked", "--package", "skep", "--bin", "skep"]);
+    command.args(["rustc", "--locked", "--package", name, "--bin", name]);
     command.args((profile == Profile::Release).then_some("--release"));
     command.args(["--", "-Ctarget-feature=+crt-static", "-Cstrip=debuginfo", "-L"]).arg(&libraries);
-    step("compile a static Skep", || shell::run(&mut command))?;
-    ensure!(image::is_static(&build::skep(profile))?, "the linked binary is not static");
-    Ok(build::skep(profile))
+    step(&format!("compile a static {name}"), || shell::run(&mut command))?;
+    let binary = build::binary(name, profile);
+    ensure!(image::is_static(&binary)?, "the linked {name} is not static");
+    Ok(binary)
 }
 
 struct Packer<'a> {
     skep: PathBuf,
+    lab: Option<PathBuf>,
     version: &'a str,
     /// The compression level.
     level: u8,
@@ -135,11 +152,14 @@ impl Packer<'_> {
         image::write(&self.out.join(&name), &[Image { layers: &[&layer], ..image }]).map(|()| name)
     }
 
-    /// Installs the binary, completions, man pages and licence below `prefix`.
+    /// Installs the binaries, completions, man pages and licence below `prefix`.
     fn fill(&self, prefix: &Path, is_debian: bool) -> Result<()> {
         let (share, man) = (prefix.join("share"), prefix.join("share/man/man1"));
         [&prefix.join("bin"), &man].into_iter().try_for_each(fs::create_dir_all)?;
         fs::hard_link(&self.skep, prefix.join("bin/skep"))?;
+        if let Some(lab) = &self.lab {
+            fs::hard_link(lab, prefix.join("bin").join(LAB))?;
+        }
         for (shell, debian, local) in COMPLETIONS {
             let script = read(Command::new(&self.skep).args(["completion", shell]))?;
             put(&share.join(if is_debian { debian } else { local }), script, 0o644)?;

@@ -320,6 +320,7 @@ mod tests {
 
     use super::*;
     use crate::rules::ensure_ipvs;
+    use crate::subject::SubjectExt as _;
 
     /// All subjects except daemons, which need other binaries.
     #[test]

@@ -1,60 +1,17 @@
 //! The measurement plan, and Skep's performance targets.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::ValueEnum;
 use skep_benchmark::{Aim, Plot, PlotKind, Results, Settings, settings};
+use skep_lab_args::Dispatch;
 
 use crate::catalog::{Position, Size};
 use crate::load::Load;
-use crate::subject::{Path, Service, Subject};
+use crate::subject::{Path, Service, Subject, SubjectExt as _};
 
 /// Overhead of a turn: a thread, and a move to a cgroup and back.
 const TURN_OVERHEAD: Duration = Duration::from_millis(25);
-
-/// Benchmark Service load balancing against kube-proxy on this machine.
-///
-/// All hosts are network namespaces. The machine's own network does not change.
-#[derive(clap::Args)]
-#[command(after_help = "\
-Examples:
-  skep bench dispatch --quick                                     three sizes, under 10 minutes
-  skep bench dispatch --services 1,10000 --subjects skep,nftables
-  skep bench dispatch --resume                                    continues after an interruption")]
-pub struct Args {
-    /// Numbers of Services [default: 1,100,1000,10000,40000,100000; with --quick 1,1000,10000].
-    #[arg(long, value_delimiter = ',', value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    services: Vec<u32>,
-    /// Numbers of endpoints per Service [default: 1,4,25; with --quick 4].
-    #[arg(long, value_delimiter = ',', value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=64))]
-    endpoints: Vec<u32>,
-    /// Implementations to compare [default: all that this machine can run].
-    #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,…")]
-    subjects: Vec<Subject>,
-    /// Traffic paths to measure [default: all].
-    #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,…")]
-    paths: Vec<Path>,
-    /// Use fewer sizes, metrics and rounds.
-    #[arg(long)]
-    quick: bool,
-    /// Skip an implementation that takes more seconds than this to program all Services [default:
-    /// 600; with --quick 45].
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    timeout: Option<u64>,
-    /// Resume the interrupted run in the output directory. Pass the same arguments.
-    #[arg(long)]
-    pub(crate) resume: bool,
-    /// A kube-proxy binary to measure as well. It gets the Services from a Skep API server.
-    #[arg(long, value_name = "FILE")]
-    pub(crate) kube_proxy: Option<PathBuf>,
-    /// The `skep` binary whose daemons are measured [default: this binary].
-    #[arg(long, value_name = "FILE", hide = true)]
-    pub(crate) skep: Option<PathBuf>,
-    /// The directory for results.json and the report.
-    #[arg(long, default_value = "dispatch", value_name = "DIR")]
-    pub out: PathBuf,
-}
 
 /// The measurement plan.
 pub(crate) struct Plan {
@@ -79,7 +36,7 @@ pub(crate) struct Series {
 }
 
 impl Plan {
-    pub(crate) fn new(args: &Args) -> Self {
+    pub(crate) fn new(args: &Dispatch) -> Self {
         let (services, endpoints): (&[u32], &[u32]) = match args.quick {
             true => (&[1, 1_000, 10_000], &[4]),
             false => (&[1, 100, 1_000, 10_000, 40_000, 100_000], &[1, 4, 25]),
@@ -238,8 +195,8 @@ mod tests {
 
     fn plan(words: &str) -> Plan {
         let matches =
-            Args::augment_args(Command::new("dispatch").no_binary_name(true)).get_matches_from(words.split(' '));
-        Plan::new(&Args::from_arg_matches(&matches).unwrap())
+            Dispatch::augment_args(Command::new("dispatch").no_binary_name(true)).get_matches_from(words.split(' '));
+        Plan::new(&Dispatch::from_arg_matches(&matches).unwrap())
     }
 
     #[test]

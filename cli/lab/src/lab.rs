@@ -13,7 +13,7 @@ use crate::feed::Feed;
 use crate::machine::ensure_memory;
 use crate::plan::{Plan, Series};
 use crate::site::{Site, Source, address};
-use crate::subject::{Service, Subject};
+use crate::subject::{Service, Subject, SubjectExt as _};
 
 /// Repetitions of the full sync and of the incremental change.
 const TIMES: usize = 6;

@@ -1,11 +1,6 @@
 //! The implementations and traffic paths that are compared.
 
 use clap::ValueEnum;
-use skep_bpf::Xdp;
-
-use crate::daemon::Daemon;
-use crate::load::Load;
-use crate::rules::Engine;
 
 /// A Service implementation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -50,18 +45,9 @@ pub enum Path {
     Outside,
 }
 
-/// A subject's requirements on its nodes. Subjects with the same requirements share nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Service {
-    None,
-    Rules(Engine),
-    Skep(Xdp),
-    Daemon(Daemon),
-}
-
 impl Subject {
     /// The name in results and on the command line.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Subject::Direct => "direct",
             Subject::Skep => "skep",
@@ -78,39 +64,11 @@ impl Subject {
             Subject::KubeProxyIpvs => "kube-proxy-ipvs",
         }
     }
-
-    /// Whether the subject supports a load on a path, and differs from other subjects there.
-    pub(crate) fn takes(self, path: Path, load: Load) -> bool {
-        let is_outside = path == Path::Outside;
-        match (self, load) {
-            (Subject::SkepXdp, _) | (Subject::Skep, Load::Program) => is_outside,
-            (Subject::SkepPacket, _) => !is_outside,
-            (_, Load::Program) => false,
-            (Subject::SkepDirect, _) => !is_outside,
-            _ => true,
-        }
-    }
-
-    pub(crate) fn service(self) -> Service {
-        match self {
-            Subject::Direct => Service::None,
-            Subject::Skep | Subject::SkepPacket | Subject::SkepDirect => Service::Skep(Xdp::Off),
-            Subject::SkepXdp => Service::Skep(Xdp::Native),
-            Subject::IptablesLegacy => Service::Rules(Engine::IptablesLegacy),
-            Subject::IptablesNft => Service::Rules(Engine::IptablesNft),
-            Subject::Nftables => Service::Rules(Engine::Nftables),
-            Subject::Ipvs => Service::Rules(Engine::Ipvs),
-            Subject::SkepProxy => Service::Daemon(Daemon::Skep),
-            Subject::KubeProxyIptables => Service::Daemon(Daemon::KubeProxy("iptables")),
-            Subject::KubeProxyNftables => Service::Daemon(Daemon::KubeProxy("nftables")),
-            Subject::KubeProxyIpvs => Service::Daemon(Daemon::KubeProxy("ipvs")),
-        }
-    }
 }
 
 impl Path {
     /// The name in results and on the command line.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Path::SameNode => "same-node",
             Path::OtherNode => "other-node",

@@ -1,35 +1,36 @@
 //! A run: all sizes, one after the other.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use skep_benchmark::{Journal, Progress, Results, World, settings};
 use skep_guard::stop_on_signals;
+use skep_lab_args::Dispatch;
 use skep_topology::remove_stale;
 
 use crate::daemon::Programs;
 use crate::lab::Lab;
 use crate::load::{Load, has_wrk};
-use crate::plan::{Args, Plan};
+use crate::plan::Plan;
 
 /// Runs until all is measured, or until a signal. An interrupted run can be resumed.
 ///
 /// # Errors
 /// The machine can run no subject, or the run was interrupted.
-pub fn run(args: &Args) -> Result<Results> {
+pub(crate) fn run(args: &Dispatch) -> Result<Results> {
     ensure!(nix::unistd::geteuid().is_root(), "the lab creates network namespaces and loads programs: run it as root");
+    let skep = args.skep.clone().context("no skep binary to measure: start the lab with `skep bench dispatch`")?;
     let mut plan = Plan::new(args);
     stop_on_signals()?;
     remove_stale()?;
     // The servers accept connections faster than they notice that clients have closed them.
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
-    let mut start = Results::begin("skep", "dispatch", "How fast is a Service, and against whom?");
+    let mut start = Results::begin("skep bench", "dispatch", "How fast is a Service, and against whom?");
     plan.describe(&mut start);
     if let Some(kube_proxy) = &args.kube_proxy {
         ensure!(kube_proxy.is_file(), "--kube-proxy: {} is not a file", kube_proxy.display());
         start.host.add_tool(&kube_proxy.to_string_lossy(), "--version");
     }
-    let skep = args.skep.clone().map_or_else(std::env::current_exe, Ok)?;
     let programs = Programs { skep, kube_proxy: args.kube_proxy.clone() };
     let mut absent = World::default();
     if plan.loads.contains(&Load::WrkRequests) && !has_wrk() {

@@ -1,0 +1,106 @@
+//! The command line of `skep-lab`, starting at [`Args`].
+//!
+//! `skep bench` has the same arguments. They are in a crate of their own, so that `skep` can check
+//! them and generate its help, manual and completions without linking the lab.
+
+mod subject;
+
+use std::path::PathBuf;
+
+use clap::{Parser, Subcommand, ValueEnum};
+
+pub use subject::{Path, Subject};
+
+/// The environment variable in which `skep` passes its own path to the lab.
+pub const SKEP_BINARY: &str = "SKEP_BIN";
+
+/// Skep's benchmark lab. Start it with `skep bench`.
+#[derive(Parser)]
+pub struct Args {
+    /// The subcommand.
+    #[command(subcommand)]
+    pub verb: Verb,
+}
+
+/// The lab's subcommands.
+#[derive(Subcommand)]
+pub enum Verb {
+    #[allow(missing_docs, reason = "the help text is that of its arguments")]
+    Dispatch(Dispatch),
+    /// Compare two benchmark runs. A difference is significant if it exceeds the confidence
+    /// intervals and the machine's noise.
+    #[command(after_help = "Example: skep bench compare before/results.json after/results.json")]
+    Compare {
+        /// The results.json of the first run, or its directory.
+        a: PathBuf,
+        /// The results.json of the second run, or its directory.
+        b: PathBuf,
+        /// Show all metrics, not only those that differ.
+        #[arg(long)]
+        all: bool,
+        /// The output format.
+        #[arg(short, long, value_enum, default_value_t = Output::Table)]
+        output: Output,
+    },
+    /// Print the results of a run, and write a report with plots.
+    #[command(after_help = "Example: skep bench report results.json --out report")]
+    Report {
+        /// The run's results.json, or its directory.
+        results: PathBuf,
+        /// Output directory for report.html and the plots [default: next to results.json].
+        #[arg(long, value_name = "DIR")]
+        out: Option<PathBuf>,
+    },
+}
+
+/// The output format of a comparison.
+#[derive(Clone, Copy, ValueEnum)]
+pub enum Output {
+    /// A table.
+    Table,
+    /// JSON, always with all metrics.
+    Json,
+}
+
+/// Benchmark Service load balancing against kube-proxy on this machine.
+///
+/// All hosts are network namespaces. The machine's own network does not change.
+#[derive(clap::Args)]
+#[command(after_help = "\
+Examples:
+  skep bench dispatch --quick                                     three sizes, under 10 minutes
+  skep bench dispatch --services 1,10000 --subjects skep,nftables
+  skep bench dispatch --resume                                    continues after an interruption")]
+pub struct Dispatch {
+    /// Numbers of Services [default: 1,100,1000,10000,40000,100000; with --quick 1,1000,10000].
+    #[arg(long, value_delimiter = ',', value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub services: Vec<u32>,
+    /// Numbers of endpoints per Service [default: 1,4,25; with --quick 4].
+    #[arg(long, value_delimiter = ',', value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub endpoints: Vec<u32>,
+    /// Implementations to compare [default: all that this machine can run].
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,…")]
+    pub subjects: Vec<Subject>,
+    /// Traffic paths to measure [default: all].
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,…")]
+    pub paths: Vec<Path>,
+    /// Use fewer sizes, metrics and rounds.
+    #[arg(long)]
+    pub quick: bool,
+    /// Skip an implementation that takes more seconds than this to program all Services [default:
+    /// 600; with --quick 45].
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    pub timeout: Option<u64>,
+    /// Resume the interrupted run in the output directory. Pass the same arguments.
+    #[arg(long)]
+    pub resume: bool,
+    /// A kube-proxy binary to measure as well. It gets the Services from a Skep API server.
+    #[arg(long, value_name = "FILE")]
+    pub kube_proxy: Option<PathBuf>,
+    /// The `skep` binary whose daemons are measured. `skep bench` sets the variable to itself.
+    #[arg(long, env = SKEP_BINARY, value_name = "FILE", hide = true)]
+    pub skep: Option<PathBuf>,
+    /// The directory for results.json and the report.
+    #[arg(long, default_value = "dispatch", value_name = "DIR")]
+    pub out: PathBuf,
+}
