@@ -60,6 +60,11 @@ impl Package {
         self.metadata.as_ref()?.get("skep")?.get("class")?.as_str()
     }
 
+    /// Whether the crate may be shipped: it is neither for tests nor a development tool.
+    fn is_product(&self) -> bool {
+        !matches!(self.class(), Some("test" | "tool")) && self.plane() != "tests"
+    }
+
     /// The top-level directory: `control`, `node`, `lib`, …
     fn plane(&self) -> &str {
         self.manifest_path.rsplit('/').nth(2).unwrap_or_default()
@@ -98,6 +103,9 @@ fn violations(packages: &[Package]) -> Vec<String> {
             if class == "pure" && other.class() != Some("pure") {
                 violations.push(format!("{name} is pure and depends on {}, which is not", other.name));
             }
+            if package.is_product() && !other.is_product() {
+                violations.push(format!("{name} is a product crate and depends on {}, which is not", other.name));
+            }
             let planes = [package.plane(), other.plane()];
             if planes == ["control", "node"] || planes == ["node", "control"] {
                 violations.push(format!("{name} ({}) depends on {} ({})", planes[0], other.name, planes[1]));
@@ -133,5 +141,22 @@ mod tests {
         ];
         let violations = violations(&packages);
         assert_eq!(violations.len(), 5, "{violations:?}");
+    }
+
+    #[test]
+    fn product_crates_use_test_crates_only_in_their_tests() {
+        let mut packages = [
+            package("node", "skep-cni", "shell", &["skep-testkit", "skep-echo"]),
+            package("lib", "skep-testkit", "test", &[]),
+            package("tests", "skep-echo", "binary", &["skep-testkit", "skep-cni"]),
+            package("xtask", "xtask", "tool", &["skep-testkit"]),
+        ];
+        let expected = ["skep-testkit", "skep-echo"]
+            .map(|other| format!("skep-cni is a product crate and depends on {other}, which is not"));
+        assert_eq!(violations(&packages), expected);
+        for dependency in &mut packages[0].dependencies {
+            dependency.kind = Some("dev".to_owned());
+        }
+        assert!(violations(&packages).is_empty());
     }
 }
