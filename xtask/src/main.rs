@@ -24,6 +24,7 @@ mod shell;
 mod sim;
 mod soak;
 mod steps;
+mod tables;
 mod test;
 mod tools;
 mod up;
@@ -84,6 +85,10 @@ enum Verb {
     /// Write the generated parts of docs/: commands and flags, drop reasons, limits, the list of
     /// decisions.
     Docs,
+    /// Write fields.tsv and facts.tsv from the source tree of a Kubernetes release.
+    ///
+    /// Example: ./x tables ../kubernetes
+    Tables(tables::Args),
     /// Run cargo with the same target directory and RocksDB as the other commands.
     #[command(disable_help_flag = true)]
     Cargo(build::Cargo),
@@ -122,6 +127,7 @@ fn run(verb: Verb) -> Result<ExitCode> {
         Verb::Build(args) => build::binaries(args.profile(), &["skep", "skep-lab", "skep-echo"]).map(done),
         Verb::Package(args) => package::run(&args).map(done),
         Verb::Docs => docs::run().map(done),
+        Verb::Tables(args) => tables::run(&args).map(done),
         Verb::Cargo(args) => build::cargo(&args),
     }
 }

@@ -5,15 +5,14 @@
 //! object's type and message. [`decode`] returns the JSON that the same client would have sent, and
 //! [`encode`] makes its body from JSON, so that all other code knows only this form.
 //!
-//! The table `fields.tsv` describes the messages of all built-in kinds in the stable groups. It has
-//! the field numbers, JSON names and types of Kubernetes v1.37 (`k8s.io/api`,
-//! `k8s.io/apiextensions-apiserver` and `k8s.io/apimachinery` of July 2026). The line of a message
-//! has its name, and `kind` if it can be a body, or `union` if JSON has the value of the one field
-//! that is set. A line for each field follows: JSON name, number, shape, type, and possibly
-//! `omitzero`. The shape is `one`, `list`, `map`, `lists` for a map of lists, `items` for a list in
-//! a message of its own, or `inline` for a message whose fields are in the parent. `omitzero` means
-//! that JSON leaves out a zero. These fields are plain values with `omitempty` in Go, and are
-//! always in the message. Pointers are in the message only if they are set, and keep their zero.
+//! The table `fields.tsv` describes the messages of all built-in kinds in the stable groups.
+//! `./x tables` writes it from Kubernetes' Go types. The line of a message has its name, and `kind`
+//! if it can be a body, or `union` if JSON has the value of the one field that is set. A line for
+//! each field follows: JSON name, number, shape, type, and possibly `omitzero`. The shape is `one`,
+//! `list`, `map`, `lists` for a map of lists, `items` for a list in a message of its own, or
+//! `inline` for a message whose fields are in the parent. `omitzero` means that JSON leaves out a
+//! zero. These fields are plain values with `omitempty` in Go, and are always in the message.
+//! Pointers are in the message only if they are set, and keep their zero.
 //!
 //! Invariants: no input causes a panic. The depth of messages is limited. Unknown fields are
 //! skipped, as the format requires.
