@@ -85,7 +85,6 @@ pub(crate) fn malformed(why: &str) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
     use skep_cel::{Access, AccessTarget, Authorizer, Decision};

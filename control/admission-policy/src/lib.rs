@@ -38,5 +38,4 @@ pub use skep_cel::{Access, AccessTarget, Authorizer, Decision, Schema};
 pub use validate::{Refusal, Verdict, validate};
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

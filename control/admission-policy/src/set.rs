@@ -96,7 +96,6 @@ impl<P: AsRef<Policy>> Set<P> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

@@ -25,7 +25,6 @@ pub fn shortage(spec: &PodSpec, allocatable: &BTreeMap<String, ApiQuantity>) -> 
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

@@ -40,7 +40,6 @@ pub(crate) fn of_pod(spec: &PodSpec, side: RequestsOrLimits) -> Amounts {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

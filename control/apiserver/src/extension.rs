@@ -306,5 +306,4 @@ impl ExtensionClients {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

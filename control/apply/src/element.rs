@@ -196,7 +196,6 @@ pub fn path_text(path: &[Element]) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

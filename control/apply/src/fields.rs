@@ -78,7 +78,6 @@ fn write(set: &Set, member: bool) -> Map<String, Value> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

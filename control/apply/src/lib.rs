@@ -30,5 +30,4 @@ pub use set::Set;
 pub use typed::{Changes, ValidationError, check, compare, created, errors_text, fields, overlay};
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

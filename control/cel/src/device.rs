@@ -112,7 +112,6 @@ fn by_domain<'a, T>(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -203,7 +203,6 @@ pub struct Checked {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;
 
 #[cfg(test)]

@@ -172,7 +172,6 @@ fn set(text: &mut String, rest: &mut Peekable<Chars<'_>>) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use proptest::prelude::*;
 

@@ -215,7 +215,6 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use proptest::prelude::*;
 

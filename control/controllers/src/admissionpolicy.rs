@@ -194,7 +194,6 @@ impl Reconciler for Controller {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -42,7 +42,6 @@ impl<K: Eq + Hash> Backoff<K> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

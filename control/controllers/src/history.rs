@@ -169,7 +169,6 @@ impl Owned<ControllerRevision> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 pub(crate) mod tests {
     use k8s_openapi::api::apps::v1::DaemonSet;
     use serde_json::from_value;

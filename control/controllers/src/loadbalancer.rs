@@ -256,7 +256,6 @@ impl<P: Provider> Reconciler for Controller<P> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value};
 

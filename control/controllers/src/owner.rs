@@ -84,7 +84,6 @@ pub(crate) fn owners_patch(meta: &ObjectMeta, owners: &[OwnerReference]) -> Valu
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use k8s_openapi::api::apps::v1::ReplicaSet;
     use k8s_openapi::api::core::v1::Pod;

@@ -8,7 +8,6 @@ mod replicas;
 mod run;
 mod sample;
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;
 
 pub(crate) use run::run;

@@ -142,7 +142,6 @@ impl<K: Protected> Reconciler for Controller<K> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::from_value;
 

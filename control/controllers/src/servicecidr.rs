@@ -214,7 +214,6 @@ fn of_service(address: &IPAddress) -> Option<IpAddr> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::from_value;
 

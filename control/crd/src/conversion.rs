@@ -178,7 +178,6 @@ fn validate(field: &str, pairs: &Map<String, Value>) -> Result<(), String> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -177,7 +177,6 @@ impl<'a> Kind<'a> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -69,7 +69,6 @@ pub(crate) fn is_own(headers: &HeaderMap, uri: &Uri) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -190,7 +190,6 @@ fn is_due(since: Option<Timestamp>, grace_s: i64, now: Timestamp) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -50,7 +50,6 @@ fn rounded(capacity: &DeviceCapacity, requested: Option<Quantity>) -> Option<Qua
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

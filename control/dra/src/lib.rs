@@ -19,7 +19,6 @@ mod result;
 mod search;
 mod taint;
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;
 
 pub use allocator::{Allocator, Error};

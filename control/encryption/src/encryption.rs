@@ -171,7 +171,6 @@ impl Encryption {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -209,5 +209,4 @@ fn describe(status: &tonic::Status) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -57,7 +57,6 @@ impl<'a> ObjectPath<'a> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::ObjectPath;
 

@@ -323,5 +323,4 @@ fn hand(mut hash: u64, queues: usize, size: usize) -> Vec<usize> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

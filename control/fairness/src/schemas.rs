@@ -154,7 +154,6 @@ fn covers_path(rule: &NonResourcePolicyRule, verb: &str, path: &str) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

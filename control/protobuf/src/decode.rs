@@ -159,7 +159,6 @@ pub(crate) fn is_zero(value: &Value) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

@@ -144,7 +144,6 @@ impl<'a> Unknown<'a> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use proptest::prelude::*;
     use prost::encoding::{bytes, int32, string};

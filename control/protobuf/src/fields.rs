@@ -84,7 +84,6 @@ impl<'a> Iterator for Fields<'a> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -96,7 +96,6 @@ pub(crate) fn json(payload: Payload<'_>) -> Result<Value, Malformed> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

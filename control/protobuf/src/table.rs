@@ -222,7 +222,6 @@ fn field(line: &str, messages: &HashMap<&str, Message>) -> Option<Field> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

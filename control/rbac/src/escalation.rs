@@ -107,7 +107,6 @@ fn line(rule: &PolicyRule) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

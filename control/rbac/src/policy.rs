@@ -230,7 +230,6 @@ pub fn role_bindings() -> Vec<RoleBinding> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::collections::BTreeSet;
 

@@ -130,7 +130,6 @@ pub fn repair_binding<B: AnyBinding>(held: &B, wanted: &B) -> Repair<B> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::policy::{cluster_role_bindings, cluster_roles};

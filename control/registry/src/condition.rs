@@ -45,7 +45,6 @@ pub(crate) fn validate_conditions(errors: &mut Errors, path: &Path<'_>, conditio
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

@@ -104,7 +104,6 @@ pub fn check_and_decrement(budget: &mut PodDisruptionBudget, pod: &str, now: Tim
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -134,7 +134,6 @@ fn parse_range(part: &str) -> Result<(i32, i32), String> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::collections::BTreeSet;
 

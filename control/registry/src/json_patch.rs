@@ -102,7 +102,6 @@ fn shifted_elements(value: &Value, operation: &PatchOperation) -> usize {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

@@ -30,7 +30,6 @@ mod pod_spec;
 mod registry;
 mod resource_name;
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod round_trip;
 mod schedule;
 mod selector;

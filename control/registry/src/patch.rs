@@ -173,5 +173,4 @@ fn bad(prefix: &str, name: &str) -> PatchError {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

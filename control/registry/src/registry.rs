@@ -234,7 +234,6 @@ pub fn resource<K: Kind>() -> Resource {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::collections::BTreeSet;
 

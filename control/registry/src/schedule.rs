@@ -267,5 +267,4 @@ pub fn time_zone(name: &str) -> Option<TimeZone> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -49,7 +49,6 @@ pub(crate) fn check(pod: &PodInfo) -> Result<(), String> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

@@ -151,7 +151,6 @@ fn requests(container: &Container) -> Option<&BTreeMap<String, ApiQuantity>> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

@@ -158,7 +158,6 @@ pub(crate) fn is_decided<'a>(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
     use skep_registry::available_volumes;

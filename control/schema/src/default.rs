@@ -123,7 +123,6 @@ fn prune_nulls_in(value: &mut Value, schema: &Structural) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

@@ -152,7 +152,6 @@ impl ObjectShape {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::shape::{Key, Shape, ShapeId};

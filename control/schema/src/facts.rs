@@ -105,7 +105,6 @@ fn zero(schema: &Map<String, Value>) -> Option<Value> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::{Definitions, v3};

@@ -360,7 +360,6 @@ pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 

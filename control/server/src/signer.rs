@@ -86,7 +86,6 @@ fn alternative_names(request: &CertificateRequest) -> Result<Vec<SanType>, rcgen
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use rcgen::{BasicConstraints, DnType, IsCa, KeyPair};
     use skep_registry::CertificateRequestError;

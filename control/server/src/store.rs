@@ -380,7 +380,6 @@ async fn compact(store: impl Storage, retention: Retention, stop: CancellationTo
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use skep_backup::Place;
     use skep_store::Range;

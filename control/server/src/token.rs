@@ -177,7 +177,6 @@ pub async fn delete_token(client: &Client, id: &str) -> Result<()> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

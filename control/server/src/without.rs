@@ -55,7 +55,6 @@ impl FromStr for Without {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

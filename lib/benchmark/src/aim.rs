@@ -149,7 +149,6 @@ impl std::fmt::Display for Aim {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::Aim;
     use crate::{Results, Row, Unit, settings};

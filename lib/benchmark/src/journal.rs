@@ -180,7 +180,6 @@ fn difference(theirs: &Results, ours: &Results) -> Option<(String, String)> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::fs::{self, OpenOptions};
     use std::io::Write as _;

@@ -56,7 +56,6 @@ fn ways(n: usize, m: usize) -> Vec<f64> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::{compare_all, outer_pairs, ways};
 

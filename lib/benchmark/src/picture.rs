@@ -240,7 +240,6 @@ fn digits(percent: f64) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::Picture;
     use crate::{Plot, PlotKind, Results, Row, Unit, settings};

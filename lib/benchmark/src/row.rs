@@ -107,7 +107,6 @@ pub struct Skipped {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::Row;
     use crate::Unit;

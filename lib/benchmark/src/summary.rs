@@ -68,7 +68,6 @@ fn interval(n: usize) -> (usize, f64) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use proptest::prelude::*;
 

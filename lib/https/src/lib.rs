@@ -35,7 +35,6 @@ mod revocation;
 mod server;
 mod subject;
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;
 mod tls;
 mod trust;

@@ -267,7 +267,6 @@ fn version(meta: &ObjectMeta) -> u64 {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use k8s_openapi::api::core::v1::ConfigMap;
     use kube::Resource as _;

@@ -163,7 +163,6 @@ impl<K: Watchable> Informer<K> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use k8s_openapi::api::core::v1::ConfigMap;
     use kube::ResourceExt as _;

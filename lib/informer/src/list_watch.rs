@@ -382,7 +382,6 @@ fn byte_range(whole: &[u8], part: &str) -> std::ops::Range<usize> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 pub(crate) mod tests {
     use futures::StreamExt;
     use k8s_openapi::api::core::v1::ConfigMap;

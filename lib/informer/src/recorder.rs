@@ -202,7 +202,6 @@ fn build(source: &EventSource, emitted: &Emitted) -> Event {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -47,7 +47,6 @@ fn meets(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

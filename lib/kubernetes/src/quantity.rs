@@ -275,7 +275,6 @@ fn scaled(whole: &str, fraction: &str, unit: Unit) -> i128 {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use proptest::prelude::*;
 

@@ -101,7 +101,6 @@ fn text(value: &Option<String>) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

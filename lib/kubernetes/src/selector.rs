@@ -91,7 +91,6 @@ pub fn matches_map(selector: &BTreeMap<String, String>, labels: Option<&BTreeMap
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

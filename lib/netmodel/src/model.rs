@@ -508,6 +508,4 @@ fn object_name(kind: &'static str, meta: &ObjectMeta, problems: &mut Vec<Problem
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
-#[path = "model/tests.rs"]
 mod tests;

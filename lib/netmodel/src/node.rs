@@ -102,7 +102,6 @@ fn decode_node(node: &Node, problems: &mut Vec<Problem>) -> Option<NodeSpec> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -12,5 +12,4 @@ pub use row::{Direction, Enforcement, Ports, RowKey, Rule};
 pub use state::{PeerIds, PolicyDelta, PolicyState};
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -217,7 +217,6 @@ impl<K: Key> State<K> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::time::Duration;
 

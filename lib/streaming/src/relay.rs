@@ -115,7 +115,6 @@ pub async fn join_directions<T>(forth: impl Future<Output = T>, back: impl Futur
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use tokio::io::AsyncReadExt;
 

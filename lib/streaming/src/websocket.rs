@@ -90,7 +90,6 @@ pub async fn close(socket: &mut (impl Sink<Message> + Unpin)) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

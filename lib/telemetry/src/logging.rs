@@ -77,7 +77,6 @@ fn parse_filter(filter: &str) -> Result<EnvFilter, InitError> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -224,7 +224,6 @@ impl Extractor for HeadersOf<'_> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use opentelemetry::trace::SpanId;
     use tracing::trace_span;

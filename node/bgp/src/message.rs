@@ -207,7 +207,6 @@ fn attribute(value: Value) -> PathAttribute {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::net::{Ipv4Addr, Ipv6Addr};
 

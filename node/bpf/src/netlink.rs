@@ -113,7 +113,6 @@ pub(crate) fn peer_netns(ifindex: u32) -> io::Result<u32> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -189,7 +189,6 @@ fn destroy(netlink: &OwnedFd, kind: Kind, id: &SocketId) -> io::Result<bool> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use skep_abi::PROTO_UDP;
 

@@ -130,7 +130,6 @@ pub(crate) fn version_json(cni_version: &str) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

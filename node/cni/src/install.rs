@@ -108,7 +108,6 @@ fn is_installed(program: &Path, to: &Path) -> io::Result<bool> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

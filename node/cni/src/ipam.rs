@@ -113,7 +113,6 @@ fn number(address: IpAddr) -> u128 {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use proptest::prelude::*;
 

@@ -289,7 +289,6 @@ fn remove_tree(dir: &Path) -> Result<(), CgroupError> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -174,7 +174,6 @@ fn has_capability(status: &str, bit: u32) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

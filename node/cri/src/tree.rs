@@ -260,7 +260,6 @@ fn id(metadata: &Metadata) -> (u64, u64) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use nix::mount::{MsFlags, mount};
     use rustix::fs::{FileType, mkdirat, mknodat};

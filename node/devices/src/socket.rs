@@ -124,7 +124,6 @@ fn integer(block: &[u8], at: &mut usize, prefix_bits: u32) -> Option<usize> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -138,5 +138,4 @@ fn own_edns() -> Edns {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

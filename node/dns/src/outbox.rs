@@ -62,7 +62,6 @@ pub(crate) async fn send(socket: &UdpSocket, answer: &[u8], to: SocketAddr) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -154,5 +154,4 @@ impl Resolver {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

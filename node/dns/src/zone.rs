@@ -168,5 +168,4 @@ impl Zone {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -273,7 +273,6 @@ impl http_body::Body for ConnectedBody {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

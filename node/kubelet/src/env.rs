@@ -211,5 +211,4 @@ fn value_from(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

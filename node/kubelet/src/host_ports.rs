@@ -67,7 +67,6 @@ fn ports_of(pod: &Pod) -> Vec<HostPort> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

@@ -57,7 +57,6 @@ fn replace(path: &Path, from: &Path, to: &Path) -> PathBuf {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::os::unix::net::{UnixListener, UnixStream};
 

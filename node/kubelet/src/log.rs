@@ -81,7 +81,6 @@ pub(crate) async fn remove(dir: PathBuf, attempt: u32) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::io::Write;
 

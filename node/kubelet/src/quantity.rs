@@ -32,7 +32,6 @@ pub(crate) fn binary(mut number: u64) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use proptest::prelude::*;
 

@@ -126,7 +126,6 @@ fn failed(path: &Path, error: impl std::fmt::Display) -> Status {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::os::unix::process::CommandExt as _;
     use std::process::Command;

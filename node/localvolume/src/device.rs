@@ -62,7 +62,6 @@ fn losetup(args: &[&str], path: &Path) -> io::Result<String> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

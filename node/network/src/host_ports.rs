@@ -66,7 +66,6 @@ fn port(mapping: &PortMapping) -> HostPort {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

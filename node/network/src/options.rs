@@ -90,7 +90,6 @@ pub(crate) fn parse_domain(text: &str) -> Result<Name> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -204,7 +204,6 @@ fn read(node: &Node) -> NodeState {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -164,7 +164,6 @@ fn answer(state: &ProxyHealth, wanted: bool) -> Response {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use http_body_util::BodyExt as _;
     use tower::ServiceExt as _;

@@ -92,7 +92,6 @@ fn answer(service: &ObjectName, local: usize) -> Response {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::time::Duration;
 

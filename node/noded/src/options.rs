@@ -249,7 +249,6 @@ fn overlap(a: &IpNet, b: &IpNet) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

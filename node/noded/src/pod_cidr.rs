@@ -77,7 +77,6 @@ fn save(node: &Node, file: &Path) -> Result<Vec<IpNet>> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

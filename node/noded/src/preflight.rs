@@ -64,7 +64,6 @@ pub(crate) fn is_installed(binary: &str) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

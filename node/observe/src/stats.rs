@@ -39,7 +39,6 @@ fn quantile(buckets: &[v1::LatencyBucket], of: f64) -> f64 {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

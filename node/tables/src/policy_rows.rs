@@ -253,7 +253,6 @@ fn compare<K: Ord, V: PartialEq>(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use skep_netmodel::{Direction, PolicyState, RowKey, Rule};
 

@@ -84,7 +84,6 @@ fn row_of(spec: &RemoteSpec, id: u32) -> Remote {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -418,6 +418,4 @@ fn proto_of(protocol: Protocol) -> u8 {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
-#[path = "tables/tests.rs"]
 mod tests;

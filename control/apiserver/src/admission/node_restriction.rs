@@ -230,7 +230,6 @@ fn other_subject(node: &str, object: Option<&dyn Object>) -> Option<String> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

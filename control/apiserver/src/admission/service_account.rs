@@ -159,7 +159,6 @@ fn sources() -> Vec<VolumeProjection> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json, to_value};
 

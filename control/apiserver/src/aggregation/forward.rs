@@ -165,7 +165,6 @@ pub(crate) async fn document_of_v3(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -186,7 +186,6 @@ impl GroupResources {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use http::Method;
 

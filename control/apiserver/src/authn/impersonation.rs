@@ -110,7 +110,6 @@ impl Impersonation {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use http::{HeaderName, HeaderValue};
 

@@ -267,7 +267,6 @@ fn check<'a>(session: &mut Session<'a>, rules: &'a [(Program, String)]) -> Resul
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -66,7 +66,6 @@ impl<T> Halves<T> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

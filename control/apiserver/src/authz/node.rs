@@ -236,7 +236,6 @@ pub(super) fn event_handlers(nodes: &Arc<Nodes>) -> Vec<(&'static str, &'static 
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

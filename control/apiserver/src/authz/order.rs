@@ -211,7 +211,6 @@ impl Webhook {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::check_condition;
 

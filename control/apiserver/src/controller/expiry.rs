@@ -98,7 +98,6 @@ async fn remove(writer: &Writer, served: &Served, due: &Due) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::admission::{Admission, Policies, Webhooks};

@@ -170,7 +170,6 @@ fn after(path: &str, count: usize) -> &str {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

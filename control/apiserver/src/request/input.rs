@@ -241,7 +241,6 @@ pub(crate) fn wrong_type(kind: &str, error: &DecodeError) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use proptest::prelude::*;
     use serde_json::json;

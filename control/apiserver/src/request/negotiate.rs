@@ -174,7 +174,6 @@ pub(crate) fn media_type(headers: &HeaderMap) -> &str {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

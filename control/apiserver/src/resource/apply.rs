@@ -262,7 +262,6 @@ fn wrong_type(error: &DecodeError) -> ValidationError {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

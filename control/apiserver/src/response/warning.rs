@@ -46,7 +46,6 @@ impl Warnings {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::response::full;

@@ -49,7 +49,6 @@ fn find_atomic(shapes: &Shapes, id: ShapeId, value: &Value, path: String, found:
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use k8s_openapi::api::apps::v1::Deployment;
     use serde_json::json;

@@ -132,7 +132,6 @@ impl Reconciler for Controller {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use k8s_openapi::ByteString;
     use serde_json::from_value;

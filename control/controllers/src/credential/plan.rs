@@ -89,7 +89,6 @@ fn revoke(record: &IssuedCertificate) -> Write {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

@@ -193,5 +193,4 @@ fn job_for(cron_job: &CronJob, at: Timestamp) -> Job {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

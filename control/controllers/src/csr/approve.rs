@@ -108,7 +108,6 @@ fn has_names(node: Option<&Node>, request: &CertificateRequest) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use k8s_openapi::ByteString;
     use rcgen::{CertificateParams, DnType, KeyPair, SanType};

@@ -21,7 +21,6 @@ pub(super) fn time_left(csr: &CertificateSigningRequest, now: Timestamp) -> Sign
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -78,7 +78,6 @@ fn append_history(annotations: &mut BTreeMap<String, String>, revision: &str) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

@@ -30,7 +30,6 @@ fn without_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

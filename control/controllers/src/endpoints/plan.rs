@@ -151,7 +151,6 @@ fn address(service: &Service, pod: &Pod, ip: &str) -> EndpointAddress {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

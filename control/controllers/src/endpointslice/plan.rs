@@ -163,7 +163,6 @@ fn set_trigger_time(meta: &mut ObjectMeta, trigger_time: Option<Timestamp>) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

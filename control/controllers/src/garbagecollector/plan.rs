@@ -101,7 +101,6 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use kube::core::{ApiResource, GroupVersionKind};
     use serde_json::{Value, from_value, json};

@@ -57,7 +57,6 @@ pub(super) fn ended_at(pod: &Pod) -> Timestamp {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

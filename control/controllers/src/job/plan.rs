@@ -204,5 +204,4 @@ fn events(spec: &JobSpec, old: &JobStatus, new: &JobStatus) -> Vec<(EventType, &
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

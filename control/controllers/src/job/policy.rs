@@ -69,7 +69,6 @@ pub(super) fn success(policy: &SuccessPolicy, completions: i32, completed: &Inde
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

@@ -110,7 +110,6 @@ fn conflict(service: &Service, holder: &Holder) -> Option<&'static str> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

@@ -275,7 +275,6 @@ pub(super) fn new_volume(claim: &PersistentVolumeClaim, class: &StorageClass, cr
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::from_value;
 

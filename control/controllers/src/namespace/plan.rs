@@ -162,7 +162,6 @@ fn finalizers(contents: &[Content]) -> Vec<String> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use kube::core::GroupVersionKind;
     use serde_json::{from_value, json};

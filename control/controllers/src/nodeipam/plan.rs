@@ -107,7 +107,6 @@ fn bits(address: IpAddr) -> Option<u128> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use proptest::prelude::*;
     use serde_json::json;

@@ -161,7 +161,6 @@ fn plan_taints(old: &[Taint], conditions: &[NodeCondition], unschedulable: bool,
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

@@ -51,7 +51,6 @@ fn min_toleration_time(pod: &Pod, taints: &[&Taint], now: Timestamp) -> Tolerati
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

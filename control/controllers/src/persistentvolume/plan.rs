@@ -61,5 +61,4 @@ pub(super) fn plan(observed: &Observed) -> Plan {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -235,7 +235,6 @@ pub(super) fn count_ready(pods: &[Arc<Pod>]) -> usize {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

@@ -96,7 +96,6 @@ pub(super) fn millis(quantity: &ApiQuantity) -> Option<i64> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

@@ -120,7 +120,6 @@ pub(crate) fn set_failure(status: &mut ReplicaSetStatus, failure: Option<(&str, 
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

@@ -91,7 +91,6 @@ impl PartialOrd for Rank {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

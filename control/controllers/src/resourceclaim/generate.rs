@@ -225,7 +225,6 @@ impl Reconciler for Controller {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::from_value;
 

@@ -84,7 +84,6 @@ pub(crate) fn counted_names(quota: &ResourceQuota) -> Vec<String> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use k8s_openapi::api::core::v1::Pod;
     use serde_json::{Value, json};

@@ -106,7 +106,6 @@ fn workload(pod: &str) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 pub(super) mod tests {
     use serde_json::json;
 

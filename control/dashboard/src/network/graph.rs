@@ -77,7 +77,6 @@ impl Graph {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::super::flow::tests::{flow, nodes};
     use super::*;

@@ -322,7 +322,6 @@ fn u64_at(bytes: &[u8], at: usize) -> io::Result<u64> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

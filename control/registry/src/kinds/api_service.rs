@@ -149,7 +149,6 @@ fn validate_service(errors: &mut Errors, path: &Path<'_>, spec: &APIServiceSpec,
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -281,7 +281,6 @@ fn condition_text(csr: &CertificateSigningRequest) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::collections::BTreeMap;
 

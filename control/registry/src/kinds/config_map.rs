@@ -68,7 +68,6 @@ impl Kind for ConfigMaps {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

@@ -55,7 +55,6 @@ impl Kind for ControllerRevisions {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

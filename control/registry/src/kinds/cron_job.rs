@@ -146,7 +146,6 @@ fn validate_zone(errors: &mut Errors, path: &Path<'_>, zone: &str) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

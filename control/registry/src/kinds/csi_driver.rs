@@ -135,7 +135,6 @@ fn validate_tokens(errors: &mut Errors, path: &Path<'_>, requests: &[TokenReques
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -79,7 +79,6 @@ fn validate_driver(errors: &mut Errors, path: &Path<'_>, driver: &CSINodeDriver)
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

@@ -171,7 +171,6 @@ fn validate_rolling(errors: &mut Errors, path: &Path<'_>, rolling: &RollingUpdat
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -164,7 +164,6 @@ fn validate_status(errors: &mut Errors, status: &DeploymentStatus) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

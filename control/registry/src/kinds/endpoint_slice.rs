@@ -181,7 +181,6 @@ fn validate_ports(errors: &mut Errors, slice: &EndpointSlice) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

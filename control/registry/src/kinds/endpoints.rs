@@ -99,7 +99,6 @@ fn validate_port(errors: &mut Errors, path: &Path<'_>, port: &EndpointPort, name
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -165,7 +165,6 @@ fn validate_reporter(errors: &mut Errors, event: &Event) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

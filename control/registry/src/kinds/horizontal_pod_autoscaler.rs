@@ -77,5 +77,4 @@ impl Kind for HorizontalPodAutoscalers {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -87,7 +87,6 @@ fn hosts(spec: &IngressSpec) -> Vec<String> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -98,7 +98,6 @@ fn validate_parameters(errors: &mut Errors, path: &Path<'_>, parameters: &Ingres
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -71,7 +71,6 @@ impl Kind for IpAddresses {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

@@ -146,5 +146,4 @@ fn validate_own_selection(errors: &mut Errors, job: &Job, spec: &JobSpec) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

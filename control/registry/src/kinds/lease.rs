@@ -42,7 +42,6 @@ impl Kind for Leases {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

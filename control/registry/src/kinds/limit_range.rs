@@ -172,7 +172,6 @@ fn validate_ratio(errors: &mut Errors, path: &Path<'_>, name: &str, ratio: Bound
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

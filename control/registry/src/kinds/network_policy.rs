@@ -165,7 +165,6 @@ fn validate_cidr(errors: &mut Errors, path: &Path<'_>, text: &str) -> Option<IpN
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -211,7 +211,6 @@ fn validate_taints(errors: &mut Errors, path: &Path<'_>, taints: &[Taint]) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -225,7 +225,6 @@ fn validate_sources(errors: &mut Errors, path: &Path<'_>, spec: &PersistentVolum
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

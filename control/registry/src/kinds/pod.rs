@@ -226,7 +226,6 @@ fn admit(spec: &mut PodSpec) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -96,7 +96,6 @@ impl Kind for PodDisruptionBudgets {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -99,7 +99,6 @@ fn known(name: &str, class: &PriorityClass) -> Result<(), String> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

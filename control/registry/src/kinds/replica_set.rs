@@ -114,7 +114,6 @@ pub(super) fn validate_status(status: &ReplicaSetStatus) -> Vec<FieldError> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

@@ -113,7 +113,6 @@ fn selector(object: &ReplicationController) -> LabelSelector {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

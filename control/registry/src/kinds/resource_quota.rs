@@ -183,7 +183,6 @@ fn validate_selector(errors: &mut Errors, spec: &ResourceQuotaSpec) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

@@ -149,7 +149,6 @@ fn validate_meta(errors: &mut Errors, meta: &ObjectMeta) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

@@ -47,7 +47,6 @@ impl Kind for RuntimeClasses {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

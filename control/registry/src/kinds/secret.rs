@@ -134,7 +134,6 @@ fn validate_json(errors: &mut Errors, path: &Path<'_>, secret: &Secret, key: &st
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

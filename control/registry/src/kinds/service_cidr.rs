@@ -79,7 +79,6 @@ fn cidrs(object: &ServiceCIDR) -> &[String] {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

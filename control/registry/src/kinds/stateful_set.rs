@@ -205,7 +205,6 @@ fn validate_strategy(errors: &mut Errors, path: &Path<'_>, strategy: &StatefulSe
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

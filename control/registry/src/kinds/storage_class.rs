@@ -147,7 +147,6 @@ fn validate_topologies(errors: &mut Errors, terms: &[TopologySelectorTerm]) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -70,7 +70,6 @@ impl Kind for VolumeAttachments {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

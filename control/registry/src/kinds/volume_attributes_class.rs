@@ -58,7 +58,6 @@ impl Kind for VolumeAttributesClasses {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

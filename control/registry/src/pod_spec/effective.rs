@@ -78,7 +78,6 @@ fn raise(list: &mut List, other: &List) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

@@ -282,5 +282,4 @@ fn validate_hostname_override(errors: &mut Errors, path: &Path<'_>, spec: &PodSp
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -160,7 +160,6 @@ fn of_container(found: &mut Vec<String>, path: &Path<'_>, container: &Container)
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

@@ -122,7 +122,6 @@ fn unescape(value: &str) -> Result<String, SelectorError> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -323,5 +323,4 @@ fn expected<T>(found: &str, expected: &str) -> Result<T, SelectorError> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -92,7 +92,6 @@ fn with_condition(pod: &Pod, reason: &str, message: &str) -> Option<Vec<PodCondi
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::from_value;
 

@@ -177,7 +177,6 @@ impl ResolvesClientCert for RenewableCertificate {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::pki::{Ca, Phase, Pki};

@@ -159,7 +159,6 @@ fn take_text(rest: &mut &[u8]) -> Result<String, Error> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use proptest::prelude::*;
 

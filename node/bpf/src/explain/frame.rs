@@ -65,7 +65,6 @@ pub(super) fn ends(packet: &[u8]) -> Ends {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

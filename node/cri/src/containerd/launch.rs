@@ -272,7 +272,6 @@ fn unmount_below(state_dir: &Path) -> Result<(), ContainerdError> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::io::Write as _;
 

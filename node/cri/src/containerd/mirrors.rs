@@ -40,7 +40,6 @@ pub(super) fn write(dir: &Path, mirrors: &[(String, String)]) -> io::Result<()> 
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -158,7 +158,6 @@ pub(crate) fn hosts_file(pod: &Pod, ips: &[IpAddr], host: &str, full: Option<&st
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -262,7 +262,6 @@ fn containers_limit(spec: &PodSpec, name: &str) -> Option<i64> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

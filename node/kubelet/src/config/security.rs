@@ -221,7 +221,6 @@ pub(crate) fn container_security(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

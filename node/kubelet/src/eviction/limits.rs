@@ -63,7 +63,6 @@ fn container_limits(pod: &Pod) -> impl Iterator<Item = (&str, &Quantity)> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, from_value, json};
 

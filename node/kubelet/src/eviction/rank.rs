@@ -58,7 +58,6 @@ pub(super) fn message(threshold: &Threshold, available: u64, evicted: &Candidate
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

@@ -141,7 +141,6 @@ pub(super) fn fingerprint(auth: &v1::AuthConfig) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use k8s_openapi::ByteString;
     use serde_json::json;

@@ -183,7 +183,6 @@ async fn run(binary: &Path, plugin: &Plugin, image: &str) -> anyhow::Result<Resp
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 

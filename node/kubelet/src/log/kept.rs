@@ -65,7 +65,6 @@ fn size_bytes(dir: &Path) -> u64 {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -257,7 +257,6 @@ fn seek(file: &mut File, since: Timestamp) -> io::Result<()> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::io::Write as _;
 

@@ -153,7 +153,6 @@ fn texts(value: &mut Value, is_quantity: bool) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -383,5 +383,4 @@ pub(crate) fn next_attempt(pod: &Pod, runtime: &Runtime, name: &str) -> u32 {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -110,7 +110,6 @@ fn merged_ips(before: Option<&Value>, after: &Value) -> Value {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

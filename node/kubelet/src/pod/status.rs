@@ -312,5 +312,4 @@ pub(crate) fn go_duration(seconds: i64) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -196,7 +196,6 @@ pub(super) fn port_of(port: &IntOrString, container: &Container) -> Result<u16, 
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use axum::Router;
     use axum::routing::get;

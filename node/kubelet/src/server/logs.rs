@@ -133,7 +133,6 @@ fn decode(query: &HashMap<String, String>, now: Timestamp) -> Result<log::LogOpt
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -88,7 +88,6 @@ fn find(dir: &FilePath, path: &str) -> io::Result<Found> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::io::Read as _;
     use std::os::unix::fs::symlink;

@@ -196,7 +196,6 @@ fn message(channel: u8, bytes: &[u8]) -> Message {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::convert::Infallible;
     use std::pin::Pin;

@@ -47,7 +47,6 @@ fn give(entry: &TreeEntry<'_>, group: u32) -> io::Result<()> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 

@@ -169,7 +169,6 @@ pub(super) async fn create_token(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -62,7 +62,6 @@ fn open_below(root: &File, relative: &Path) -> io::Result<File> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

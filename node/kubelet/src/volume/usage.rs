@@ -155,7 +155,6 @@ pub(crate) async fn of_file_system(path: &Path) -> Option<Usage> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use std::fs;
 

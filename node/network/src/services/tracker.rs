@@ -251,7 +251,6 @@ fn name_of(object: &impl ResourceExt) -> ObjectName {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

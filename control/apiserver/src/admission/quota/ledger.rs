@@ -91,7 +91,6 @@ impl Drop for PendingCharge {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use skep_registry::Registry;
 

@@ -133,7 +133,6 @@ impl EventHandler for Hooks {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

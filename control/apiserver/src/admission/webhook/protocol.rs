@@ -169,7 +169,6 @@ pub(super) fn denied(webhook: &str, status: Option<Status>) -> ApiError {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

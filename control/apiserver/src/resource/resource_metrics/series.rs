@@ -102,7 +102,6 @@ impl NodeSeries {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

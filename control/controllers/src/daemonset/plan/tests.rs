@@ -1,5 +1,3 @@
-#![allow(clippy::unwrap_used)]
-
 mod world;
 
 use proptest::prelude::{Just, any, prop, prop_assert, prop_assert_eq, prop_oneof, proptest};

@@ -140,7 +140,6 @@ fn validate_binding(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

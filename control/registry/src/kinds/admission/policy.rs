@@ -292,7 +292,6 @@ fn validate_mutation(errors: &mut Errors, path: &Path<'_>, mutation: &Mutation) 
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -268,7 +268,6 @@ fn validate_service(errors: &mut Errors, path: &Path<'_>, service: &ServiceRefer
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

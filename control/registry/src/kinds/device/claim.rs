@@ -110,5 +110,4 @@ impl Kind for ResourceClaimTemplates {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -33,7 +33,6 @@ impl Kind for DeviceClasses {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -204,5 +204,4 @@ impl Nodes<'_> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

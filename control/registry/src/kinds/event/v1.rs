@@ -165,7 +165,6 @@ impl Conversion for EventsV1 {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::json;
 

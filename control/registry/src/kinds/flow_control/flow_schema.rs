@@ -228,7 +228,6 @@ fn validate_paths(errors: &mut Errors, path: &Path<'_>, rule: &NonResourcePolicy
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

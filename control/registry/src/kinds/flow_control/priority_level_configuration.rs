@@ -191,7 +191,6 @@ fn validate_queuing(errors: &mut Errors, path: &Path<'_>, queuing: &QueuingConfi
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

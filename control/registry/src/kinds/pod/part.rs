@@ -181,7 +181,6 @@ fn other_resources(resources: Option<&ResourceRequirements>) -> ResourceRequirem
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

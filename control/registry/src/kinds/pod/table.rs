@@ -167,7 +167,6 @@ fn sidecar_named(containers: &[Container], name: &str) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -137,7 +137,6 @@ pub(super) fn status(pod: &Pod) -> Vec<FieldError> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

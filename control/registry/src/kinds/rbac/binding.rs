@@ -156,7 +156,6 @@ fn row(meta: &ObjectMeta, role: &RoleRef, subjects: Option<&[Subject]>, now: Tim
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::Value;
 

@@ -108,7 +108,6 @@ fn validate_rule(errors: &mut Errors, path: &Path<'_>, rule: &PolicyRule, namesp
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
 

@@ -297,5 +297,4 @@ fn nth(range: &IpNet, offset: u128) -> IpAddr {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -303,7 +303,6 @@ pub(super) fn status(service: &Service) -> Vec<FieldError> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::Value;
 

@@ -123,7 +123,6 @@ fn shares<'a>(pod: &'a Pod, resource: &str) -> Vec<Share<'a>> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

@@ -206,7 +206,6 @@ pub(in super::super) async fn before_start(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{from_value, json};
 

@@ -167,7 +167,6 @@ fn with_result(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use k8s_openapi::api::core::v1::Volume;
     use serde_json::{from_value, json};
