@@ -3,49 +3,27 @@
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
-#[path = "loops/autoscalers.rs"]
 mod autoscalers;
-#[path = "loops/balancers.rs"]
 mod balancers;
-#[path = "loops/budgets.rs"]
 mod budgets;
-#[path = "loops/claims.rs"]
 mod claims;
-#[path = "loops/cluster.rs"]
 mod cluster;
-#[path = "loops/crashes.rs"]
 mod crashes;
-#[path = "loops/daemons.rs"]
 mod daemons;
-#[path = "loops/devices.rs"]
 mod devices;
-#[path = "loops/jobs.rs"]
 mod jobs;
-#[path = "loops/namespaces.rs"]
 mod namespaces;
-#[path = "loops/nodes.rs"]
 mod nodes;
-#[path = "loops/owners.rs"]
 mod owners;
-#[path = "loops/placement.rs"]
 mod placement;
-#[path = "loops/policies.rs"]
 mod policies;
-#[path = "loops/quota.rs"]
 mod quota;
-#[path = "loops/ranges.rs"]
 mod ranges;
-#[path = "loops/rollouts.rs"]
 mod rollouts;
-#[path = "loops/scheduling.rs"]
 mod scheduling;
-#[path = "loops/sets.rs"]
 mod sets;
-#[path = "loops/stateful.rs"]
 mod stateful;
-#[path = "loops/tokens.rs"]
 mod tokens;
-#[path = "loops/volumes.rs"]
 mod volumes;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
