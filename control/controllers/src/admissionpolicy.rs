@@ -7,7 +7,6 @@ use k8s_openapi::api::admissionregistration::v1::{
     ExpressionWarning, NamedRuleWithOperations, TypeChecking, ValidatingAdmissionPolicy,
     ValidatingAdmissionPolicyStatus,
 };
-use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::ListParams;
 use kube::{Api, Client};
@@ -19,7 +18,7 @@ use skep_schema::Definitions;
 
 use crate::context::Context;
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects};
+use crate::objects::{ObjectKey, Objects, with_keys_of};
 
 /// The maximum number of kinds checked per policy.
 const KINDS_MAX: usize = 10;
@@ -27,7 +26,7 @@ const KINDS_MAX: usize = 10;
 pub(crate) async fn run(context: Context) {
     let policies = Objects::cluster(&context.informers);
     let controller = Controller { client: context.client.clone(), policies, builtin: Registry::builtin() };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("validatingadmissionpolicy");
     controller.policies.enqueue_on_change(&queue, "ValidatingAdmissionPolicy");
     context.run(controller, queue).await;
 }
@@ -140,17 +139,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "validatingadmissionpolicy"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.policies.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.policies.regarding(key)
-    }
+    with_keys_of!(policies);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(policy) = self.policies.get(key) else { return Ok(None) };

@@ -14,7 +14,7 @@ use crate::objects::{ObjectKey, Objects};
 
 pub(crate) async fn run(context: Context) {
     let controller = Controller { roles: Objects::cluster(&context.informers) };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("clusterrole");
     let (keys, roles) = (queue.clone(), controller.roles.clone());
     controller.roles.informer().on_change(move |_| {
         // An aggregated role may select any role, so enqueue all aggregated roles. There are few.
@@ -60,10 +60,6 @@ impl Reconciler for Controller {
     type Plan = Option<Vec<PolicyRule>>;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "clusterrole"
-    }
 
     fn keys(&self) -> Vec<ObjectKey> {
         let roles = self.roles.all();

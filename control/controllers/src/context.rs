@@ -25,8 +25,8 @@ impl Context {
         Recorder::spawn(self.client.clone(), component, self.stop.clone())
     }
 
-    pub(crate) fn queue<R: Reconciler>(&self) -> WorkQueue<R::Key> {
-        WorkQueue::new(&self.reconcile)
+    pub(crate) fn queue<R: Reconciler>(&self, name: &'static str) -> WorkQueue<R::Key> {
+        WorkQueue::new(name, &self.reconcile)
     }
 
     /// Runs a controller after the caches are synced.

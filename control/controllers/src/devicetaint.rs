@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, DeviceTaint, ResourceClaim, ResourceSlice};
 use skep_dra::tolerates;
 use skep_informer::{Index, Recorder, reference};
@@ -13,7 +13,7 @@ use skep_reconcile::{Reconciler, Requeue};
 
 use crate::context::{Context, normal, now, wait};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, uid};
+use crate::objects::{ObjectKey, Objects, uid, with_keys_of};
 use crate::pod;
 
 pub(crate) async fn run(context: Context) {
@@ -30,7 +30,7 @@ pub(crate) async fn run(context: Context) {
         pools.dedup();
         pools
     });
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("device_taint_eviction");
     controller.claims.enqueue_on_change(&queue, "ResourceClaim");
     let keys = queue.clone();
     slices.informer().on_change(move |change| {
@@ -90,17 +90,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "device_taint_eviction"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.claims.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.claims.regarding(key)
-    }
+    with_keys_of!(claims);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(claim) = self.claims.get(key) else { return Ok(None) };

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use skep_informer::{Recorder, reference};
 use skep_reconcile::Reconciler;
@@ -12,7 +12,7 @@ use skep_registry::{check_owner, ephemeral_claim, pod_claims};
 
 use crate::context::{Context, warning};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, namespace};
+use crate::objects::{ObjectKey, Objects, namespace, with_keys_of};
 use crate::owner::{controller_of, controller_reference};
 
 pub(crate) async fn run(context: Context) {
@@ -21,7 +21,7 @@ pub(crate) async fn run(context: Context) {
         claims: Objects::namespaced(&context.informers),
         recorder: context.recorder("ephemeral_volume"),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("ephemeral_volume");
     let keys = queue.clone();
     controller.pods.informer().on_change(move |change| {
         // The volumes of a pod never change.
@@ -88,17 +88,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "ephemeral_volume"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.pods.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.pods.regarding(key)
-    }
+    with_keys_of!(pods);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(pod) = self.pods.get(key).filter(|pod| pod.metadata.deletion_timestamp.is_none()) else {

@@ -27,7 +27,7 @@ pub(crate) async fn run(context: Context, signer: TokenSigner, trust: Option<wat
         signer,
         trust: trust.clone(),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("legacytoken");
     let keys = queue.clone();
     controller.secrets.informer().on_change(move |change| {
         if let Some(secret) = change.new.as_deref().filter(|secret| is_token(secret)) {
@@ -110,10 +110,6 @@ impl Reconciler for Controller {
     type Plan = Plan;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "legacytoken"
-    }
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.secrets.all().iter().filter(|secret| is_token(secret)).map(|secret| ObjectKey::of(&**secret)).collect()

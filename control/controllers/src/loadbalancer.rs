@@ -50,7 +50,8 @@ async fn serve<P: Provider>(context: &Context, provider: P) {
     if !capabilities(context, &provider).await.load_balancers {
         return;
     }
-    let (services, queue) = (Objects::<Service>::namespaced(&context.informers), context.queue::<Controller<P>>());
+    let (services, queue) =
+        (Objects::<Service>::namespaced(&context.informers), context.queue::<Controller<P>>("service_lb"));
     let keys = queue.clone();
     services.informer().on_change(move |change| {
         if let Some(service) = change.new.as_deref().filter(|service| is_concerned(service)) {
@@ -196,10 +197,6 @@ impl<P: Provider> Reconciler for Controller<P> {
     type Plan = Plan;
     type Applied = Option<Balancer>;
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "service_lb"
-    }
 
     fn keys(&self) -> Vec<ObjectKey> {
         let all = self.services.all().into_iter().filter(|service| is_concerned(service));

@@ -21,6 +21,22 @@ use crate::error::Error;
 /// level, which one object must not fill.
 const CONCURRENT_CREATES_MAX: usize = 64;
 
+/// Implements `Reconciler::keys` and `Reconciler::regarding` for a controller that has one key for
+/// each of the [`Objects`] in a field.
+macro_rules! with_keys_of {
+    ($($field:ident).+) => {
+        fn keys(&self) -> Vec<$crate::objects::ObjectKey> {
+            self.$($field).+.keys()
+        }
+
+        fn regarding(&self, key: &Self::Key) -> Option<k8s_openapi::api::core::v1::ObjectReference> {
+            self.$($field).+.regarding(key)
+        }
+    };
+}
+
+pub(crate) use with_keys_of;
+
 /// A namespace and a name; the namespace is empty for cluster-scoped objects.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ObjectKey {

@@ -51,7 +51,7 @@ pub(crate) async fn run(context: Context) {
         pods,
         missing: Mutex::default(),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("podgc");
     let keys = queue.clone();
     controller.nodes.informer().on_change(move |change| {
         if change.new.as_deref().is_some_and(is_shut_down) {
@@ -121,10 +121,6 @@ impl Reconciler for Controller {
     type Plan = Surplus;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "podgc"
-    }
 
     fn keys(&self) -> Vec<&'static str> {
         vec![KEY]

@@ -4,14 +4,14 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use serde_json::{Value, json};
 use skep_reconcile::Reconciler;
 use skep_registry::pod_claims;
 
 use crate::context::Context;
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, Writable, name, namespace};
+use crate::objects::{ObjectKey, Objects, Writable, name, namespace, with_keys_of};
 use crate::pod;
 
 /// A kind with such a finalizer.
@@ -53,7 +53,7 @@ fn is_removed(pod: &Pod) -> bool {
 /// Runs the controller for claims until it is stopped.
 pub(crate) async fn run_claims(context: Context) {
     let pods = Objects::<Pod>::namespaced(&context.informers);
-    let queue = context.queue::<Controller<PersistentVolumeClaim>>();
+    let queue = context.queue::<Controller<PersistentVolumeClaim>>(PersistentVolumeClaim::LOOP);
     let keys = queue.clone();
     pods.informer().on_change(move |change| {
         let gone = match &change.new {
@@ -71,7 +71,7 @@ pub(crate) async fn run_claims(context: Context) {
 
 /// Runs the controller for volumes until it is stopped.
 pub(crate) async fn run_volumes(context: Context) {
-    let queue = context.queue::<Controller<PersistentVolume>>();
+    let queue = context.queue::<Controller<PersistentVolume>>(PersistentVolume::LOOP);
     let objects = Objects::<PersistentVolume>::cluster(&context.informers);
     objects.enqueue_on_change(&queue, "PersistentVolume");
     context.run(Controller { objects, pods: None }, queue).await;
@@ -111,17 +111,7 @@ impl<K: Protected> Reconciler for Controller<K> {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        K::LOOP
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.objects.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.objects.regarding(key)
-    }
+    with_keys_of!(objects);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed<K>>, Error> {
         let Some(object) = self.objects.get(key) else { return Ok(None) };

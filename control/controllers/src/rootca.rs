@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ObjectReference};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use skep_https::ClusterTrust;
 use skep_reconcile::Reconciler;
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::context::Context;
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects};
+use crate::objects::{ObjectKey, Objects, with_keys_of};
 use crate::serviceaccount::is_active;
 
 const NAME: &str = "kube-root-ca.crt";
@@ -30,7 +30,7 @@ pub(crate) async fn run(context: Context, trust: watch::Receiver<ClusterTrust>) 
         config_maps: Objects::selected(&context.informers, SELECTOR),
         trust: trust.clone(),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("rootca");
     controller.namespaces.enqueue_on_change(&queue, "Namespace");
     let keys = queue.clone();
     controller.config_maps.informer().on_change(move |change| {
@@ -105,17 +105,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "rootca"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.namespaces.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.namespaces.regarding(key)
-    }
+    with_keys_of!(namespaces);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(namespace) = self.namespaces.get(key) else { return Ok(None) };

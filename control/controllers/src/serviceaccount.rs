@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Namespace, ObjectReference, ServiceAccount};
+use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use skep_reconcile::Reconciler;
 
 use crate::context::Context;
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects};
+use crate::objects::{ObjectKey, Objects, with_keys_of};
 
 const NAME: &str = "default";
 
@@ -17,7 +17,7 @@ pub(crate) async fn run(context: Context) {
         namespaces: Objects::cluster(&context.informers),
         accounts: Objects::namespaced(&context.informers),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("serviceaccount");
     controller.namespaces.enqueue_on_change(&queue, "Namespace");
     let keys = queue.clone();
     controller.accounts.informer().on_change(move |change| {
@@ -53,17 +53,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "serviceaccount"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.namespaces.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.namespaces.regarding(key)
-    }
+    with_keys_of!(namespaces);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(namespace) = self.namespaces.get(key) else { return Ok(None) };

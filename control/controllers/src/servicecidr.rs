@@ -27,7 +27,7 @@ const KEY: &str = "servicecidrs";
 pub(crate) async fn run(context: Context) {
     let controller =
         Controller { ranges: Objects::cluster(&context.informers), addresses: Objects::cluster(&context.informers) };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("servicecidr");
     let keys = queue.clone();
     controller.ranges.informer().on_change(move |_| keys.add(KEY, "ServiceCIDR"));
     let keys = queue.clone();
@@ -157,10 +157,6 @@ impl Reconciler for Controller {
     type Plan = Plan;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "servicecidr"
-    }
 
     fn keys(&self) -> Vec<&'static str> {
         vec![KEY]

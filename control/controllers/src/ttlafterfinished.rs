@@ -4,18 +4,17 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::DeleteParams;
 use skep_reconcile::{Reconciler, Requeue};
 
 use crate::context::{Context, now, wait};
 use crate::error::Error;
 use crate::job::finished;
-use crate::objects::{ObjectKey, Objects};
+use crate::objects::{ObjectKey, Objects, with_keys_of};
 
 pub(crate) async fn run(context: Context) {
     let controller = Controller { jobs: Objects::namespaced(&context.informers) };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("ttlafterfinished");
     controller.jobs.enqueue_on_change(&queue, "Job");
     context.run(controller, queue).await;
 }
@@ -40,17 +39,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "ttlafterfinished"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.jobs.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.jobs.regarding(key)
-    }
+    with_keys_of!(jobs);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Self::Observed>, Error> {
         Ok(self.jobs.get(key).map(|job| (job, now())))

@@ -49,9 +49,6 @@ pub trait Reconciler: Send + Sync + 'static {
     /// The error of a failed reconcile.
     type Error: ReconcileError;
 
-    /// Name of the controller in spans and metrics, e.g. `deployment`.
-    fn kind(&self) -> &'static str;
-
     /// All keys, for a resync. Includes keys of deleted objects if this controller has to clean up
     /// after them.
     fn keys(&self) -> Vec<Self::Key>;

@@ -95,13 +95,13 @@ impl<R: Reconciler> Dispatcher<R> {
             self.spawn(key, cause);
         }
         let (depth, failing) = self.queue.with(|state| (state.depth(), state.failing()));
-        let labels = queue_labels(self.reconciler.kind());
+        let labels = queue_labels(self.queue.name());
         METRICS.depth.get_or_create(&labels).set(i64::try_from(depth).unwrap_or(i64::MAX));
         METRICS.failing.get_or_create(&labels).set(i64::try_from(failing).unwrap_or(i64::MAX));
     }
 
     fn spawn(&mut self, key: R::Key, cause: &'static str) {
-        let kind = self.reconciler.kind();
+        let kind = self.queue.name();
         let span = info_span!("reconcile", kind, key = %key, cause, generation = tracing::field::Empty);
         let reconciler = Arc::clone(&self.reconciler);
         let task_key = key.clone();
@@ -138,7 +138,7 @@ impl<R: Reconciler> Dispatcher<R> {
             (id, Err(Failure::Aborted(message)))
         });
         let Some(key) = self.running.remove(&id) else { return };
-        let (kind, now) = (self.reconciler.kind(), Instant::now());
+        let (kind, now) = (self.queue.name(), Instant::now());
         let outcome = match result {
             Ok(Requeue::No) => {
                 self.queue.with(|state| state.forget(&key));
@@ -187,10 +187,7 @@ impl<R: Reconciler> Dispatcher<R> {
         };
         self.queue.with(|state| state.mark_failing(key));
         if let Some(object) = self.reconciler.regarding(key) {
-            (self.on_failing)(
-                object,
-                format!("The {} controller failed and will retry: {message}", self.reconciler.kind()),
-            );
+            (self.on_failing)(object, format!("The {} controller failed and will retry: {message}", self.queue.name()));
         }
     }
 
@@ -201,7 +198,7 @@ impl<R: Reconciler> Dispatcher<R> {
             tokio::time::timeout(self.options.grace, async { while tasks.join_next().await.is_some() {} }).await;
         if drained.is_err() {
             warn!(
-                kind = self.reconciler.kind(),
+                kind = self.queue.name(),
                 in_flight = self.tasks.len(),
                 "shutdown grace period expired; aborting reconciles"
             );

@@ -14,6 +14,7 @@ pub struct WorkQueue<K> {
 }
 
 struct Shared<K> {
+    name: &'static str,
     state: Mutex<State<K>>,
     changed: Notify,
 }
@@ -25,10 +26,11 @@ impl<K> Clone for WorkQueue<K> {
 }
 
 impl<K: Key> WorkQueue<K> {
-    /// An empty queue. Pass the same options to [`crate::run`].
-    pub fn new(options: &Options) -> Self {
+    /// An empty queue. `name` is the controller's name in spans and metrics, e.g. `deployment`.
+    /// Pass the same options to [`crate::run`].
+    pub fn new(name: &'static str, options: &Options) -> Self {
         let state = Mutex::new(State::new(options.queue_len_max));
-        Self { shared: Arc::new(Shared { state, changed: Notify::new() }) }
+        Self { shared: Arc::new(Shared { name, state, changed: Notify::new() }) }
     }
 
     /// Adds a key. `cause` says why, e.g. `Pod`; it is only logged.
@@ -39,6 +41,10 @@ impl<K: Key> WorkQueue<K> {
     /// Adds every existing key.
     pub fn resync(&self) {
         self.change(State::request_resync);
+    }
+
+    pub(crate) fn name(&self) -> &'static str {
+        self.shared.name
     }
 
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State<K>) -> T) -> T {

@@ -36,7 +36,7 @@ pub(crate) async fn run(context: Context) {
         recorder: context.recorder("attachdetach-controller"),
         attachments,
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("attachdetach");
     controller.watch(&pods, &queue);
     // Two workers could attach a volume to two nodes.
     let options = Options { workers: 1, ..context.reconcile.clone() };
@@ -131,10 +131,6 @@ impl Reconciler for Controller {
     type Plan = Plan;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "attachdetach"
-    }
 
     fn keys(&self) -> Vec<String> {
         let mut nodes = self.by_node.keys();

@@ -15,7 +15,7 @@ use crate::objects::{ObjectKey, Objects};
 
 pub(crate) async fn run(context: Context) {
     let controller = Controller { secrets: Objects::namespaced(&context.informers) };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("tokencleaner");
     enqueue_on_change(&controller.secrets, &queue, ObjectKey::of);
     context.run(controller, queue).await;
 }
@@ -50,10 +50,6 @@ impl Reconciler for Controller {
     type Plan = Plan;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "tokencleaner"
-    }
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.secrets.all().iter().filter(|secret| is_token(secret)).map(|secret| ObjectKey::of(&**secret)).collect()

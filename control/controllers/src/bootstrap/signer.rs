@@ -29,7 +29,7 @@ pub(crate) async fn run(context: Context) {
         config_maps: Objects::namespaced(&context.informers),
         secrets: Objects::namespaced(&context.informers),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("bootstrapsigner");
     enqueue_on_change(&controller.secrets, &queue, |_| key());
     let changed = queue.clone();
     controller.config_maps.informer().on_change(move |change| {
@@ -96,10 +96,6 @@ impl Reconciler for Controller {
     type Plan = Plan;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "bootstrapsigner"
-    }
 
     fn keys(&self) -> Vec<ObjectKey> {
         vec![key()]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, NodeAddress, ObjectReference, Taint};
+use k8s_openapi::api::core::v1::{Node, NodeAddress, Taint};
 use kube::ResourceExt as _;
 use kube::api::DeleteParams;
 use skep_informer::{Recorder, reference};
@@ -14,7 +14,7 @@ use super::{Provider, capabilities};
 use crate::context::{Context, normal, report, warning};
 use crate::error::Error;
 use crate::node::is_ready;
-use crate::objects::{ObjectKey, Objects};
+use crate::objects::{ObjectKey, Objects, with_keys_of};
 
 const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 const SHUT_DOWN: &str = "node.cloudprovider.kubernetes.io/shutdown";
@@ -28,7 +28,7 @@ pub(crate) async fn run<P: Provider>(context: Context, provider: P) {
     if !capabilities(&context, &provider).await.instances {
         return;
     }
-    let (nodes, queue) = (Objects::<Node>::cluster(&context.informers), context.queue::<Controller<P>>());
+    let (nodes, queue) = (Objects::<Node>::cluster(&context.informers), context.queue::<Controller<P>>("cloud_node"));
     let keys = queue.clone();
     nodes.informer().on_change(move |change| {
         let facts = |node: &Node| (is_ready(node), has_taint(node, UNINITIALIZED), provided_ips(node).join(","));
@@ -110,17 +110,7 @@ impl<P: Provider> Reconciler for Controller<P> {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "cloud_node"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.nodes.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.nodes.regarding(key)
-    }
+    with_keys_of!(nodes);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Self::Observed>, Error> {
         // Other nodes of the cluster are not in the cloud.

@@ -27,7 +27,7 @@ pub(crate) async fn run<P: Provider>(context: Context, provider: P) {
     if !capabilities(&context, &provider).await.routes {
         return;
     }
-    let (nodes, queue) = (Objects::<Node>::cluster(&context.informers), context.queue::<Controller<P>>());
+    let (nodes, queue) = (Objects::<Node>::cluster(&context.informers), context.queue::<Controller<P>>("node_route"));
     let keys = queue.clone();
     nodes.informer().on_change(move |change| {
         if change.old.as_deref().map(routes) != change.new.as_deref().map(routes) {
@@ -113,10 +113,6 @@ impl<P: Provider> Reconciler for Controller<P> {
     type Plan = Plan;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "node_route"
-    }
 
     fn keys(&self) -> Vec<&'static str> {
         vec![ALL]

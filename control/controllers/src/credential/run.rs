@@ -54,7 +54,7 @@ pub(crate) async fn run(context: Context) {
         by_user: records.informer().index("user", |record| vec![record.spec.user.clone()]),
         records,
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("issuedcertificate");
     let [for_requests, for_records, for_nodes] = [(); 3].map(|()| queue.clone());
     controller.requests.informer().on_change(move |change| {
         change.new.iter().for_each(|new| for_requests.add(Key::Request(name(&**new).to_owned()), "request"));
@@ -82,10 +82,6 @@ impl Reconciler for Controller {
     type Plan = Vec<Write>;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "issuedcertificate"
-    }
 
     fn keys(&self) -> Vec<Key> {
         let requests = self.requests.keys().into_iter().map(|key| Key::Request(key.name));

@@ -8,7 +8,6 @@ use std::time::Duration;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
-use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::DeleteParams;
 use skep_informer::{Recorder, reference};
@@ -17,7 +16,7 @@ use skep_reconcile::{Reconciler, Requeue};
 use super::plan::{self, Observed, Plan};
 use crate::context::{Context, normal, wait, warning};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, name, uid};
+use crate::objects::{ObjectKey, Objects, name, uid, with_keys_of};
 use crate::owned::Owned;
 use crate::owner::is_controlled_by;
 
@@ -31,7 +30,7 @@ pub(crate) async fn run(context: Context) {
         recorder: context.recorder("cronjob-controller"),
         rescheduled: Arc::default(),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("cronjob");
     let rescheduled = Arc::clone(&controller.rescheduled);
     controller.cron_jobs.informer().on_change(move |change| {
         let (Some(old), Some(new)) = (&change.old, &change.new) else { return };
@@ -62,17 +61,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "cronjob"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.cron_jobs.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.cron_jobs.regarding(key)
-    }
+    with_keys_of!(cron_jobs);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let mut rescheduled = self.rescheduled.lock().unwrap_or_else(PoisonError::into_inner);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
-use k8s_openapi::api::core::v1::{Node, ObjectReference};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::DeleteParams;
 use kube::{Api, Client};
@@ -18,7 +18,7 @@ use super::clean::time_left;
 use super::sign::{self, SigningDecision};
 use crate::context::{Context, now, wait};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects};
+use crate::objects::{ObjectKey, Objects, with_keys_of};
 use crate::options::{CertificateOrder, Signer};
 
 #[derive(Clone, Debug)]
@@ -39,7 +39,11 @@ pub(crate) async fn run(context: Context, stage: Stage) {
         nodes: Objects::cluster(&context.informers),
         stage,
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>(match controller.stage {
+        Stage::Approve => "csrapproving",
+        Stage::Sign(_) => "csrsigning",
+        Stage::Clean => "csrcleaner",
+    });
     controller.requests.enqueue_on_change(&queue, "CertificateSigningRequest");
     context.run(controller, queue).await;
 }
@@ -78,21 +82,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        match self.stage {
-            Stage::Approve => "csrapproving",
-            Stage::Sign(_) => "csrsigning",
-            Stage::Clean => "csrcleaner",
-        }
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.requests.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.requests.regarding(key)
-    }
+    with_keys_of!(requests);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(request) = self.requests.get(key) else { return Ok(None) };

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use jiff::SignedDuration;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
-use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use skep_informer::reference;
 use skep_reconcile::{Reconciler, Requeue};
 
@@ -15,7 +15,7 @@ use crate::context::{Context, now, wait};
 use crate::error::Error;
 use crate::hash::count_collision;
 use crate::history;
-use crate::objects::{ObjectKey, Objects, uid};
+use crate::objects::{ObjectKey, Objects, uid, with_keys_of};
 use crate::owned::Owned;
 use crate::pod;
 use crate::pod_control::PodControl;
@@ -29,7 +29,7 @@ pub(crate) async fn run(context: Context) {
         control: PodControl::new(&context.informers, context.recorder("daemonset-controller")),
         replaced: Backoff::new(SignedDuration::from_secs(1), SignedDuration::from_mins(15)),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("daemonset");
     let daemon_sets = &controller.daemon_sets;
     daemon_sets.enqueue_on_change(&queue, "DaemonSet");
     controller.pods.enqueue_controllers(daemon_sets, history::selector, &queue, "Pod");
@@ -62,17 +62,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "daemonset"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.daemon_sets.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.daemon_sets.regarding(key)
-    }
+    with_keys_of!(daemon_sets);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let found = self.daemon_sets.get(key).filter(|set| set.metadata.deletion_timestamp.is_none());

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use kube::api::DeleteParams;
 use skep_informer::{Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue, WorkQueue};
@@ -18,7 +18,7 @@ use super::status::set_create_error;
 use crate::context::{Context, normal, now, wait, warning};
 use crate::error::Error;
 use crate::hash::count_collision;
-use crate::objects::{ObjectKey, Objects, name, namespace, uid};
+use crate::objects::{ObjectKey, Objects, name, namespace, uid, with_keys_of};
 use crate::owned::Owned;
 use crate::owner::{controller_of, is_controlled_by};
 
@@ -29,7 +29,7 @@ pub(crate) async fn run(context: Context) {
         pods: Owned::new(&context.informers),
         recorder: context.recorder("deployment-controller"),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("deployment");
     watch(&controller, &queue);
     context.run(controller, queue).await;
 }
@@ -72,17 +72,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "deployment"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.deployments.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.deployments.regarding(key)
-    }
+    with_keys_of!(deployments);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(deployment) = self.deployments.get(key) else { return Ok(None) };

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::core::v1::{ObjectReference, Pod, ReplicationController};
+use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use skep_informer::{Recorder, reference};
@@ -14,7 +14,7 @@ use skep_registry::covers_pod;
 use super::plan::{self, Observed, Plan};
 use crate::context::{Context, normal, now, wait, warning};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, name, namespace};
+use crate::objects::{ObjectKey, Objects, name, namespace, with_keys_of};
 use crate::owner::controller_of;
 use crate::scale::Resources;
 use crate::selection::PodsByLabel;
@@ -30,7 +30,7 @@ pub(crate) async fn run(context: Context) {
         resources: Resources::new(context.client.clone()),
         recorder: context.recorder("disruption-controller"),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("disruption");
     controller.budgets.enqueue_on_change(&queue, "PodDisruptionBudget");
     let (budgets, keys) = (controller.budgets.clone(), queue.clone());
     controller.pods_by_label.pods.informer().on_change(move |change| {
@@ -61,17 +61,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "disruption"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.budgets.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.budgets.regarding(key)
-    }
+    with_keys_of!(budgets);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(budget) = self.budgets.get(key) else { return Ok(None) };

@@ -15,7 +15,7 @@ pub(crate) async fn run(context: Context) {
         selection: Selection::new(&context.informers),
         endpoints: Objects::namespaced(&context.informers),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("endpoints");
     controller.selection.enqueue_on_change(&queue);
     controller.endpoints.enqueue_on_change(&queue, "Endpoints");
     context.run(controller, queue).await;
@@ -32,10 +32,6 @@ impl Reconciler for Controller {
     type Plan = Plan;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "endpoints"
-    }
 
     /// All Services, and the Endpoints of deleted ones.
     fn keys(&self) -> Vec<ObjectKey> {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, ObjectReference, Service};
+use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use skep_informer::Index;
 use skep_reconcile::Reconciler;
@@ -14,7 +14,7 @@ use super::plan::{MANAGED_BY, Plan, SERVICE_NAME, SliceTemplate};
 use super::run::service_of;
 use crate::context::Context;
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects};
+use crate::objects::{ObjectKey, Objects, with_keys_of};
 use crate::owner::controller_reference;
 
 /// The name of this controller, the same as in Kubernetes.
@@ -34,7 +34,7 @@ pub(crate) async fn run(context: Context) {
         endpoints: Objects::namespaced(&context.informers),
         services: Objects::namespaced(&context.informers),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("endpointslicemirroring");
     controller.endpoints.enqueue_on_change(&queue, "Endpoints");
     controller.services.enqueue_on_change(&queue, "Service");
     let keys = queue.clone();
@@ -116,17 +116,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "endpointslicemirroring"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.endpoints.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.endpoints.regarding(key)
-    }
+    with_keys_of!(endpoints);
 
     /// The garbage collector deletes the slices of deleted Endpoints.
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {

@@ -1,6 +1,6 @@
 //! The controller. Its keys are Services.
 
-use k8s_openapi::api::core::v1::{Node, ObjectReference};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::DeleteParams;
 use skep_informer::{Index, Recorder, reference};
@@ -9,7 +9,7 @@ use skep_reconcile::{Reconciler, Requeue, WorkQueue};
 use super::plan::{self, CONTROLLER, MANAGED_BY, Observed, Plan, SERVICE_NAME};
 use crate::context::{Context, now, warning};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, name, namespace};
+use crate::objects::{ObjectKey, Objects, name, namespace, with_keys_of};
 use crate::pod;
 use crate::selection::Selection;
 use crate::service::managed_selector;
@@ -28,7 +28,7 @@ pub(crate) async fn run(context: Context) {
         nodes: Objects::cluster(&context.informers),
         recorder: context.recorder("endpoint-slice-controller"),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("endpointslice");
     watch(&controller, &queue);
     context.run(controller, queue).await;
 }
@@ -85,17 +85,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "endpointslice"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.selection.services.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.selection.services.regarding(key)
-    }
+    with_keys_of!(selection.services);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(service) = self.selection.services.get(key) else { return Ok(None) };

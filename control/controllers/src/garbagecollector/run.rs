@@ -20,7 +20,7 @@ use crate::error::Error;
 
 pub(crate) async fn run(context: Context) {
     let options = skep_reconcile::Options { workers: 20, ..context.reconcile.clone() };
-    let queue = WorkQueue::new(&options);
+    let queue = WorkQueue::new("garbagecollector", &options);
     let controller = Controller {
         client: context.client.clone(),
         graph: Arc::default(),
@@ -59,10 +59,6 @@ impl Reconciler for Controller {
     type Plan = Plan;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "garbagecollector"
-    }
 
     fn keys(&self) -> Vec<String> {
         self.with_graph(|graph| graph.keys())

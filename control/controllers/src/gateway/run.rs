@@ -22,7 +22,7 @@ use crate::objects::{ObjectKey, Objects, Writable};
 pub(crate) async fn run(context: Context) {
     let own = Informers::new(context.client.clone(), context.stop.clone());
     let caches = Arc::new(Caches::new(&context.informers, &own));
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("gateway");
     triggers::watch(&caches, &queue);
     if own.synced().await {
         let controller = Controller { caches, recorder: context.recorder("gateway-controller") };
@@ -55,10 +55,6 @@ impl Reconciler for Controller {
     type Plan = Vec<Write>;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "gateway"
-    }
 
     fn keys(&self) -> Vec<Key> {
         let caches = &self.caches;

@@ -24,7 +24,7 @@ pub(super) async fn run(context: Context) {
     let tracked =
         pods.informer().index("job-tracking", |pod| is_tracked(pod).then(|| TRACKED.to_owned()).into_iter().collect());
     let controller = Controller { jobs: Objects::namespaced(&context.informers), pods, tracked };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("job-orphan");
     let (jobs, keys) = (controller.jobs.clone(), queue.clone());
     controller.pods.informer().on_change(move |change| {
         if let Some(pod) = change.new.as_ref().filter(|pod| is_orphan(pod, job_of(&jobs, pod).as_deref())) {
@@ -66,10 +66,6 @@ impl Reconciler for Controller {
     type Plan = bool;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "job-orphan"
-    }
 
     fn keys(&self) -> Vec<ObjectKey> {
         self.tracked.get(TRACKED).iter().map(|pod| ObjectKey::of(pod.as_ref())).collect()

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use futures::future::{join, join_all};
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use skep_informer::{Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
@@ -18,7 +18,7 @@ use super::plan::{self, Observed, Plan};
 use super::tally::is_managed_elsewhere;
 use crate::context::{Context, now, wait};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects};
+use crate::objects::{ObjectKey, Objects, with_keys_of};
 use crate::owned::Owned;
 use crate::pod_control::PodControl;
 
@@ -31,7 +31,7 @@ pub(crate) async fn run(context: Context) {
         recorder,
         failures: Mutex::default(),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("job");
     controller.jobs.enqueue_on_change(&queue, "Job");
     controller.pods.enqueue_controllers(&controller.jobs, selector, &queue, "Pod");
     join(orphan::run(context.clone()), context.run(controller, queue)).await;
@@ -58,17 +58,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "job"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.jobs.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.jobs.regarding(key)
-    }
+    with_keys_of!(jobs);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let mut known = self.failures.lock().unwrap_or_else(PoisonError::into_inner);

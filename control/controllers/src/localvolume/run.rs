@@ -30,7 +30,7 @@ pub(crate) async fn run(context: Context) {
         nodes: Objects::cluster(&context.informers),
         recorder: context.recorder("local-volume-controller"),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("localvolume");
     let keys = queue.clone();
     controller.claims.informer().on_change(move |change| {
         if let Some(claim) = &change.new {
@@ -156,10 +156,6 @@ impl Reconciler for Controller {
     type Plan = Plan;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "localvolume"
-    }
 
     fn keys(&self) -> Vec<Key> {
         let claims = self.claims.keys().into_iter().map(Key::Claim);

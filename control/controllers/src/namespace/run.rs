@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Namespace, ObjectReference, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::{DeleteParams, DynamicObject, ListParams, PostParams};
 use kube::client::APIGroupDiscoveryList;
 use kube::core::ApiResource;
@@ -15,7 +15,7 @@ use skep_reconcile::{Reconciler, Requeue};
 use super::plan::{self, Content, FINALIZER, Observed, Plan, Remains};
 use crate::context::{Context, now, wait};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, name, namespace};
+use crate::objects::{ObjectKey, Objects, name, namespace, with_keys_of};
 
 /// The shortest polling interval for a terminating namespace. The interval grows over time.
 const PERIOD_MIN: Duration = Duration::from_millis(500);
@@ -24,7 +24,7 @@ const PERIOD_MAX: Duration = Duration::from_secs(15);
 pub(crate) async fn run(context: Context) {
     let namespaces: Objects<Namespace> = Objects::cluster(&context.informers);
     let pods: Objects<Pod> = Objects::namespaced(&context.informers);
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("namespace");
     let keys = queue.clone();
     namespaces.informer().on_change(move |change| {
         if let Some(namespace) = change.new.as_ref().filter(|namespace| is_due(namespace)) {
@@ -64,17 +64,7 @@ impl Reconciler for Controller {
     type Applied = Remains;
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "namespace"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.namespaces.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.namespaces.regarding(key)
-    }
+    with_keys_of!(namespaces);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(namespace) = self.namespaces.get(key).filter(|namespace| is_due(namespace)) else { return Ok(None) };

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Node, ObjectReference};
+use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 use skep_informer::{Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
@@ -11,7 +11,7 @@ use skep_reconcile::{Reconciler, Requeue};
 use super::plan::{self, Observed, Plan, after_last, pod_cidrs};
 use crate::context::{Context, normal, warning};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, uid};
+use crate::objects::{ObjectKey, Objects, uid, with_keys_of};
 use crate::options::PodRange;
 
 pub(crate) async fn run(context: Context, ranges: Vec<PodRange>) {
@@ -21,7 +21,7 @@ pub(crate) async fn run(context: Context, ranges: Vec<PodRange>) {
         next: Mutex::new(vec![None; ranges.len()]),
         ranges,
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("nodeipam");
     controller.nodes.enqueue_on_change(&queue, "Node");
     // One worker: each reconcile must see the CIDRs that the previous one assigned.
     let options = skep_reconcile::Options { workers: 1, ..context.reconcile.clone() };
@@ -43,17 +43,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "nodeipam"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.nodes.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.nodes.regarding(key)
-    }
+    with_keys_of!(nodes);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         // Skip the list of all nodes if the node already has its CIDRs.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 use skep_informer::{Index, Recorder, reference};
@@ -16,7 +16,7 @@ use super::plan::{self, Observed, Plan};
 use super::zone::{Census, Pace, Turns, zone_of};
 use crate::context::{Context, normal, now, wait, warning};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, uid};
+use crate::objects::{ObjectKey, Objects, uid, with_keys_of};
 use crate::options::NodeHealth;
 use crate::pod;
 
@@ -37,7 +37,7 @@ pub(crate) async fn run(context: Context, settings: NodeHealth) {
         health_data: Mutex::default(),
         settings,
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("nodelifecycle");
     controller.nodes.enqueue_on_change(&queue, "Node");
     context.run(controller, queue).await;
 }
@@ -69,17 +69,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "nodelifecycle"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.nodes.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.nodes.regarding(key)
-    }
+    with_keys_of!(nodes);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(node) = self.nodes.get(key) else {

@@ -35,7 +35,7 @@ pub(crate) async fn run(context: Context) {
         volumes,
         claims,
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("persistentvolume");
     controller.watch_claims(&queue);
     controller.watch_volumes(&queue);
     controller.watch_classes(&queue);
@@ -198,10 +198,6 @@ impl Reconciler for Controller {
     type Plan = Plan;
     type Applied = ();
     type Error = Error;
-
-    fn kind(&self) -> &'static str {
-        "persistentvolume"
-    }
 
     fn keys(&self) -> Vec<Key> {
         let claims = self.claims.keys().into_iter().map(Key::Claim);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
-use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use skep_informer::{Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
 use skep_registry::LabelSelector;
@@ -16,7 +16,7 @@ use super::metrics::Metrics;
 use super::plan::{self, Failure, Measured, Observed, Plan};
 use crate::context::{Context, now};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, namespace};
+use crate::objects::{ObjectKey, Objects, namespace, with_keys_of};
 use crate::scale::Resources;
 
 /// The interval at which each autoscaler reads its metrics.
@@ -36,7 +36,7 @@ pub(crate) async fn run(context: Context) {
         recorder: context.recorder("horizontal-pod-autoscaler"),
         memory: Mutex::default(),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("horizontal-pod-autoscaler");
     let keys = queue.clone();
     controller.autoscalers.informer().on_change(move |change| {
         // Ignore the controller's own status updates.
@@ -74,17 +74,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "horizontal-pod-autoscaler"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.autoscalers.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.autoscalers.regarding(key)
-    }
+    with_keys_of!(autoscalers);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(autoscaler) = self.autoscalers.get(key) else {

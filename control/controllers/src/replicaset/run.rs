@@ -3,14 +3,14 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use skep_reconcile::{Reconciler, Requeue};
 
 use super::kind::Replicated;
 use super::plan::{self, Plan, set_failure};
 use crate::context::{Context, now, wait};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, uid};
+use crate::objects::{ObjectKey, Objects, uid, with_keys_of};
 use crate::owned::Owned;
 use crate::owner::controller_of;
 use crate::pod;
@@ -24,7 +24,7 @@ pub(crate) async fn run<K: Replicated>(context: Context) {
         siblings: Owned::new(&context.informers),
         control: PodControl::new(&context.informers, context.recorder(K::COMPONENT)),
     };
-    let queue = context.queue::<Controller<K>>();
+    let queue = context.queue::<Controller<K>>(K::LOOP);
     controller.sets.enqueue_on_change(&queue, K::LOOP);
     controller.pods.enqueue_controllers(&controller.sets, K::selector, &queue, "Pod");
     context.run(controller, queue).await;
@@ -51,17 +51,7 @@ impl<K: Replicated> Reconciler for Controller<K> {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        K::LOOP
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.sets.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.sets.regarding(key)
-    }
+    with_keys_of!(sets);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed<K>>, Error> {
         let Some(set) = self.sets.get(key) else { return Ok(None) };

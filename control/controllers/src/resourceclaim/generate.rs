@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodResourceClaim, PodResourceClaimStatus};
+use k8s_openapi::api::core::v1::{Pod, PodResourceClaim, PodResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
@@ -16,7 +16,7 @@ use skep_reconcile::Reconciler;
 
 use crate::context::{Context, warning};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, name, namespace, uid};
+use crate::objects::{ObjectKey, Objects, name, namespace, uid, with_keys_of};
 use crate::owner::{controller_of, controller_reference};
 use crate::pod;
 
@@ -42,7 +42,7 @@ pub(super) async fn run(context: &Context) {
         pods,
         claims,
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("resource_claim_pod");
     let keys = queue.clone();
     controller.pods.informer().on_change(move |change| {
         if let Some(pod) = change.new.as_ref().filter(|pod| pod_claims(pod).next().is_some()) {
@@ -150,17 +150,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "resource_claim_pod"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.pods.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.pods.regarding(key)
-    }
+    with_keys_of!(pods);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let is_relevant = |pod: &Arc<Pod>| pod::is_active(pod) && pod_claims(pod).next().is_some();

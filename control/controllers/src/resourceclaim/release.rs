@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReference, ResourceClaimStatus};
 use kube::api::DeleteParams;
 use serde_json::json;
@@ -12,14 +12,14 @@ use skep_reconcile::Reconciler;
 
 use crate::context::Context;
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, namespace, uid};
+use crate::objects::{ObjectKey, Objects, namespace, uid, with_keys_of};
 use crate::owner::controller_of;
 use crate::pod;
 
 pub(super) async fn run(context: &Context) {
     let controller =
         Controller { pods: Objects::namespaced(&context.informers), claims: Objects::namespaced(&context.informers) };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("resource_claim");
     controller.claims.enqueue_on_change(&queue, "ResourceClaim");
     let keys = queue.clone();
     controller.pods.informer().on_change(move |change| {
@@ -92,17 +92,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "resource_claim"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.claims.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.claims.regarding(key)
-    }
+    with_keys_of!(claims);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(claim) = self.claims.get(key) else { return Ok(None) };

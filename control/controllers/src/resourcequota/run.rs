@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim, Pod, ResourceQuota, Service};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, Service};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use kube::api::ListParams;
 use kube::core::NamespaceResourceScope;
@@ -17,10 +17,10 @@ use super::monitor::QuotaMonitor;
 use super::plan::{self, CLAIMS, DEVICE_CLAIMS, PODS, SERVICES};
 use crate::context::Context;
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, Writable, namespace};
+use crate::objects::{ObjectKey, Objects, Writable, namespace, with_keys_of};
 
 pub(crate) async fn run(context: Context) {
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("resourcequota");
     let quotas: Objects<ResourceQuota> = Objects::namespaced(&context.informers);
     let monitor = QuotaMonitor::new(context.client.clone(), quotas.clone(), queue.clone());
     let keys = queue.clone();
@@ -115,17 +115,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "resourcequota"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.quotas.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.quotas.regarding(key)
-    }
+    with_keys_of!(quotas);
 
     // Read the quota first: if something is charged after that, the status update fails with a
     // conflict.

@@ -1,7 +1,7 @@
 //! The controller. Its keys are StatefulSets.
 
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet};
-use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use serde_json::json;
 use skep_informer::reference;
 use skep_reconcile::{Reconciler, Requeue};
@@ -12,7 +12,7 @@ use crate::context::{Context, normal, now, wait, warning};
 use crate::error::Error;
 use crate::hash::count_collision;
 use crate::history;
-use crate::objects::{ObjectKey, Objects, name, namespace};
+use crate::objects::{ObjectKey, Objects, name, namespace, with_keys_of};
 use crate::owned::Owned;
 use crate::owner::owners_patch;
 use crate::pod_control::PodControl;
@@ -25,7 +25,7 @@ pub(crate) async fn run(context: Context) {
         claims: Objects::namespaced(&context.informers),
         control: PodControl::new(&context.informers, context.recorder("statefulset-controller")),
     };
-    let queue = context.queue::<Controller>();
+    let queue = context.queue::<Controller>("statefulset");
     let sets = &controller.sets;
     sets.enqueue_on_change(&queue, "StatefulSet");
     controller.pods.enqueue_controllers(sets, history::selector, &queue, "Pod");
@@ -57,17 +57,7 @@ impl Reconciler for Controller {
     type Applied = ();
     type Error = Error;
 
-    fn kind(&self) -> &'static str {
-        "statefulset"
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.sets.keys()
-    }
-
-    fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.sets.regarding(key)
-    }
+    with_keys_of!(sets);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let Some(set) = self.sets.get(key) else { return Ok(None) };

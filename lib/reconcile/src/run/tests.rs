@@ -56,10 +56,6 @@ impl Reconciler for Script {
     type Applied = Requeue;
     type Error = Scripted;
 
-    fn kind(&self) -> &'static str {
-        "script"
-    }
-
     fn keys(&self) -> Vec<u32> {
         self.answers.lock().unwrap().keys().copied().collect()
     }
@@ -111,7 +107,7 @@ impl Reconciler for Script {
 
 /// Runs a script for this long, in paused time.
 async fn play(script: &Arc<Script>, options: Options, time: Duration, then: impl AsyncFnOnce(&WorkQueue<u32>)) {
-    let queue = WorkQueue::new(&options);
+    let queue = WorkQueue::new("script", &options);
     let stop = CancellationToken::new();
     let events = Arc::clone(script);
     let on_failing = move |object: ObjectReference, message| {
