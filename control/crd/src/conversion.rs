@@ -169,7 +169,7 @@ fn validate(field: &str, pairs: &Map<String, Value>) -> Result<(), String> {
         _ => skep_registry::validate_annotations(&mut errors, &root.child(field), &pairs),
     }
     let errors = errors.into_vec();
-    let errors: Vec<String> = errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect();
+    let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
     match errors.as_slice() {
         [] => Ok(()),
         [one] => Err(one.clone()),

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as api;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::Value;
-use skep_registry::{Cell, Column, Errors, FieldError, Kind, Subresource};
+use skep_registry::{Cell, Column, Errors, Kind, Subresource};
 
 mod names;
 mod schema;
@@ -26,7 +26,6 @@ pub(crate) struct Definitions;
 impl Kind for Definitions {
     type Object = api::CustomResourceDefinition;
 
-    const SINGULAR: &'static str = "customresourcedefinition";
     const NEEDS_VERSION: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["crd", "crds"];
     const CATEGORIES: &'static [&'static str] = &["api-extensions"];
@@ -75,18 +74,16 @@ impl Kind for Definitions {
         *new = kept;
     }
 
-    fn validate(object: &Self::Object) -> Vec<FieldError> {
-        validate::validate(object, None)
+    fn validate(errors: &mut Errors, object: &Self::Object) {
+        validate::validate(errors, object, None);
     }
 
-    fn validate_update(new: &Self::Object, old: &Self::Object) -> Vec<FieldError> {
-        validate::validate(new, Some(old))
+    fn validate_update(errors: &mut Errors, new: &Self::Object, old: &Self::Object) {
+        validate::validate(errors, new, Some(old));
     }
 
-    fn validate_status_update(new: &Self::Object, _: &Self::Object) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate::validate_status(&mut errors, new);
-        errors.into_vec()
+    fn validate_status_update(errors: &mut Errors, new: &Self::Object, _: &Self::Object) {
+        validate::validate_status(errors, new);
     }
 
     fn warnings(new: &Self::Object, old: Option<&Self::Object>) -> Vec<String> {

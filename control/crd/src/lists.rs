@@ -101,7 +101,7 @@ mod tests {
         }}));
         let object = json!({"set": ["a", "b", "a", "a"], "map": [{"l": "m", "k": "x"}, {"k": "x"}, {"k": "x", "l": "m", "v": 1}]});
         let errors = validate(object.as_object().unwrap(), &schema);
-        let texts: Vec<String> = errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect();
+        let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(texts, ["set[2]: Duplicate value: \"a\"", "map[2]: Duplicate value: {\"k\":\"x\",\"l\":\"m\"}"]);
     }
 }

@@ -150,7 +150,7 @@ fn definition_errors_match_upstream() {
         kind.strategy.default(&mut *decoded.object);
         kind.strategy.prepare_for_create(&mut *decoded.object);
         let errors = kind.strategy.validate(&*decoded.object);
-        errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+        errors.iter().map(ToString::to_string).collect()
     };
     let spec = |spec: Value| {
         let mut schema = json!({"type": "object", "properties": {"spec": {"type": "object"}}});

@@ -374,7 +374,7 @@ mod tests {
 
     fn texts(schema: Value, value: Value) -> Vec<String> {
         let errors = validate(&value, &Structural::read(&schema), "");
-        errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
+        errors.iter().map(ToString::to_string).collect()
     }
 
     fn of_x(schema: Value, value: Value) -> Vec<String> {
@@ -430,7 +430,7 @@ mod tests {
             "x": {"type": "string", "enum": ["a"]}, "y": {"anyOf": [{"minLength": 2}, {"maxLength": 0}]},
         }}));
         let errors = validate(&json!({"x": 1, "y": "b"}), &schema, "status");
-        let texts: Vec<String> = errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect();
+        let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(
             texts,
             [

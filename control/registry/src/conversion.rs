@@ -9,9 +9,10 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::decode::decode;
+use crate::field::Errors;
 use crate::kind::{Conversion, Kind};
 use crate::metadata::MetadataField;
-use crate::strategy::{Cell, Column, DecodeError, FieldError, Object, Subresource};
+use crate::strategy::{Cell, Column, DecodeError, Object, Subresource};
 use crate::typed::TypedObject;
 
 /// The [`Kind`] of a [`Conversion`]. Defaults, columns and field selectors are those of the served
@@ -38,7 +39,6 @@ fn in_stored_form<C: Conversion>(object: &mut C::Object, change: impl FnOnce(&mu
 impl<C: Conversion> Kind for Converted<C> {
     type Object = C::Object;
 
-    const SINGULAR: &'static str = C::SINGULAR;
     const SHORT_NAMES: &'static [&'static str] = C::SHORT_NAMES;
     const CATEGORIES: &'static [&'static str] = C::CATEGORIES;
     const SUBRESOURCES: &'static [Subresource] = C::SUBRESOURCES;
@@ -68,20 +68,18 @@ impl<C: Conversion> Kind for Converted<C> {
         in_stored_form::<C>(new, |new| Stored::<C>::prepare_for_status_update(new, &old));
     }
 
-    fn validate(object: &C::Object) -> Vec<FieldError> {
-        let mut errors = C::validate(object);
-        errors.extend(Stored::<C>::validate(&stored::<C>(object)));
-        errors
+    fn validate(errors: &mut Errors, object: &C::Object) {
+        C::validate(errors, object);
+        Stored::<C>::validate(errors, &stored::<C>(object));
     }
 
-    fn validate_update(new: &C::Object, old: &C::Object) -> Vec<FieldError> {
-        let mut errors = C::validate_update(new, old);
-        errors.extend(Stored::<C>::validate_update(&stored::<C>(new), &stored::<C>(old)));
-        errors
+    fn validate_update(errors: &mut Errors, new: &C::Object, old: &C::Object) {
+        C::validate_update(errors, new, old);
+        Stored::<C>::validate_update(errors, &stored::<C>(new), &stored::<C>(old));
     }
 
-    fn validate_status_update(new: &C::Object, old: &C::Object) -> Vec<FieldError> {
-        Stored::<C>::validate_status_update(&stored::<C>(new), &stored::<C>(old))
+    fn validate_status_update(errors: &mut Errors, new: &C::Object, old: &C::Object) {
+        Stored::<C>::validate_status_update(errors, &stored::<C>(new), &stored::<C>(old));
     }
 
     fn validate_name(name: &str, prefix: bool) -> Vec<String> {

@@ -89,6 +89,13 @@ impl Errors {
         Self { kept: Vec::new(), count: 0 }
     }
 
+    /// The errors that `validate` adds to an empty list.
+    pub(crate) fn of(validate: impl FnOnce(&mut Self)) -> Vec<FieldError> {
+        let mut errors = Self::new();
+        validate(&mut errors);
+        errors.kept
+    }
+
     /// The errors.
     #[must_use]
     pub fn into_vec(self) -> Vec<FieldError> {
@@ -228,6 +235,12 @@ pub(crate) fn repeats<T, K: Eq + Hash>(items: impl IntoIterator<Item = T>, key: 
     items.into_iter().map(key).enumerate().filter_map(|(index, key)| (!seen.insert(key)).then_some(index)).collect()
 }
 
+/// Each error as `field: message`.
+#[cfg(test)]
+pub(crate) fn texts(errors: &[FieldError]) -> Vec<String> {
+    errors.iter().map(ToString::to_string).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -244,7 +257,7 @@ mod tests {
         errors.duplicate(&Path::root("metadata.labels").key("a/b"), "v");
         errors.too_long(&first, 63);
         errors.too_many(&containers, 5, 3);
-        let text: Vec<String> = errors.into_vec().iter().map(|e| format!("{}: {}", e.field, e.message)).collect();
+        let text: Vec<String> = errors.into_vec().iter().map(ToString::to_string).collect();
         assert_eq!(
             text,
             [

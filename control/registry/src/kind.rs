@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::decode::decode;
+use crate::field::Errors;
 use crate::metadata::MetadataField;
 use crate::names;
 use crate::strategy::{
@@ -68,8 +69,8 @@ pub trait Kind: Send + Sync + 'static {
     /// The object type.
     type Object: ApiObject;
 
-    /// Lower-case singular.
-    const SINGULAR: &'static str;
+    /// The singular name, if it is not the kind in lower case.
+    const SINGULAR: Option<&'static str> = None;
     /// Short names for `kubectl`.
     const SHORT_NAMES: &'static [&'static str] = &[];
     /// Categories, e.g. `all`.
@@ -156,23 +157,37 @@ pub trait Kind: Send + Sync + 'static {
     }
 
     /// Validation on creation, beyond metadata.
-    fn validate(_object: &Self::Object) -> Vec<FieldError> {
-        Vec::new()
-    }
+    fn validate(_errors: &mut Errors, _object: &Self::Object) {}
 
     /// Validation on update, beyond metadata.
-    fn validate_update(new: &Self::Object, _old: &Self::Object) -> Vec<FieldError> {
-        Self::validate(new)
+    fn validate_update(errors: &mut Errors, new: &Self::Object, _old: &Self::Object) {
+        Self::validate(errors, new);
     }
 
     /// Validation of an update of the status.
-    fn validate_status_update(_new: &Self::Object, _old: &Self::Object) -> Vec<FieldError> {
-        Vec::new()
-    }
+    fn validate_status_update(_errors: &mut Errors, _new: &Self::Object, _old: &Self::Object) {}
 
     /// Validation of an update of a subresource other than `status`.
-    fn validate_part_update(_part: Subresource, _new: &Self::Object, _old: &Self::Object) -> Vec<FieldError> {
-        Vec::new()
+    fn validate_part_update(_errors: &mut Errors, _part: Subresource, _new: &Self::Object, _old: &Self::Object) {}
+
+    /// The result of [`Kind::validate`].
+    fn create_errors(object: &Self::Object) -> Vec<FieldError> {
+        Errors::of(|errors| Self::validate(errors, object))
+    }
+
+    /// The result of [`Kind::validate_update`].
+    fn update_errors(new: &Self::Object, old: &Self::Object) -> Vec<FieldError> {
+        Errors::of(|errors| Self::validate_update(errors, new, old))
+    }
+
+    /// The result of [`Kind::validate_status_update`].
+    fn status_update_errors(new: &Self::Object, old: &Self::Object) -> Vec<FieldError> {
+        Errors::of(|errors| Self::validate_status_update(errors, new, old))
+    }
+
+    /// The result of [`Kind::validate_part_update`].
+    fn part_update_errors(part: Subresource, new: &Self::Object, old: &Self::Object) -> Vec<FieldError> {
+        Errors::of(|errors| Self::validate_part_update(errors, part, new, old))
     }
 
     /// Warnings for the client that creates or updates the object.

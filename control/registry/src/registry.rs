@@ -221,7 +221,7 @@ pub fn resource<K: Kind>() -> Resource {
         kind: Cow::Borrowed(K::Object::KIND),
         list_kind: Cow::Owned(format!("{}List", K::Object::KIND)),
         plural: Cow::Borrowed(K::Object::URL_PATH_SEGMENT),
-        singular: Cow::Borrowed(K::SINGULAR),
+        singular: K::SINGULAR.map_or_else(|| Cow::Owned(K::Object::KIND.to_lowercase()), Cow::Borrowed),
         short_names: names(K::SHORT_NAMES),
         categories: names(K::CATEGORIES),
         scope: <<K::Object as k8s_openapi::Resource>::Scope as HasScope>::SCOPE,
@@ -341,7 +341,7 @@ mod tests {
         let text = |meta: Value| -> Vec<String> {
             let meta = crate::decode::decode(meta).unwrap().0;
             let errors = validate_metadata(&meta, resource.scope, &*resource.strategy);
-            errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
+            errors.iter().map(ToString::to_string).collect()
         };
         assert!(text(json!({"name": "a", "namespace": "b", "generateName": "c-", "labels": {"a/b": "c"}})).is_empty());
         assert!(text(json!({"name": "0a", "namespace": "b"})).is_empty());

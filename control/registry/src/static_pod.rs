@@ -17,6 +17,6 @@ pub fn check_pod(pod: Value) -> Result<Vec<String>, String> {
     strategy.default(&mut *decoded.object);
     let mut errors = validate_metadata(decoded.object.meta(), Scope::Namespaced, strategy);
     errors.extend(strategy.validate(&*decoded.object));
-    let errors: Vec<String> = errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect();
+    let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
     if errors.is_empty() { Ok(decoded.strict_errors.unknown) } else { Err(errors.join("; ")) }
 }

@@ -194,7 +194,8 @@ pub enum FieldErrorKind {
 }
 
 /// One reason why an object is invalid, and one cause of the response's status 422.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{field}: {message}")]
 pub struct FieldError {
     /// The type of error.
     pub kind: FieldErrorKind,

@@ -206,26 +206,26 @@ impl<K: Kind> Strategy for Typed<K> {
     }
 
     fn validate(&self, object: &dyn Object) -> Vec<FieldError> {
-        get::<K>(object).map(K::validate).unwrap_or_default()
+        get::<K>(object).map(K::create_errors).unwrap_or_default()
     }
 
     fn validate_update(&self, new: &dyn Object, old: &dyn Object) -> Vec<FieldError> {
         match (get::<K>(new), get::<K>(old)) {
-            (Some(new), Some(old)) => K::validate_update(new, old),
+            (Some(new), Some(old)) => K::update_errors(new, old),
             _ => Vec::new(),
         }
     }
 
     fn validate_status_update(&self, new: &dyn Object, old: &dyn Object) -> Vec<FieldError> {
         match (get::<K>(new), get::<K>(old)) {
-            (Some(new), Some(old)) => K::validate_status_update(new, old),
+            (Some(new), Some(old)) => K::status_update_errors(new, old),
             _ => Vec::new(),
         }
     }
 
     fn validate_part_update(&self, part: Subresource, new: &dyn Object, old: &dyn Object) -> Vec<FieldError> {
         match (get::<K>(new), get::<K>(old)) {
-            (Some(new), Some(old)) => K::validate_part_update(part, new, old),
+            (Some(new), Some(old)) => K::part_update_errors(part, new, old),
             _ => Vec::new(),
         }
     }

@@ -6,7 +6,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::admissionregistration::v1::{ServiceReference, WebhookClientConfig};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as api;
 use serde_json::Value;
-use skep_registry::{Errors, FieldError, Path, dns1035_label, dns1123_subdomain};
+use skep_registry::{Errors, Path, dns1035_label, dns1123_subdomain};
 use skep_schema::Structural;
 
 use super::schema;
@@ -42,10 +42,10 @@ impl SharedByVersions {
 
 /// Validates a new definition, or an update of `old`.
 pub(crate) fn validate(
+    errors: &mut Errors,
     object: &api::CustomResourceDefinition,
     old: Option<&api::CustomResourceDefinition>,
-) -> Vec<FieldError> {
-    let mut errors = Errors::new();
+) {
     let spec = &object.spec;
     if old.is_none() {
         let name = object.metadata.name.as_deref().unwrap_or_default();
@@ -55,22 +55,22 @@ pub(crate) fn validate(
         }
     }
     let path = Path::root("spec");
-    group(&mut errors, &path.child("group"), &spec.group);
+    group(errors, &path.child("group"), &spec.group);
     match spec.scope.as_str() {
         "Cluster" | "Namespaced" => {}
         "" => errors.required(&path.child("scope"), ""),
         other => errors.not_supported(&path.child("scope"), other, &["Cluster", "Namespaced"]),
     }
-    versions(&mut errors, &path, spec, old);
-    names(&mut errors, &path.child("names"), &spec.names, true);
-    conversion(&mut errors, &path.child("conversion"), spec);
-    ca_bundle(&mut errors, &path.child("conversion"), spec, old);
+    versions(errors, &path, spec, old);
+    names(errors, &path.child("names"), &spec.names, true);
+    conversion(errors, &path.child("conversion"), spec);
+    ca_bundle(errors, &path.child("conversion"), spec, old);
     if let Some(old) = old {
-        immutable(&mut errors, &path, spec, &old.spec, super::is_true(old, "Established"));
+        immutable(errors, &path, spec, &old.spec, super::is_true(old, "Established"));
     }
-    validate_status(&mut errors, object);
-    stored_versions(&mut errors, object);
-    approved(&mut errors, object, old);
+    validate_status(errors, object);
+    stored_versions(errors, object);
+    approved(errors, object, old);
     if spec.preserve_unknown_fields == Some(true)
         && old.is_none_or(|old| old.spec.preserve_unknown_fields != Some(true))
     {
@@ -78,7 +78,6 @@ pub(crate) fn validate(
                       spec.versions[*].schema instead";
         errors.invalid(&path.child("preserveUnknownFields"), true, detail);
     }
-    errors.into_vec()
 }
 
 fn group(errors: &mut Errors, path: &Path<'_>, group: &str) {

@@ -9,7 +9,7 @@ use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_status};
 use crate::metadata::MetadataField;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 
 const STATUSES: [&str; 3] = ["True", "False", "Unknown"];
@@ -19,7 +19,6 @@ pub(crate) struct ApiServices;
 impl Kind for ApiServices {
     type Object = APIService;
 
-    const SINGULAR: &'static str = "apiservice";
     const NEEDS_VERSION: bool = true;
     const CATEGORIES: &'static [&'static str] = &["api-extensions"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
@@ -55,8 +54,7 @@ impl Kind for ApiServices {
         object.status.get_or_insert_default().conditions = Some(vec![local]);
     }
 
-    fn validate(object: &APIService) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &APIService) {
         let (path, spec) = (Path::root("spec"), object.spec.clone().unwrap_or_default());
         let (group, version) = (spec.group.as_deref().unwrap_or_default(), spec.version.as_deref().unwrap_or_default());
         let (name, wanted) = (object.metadata.name.as_deref().unwrap_or_default(), format!("{version}.{group}"));
@@ -79,21 +77,18 @@ impl Kind for ApiServices {
             }
         }
         match &spec.service {
-            None => validate_local(&mut errors, &path, &spec),
-            Some(service) => validate_service(&mut errors, &path, &spec, service),
+            None => validate_local(errors, &path, &spec),
+            Some(service) => validate_service(errors, &path, &spec, service),
         }
-        errors.into_vec()
     }
 
-    fn validate_status_update(new: &APIService, _: &APIService) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_status_update(errors: &mut Errors, new: &APIService, _: &APIService) {
         let path = Path::root("status.conditions");
         for (i, condition) in new.status.iter().flat_map(|status| status.conditions.iter().flatten()).enumerate() {
             if !STATUSES.contains(&condition.status.as_str()) {
                 errors.not_supported(&path.index(i).child("status"), condition.status.as_str(), &STATUSES);
             }
         }
-        errors.into_vec()
     }
 
     fn validate_name(name: &str, _prefix: bool) -> Vec<String> {
@@ -162,8 +157,7 @@ mod tests {
     }
 
     fn text(object: &APIService) -> Vec<String> {
-        let errors = ApiServices::validate(object);
-        errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+        ApiServices::create_errors(object).iter().map(ToString::to_string).collect()
     }
 
     #[test]

@@ -4,18 +4,15 @@ use k8s_openapi::api::core::v1::Binding;
 
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
-use crate::strategy::FieldError;
 
 pub(crate) struct Bindings;
 
 impl Kind for Bindings {
     type Object = Binding;
 
-    const SINGULAR: &'static str = "binding";
     const VERBS: &'static [&'static str] = &["create"];
 
-    fn validate(object: &Binding) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &Binding) {
         let path = Path::root("target");
         let kind = object.target.kind.as_deref().unwrap_or_default();
         if !matches!(kind, "" | "Node") {
@@ -24,7 +21,6 @@ impl Kind for Bindings {
         if object.target.name.as_deref().unwrap_or_default().is_empty() {
             errors.required(&path.child("name"), "");
         }
-        errors.into_vec()
     }
 }
 
@@ -39,8 +35,7 @@ mod tests {
         let problems = |kind: Option<&str>, name: Option<&str>| -> Vec<String> {
             let target =
                 ObjectReference { kind: kind.map(Into::into), name: name.map(Into::into), ..Default::default() };
-            let errors = Bindings::validate(&Binding { target, ..Binding::default() });
-            errors.into_iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+            Bindings::create_errors(&Binding { target, ..Binding::default() }).iter().map(ToString::to_string).collect()
         };
         assert!(problems(None, Some("n")).is_empty() && problems(Some("Node"), Some("n")).is_empty());
         assert_eq!(

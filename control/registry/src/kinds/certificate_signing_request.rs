@@ -10,7 +10,7 @@ use crate::certificate::CertificateRequest;
 use crate::field::{Errors, Path, repeats};
 use crate::kind::Kind;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError, Requester, Subresource};
+use crate::strategy::{Cell, Column, Requester, Subresource};
 use crate::table;
 
 /// The supported usages.
@@ -48,7 +48,6 @@ pub(crate) struct CertificateSigningRequests;
 impl Kind for CertificateSigningRequests {
     type Object = CertificateSigningRequest;
 
-    const SINGULAR: &'static str = "certificatesigningrequest";
     const SHORT_NAMES: &'static [&'static str] = &["csr"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status, Subresource::Approval];
     const COLUMNS: &'static [Column] = &[
@@ -120,16 +119,13 @@ impl Kind for CertificateSigningRequests {
         }
     }
 
-    fn validate(object: &CertificateSigningRequest) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate_spec(&mut errors, &Path::root("spec"), &object.spec);
-        validate_conditions(&mut errors, object);
-        errors.into_vec()
+    fn validate(errors: &mut Errors, object: &CertificateSigningRequest) {
+        validate_spec(errors, &Path::root("spec"), &object.spec);
+        validate_conditions(errors, object);
     }
 
-    fn validate_status_update(new: &CertificateSigningRequest, old: &CertificateSigningRequest) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate_conditions(&mut errors, new);
+    fn validate_status_update(errors: &mut Errors, new: &CertificateSigningRequest, old: &CertificateSigningRequest) {
+        validate_conditions(errors, new);
         let path = Path::root("status.certificate");
         let certificate = |csr: &CertificateSigningRequest| {
             csr.status.as_ref().and_then(|status| status.certificate.clone()).unwrap_or_default().0
@@ -141,23 +137,21 @@ impl Kind for CertificateSigningRequests {
         if !now.is_empty() && !x509_parser::pem::parse_x509_pem(&now).is_ok_and(|(_, pem)| pem.label == "CERTIFICATE") {
             errors.invalid(&path, "<certificate data>", "must contain at least one CERTIFICATE PEM block");
         }
-        errors.into_vec()
     }
 
     fn validate_part_update(
+        errors: &mut Errors,
         _part: Subresource,
         new: &CertificateSigningRequest,
         old: &CertificateSigningRequest,
-    ) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate_conditions(&mut errors, new);
+    ) {
+        validate_conditions(errors, new);
         let path = Path::root("status.conditions");
         for decided in conditions(old).iter().filter(|condition| is_decision(condition)) {
             if !conditions(new).iter().any(|condition| condition.type_ == decided.type_) {
                 errors.forbidden(&path, &format!("updates may not remove a condition of type \"{}\"", decided.type_));
             }
         }
-        errors.into_vec()
     }
 
     fn row(object: &CertificateSigningRequest, now: Timestamp) -> Vec<Cell> {
@@ -287,6 +281,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::field::texts;
 
     /// A request of the user `system:node:a` in the group `system:nodes`, with a key of its own.
     const REQUEST: &str = include_str!("certificate_signing_request/node.pem");
@@ -304,10 +299,6 @@ mod tests {
         json!({"request": request, "signerName": "kubernetes.io/kube-apiserver-client-kubelet", "usages": ["client auth"]})
     }
 
-    fn text(errors: Vec<FieldError>) -> Vec<String> {
-        errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
-    }
-
     #[test]
     fn pem_request_is_parsed() {
         let read = CertificateRequest::from_pem(REQUEST.as_bytes()).unwrap();
@@ -315,13 +306,13 @@ mod tests {
             (read.common_name.as_str(), read.organizations.as_slice()),
             ("system:node:a", &["system:nodes".to_owned()][..])
         );
-        assert!(CertificateSigningRequests::validate(&csr(good(), json!({}))).is_empty());
+        assert!(CertificateSigningRequests::create_errors(&csr(good(), json!({}))).is_empty());
         let mut bad = good();
         bad["request"] = json!("eA==");
         bad["usages"] = json!(["client auth", "client auth", "x"]);
         bad["signerName"] = json!("kubernetes.io");
         bad["expirationSeconds"] = json!(599);
-        let errors = text(CertificateSigningRequests::validate(&csr(bad, json!({}))));
+        let errors = texts(&CertificateSigningRequests::create_errors(&csr(bad, json!({}))));
         for (error, start) in errors.iter().zip([
             "spec.request: Invalid value: \"<request data>\": PEM block type must be CERTIFICATE REQUEST",
             "spec.usages[1]: Duplicate value: \"client auth\"",
@@ -365,9 +356,9 @@ mod tests {
         assert_eq!(approval.status.as_ref().unwrap().certificate, None);
         assert_eq!(condition_text(&approval), "Approved");
         let both = csr(good(), json!({"conditions": [{"type": "Approved"}, {"type": "Denied"}]}));
-        let errors = text(CertificateSigningRequests::validate_part_update(Subresource::Approval, &both, &old));
+        let errors = texts(&CertificateSigningRequests::part_update_errors(Subresource::Approval, &both, &old));
         assert!(errors[0].contains("mutually exclusive"), "{errors:?}");
-        let errors = text(CertificateSigningRequests::validate_part_update(Subresource::Approval, &old, &approval));
+        let errors = texts(&CertificateSigningRequests::part_update_errors(Subresource::Approval, &old, &approval));
         assert!(errors[0].contains("may not remove a condition of type \"Approved\""), "{errors:?}");
     }
 

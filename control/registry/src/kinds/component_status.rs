@@ -12,7 +12,6 @@ pub(crate) struct ComponentStatuses;
 impl Kind for ComponentStatuses {
     type Object = ComponentStatus;
 
-    const SINGULAR: &'static str = "componentstatus";
     const SHORT_NAMES: &'static [&'static str] = &["cs"];
     const VERBS: &'static [&'static str] = &["get", "list"];
     const DEPRECATION: Option<&'static str> = Some("v1 ComponentStatus is deprecated in v1.19+");

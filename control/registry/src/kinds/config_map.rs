@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 /// The limit for all values of a ConfigMap or Secret together.
@@ -19,12 +19,10 @@ pub(crate) struct ConfigMaps;
 impl Kind for ConfigMaps {
     type Object = ConfigMap;
 
-    const SINGULAR: &'static str = "configmap";
     const SHORT_NAMES: &'static [&'static str] = &["cm"];
     const COLUMNS: &'static [Column] = &[table::NAME, table::number("Data", "Number of data entries."), table::AGE];
 
-    fn validate(object: &ConfigMap) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &ConfigMap) {
         let (data, binary) = (Path::root("data"), Path::root("binaryData"));
         let mut size = 0;
         for (key, value) in object.data.iter().flatten() {
@@ -41,11 +39,9 @@ impl Kind for ConfigMaps {
         if size > DATA_BYTES_MAX {
             errors.too_long(&Path::root(""), DATA_BYTES_MAX);
         }
-        errors.into_vec()
     }
 
-    fn validate_update(new: &ConfigMap, old: &ConfigMap) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_update(errors: &mut Errors, new: &ConfigMap, old: &ConfigMap) {
         if old.immutable == Some(true) {
             if new.immutable != Some(true) {
                 errors.forbidden(&Path::root("immutable"), SEALED);
@@ -57,8 +53,7 @@ impl Kind for ConfigMaps {
                 errors.forbidden(&Path::root("binaryData"), SEALED);
             }
         }
-        errors.extend(Self::validate(new));
-        errors.into_vec()
+        Self::validate(errors, new);
     }
 
     fn row(object: &ConfigMap, now: Timestamp) -> Vec<Cell> {
@@ -72,6 +67,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::field::texts;
 
     fn config(value: serde_json::Value) -> ConfigMap {
         crate::decode::decode(value).unwrap().0
@@ -79,20 +75,17 @@ mod tests {
 
     #[test]
     fn keys_size_and_immutability_are_validated() {
-        let text = |errors: Vec<FieldError>| -> Vec<String> {
-            errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
-        };
         let bad = config(json!({"data": {"a b": "", "c": ""}, "binaryData": {"c": ""}}));
-        let errors = text(ConfigMaps::validate(&bad));
+        let errors = texts(&ConfigMaps::create_errors(&bad));
         assert!(errors[0].starts_with("data[a b]: Invalid value: \"a b\": a valid config key must consist of"));
         assert_eq!(errors[1], "data[c]: Invalid value: \"c\": duplicate of key present in binaryData");
 
         let big = config(json!({"data": {"a": "x".repeat(DATA_BYTES_MAX + 1)}}));
-        assert_eq!(text(ConfigMaps::validate(&big)), [": Too long: may not be more than 1048576 bytes"]);
+        assert_eq!(texts(&ConfigMaps::create_errors(&big)), [": Too long: may not be more than 1048576 bytes"]);
 
         let sealed = config(json!({"immutable": true, "data": {"a": "1"}}));
-        assert!(ConfigMaps::validate_update(&sealed, &sealed).is_empty());
-        let errors = text(ConfigMaps::validate_update(&config(json!({"data": {"a": "2"}})), &sealed));
+        assert!(ConfigMaps::update_errors(&sealed, &sealed).is_empty());
+        let errors = texts(&ConfigMaps::update_errors(&config(json!({"data": {"a": "2"}})), &sealed));
         assert_eq!(errors.len(), 2);
         assert_eq!(errors[0], "immutable: Forbidden: field is immutable when `immutable` is set");
     }

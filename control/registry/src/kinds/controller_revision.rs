@@ -5,7 +5,7 @@ use k8s_openapi::api::apps::v1::ControllerRevision;
 
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 use crate::workload::not_negative;
 
@@ -14,7 +14,6 @@ pub(crate) struct ControllerRevisions;
 impl Kind for ControllerRevisions {
     type Object = ControllerRevision;
 
-    const SINGULAR: &'static str = "controllerrevision";
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::text("Controller", "Controller of the object"),
@@ -22,20 +21,16 @@ impl Kind for ControllerRevisions {
         table::AGE,
     ];
 
-    fn validate(object: &ControllerRevision) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &ControllerRevision) {
         if object.data.0.is_null() {
             errors.required(&Path::root("data"), "data is mandatory");
         }
-        not_negative(&mut errors, &Path::root("revision"), object.revision);
-        errors.into_vec()
+        not_negative(errors, &Path::root("revision"), object.revision);
     }
 
-    fn validate_update(new: &ControllerRevision, old: &ControllerRevision) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &ControllerRevision, old: &ControllerRevision) {
+        Self::validate(errors, new);
         errors.immutable(&Path::root("data"), &new.data, &old.data);
-        errors.into_vec()
     }
 
     fn row(object: &ControllerRevision, now: Timestamp) -> Vec<Cell> {
@@ -70,10 +65,10 @@ mod tests {
     #[test]
     fn data_is_required_and_immutable() {
         let (a, b) = (revision(&json!({"a": 1})), revision(&json!({"a": 2})));
-        assert!(ControllerRevisions::validate(&a).is_empty());
-        let errors = ControllerRevisions::validate_update(&a, &b);
+        assert!(ControllerRevisions::create_errors(&a).is_empty());
+        let errors = ControllerRevisions::update_errors(&a, &b);
         assert_eq!(errors[0].message, "Invalid value: {\"a\":1}: field is immutable");
-        let errors = ControllerRevisions::validate(&revision(&json!(null)));
+        let errors = ControllerRevisions::create_errors(&revision(&json!(null)));
         assert_eq!(
             (errors[0].field.as_str(), errors[0].message.as_str()),
             ("data", "Required value: data is mandatory")

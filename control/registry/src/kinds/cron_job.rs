@@ -8,7 +8,7 @@ use crate::field::{self, Errors, Path};
 use crate::kind::{Kind, with_generations, with_status};
 use crate::pod_spec;
 use crate::schedule::{Schedule, time_zone};
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 use crate::workload::{self, not_negative};
 
@@ -20,7 +20,6 @@ pub(crate) struct CronJobs;
 impl Kind for CronJobs {
     type Object = CronJob;
 
-    const SINGULAR: &'static str = "cronjob";
     const SHORT_NAMES: &'static [&'static str] = &["cj"];
     const CATEGORIES: &'static [&'static str] = &["all"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
@@ -50,16 +49,14 @@ impl Kind for CronJobs {
         job::default_template(spec.job_template.spec.get_or_insert_default());
     }
 
-    fn validate(object: &CronJob) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &CronJob) {
         let name = object.metadata.name.as_deref().unwrap_or_default();
         // Existing objects may keep longer names.
         if name.len() > NAME_BYTES_MAX && object.metadata.resource_version.is_none() {
             let detail = format!("must be no more than {NAME_BYTES_MAX} characters");
             errors.invalid(&Path::root("metadata.name"), name, &detail);
         }
-        validate_spec(&mut errors, &Path::root("spec"), &object.spec);
-        errors.into_vec()
+        validate_spec(errors, &Path::root("spec"), &object.spec);
     }
 
     fn warnings(new: &CronJob, old: Option<&CronJob>) -> Vec<String> {
@@ -72,10 +69,8 @@ impl Kind for CronJobs {
         spec.flat_map(|spec| pod_spec::template_warnings(&path, &spec.template)).collect()
     }
 
-    fn validate_update(new: &CronJob, _old: &CronJob) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate_spec(&mut errors, &Path::root("spec"), &new.spec);
-        errors.into_vec()
+    fn validate_update(errors: &mut Errors, new: &CronJob, _old: &CronJob) {
+        validate_spec(errors, &Path::root("spec"), &new.spec);
     }
 
     fn row(object: &CronJob, now: Timestamp) -> Vec<Cell> {
@@ -161,8 +156,7 @@ mod tests {
     }
 
     fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {
-        let errors = CronJobs::validate(&cron_job(change));
-        errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+        CronJobs::create_errors(&cron_job(change)).iter().map(ToString::to_string).collect()
     }
 
     #[test]

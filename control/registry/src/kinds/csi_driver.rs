@@ -8,7 +8,7 @@ use k8s_openapi::api::storage::v1::{CSIDriver, TokenRequest};
 use crate::field::{self, Errors, Path};
 use crate::kind::{Kind, with_generations};
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 pub(crate) struct CsiDrivers;
@@ -16,7 +16,6 @@ pub(crate) struct CsiDrivers;
 impl Kind for CsiDrivers {
     type Object = CSIDriver;
 
-    const SINGULAR: &'static str = "csidriver";
     const NEEDS_VERSION: bool = true;
     const COLUMNS: &'static [Column] = &[
         table::NAME,
@@ -49,8 +48,7 @@ impl Kind for CsiDrivers {
         }
     }
 
-    fn validate(object: &CSIDriver) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &CSIDriver) {
         let (path, spec) = (Path::root("spec"), &object.spec);
         for (field, flag) in [
             ("attachedRequired", spec.attach_required),
@@ -67,7 +65,7 @@ impl Kind for CsiDrivers {
             Some(policy) if policies.contains(&policy) => {}
             Some(other) => errors.not_supported(&path.child("fsGroupPolicy"), other, &policies),
         }
-        validate_tokens(&mut errors, &path.child("tokenRequests"), spec.token_requests.as_deref().unwrap_or_default());
+        validate_tokens(errors, &path.child("tokenRequests"), spec.token_requests.as_deref().unwrap_or_default());
         for mode in spec.volume_lifecycle_modes.iter().flatten() {
             if !matches!(mode.as_str(), "Ephemeral" | "Persistent") {
                 errors.not_supported(&path.child("volumeLifecycleModes"), mode.as_str(), &["Ephemeral", "Persistent"]);
@@ -77,17 +75,14 @@ impl Kind for CsiDrivers {
             let path = path.child("nodeAllocatableUpdatePeriodSeconds");
             errors.invalid(&path, seconds, "must be greater than or equal to 10 seconds");
         }
-        errors.into_vec()
     }
 
-    fn validate_update(new: &CSIDriver, old: &CSIDriver) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &CSIDriver, old: &CSIDriver) {
+        Self::validate(errors, new);
         let (path, spec, was) = (Path::root("spec"), &new.spec, &old.spec);
         errors.immutable(&path.child("attachedRequired"), &spec.attach_required, &was.attach_required);
         let modes = path.child("volumeLifecycleModes");
         errors.immutable(&modes, &spec.volume_lifecycle_modes, &was.volume_lifecycle_modes);
-        errors.into_vec()
     }
 
     fn validate_name(name: &str, prefix: bool) -> Vec<String> {
@@ -148,11 +143,10 @@ mod tests {
 
     #[test]
     fn errors_match_upstream_and_table_row_matches_kubectl() {
-        assert!(CsiDrivers::validate(&driver(&json!({}))).is_empty());
+        assert!(CsiDrivers::create_errors(&driver(&json!({}))).is_empty());
         let bad = driver(&json!({"tokenRequests": [{"audience": "a", "expirationSeconds": 1}, {"audience": "a"}],
             "volumeLifecycleModes": ["x"]}));
-        let text: Vec<String> =
-            CsiDrivers::validate(&bad).iter().map(|error| format!("{}: {}", error.field, error.message)).collect();
+        let text: Vec<String> = CsiDrivers::create_errors(&bad).iter().map(ToString::to_string).collect();
         assert_eq!(
             text,
             [

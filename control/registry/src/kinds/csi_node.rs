@@ -8,7 +8,7 @@ use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver};
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 use crate::workload::not_negative;
 
@@ -19,28 +19,24 @@ pub(crate) struct CsiNodes;
 impl Kind for CsiNodes {
     type Object = CSINode;
 
-    const SINGULAR: &'static str = "csinode";
     const NEEDS_VERSION: bool = true;
     const COLUMNS: &'static [Column] =
         &[table::NAME, table::number("Drivers", "Number of CSI drivers on the node."), table::AGE];
 
-    fn validate(object: &CSINode) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &CSINode) {
         let path = Path::root("spec.drivers");
         let mut seen = BTreeSet::new();
         for (i, driver) in object.spec.drivers.iter().enumerate() {
             let path = path.index(i);
-            validate_driver(&mut errors, &path, driver);
+            validate_driver(errors, &path, driver);
             if !seen.insert(driver.name.as_str()) {
                 errors.duplicate(&path.child("name"), driver.name.as_str());
             }
         }
-        errors.into_vec()
     }
 
-    fn validate_update(new: &CSINode, old: &CSINode) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &CSINode, old: &CSINode) {
+        Self::validate(errors, new);
         let path = Path::root("spec.drivers");
         for (i, driver) in new.spec.drivers.iter().enumerate() {
             let Some(was) = old.spec.drivers.iter().find(|was| was.name == driver.name) else { continue };
@@ -48,7 +44,6 @@ impl Kind for CsiNodes {
             errors.immutable(&path.child("nodeID"), &driver.node_id, &was.node_id);
             errors.immutable(&path.child("topologyKeys"), &driver.topology_keys, &was.topology_keys);
         }
-        errors.into_vec()
     }
 
     fn row(object: &CSINode, now: Timestamp) -> Vec<Cell> {
@@ -90,9 +85,9 @@ mod tests {
             let driver = json!({"name": "a.b", "nodeID": id, "topologyKeys": ["zone"]});
             crate::decode::decode(json!({"metadata": {"name": "n"}, "spec": {"drivers": [driver]}})).unwrap().0
         };
-        assert!(CsiNodes::validate(&node("x")).is_empty());
-        assert_eq!(CsiNodes::validate(&node(""))[0].field, "spec.drivers[0].nodeID");
-        assert_eq!(CsiNodes::validate_update(&node("y"), &node("x"))[0].field, "spec.drivers[0].nodeID");
+        assert!(CsiNodes::create_errors(&node("x")).is_empty());
+        assert_eq!(CsiNodes::create_errors(&node(""))[0].field, "spec.drivers[0].nodeID");
+        assert_eq!(CsiNodes::update_errors(&node("y"), &node("x"))[0].field, "spec.drivers[0].nodeID");
         assert_eq!(CsiNodes::row(&node("x"), Timestamp::UNIX_EPOCH)[1], 1);
     }
 }

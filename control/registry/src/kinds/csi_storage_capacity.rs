@@ -8,7 +8,7 @@ use crate::kind::Kind;
 use crate::metadata::validate_label_selector;
 use crate::names;
 use crate::pod_spec::validate_quantity;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 pub(crate) struct CsiStorageCapacities;
@@ -16,7 +16,6 @@ pub(crate) struct CsiStorageCapacities;
 impl Kind for CsiStorageCapacities {
     type Object = CSIStorageCapacity;
 
-    const SINGULAR: &'static str = "csistoragecapacity";
     const NEEDS_VERSION: bool = true;
     const COLUMNS: &'static [Column] = &[
         table::NAME,
@@ -24,27 +23,23 @@ impl Kind for CsiStorageCapacities {
         table::text("Capacity", "Available capacity."),
     ];
 
-    fn validate(object: &CSIStorageCapacity) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &CSIStorageCapacity) {
         let class = object.storage_class_name.as_str();
         errors.invalid_each(&Path::root("storageClassName"), class, names::dns1123_subdomain(class));
         if let Some(topology) = &object.node_topology {
-            validate_label_selector(&mut errors, &Path::root("nodeTopology"), topology);
+            validate_label_selector(errors, &Path::root("nodeTopology"), topology);
         }
         for (field, quantity) in [("capacity", &object.capacity), ("maximumVolumeSize", &object.maximum_volume_size)] {
             if let Some(quantity) = quantity {
-                validate_quantity(&mut errors, &Path::root(field), quantity);
+                validate_quantity(errors, &Path::root(field), quantity);
             }
         }
-        errors.into_vec()
     }
 
-    fn validate_update(new: &CSIStorageCapacity, old: &CSIStorageCapacity) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &CSIStorageCapacity, old: &CSIStorageCapacity) {
+        Self::validate(errors, new);
         errors.immutable(&Path::root("nodeTopology"), &new.node_topology, &old.node_topology);
         errors.immutable(&Path::root("storageClassName"), &new.storage_class_name, &old.storage_class_name);
-        errors.into_vec()
     }
 
     fn row(object: &CSIStorageCapacity, _now: Timestamp) -> Vec<Cell> {

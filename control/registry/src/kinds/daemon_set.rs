@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations, with_status};
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 use crate::workload::{self, KindNames, not_negative};
 
@@ -19,7 +19,6 @@ pub(crate) struct DaemonSets;
 impl Kind for DaemonSets {
     type Object = DaemonSet;
 
-    const SINGULAR: &'static str = "daemonset";
     const SHORT_NAMES: &'static [&'static str] = &["ds"];
     const CATEGORIES: &'static [&'static str] = &["all"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
@@ -67,30 +66,25 @@ impl Kind for DaemonSets {
         set_template_generation(new, template_generation(old).saturating_add(i64::from(changed)));
     }
 
-    fn validate(object: &DaemonSet) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &DaemonSet) {
         let (path, spec) = (Path::root("spec"), &object.spec);
-        workload::validate_selected_template(&mut errors, &path, &spec.selector, Some(&spec.template), KIND_NAMES);
-        not_negative(&mut errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));
+        workload::validate_selected_template(errors, &path, &spec.selector, Some(&spec.template), KIND_NAMES);
+        not_negative(errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));
         let strategy = spec.update_strategy.clone().unwrap_or_default();
-        validate_strategy(&mut errors, &path.child("updateStrategy"), &strategy);
-        not_negative(&mut errors, &path.child("revisionHistoryLimit"), spec.revision_history_limit.map(i64::from));
-        errors.into_vec()
+        validate_strategy(errors, &path.child("updateStrategy"), &strategy);
+        not_negative(errors, &path.child("revisionHistoryLimit"), spec.revision_history_limit.map(i64::from));
     }
 
     fn warnings(new: &DaemonSet, old: Option<&DaemonSet>) -> Vec<String> {
         workload::template_warnings(&new.spec, old.map(|old| &old.spec), Some(&new.spec.template))
     }
 
-    fn validate_update(new: &DaemonSet, old: &DaemonSet) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &DaemonSet, old: &DaemonSet) {
+        Self::validate(errors, new);
         errors.immutable(&Path::root("spec.selector"), &new.spec.selector, &old.spec.selector);
-        errors.into_vec()
     }
 
-    fn validate_status_update(new: &DaemonSet, old: &DaemonSet) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_status_update(errors: &mut Errors, new: &DaemonSet, old: &DaemonSet) {
         let (status, was) = (new.status.clone().unwrap_or_default(), old.status.clone().unwrap_or_default());
         let path = Path::root("status");
         for (field, count) in [
@@ -102,11 +96,10 @@ impl Kind for DaemonSets {
             ("numberAvailable", status.number_available),
             ("numberUnavailable", status.number_unavailable),
         ] {
-            not_negative(&mut errors, &path.child(field), count.map(i64::from));
+            not_negative(errors, &path.child(field), count.map(i64::from));
         }
-        not_negative(&mut errors, &path.child("observedGeneration"), status.observed_generation);
-        workload::validate_collisions(&mut errors, status.collision_count, was.collision_count);
-        errors.into_vec()
+        not_negative(errors, &path.child("observedGeneration"), status.observed_generation);
+        workload::validate_collisions(errors, status.collision_count, was.collision_count);
     }
 
     fn row(object: &DaemonSet, now: Timestamp) -> Vec<Cell> {
@@ -187,8 +180,7 @@ mod tests {
     }
 
     fn problems(strategy: Value) -> Vec<String> {
-        let errors = DaemonSets::validate(&daemon_set(strategy));
-        errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+        DaemonSets::create_errors(&daemon_set(strategy)).iter().map(ToString::to_string).collect()
     }
 
     #[test]

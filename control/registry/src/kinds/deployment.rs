@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_status};
 use crate::metadata::MetadataField;
-use crate::strategy::{Cell, Column, FieldError, Scale, Subresource};
+use crate::strategy::{Cell, Column, Scale, Subresource};
 use crate::table;
 use crate::workload::{self, REPLICAS, not_negative};
 
@@ -16,7 +16,6 @@ pub(crate) struct Deployments;
 impl Kind for Deployments {
     type Object = Deployment;
 
-    const SINGULAR: &'static str = "deployment";
     const SHORT_NAMES: &'static [&'static str] = &["deploy"];
     const CATEGORIES: &'static [&'static str] = &["all"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status, Subresource::Scale];
@@ -53,41 +52,35 @@ impl Kind for Deployments {
 
     with_status!(Deployment);
 
-    fn validate(object: &Deployment) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &Deployment) {
         let (path, spec) = (Path::root("spec"), &object.spec);
-        not_negative(&mut errors, &path.child("replicas"), spec.replicas.map(i64::from));
-        workload::validate_selected_template(&mut errors, &path, &spec.selector, Some(&spec.template), REPLICAS);
-        validate_strategy(&mut errors, &path.child("strategy"), &spec.strategy.clone().unwrap_or_default());
-        not_negative(&mut errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));
-        not_negative(&mut errors, &path.child("revisionHistoryLimit"), spec.revision_history_limit.map(i64::from));
+        not_negative(errors, &path.child("replicas"), spec.replicas.map(i64::from));
+        workload::validate_selected_template(errors, &path, &spec.selector, Some(&spec.template), REPLICAS);
+        validate_strategy(errors, &path.child("strategy"), &spec.strategy.clone().unwrap_or_default());
+        not_negative(errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));
+        not_negative(errors, &path.child("revisionHistoryLimit"), spec.revision_history_limit.map(i64::from));
         if let Some(deadline) = spec.progress_deadline_seconds {
             let path = path.child("progressDeadlineSeconds");
-            not_negative(&mut errors, &path, Some(i64::from(deadline)));
+            not_negative(errors, &path, Some(i64::from(deadline)));
             if deadline <= spec.min_ready_seconds.unwrap_or(0) {
                 errors.invalid(&path, deadline, "must be greater than minReadySeconds");
             }
         }
-        errors.into_vec()
     }
 
     fn warnings(new: &Deployment, old: Option<&Deployment>) -> Vec<String> {
         workload::template_warnings(&new.spec, old.map(|old| &old.spec), Some(&new.spec.template))
     }
 
-    fn validate_update(new: &Deployment, old: &Deployment) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &Deployment, old: &Deployment) {
+        Self::validate(errors, new);
         errors.immutable(&Path::root("spec.selector"), &new.spec.selector, &old.spec.selector);
-        errors.into_vec()
     }
 
-    fn validate_status_update(new: &Deployment, old: &Deployment) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_status_update(errors: &mut Errors, new: &Deployment, old: &Deployment) {
         let (status, was) = (new.status.clone().unwrap_or_default(), old.status.clone().unwrap_or_default());
-        validate_status(&mut errors, &status);
-        workload::validate_collisions(&mut errors, status.collision_count, was.collision_count);
-        errors.into_vec()
+        validate_status(errors, &status);
+        workload::validate_collisions(errors, status.collision_count, was.collision_count);
     }
 
     const GENERATIONS: bool = true;
@@ -181,8 +174,7 @@ mod tests {
     }
 
     fn text(change: impl FnOnce(&mut Value)) -> Vec<String> {
-        let errors = Deployments::validate(&deployment(change));
-        errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
+        Deployments::create_errors(&deployment(change)).iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -249,7 +241,7 @@ mod tests {
             v["spec"]["selector"] = json!({"matchLabels": {"b": "c"}});
             v["spec"]["template"]["metadata"]["labels"] = json!({"b": "c"});
         });
-        let errors = Deployments::validate_update(&new, &old);
+        let errors = Deployments::update_errors(&new, &old);
         assert_eq!(errors.len(), 1);
         assert_eq!(errors[0].message, "Invalid value: {\"matchLabels\":{\"b\":\"c\"}}: field is immutable");
         assert!(Deployments::spec_changed(&new, &old));

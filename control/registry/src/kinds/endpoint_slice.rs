@@ -7,7 +7,7 @@ use crate::endpoint;
 use crate::field::{Errors, Path, repeats};
 use crate::kind::Kind;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 const ENDPOINTS_MAX: usize = 1000;
@@ -21,7 +21,6 @@ pub(crate) struct EndpointSlices;
 impl Kind for EndpointSlices {
     type Object = EndpointSlice;
 
-    const SINGULAR: &'static str = "endpointslice";
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::text("AddressType", "IPv4, IPv6 or FQDN."),
@@ -40,8 +39,7 @@ impl Kind for EndpointSlices {
         }
     }
 
-    fn validate(object: &EndpointSlice) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &EndpointSlice) {
         let path = Path::root("addressType");
         let kind = object.address_type.as_str();
         match kind {
@@ -53,22 +51,19 @@ impl Kind for EndpointSlices {
         let endpoints = object.endpoints.as_deref().unwrap_or_default();
         if endpoints.len() > ENDPOINTS_MAX {
             errors.too_many(&path, endpoints.len(), ENDPOINTS_MAX);
-            return errors.into_vec();
+            return;
         }
         for (i, endpoint) in endpoints.iter().enumerate() {
-            validate_endpoint(&mut errors, &path.index(i), endpoint, kind);
+            validate_endpoint(errors, &path.index(i), endpoint, kind);
         }
-        validate_ports(&mut errors, object);
-        errors.into_vec()
+        validate_ports(errors, object);
     }
 
-    fn validate_update(new: &EndpointSlice, old: &EndpointSlice) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &EndpointSlice, old: &EndpointSlice) {
+        Self::validate(errors, new);
         if new.address_type != old.address_type {
             errors.invalid(&Path::root("addressType"), new.address_type.as_str(), "field is immutable");
         }
-        errors.into_vec()
     }
 
     const GENERATIONS: bool = true;
@@ -193,8 +188,7 @@ mod tests {
     }
 
     fn text(value: Value) -> Vec<String> {
-        let errors = EndpointSlices::validate(&slice(value));
-        errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
+        EndpointSlices::create_errors(&slice(value)).iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -232,7 +226,7 @@ mod tests {
     #[test]
     fn address_type_is_immutable_and_content_changes_generation() {
         let (a, b) = (slice(json!({"addressType": "IPv4"})), slice(json!({"addressType": "IPv6"})));
-        assert_eq!(EndpointSlices::validate_update(&a, &b)[0].message, "Invalid value: \"IPv4\": field is immutable");
+        assert_eq!(EndpointSlices::update_errors(&a, &b)[0].message, "Invalid value: \"IPv4\": field is immutable");
         assert!(EndpointSlices::spec_changed(&a, &b));
     }
 }

@@ -7,7 +7,7 @@ use crate::endpoint;
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 /// Endpoints objects.
@@ -19,7 +19,6 @@ impl Kind for EndpointsKind {
     const CREATES_ON_UPDATE: bool = true;
     const DEPRECATION: Option<&'static str> =
         Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice");
-    const SINGULAR: &'static str = "endpoints";
     const SHORT_NAMES: &'static [&'static str] = &["ep"];
     const COLUMNS: &'static [Column] =
         &[table::NAME, table::text("Endpoints", "Addresses and ports that are ready."), table::AGE];
@@ -32,8 +31,7 @@ impl Kind for EndpointsKind {
         }
     }
 
-    fn validate(object: &Endpoints) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &Endpoints) {
         let path = Path::root("subsets");
         for (i, subset) in object.subsets.iter().flatten().enumerate() {
             let path = path.index(i);
@@ -44,15 +42,14 @@ impl Kind for EndpointsKind {
             }
             for (field, addresses) in [("addresses", ready), ("notReadyAddresses", not_ready)] {
                 for (i, address) in addresses.iter().enumerate() {
-                    validate_address(&mut errors, &path.child(field).index(i), address);
+                    validate_address(errors, &path.child(field).index(i), address);
                 }
             }
             let ports = subset.ports.as_deref().unwrap_or_default();
             for (i, port) in ports.iter().enumerate() {
-                validate_port(&mut errors, &path.child("ports").index(i), port, ports.len() > 1);
+                validate_port(errors, &path.child("ports").index(i), port, ports.len() > 1);
             }
         }
-        errors.into_vec()
     }
 
     fn row(object: &Endpoints, now: Timestamp) -> Vec<Cell> {
@@ -112,7 +109,7 @@ mod tests {
         .unwrap()
         .0;
         EndpointsKind::default(&mut object);
-        let fields: Vec<String> = EndpointsKind::validate(&object).into_iter().map(|error| error.field).collect();
+        let fields: Vec<String> = EndpointsKind::create_errors(&object).into_iter().map(|error| error.field).collect();
         assert_eq!(fields, ["subsets[0].ports[1].name", "subsets[0].ports[1].port", "subsets[1]"]);
         let row = EndpointsKind::row(&object, Timestamp::UNIX_EPOCH);
         assert_eq!(Value::from(row)[1], "10.0.0.1:80,10.0.0.2:80,10.0.0.1:0 + 1 more...");

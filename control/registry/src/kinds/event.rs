@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::names;
-use crate::strategy::{Cell, Column, ColumnType, FieldError};
+use crate::strategy::{Cell, Column, ColumnType};
 use crate::table::{self, since};
 
 pub(crate) use v1::EventsV1;
@@ -29,7 +29,6 @@ impl Kind for Events {
     const CREATES_ON_UPDATE: bool = true;
     /// The default of upstream's `--event-ttl`.
     const TIME_TO_LIVE: Option<Duration> = Some(Duration::from_secs(3600));
-    const SINGULAR: &'static str = "event";
     const SHORT_NAMES: &'static [&'static str] = &["ev"];
     const COLUMNS: &'static [Column] = &[
         table::text("Last Seen", "Time since the last occurrence."),
@@ -65,8 +64,7 @@ impl Kind for Events {
         "type",
     ];
 
-    fn validate(object: &Event) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &Event) {
         let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
         let about = object.involved_object.namespace.as_deref().unwrap_or_default();
         // Events about cluster-scoped objects are in the namespace `default`.
@@ -75,9 +73,8 @@ impl Kind for Events {
             errors.invalid(&Path::root("involvedObject.namespace"), about, "does not match event.namespace");
         }
         if object.event_time.is_some() {
-            validate_reporter(&mut errors, object);
+            validate_reporter(errors, object);
         }
-        errors.into_vec()
     }
 
     fn row(object: &Event, now: Timestamp) -> Vec<Cell> {
@@ -189,13 +186,13 @@ mod tests {
         let object = |namespace: &str, about: &str| {
             event(json!({"metadata": {"namespace": namespace}, "involvedObject": {"namespace": about}}))
         };
-        assert!(Events::validate(&object("a", "a")).is_empty());
-        assert!(Events::validate(&object("default", "")).is_empty());
-        for errors in [Events::validate(&object("a", "b")), Events::validate(&object("a", ""))] {
+        assert!(Events::create_errors(&object("a", "a")).is_empty());
+        assert!(Events::create_errors(&object("default", "")).is_empty());
+        for errors in [Events::create_errors(&object("a", "b")), Events::create_errors(&object("a", ""))] {
             assert_eq!(errors[0].field, "involvedObject.namespace");
         }
         let timed = event(json!({"metadata": {"namespace": "a"}, "involvedObject": {"namespace": "a"},
             "eventTime": "2024-01-01T00:00:00.000000Z"}));
-        assert_eq!(Events::validate(&timed).len(), 4);
+        assert_eq!(Events::create_errors(&timed).len(), 4);
     }
 }

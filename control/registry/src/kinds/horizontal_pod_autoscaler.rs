@@ -10,7 +10,7 @@ use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 
 use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations, with_status};
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 use crate::workload::not_negative;
 
@@ -21,7 +21,6 @@ pub(crate) struct HorizontalPodAutoscalers;
 impl Kind for HorizontalPodAutoscalers {
     type Object = HorizontalPodAutoscaler;
 
-    const SINGULAR: &'static str = "horizontalpodautoscaler";
     const SHORT_NAMES: &'static [&'static str] = &["hpa"];
     const CATEGORIES: &'static [&'static str] = &["all"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
@@ -42,19 +41,15 @@ impl Kind for HorizontalPodAutoscalers {
         default::spec(&mut object.spec);
     }
 
-    fn validate(object: &HorizontalPodAutoscaler) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate::spec(&mut errors, &Path::root("spec"), &object.spec);
-        errors.into_vec()
+    fn validate(errors: &mut Errors, object: &HorizontalPodAutoscaler) {
+        validate::spec(errors, &Path::root("spec"), &object.spec);
     }
 
-    fn validate_status_update(new: &HorizontalPodAutoscaler, _old: &HorizontalPodAutoscaler) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_status_update(errors: &mut Errors, new: &HorizontalPodAutoscaler, _old: &HorizontalPodAutoscaler) {
         let status = new.status.clone().unwrap_or_default();
         let path = Path::root("status");
-        not_negative(&mut errors, &path.child("currentReplicas"), status.current_replicas.map(i64::from));
-        not_negative(&mut errors, &path.child("desiredReplicas"), Some(i64::from(status.desired_replicas)));
-        errors.into_vec()
+        not_negative(errors, &path.child("currentReplicas"), status.current_replicas.map(i64::from));
+        not_negative(errors, &path.child("desiredReplicas"), Some(i64::from(status.desired_replicas)));
     }
 
     fn row(object: &HorizontalPodAutoscaler, now: Timestamp) -> Vec<Cell> {

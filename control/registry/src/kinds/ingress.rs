@@ -8,7 +8,7 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressSpec};
 use crate::endpoint::abridged;
 use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations, with_status};
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 
 /// The predecessor of `spec.ingressClassName`.
@@ -19,7 +19,6 @@ pub(crate) struct Ingresses;
 impl Kind for Ingresses {
     type Object = Ingress;
 
-    const SINGULAR: &'static str = "ingress";
     const SHORT_NAMES: &'static [&'static str] = &["ing"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = &[
@@ -34,8 +33,7 @@ impl Kind for Ingresses {
     with_status!(Ingress);
     with_generations!(Ingress);
 
-    fn validate(object: &Ingress) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &Ingress) {
         let spec = object.spec.clone().unwrap_or_default();
         let annotations = object.metadata.annotations.as_ref();
         if let Some(class) = annotations.and_then(|annotations| annotations.get(CLASS_ANNOTATION))
@@ -48,20 +46,15 @@ impl Kind for Ingresses {
                 "can not be set when the class field is also set",
             );
         }
-        validate::spec(&mut errors, &Path::root("spec"), &spec);
-        errors.into_vec()
+        validate::spec(errors, &Path::root("spec"), &spec);
     }
 
-    fn validate_update(new: &Ingress, _old: &Ingress) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate::spec(&mut errors, &Path::root("spec"), &new.spec.clone().unwrap_or_default());
-        errors.into_vec()
+    fn validate_update(errors: &mut Errors, new: &Ingress, _old: &Ingress) {
+        validate::spec(errors, &Path::root("spec"), &new.spec.clone().unwrap_or_default());
     }
 
-    fn validate_status_update(new: &Ingress, _old: &Ingress) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate::status(&mut errors, &Path::root("status"), &new.status.clone().unwrap_or_default());
-        errors.into_vec()
+    fn validate_status_update(errors: &mut Errors, new: &Ingress, _old: &Ingress) {
+        validate::status(errors, &Path::root("status"), &new.status.clone().unwrap_or_default());
     }
 
     fn row(object: &Ingress, now: Timestamp) -> Vec<Cell> {
@@ -97,8 +90,7 @@ mod tests {
     }
 
     fn problems(spec: &Value) -> Vec<String> {
-        let errors = Ingresses::validate(&ingress(spec));
-        errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+        Ingresses::create_errors(&ingress(spec)).iter().map(ToString::to_string).collect()
     }
 
     fn rule(path: &Value) -> Value {

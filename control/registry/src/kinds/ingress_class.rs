@@ -6,7 +6,7 @@ use k8s_openapi::api::networking::v1::{IngressClass, IngressClassParametersRefer
 use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations};
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 const CONTROLLER_BYTES_MAX: usize = 250;
@@ -16,7 +16,6 @@ pub(crate) struct IngressClasses;
 impl Kind for IngressClasses {
     type Object = IngressClass;
 
-    const SINGULAR: &'static str = "ingressclass";
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::text("Controller", "Controller that is responsible for handling this class"),
@@ -32,27 +31,23 @@ impl Kind for IngressClasses {
         }
     }
 
-    fn validate(object: &IngressClass) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &IngressClass) {
         let spec = object.spec.clone().unwrap_or_default();
         let path = Path::root("spec");
         let (at, controller) = (path.child("controller"), spec.controller.unwrap_or_default());
         if controller.len() > CONTROLLER_BYTES_MAX {
             errors.too_long(&at, CONTROLLER_BYTES_MAX);
         }
-        names::validate_domain_path(&mut errors, &at, &controller);
+        names::validate_domain_path(errors, &at, &controller);
         if let Some(parameters) = &spec.parameters {
-            validate_parameters(&mut errors, &path.child("parameters"), parameters);
+            validate_parameters(errors, &path.child("parameters"), parameters);
         }
-        errors.into_vec()
     }
 
-    fn validate_update(new: &IngressClass, old: &IngressClass) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_update(errors: &mut Errors, new: &IngressClass, old: &IngressClass) {
         let controller = |object: &IngressClass| object.spec.as_ref().and_then(|spec| spec.controller.clone());
         errors.immutable(&Path::root("spec.controller"), &controller(new), &controller(old));
-        errors.extend(Self::validate(new));
-        errors.into_vec()
+        Self::validate(errors, new);
     }
 
     fn row(object: &IngressClass, now: Timestamp) -> Vec<Cell> {
@@ -112,8 +107,7 @@ mod tests {
     #[test]
     fn parameters_need_a_scope_and_controller_is_immutable() {
         let text = |spec: &Value| -> Vec<String> {
-            let errors = IngressClasses::validate(&class(spec));
-            errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+            IngressClasses::create_errors(&class(spec)).iter().map(ToString::to_string).collect()
         };
         let good = json!({"controller": "example.com/c", "parameters": {"kind": "K", "name": "n", "apiGroup": "g"}});
         assert_eq!(text(&good), Vec::<String>::new());
@@ -128,7 +122,7 @@ mod tests {
             ]
         );
         let other = class(&json!({"controller": "example.com/d"}));
-        let errors = IngressClasses::validate_update(&other, &class(&good));
+        let errors = IngressClasses::update_errors(&other, &class(&good));
         assert_eq!(errors[0].message, "Invalid value: \"example.com/d\": field is immutable");
     }
 }

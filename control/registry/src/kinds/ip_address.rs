@@ -6,7 +6,7 @@ use k8s_openapi::api::networking::v1::IPAddress;
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 pub(crate) struct IpAddresses;
@@ -14,13 +14,11 @@ pub(crate) struct IpAddresses;
 impl Kind for IpAddresses {
     type Object = IPAddress;
 
-    const SINGULAR: &'static str = "ipaddress";
     const SHORT_NAMES: &'static [&'static str] = &["ip"];
     const COLUMNS: &'static [Column] =
         &[table::NAME, table::text("ParentRef", "Object that the address is allocated to."), table::AGE];
 
-    fn validate(object: &IPAddress) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &IPAddress) {
         let (path, parent) = (Path::root("spec.parentRef"), &object.spec.parent_ref);
         for (field, value) in [("resource", &parent.resource), ("name", &parent.name)] {
             if value.is_empty() {
@@ -35,14 +33,11 @@ impl Kind for IpAddresses {
         if let Some(namespace) = parent.namespace.as_deref().filter(|namespace| !namespace.is_empty()) {
             errors.invalid_each(&path.child("namespace"), namespace, names::path_segment(namespace));
         }
-        errors.into_vec()
     }
 
-    fn validate_update(new: &IPAddress, old: &IPAddress) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &IPAddress, old: &IPAddress) {
+        Self::validate(errors, new);
         errors.immutable(&Path::root("spec.parentRef"), &new.spec.parent_ref, &old.spec.parent_ref);
-        errors.into_vec()
     }
 
     fn validate_name(name: &str, _prefix: bool) -> Vec<String> {
@@ -84,9 +79,10 @@ mod tests {
         let value = json!({"metadata": {"name": "192.0.2.1"}, "spec": {"parentRef": {"group": "g", "resource": "services",
             "namespace": "n", "name": "s"}}});
         let object: IPAddress = crate::decode::decode(value).unwrap().0;
-        assert!(IpAddresses::validate(&object).is_empty());
+        assert!(IpAddresses::create_errors(&object).is_empty());
         assert_eq!(IpAddresses::row(&object, Timestamp::UNIX_EPOCH)[1], "services.g/n/s");
-        let fields: Vec<String> = IpAddresses::validate(&IPAddress::default()).into_iter().map(|e| e.field).collect();
+        let fields: Vec<String> =
+            IpAddresses::create_errors(&IPAddress::default()).into_iter().map(|e| e.field).collect();
         assert_eq!(fields, ["spec.parentRef.resource", "spec.parentRef.name"]);
     }
 }

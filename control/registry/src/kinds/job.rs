@@ -15,7 +15,7 @@ use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations, with_status};
 use crate::metadata::validate_label_selector;
 use crate::selector::LabelSelector;
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::workload;
 
 pub(super) use spec::{default_template, validate_spec};
@@ -30,7 +30,6 @@ pub(crate) struct Jobs;
 impl Kind for Jobs {
     type Object = Job;
 
-    const SINGULAR: &'static str = "job";
     const CATEGORIES: &'static [&'static str] = &["all"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = table::COLUMNS;
@@ -61,21 +60,19 @@ impl Kind for Jobs {
         }
     }
 
-    fn validate(object: &Job) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &Job) {
         let path = Path::root("spec");
         let spec = object.spec.clone().unwrap_or_default();
-        spec::validate_hostnames(&mut errors, object);
-        validate_own_selection(&mut errors, object, &spec);
-        validate_spec(&mut errors, &path, &spec);
+        spec::validate_hostnames(errors, object);
+        validate_own_selection(errors, object, &spec);
+        validate_spec(errors, &path, &spec);
         let Some(selector) = &spec.selector else {
             errors.required(&path.child("selector"), "");
-            return errors.into_vec();
+            return;
         };
-        validate_label_selector(&mut errors, &path.child("selector"), selector);
+        validate_label_selector(errors, &path.child("selector"), selector);
         let selector = LabelSelector::from_api(selector).ok();
-        workload::validate_selection(&mut errors, &path.child("template"), selector.as_ref(), &spec.template);
-        errors.into_vec()
+        workload::validate_selection(errors, &path.child("template"), selector.as_ref(), &spec.template);
     }
 
     fn warnings(new: &Job, old: Option<&Job>) -> Vec<String> {
@@ -83,15 +80,13 @@ impl Kind for Jobs {
         workload::template_warnings(&new.spec, old.map(|old| &old.spec), template)
     }
 
-    fn validate_update(new: &Job, old: &Job) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
-        spec::validate_update(&mut errors, new, old);
-        errors.into_vec()
+    fn validate_update(errors: &mut Errors, new: &Job, old: &Job) {
+        Self::validate(errors, new);
+        spec::validate_update(errors, new, old);
     }
 
-    fn validate_status_update(new: &Job, old: &Job) -> Vec<FieldError> {
-        status::validate_update(new, old)
+    fn validate_status_update(errors: &mut Errors, new: &Job, old: &Job) {
+        status::validate_update(errors, new, old);
     }
 
     fn validate_name(name: &str, prefix: bool) -> Vec<String> {

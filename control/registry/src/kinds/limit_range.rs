@@ -11,7 +11,7 @@ use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::names;
 use crate::resource_name;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 pub(crate) struct LimitRanges;
@@ -22,7 +22,6 @@ impl Kind for LimitRanges {
     type Object = LimitRange;
 
     const CREATES_ON_UPDATE: bool = true;
-    const SINGULAR: &'static str = "limitrange";
     const SHORT_NAMES: &'static [&'static str] = &["limits"];
     const COLUMNS: &'static [Column] = &[table::NAME, table::text("Created At", "Creation time of the object.")];
 
@@ -35,8 +34,7 @@ impl Kind for LimitRanges {
         }
     }
 
-    fn validate(object: &LimitRange) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &LimitRange) {
         let limits = Path::root("spec.limits");
         let mut types = BTreeSet::new();
         for (index, item) in object.spec.iter().flat_map(|spec| &spec.limits).enumerate() {
@@ -46,9 +44,8 @@ impl Kind for LimitRanges {
             if !types.insert(&item.type_) {
                 errors.duplicate(&kind, item.type_.as_str());
             }
-            validate_item(&mut errors, &path, item);
+            validate_item(errors, &path, item);
         }
-        errors.into_vec()
     }
 
     fn row(object: &LimitRange, _: Timestamp) -> Vec<Cell> {
@@ -185,7 +182,7 @@ mod tests {
     }
 
     fn problems(item: Value) -> Vec<String> {
-        LimitRanges::validate(&range(item)).iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
+        LimitRanges::create_errors(&range(item)).iter().map(ToString::to_string).collect()
     }
 
     #[test]

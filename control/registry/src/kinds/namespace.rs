@@ -9,7 +9,7 @@ use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::metadata;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 
 const FINALIZER: &str = "kubernetes";
@@ -21,7 +21,6 @@ pub(crate) struct Namespaces;
 impl Kind for Namespaces {
     type Object = Namespace;
 
-    const SINGULAR: &'static str = "namespace";
     const SHORT_NAMES: &'static [&'static str] = &["ns"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status, Subresource::Finalize];
     const VERBS: &'static [&'static str] = &["create", "delete", "get", "list", "patch", "update", "watch"];
@@ -52,18 +51,15 @@ impl Kind for Namespaces {
         Self::set_spec_finalizers(new, old);
     }
 
-    fn validate(object: &Namespace) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &Namespace) {
         let path = Path::root("spec.finalizers");
         for name in Self::spec_finalizers(object) {
             errors.invalid_each(&path, &name, names::qualified_name(&name));
-            metadata::validate_finalizer_name(&mut errors, &path, &name);
+            metadata::validate_finalizer_name(errors, &path, &name);
         }
-        errors.into_vec()
     }
 
-    fn validate_status_update(new: &Namespace, _old: &Namespace) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_status_update(errors: &mut Errors, new: &Namespace, _old: &Namespace) {
         let phase = new.status.as_ref().and_then(|s| s.phase.as_deref()).unwrap_or_default();
         let path = Path::root("status.phase");
         match (new.metadata.deletion_timestamp.is_some(), phase) {
@@ -71,7 +67,6 @@ impl Kind for Namespaces {
             (true, _) => errors.invalid(&path, phase, "may only be 'Terminating' if `deletionTimestamp` is not empty"),
             (false, _) => errors.invalid(&path, phase, "may only be 'Active' if `deletionTimestamp` is empty"),
         }
-        errors.into_vec()
     }
 
     fn validate_name(name: &str, prefix: bool) -> Vec<String> {

@@ -9,7 +9,7 @@ use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations};
 use crate::metadata::validate_label_selector;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 use crate::workload::selector_text;
 
@@ -20,7 +20,6 @@ pub(crate) struct NetworkPolicies;
 impl Kind for NetworkPolicies {
     type Object = NetworkPolicy;
 
-    const SINGULAR: &'static str = "networkpolicy";
     const SHORT_NAMES: &'static [&'static str] = &["netpol"];
     const COLUMNS: &'static [Column] =
         &[table::NAME, table::text("Pod-Selector", "Pods that the policy applies to."), table::AGE];
@@ -42,25 +41,23 @@ impl Kind for NetworkPolicies {
         }
     }
 
-    fn validate(object: &NetworkPolicy) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &NetworkPolicy) {
         let spec = object.spec.clone().unwrap_or_default();
         let path = Path::root("spec");
-        validate_label_selector(&mut errors, &path.child("podSelector"), &spec.pod_selector.unwrap_or_default());
+        validate_label_selector(errors, &path.child("podSelector"), &spec.pod_selector.unwrap_or_default());
         let at = path.child("ingress");
         for (i, rule) in spec.ingress.iter().flatten().enumerate() {
             let at = at.index(i);
-            validate_ports(&mut errors, &at.child("ports"), rule.ports.as_deref());
-            validate_peers(&mut errors, &at.child("from"), rule.from.as_deref());
+            validate_ports(errors, &at.child("ports"), rule.ports.as_deref());
+            validate_peers(errors, &at.child("from"), rule.from.as_deref());
         }
         let at = path.child("egress");
         for (i, rule) in spec.egress.iter().flatten().enumerate() {
             let at = at.index(i);
-            validate_ports(&mut errors, &at.child("ports"), rule.ports.as_deref());
-            validate_peers(&mut errors, &at.child("to"), rule.to.as_deref());
+            validate_ports(errors, &at.child("ports"), rule.ports.as_deref());
+            validate_peers(errors, &at.child("to"), rule.to.as_deref());
         }
-        validate_types(&mut errors, &path.child("policyTypes"), spec.policy_types.as_deref().unwrap_or_default());
-        errors.into_vec()
+        validate_types(errors, &path.child("policyTypes"), spec.policy_types.as_deref().unwrap_or_default());
     }
 
     with_generations!(NetworkPolicy);
@@ -177,8 +174,7 @@ mod tests {
     }
 
     fn problems(spec: &Value) -> Vec<String> {
-        let errors = NetworkPolicies::validate(&policy(spec));
-        errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+        NetworkPolicies::create_errors(&policy(spec)).iter().map(ToString::to_string).collect()
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::field::{Errors, Path, repeats};
 use crate::kind::Kind;
 use crate::names;
 use crate::pod_spec::validate_quantity;
-use crate::strategy::{Allocated, Cell, Claim, Column, FieldError, Pools, Subresource};
+use crate::strategy::{Allocated, Cell, Claim, Column, Pools, Subresource};
 use crate::table::{self, or_none};
 
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
@@ -18,7 +18,6 @@ pub(crate) struct Nodes;
 impl Kind for Nodes {
     type Object = Node;
 
-    const SINGULAR: &'static str = "node";
     const SHORT_NAMES: &'static [&'static str] = &["no"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status, Subresource::Proxy];
     const COLUMNS: &'static [Column] = &[
@@ -74,10 +73,9 @@ impl Kind for Nodes {
         cidrs.iter().map(|cidr| Claim { pool: "podcidrs", value: cidr.clone() }).collect()
     }
 
-    fn validate(object: &Node) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &Node) {
         let spec = object.spec.clone().unwrap_or_default();
-        validate_taints(&mut errors, &Path::root("spec.taints"), spec.taints.as_deref().unwrap_or_default());
+        validate_taints(errors, &Path::root("spec.taints"), spec.taints.as_deref().unwrap_or_default());
         let path = Path::root("spec.podCIDRs");
         let cidrs = spec.pod_cidrs.as_deref().unwrap_or_default();
         for (i, cidr) in cidrs.iter().enumerate() {
@@ -89,13 +87,11 @@ impl Kind for Nodes {
         if cidrs.len() > 2 || (cidrs.len() == 2 && v4 != 1) {
             errors.invalid(&path, cidrs.to_vec(), "may specify no more than one CIDR for each IP family");
         }
-        errors.extend(Self::validate_status_update(object, object));
-        errors.into_vec()
+        Self::validate_status_update(errors, object, object);
     }
 
-    fn validate_update(new: &Node, old: &Node) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &Node, old: &Node) {
+        Self::validate(errors, new);
         let (spec, was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
         let had = was.pod_cidrs.unwrap_or_default();
         if !had.is_empty() && spec.pod_cidrs.unwrap_or_default() != had {
@@ -107,17 +103,15 @@ impl Kind for Nodes {
             let detail = "node updates may not change providerID except from \"\" to valid";
             errors.forbidden(&Path::root("spec.providerID"), detail);
         }
-        errors.into_vec()
     }
 
-    fn validate_status_update(new: &Node, _old: &Node) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        let Some(status) = &new.status else { return Vec::new() };
+    fn validate_status_update(errors: &mut Errors, new: &Node, _old: &Node) {
+        let Some(status) = &new.status else { return };
         for (field, list) in [("capacity", &status.capacity), ("allocatable", &status.allocatable)] {
             let path = Path::root("status");
             let path = path.child(field);
             for (name, quantity) in list.iter().flatten() {
-                validate_quantity(&mut errors, &path.key(name), quantity);
+                validate_quantity(errors, &path.key(name), quantity);
             }
         }
         let path = Path::root("status.addresses");
@@ -128,7 +122,6 @@ impl Kind for Nodes {
                 errors.duplicate(&path.index(i), serde_json::to_value(address).unwrap_or_default());
             }
         }
-        errors.into_vec()
     }
 
     fn row(object: &Node, now: Timestamp) -> Vec<Cell> {
@@ -215,6 +208,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::field::texts;
 
     fn node(value: Value) -> Node {
         let mut node = crate::decode::decode(value).unwrap().0;
@@ -248,12 +242,9 @@ mod tests {
 
     #[test]
     fn taints_and_cidrs_are_validated() {
-        let text = |errors: Vec<FieldError>| -> Vec<String> {
-            errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
-        };
         let bad = node(json!({"spec": {"podCIDR": "10.42.0/24", "taints": [
             {"key": "a", "effect": "x"}, {"key": "b", "effect": "NoSchedule"}, {"key": "b", "effect": "NoSchedule"}]}}));
-        let errors = text(Nodes::validate(&bad));
+        let errors = texts(&Nodes::create_errors(&bad));
         assert_eq!(
             errors[0],
             "spec.taints[0].effect: Unsupported value: \"x\": supported values: \"NoSchedule\", \"PreferNoSchedule\", \
@@ -261,7 +252,7 @@ mod tests {
         );
         assert!(errors[1].starts_with("spec.taints[2]: Duplicate value: "));
         assert!(errors[2].starts_with("spec.podCIDRs[0]: Invalid value: \"10.42.0/24\": must be a valid CIDR value"));
-        let errors = Nodes::validate_update(
+        let errors = Nodes::update_errors(
             &node(json!({"spec": {"podCIDR": "10.43.0.0/24"}})),
             &node(json!({"spec": {"podCIDR": "10.42.0.0/24"}})),
         );

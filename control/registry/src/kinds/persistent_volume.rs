@@ -9,7 +9,7 @@ use crate::field::{self, Errors, Path};
 use crate::kind::Kind;
 use crate::names;
 use crate::pod_spec::{validate_host_path, validate_nfs, validate_node_selector};
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 use crate::volume_claim;
 
@@ -31,7 +31,6 @@ pub(crate) struct PersistentVolumes;
 impl Kind for PersistentVolumes {
     type Object = PersistentVolume;
 
-    const SINGULAR: &'static str = "persistentvolume";
     const SHORT_NAMES: &'static [&'static str] = &["pv"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = &[
@@ -81,15 +80,12 @@ impl Kind for PersistentVolumes {
         }
     }
 
-    fn validate(object: &PersistentVolume) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate_spec(&mut errors, &Path::root("spec"), &object.spec.clone().unwrap_or_default());
-        errors.into_vec()
+    fn validate(errors: &mut Errors, object: &PersistentVolume) {
+        validate_spec(errors, &Path::root("spec"), &object.spec.clone().unwrap_or_default());
     }
 
-    fn validate_update(new: &PersistentVolume, old: &PersistentVolume) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &PersistentVolume, old: &PersistentVolume) {
+        Self::validate(errors, new);
         let (spec, was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
         if sources(&spec) != sources(&was) {
             let path = Path::root("spec.persistentvolumesource");
@@ -99,7 +95,6 @@ impl Kind for PersistentVolumes {
         if was.node_affinity.is_some() {
             errors.immutable(&Path::root("nodeAffinity"), &spec.node_affinity, &was.node_affinity);
         }
-        errors.into_vec()
     }
 
     fn row(object: &PersistentVolume, now: Timestamp) -> Vec<Cell> {
@@ -237,8 +232,7 @@ mod tests {
     }
 
     fn problems(spec: &Value) -> Vec<String> {
-        let errors = PersistentVolumes::validate(&volume(spec));
-        errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+        PersistentVolumes::create_errors(&volume(spec)).iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -294,7 +288,7 @@ mod tests {
             json!({"accessModes": ["ReadWriteOnce", "ReadOnlyMany"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": path},
                 "claimRef": {"namespace": "n", "name": "c"}})
         };
-        let errors = PersistentVolumes::validate_update(&volume(&spec("/b")), &volume(&spec("/a")));
+        let errors = PersistentVolumes::update_errors(&volume(&spec("/b")), &volume(&spec("/a")));
         assert_eq!(errors[0].field, "spec.persistentvolumesource");
         let row = PersistentVolumes::row(&volume(&spec("/a")), Timestamp::UNIX_EPOCH);
         let expected =

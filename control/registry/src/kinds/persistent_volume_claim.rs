@@ -7,7 +7,7 @@ use skep_kubernetes::Quantity;
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::pod_spec::validate_quantity;
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 use crate::volume_claim;
 
@@ -19,7 +19,6 @@ pub(crate) struct PersistentVolumeClaims;
 impl Kind for PersistentVolumeClaims {
     type Object = PersistentVolumeClaim;
 
-    const SINGULAR: &'static str = "persistentvolumeclaim";
     const SHORT_NAMES: &'static [&'static str] = &["pvc"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = &[
@@ -47,37 +46,31 @@ impl Kind for PersistentVolumeClaims {
         object.status = Some(PersistentVolumeClaimStatus { phase, ..Default::default() });
     }
 
-    fn validate(object: &PersistentVolumeClaim) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        volume_claim::validate_spec(&mut errors, &Path::root("spec"), &object.spec.clone().unwrap_or_default());
-        errors.into_vec()
+    fn validate(errors: &mut Errors, object: &PersistentVolumeClaim) {
+        volume_claim::validate_spec(errors, &Path::root("spec"), &object.spec.clone().unwrap_or_default());
     }
 
-    fn validate_update(new: &PersistentVolumeClaim, old: &PersistentVolumeClaim) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &PersistentVolumeClaim, old: &PersistentVolumeClaim) {
+        Self::validate(errors, new);
         let (spec, was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
         let bound = old.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
         if with_updatable_of(&spec, &was, bound) != was {
             errors.forbidden(&Path::root("spec"), IMMUTABLE);
         }
-        validate_growth(&mut errors, new, &spec, &was);
-        errors.into_vec()
+        validate_growth(errors, new, &spec, &was);
     }
 
-    fn validate_status_update(new: &PersistentVolumeClaim, _old: &PersistentVolumeClaim) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_status_update(errors: &mut Errors, new: &PersistentVolumeClaim, _old: &PersistentVolumeClaim) {
         let status = new.status.clone().unwrap_or_default();
         let path = Path::root("status");
         let modes = status.access_modes.unwrap_or_default();
-        volume_claim::validate_modes(&mut errors, &path.child("accessModes"), &modes);
+        volume_claim::validate_modes(errors, &path.child("accessModes"), &modes);
         for (field, list) in [("capacity", status.capacity), ("allocatedResources", status.allocated_resources)] {
             let path = path.child(field);
             for (name, quantity) in list.iter().flatten() {
-                validate_quantity(&mut errors, &path.key(name), quantity);
+                validate_quantity(errors, &path.key(name), quantity);
             }
         }
-        errors.into_vec()
     }
 
     fn row(object: &PersistentVolumeClaim, now: Timestamp) -> Vec<Cell> {
@@ -163,6 +156,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::field::texts;
 
     fn claim(change: impl FnOnce(&mut Value)) -> PersistentVolumeClaim {
         let mut value = json!({"metadata": {"name": "c"}, "spec": {"accessModes": ["ReadWriteOnce"],
@@ -174,19 +168,15 @@ mod tests {
         object
     }
 
-    fn text(errors: &[FieldError]) -> Vec<String> {
-        errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
-    }
-
     #[test]
     fn errors_match_upstream() {
-        assert_eq!(text(&PersistentVolumeClaims::validate(&claim(|_| {}))), Vec::<String>::new());
+        assert_eq!(texts(&PersistentVolumeClaims::create_errors(&claim(|_| {}))), Vec::<String>::new());
         let bad = claim(|v| {
             v["spec"] = json!({"accessModes": ["x", "ReadWriteOncePod"], "volumeMode": "y",
                 "dataSource": {"kind": "Other", "name": "n"}});
         });
         assert_eq!(
-            text(&PersistentVolumeClaims::validate(&bad)),
+            texts(&PersistentVolumeClaims::create_errors(&bad)),
             [
                 "spec.accessModes: Unsupported value: \"x\": supported values: \"ReadOnlyMany\", \"ReadWriteMany\", \
                  \"ReadWriteOnce\", \"ReadWriteOncePod\"",
@@ -204,7 +194,7 @@ mod tests {
         for size in ["0", "-1Gi"] {
             let claim = claim(|v| v["spec"]["resources"]["requests"]["storage"] = json!(size));
             let expected = format!("spec.resources[storage]: Invalid value: \"{size}\": must be greater than zero");
-            assert_eq!(text(&PersistentVolumeClaims::validate(&claim)), [expected]);
+            assert_eq!(texts(&PersistentVolumeClaims::create_errors(&claim)), [expected]);
         }
     }
 
@@ -212,19 +202,19 @@ mod tests {
     fn a_bound_claim_may_grow() {
         let old = claim(|_| {});
         let grown = claim(|v| v["spec"]["resources"]["requests"]["storage"] = json!("2Gi"));
-        assert_eq!(text(&PersistentVolumeClaims::validate_update(&grown, &old)), Vec::<String>::new());
+        assert_eq!(texts(&PersistentVolumeClaims::update_errors(&grown, &old)), Vec::<String>::new());
         let shrunk = claim(|v| v["spec"]["resources"]["requests"]["storage"] = json!("1Mi"));
         assert_eq!(
-            text(&PersistentVolumeClaims::validate_update(&shrunk, &old)),
+            texts(&PersistentVolumeClaims::update_errors(&shrunk, &old)),
             ["spec.resources.requests.storage: Forbidden: field can not be less than status.capacity"]
         );
         let other = claim(|v| v["spec"]["accessModes"] = json!(["ReadWriteMany"]));
         assert_eq!(
-            text(&PersistentVolumeClaims::validate_update(&other, &old)),
+            texts(&PersistentVolumeClaims::update_errors(&other, &old)),
             [format!("spec: Forbidden: {IMMUTABLE}")]
         );
         let pending = claim(|v| v["status"] = json!({"phase": "Pending"}));
-        assert_eq!(text(&PersistentVolumeClaims::validate_update(&grown, &pending)).len(), 1);
+        assert_eq!(texts(&PersistentVolumeClaims::update_errors(&grown, &pending)).len(), 1);
     }
 
     #[test]

@@ -8,18 +8,17 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodIP, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::field::Path;
+use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations};
 use crate::metadata::MetadataField;
 use crate::pod_spec;
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 
 pub(crate) struct Pods;
 
 impl Kind for Pods {
     type Object = Pod;
 
-    const SINGULAR: &'static str = "pod";
     const SHORT_NAMES: &'static [&'static str] = &["po"];
     const CATEGORIES: &'static [&'static str] = &["all"];
     const SUBRESOURCES: &'static [Subresource] = &[
@@ -110,8 +109,8 @@ impl Kind for Pods {
         part::prepare(part, new, old);
     }
 
-    fn validate_part_update(part: Subresource, new: &Pod, old: &Pod) -> Vec<FieldError> {
-        part::validate(part, new, old)
+    fn validate_part_update(errors: &mut Errors, part: Subresource, new: &Pod, old: &Pod) {
+        part::validate(errors, part, new, old);
     }
 
     fn grace_period_seconds(object: &Pod, requested: Option<i64>) -> i64 {
@@ -176,8 +175,8 @@ impl Kind for Pods {
         ]
     }
 
-    fn validate(object: &Pod) -> Vec<FieldError> {
-        validate::create(object)
+    fn validate(errors: &mut Errors, object: &Pod) {
+        validate::create(errors, object);
     }
 
     fn warnings(new: &Pod, old: Option<&Pod>) -> Vec<String> {
@@ -187,12 +186,14 @@ impl Kind for Pods {
         spec.flat_map(|spec| pod_spec::warnings((&meta, Some(&new.metadata)), (&path, spec))).collect()
     }
 
-    fn validate_update(new: &Pod, old: &Pod) -> Vec<FieldError> {
-        [validate::update(new, old), validate::mirror_update(new, old)].concat()
+    fn validate_update(errors: &mut Errors, new: &Pod, old: &Pod) {
+        validate::update(errors, new, old);
+        validate::mirror_update(errors, new, old);
     }
 
-    fn validate_status_update(new: &Pod, old: &Pod) -> Vec<FieldError> {
-        [validate::status(new), validate::mirror_update(new, old)].concat()
+    fn validate_status_update(errors: &mut Errors, new: &Pod, old: &Pod) {
+        validate::status(errors, new);
+        validate::mirror_update(errors, new, old);
     }
 }
 

@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations};
 use crate::metadata::validate_label_selector;
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 use crate::workload::{self, not_negative};
 
@@ -16,7 +16,6 @@ pub(crate) struct PodDisruptionBudgets;
 impl Kind for PodDisruptionBudgets {
     type Object = PodDisruptionBudget;
 
-    const SINGULAR: &'static str = "poddisruptionbudget";
     const NEEDS_VERSION: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["pdb"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
@@ -41,8 +40,7 @@ impl Kind for PodDisruptionBudgets {
         object.status = Some(from.and_then(|from| from.status.clone()).unwrap_or_else(none));
     }
 
-    fn validate(object: &PodDisruptionBudget) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &PodDisruptionBudget) {
         let path = Path::root("spec");
         let spec = object.spec.clone().unwrap_or_default();
         if spec.min_available.is_some() && spec.max_unavailable.is_some() {
@@ -51,20 +49,18 @@ impl Kind for PodDisruptionBudgets {
         }
         for (field, share) in [("minAvailable", &spec.min_available), ("maxUnavailable", &spec.max_unavailable)] {
             let Some(share) = share else { continue };
-            workload::validate_share(&mut errors, &path.child(field), share);
-            workload::validate_share_of_whole(&mut errors, &path.child(field), Some(share));
+            workload::validate_share(errors, &path.child(field), share);
+            workload::validate_share_of_whole(errors, &path.child(field), Some(share));
         }
-        validate_label_selector(&mut errors, &path.child("selector"), &spec.selector.unwrap_or_default());
+        validate_label_selector(errors, &path.child("selector"), &spec.selector.unwrap_or_default());
         let policies = ["AlwaysAllow", "IfHealthyBudget"];
         let policy = spec.unhealthy_pod_eviction_policy.as_deref();
         if let Some(policy) = policy.filter(|policy| !policies.contains(policy)) {
             errors.not_supported(&path.child("unhealthyPodEvictionPolicy"), policy, &policies);
         }
-        errors.into_vec()
     }
 
-    fn validate_status_update(new: &PodDisruptionBudget, _old: &PodDisruptionBudget) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_status_update(errors: &mut Errors, new: &PodDisruptionBudget, _old: &PodDisruptionBudget) {
         let status = new.status.clone().unwrap_or_default();
         for (field, count) in [
             ("disruptionsAllowed", status.disruptions_allowed),
@@ -72,9 +68,8 @@ impl Kind for PodDisruptionBudgets {
             ("desiredHealthy", status.desired_healthy),
             ("expectedPods", status.expected_pods),
         ] {
-            not_negative(&mut errors, &Path::root("status").child(field), count.map(i64::from));
+            not_negative(errors, &Path::root("status").child(field), count.map(i64::from));
         }
-        errors.into_vec()
     }
 
     fn row(object: &PodDisruptionBudget, now: Timestamp) -> Vec<Cell> {
@@ -106,8 +101,7 @@ mod tests {
     }
 
     fn problems(spec: &Value) -> Vec<String> {
-        let errors = PodDisruptionBudgets::validate(&budget(spec));
-        errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+        PodDisruptionBudgets::create_errors(&budget(spec)).iter().map(ToString::to_string).collect()
     }
 
     #[test]

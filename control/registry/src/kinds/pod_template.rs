@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::PodTemplate;
 
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 use crate::workload;
 
@@ -14,7 +14,6 @@ pub(crate) struct PodTemplates;
 impl Kind for PodTemplates {
     type Object = PodTemplate;
 
-    const SINGULAR: &'static str = "podtemplate";
     const GENERATIONS: bool = true;
     const COLUMNS: &'static [Column] = &[
         table::NAME,
@@ -27,11 +26,9 @@ impl Kind for PodTemplates {
         workload::default_template(object.template.get_or_insert_default());
     }
 
-    fn validate(object: &PodTemplate) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &PodTemplate) {
         let template = object.template.clone().unwrap_or_default();
-        workload::validate_template(&mut errors, &Path::root("template"), &template);
-        errors.into_vec()
+        workload::validate_template(errors, &Path::root("template"), &template);
     }
 
     fn spec_changed(new: &PodTemplate, old: &PodTemplate) -> bool {

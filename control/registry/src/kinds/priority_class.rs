@@ -5,7 +5,7 @@ use k8s_openapi::api::scheduling::v1::PriorityClass;
 
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 pub(crate) struct PriorityClasses;
@@ -19,7 +19,6 @@ const KNOWN: [(&str, i32); 2] = [("system-node-critical", 2_000_001_000), ("syst
 impl Kind for PriorityClasses {
     type Object = PriorityClass;
 
-    const SINGULAR: &'static str = "priorityclass";
     const SHORT_NAMES: &'static [&'static str] = &["pc"];
     const FIELDS: &'static [&'static str] = &["metadata.name"];
     const COLUMNS: &'static [Column] = &[
@@ -39,8 +38,7 @@ impl Kind for PriorityClasses {
         object.metadata.generation = Some(1);
     }
 
-    fn validate(object: &PriorityClass) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &PriorityClass) {
         let name = object.metadata.name.as_deref().unwrap_or_default();
         if name.starts_with(SYSTEM) {
             if let Err(why) = known(name, object) {
@@ -59,11 +57,9 @@ impl Kind for PriorityClasses {
             Some("") => errors.required(&path, ""),
             Some(other) => errors.not_supported(&path, other, &["PreemptLowerPriority", "Never"]),
         }
-        errors.into_vec()
     }
 
-    fn validate_update(new: &PriorityClass, old: &PriorityClass) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_update(errors: &mut Errors, new: &PriorityClass, old: &PriorityClass) {
         if new.value != old.value {
             errors.forbidden(&Path::root("value"), "may not be changed in an update.");
         }
@@ -71,7 +67,6 @@ impl Kind for PriorityClasses {
             let now = new.preemption_policy.as_deref().unwrap_or_default();
             errors.invalid(&Path::root("preemptionPolicy"), now, "field is immutable");
         }
-        errors.into_vec()
     }
 
     fn row(object: &PriorityClass, now: Timestamp) -> Vec<Cell> {
@@ -115,7 +110,7 @@ mod tests {
     #[test]
     fn high_values_and_system_names_are_reserved() {
         let problems = |class: &PriorityClass| -> Vec<String> {
-            PriorityClasses::validate(class).iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
+            PriorityClasses::create_errors(class).iter().map(ToString::to_string).collect()
         };
         assert!(problems(&class("a", 1_000_000_000, json!({}))).is_empty());
         assert!(problems(&class("system-node-critical", 2_000_001_000, json!({}))).is_empty());
@@ -131,7 +126,7 @@ mod tests {
             ["metadata.name: Forbidden: priority class names with 'system-' prefix are reserved for system use only. \
               error: system-a is not a known system priority class"]
         );
-        let errors = PriorityClasses::validate_update(&class("a", 2, json!({})), &class("a", 1, json!({})));
+        let errors = PriorityClasses::update_errors(&class("a", 2, json!({})), &class("a", 1, json!({})));
         assert_eq!(errors[0].message, "Forbidden: may not be changed in an update.");
     }
 }

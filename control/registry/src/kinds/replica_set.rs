@@ -5,7 +5,7 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetStatus};
 
 use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations, with_status};
-use crate::strategy::{Cell, Column, FieldError, Scale, Subresource};
+use crate::strategy::{Cell, Column, Scale, Subresource};
 use crate::table;
 use crate::workload::{self, REPLICAS, not_negative};
 
@@ -26,7 +26,6 @@ pub(crate) struct ReplicaSets;
 impl Kind for ReplicaSets {
     type Object = ReplicaSet;
 
-    const SINGULAR: &'static str = "replicaset";
     const SHORT_NAMES: &'static [&'static str] = &["rs"];
     const CATEGORIES: &'static [&'static str] = &["all"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status, Subresource::Scale];
@@ -41,28 +40,24 @@ impl Kind for ReplicaSets {
     with_status!(ReplicaSet);
     with_generations!(ReplicaSet);
 
-    fn validate(object: &ReplicaSet) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &ReplicaSet) {
         let (path, spec) = (Path::root("spec"), &object.spec);
-        not_negative(&mut errors, &path.child("replicas"), spec.replicas.map(i64::from));
-        not_negative(&mut errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));
-        workload::validate_selected_template(&mut errors, &path, &spec.selector, spec.template.as_ref(), REPLICAS);
-        errors.into_vec()
+        not_negative(errors, &path.child("replicas"), spec.replicas.map(i64::from));
+        not_negative(errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));
+        workload::validate_selected_template(errors, &path, &spec.selector, spec.template.as_ref(), REPLICAS);
     }
 
     fn warnings(new: &ReplicaSet, old: Option<&ReplicaSet>) -> Vec<String> {
         workload::template_warnings(&new.spec, old.map(|old| &old.spec), new.spec.template.as_ref())
     }
 
-    fn validate_update(new: &ReplicaSet, old: &ReplicaSet) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &ReplicaSet, old: &ReplicaSet) {
+        Self::validate(errors, new);
         errors.immutable(&Path::root("spec.selector"), &new.spec.selector, &old.spec.selector);
-        errors.into_vec()
     }
 
-    fn validate_status_update(new: &ReplicaSet, _old: &ReplicaSet) -> Vec<FieldError> {
-        validate_status(&new.status.clone().unwrap_or_default())
+    fn validate_status_update(errors: &mut Errors, new: &ReplicaSet, _old: &ReplicaSet) {
+        validate_status(errors, &new.status.clone().unwrap_or_default());
     }
 
     fn scale(object: &ReplicaSet) -> Option<Scale> {
@@ -99,9 +94,8 @@ impl Kind for ReplicaSets {
 }
 
 /// Checks the status of a kind that keeps a number of pods.
-pub(super) fn validate_status(status: &ReplicaSetStatus) -> Vec<FieldError> {
-    let mut errors = Errors::new();
-    not_negative(&mut errors, &Path::root("status.observedGeneration"), status.observed_generation);
+pub(super) fn validate_status(errors: &mut Errors, status: &ReplicaSetStatus) {
+    not_negative(errors, &Path::root("status.observedGeneration"), status.observed_generation);
     let counts = [
         ("replicas", Some(status.replicas)),
         ("fullyLabeledReplicas", status.fully_labeled_replicas),
@@ -109,8 +103,7 @@ pub(super) fn validate_status(status: &ReplicaSetStatus) -> Vec<FieldError> {
         ("availableReplicas", status.available_replicas),
         ("terminatingReplicas", status.terminating_replicas),
     ];
-    workload::validate_counts(&mut errors, &counts, status.replicas, status.ready_replicas.unwrap_or(0));
-    errors.into_vec()
+    workload::validate_counts(errors, &counts, status.replicas, status.ready_replicas.unwrap_or(0));
 }
 
 #[cfg(test)]
@@ -123,12 +116,12 @@ mod tests {
     fn template_is_required_and_status_counts_are_validated() {
         let mut object: ReplicaSet = crate::decode::decode(json!({"spec": {"selector": {}}})).unwrap().0;
         ReplicaSets::default(&mut object);
-        let errors: Vec<String> = ReplicaSets::validate(&object).iter().map(|e| e.field.clone()).collect();
+        let errors: Vec<String> = ReplicaSets::create_errors(&object).iter().map(|e| e.field.clone()).collect();
         assert_eq!(errors, ["spec.selector", "spec.template"]);
         assert_eq!(ReplicaSets::scale(&object).unwrap().replicas, 1);
 
         object.status = crate::decode::decode(json!({"replicas": 1, "readyReplicas": 2})).unwrap().0;
-        let errors = ReplicaSets::validate_status_update(&object, &object);
+        let errors = ReplicaSets::status_update_errors(&object, &object);
         assert_eq!(errors[0].message, "Invalid value: 2: cannot be greater than status.replicas");
     }
 }

@@ -10,7 +10,7 @@ use super::replica_set::{self, validate_status};
 use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations, with_status};
 use crate::selector::LabelSelector;
-use crate::strategy::{Cell, Column, FieldError, Scale, Subresource};
+use crate::strategy::{Cell, Column, Scale, Subresource};
 use crate::table;
 use crate::workload::{self, KindNames, not_negative};
 
@@ -21,7 +21,6 @@ pub(crate) struct ReplicationControllers;
 impl Kind for ReplicationControllers {
     type Object = ReplicationController;
 
-    const SINGULAR: &'static str = "replicationcontroller";
     const SHORT_NAMES: &'static [&'static str] = &["rc"];
     const CATEGORIES: &'static [&'static str] = &["all"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status, Subresource::Scale];
@@ -45,36 +44,37 @@ impl Kind for ReplicationControllers {
         }
     }
 
-    fn validate(object: &ReplicationController) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &ReplicationController) {
         let (path, spec) = (Path::root("spec"), object.spec.clone().unwrap_or_default());
-        not_negative(&mut errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));
+        not_negative(errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));
         let selector = spec.selector.unwrap_or_default();
         if selector.is_empty() {
             errors.required(&path.child("selector"), "");
         }
-        not_negative(&mut errors, &path.child("replicas"), spec.replicas.map(i64::from));
+        not_negative(errors, &path.child("replicas"), spec.replicas.map(i64::from));
         let path = path.child("template");
         let Some(template) = spec.template else {
             errors.required(&path, "");
-            return errors.into_vec();
+            return;
         };
-        workload::validate_selection(&mut errors, &path, Some(&LabelSelector::from_labels(&selector)), &template);
-        workload::validate_template(&mut errors, &path, &template);
-        workload::validate_restarts_always(&mut errors, &path.child("spec"), &template, KIND_NAMES);
-        errors.into_vec()
+        workload::validate_selection(errors, &path, Some(&LabelSelector::from_labels(&selector)), &template);
+        workload::validate_template(errors, &path, &template);
+        workload::validate_restarts_always(errors, &path.child("spec"), &template, KIND_NAMES);
     }
 
-    fn validate_status_update(new: &ReplicationController, _old: &ReplicationController) -> Vec<FieldError> {
+    fn validate_status_update(errors: &mut Errors, new: &ReplicationController, _old: &ReplicationController) {
         let status = new.status.clone().unwrap_or_default();
-        validate_status(&ReplicaSetStatus {
-            observed_generation: status.observed_generation,
-            replicas: status.replicas,
-            fully_labeled_replicas: status.fully_labeled_replicas,
-            ready_replicas: status.ready_replicas,
-            available_replicas: status.available_replicas,
-            ..ReplicaSetStatus::default()
-        })
+        validate_status(
+            errors,
+            &ReplicaSetStatus {
+                observed_generation: status.observed_generation,
+                replicas: status.replicas,
+                fully_labeled_replicas: status.fully_labeled_replicas,
+                ready_replicas: status.ready_replicas,
+                available_replicas: status.available_replicas,
+                ..ReplicaSetStatus::default()
+            },
+        );
     }
 
     fn scale(object: &ReplicationController) -> Option<Scale> {
@@ -124,19 +124,19 @@ mod tests {
             "spec": {"containers": [{"name": "c", "image": "i"}]}}}});
         let mut object: ReplicationController = crate::decode::decode(value).unwrap().0;
         ReplicationControllers::default(&mut object);
-        assert!(ReplicationControllers::validate(&object).is_empty());
+        assert!(ReplicationControllers::create_errors(&object).is_empty());
         assert_eq!(ReplicationControllers::scale(&object).unwrap().selector, "app=r");
         assert_eq!(object.metadata.labels.as_ref().unwrap()["app"], "r");
 
         object.status = crate::decode::decode(json!({"replicas": 1, "readyReplicas": 2})).unwrap().0;
-        let errors = ReplicationControllers::validate_status_update(&object, &object);
+        let errors = ReplicationControllers::status_update_errors(&object, &object);
         assert_eq!(errors[0].message, "Invalid value: 2: cannot be greater than status.replicas");
     }
 
     #[test]
     fn a_selector_and_a_template_are_required() {
         let object = ReplicationController::default();
-        let fields: Vec<String> = ReplicationControllers::validate(&object).into_iter().map(|e| e.field).collect();
+        let fields: Vec<String> = ReplicationControllers::create_errors(&object).into_iter().map(|e| e.field).collect();
         assert_eq!(fields, ["spec.selector", "spec.template"]);
     }
 }

@@ -204,7 +204,7 @@ pub(crate) struct MeasuredNodes;
 impl Kind for MeasuredNodes {
     type Object = NodeMetrics;
 
-    const SINGULAR: &'static str = "";
+    const SINGULAR: Option<&'static str> = Some("");
     const VERBS: &'static [&'static str] = &["get", "list"];
     const COLUMNS: &'static [Column] = COLUMNS;
 
@@ -218,7 +218,7 @@ pub(crate) struct MeasuredPods;
 impl Kind for MeasuredPods {
     type Object = PodMetrics;
 
-    const SINGULAR: &'static str = "";
+    const SINGULAR: Option<&'static str> = Some("");
     const VERBS: &'static [&'static str] = &["get", "list"];
     const COLUMNS: &'static [Column] = COLUMNS;
 

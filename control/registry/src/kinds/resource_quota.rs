@@ -12,7 +12,7 @@ use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::pod_spec::validate_quantity;
 use crate::resource_name;
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 
 pub(crate) struct ResourceQuotas;
@@ -33,7 +33,6 @@ const COMPUTE: [&str; 6] = ["cpu", "memory", "limits.cpu", "limits.memory", "req
 impl Kind for ResourceQuotas {
     type Object = ResourceQuota;
 
-    const SINGULAR: &'static str = "resourcequota";
     const SHORT_NAMES: &'static [&'static str] = &["quota"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = &[
@@ -47,19 +46,16 @@ impl Kind for ResourceQuotas {
         object.status = Some(from.and_then(|from| from.status.clone()).unwrap_or_default());
     }
 
-    fn validate(object: &ResourceQuota) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &ResourceQuota) {
         if let Some(spec) = &object.spec {
-            validate_amounts(&mut errors, &Path::root("spec.hard"), spec.hard.as_ref());
-            validate_scopes(&mut errors, spec);
-            validate_selector(&mut errors, spec);
+            validate_amounts(errors, &Path::root("spec.hard"), spec.hard.as_ref());
+            validate_scopes(errors, spec);
+            validate_selector(errors, spec);
         }
-        errors.into_vec()
     }
 
-    fn validate_update(new: &ResourceQuota, old: &ResourceQuota) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &ResourceQuota, old: &ResourceQuota) {
+        Self::validate(errors, new);
         let scopes = |quota: &ResourceQuota| -> BTreeSet<String> {
             quota.spec.iter().flat_map(|spec| spec.scopes.iter().flatten()).cloned().collect()
         };
@@ -67,15 +63,12 @@ impl Kind for ResourceQuotas {
             let now = new.spec.as_ref().and_then(|spec| spec.scopes.clone()).unwrap_or_default();
             errors.invalid(&Path::root("spec.scopes"), now, "field is immutable");
         }
-        errors.into_vec()
     }
 
-    fn validate_status_update(new: &ResourceQuota, _: &ResourceQuota) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_status_update(errors: &mut Errors, new: &ResourceQuota, _: &ResourceQuota) {
         let status = new.status.as_ref();
-        validate_amounts(&mut errors, &Path::root("status.hard"), status.and_then(|status| status.hard.as_ref()));
-        validate_amounts(&mut errors, &Path::root("status.used"), status.and_then(|status| status.used.as_ref()));
-        errors.into_vec()
+        validate_amounts(errors, &Path::root("status.hard"), status.and_then(|status| status.hard.as_ref()));
+        validate_amounts(errors, &Path::root("status.used"), status.and_then(|status| status.used.as_ref()));
     }
 
     fn row(object: &ResourceQuota, now: Timestamp) -> Vec<Cell> {
@@ -187,18 +180,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::field::texts;
 
     fn quota(spec: Value) -> ResourceQuota {
         crate::decode::decode(json!({"metadata": {"name": "a"}, "spec": spec})).unwrap().0
     }
 
-    fn text(errors: &[FieldError]) -> Vec<String> {
-        errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
-    }
-
     #[test]
     fn names_and_amounts_are_validated() {
-        let problems = |hard: Value| text(&ResourceQuotas::validate(&quota(json!({"hard": hard}))));
+        let problems = |hard: Value| texts(&ResourceQuotas::create_errors(&quota(json!({"hard": hard}))));
         let fine = json!({
             "cpu": "100m", "pods": "3", "count/widgets.example.com": "2", "requests.example.com/gpu": "1",
             "gold.storageclass.storage.k8s.io/requests.storage": "1Gi", "requests.hugepages-2Mi": "4Mi",
@@ -222,7 +212,7 @@ mod tests {
 
     #[test]
     fn scopes_must_suit_each_other_and_the_resources() {
-        let problems = |spec: Value| text(&ResourceQuotas::validate(&quota(spec)));
+        let problems = |spec: Value| texts(&ResourceQuotas::create_errors(&quota(spec)));
         assert!(problems(json!({"hard": {"pods": "1"}, "scopes": ["BestEffort", "Terminating"]})).is_empty());
         assert_eq!(
             problems(json!({"hard": {"cpu": "1"}, "scopes": ["BestEffort"]})),
@@ -244,7 +234,7 @@ mod tests {
         );
         let new = quota(json!({"scopes": ["BestEffort"]}));
         assert_eq!(
-            text(&ResourceQuotas::validate_update(&new, &quota(json!({})))),
+            texts(&ResourceQuotas::update_errors(&new, &quota(json!({})))),
             ["spec.scopes: Invalid value: [\"BestEffort\"]: field is immutable"]
         );
     }

@@ -10,7 +10,6 @@ use serde_json::Value;
 
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
-use crate::strategy::FieldError;
 
 /// Which user a token belongs to.
 pub(crate) struct TokenReviews;
@@ -28,50 +27,42 @@ pub(crate) struct SelfSubjectRulesReviews;
 impl Kind for TokenReviews {
     type Object = TokenReview;
 
-    const SINGULAR: &'static str = "tokenreview";
     const VERBS: &'static [&'static str] = &["create"];
 }
 
 impl Kind for SelfSubjectReviews {
     type Object = SelfSubjectReview;
 
-    const SINGULAR: &'static str = "selfsubjectreview";
     const VERBS: &'static [&'static str] = &["create"];
 }
 
 impl Kind for SelfSubjectRulesReviews {
     type Object = SelfSubjectRulesReview;
 
-    const SINGULAR: &'static str = "selfsubjectrulesreview";
     const VERBS: &'static [&'static str] = &["create"];
 }
 
 impl Kind for SubjectAccessReviews {
     type Object = SubjectAccessReview;
 
-    const SINGULAR: &'static str = "subjectaccessreview";
     const VERBS: &'static [&'static str] = &["create"];
 
-    fn validate(object: &SubjectAccessReview) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate_spec(&mut errors, &object.spec);
-        validate_meta(&mut errors, &object.metadata);
-        errors.into_vec()
+    fn validate(errors: &mut Errors, object: &SubjectAccessReview) {
+        validate_spec(errors, &object.spec);
+        validate_meta(errors, &object.metadata);
     }
 }
 
 impl Kind for LocalSubjectAccessReviews {
     type Object = LocalSubjectAccessReview;
 
-    const SINGULAR: &'static str = "localsubjectaccessreview";
     const VERBS: &'static [&'static str] = &["create"];
 
-    fn validate(object: &LocalSubjectAccessReview) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate_spec(&mut errors, &object.spec);
+    fn validate(errors: &mut Errors, object: &LocalSubjectAccessReview) {
+        validate_spec(errors, &object.spec);
         let mut meta = object.metadata.clone();
         let namespace = meta.namespace.take().unwrap_or_default();
-        validate_meta(&mut errors, &meta);
+        validate_meta(errors, &meta);
         let asked = object.spec.resource_attributes.as_ref().map(|asked| asked.namespace.clone().unwrap_or_default());
         if let Some(asked) = asked.filter(|asked| *asked != namespace) {
             errors.invalid(&Path::root("spec.resourceAttributes.namespace"), asked, "must match metadata.namespace");
@@ -80,22 +71,18 @@ impl Kind for LocalSubjectAccessReviews {
             let detail = "disallowed on this kind of request";
             errors.invalid(&Path::root("spec.nonResourceAttributes"), value(asked), detail);
         }
-        errors.into_vec()
     }
 }
 
 impl Kind for SelfSubjectAccessReviews {
     type Object = SelfSubjectAccessReview;
 
-    const SINGULAR: &'static str = "selfsubjectaccessreview";
     const VERBS: &'static [&'static str] = &["create"];
 
-    fn validate(object: &SelfSubjectAccessReview) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &SelfSubjectAccessReview) {
         let spec = &object.spec;
-        validate_asked(&mut errors, spec.resource_attributes.as_ref(), spec.non_resource_attributes.as_ref());
-        validate_meta(&mut errors, &object.metadata);
-        errors.into_vec()
+        validate_asked(errors, spec.resource_attributes.as_ref(), spec.non_resource_attributes.as_ref());
+        validate_meta(errors, &object.metadata);
     }
 }
 
@@ -158,7 +145,7 @@ mod tests {
     fn review_needs_one_kind_of_attributes_and_a_user() {
         let fields = |spec: Value| -> Vec<String> {
             let object = json!({"metadata": {"namespace": "a"}, "spec": spec});
-            let errors = LocalSubjectAccessReviews::validate(&crate::decode::decode(object).unwrap().0);
+            let errors = LocalSubjectAccessReviews::create_errors(&crate::decode::decode(object).unwrap().0);
             errors.into_iter().map(|error| error.field).collect()
         };
         assert!(fields(json!({"user": "jane", "resourceAttributes": {"namespace": "a"}})).is_empty());
@@ -173,7 +160,7 @@ mod tests {
             ["spec.resourceAttributes.labelSelector.rawSelector"]
         );
         let named = json!({"metadata": {"name": "x"}, "spec": {"resourceAttributes": {}}});
-        let errors = SelfSubjectAccessReviews::validate(&crate::decode::decode(named).unwrap().0);
+        let errors = SelfSubjectAccessReviews::create_errors(&crate::decode::decode(named).unwrap().0);
         assert_eq!(errors[0].field, "metadata");
     }
 }

@@ -8,7 +8,7 @@ use crate::kind::Kind;
 use crate::metadata::validate_labels;
 use crate::names;
 use crate::pod_spec::{validate_quantity, validate_tolerations};
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 pub(crate) struct RuntimeClasses;
@@ -16,29 +16,24 @@ pub(crate) struct RuntimeClasses;
 impl Kind for RuntimeClasses {
     type Object = RuntimeClass;
 
-    const SINGULAR: &'static str = "runtimeclass";
     const NEEDS_VERSION: bool = true;
     const COLUMNS: &'static [Column] = &[table::NAME, table::text("Handler", "CRI runtime handler."), table::AGE];
 
-    fn validate(object: &RuntimeClass) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &RuntimeClass) {
         errors.invalid_each(&Path::root("handler"), &object.handler, names::dns1123_label(&object.handler));
         let overhead = object.overhead.as_ref().and_then(|overhead| overhead.pod_fixed.as_ref());
         for (name, quantity) in overhead.into_iter().flatten() {
-            validate_quantity(&mut errors, &Path::root("overhead.podFixed").key(name), quantity);
+            validate_quantity(errors, &Path::root("overhead.podFixed").key(name), quantity);
         }
         let path = Path::root("scheduling");
         let scheduling = object.scheduling.clone().unwrap_or_default();
-        validate_labels(&mut errors, &path.child("nodeSelector"), &scheduling.node_selector.unwrap_or_default());
-        validate_tolerations(&mut errors, &path.child("tolerations"), &scheduling.tolerations.unwrap_or_default());
-        errors.into_vec()
+        validate_labels(errors, &path.child("nodeSelector"), &scheduling.node_selector.unwrap_or_default());
+        validate_tolerations(errors, &path.child("tolerations"), &scheduling.tolerations.unwrap_or_default());
     }
 
-    fn validate_update(new: &RuntimeClass, old: &RuntimeClass) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &RuntimeClass, old: &RuntimeClass) {
+        Self::validate(errors, new);
         errors.immutable(&Path::root("handler"), &new.handler, &old.handler);
-        errors.into_vec()
     }
 
     fn row(object: &RuntimeClass, now: Timestamp) -> Vec<Cell> {
@@ -53,9 +48,9 @@ mod tests {
     #[test]
     fn handler_is_a_dns_label_and_immutable() {
         let class = |handler: &str| RuntimeClass { handler: handler.to_owned(), ..RuntimeClass::default() };
-        assert!(RuntimeClasses::validate(&class("runc")).is_empty());
-        assert_eq!(RuntimeClasses::validate(&class("a.b"))[0].field, "handler");
-        let errors = RuntimeClasses::validate_update(&class("b"), &class("a"));
+        assert!(RuntimeClasses::create_errors(&class("runc")).is_empty());
+        assert_eq!(RuntimeClasses::create_errors(&class("a.b"))[0].field, "handler");
+        let errors = RuntimeClasses::update_errors(&class("b"), &class("a"));
         assert_eq!(errors[0].message, "Invalid value: \"b\": field is immutable");
     }
 }

@@ -8,7 +8,7 @@ use super::config_map::{DATA_BYTES_MAX, SEALED};
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 const SERVICE_ACCOUNT: &str = "kubernetes.io/service-account.name";
@@ -18,7 +18,6 @@ pub(crate) struct Secrets;
 impl Kind for Secrets {
     type Object = Secret;
 
-    const SINGULAR: &'static str = "secret";
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::text("Type", "Type of the secret."),
@@ -43,8 +42,7 @@ impl Kind for Secrets {
         }
     }
 
-    fn validate(object: &Secret) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &Secret) {
         let path = Path::root("data");
         let mut size = 0;
         for (key, value) in object.data.iter().flatten() {
@@ -54,12 +52,10 @@ impl Kind for Secrets {
         if size > DATA_BYTES_MAX {
             errors.too_long(&path, DATA_BYTES_MAX);
         }
-        validate_type(&mut errors, &path, object);
-        errors.into_vec()
+        validate_type(errors, &path, object);
     }
 
-    fn validate_update(new: &Secret, old: &Secret) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_update(errors: &mut Errors, new: &Secret, old: &Secret) {
         if kind(new) != kind(old) {
             errors.invalid(&Path::root("type"), kind(new), "field is immutable");
         }
@@ -71,8 +67,7 @@ impl Kind for Secrets {
                 errors.forbidden(&Path::root("data"), SEALED);
             }
         }
-        errors.extend(Self::validate(new));
-        errors.into_vec()
+        Self::validate(errors, new);
     }
 
     fn row(object: &Secret, now: Timestamp) -> Vec<Cell> {
@@ -157,14 +152,14 @@ mod tests {
     #[test]
     fn types_require_entries_and_are_immutable() {
         let fields = |value: Value| -> Vec<String> {
-            Secrets::validate(&secret(value)).into_iter().map(|error| error.field).collect()
+            Secrets::create_errors(&secret(value)).into_iter().map(|error| error.field).collect()
         };
         assert_eq!(fields(json!({"type": "kubernetes.io/tls"})), ["data[tls.crt]", "data[tls.key]"]);
         assert_eq!(fields(json!({"type": "kubernetes.io/basic-auth"})), ["data[username]", "data[password]"]);
         let config = json!({"type": "kubernetes.io/dockercfg", "stringData": {".dockercfg": "{"}});
         assert_eq!(fields(config), ["data[.dockercfg]"]);
         assert!(fields(json!({"type": "mine", "stringData": {"a": "b"}})).is_empty());
-        let errors = Secrets::validate_update(&secret(json!({"type": "a"})), &secret(json!({})));
+        let errors = Secrets::update_errors(&secret(json!({"type": "a"})), &secret(json!({})));
         assert_eq!(errors[0].message, "Invalid value: \"a\": field is immutable");
     }
 }

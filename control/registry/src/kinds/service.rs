@@ -8,9 +8,10 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ClientIPConfig, Service, ServiceSpec, ServiceStatus, SessionAffinityConfig};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use crate::field::Errors;
 use crate::kind::Kind;
 use crate::names;
-use crate::strategy::{Allocated, Cell, Claim, Column, FieldError, Pools, Subresource};
+use crate::strategy::{Allocated, Cell, Claim, Column, Pools, Subresource};
 
 const AFFINITY_SECONDS: i32 = 10_800;
 
@@ -20,7 +21,6 @@ impl Kind for Services {
     type Object = Service;
 
     const CREATES_ON_UPDATE: bool = true;
-    const SINGULAR: &'static str = "service";
     const SHORT_NAMES: &'static [&'static str] = &["svc"];
     const CATEGORIES: &'static [&'static str] = &["all"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status, Subresource::Proxy];
@@ -67,16 +67,16 @@ impl Kind for Services {
         object.spec.as_ref().map(allocate::claims).unwrap_or_default()
     }
 
-    fn validate(object: &Service) -> Vec<FieldError> {
-        validate::service(object)
+    fn validate(errors: &mut Errors, object: &Service) {
+        validate::service(errors, object);
     }
 
-    fn validate_update(new: &Service, old: &Service) -> Vec<FieldError> {
-        validate::update(new, old)
+    fn validate_update(errors: &mut Errors, new: &Service, old: &Service) {
+        validate::update(errors, new, old);
     }
 
-    fn validate_status_update(new: &Service, _old: &Service) -> Vec<FieldError> {
-        validate::status(new)
+    fn validate_status_update(errors: &mut Errors, new: &Service, _old: &Service) {
+        validate::status(errors, new);
     }
 
     /// Names may begin with a digit since Kubernetes 1.36 (KEP-5311).

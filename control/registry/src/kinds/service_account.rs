@@ -12,7 +12,6 @@ pub(crate) struct ServiceAccounts;
 impl Kind for ServiceAccounts {
     type Object = ServiceAccount;
 
-    const SINGULAR: &'static str = "serviceaccount";
     const SHORT_NAMES: &'static [&'static str] = &["sa"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Token];
     const COLUMNS: &'static [Column] =

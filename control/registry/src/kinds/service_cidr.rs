@@ -8,7 +8,7 @@ use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_status};
 use crate::metadata::MetadataField;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 
 pub(crate) struct ServiceCidrs;
@@ -16,15 +16,13 @@ pub(crate) struct ServiceCidrs;
 impl Kind for ServiceCidrs {
     type Object = ServiceCIDR;
 
-    const SINGULAR: &'static str = "servicecidr";
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;
     const COLUMNS: &'static [Column] = &[table::NAME, table::text("CIDRs", "CIDRs, one per IP family."), table::AGE];
 
     with_status!(ServiceCIDR);
 
-    fn validate(object: &ServiceCIDR) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &ServiceCIDR) {
         let (path, cidrs) = (Path::root("spec.cidrs"), cidrs(object));
         let value = || serde_json::to_value(&object.spec).unwrap_or_default();
         let families = cidrs.iter().filter_map(|cidr| cidr.parse::<IpNet>().ok()).map(|net| net.addr().is_ipv4());
@@ -36,11 +34,11 @@ impl Kind for ServiceCidrs {
             [_, _] => {
                 let detail = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/96";
                 errors.invalid(&path, value(), detail);
-                return errors.into_vec();
+                return;
             }
             _ => {
                 errors.invalid(&path, value(), "may only hold up to 2 values");
-                return errors.into_vec();
+                return;
             }
         }
         for (i, cidr) in cidrs.iter().enumerate() {
@@ -53,20 +51,17 @@ impl Kind for ServiceCidrs {
                 Err(detail) => errors.invalid(&path.index(i), cidr.as_str(), detail),
             }
         }
-        errors.into_vec()
     }
 
-    fn validate_update(new: &ServiceCIDR, old: &ServiceCIDR) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_update(errors: &mut Errors, new: &ServiceCIDR, old: &ServiceCIDR) {
         let (now, before) = (cidrs(new), cidrs(old));
         // A second family can be added.
         let grows = now.len() == 2 && before.len() == 1 && now.first() == before.first();
         if grows {
-            errors.extend(Self::validate(new));
+            Self::validate(errors, new);
         } else {
             errors.immutable(&Path::root("spec.cidrs"), &now, &before);
         }
-        errors.into_vec()
     }
 
     fn row(object: &ServiceCIDR, now: Timestamp) -> Vec<Cell> {
@@ -91,7 +86,7 @@ mod tests {
     #[test]
     fn one_cidr_per_family_is_allowed() {
         let text = |cidrs: &[&str]| -> Vec<String> {
-            ServiceCidrs::validate(&ranges(cidrs)).into_iter().map(|error| error.message).collect()
+            ServiceCidrs::create_errors(&ranges(cidrs)).into_iter().map(|error| error.message).collect()
         };
         assert_eq!(text(&["10.0.0.0/24", "2001:db8::/64"]), Vec::<String>::new());
         assert_eq!(text(&[]), ["Required value: at least one CIDR required"]);
@@ -101,8 +96,8 @@ mod tests {
         );
         assert!(text(&["10.0.0.0/24", "10.1.0.0/24"])[0].contains("may specify no more than one IP"));
         assert!(
-            ServiceCidrs::validate_update(&ranges(&["10.0.0.0/24", "fd00::/64"]), &ranges(&["10.0.0.0/24"])).is_empty()
+            ServiceCidrs::update_errors(&ranges(&["10.0.0.0/24", "fd00::/64"]), &ranges(&["10.0.0.0/24"])).is_empty()
         );
-        assert_eq!(ServiceCidrs::validate_update(&ranges(&["10.1.0.0/24"]), &ranges(&["10.0.0.0/24"])).len(), 1);
+        assert_eq!(ServiceCidrs::update_errors(&ranges(&["10.1.0.0/24"]), &ranges(&["10.0.0.0/24"])).len(), 1);
     }
 }

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, PodTemplateS
 use crate::field::{self, Errors, Path};
 use crate::kind::{Kind, with_generations, with_status};
 use crate::selector::LabelSelector;
-use crate::strategy::{Cell, Column, FieldError, Scale, Subresource};
+use crate::strategy::{Cell, Column, Scale, Subresource};
 use crate::table;
 use crate::volume_claim;
 use crate::workload::{self, KindNames, not_negative};
@@ -21,7 +21,6 @@ pub(crate) struct StatefulSets;
 impl Kind for StatefulSets {
     type Object = StatefulSet;
 
-    const SINGULAR: &'static str = "statefulset";
     const SHORT_NAMES: &'static [&'static str] = &["sts"];
     const CATEGORIES: &'static [&'static str] = &["all"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status, Subresource::Scale];
@@ -60,19 +59,16 @@ impl Kind for StatefulSets {
         workload::default_template(&mut spec.template);
     }
 
-    fn validate(object: &StatefulSet) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate_spec(&mut errors, &Path::root("spec"), &object.spec);
-        errors.into_vec()
+    fn validate(errors: &mut Errors, object: &StatefulSet) {
+        validate_spec(errors, &Path::root("spec"), &object.spec);
     }
 
     fn warnings(new: &StatefulSet, old: Option<&StatefulSet>) -> Vec<String> {
         workload::template_warnings(&new.spec, old.map(|old| &old.spec), Some(&new.spec.template))
     }
 
-    fn validate_update(new: &StatefulSet, old: &StatefulSet) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &StatefulSet, old: &StatefulSet) {
+        Self::validate(errors, new);
         let (spec, was) = (new.spec.clone(), &old.spec);
         let kept = StatefulSetSpec {
             replicas: was.replicas,
@@ -87,11 +83,9 @@ impl Kind for StatefulSets {
         if kept != *was {
             errors.forbidden(&Path::root("spec"), UPDATABLE);
         }
-        errors.into_vec()
     }
 
-    fn validate_status_update(new: &StatefulSet, old: &StatefulSet) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_status_update(errors: &mut Errors, new: &StatefulSet, old: &StatefulSet) {
         let (status, was) = (new.status.clone().unwrap_or_default(), old.status.clone().unwrap_or_default());
         let counts = [
             ("replicas", Some(status.replicas)),
@@ -100,10 +94,9 @@ impl Kind for StatefulSets {
             ("updatedReplicas", status.updated_replicas),
             ("availableReplicas", status.available_replicas),
         ];
-        workload::validate_counts(&mut errors, &counts, status.replicas, status.ready_replicas.unwrap_or(0));
-        not_negative(&mut errors, &Path::root("status.observedGeneration"), status.observed_generation);
-        workload::validate_collisions(&mut errors, status.collision_count, was.collision_count);
-        errors.into_vec()
+        workload::validate_counts(errors, &counts, status.replicas, status.ready_replicas.unwrap_or(0));
+        not_negative(errors, &Path::root("status.observedGeneration"), status.observed_generation);
+        workload::validate_collisions(errors, status.collision_count, was.collision_count);
     }
 
     fn scale(object: &StatefulSet) -> Option<Scale> {
@@ -209,6 +202,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::field::texts;
 
     fn stateful_set(change: impl FnOnce(&mut Value)) -> StatefulSet {
         let mut value = json!({"metadata": {"name": "s"}, "spec": {
@@ -223,14 +217,10 @@ mod tests {
         object
     }
 
-    fn text(errors: Vec<FieldError>) -> Vec<String> {
-        errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
-    }
-
     #[test]
     fn claim_templates_count_as_volumes_and_defaults_match_upstream() {
         let object = stateful_set(|_| {});
-        assert_eq!(text(StatefulSets::validate(&object)), Vec::<String>::new());
+        assert_eq!(texts(&StatefulSets::create_errors(&object)), Vec::<String>::new());
         let spec = serde_json::to_value(&object.spec).unwrap();
         assert_eq!(spec["updateStrategy"], json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}));
         assert_eq!(
@@ -245,12 +235,12 @@ mod tests {
     fn most_of_the_spec_is_immutable() {
         let old = stateful_set(|_| {});
         let new = stateful_set(|v| v["spec"]["replicas"] = json!(3));
-        assert_eq!(text(StatefulSets::validate_update(&new, &old)), Vec::<String>::new());
+        assert_eq!(texts(&StatefulSets::update_errors(&new, &old)), Vec::<String>::new());
         let new = stateful_set(|v| v["spec"]["serviceName"] = json!("t"));
-        assert_eq!(text(StatefulSets::validate_update(&new, &old)), [format!("spec: Forbidden: {UPDATABLE}")]);
+        assert_eq!(texts(&StatefulSets::update_errors(&new, &old)), [format!("spec: Forbidden: {UPDATABLE}")]);
         let new = stateful_set(|v| v["spec"]["updateStrategy"] = json!({"type": "OnDelete", "rollingUpdate": {}}));
         assert_eq!(
-            text(StatefulSets::validate(&new)),
+            texts(&StatefulSets::create_errors(&new)),
             ["spec.updateStrategy.rollingUpdate: Invalid value: {\"partition\":0}: only allowed for updateStrategy \
               'RollingUpdate'"]
         );

@@ -9,7 +9,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 pub(crate) struct StorageClasses;
@@ -22,7 +22,6 @@ const DEFAULT_ANNOTATIONS: [&str; 2] =
 impl Kind for StorageClasses {
     type Object = StorageClass;
 
-    const SINGULAR: &'static str = "storageclass";
     const SHORT_NAMES: &'static [&'static str] = &["sc"];
     const FIELDS: &'static [&'static str] = &["metadata.name"];
     const COLUMNS: &'static [Column] = &[
@@ -39,15 +38,14 @@ impl Kind for StorageClasses {
         object.volume_binding_mode.get_or_insert_with(|| "Immediate".to_owned());
     }
 
-    fn validate(object: &StorageClass) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &StorageClass) {
         let path = Path::root("provisioner");
         if object.provisioner.is_empty() {
             errors.required(&path, "");
         } else {
             errors.invalid_each(&path, &object.provisioner, names::qualified_name(&object.provisioner.to_lowercase()));
         }
-        validate_parameters(&mut errors, object.parameters.as_ref());
+        validate_parameters(errors, object.parameters.as_ref());
         let path = Path::root("reclaimPolicy");
         if let Some(policy) = object.reclaim_policy.as_deref()
             && !matches!(policy, "Delete" | "Retain")
@@ -60,13 +58,11 @@ impl Kind for StorageClasses {
             None => errors.required(&path, ""),
             Some(other) => errors.not_supported(&path, other, &["Immediate", "WaitForFirstConsumer"]),
         }
-        validate_topologies(&mut errors, object.allowed_topologies.as_deref().unwrap_or_default());
-        errors.into_vec()
+        validate_topologies(errors, object.allowed_topologies.as_deref().unwrap_or_default());
     }
 
-    fn validate_update(new: &StorageClass, old: &StorageClass) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &StorageClass, old: &StorageClass) {
+        Self::validate(errors, new);
         if new.parameters.clone().unwrap_or_default() != old.parameters.clone().unwrap_or_default() {
             errors.forbidden(&Path::root("parameters"), "updates to parameters are forbidden.");
         }
@@ -80,7 +76,6 @@ impl Kind for StorageClasses {
             let now = new.volume_binding_mode.as_deref().unwrap_or_default();
             errors.invalid(&Path::root("volumeBindingMode"), now, "field is immutable");
         }
-        errors.into_vec()
     }
 
     fn row(object: &StorageClass, now: Timestamp) -> Vec<Cell> {
@@ -151,6 +146,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::field::texts;
 
     fn class(value: Value) -> StorageClass {
         let mut class = crate::decode::decode(value).unwrap().0;
@@ -158,20 +154,16 @@ mod tests {
         class
     }
 
-    fn text(errors: Vec<FieldError>) -> Vec<String> {
-        errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
-    }
-
     #[test]
     fn fields_are_validated_and_most_are_immutable() {
         let good = class(json!({"metadata": {"name": "a"}, "provisioner": "example.com/Disk"}));
-        assert!(text(StorageClasses::validate(&good)).is_empty());
+        assert!(texts(&StorageClasses::create_errors(&good)).is_empty());
         let bad = class(json!({
             "provisioner": "", "reclaimPolicy": "Recycle", "volumeBindingMode": "Later", "parameters": {"": "a"},
             "allowedTopologies": [{"matchLabelExpressions": [{"key": "zone", "values": []}]}],
         }));
         assert_eq!(
-            text(StorageClasses::validate(&bad)),
+            texts(&StorageClasses::create_errors(&bad)),
             [
                 "provisioner: Required value",
                 "parameters: Invalid value: \"\": field can not be empty.",
@@ -183,7 +175,7 @@ mod tests {
         );
         let other = class(json!({"provisioner": "b", "parameters": {"a": "b"}, "reclaimPolicy": "Retain"}));
         assert_eq!(
-            text(StorageClasses::validate_update(&other, &good)),
+            texts(&StorageClasses::update_errors(&other, &good)),
             [
                 "parameters: Forbidden: updates to parameters are forbidden.",
                 "provisioner: Forbidden: updates to provisioner are forbidden.",

@@ -7,7 +7,7 @@ use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_status};
 use crate::metadata::MetadataField;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 
 const ONE_SOURCE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
@@ -17,7 +17,6 @@ pub(crate) struct VolumeAttachments;
 impl Kind for VolumeAttachments {
     type Object = VolumeAttachment;
 
-    const SINGULAR: &'static str = "volumeattachment";
     const NEEDS_VERSION: bool = true;
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;
@@ -32,10 +31,9 @@ impl Kind for VolumeAttachments {
 
     with_status!(VolumeAttachment);
 
-    fn validate(object: &VolumeAttachment) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &VolumeAttachment) {
         let (path, spec) = (Path::root("spec"), &object.spec);
-        names::validate_csi_driver(&mut errors, &path.child("attacher"), &spec.attacher);
+        names::validate_csi_driver(errors, &path.child("attacher"), &spec.attacher);
         let at = path.child("source");
         match (&spec.source.persistent_volume_name, &spec.source.inline_volume_spec) {
             (None, None) => errors.required(&at, ONE_SOURCE),
@@ -46,14 +44,11 @@ impl Kind for VolumeAttachments {
             _ => {}
         }
         errors.invalid_each(&path.child("nodeName"), &spec.node_name, names::dns1123_subdomain(&spec.node_name));
-        errors.into_vec()
     }
 
-    fn validate_update(new: &VolumeAttachment, old: &VolumeAttachment) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &VolumeAttachment, old: &VolumeAttachment) {
+        Self::validate(errors, new);
         errors.immutable(&Path::root("spec"), &new.spec, &old.spec);
-        errors.into_vec()
     }
 
     fn row(object: &VolumeAttachment, now: Timestamp) -> Vec<Cell> {
@@ -81,11 +76,13 @@ mod tests {
             let spec = json!({"attacher": "a.b", "nodeName": "n", "source": {"persistentVolumeName": volume}});
             crate::decode::decode(json!({"metadata": {"name": "a"}, "spec": spec})).unwrap().0
         };
-        assert!(VolumeAttachments::validate(&attachment("v")).is_empty());
-        assert_eq!(VolumeAttachments::validate(&attachment(""))[0].field, "spec.source.persistentVolumeName");
-        assert_eq!(VolumeAttachments::validate_update(&attachment("v"), &attachment("w"))[0].field, "spec");
-        let fields: Vec<String> =
-            VolumeAttachments::validate(&VolumeAttachment::default()).into_iter().map(|error| error.field).collect();
+        assert!(VolumeAttachments::create_errors(&attachment("v")).is_empty());
+        assert_eq!(VolumeAttachments::create_errors(&attachment(""))[0].field, "spec.source.persistentVolumeName");
+        assert_eq!(VolumeAttachments::update_errors(&attachment("v"), &attachment("w"))[0].field, "spec");
+        let fields: Vec<String> = VolumeAttachments::create_errors(&VolumeAttachment::default())
+            .into_iter()
+            .map(|error| error.field)
+            .collect();
         assert_eq!(fields, ["spec.attacher", "spec.attacher", "spec.source", "spec.nodeName"]);
     }
 }

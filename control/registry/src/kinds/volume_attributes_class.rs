@@ -6,7 +6,7 @@ use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 const PARAMETERS_MAX: usize = 512;
@@ -17,13 +17,11 @@ pub(crate) struct VolumeAttributesClasses;
 impl Kind for VolumeAttributesClasses {
     type Object = VolumeAttributesClass;
 
-    const SINGULAR: &'static str = "volumeattributesclass";
     const SHORT_NAMES: &'static [&'static str] = &["vac"];
     const COLUMNS: &'static [Column] = &[table::NAME, table::text("DriverName", "Name of the CSI driver."), table::AGE];
 
-    fn validate(object: &VolumeAttributesClass) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        names::validate_csi_driver(&mut errors, &Path::root("driverName"), &object.driver_name);
+    fn validate(errors: &mut Errors, object: &VolumeAttributesClass) {
+        names::validate_csi_driver(errors, &Path::root("driverName"), &object.driver_name);
         let path = Path::root("parameters");
         let parameters = object.parameters.clone().unwrap_or_default();
         if parameters.is_empty() {
@@ -38,18 +36,15 @@ impl Kind for VolumeAttributesClasses {
         if parameters.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > PARAMETER_BYTES_MAX {
             errors.too_long(&path, PARAMETER_BYTES_MAX);
         }
-        errors.into_vec()
     }
 
-    fn validate_update(new: &VolumeAttributesClass, old: &VolumeAttributesClass) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_update(errors: &mut Errors, new: &VolumeAttributesClass, old: &VolumeAttributesClass) {
         if new.driver_name != old.driver_name {
             errors.forbidden(&Path::root("driverName"), "updates to driverName are forbidden.");
         }
         if new.parameters != old.parameters {
             errors.forbidden(&Path::root("parameters"), "updates to parameters are forbidden.");
         }
-        errors.into_vec()
     }
 
     fn row(object: &VolumeAttributesClass, now: Timestamp) -> Vec<Cell> {
@@ -68,10 +63,10 @@ mod tests {
             parameters: Some([("iops".to_owned(), value.to_owned())].into()),
             ..Default::default()
         };
-        assert!(VolumeAttributesClasses::validate(&class("1")).is_empty());
-        let errors = VolumeAttributesClasses::validate_update(&class("2"), &class("1"));
+        assert!(VolumeAttributesClasses::create_errors(&class("1")).is_empty());
+        let errors = VolumeAttributesClasses::update_errors(&class("2"), &class("1"));
         assert_eq!(errors[0].message, "Forbidden: updates to parameters are forbidden.");
         let none = VolumeAttributesClass { parameters: None, ..class("1") };
-        assert_eq!(VolumeAttributesClasses::validate(&none)[0].field, "parameters");
+        assert_eq!(VolumeAttributesClasses::create_errors(&none)[0].field, "parameters");
     }
 }

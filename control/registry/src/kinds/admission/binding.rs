@@ -9,7 +9,7 @@ use super::rules;
 use crate::field::{Errors, Path, repeats};
 use crate::kind::{Kind, with_generations};
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 const ACTIONS: [&str; 3] = ["Audit", "Deny", "Warn"];
@@ -27,7 +27,6 @@ pub(crate) struct MutatingAdmissionPolicyBindings;
 impl Kind for ValidatingAdmissionPolicyBindings {
     type Object = ValidatingAdmissionPolicyBinding;
 
-    const SINGULAR: &'static str = "validatingadmissionpolicybinding";
     const NEEDS_VERSION: bool = true;
     const CATEGORIES: &'static [&'static str] = &["api-extensions"];
     const COLUMNS: &'static [Column] = COLUMNS;
@@ -38,10 +37,9 @@ impl Kind for ValidatingAdmissionPolicyBindings {
         object.spec.match_resources.as_mut().map(rules::default_matches);
     }
 
-    fn validate(object: &ValidatingAdmissionPolicyBinding) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &ValidatingAdmissionPolicyBinding) {
         let (path, spec) = (Path::root("spec"), &object.spec);
-        validate_binding(&mut errors, &path, &spec.policy_name, spec.param_ref.as_ref(), spec.match_resources.as_ref());
+        validate_binding(errors, &path, &spec.policy_name, spec.param_ref.as_ref(), spec.match_resources.as_ref());
         let at = path.child("validationActions");
         let actions = &spec.validation_actions;
         if actions.is_empty() {
@@ -60,7 +58,6 @@ impl Kind for ValidatingAdmissionPolicyBindings {
         if has("Deny") && has("Warn") {
             errors.invalid(&at, actions.clone(), "must not contain both Deny and Warn (repeating the same validation failure information in the API response and headers serves no purpose)");
         }
-        errors.into_vec()
     }
 
     fn row(object: &ValidatingAdmissionPolicyBinding, now: Timestamp) -> Vec<Cell> {
@@ -77,7 +74,6 @@ impl Kind for ValidatingAdmissionPolicyBindings {
 impl Kind for MutatingAdmissionPolicyBindings {
     type Object = MutatingAdmissionPolicyBinding;
 
-    const SINGULAR: &'static str = "mutatingadmissionpolicybinding";
     const NEEDS_VERSION: bool = true;
     const CATEGORIES: &'static [&'static str] = &["api-extensions"];
     const COLUMNS: &'static [Column] = COLUMNS;
@@ -88,12 +84,10 @@ impl Kind for MutatingAdmissionPolicyBindings {
         object.spec.iter_mut().filter_map(|spec| spec.match_resources.as_mut()).for_each(rules::default_matches);
     }
 
-    fn validate(object: &MutatingAdmissionPolicyBinding) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &MutatingAdmissionPolicyBinding) {
         let spec = object.spec.clone().unwrap_or_default();
         let (policy, parameters) = (spec.policy_name.unwrap_or_default(), spec.param_ref.as_ref());
-        validate_binding(&mut errors, &Path::root("spec"), &policy, parameters, spec.match_resources.as_ref());
-        errors.into_vec()
+        validate_binding(errors, &Path::root("spec"), &policy, parameters, spec.match_resources.as_ref());
     }
 
     fn row(object: &MutatingAdmissionPolicyBinding, now: Timestamp) -> Vec<Cell> {
@@ -150,7 +144,7 @@ mod tests {
         let problems = |actions: &[&str]| -> Vec<String> {
             let spec = json!({"policyName": "p", "validationActions": actions, "paramRef": {"name": "n", "parameterNotFoundAction": "Deny"}});
             let object = crate::decode::decode(json!({"metadata": {"name": "b"}, "spec": spec})).unwrap().0;
-            ValidatingAdmissionPolicyBindings::validate(&object).into_iter().map(|error| error.field).collect()
+            ValidatingAdmissionPolicyBindings::create_errors(&object).into_iter().map(|error| error.field).collect()
         };
         assert_eq!(problems(&["Deny", "Audit"]), Vec::<String>::new());
         assert_eq!(problems(&[]), ["spec.validationActions"]);

@@ -12,7 +12,7 @@ use crate::field::{Errors, Path, default_text, repeats};
 use crate::kind::{Kind, with_generations, with_status};
 use crate::metadata::MetadataField;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 
 const REASONS: [&str; 3] = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
@@ -52,7 +52,6 @@ pub(crate) struct MutatingAdmissionPolicies;
 impl Kind for ValidatingAdmissionPolicies {
     type Object = ValidatingAdmissionPolicy;
 
-    const SINGULAR: &'static str = "validatingadmissionpolicy";
     const NEEDS_VERSION: bool = true;
     const CATEGORIES: &'static [&'static str] = &["api-extensions"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
@@ -73,14 +72,13 @@ impl Kind for ValidatingAdmissionPolicies {
         spec.match_constraints.as_mut().map(rules::default_matches);
     }
 
-    fn validate(object: &ValidatingAdmissionPolicy) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &ValidatingAdmissionPolicy) {
         let (path, spec) = (Path::root("spec"), object.spec.clone().unwrap_or_default());
-        rules::validate_failure_policy(&mut errors, &path.child("failurePolicy"), spec.failure_policy.as_deref());
-        validate_scope(&mut errors, &path, spec.param_kind.as_ref(), spec.match_constraints.as_ref());
+        rules::validate_failure_policy(errors, &path.child("failurePolicy"), spec.failure_policy.as_deref());
+        validate_scope(errors, &path, spec.param_kind.as_ref(), spec.match_constraints.as_ref());
         let (conditions, variables) = (spec.match_conditions.as_deref(), spec.variables.as_deref());
-        rules::validate_conditions(&mut errors, &path.child("matchConditions"), conditions.unwrap_or_default());
-        validate_variables(&mut errors, &path.child("variables"), variables.unwrap_or_default());
+        rules::validate_conditions(errors, &path.child("matchConditions"), conditions.unwrap_or_default());
+        validate_variables(errors, &path.child("variables"), variables.unwrap_or_default());
         let validations = spec.validations.as_deref().unwrap_or_default();
         let annotations = spec.audit_annotations.as_deref().unwrap_or_default();
         if validations.is_empty() && annotations.is_empty() {
@@ -89,11 +87,10 @@ impl Kind for ValidatingAdmissionPolicies {
             errors.required(&path.child("auditAnnotations"), detail);
         }
         for (i, validation) in validations.iter().enumerate() {
-            validate_validation(&mut errors, &path.child("validations").index(i), validation);
+            validate_validation(errors, &path.child("validations").index(i), validation);
         }
         let name = object.metadata.name.as_deref().unwrap_or_default();
-        validate_annotations(&mut errors, &path.child("auditAnnotations"), name, annotations);
-        errors.into_vec()
+        validate_annotations(errors, &path.child("auditAnnotations"), name, annotations);
     }
 
     fn row(object: &ValidatingAdmissionPolicy, now: Timestamp) -> Vec<Cell> {
@@ -105,7 +102,6 @@ impl Kind for ValidatingAdmissionPolicies {
 impl Kind for MutatingAdmissionPolicies {
     type Object = MutatingAdmissionPolicy;
 
-    const SINGULAR: &'static str = "mutatingadmissionpolicy";
     const NEEDS_VERSION: bool = true;
     const CATEGORIES: &'static [&'static str] = &["api-extensions"];
     const COLUMNS: &'static [Column] = &[
@@ -123,19 +119,18 @@ impl Kind for MutatingAdmissionPolicies {
         spec.match_constraints.as_mut().map(rules::default_matches);
     }
 
-    fn validate(object: &MutatingAdmissionPolicy) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &MutatingAdmissionPolicy) {
         let (path, spec) = (Path::root("spec"), object.spec.clone().unwrap_or_default());
-        rules::validate_failure_policy(&mut errors, &path.child("failurePolicy"), spec.failure_policy.as_deref());
+        rules::validate_failure_policy(errors, &path.child("failurePolicy"), spec.failure_policy.as_deref());
         let at = path.child("reinvocationPolicy");
         match spec.reinvocation_policy.as_deref() {
             None | Some("") => errors.required(&at, ""),
-            policy => rules::validate_reinvocation(&mut errors, &at, policy),
+            policy => rules::validate_reinvocation(errors, &at, policy),
         }
-        validate_scope(&mut errors, &path, spec.param_kind.as_ref(), spec.match_constraints.as_ref());
+        validate_scope(errors, &path, spec.param_kind.as_ref(), spec.match_constraints.as_ref());
         let (conditions, variables) = (spec.match_conditions.as_deref(), spec.variables.as_deref());
-        rules::validate_conditions(&mut errors, &path.child("matchConditions"), conditions.unwrap_or_default());
-        validate_variables(&mut errors, &path.child("variables"), variables.unwrap_or_default());
+        rules::validate_conditions(errors, &path.child("matchConditions"), conditions.unwrap_or_default());
+        validate_variables(errors, &path.child("variables"), variables.unwrap_or_default());
         // Deletions have nothing to mutate.
         let rules = spec.match_constraints.iter().flat_map(|matches| matches.resource_rules.iter().flatten());
         for operation in rules.flat_map(|rule| rule.operations.iter().flatten()) {
@@ -150,9 +145,8 @@ impl Kind for MutatingAdmissionPolicies {
             errors.required(&at, "mutations must contain at least one item");
         }
         for (i, mutation) in mutations.iter().enumerate() {
-            validate_mutation(&mut errors, &at.index(i), mutation);
+            validate_mutation(errors, &at.index(i), mutation);
         }
-        errors.into_vec()
     }
 
     fn row(object: &MutatingAdmissionPolicy, now: Timestamp) -> Vec<Cell> {
@@ -307,8 +301,7 @@ mod tests {
     }
 
     fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {
-        let errors = ValidatingAdmissionPolicies::validate(&policy(change));
-        errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+        ValidatingAdmissionPolicies::create_errors(&policy(change)).iter().map(ToString::to_string).collect()
     }
 
     #[test]

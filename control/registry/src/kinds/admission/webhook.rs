@@ -13,7 +13,7 @@ use crate::field::{Errors, Path, default_text, repeats};
 use crate::kind::Kind;
 use crate::metadata::validate_label_selector;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 const TIMEOUT_SECONDS: i32 = 10;
@@ -47,7 +47,6 @@ macro_rules! default_webhook {
 impl Kind for ValidatingWebhookConfigurations {
     type Object = ValidatingWebhookConfiguration;
 
-    const SINGULAR: &'static str = "validatingwebhookconfiguration";
     const NEEDS_VERSION: bool = true;
     const CATEGORIES: &'static [&'static str] = &["api-extensions"];
     const GENERATIONS: bool = true;
@@ -57,8 +56,8 @@ impl Kind for ValidatingWebhookConfigurations {
         object.webhooks.iter_mut().flatten().for_each(|hook| default_webhook!(hook));
     }
 
-    fn validate(object: &ValidatingWebhookConfiguration) -> Vec<FieldError> {
-        validate_all(object.webhooks.iter().flatten().map(as_mutating))
+    fn validate(errors: &mut Errors, object: &ValidatingWebhookConfiguration) {
+        validate_all(errors, object.webhooks.iter().flatten().map(as_mutating));
     }
 
     fn spec_changed(new: &ValidatingWebhookConfiguration, old: &ValidatingWebhookConfiguration) -> bool {
@@ -74,7 +73,6 @@ impl Kind for ValidatingWebhookConfigurations {
 impl Kind for MutatingWebhookConfigurations {
     type Object = MutatingWebhookConfiguration;
 
-    const SINGULAR: &'static str = "mutatingwebhookconfiguration";
     const NEEDS_VERSION: bool = true;
     const CATEGORIES: &'static [&'static str] = &["api-extensions"];
     const GENERATIONS: bool = true;
@@ -87,8 +85,8 @@ impl Kind for MutatingWebhookConfigurations {
         }
     }
 
-    fn validate(object: &MutatingWebhookConfiguration) -> Vec<FieldError> {
-        validate_all(object.webhooks.iter().flatten().cloned())
+    fn validate(errors: &mut Errors, object: &MutatingWebhookConfiguration) {
+        validate_all(errors, object.webhooks.iter().flatten().cloned());
     }
 
     fn spec_changed(new: &MutatingWebhookConfiguration, old: &MutatingWebhookConfiguration) -> bool {
@@ -121,18 +119,16 @@ fn as_mutating(hook: &ValidatingWebhook) -> MutatingWebhook {
     }
 }
 
-fn validate_all(hooks: impl Iterator<Item = MutatingWebhook>) -> Vec<FieldError> {
-    let mut errors = Errors::new();
+fn validate_all(errors: &mut Errors, hooks: impl Iterator<Item = MutatingWebhook>) {
     let path = Path::root("webhooks");
     let mut seen = BTreeSet::new();
     for (i, hook) in hooks.enumerate() {
         let path = path.index(i);
-        validate_webhook(&mut errors, &path, &hook);
+        validate_webhook(errors, &path, &hook);
         if !hook.name.is_empty() && !seen.insert(hook.name.clone()) {
             errors.duplicate(&path.child("name"), hook.name.as_str());
         }
     }
-    errors.into_vec()
 }
 
 fn validate_webhook(errors: &mut Errors, path: &Path<'_>, hook: &MutatingWebhook) {
@@ -281,8 +277,7 @@ mod tests {
         let value = json!({"metadata": {"name": "w"}, "webhooks": [hook]});
         let mut object = crate::decode::decode(value).unwrap().0;
         MutatingWebhookConfigurations::default(&mut object);
-        let errors = MutatingWebhookConfigurations::validate(&object);
-        errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+        MutatingWebhookConfigurations::create_errors(&object).iter().map(ToString::to_string).collect()
     }
 
     #[test]

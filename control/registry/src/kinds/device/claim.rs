@@ -9,7 +9,7 @@ use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::metadata::{MetadataField, validate_shared};
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 
 pub(crate) struct ResourceClaims;
@@ -19,7 +19,6 @@ pub(crate) struct ResourceClaimTemplates;
 impl Kind for ResourceClaims {
     type Object = ResourceClaim;
 
-    const SINGULAR: &'static str = "resourceclaim";
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;
     const COLUMNS: &'static [Column] =
@@ -41,22 +40,16 @@ impl Kind for ResourceClaims {
         spec::drop_disabled_fields(object.spec.get_or_insert_default());
     }
 
-    fn validate(object: &ResourceClaim) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        spec::validate(&mut errors, &Path::root("spec"), &object.spec.clone().unwrap_or_default());
-        errors.into_vec()
+    fn validate(errors: &mut Errors, object: &ResourceClaim) {
+        spec::validate(errors, &Path::root("spec"), &object.spec.clone().unwrap_or_default());
     }
 
-    fn validate_update(new: &ResourceClaim, old: &ResourceClaim) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_update(errors: &mut Errors, new: &ResourceClaim, old: &ResourceClaim) {
         errors.immutable(&Path::root("spec"), &new.spec, &old.spec);
-        errors.into_vec()
     }
 
-    fn validate_status_update(new: &ResourceClaim, old: &ResourceClaim) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        status::validate(&mut errors, new, old);
-        errors.into_vec()
+    fn validate_status_update(errors: &mut Errors, new: &ResourceClaim, old: &ResourceClaim) {
+        status::validate(errors, new, old);
     }
 
     fn row(object: &ResourceClaim, now: Timestamp) -> Vec<Cell> {
@@ -81,8 +74,6 @@ fn state(claim: &ResourceClaim) -> String {
 impl Kind for ResourceClaimTemplates {
     type Object = ResourceClaimTemplate;
 
-    const SINGULAR: &'static str = "resourceclaimtemplate";
-
     fn default(object: &mut ResourceClaimTemplate) {
         let template = object.spec.get_or_insert_default();
         template.metadata.get_or_insert_default();
@@ -93,19 +84,15 @@ impl Kind for ResourceClaimTemplates {
         spec::drop_disabled_fields(object.spec.get_or_insert_default().spec.get_or_insert_default());
     }
 
-    fn validate(object: &ResourceClaimTemplate) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &ResourceClaimTemplate) {
         let (path, template) = (Path::root("spec"), object.spec.clone().unwrap_or_default());
-        validate_shared(&mut errors, &path.child("metadata"), &template.metadata.unwrap_or_default());
-        spec::validate(&mut errors, &path.child("spec"), &template.spec.unwrap_or_default());
-        errors.into_vec()
+        validate_shared(errors, &path.child("metadata"), &template.metadata.unwrap_or_default());
+        spec::validate(errors, &path.child("spec"), &template.spec.unwrap_or_default());
     }
 
-    fn validate_update(new: &ResourceClaimTemplate, old: &ResourceClaimTemplate) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &ResourceClaimTemplate, old: &ResourceClaimTemplate) {
+        Self::validate(errors, new);
         errors.immutable(&Path::root("spec"), &new.spec, &old.spec);
-        errors.into_vec()
     }
 }
 

@@ -6,29 +6,24 @@ use super::{LIST_MAX, validate_configuration, validate_items, validate_selectors
 use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations};
 use crate::resource_name;
-use crate::strategy::FieldError;
 
 pub(crate) struct DeviceClasses;
 
 impl Kind for DeviceClasses {
     type Object = DeviceClass;
 
-    const SINGULAR: &'static str = "deviceclass";
-
     with_generations!(DeviceClass);
 
-    fn validate(object: &DeviceClass) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &DeviceClass) {
         let (path, spec) = (Path::root("spec"), object.spec.clone().unwrap_or_default());
-        validate_selectors(&mut errors, &path.child("selectors"), spec.selectors.as_ref());
+        validate_selectors(errors, &path.child("selectors"), spec.selectors.as_ref());
         let at = path.child("config");
-        validate_items(&mut errors, &at, spec.config.as_ref(), LIST_MAX, |errors, path, config| {
+        validate_items(errors, &at, spec.config.as_ref(), LIST_MAX, |errors, path, config| {
             validate_configuration(errors, path, config.opaque.as_ref());
         });
         if let Some(name) = spec.extended_resource_name.filter(|name| !resource_name::is_extended(name)) {
             errors.invalid(&path.child("extendedResourceName"), name, "must be a valid extended resource name");
         }
-        errors.into_vec()
     }
 }
 
@@ -41,8 +36,10 @@ mod tests {
     #[test]
     fn a_class_names_an_extended_resource_and_configures_drivers() {
         let text = |spec: Value| -> Vec<String> {
-            let errors = DeviceClasses::validate(&crate::decode::decode(json!({"spec": spec})).unwrap().0);
-            errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+            DeviceClasses::create_errors(&crate::decode::decode(json!({"spec": spec})).unwrap().0)
+                .iter()
+                .map(ToString::to_string)
+                .collect()
         };
         let opaque = json!({"driver": "gpu.example.com", "parameters": {"a": 1}});
         let good = json!({"selectors": [{"cel": {"expression": "true"}}], "config": [{"opaque": opaque}],

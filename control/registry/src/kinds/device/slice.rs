@@ -15,7 +15,7 @@ use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations};
 use crate::names;
 use crate::pod_spec::validate_node_selector;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 const DEVICES_MAX: usize = 128;
@@ -30,7 +30,6 @@ pub(crate) struct ResourceSlices;
 impl Kind for ResourceSlices {
     type Object = ResourceSlice;
 
-    const SINGULAR: &'static str = "resourceslice";
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::text("Node", "The only node that can use the devices."),
@@ -57,20 +56,16 @@ impl Kind for ResourceSlices {
         }
     }
 
-    fn validate(object: &ResourceSlice) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate_spec(&mut errors, &Path::root("spec"), &object.spec);
-        errors.into_vec()
+    fn validate(errors: &mut Errors, object: &ResourceSlice) {
+        validate_spec(errors, &Path::root("spec"), &object.spec);
     }
 
-    fn validate_update(new: &ResourceSlice, old: &ResourceSlice) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        errors.extend(Self::validate(new));
+    fn validate_update(errors: &mut Errors, new: &ResourceSlice, old: &ResourceSlice) {
+        Self::validate(errors, new);
         let (path, spec, was) = (Path::root("spec"), &new.spec, &old.spec);
         errors.immutable(&path.child("pool.name"), &spec.pool.name, &was.pool.name);
         errors.immutable(&path.child("driver"), &spec.driver, &was.driver);
         errors.immutable(&path.child("nodeName"), &spec.node_name, &was.node_name);
-        errors.into_vec()
     }
 
     fn warnings(new: &ResourceSlice, _: Option<&ResourceSlice>) -> Vec<String> {

@@ -8,7 +8,7 @@ use super::Events;
 use crate::decode::ZERO_TIME;
 use crate::field::{Errors, Path};
 use crate::kind::{Conversion, Kind};
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 
 const NOTE_BYTES_MAX: usize = 1024;
 const UNSET: &str = "needs to be unset";
@@ -30,7 +30,6 @@ pub(crate) struct EventsV1;
 impl Kind for EventsV1 {
     type Object = events::v1::Event;
 
-    const SINGULAR: &'static str = Events::SINGULAR;
     const SHORT_NAMES: &'static [&'static str] = Events::SHORT_NAMES;
     const COLUMNS: &'static [Column] = Events::COLUMNS;
     const FIELDS: &'static [&'static str] = &[
@@ -48,8 +47,7 @@ impl Kind for EventsV1 {
         "type",
     ];
 
-    fn validate(object: &events::v1::Event) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &events::v1::Event) {
         if object.event_time.is_none() {
             errors.required(&Path::root("eventTime"), "");
         }
@@ -70,12 +68,10 @@ impl Kind for EventsV1 {
                 errors.invalid(&Path::root(field), "", UNSET);
             }
         }
-        validate_series(&mut errors, object);
-        errors.into_vec()
+        validate_series(errors, object);
     }
 
-    fn validate_update(new: &events::v1::Event, old: &events::v1::Event) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_update(errors: &mut Errors, new: &events::v1::Event, old: &events::v1::Event) {
         errors.immutable(&Path::root("involvedObject"), &new.regarding, &old.regarding);
         for (field, new, old) in [
             ("reason", &new.reason, &old.reason),
@@ -88,8 +84,7 @@ impl Kind for EventsV1 {
             errors.immutable(&Path::root(field), new, old);
         }
         errors.immutable(&Path::root("eventTime"), &new.event_time, &old.event_time);
-        validate_series(&mut errors, new);
-        errors.into_vec()
+        validate_series(errors, new);
     }
 
     fn row(object: &events::v1::Event, now: Timestamp) -> Vec<Cell> {
@@ -178,7 +173,7 @@ mod tests {
             "series": {"count": 2, "lastObservedTime": "2024-01-01T00:00:01.000000Z"}});
         let stored: core::v1::Event = crate::decode::decode(value).unwrap().0;
         let event = EventsV1::from_stored(stored.clone());
-        assert!(EventsV1::validate(&event).is_empty());
+        assert!(EventsV1::create_errors(&event).is_empty());
         assert!(EventsV1::fields(&event).contains(&("regarding.name", "p".to_owned())));
         assert_eq!(EventsV1::to_stored(event), stored);
     }
@@ -187,8 +182,7 @@ mod tests {
     fn events_v1_is_stricter() {
         let value = json!({"metadata": {"name": "e"}, "type": "x", "deprecatedCount": 1, "series": {"count": 1, "lastObservedTime": null}});
         let event: events::v1::Event = crate::decode::decode(value).unwrap().0;
-        let text: Vec<String> =
-            EventsV1::validate(&event).iter().map(|error| format!("{}: {}", error.field, error.message)).collect();
+        let text: Vec<String> = EventsV1::create_errors(&event).iter().map(ToString::to_string).collect();
         assert_eq!(
             text,
             [

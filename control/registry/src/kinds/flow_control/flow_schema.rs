@@ -10,7 +10,7 @@ use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations, with_status};
 use crate::metadata::MetadataField;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 
 const PRECEDENCE_MAX: i32 = 10_000;
@@ -23,7 +23,6 @@ pub(crate) struct FlowSchemas;
 impl Kind for FlowSchemas {
     type Object = FlowSchema;
 
-    const SINGULAR: &'static str = "flowschema";
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;
     const COLUMNS: &'static [Column] = &[
@@ -44,10 +43,9 @@ impl Kind for FlowSchemas {
         }
     }
 
-    fn validate(object: &FlowSchema) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &FlowSchema) {
         let (path, name) = (Path::root("spec"), object.metadata.name.as_deref().unwrap_or_default());
-        validate_spec(&mut errors, &path, &object.spec, name);
+        validate_spec(errors, &path, &object.spec, name);
         if [CATCH_ALL, EXEMPT].contains(&name) {
             let fixed = flow_schemas().into_iter().find(|schema| schema.metadata.name.as_deref() == Some(name));
             if fixed.is_some_and(|fixed| fixed.spec != object.spec) {
@@ -55,14 +53,11 @@ impl Kind for FlowSchemas {
                 errors.invalid(&path, value, &format!("spec of '{name}' must equal the fixed value"));
             }
         }
-        errors.into_vec()
     }
 
-    fn validate_status_update(new: &FlowSchema, _: &FlowSchema) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_status_update(errors: &mut Errors, new: &FlowSchema, _: &FlowSchema) {
         let conditions = new.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        validate_conditions(&mut errors, conditions.map(|condition| condition.type_.as_str()));
-        errors.into_vec()
+        validate_conditions(errors, conditions.map(|condition| condition.type_.as_str()));
     }
 
     fn row(object: &FlowSchema, now: Timestamp) -> Vec<Cell> {
@@ -234,8 +229,7 @@ mod tests {
     use super::*;
 
     fn text(object: &FlowSchema) -> Vec<String> {
-        let errors = FlowSchemas::validate(object);
-        errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+        FlowSchemas::create_errors(object).iter().map(ToString::to_string).collect()
     }
 
     fn schema(name: &str, spec: &Value) -> FlowSchema {

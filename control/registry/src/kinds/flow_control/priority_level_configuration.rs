@@ -9,7 +9,7 @@ use super::{CATCH_ALL, EXEMPT, priority_levels, validate_conditions};
 use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations, with_status};
 use crate::metadata::MetadataField;
-use crate::strategy::{Cell, Column, FieldError, Subresource};
+use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 
 const QUEUES_MAX: i32 = 10_000_000;
@@ -23,7 +23,6 @@ pub(crate) struct PriorityLevelConfigurations;
 impl Kind for PriorityLevelConfigurations {
     type Object = PriorityLevelConfiguration;
 
-    const SINGULAR: &'static str = "prioritylevelconfiguration";
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;
     const COLUMNS: &'static [Column] = &[
@@ -57,23 +56,19 @@ impl Kind for PriorityLevelConfigurations {
         }
     }
 
-    fn validate(object: &PriorityLevelConfiguration) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate(errors: &mut Errors, object: &PriorityLevelConfiguration) {
         let (path, name) = (Path::root("spec"), object.metadata.name.as_deref().unwrap_or_default());
         if object.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(PRESERVE_ZERO)) {
             let detail = format!("annotation '{PRESERVE_ZERO}' is forbidden");
             errors.forbidden(&Path::root("metadata.annotations"), &detail);
         }
-        validate_spec(&mut errors, &path, &object.spec, name);
-        validate_fixed(&mut errors, &path, &object.spec, name);
-        errors.into_vec()
+        validate_spec(errors, &path, &object.spec, name);
+        validate_fixed(errors, &path, &object.spec, name);
     }
 
-    fn validate_status_update(new: &PriorityLevelConfiguration, _: &PriorityLevelConfiguration) -> Vec<FieldError> {
-        let mut errors = Errors::new();
+    fn validate_status_update(errors: &mut Errors, new: &PriorityLevelConfiguration, _: &PriorityLevelConfiguration) {
         let conditions = new.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        validate_conditions(&mut errors, conditions.map(|condition| condition.type_.as_str()));
-        errors.into_vec()
+        validate_conditions(errors, conditions.map(|condition| condition.type_.as_str()));
     }
 
     fn row(object: &PriorityLevelConfiguration, now: Timestamp) -> Vec<Cell> {
@@ -197,8 +192,7 @@ mod tests {
     use super::*;
 
     fn text(object: &PriorityLevelConfiguration) -> Vec<String> {
-        let errors = PriorityLevelConfigurations::validate(object);
-        errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+        PriorityLevelConfigurations::create_errors(object).iter().map(ToString::to_string).collect()
     }
 
     fn level(name: &str, spec: &Value) -> PriorityLevelConfiguration {

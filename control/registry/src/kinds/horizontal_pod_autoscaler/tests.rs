@@ -13,8 +13,7 @@ fn autoscaler(change: impl FnOnce(&mut Value)) -> HorizontalPodAutoscaler {
 }
 
 fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {
-    let errors = HorizontalPodAutoscalers::validate(&autoscaler(change));
-    errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+    HorizontalPodAutoscalers::create_errors(&autoscaler(change)).iter().map(ToString::to_string).collect()
 }
 
 #[test]

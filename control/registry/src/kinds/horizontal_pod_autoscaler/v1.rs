@@ -26,7 +26,6 @@ pub(crate) struct HorizontalPodAutoscalersV1;
 impl Kind for HorizontalPodAutoscalersV1 {
     type Object = v1::HorizontalPodAutoscaler;
 
-    const SINGULAR: &'static str = HorizontalPodAutoscalers::SINGULAR;
     const SHORT_NAMES: &'static [&'static str] = HorizontalPodAutoscalers::SHORT_NAMES;
     const CATEGORIES: &'static [&'static str] = HorizontalPodAutoscalers::CATEGORIES;
     const SUBRESOURCES: &'static [Subresource] = HorizontalPodAutoscalers::SUBRESOURCES;

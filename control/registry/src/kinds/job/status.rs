@@ -11,14 +11,12 @@ use crate::strategy::FieldError;
 use crate::workload::not_negative;
 
 /// Validates a status change. Errors that the old status already had are ignored.
-pub(super) fn validate_update(new: &Job, old: &Job) -> Vec<FieldError> {
+pub(super) fn validate_update(errors: &mut Errors, new: &Job, old: &Job) {
     let spec = new.spec.clone().unwrap_or_default();
     let (new, old) = (new.status.clone().unwrap_or_default(), old.status.clone().unwrap_or_default());
-    let mut errors = Errors::new();
-    validate_transition(&mut errors, &spec, &new, &old);
+    validate_transition(errors, &spec, &new, &old);
     let known = problems(&spec, &old);
     errors.extend(problems(&spec, &new).into_iter().filter(|error| !known.contains(error)).collect());
-    errors.into_vec()
 }
 
 fn has(status: &JobStatus, kind: &str) -> bool {

@@ -1,6 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
+use crate::field::texts;
 
 fn job(change: impl FnOnce(&mut Value)) -> Job {
     let mut value = json!({"metadata": {"name": "j", "uid": "u"}, "spec": {
@@ -12,12 +13,8 @@ fn job(change: impl FnOnce(&mut Value)) -> Job {
     object
 }
 
-fn text(errors: &[FieldError]) -> Vec<String> {
-    errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
-}
-
 fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {
-    text(&Jobs::validate(&job(change)))
+    texts(&Jobs::create_errors(&job(change)))
 }
 
 #[test]
@@ -106,7 +103,7 @@ fn limits_of_indexed_jobs_match_upstream() {
     let mut long = job(|v| v["spec"]["completions"] = json!(11));
     long.metadata.name = Some("n".repeat(61));
     long.spec.as_mut().unwrap().completion_mode = Some("Indexed".to_owned());
-    let errors = text(&Jobs::validate(&long));
+    let errors = texts(&Jobs::create_errors(&long));
     let name = "n".repeat(61);
     let expected = format!(
         "metadata.name: Invalid value: \"{name}\": will not able to create pod with invalid DNS label: {name}-10"
@@ -121,16 +118,16 @@ fn template_is_mutable_only_while_suspended() {
     let larger = |v: &mut Value| {
         v["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "2"}});
     };
-    assert_eq!(Jobs::validate_update(&job(moved), &old)[0].field, "spec.template");
+    assert_eq!(Jobs::update_errors(&job(moved), &old)[0].field, "spec.template");
     let mut suspended = job(|v| v["spec"]["suspend"] = json!(true));
-    assert_eq!(text(&Jobs::validate_update(&job(moved), &suspended)), Vec::<String>::new());
-    assert_eq!(text(&Jobs::validate_update(&job(larger), &suspended)), Vec::<String>::new());
+    assert_eq!(texts(&Jobs::update_errors(&job(moved), &suspended)), Vec::<String>::new());
+    assert_eq!(texts(&Jobs::update_errors(&job(larger), &suspended)), Vec::<String>::new());
     let image = job(|v| v["spec"]["template"]["spec"]["containers"][0]["image"] = json!("k"));
-    assert_eq!(Jobs::validate_update(&image, &suspended)[0].field, "spec.template");
+    assert_eq!(Jobs::update_errors(&image, &suspended)[0].field, "spec.template");
     suspended.status = crate::decode::decode(json!({"active": 1})).unwrap().0;
-    assert_eq!(Jobs::validate_update(&job(moved), &suspended)[0].field, "spec.template");
+    assert_eq!(Jobs::update_errors(&job(moved), &suspended)[0].field, "spec.template");
     let more = job(|v| v["spec"]["completions"] = json!(2));
-    assert_eq!(text(&Jobs::validate_update(&more, &old)), ["spec.completions: Invalid value: 2: field is immutable"]);
+    assert_eq!(texts(&Jobs::update_errors(&more, &old)), ["spec.completions: Invalid value: 2: field is immutable"]);
     let mode = |count: i32| {
         job(|v| {
             v["spec"].as_object_mut().unwrap().extend([
@@ -140,7 +137,7 @@ fn template_is_mutable_only_while_suspended() {
             ]);
         })
     };
-    assert_eq!(text(&Jobs::validate_update(&mode(3), &mode(2))), Vec::<String>::new());
+    assert_eq!(texts(&Jobs::update_errors(&mode(3), &mode(2))), Vec::<String>::new());
 }
 
 #[test]
@@ -163,7 +160,7 @@ fn a_status_keeps_what_clients_rely_on() {
         job
     };
     let update =
-        |old: Value, new: Value| text(&Jobs::validate_status_update(&with(json!({}), new), &with(json!({}), old)));
+        |old: Value, new: Value| texts(&Jobs::status_update_errors(&with(json!({}), new), &with(json!({}), old)));
     let condition =
         |kinds: &[&str]| -> Value { kinds.iter().map(|kind| json!({"type": kind, "status": "True"})).collect() };
     let start = "2026-01-01T00:00:00Z";
@@ -200,7 +197,7 @@ fn a_status_keeps_what_clients_rely_on() {
     let indexed = json!({"completionMode": "Indexed", "completions": 4, "backoffLimitPerIndex": 0});
     let overlap = with(indexed.clone(), json!({"completedIndexes": "0-2", "failedIndexes": "2,3"}));
     assert_eq!(
-        text(&Jobs::validate_status_update(&overlap, &with(indexed, json!({})))),
+        texts(&Jobs::status_update_errors(&overlap, &with(indexed, json!({})))),
         ["status.failedIndexes: Invalid value: \"2,3\": failedIndexes and completedIndexes overlap"]
     );
 }

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 
 use crate::field::{Errors, Path};
 use crate::pod_spec;
-use crate::strategy::{FieldError, Subresource};
+use crate::strategy::Subresource;
 
 const RESIZABLE: [&str; 2] = ["cpu", "memory"];
 /// Marks a mirror pod.
@@ -43,19 +43,17 @@ fn copy_resources(containers: &mut Vec<Container>, from: Vec<Container>) {
     }
 }
 
-pub(super) fn validate(part: Subresource, new: &Pod, old: &Pod) -> Vec<FieldError> {
-    let mut errors = Errors::new();
+pub(super) fn validate(errors: &mut Errors, part: Subresource, new: &Pod, old: &Pod) {
     let path = Path::root("spec");
     let (spec, was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
-    pod_spec::validate_spec(&mut errors, &path, &spec);
+    pod_spec::validate_spec(errors, &path, &spec);
     match part {
         Subresource::EphemeralContainers => {
-            validate_added(&mut errors, &path.child("ephemeralContainers"), &spec, &was);
+            validate_added(errors, &path.child("ephemeralContainers"), &spec, &was);
         }
-        Subresource::Resize => validate_resize(&mut errors, &path, (new, &spec), (old, &was)),
+        Subresource::Resize => validate_resize(errors, &path, (new, &spec), (old, &was)),
         _ => {}
     }
-    errors.into_vec()
 }
 
 /// Ephemeral containers can be added, but not changed or removed.
@@ -201,8 +199,8 @@ mod tests {
     fn update(part: Subresource, change: impl FnOnce(&mut Value), old: &Pod) -> (Pod, Vec<String>) {
         let mut new = pod(change);
         Pods::prepare_for_part_update(part, &mut new, old);
-        let errors = Pods::validate_part_update(part, &new, old);
-        (new, errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect())
+        let errors = Pods::part_update_errors(part, &new, old);
+        (new, errors.iter().map(ToString::to_string).collect())
     }
 
     #[test]

@@ -8,18 +8,16 @@ use super::part::MIRROR;
 use crate::field::{Errors, Path};
 use crate::names;
 use crate::pod_spec;
-use crate::strategy::FieldError;
 
 const UPDATABLE: &str = "pod updates may not change fields other than `spec.containers[*].image`,\
     `spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing \
     tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
 /// Validates a new pod.
-pub(super) fn create(pod: &Pod) -> Vec<FieldError> {
-    let mut errors = Errors::new();
+pub(super) fn create(errors: &mut Errors, pod: &Pod) {
     let path = Path::root("spec");
     let spec = pod.spec.clone().unwrap_or_default();
-    pod_spec::validate_spec(&mut errors, &path, &spec);
+    pod_spec::validate_spec(errors, &path, &spec);
     if spec.ephemeral_containers.as_ref().is_some_and(|containers| !containers.is_empty()) {
         errors.forbidden(&path.child("ephemeralContainers"), "cannot be set on create");
     }
@@ -27,38 +25,34 @@ pub(super) fn create(pod: &Pod) -> Vec<FieldError> {
     if bound && spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()) {
         errors.forbidden(&path.child("nodeName"), "cannot be set until all schedulingGates have been cleared");
     }
-    errors.into_vec()
 }
 
 /// The mirror annotation is immutable, since it decides what the pod's node may read.
-pub(super) fn mirror_update(new: &Pod, old: &Pod) -> Vec<FieldError> {
-    let mut errors = Errors::new();
+pub(super) fn mirror_update(errors: &mut Errors, new: &Pod, old: &Pod) {
     let [now, before] = [new, old].map(|pod| pod.metadata.annotations.as_ref().and_then(|all| all.get(MIRROR)));
     if now != before {
         let change = if before.is_some() { "remove or update" } else { "add" };
         let path = Path::root("metadata.annotations");
         errors.forbidden(&path.key(MIRROR), &format!("may not {change} mirror pod annotation"));
     }
-    errors.into_vec()
 }
 
 /// Validates an update. Few fields of the spec may change.
-pub(super) fn update(new: &Pod, old: &Pod) -> Vec<FieldError> {
-    let mut errors = Errors::new();
+pub(super) fn update(errors: &mut Errors, new: &Pod, old: &Pod) {
     let path = Path::root("spec");
     let (spec, was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
     let added_or_removed = "pod updates may not add or remove containers";
     let count = |spec: &PodSpec| spec.init_containers.as_ref().map_or(0, Vec::len);
     if spec.containers.len() != was.containers.len() {
         errors.forbidden(&path.child("containers"), added_or_removed);
-        return errors.into_vec();
+        return;
     }
     if count(&spec) != count(&was) {
         errors.forbidden(&path.child("initContainers"), added_or_removed);
-        return errors.into_vec();
+        return;
     }
-    validate_deadline(&mut errors, &path.child("activeDeadlineSeconds"), &spec, &was);
-    validate_added_tolerations(&mut errors, &path.child("tolerations"), &spec, &was);
+    validate_deadline(errors, &path.child("activeDeadlineSeconds"), &spec, &was);
+    validate_added_tolerations(errors, &path.child("tolerations"), &spec, &was);
     let gates = |spec: &PodSpec| -> Vec<String> {
         spec.scheduling_gates.iter().flatten().map(|gate| gate.name.clone()).collect()
     };
@@ -70,8 +64,7 @@ pub(super) fn update(new: &Pod, old: &Pod) -> Vec<FieldError> {
     if without_updatable(&spec, &was) != was {
         errors.forbidden(&path, UPDATABLE);
     }
-    pod_spec::validate_spec(&mut errors, &path, &spec);
-    errors.into_vec()
+    pod_spec::validate_spec(errors, &path, &spec);
 }
 
 /// A copy of `spec` whose mutable fields are those of `was`.
@@ -121,8 +114,7 @@ fn validate_added_tolerations(errors: &mut Errors, path: &Path<'_>, spec: &PodSp
 }
 
 /// Validates a status that a kubelet reports.
-pub(super) fn status(pod: &Pod) -> Vec<FieldError> {
-    let mut errors = Errors::new();
+pub(super) fn status(errors: &mut Errors, pod: &Pod) {
     let status = pod.status.clone().unwrap_or_default();
     let path = Path::root("status.podIPs");
     for (i, ip) in status.pod_ips.iter().flatten().enumerate() {
@@ -133,7 +125,6 @@ pub(super) fn status(pod: &Pod) -> Vec<FieldError> {
     if let Some(node) = status.nominated_node_name.as_deref().filter(|node| !node.is_empty()) {
         errors.invalid_each(&Path::root("status.nominatedNodeName"), node, names::dns1123_subdomain(node));
     }
-    errors.into_vec()
 }
 
 #[cfg(test)]
@@ -155,8 +146,7 @@ mod tests {
     }
 
     fn text(change: impl FnOnce(&mut Value)) -> Vec<String> {
-        let errors = Pods::validate_update(&pod(change), &pod(|_| {}));
-        errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
+        Pods::update_errors(&pod(change), &pod(|_| {})).iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -190,7 +180,7 @@ mod tests {
     #[test]
     fn creation_sets_initial_status() {
         let pod = pod(|_| {});
-        assert!(Pods::validate(&pod).is_empty());
+        assert!(Pods::create_errors(&pod).is_empty());
         let value = serde_json::to_value(&pod).unwrap();
         assert_eq!(value["status"], json!({"phase": "Pending", "qosClass": "BestEffort"}));
         assert_eq!(value["spec"]["serviceAccountName"], "default");

@@ -9,7 +9,7 @@ use super::validate_name;
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::names;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
@@ -30,14 +30,13 @@ macro_rules! with_role_ref {
             default(&mut object.role_ref, object.subjects.as_deref_mut());
         }
 
-        fn validate(object: &$object) -> Vec<FieldError> {
-            validate(&object.role_ref, object.subjects.as_deref(), $namespaced)
+        fn validate(errors: &mut Errors, object: &$object) {
+            validate(errors, &object.role_ref, object.subjects.as_deref(), $namespaced);
         }
 
-        fn validate_update(new: &$object, old: &$object) -> Vec<FieldError> {
-            let mut errors = Self::validate(new);
-            errors.extend(validate_ref_update(&new.role_ref, &old.role_ref));
-            errors
+        fn validate_update(errors: &mut Errors, new: &$object, old: &$object) {
+            Self::validate(errors, new);
+            validate_ref_update(errors, &new.role_ref, &old.role_ref);
         }
 
         fn validate_name(name: &str, prefix: bool) -> Vec<String> {
@@ -56,7 +55,6 @@ pub(crate) struct ClusterRoleBindings;
 impl Kind for RoleBindings {
     type Object = RoleBinding;
 
-    const SINGULAR: &'static str = "rolebinding";
     const COLUMNS: &'static [Column] = COLUMNS;
 
     with_role_ref!(RoleBinding, true);
@@ -65,7 +63,6 @@ impl Kind for RoleBindings {
 impl Kind for ClusterRoleBindings {
     type Object = ClusterRoleBinding;
 
-    const SINGULAR: &'static str = "clusterrolebinding";
     const COLUMNS: &'static [Column] = COLUMNS;
     const FIELDS: &'static [&'static str] = &["metadata.name"];
 
@@ -84,8 +81,7 @@ fn default(role: &mut RoleRef, subjects: Option<&mut [Subject]>) {
     }
 }
 
-fn validate(role: &RoleRef, subjects: Option<&[Subject]>, namespaced: bool) -> Vec<FieldError> {
-    let mut errors = Errors::new();
+fn validate(errors: &mut Errors, role: &RoleRef, subjects: Option<&[Subject]>, namespaced: bool) {
     let path = Path::root("roleRef");
     let group = role.api_group.as_deref().unwrap_or_default();
     if group != GROUP {
@@ -102,9 +98,8 @@ fn validate(role: &RoleRef, subjects: Option<&[Subject]>, namespaced: bool) -> V
     }
     let path = Path::root("subjects");
     for (place, subject) in subjects.unwrap_or_default().iter().enumerate() {
-        validate_subject(&mut errors, &path.index(place), subject, namespaced);
+        validate_subject(errors, &path.index(place), subject, namespaced);
     }
-    errors.into_vec()
 }
 
 fn validate_subject(errors: &mut Errors, path: &Path<'_>, subject: &Subject, namespaced: bool) {
@@ -133,13 +128,11 @@ fn validate_subject(errors: &mut Errors, path: &Path<'_>, subject: &Subject, nam
     }
 }
 
-fn validate_ref_update(new: &RoleRef, old: &RoleRef) -> Vec<FieldError> {
-    let mut errors = Errors::new();
+fn validate_ref_update(errors: &mut Errors, new: &RoleRef, old: &RoleRef) {
     if new != old {
         let value = json!({"apiGroup": new.api_group, "kind": new.kind, "name": new.name});
         errors.invalid(&Path::root("roleRef"), value, "cannot change roleRef");
     }
-    errors.into_vec()
 }
 
 fn row(meta: &ObjectMeta, role: &RoleRef, subjects: Option<&[Subject]>, now: Timestamp) -> Vec<Cell> {
@@ -160,6 +153,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::field::texts;
 
     fn binding(value: Value) -> ClusterRoleBinding {
         let mut binding = crate::decode::decode(value).unwrap().0;
@@ -167,22 +161,18 @@ mod tests {
         binding
     }
 
-    fn texts(errors: Vec<FieldError>) -> Vec<String> {
-        errors.into_iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
-    }
-
     #[test]
     fn api_groups_get_defaults_and_role_is_immutable() {
         let held = binding(json!({"metadata": {"name": "a"}, "roleRef": {"kind": "ClusterRole", "name": "view"},
             "subjects": [{"kind": "User", "name": "jane"}, {"kind": SERVICE_ACCOUNT, "name": "a", "namespace": "b"}]}));
         assert_eq!(held.subjects.as_ref().unwrap()[0].api_group.as_deref(), Some(GROUP));
-        assert!(ClusterRoleBindings::validate(&held).is_empty());
+        assert!(ClusterRoleBindings::create_errors(&held).is_empty());
         let row = ClusterRoleBindings::row(&held, Timestamp::UNIX_EPOCH);
         assert_eq!((&row[1], &row[3], &row[5]), (&json!("ClusterRole/view"), &json!("jane"), &json!("b/a")));
         let mut other = held.clone();
         other.role_ref.name = "edit".to_owned();
         assert_eq!(
-            texts(ClusterRoleBindings::validate_update(&other, &held)),
+            texts(&ClusterRoleBindings::update_errors(&other, &held)),
             ["roleRef: Invalid value: {\"apiGroup\":\"rbac.authorization.k8s.io\",\"kind\":\"ClusterRole\",\
               \"name\":\"edit\"}: cannot change roleRef"]
         );
@@ -193,7 +183,7 @@ mod tests {
         let bad = binding(json!({"roleRef": {"kind": "Role", "name": ""}, "subjects": [
             {"kind": SERVICE_ACCOUNT, "name": "a", "apiGroup": "x"}, {"kind": "Robot", "name": ""}]}));
         assert_eq!(
-            texts(ClusterRoleBindings::validate(&bad)),
+            texts(&ClusterRoleBindings::create_errors(&bad)),
             [
                 "roleRef.kind: Unsupported value: \"Role\": supported values: \"ClusterRole\"",
                 "roleRef.name: Required value",

@@ -8,7 +8,7 @@ use super::validate_name;
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::metadata::validate_label_selector;
-use crate::strategy::{Cell, Column, FieldError};
+use crate::strategy::{Cell, Column};
 use crate::table;
 
 const COLUMNS: &[Column] = &[table::NAME, table::text("Created At", "Creation time of the object.")];
@@ -19,13 +19,10 @@ pub(crate) struct ClusterRoles;
 impl Kind for Roles {
     type Object = Role;
 
-    const SINGULAR: &'static str = "role";
     const COLUMNS: &'static [Column] = COLUMNS;
 
-    fn validate(object: &Role) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate_rules(&mut errors, object.rules.as_deref(), true);
-        errors.into_vec()
+    fn validate(errors: &mut Errors, object: &Role) {
+        validate_rules(errors, object.rules.as_deref(), true);
     }
 
     fn validate_name(name: &str, prefix: bool) -> Vec<String> {
@@ -40,13 +37,11 @@ impl Kind for Roles {
 impl Kind for ClusterRoles {
     type Object = ClusterRole;
 
-    const SINGULAR: &'static str = "clusterrole";
     const COLUMNS: &'static [Column] = COLUMNS;
     const FIELDS: &'static [&'static str] = &["metadata.name"];
 
-    fn validate(object: &ClusterRole) -> Vec<FieldError> {
-        let mut errors = Errors::new();
-        validate_rules(&mut errors, object.rules.as_deref(), false);
+    fn validate(errors: &mut Errors, object: &ClusterRole) {
+        validate_rules(errors, object.rules.as_deref(), false);
         if let Some(aggregation) = &object.aggregation_rule {
             let path = Path::root("aggregationRule.clusterRoleSelectors");
             let selectors = aggregation.cluster_role_selectors.as_deref().unwrap_or_default();
@@ -54,10 +49,9 @@ impl Kind for ClusterRoles {
                 errors.required(&path, "at least one clusterRoleSelector required if aggregationRule is non-nil");
             }
             for (place, selector) in selectors.iter().enumerate() {
-                validate_label_selector(&mut errors, &path.index(place), selector);
+                validate_label_selector(errors, &path.index(place), selector);
             }
         }
-        errors.into_vec()
     }
 
     fn validate_name(name: &str, prefix: bool) -> Vec<String> {
@@ -115,8 +109,7 @@ mod tests {
 
     fn problems(rule: Value) -> Vec<String> {
         let object = json!({"metadata": {"name": "a"}, "rules": [rule]});
-        let errors = Roles::validate(&crate::decode::decode(object).unwrap().0);
-        errors.into_iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+        Roles::create_errors(&crate::decode::decode(object).unwrap().0).iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -146,7 +139,7 @@ mod tests {
         assert!(Roles::validate_name("System:x", false).is_empty());
         assert!(!Roles::validate_name("..", false).is_empty());
         let aggregated = json!({"aggregationRule": {"clusterRoleSelectors": []}});
-        let errors = ClusterRoles::validate(&crate::decode::decode(aggregated).unwrap().0);
+        let errors = ClusterRoles::create_errors(&crate::decode::decode(aggregated).unwrap().0);
         assert_eq!(errors[0].field, "aggregationRule.clusterRoleSelectors");
     }
 }

@@ -10,26 +10,23 @@ use crate::endpoint;
 use crate::field::{Errors, Path, repeats};
 use crate::metadata::validate_labels;
 use crate::names;
-use crate::strategy::FieldError;
 
 const KUBELET_PORT: i32 = 10_250;
 const AFFINITY_SECONDS_MAX: i32 = 86_400;
 const BALANCER_ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
 
-pub(super) fn service(service: &Service) -> Vec<FieldError> {
-    let mut errors = Errors::new();
+pub(super) fn service(errors: &mut Errors, service: &Service) {
     let path = Path::root("spec");
     let spec = service.spec.clone().unwrap_or_default();
-    validate_type(&mut errors, &path, &spec);
-    validate_ports(&mut errors, &path, &spec);
+    validate_type(errors, &path, &spec);
+    validate_ports(errors, &path, &spec);
     if let Some(selector) = &spec.selector {
-        validate_labels(&mut errors, &path.child("selector"), selector);
+        validate_labels(errors, &path.child("selector"), selector);
     }
-    validate_affinity(&mut errors, &path, &spec);
-    validate_addresses(&mut errors, &path, &spec);
-    validate_balancer(&mut errors, &path, &spec);
-    validate_policies(&mut errors, &path, &spec);
-    errors.into_vec()
+    validate_affinity(errors, &path, &spec);
+    validate_addresses(errors, &path, &spec);
+    validate_balancer(errors, &path, &spec);
+    validate_policies(errors, &path, &spec);
 }
 
 fn validate_type(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
@@ -250,8 +247,7 @@ fn validate_policies(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
     }
 }
 
-pub(super) fn update(new: &Service, old: &Service) -> Vec<FieldError> {
-    let mut errors = Errors::new();
+pub(super) fn update(errors: &mut Errors, new: &Service, old: &Service) {
     let (spec, was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
     let once = "may not change once set";
     if has_cluster_ips(&spec) && has_cluster_ips(&was) {
@@ -271,12 +267,10 @@ pub(super) fn update(new: &Service, old: &Service) -> Vec<FieldError> {
     {
         errors.invalid(&Path::root("spec.loadBalancerClass"), spec.load_balancer_class, once);
     }
-    errors.extend(service(new));
-    errors.into_vec()
+    service(errors, new);
 }
 
-pub(super) fn status(service: &Service) -> Vec<FieldError> {
-    let mut errors = Errors::new();
+pub(super) fn status(errors: &mut Errors, service: &Service) {
     let path = Path::root("status.loadBalancer.ingress");
     let status = service.status.clone().unwrap_or_default();
     let given = status.load_balancer.and_then(|balancer| balancer.ingress).unwrap_or_default();
@@ -299,7 +293,6 @@ pub(super) fn status(service: &Service) -> Vec<FieldError> {
             errors.invalid_each(&path.child("hostname"), name, names::dns1123_subdomain(name));
         }
     }
-    errors.into_vec()
 }
 
 #[cfg(test)]
@@ -316,7 +309,7 @@ mod tests {
     }
 
     fn text(spec: Value) -> Vec<String> {
-        service(&made(spec)).iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
+        Errors::of(|errors| service(errors, &made(spec))).iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -377,8 +370,9 @@ mod tests {
             service.spec.as_mut().unwrap().cluster_ips = Some(vec![ip.to_owned()]);
             service
         };
-        assert!(update(&with("10.96.0.9"), &with("10.96.0.9")).is_empty());
-        let errors = update(&with("10.96.0.8"), &with("10.96.0.9"));
+        let from_nine = |ip| Errors::of(|errors| update(errors, &with(ip), &with("10.96.0.9")));
+        assert!(from_nine("10.96.0.9").is_empty());
+        let errors = from_nine("10.96.0.8");
         assert_eq!(errors[0].field, "spec.clusterIPs[0]");
         assert_eq!(errors[0].message, "Invalid value: [\"10.96.0.8\"]: may not change once set");
     }

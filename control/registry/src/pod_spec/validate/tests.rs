@@ -11,7 +11,7 @@ fn text(change: impl FnOnce(&mut Value)) -> Vec<String> {
     crate::pod_spec::default_pod_level(&mut spec);
     let mut errors = Errors::new();
     validate_spec(&mut errors, &Path::root("spec"), &spec);
-    errors.into_vec().iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
+    errors.into_vec().iter().map(ToString::to_string).collect()
 }
 
 /// The errors of a container into which an object was merged.

@@ -2,16 +2,13 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::field::texts;
 
 fn claim(spec: &Value, status: &Value) -> ResourceClaim {
     let value = json!({"metadata": {"name": "c", "namespace": "n"}, "spec": {"devices": spec}, "status": status});
     let mut object = crate::decode::decode(value).unwrap().0;
     ResourceClaims::default(&mut object);
     object
-}
-
-fn text(errors: &[FieldError]) -> Vec<String> {
-    errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
 }
 
 #[test]
@@ -23,7 +20,7 @@ fn a_request_wants_one_device_of_a_class_by_default() {
         "constraints": [{"requests": ["a", "b/c"], "matchAttribute": "gpu.example.com/numa"}]}),
         &json!({}),
     );
-    assert_eq!(text(&ResourceClaims::validate(&good)), Vec::<String>::new());
+    assert_eq!(texts(&ResourceClaims::create_errors(&good)), Vec::<String>::new());
     let requests = good.spec.unwrap().devices.unwrap().requests.unwrap();
     let exactly = requests[0].exactly.as_ref().unwrap();
     assert_eq!((exactly.allocation_mode.as_deref(), exactly.count), (Some("ExactCount"), Some(1)));
@@ -40,7 +37,7 @@ fn errors_match_upstream() {
             "tolerations": [{"operator": "Exists", "value": "v", "effect": "E"}]}}],
         "constraints": [{"requests": ["b/x", "b/x"], "distinctAttribute": "1"}, {}],
         "config": [{"requests": ["d"]}]});
-    let errors = text(&ResourceClaims::validate(&claim(&bad, &json!({}))));
+    let errors = texts(&ResourceClaims::create_errors(&claim(&bad, &json!({}))));
     let starts = [
         "spec.devices.requests[0].exactly.deviceClassName: Required value",
         "spec.devices.requests[0].exactly.count: Invalid value: -1: must be greater than zero",
@@ -68,8 +65,8 @@ fn errors_match_upstream() {
 fn spec_is_immutable() {
     let spec = |class: &str| json!({"requests": [{"name": "a", "exactly": {"deviceClassName": class}}]});
     let (old, new) = (claim(&spec("a"), &json!({})), claim(&spec("b"), &json!({})));
-    assert_eq!(ResourceClaims::validate_update(&new, &old)[0].field, "spec");
-    assert!(ResourceClaims::validate_update(&old, &old).is_empty());
+    assert_eq!(ResourceClaims::update_errors(&new, &old)[0].field, "spec");
+    assert!(ResourceClaims::update_errors(&old, &old).is_empty());
 }
 
 /// A claim with one request, and a status in which a pod uses its device.
@@ -85,20 +82,20 @@ fn used(device: &str, spoken_of: &str) -> ResourceClaim {
 #[test]
 fn only_allocated_devices_have_a_status() {
     let pending = claim(&json!({"requests": [{"name": "a", "exactly": {"deviceClassName": "gpu"}}]}), &json!({}));
-    assert_eq!(text(&ResourceClaims::validate_status_update(&used("d", "d"), &pending)), Vec::<String>::new());
-    let errors = text(&ResourceClaims::validate_status_update(&used("d", "e"), &pending));
+    assert_eq!(texts(&ResourceClaims::status_update_errors(&used("d", "d"), &pending)), Vec::<String>::new());
+    let errors = texts(&ResourceClaims::status_update_errors(&used("d", "e"), &pending));
     assert_eq!(
         errors,
         ["status.devices[0]: Invalid value: \"gpu.example.com/n1/e\": must be an allocated device in the claim"]
     );
-    let errors = ResourceClaims::validate_status_update(&used("e", "e"), &used("d", "d"));
+    let errors = ResourceClaims::status_update_errors(&used("e", "e"), &used("d", "d"));
     assert_eq!(errors[0].field, "status.allocation");
 
     let mut freed = used("d", "d");
     freed.status.as_mut().unwrap().allocation = None;
     ResourceClaims::prepare_for_status_update(&mut freed, &used("d", "d"));
     assert_eq!(freed.status.as_ref().unwrap().devices, None);
-    let errors = text(&ResourceClaims::validate_status_update(&freed, &used("d", "d")));
+    let errors = texts(&ResourceClaims::status_update_errors(&freed, &used("d", "d")));
     assert_eq!(errors, ["status.reservedFor: Forbidden: may not be specified when `allocated` is not set"]);
 }
 

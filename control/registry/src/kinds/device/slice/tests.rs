@@ -12,8 +12,7 @@ fn slice(spec: &Value) -> ResourceSlice {
 }
 
 fn text(spec: &Value) -> Vec<String> {
-    let errors = ResourceSlices::validate(&slice(spec));
-    errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect()
+    ResourceSlices::create_errors(&slice(spec)).iter().map(ToString::to_string).collect()
 }
 
 #[test]
@@ -69,7 +68,7 @@ fn a_slice_is_for_one_node_or_says_for_which() {
             format!("spec: Invalid value: \"{{`nodeName`, `allNodes`}}\": {ONE_OF}, but multiple fields are set"),
         ]
     );
-    let errors = ResourceSlices::validate_update(&slice(&json!({"nodeName": "b"})), &slice(&json!({})));
+    let errors = ResourceSlices::update_errors(&slice(&json!({"nodeName": "b"})), &slice(&json!({})));
     assert_eq!(errors[0].field, "spec.nodeName");
 }
 

@@ -51,7 +51,7 @@ fn spec(value: Value) -> ServiceSpec {
 }
 
 fn text(result: Allocated) -> Vec<String> {
-    result.unwrap_err().iter().map(|e| format!("{}: {}", e.field, e.message)).collect()
+    result.unwrap_err().iter().map(ToString::to_string).collect()
 }
 
 #[test]
