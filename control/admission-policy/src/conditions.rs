@@ -52,7 +52,7 @@ impl Conditions {
                 Ok(Outcome::Value(ResultValue::Bool(true))) => {}
                 Ok(Outcome::Value(ResultValue::Bool(false))) => return Ok(false),
                 Ok(Outcome::Value(_)) => errors.push(failed(text, "must evaluate to bool")),
-                Ok(Outcome::Failed(why)) => errors.push(failed(text, &why)),
+                Ok(Outcome::Failed(why)) => errors.push(failed(text, why)),
                 Ok(Outcome::Spent) => {
                     errors = vec![SPENT.to_owned()];
                     break;
@@ -75,7 +75,7 @@ pub(crate) fn expression(text: &str) -> (String, Result<Program, String>) {
 }
 
 /// Upstream's message for an evaluation error.
-pub(crate) fn failed(expression: &str, why: &str) -> String {
+pub(crate) fn failed(expression: &str, why: impl std::fmt::Display) -> String {
     format!("expression '{expression}' resulted in error: {why}")
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::Value;
-use skep_cel::{Outcome, ResultValue};
+use skep_cel::{Failure, Outcome, ResultValue};
 use skep_registry::JsonPatchError;
 
 use crate::cluster::Cluster;
@@ -137,9 +137,9 @@ impl MutatingPolicy {
         let outcome = if mutation.is_json_patch { session.patch(program) } else { session.object(program) };
         let change = match outcome {
             Outcome::Value(ResultValue::Json(change)) => change,
-            Outcome::Value(_) => return Err(failed(&mutation.text, "no such overload")),
-            Outcome::Failed(why) if why.starts_with("type mismatch") => return Err(why),
-            Outcome::Failed(why) => return Err(failed(&mutation.text, &why)),
+            Outcome::Value(_) => return Err(failed(&mutation.text, Failure::NoOverload)),
+            Outcome::Failed(why @ Failure::TypeMismatch(_)) => return Err(why.to_string()),
+            Outcome::Failed(why) => return Err(failed(&mutation.text, why)),
             Outcome::Spent => return Err(SPENT.to_owned()),
         };
         if !mutation.is_json_patch {

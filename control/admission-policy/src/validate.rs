@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
-use skep_cel::{Outcome, Program, ResultValue, Session};
+use skep_cel::{Failure, Outcome, Program, ResultValue, Session};
 
 use crate::cluster::Cluster;
 use crate::conditions::{SPENT, failed, malformed};
@@ -139,7 +139,7 @@ impl ValidatingPolicy {
         for (index, validation) in self.expressions.rules.validations.iter().enumerate() {
             let outcome = match &validation.program {
                 Ok(program) => session.evaluate(program),
-                Err(why) => Outcome::Failed(why.clone()),
+                Err(why) => Outcome::Failed(Failure::Other(why.clone())),
             };
             let why = match outcome {
                 Outcome::Value(ResultValue::Bool(true)) => continue,
@@ -150,8 +150,8 @@ impl ValidatingPolicy {
                     }
                     Err(why) => why,
                 },
-                Outcome::Failed(why) if validation.program.is_ok() => failed(&validation.text, &why),
-                Outcome::Failed(why) => malformed(&why),
+                Outcome::Failed(why) if validation.program.is_ok() => failed(&validation.text, why),
+                Outcome::Failed(why) => malformed(&why.to_string()),
                 Outcome::Spent if common.ignores_errors => return Vec::new(),
                 // Nothing else can be evaluated.
                 Outcome::Spent => return vec![error(0, SPENT.to_owned())],
@@ -182,7 +182,7 @@ impl ValidatingPolicy {
                          or null.",
                         annotation.text
                     )),
-                    Outcome::Failed(why) => Err(failed(&annotation.text, &why)),
+                    Outcome::Failed(why) => Err(failed(&annotation.text, why)),
                     Outcome::Spent => Err(SPENT.to_owned()),
                 },
             };

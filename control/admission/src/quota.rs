@@ -11,6 +11,20 @@ pub use self::usage::count_name;
 
 use crate::amounts::{Amount, Amounts};
 
+/// Why a quota refuses a write, with upstream's messages. The first field is the quota's name.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QuotaError {
+    /// A pod does not set these requests or limits, which the quota counts.
+    #[error("failed quota: {0}: must specify {1}")]
+    Unspecified(String, String),
+    /// The quota controller has not yet computed the usage of these resources.
+    #[error("status unknown for quota: {0}, resources: {1}")]
+    UsageUnknown(String, String),
+    /// The write exceeds the quota. The amounts are those requested, used and allowed.
+    #[error("exceeded quota: {0}, requested: {1}, used: {2}, limited: {3}")]
+    Exceeded(String, Amounts, Amounts, Amounts),
+}
+
 /// A resource by group and name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupResource<'a> {
@@ -74,8 +88,8 @@ fn used(quota: &ResourceQuota) -> Amounts {
 /// The usage after a write, or `None` if the write does not change it.
 ///
 /// # Errors
-/// Upstream's message if the write exceeds the quota, or the quota's usage is unknown.
-pub fn charge(quota: &ResourceQuota, write: &Write<'_>) -> Result<Option<Amounts>, String> {
+/// [`QuotaError`] if the quota refuses the write.
+pub fn charge(quota: &ResourceQuota, write: &Write<'_>) -> Result<Option<Amounts>, QuotaError> {
     let (hard, used) = (hard(quota), used(quota));
     let name = quota.metadata.name.as_deref().unwrap_or_default();
     let concerned = write.resource.names(&hard);
@@ -87,7 +101,7 @@ pub fn charge(quota: &ResourceQuota, write: &Write<'_>) -> Result<Option<Amounts
         && let Some(pod) = typed_ref::<Pod>(write.new)
         && let Some(missing) = usage::unspecified(&concerned, pod)
     {
-        return Err(format!("failed quota: {name}: must specify {missing}"));
+        return Err(QuotaError::Unspecified(name.to_owned(), missing));
     }
     let mut more = write.resource.usage(write.new, write.now);
     if let Some(old) = old {
@@ -98,7 +112,7 @@ pub fn charge(quota: &ResourceQuota, write: &Write<'_>) -> Result<Option<Amounts
         return Ok(None);
     }
     if concerned.iter().any(|name| used.get(name).is_none()) {
-        return Err(format!("status unknown for quota: {name}, resources: {}", concerned.join(",")));
+        return Err(QuotaError::UsageUnknown(name.to_owned(), concerned.join(",")));
     }
     if more.is_empty() {
         return Ok(None);
@@ -113,8 +127,7 @@ pub fn charge(quota: &ResourceQuota, write: &Write<'_>) -> Result<Option<Amounts
     if requested.is_empty() {
         return Ok(Some(total));
     }
-    let (used, limited) = (used.filter(exceeded), hard.filter(exceeded));
-    Err(format!("exceeded quota: {name}, requested: {requested}, used: {used}, limited: {limited}"))
+    Err(QuotaError::Exceeded(name.to_owned(), requested, used.filter(exceeded), hard.filter(exceeded)))
 }
 
 #[cfg(test)]

@@ -66,7 +66,7 @@ impl DeviceSelector {
         match self.0.run_for_device(driver, device) {
             Outcome::Value(ResultValue::Bool(matches)) => Ok(matches),
             Outcome::Value(_) => Err("the result is not a bool".to_owned()),
-            Outcome::Failed(why) => Err(why),
+            Outcome::Failed(why) => Err(why.to_string()),
             Outcome::Spent => Err("operation cancelled: actual cost limit exceeded".to_owned()),
         }
     }

@@ -9,12 +9,12 @@ use cel::common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, L
 use crate::access::{self, Access, Authorizer};
 use crate::value::Val;
 use crate::work::{self, EXPRESSION_WORK_BYTES_MAX, Meter};
-use crate::{CALL_COST_MAX, Program, call, object, syntax};
+use crate::{CALL_COST_MAX, Failure, Program, call, object, syntax};
 
 /// Why an evaluation failed.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum EvalError {
-    Error(String),
+    Error(Failure),
     /// The cost budget is exhausted.
     Spent,
 }
@@ -22,11 +22,11 @@ pub(super) enum EvalError {
 pub(super) type Result<T> = std::result::Result<T, EvalError>;
 
 pub(super) fn error<T>(why: impl Into<String>) -> Result<T> {
-    Err(EvalError::Error(why.into()))
+    Err(EvalError::Error(Failure::Other(why.into())))
 }
 
 pub(super) fn no_overload<T>() -> Result<T> {
-    error("no such overload")
+    Err(EvalError::Error(Failure::NoOverload))
 }
 
 /// The nesting depth of the lists, maps and optional values that a CEL expression builds. Beyond
@@ -129,8 +129,8 @@ impl<'a> Evaluation<'a> {
         let result = self.unchecked(expr);
         let is_too_deep = match &result {
             Ok(value) => work::charge(value.owned_bytes()) && wraps(&expr.expr) && value.is_deeper(VALUE_DEPTH_MAX),
-            Err(EvalError::Error(why)) => !work::charge(why.len()),
-            Err(EvalError::Spent) => false,
+            Err(EvalError::Error(Failure::Other(why))) => !work::charge(why.len()),
+            Err(_) => false,
         };
         if work::is_exhausted() {
             return Err(EvalError::Spent);

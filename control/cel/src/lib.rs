@@ -108,10 +108,24 @@ pub enum ResultValue {
 pub enum Outcome {
     /// The expression has a value.
     Value(ResultValue),
-    /// A runtime error, such as `no such key: x`.
-    Failed(String),
+    /// A runtime error.
+    Failed(Failure),
     /// The cost budget is exhausted.
     Spent,
+}
+
+/// A runtime error of an expression.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum Failure {
+    /// No operator or function takes arguments of these types.
+    #[error("no such overload")]
+    NoOverload,
+    /// The value of a policy's mutation has the wrong type.
+    #[error("type mismatch: {0}")]
+    TypeMismatch(String),
+    /// Any other error, such as `no such key: x`.
+    #[error("{0}")]
+    Other(String),
 }
 
 impl Program {
@@ -180,7 +194,7 @@ impl ResultValue {
 }
 
 impl Outcome {
-    fn of(result: eval::Result<Val<'_>>, convert: impl FnOnce(&Val<'_>) -> Result<ResultValue, String>) -> Self {
+    fn of(result: eval::Result<Val<'_>>, convert: impl FnOnce(&Val<'_>) -> Result<ResultValue, Failure>) -> Self {
         match result {
             Ok(value) => {
                 let _meter = Meter::start(EXPRESSION_WORK_BYTES_MAX);

@@ -79,12 +79,12 @@ fn variables_and_values_are_limited_in_depth() {
     let variables = chain("true", "@", VARIABLE_DEPTH_MAX + 1);
     assert_eq!(evaluated(&format!("variables.v{}", VARIABLE_DEPTH_MAX - 1), &variables), TRUE);
     let beyond = evaluated(&format!("variables.v{VARIABLE_DEPTH_MAX}"), &variables);
-    assert!(matches!(&beyond, Outcome::Failed(why) if why.contains("depend on each other")), "{beyond:?}");
+    assert!(matches!(&beyond, Outcome::Failed(why) if why.to_string().contains("depend on each other")), "{beyond:?}");
 
     let (variables, last) = (chain("1", "[[@]]", VALUE_DEPTH_MAX / 2 + 1), VALUE_DEPTH_MAX / 2);
     assert_eq!(evaluated(&format!("variables.v{last} == variables.v{last}"), &variables), TRUE);
     let beyond = evaluated(&format!("[variables.v{last}] != null"), &variables);
-    assert!(matches!(&beyond, Outcome::Failed(why) if why.contains("nested")), "{beyond:?}");
+    assert!(matches!(&beyond, Outcome::Failed(why) if why.to_string().contains("nested")), "{beyond:?}");
 }
 
 #[test]

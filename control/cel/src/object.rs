@@ -8,9 +8,9 @@ use serde_json::{Map, Value};
 
 use crate::call::count_values;
 use crate::eval::{Evaluation, Result, error, no_overload};
-use crate::text;
 use crate::value::Val;
 use crate::work::{self, VALUE_BYTES};
+use crate::{Failure, text};
 
 pub(super) const OBJECT: &str = "Object";
 pub(super) const PATCH: &str = "JSONPatch";
@@ -41,8 +41,8 @@ pub(super) fn of<'a>(run: &mut Evaluation<'a>, expr: &StructExpr) -> Result<Val<
 /// type is its parent's, a dot and its name. Lists and maps pass their type on to their items.
 ///
 /// # Errors
-/// A message if an object has the wrong type, or the value has no JSON form.
-pub(super) fn to_json(value: &Val<'_>, path: Option<&str>) -> std::result::Result<Value, String> {
+/// An object has the wrong type, or the value has no JSON form.
+pub(super) fn to_json(value: &Val<'_>, path: Option<&str>) -> std::result::Result<Value, Failure> {
     let bytes = match value {
         Val::Text(text) => text.len(),
         Val::Bytes(bytes) => bytes.len(),
@@ -50,7 +50,7 @@ pub(super) fn to_json(value: &Val<'_>, path: Option<&str>) -> std::result::Resul
         _ => 0,
     };
     if !work::charge(2 * VALUE_BYTES + bytes + path.map_or(0, str::len)) {
-        return Err("the value is too large".to_owned());
+        return Err(Failure::Other("the value is too large".to_owned()));
     }
     Ok(match value {
         Val::Null => Value::Null,
@@ -64,17 +64,17 @@ pub(super) fn to_json(value: &Val<'_>, path: Option<&str>) -> std::result::Resul
         Val::Duration(_) | Val::Time(_) => Value::from(text::display(value)),
         Val::Struct(name, fields) => {
             if let Some(path) = path.filter(|path| **name != **path) {
-                return Err(format!(
-                    "type mismatch: unexpected type name \"{name}\", expected \"{path}\", which matches field name path \
+                return Err(Failure::TypeMismatch(format!(
+                    "unexpected type name \"{name}\", expected \"{path}\", which matches field name path \
                      from root Object type"
-                ));
+                )));
             }
             let field = |(name, value): &(String, Val<'_>)| {
                 work::charge(name.len());
                 let path = path.map(|path| format!("{path}.{name}"));
                 Ok((name.clone(), to_json(value, path.as_deref())?))
             };
-            Value::Object(fields.iter().map(field).collect::<std::result::Result<Map<_, _>, String>>()?)
+            Value::Object(fields.iter().map(field).collect::<std::result::Result<Map<_, _>, Failure>>()?)
         }
         Val::List(items) => {
             Value::Array(items.iter().map(|item| to_json(item, path)).collect::<std::result::Result<_, _>>()?)
@@ -82,25 +82,33 @@ pub(super) fn to_json(value: &Val<'_>, path: Option<&str>) -> std::result::Resul
         Val::Map(entries) => {
             let entry = |(key, value): &(Val<'_>, Val<'_>)| match key {
                 Val::Text(_) => Ok((text::display(key), to_json(value, path)?)),
-                key => Err(format!("map key {} is of type {}, not string", text::display(key), key.type_name())),
+                key => Err(Failure::Other(format!(
+                    "map key {} is of type {}, not string",
+                    text::display(key),
+                    key.type_name()
+                ))),
             };
-            Value::Object(entries.iter().map(entry).collect::<std::result::Result<Map<_, _>, String>>()?)
+            Value::Object(entries.iter().map(entry).collect::<std::result::Result<Map<_, _>, Failure>>()?)
         }
-        other => return Err(format!("values of type {} cannot be converted to JSON", other.type_name())),
+        other => {
+            return Err(Failure::Other(format!("values of type {} cannot be converted to JSON", other.type_name())));
+        }
     })
 }
 
 /// A list of `JSONPatch{…}` as a JSON patch (RFC 6902).
 ///
 /// # Errors
-/// A message if the value is not such a list.
-pub(super) fn to_patch(value: &Val<'_>) -> std::result::Result<Value, String> {
+/// The value is not such a list.
+pub(super) fn to_patch(value: &Val<'_>) -> std::result::Result<Value, Failure> {
     let Some(items) = value.items() else {
-        return Err("type mismatch: JSONPatchType.expression should evaluate to array".to_owned());
+        return Err(Failure::TypeMismatch("JSONPatchType.expression should evaluate to array".to_owned()));
     };
     let operation = |item: &Val<'_>| {
         let Val::Struct(name, fields) = item else {
-            return Err("type mismatch: JSONPatchType.expression should evaluate to array of JSONPatch".to_owned());
+            return Err(Failure::TypeMismatch(
+                "JSONPatchType.expression should evaluate to array of JSONPatch".to_owned(),
+            ));
         };
         let mut operation = Map::new();
         for (field, value) in fields.iter().filter(|_| **name == *PATCH) {
@@ -110,9 +118,12 @@ pub(super) fn to_patch(value: &Val<'_>) -> std::result::Result<Value, String> {
                 ("value", value) => to_json(value, None)?,
                 ("op" | "path" | "from", Val::Text(_)) => to_json(value, None)?,
                 ("op" | "path" | "from", _) => {
-                    return Err(format!("unexpected type {} for JSONPatchType '{field}' field", value.type_name()));
+                    return Err(Failure::Other(format!(
+                        "unexpected type {} for JSONPatchType '{field}' field",
+                        value.type_name()
+                    )));
                 }
-                _ => return Err(format!("unexpected JSONPatchType field: {field}")),
+                _ => return Err(Failure::Other(format!("unexpected JSONPatchType field: {field}"))),
             };
             operation.insert(field.clone(), value);
         }

@@ -8,7 +8,7 @@ use crate::eval::Evaluation;
 use crate::infer::{self, Scope};
 use crate::types::Type;
 use crate::value::Val;
-use crate::{ANY, Outcome, Program, ResultValue, object};
+use crate::{ANY, Failure, Outcome, Program, ResultValue, object};
 
 /// A schema for the type of a variable.
 pub struct Schema {
@@ -122,7 +122,10 @@ impl<'a> Session<'a> {
     pub fn object(&mut self, program: &'a Program) -> Outcome {
         Outcome::of(self.0.run(program), |value| match value {
             Val::Struct(..) => object::to_json(value, Some(object::OBJECT)).map(ResultValue::Json),
-            other => Err(format!("unsupported return type from ApplyConfiguration expression: {}", other.type_name())),
+            other => Err(Failure::Other(format!(
+                "unsupported return type from ApplyConfiguration expression: {}",
+                other.type_name()
+            ))),
         })
     }
 

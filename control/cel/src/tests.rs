@@ -98,7 +98,8 @@ fn errors_match_upstream() {
             "URL parse error during conversion from string: parse \"a b\": invalid URI for request",
         ),
     ] {
-        assert_eq!(run(rule), Outcome::Failed(why.to_owned()), "{rule}");
+        let outcome = run(rule);
+        assert!(matches!(&outcome, Outcome::Failed(failure) if failure.to_string() == why), "{rule}: {outcome:?}");
     }
     let error = Program::read("self.a ==").unwrap_err();
     assert!(error.ends_with("\n | self.a ==\n | .........^"), "{error}");

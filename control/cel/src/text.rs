@@ -84,7 +84,7 @@ fn regex(pattern: &str, text: &str) -> Result<Arc<Regex>> {
     if !work::charge(pattern.len().saturating_mul(text.len() + 1)) {
         return Err(EvalError::Spent);
     }
-    crate::pattern::compile(pattern).map_err(|_| EvalError::Error(format!("error parsing regexp: `{pattern}`")))
+    crate::pattern::compile(pattern).or_else(|_| error(format!("error parsing regexp: `{pattern}`")))
 }
 
 fn index_of(text: &[char], what: &[char], from: usize) -> Option<usize> {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use skep_cel::{Activation, Budget, Outcome, Program, ResultValue, multiplies_by, occurrences_max};
+use skep_cel::{Activation, Budget, Failure, Outcome, Program, ResultValue, multiplies_by, occurrences_max};
 use skep_registry::{Errors, FieldError, FieldErrorKind, Path};
 use skep_schema::{Additional, Structural};
 
@@ -305,7 +305,7 @@ impl Walk {
                               be run";
                 return self.invalid(field, schema, detail);
             }
-            Outcome::Failed(why) if why.starts_with("no such overload") => Some(format!(
+            Outcome::Failed(why @ Failure::NoOverload) => Some(format!(
                 "'{why}': call arguments did not match a supported operator, function or macro signature for rule: {}",
                 rule.label()
             )),

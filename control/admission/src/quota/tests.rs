@@ -23,7 +23,8 @@ fn small() -> TypedObject<Pod> {
 }
 
 fn asked(quota: &ResourceQuota, new: &dyn Object) -> Result<Option<String>, String> {
-    let charged = charge(quota, &Write { resource: PODS, new, old: None, now: NOW })?;
+    let charged =
+        charge(quota, &Write { resource: PODS, new, old: None, now: NOW }).map_err(|error| error.to_string())?;
     Ok(charged.map(|used| used.to_string()))
 }
 
@@ -180,7 +181,7 @@ fn a_pod_is_charged_when_it_gets_into_a_quotas_scope() {
     let old = pod(json!({"containers": containers}));
     let new = pod(json!({"containers": containers, "activeDeadlineSeconds": 9}));
     let charged = |new, old| charge(&terminating, &Write { resource: PODS, new, old: Some(old), now: NOW });
-    assert!(charged(&new, &old).unwrap_err().starts_with("exceeded quota: q, requested: pods=1"));
+    assert!(charged(&new, &old).unwrap_err().to_string().starts_with("exceeded quota: q, requested: pods=1"));
     for (new, old) in [(&new, &new), (&old, &old), (&old, &new)] {
         assert!(charged(new, old).unwrap().is_none());
     }

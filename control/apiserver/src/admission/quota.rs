@@ -141,7 +141,8 @@ impl QuotaLock<'_> {
                 },
             };
             let Some(held) = typed_ref::<ResourceQuota>(&*quota) else { continue };
-            let Some(used) = quota::charge(held, &write).map_err(|why| attributes.forbidden(&why))? else { continue };
+            let charged = quota::charge(held, &write).map_err(|why| attributes.forbidden(&why.to_string()))?;
+            let Some(used) = charged else { continue };
             if let Some(quota) = typed_mut::<ResourceQuota>(&mut *quota) {
                 quota.status.get_or_insert_default().used = Some(used.to_api());
             }

@@ -25,6 +25,17 @@ const LEGACY_ISSUER: &str = "kubernetes/serviceaccount";
 /// Tolerated clock skew. Also how long a token works after its object was deleted.
 const LEEWAY: SignedDuration = SignedDuration::from_secs(60);
 
+/// Why a token is not accepted as a service account's.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TokenError {
+    /// Another authenticator may accept the token.
+    #[error("the token has another issuer")]
+    OtherIssuer,
+    /// This cluster issued the token, but it is not valid.
+    #[error("{0}")]
+    Invalid(String),
+}
+
 /// An object that a token refers to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ObjectRef {
@@ -197,8 +208,8 @@ impl ServiceAccountTokens {
         })
     }
 
-    /// The user of a token, and those of `audiences` for which it is valid. The error says why the
-    /// token is invalid. The `connection` that carries the token is closed when its key is dropped.
+    /// The user of a token, and those of `audiences` for which it is valid. The `connection` that
+    /// carries the token is closed when its key is dropped.
     pub(crate) fn authenticate(
         &self,
         cache: &Cache,
@@ -206,7 +217,7 @@ impl ServiceAccountTokens {
         audiences: &[String],
         now: Timestamp,
         connection: Option<&Connection>,
-    ) -> Result<(UserInfo, Vec<String>), String> {
+    ) -> Result<(UserInfo, Vec<String>), TokenError> {
         let keys = self.keys.load();
         let (key, claims) = &*keys.token_cache.get(token, || self.read(&keys, token))?;
         if let Some(connection) = connection {
@@ -217,29 +228,33 @@ impl ServiceAccountTokens {
         }
         match claims {
             TokenClaims::Legacy(claims) => {
-                self.check_legacy(cache, claims, token, now)?;
-                let good = accepted(&self.audiences, audiences)?;
+                self.check_legacy(cache, claims, token, now).map_err(TokenError::Invalid)?;
+                let good = accepted(&self.audiences, audiences).map_err(TokenError::Invalid)?;
                 let account = ObjectRef { name: claims.account.clone(), uid: claims.uid.clone() };
                 Ok((user_info(&claims.namespace, &account, BTreeMap::new()), good))
             }
             TokenClaims::Bound(claims) => {
-                self.check(cache, claims, now)?;
-                let good = accepted(&claims.aud, audiences)?;
+                self.check(cache, claims, now).map_err(TokenError::Invalid)?;
+                let good = accepted(&claims.aud, audiences).map_err(TokenError::Invalid)?;
                 Ok((user_info(&claims.private.namespace, &claims.private.serviceaccount, extra(claims)), good))
             }
         }
     }
 
-    /// Verifies a token and returns its claims. The error is empty if the token has another issuer.
-    fn read(&self, keys: &Keys, token: &str) -> Result<(String, TokenClaims), String> {
+    /// Verifies a token and returns its claims.
+    fn read(&self, keys: &Keys, token: &str) -> Result<(String, TokenClaims), TokenError> {
         let verified = keys.all().find_map(|key| Some((key.id().to_owned(), key.verify::<Value>(token).ok()?)));
-        let (key, claims) = verified.ok_or_else(String::new)?;
-        let read = |error: serde_json::Error| error.to_string();
+        let (key, claims) = verified.ok_or(TokenError::OtherIssuer)?;
+        let read = |error: serde_json::Error| TokenError::Invalid(error.to_string());
         if claims.get("iss").is_some_and(|issuer| issuer == LEGACY_ISSUER) {
             return Ok((key, TokenClaims::Legacy(serde_json::from_value(claims).map_err(read)?)));
         }
         let claims: Claims = serde_json::from_value(claims).map_err(read)?;
-        if claims.iss == self.issuer { Ok((key, TokenClaims::Bound(claims.into()))) } else { Err(String::new()) }
+        if claims.iss == self.issuer {
+            Ok((key, TokenClaims::Bound(claims.into())))
+        } else {
+            Err(TokenError::OtherIssuer)
+        }
     }
 
     fn check(&self, cache: &Cache, claims: &Claims, now: Timestamp) -> Result<(), String> {

@@ -11,7 +11,7 @@ use skep_https::Connection;
 use skep_registry::Registry;
 
 use super::configured::Configured;
-use super::service_account::ServiceAccountTokens;
+use super::service_account::{ServiceAccountTokens, TokenError};
 use super::webhook::TokenWebhook;
 use crate::object::Served;
 use crate::request::UserInfo;
@@ -78,8 +78,7 @@ impl TokenAuthenticator {
         let good: Vec<String> = audiences.iter().filter(|audience| own.contains(audience)).cloned().collect();
         let may_be_ours = match self.accounts.authenticate(&storage.cache, token, audiences, now, connection) {
             Ok(found) => return Ok(found),
-            // The token has another issuer.
-            Err(why) if why.is_empty() => {
+            Err(TokenError::OtherIssuer) => {
                 let configured = self.configured.load_full();
                 match configured.authenticate(token, now).await {
                     Some(Ok(user)) if !good.is_empty() => return Ok((user, good)),
@@ -87,25 +86,26 @@ impl TokenAuthenticator {
                     _ => split(token).is_some(),
                 }
             }
-            Err(_) => true,
+            Err(TokenError::Invalid(_)) => true,
         };
         // The cache may lag behind the object to which the token is bound.
         if may_be_ours {
             storage.catch_up().await.map_err(|error| error.to_string())?;
         }
-        let why = match self.accounts.authenticate(&storage.cache, token, audiences, now, connection) {
+        let error = match self.accounts.authenticate(&storage.cache, token, audiences, now, connection) {
             Ok(found) => return Ok(found),
-            Err(why) => why,
+            Err(error) => error,
         };
         if let Some(user) = self.bootstrap(storage, token).filter(|_| !good.is_empty()) {
             return Ok((user, good));
         }
-        let why = match self.webhook.as_ref().filter(|_| why.is_empty()).map(|webhook| webhook.load_full()) {
-            Some(webhook) => match webhook.authenticate(token, audiences).await {
+        let why = match (error, self.webhook.as_ref().map(|webhook| webhook.load_full())) {
+            (TokenError::Invalid(why), _) => why,
+            (TokenError::OtherIssuer, Some(webhook)) => match webhook.authenticate(token, audiences).await {
                 Ok(found) => return Ok(found),
                 Err(why) => why,
             },
-            None => why,
+            (TokenError::OtherIssuer, None) => String::new(),
         };
         Err(if why.is_empty() { "invalid bearer token".to_owned() } else { format!("[invalid bearer token, {why}]") })
     }
