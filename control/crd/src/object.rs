@@ -25,11 +25,11 @@ pub(crate) struct CustomObject {
 
 impl CustomObject {
     pub(crate) fn of(object: &dyn Object) -> Option<&Self> {
-        object.as_any().downcast_ref()
+        (object as &dyn Any).downcast_ref()
     }
 
     pub(crate) fn of_mut(object: &mut dyn Object) -> Option<&mut Self> {
-        object.as_any_mut().downcast_mut()
+        (object as &mut dyn Any).downcast_mut()
     }
 }
 
@@ -74,13 +74,5 @@ impl Object for CustomObject {
 
     fn clone_object(&self) -> Box<dyn Object> {
         Box::new(self.clone())
-    }
-
-    fn as_any(&self) -> &dyn Any {
-        self
-    }
-
-    fn as_any_mut(&mut self) -> &mut dyn Any {
-        self
     }
 }

@@ -144,10 +144,6 @@ pub trait Object: Any + Send + Sync {
     fn to_json(&self) -> Vec<u8>;
     /// A copy.
     fn clone_object(&self) -> Box<dyn Object>;
-    /// For the strategy, which knows the type.
-    fn as_any(&self) -> &dyn Any;
-    /// For the strategy, which knows the type.
-    fn as_any_mut(&mut self) -> &mut dyn Any;
 }
 
 /// A decoded object with the errors of strict decoding.

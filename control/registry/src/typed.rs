@@ -48,14 +48,6 @@ impl<T: ApiObject> Object for TypedObject<T> {
     fn clone_object(&self) -> Box<dyn Object> {
         Box::new(self.clone())
     }
-
-    fn as_any(&self) -> &dyn Any {
-        self
-    }
-
-    fn as_any_mut(&mut self) -> &mut dyn Any {
-        self
-    }
 }
 
 /// Puts `apiVersion`, `kind` and `metadata` first, and `resourceVersion` first in the metadata.
@@ -80,13 +72,13 @@ fn in_order(value: Value) -> Value {
 /// The object as its type.
 #[must_use]
 pub fn typed_ref<T: ApiObject>(object: &dyn Object) -> Option<&T> {
-    object.as_any().downcast_ref::<TypedObject<T>>().map(|typed| &typed.0)
+    (object as &dyn Any).downcast_ref::<TypedObject<T>>().map(|typed| &typed.0)
 }
 
 /// The object as its type, mutable.
 #[must_use]
 pub fn typed_mut<T: ApiObject>(object: &mut dyn Object) -> Option<&mut T> {
-    object.as_any_mut().downcast_mut::<TypedObject<T>>().map(|typed| &mut typed.0)
+    (object as &mut dyn Any).downcast_mut::<TypedObject<T>>().map(|typed| &mut typed.0)
 }
 
 /// The [`Strategy`] of a [`Kind`]. Given an object of another type, each method does nothing.

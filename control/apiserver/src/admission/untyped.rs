@@ -56,7 +56,7 @@ impl Untyped {
     }
 
     pub(crate) fn of(object: &dyn Object) -> Option<&Self> {
-        object.as_any().downcast_ref()
+        (object as &dyn Any).downcast_ref()
     }
 }
 
@@ -79,13 +79,5 @@ impl Object for Untyped {
 
     fn clone_object(&self) -> Box<dyn Object> {
         Box::new(self.clone())
-    }
-
-    fn as_any(&self) -> &dyn Any {
-        self
-    }
-
-    fn as_any_mut(&mut self) -> &mut dyn Any {
-        self
     }
 }
