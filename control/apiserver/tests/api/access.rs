@@ -10,18 +10,13 @@ use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBind
 use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, from_value, json};
 
-use crate::harness::{Server, refusal};
+use crate::harness::{Server, refused};
 
 async fn create<T>(api: &Api<T>, object: Value) -> T
 where
     T: kube::Resource + Clone + serde::Serialize + serde::de::DeserializeOwned + std::fmt::Debug,
 {
     api.create(&PostParams::default(), &from_value(object).unwrap()).await.unwrap()
-}
-
-fn refused<T: std::fmt::Debug>(result: kube::Result<T>) -> (u16, String) {
-    let status = refusal(result);
-    (status.code, status.message)
 }
 
 /// Creates a role in the default namespace and binds it to a user.

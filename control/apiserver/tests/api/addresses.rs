@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{SOON, Server};
+use crate::harness::{Server, eventually};
 use skep_store::Storage;
 
 const SERVICES: &str = "/api/v1/namespaces/default/services";
@@ -13,20 +13,10 @@ fn service(name: &str, ip: &Value) -> Value {
     json!({"metadata": {"name": name}, "spec": {"clusterIP": ip, "ports": [{"port": 80}]}})
 }
 
-async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let all = async {
-        while !holds().await {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-    };
-    assert!(tokio::time::timeout(SOON, all).await.is_ok(), "timed out: {what}");
-}
-
 #[tokio::test]
 async fn a_cluster_ip_has_an_address_object_as_long_as_its_service_lives() {
     let server = Server::start().await;
-    let (code, created) = server.json("POST", SERVICES, &service("a", &Value::Null)).await;
-    assert_eq!(code, 201, "{created}");
+    let created = server.create(SERVICES, &service("a", &Value::Null)).await;
     let ip = created["spec"]["clusterIP"].as_str().unwrap();
     let path = format!("{ADDRESSES}/{ip}");
     let (code, address) = server.json("GET", &path, &Value::Null).await;
@@ -52,8 +42,7 @@ async fn whoever_creates_an_address_reserves_it() {
     let server = Server::start().await;
     let address = json!({"metadata": {"name": "10.96.0.77"},
         "spec": {"parentRef": {"group": "example.com", "resource": "gateways", "name": "g"}}});
-    let (code, created) = server.json("POST", ADDRESSES, &address).await;
-    assert_eq!(code, 201, "{created}");
+    server.create(ADDRESSES, &address).await;
     let (code, refused) = server.json("POST", SERVICES, &service("a", &"10.96.0.77".into())).await;
     assert_eq!(code, 422, "{refused}");
     assert!(refused["message"].as_str().unwrap().ends_with("provided IP is already allocated"), "{refused}");
@@ -67,8 +56,7 @@ async fn a_further_range_is_used_until_it_is_deleted() {
     assert_eq!(code, 422, "{refused}");
     let range = json!({"metadata": {"name": "more", "finalizers": ["example.com/held"]},
         "spec": {"cidrs": ["203.0.113.0/24"]}});
-    let (code, created) = server.json("POST", RANGES, &range).await;
-    assert_eq!(code, 201, "{created}");
+    server.create(RANGES, &range).await;
     let (code, created) = server.json("POST", SERVICES, &service("a", &ip)).await;
     assert_eq!((code, &created["spec"]["clusterIP"]), (201, &ip), "{created}");
 

@@ -19,12 +19,6 @@ fn containers(resources: Value) -> Value {
     json!({"containers": [{"name": "c", "image": "a", "resources": resources}]})
 }
 
-async fn create(server: &Server, path: &str, body: Value) -> Value {
-    let (code, created) = server.json("POST", path, &body).await;
-    assert_eq!(code, 201, "{created}");
-    created
-}
-
 async fn refusal(server: &Server, path: &str, body: Value) -> String {
     let (code, status) = server.json("POST", path, &body).await;
     assert_eq!((code, status["reason"].as_str()), (403, Some("Forbidden")), "{status}");
@@ -43,8 +37,8 @@ async fn limit_ranges_set_defaults_and_refuse() {
         "type": "Container", "min": {"cpu": "50m"}, "max": {"cpu": "500m"},
         "default": {"cpu": "300m"}, "defaultRequest": {"cpu": "100m"},
     });
-    create(&server, LIMITS, json!({"metadata": {"name": "a"}, "spec": {"limits": [item]}})).await;
-    let created = create(&server, PODS, pod("silent", json!({}))).await;
+    server.create(LIMITS, &json!({"metadata": {"name": "a"}, "spec": {"limits": [item]}})).await;
+    let created = server.create(PODS, &pod("silent", json!({}))).await;
     let resources = json!({"limits": {"cpu": "300m"}, "requests": {"cpu": "100m"}});
     assert_eq!(created["spec"]["containers"][0]["resources"], resources);
     assert_eq!(created["status"]["qosClass"], "Burstable");
@@ -52,7 +46,7 @@ async fn limit_ranges_set_defaults_and_refuse() {
         created["metadata"]["annotations"]["kubernetes.io/limit-ranger"],
         "LimitRanger plugin set: cpu request for container c; cpu limit for container c"
     );
-    let partial = create(&server, PODS, pod("partial", containers(json!({"requests": {"cpu": "150m"}})))).await;
+    let partial = server.create(PODS, &pod("partial", containers(json!({"requests": {"cpu": "150m"}})))).await;
     assert_eq!(
         partial["spec"]["containers"][0]["resources"],
         json!({"limits": {"cpu": "300m"}, "requests": {"cpu": "150m"}})
@@ -70,7 +64,7 @@ async fn limit_ranges_set_defaults_and_refuse() {
     // A changed range applies to later pods.
     let (code, _) = server.patch(&format!("{LIMITS}/a"), MERGE, &json!({"spec": {"limits": []}})).await;
     assert_eq!(code, 200);
-    create(&server, PODS, pod("small", containers(json!({"requests": {"cpu": "10m"}})))).await;
+    server.create(PODS, &pod("small", containers(json!({"requests": {"cpu": "10m"}})))).await;
 }
 
 /// [sig-scheduling] LimitRange should list, patch and delete a LimitRange by collection
@@ -79,8 +73,8 @@ async fn limits_are_listed_patched_and_deleted() {
     let server = Server::start().await;
     let item = json!({"type": "Container", "default": {"cpu": "100m"}});
     let labels = json!({"e2e": "yes"});
-    create(&server, LIMITS, json!({"metadata": {"name": "a", "labels": labels}, "spec": {"limits": [item]}})).await;
-    create(&server, LIMITS, json!({"metadata": {"name": "b"}, "spec": {"limits": [item]}})).await;
+    server.create(LIMITS, &json!({"metadata": {"name": "a", "labels": labels}, "spec": {"limits": [item]}})).await;
+    server.create(LIMITS, &json!({"metadata": {"name": "b"}, "spec": {"limits": [item]}})).await;
     let (_, all) = server.json("GET", "/api/v1/limitranges?labelSelector=e2e%3Dyes", &Value::Null).await;
     assert_eq!(all["items"].as_array().unwrap().len(), 1);
     let (code, patched) = server
@@ -104,7 +98,7 @@ const CLASSES: &str = "/apis/scheduling.k8s.io/v1/priorityclasses";
 #[tokio::test]
 async fn priority_classes_have_an_immutable_value() {
     let server = Server::start().await;
-    create(&server, CLASSES, json!({"metadata": {"name": "p1"}, "value": 1})).await;
+    server.create(CLASSES, &json!({"metadata": {"name": "p1"}, "value": 1})).await;
     let path = format!("{CLASSES}/p1");
     let (code, status) = server.patch(&path, MERGE, &json!({"value": 2})).await;
     assert_eq!(code, 422);
@@ -123,18 +117,18 @@ async fn priority_classes_have_an_immutable_value() {
 #[tokio::test]
 async fn pods_get_the_priority_of_their_class() {
     let server = Server::start().await;
-    let plain = create(&server, PODS, pod("plain", json!({}))).await;
+    let plain = server.create(PODS, &pod("plain", json!({}))).await;
     assert_eq!(plain["spec"]["priority"], 0);
     assert_eq!(plain["spec"]["preemptionPolicy"], "PreemptLowerPriority");
-    let critical = create(&server, PODS, pod("critical", json!({"priorityClassName": "system-node-critical"}))).await;
+    let critical = server.create(PODS, &pod("critical", json!({"priorityClassName": "system-node-critical"}))).await;
     assert_eq!(critical["spec"]["priority"], 2_000_001_000);
     assert_eq!(
         refusal(&server, PODS, pod("a", json!({"priorityClassName": "none"}))).await,
         "pods \"a\" is forbidden: no PriorityClass with name none was found"
     );
     let class = json!({"metadata": {"name": "usual"}, "value": 7, "globalDefault": true, "preemptionPolicy": "Never"});
-    create(&server, CLASSES, class).await;
-    let usual = create(&server, PODS, pod("usual", json!({}))).await;
+    server.create(CLASSES, &class).await;
+    let usual = server.create(PODS, &pod("usual", json!({}))).await;
     assert_eq!(usual["spec"]["priorityClassName"], "usual");
     assert_eq!(
         (usual["spec"]["priority"].as_i64(), usual["spec"]["preemptionPolicy"].as_str()),
@@ -156,12 +150,12 @@ async fn pods_get_the_priority_of_their_class() {
 async fn pods_tolerate_failing_nodes_for_a_while_and_nodes_begin_tainted() {
     let server = Server::start().await;
     let always = json!([{"key": "node.kubernetes.io/not-ready", "operator": "Exists"}]);
-    let created = create(&server, PODS, pod("a", json!({"tolerations": always}))).await;
+    let created = server.create(PODS, &pod("a", json!({"tolerations": always}))).await;
     let tolerations = created["spec"]["tolerations"].as_array().unwrap();
     assert_eq!(tolerations.len(), 2);
     assert_eq!(tolerations[1]["key"], "node.kubernetes.io/unreachable");
     assert_eq!(tolerations[1]["tolerationSeconds"], 300);
-    let node = create(&server, "/api/v1/nodes", json!({"metadata": {"name": "n"}})).await;
+    let node = server.create("/api/v1/nodes", &json!({"metadata": {"name": "n"}})).await;
     assert_eq!(node["spec"]["taints"], json!([{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]));
 }
 
@@ -169,7 +163,7 @@ async fn pods_tolerate_failing_nodes_for_a_while_and_nodes_begin_tainted() {
 async fn pod_security_levels_are_enforced() {
     let server = Server::start().await;
     let labels = json!({"pod-security.kubernetes.io/enforce": "restricted"});
-    create(&server, "/api/v1/namespaces", json!({"metadata": {"name": "strict", "labels": labels}})).await;
+    server.create("/api/v1/namespaces", &json!({"metadata": {"name": "strict", "labels": labels}})).await;
     let privileged = json!({"containers": [{"name": "c", "image": "a", "securityContext": {"privileged": true}}]});
     assert_eq!(
         refusal(&server, "/api/v1/namespaces/strict/pods", pod("a", privileged.clone())).await,
@@ -194,9 +188,9 @@ async fn pod_security_levels_are_enforced() {
     );
     // Setting a stricter level warns about existing pods that violate it.
     for name in ["x", "y"] {
-        create(&server, PODS, pod(name, privileged.clone())).await;
+        server.create(PODS, &pod(name, privileged.clone())).await;
     }
-    create(&server, PODS, pod("z", json!({"hostPID": true}))).await;
+    server.create(PODS, &pod("z", json!({"hostPID": true}))).await;
     let labels = |level: &str| json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": level}}});
     let (code, warnings) = server.warnings("PATCH", "/api/v1/namespaces/default", MERGE, &labels("baseline")).await;
     assert_eq!(code, 200);
@@ -220,7 +214,7 @@ async fn pod_security_levels_are_enforced() {
 const QUOTAS: &str = "/api/v1/namespaces/default/resourcequotas";
 
 async fn quota(server: &Server, hard: Value, used: Value) {
-    let created = create(server, QUOTAS, json!({"metadata": {"name": "q"}, "spec": {"hard": hard}})).await;
+    let created = server.create(QUOTAS, &json!({"metadata": {"name": "q"}, "spec": {"hard": hard}})).await;
     let mut measured = created;
     measured["status"] = json!({"hard": hard, "used": used});
     let (code, status) = server.json("PUT", &format!("{QUOTAS}/q/status"), &measured).await;
@@ -262,13 +256,13 @@ async fn resize(server: &Server, cpu: &str) -> (String, Value) {
 #[tokio::test]
 async fn resizes_are_bounded_by_quotas_limits_and_the_node() {
     let server = Server::start().await;
-    create(&server, "/api/v1/nodes", json!({"metadata": {"name": "n"}})).await;
+    server.create("/api/v1/nodes", &json!({"metadata": {"name": "n"}})).await;
     let has = json!({"status": {"allocatable": {"cpu": "2", "memory": "1Gi", "pods": "9"}}});
     server.patch("/api/v1/nodes/n/status", MERGE, &has).await;
     quota(&server, json!({"cpu": "800m"}), json!({"cpu": "0"})).await;
     let mut spec = containers(json!({"limits": {"cpu": "300m"}}));
     spec["nodeName"] = json!("n");
-    create(&server, PODS, pod("a", spec)).await;
+    server.create(PODS, &pod("a", spec)).await;
 
     let why = "pods \"a\" is forbidden: exceeded quota: q, requested: cpu=600m, used: cpu=300m, limited: cpu=800m";
     assert_eq!(resize(&server, "900m").await, (why.to_owned(), Value::Null));
@@ -280,7 +274,7 @@ async fn resizes_are_bounded_by_quotas_limits_and_the_node() {
                allocatable: 2000";
     assert_eq!(resize(&server, "2500m").await, (why.to_owned(), json!("NodeCapacity")));
     let most = json!({"limits": [{"type": "Container", "max": {"cpu": "500m"}}]});
-    create(&server, LIMITS, json!({"metadata": {"name": "a"}, "spec": most})).await;
+    server.create(LIMITS, &json!({"metadata": {"name": "a"}, "spec": most})).await;
     let why = "pods \"a\" is forbidden: maximum cpu usage per Container is 500m, but limit is 600m";
     assert_eq!(resize(&server, "600m").await, (why.to_owned(), Value::Null));
     assert_eq!(resize(&server, "500m").await.0, "500m");
@@ -292,12 +286,11 @@ async fn only_stored_objects_are_charged() {
     quota(&server, json!({"configmaps": "1"}), json!({"configmaps": "0"})).await;
     let maps = "/api/v1/namespaces/default/configmaps";
     let map = |name: &str| json!({"metadata": {"name": name}});
-    let (code, _) = server.json("POST", &format!("{maps}?dryRun=All"), &map("a")).await;
-    assert_eq!(code, 201);
+    server.create(&format!("{maps}?dryRun=All"), &map("a")).await;
     let (code, _) = server.json("POST", maps, &json!({"metadata": {"name": "A"}})).await;
     assert_eq!(code, 422);
     assert_eq!(used(&server).await, json!({"configmaps": "0"}));
-    create(&server, maps, map("a")).await;
+    server.create(maps, &map("a")).await;
     assert_eq!(used(&server).await, json!({"configmaps": "1"}));
     assert_eq!(
         refusal(&server, maps, map("b")).await,
@@ -318,8 +311,8 @@ async fn a_service_that_changes_its_type_is_charged_for_it() {
     let services = "/api/v1/namespaces/default/services";
     let service =
         |name: &str, kind: &str| json!({"metadata": {"name": name}, "spec": {"type": kind, "ports": [{"port": 1}]}});
-    create(&server, services, service("a", "ClusterIP")).await;
-    create(&server, services, service("b", "NodePort")).await;
+    server.create(services, &service("a", "ClusterIP")).await;
+    server.create(services, &service("b", "NodePort")).await;
     assert_eq!(used(&server).await, json!({"services": "2", "services.nodeports": "1"}));
     let (code, status) = server.patch(&format!("{services}/a"), MERGE, &json!({"spec": {"type": "NodePort"}})).await;
     assert_eq!(code, 403);
@@ -353,8 +346,8 @@ async fn runtime_classes_add_their_overhead() {
         "metadata": {"name": "vm"}, "handler": "vm", "overhead": {"podFixed": {"cpu": "250m"}},
         "scheduling": {"nodeSelector": {"vm": "yes"}, "tolerations": [{"key": "vm", "operator": "Exists"}]},
     });
-    create(&server, "/apis/node.k8s.io/v1/runtimeclasses", class).await;
-    let created = create(&server, PODS, pod("a", json!({"runtimeClassName": "vm"}))).await;
+    server.create("/apis/node.k8s.io/v1/runtimeclasses", &class).await;
+    let created = server.create(PODS, &pod("a", json!({"runtimeClassName": "vm"}))).await;
     assert_eq!(created["spec"]["overhead"], json!({"cpu": "250m"}));
     assert_eq!(created["spec"]["nodeSelector"], json!({"vm": "yes"}));
     assert_eq!(created["spec"]["tolerations"].as_array().unwrap().len(), 3);
@@ -393,18 +386,18 @@ async fn claims_get_the_default_class_and_grow_if_it_allows() {
             "provisioner": "example.com/disk", "allowVolumeExpansion": grows,
         })
     };
-    create(&server, classes, class("grows", true)).await;
+    server.create(classes, &class("grows", true)).await;
     let claims = "/api/v1/namespaces/default/persistentvolumeclaims";
     let claim = |name: &str| {
         json!({"metadata": {"name": name}, "spec": {
             "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}})
     };
-    let created = create(&server, claims, claim("a")).await;
+    let created = server.create(claims, &claim("a")).await;
     assert_eq!(created["spec"]["storageClassName"], "grows");
     assert_eq!(created["metadata"]["finalizers"], json!(["kubernetes.io/pvc-protection"]));
     let source = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/v"}});
     let meta = json!({"name": "v", "finalizers": ["example.com/a", "kubernetes.io/pv-protection"]});
-    let volume = create(&server, "/api/v1/persistentvolumes", json!({"metadata": meta.clone(), "spec": source})).await;
+    let volume = server.create("/api/v1/persistentvolumes", &json!({"metadata": meta.clone(), "spec": source})).await;
     assert_eq!(volume["metadata"]["finalizers"], meta["finalizers"]);
     let path = format!("{claims}/a");
     let larger = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
@@ -446,7 +439,7 @@ async fn quotas_are_listed_patched_and_deleted() {
     let server = Server::start().await;
     let labels = json!({"e2e": "yes"});
     let spec = json!({"hard": {"cpu": "1", "memory": "500Mi"}});
-    create(&server, QUOTAS, json!({"metadata": {"name": "a", "labels": labels}, "spec": spec})).await;
+    server.create(QUOTAS, &json!({"metadata": {"name": "a", "labels": labels}, "spec": spec})).await;
     let path = format!("{QUOTAS}/a");
     let (code, read) = server.json("GET", &path, &Value::Null).await;
     assert_eq!((code, &read["spec"]["hard"]["memory"]), (200, &json!("500Mi")));

@@ -85,8 +85,7 @@ impl Cluster {
         let service = json!({"metadata": {"name": "v1alpha1.wardle.example.com"}, "spec": {
             "group": "wardle.example.com", "version": "v1alpha1", "groupPriorityMinimum": 2000, "versionPriority": 200,
             "service": {"namespace": "default", "name": "wardle"}, "caBundle": STANDARD.encode(&extension.ca_bundle)}});
-        let (code, created) = server.json("POST", SERVICES, &service).await;
-        assert_eq!(code, 201, "{created}");
+        server.create(SERVICES, &service).await;
         Self { server, extension, pki }
     }
 

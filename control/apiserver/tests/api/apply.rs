@@ -357,12 +357,10 @@ async fn managed_fields_match_upstreams() {
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"},
         "spec": {"containers": [{"name": "c", "image": "i"}]}});
     let pods = "/api/v1/namespaces/default/pods";
-    let (code, created) = server.json("POST", &format!("{pods}?fieldManager=m"), &pod).await;
-    assert_eq!(code, 201, "{created}");
+    let created = server.create(&format!("{pods}?fieldManager=m"), &pod).await;
     assert_eq!(owned(&created, "m", "").get("f:status"), None, "{created}");
     let binding = json!({"apiVersion": "v1", "kind": "Binding", "metadata": {"name": "p"}, "target": {"name": "n"}});
-    let (code, _) = server.json("POST", &format!("{pods}/p/binding"), &binding).await;
-    assert_eq!(code, 201);
+    server.create(&format!("{pods}/p/binding"), &binding).await;
     assert_eq!(managers(&server.get(&format!("{pods}/p")).await), ["Update m"]);
 
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "s"},

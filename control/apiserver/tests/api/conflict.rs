@@ -33,8 +33,7 @@ async fn an_update_of_an_old_version_is_refused() {
 async fn objects_of_some_kinds_are_only_replaced_with_their_version() {
     let server = Server::start().await;
     let path = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
-    let (code, first) = server.json("POST", path, &json!({"metadata": {"name": "a"}})).await;
-    assert_eq!(code, 201, "{first}");
+    let first = server.create(path, &json!({"metadata": {"name": "a"}})).await;
     let one = format!("{path}/a");
     let (code, status) = server.json("PUT", &one, &json!({"metadata": {"name": "a"}})).await;
     let why = "Lease.coordination.k8s.io \"a\" is invalid: metadata.resourceVersion: Invalid value: 0: must be \

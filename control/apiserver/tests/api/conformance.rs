@@ -187,8 +187,7 @@ async fn kinds_go_through_all_operations() {
 async fn namespaces_can_be_updated() {
     let server = Server::start().await;
     let one = "/api/v1/namespaces/n";
-    let (code, _) = server.json("POST", "/api/v1/namespaces", &json!({"metadata": {"name": "n"}})).await;
-    assert_eq!(code, 201);
+    server.create("/api/v1/namespaces", &json!({"metadata": {"name": "n"}})).await;
     let (code, mut read) = server.patch(one, MERGE, &json!({"metadata": {"labels": {"patched": "yes"}}})).await;
     assert_eq!((code, &read["metadata"]["labels"]["patched"]), (200, &json!("yes")));
     read["metadata"]["labels"]["updated"] = json!("yes");

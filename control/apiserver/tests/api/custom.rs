@@ -55,8 +55,7 @@ pub(crate) fn message(status: &Value) -> &str {
 /// Creates a definition and waits until it is established. Returns how long that took.
 pub(crate) async fn establish(server: &Server, definition: &Value) -> Duration {
     let began = Instant::now();
-    let (code, created) = server.json("POST", CRDS, definition).await;
-    assert_eq!(code, 201, "{created}");
+    server.create(CRDS, definition).await;
     let path = format!("{CRDS}/{}", definition["metadata"]["name"].as_str().unwrap());
     until(server, &path, |crd| condition(crd, "Established")["status"] == "True").await;
     began.elapsed()
@@ -92,8 +91,7 @@ async fn foos() -> Server {
 async fn deleting_a_definition_deletes_its_objects() {
     let server = foos().await;
     for name in ["a", "b"] {
-        let (code, created) = server.json("POST", FOOS, &foo(name, json!({"size": 3}))).await;
-        assert_eq!(code, 201, "{created}");
+        let created = server.create(FOOS, &foo(name, json!({"size": 3}))).await;
         assert_eq!(created["metadata"]["generation"], 1);
     }
     let held = json!({"metadata": {"finalizers": ["example.com/hold"]}});
@@ -302,8 +300,7 @@ async fn objects_are_served_in_all_versions() {
 async fn names_belong_to_one_definition() {
     let server = foos().await;
     let second = definition("bars", "Foo", &spec_schema());
-    let (code, _) = server.json("POST", CRDS, &second).await;
-    assert_eq!(code, 201);
+    server.create(CRDS, &second).await;
     let path = format!("{CRDS}/bars.example.com");
     let bars = until(&server, &path, |crd| !condition(crd, "NamesAccepted").is_null()).await;
     assert_eq!(condition(&bars, "NamesAccepted")["reason"], "ListKindConflict");
@@ -378,8 +375,7 @@ async fn validation_rules_are_enforced() {
     spec["properties"]["y"]["x-kubernetes-validations"] =
         json!([{"rule": "self >= oldSelf", "message": "y may not shrink"}]);
     establish(&server, &definition("foos", "Foo", &schema)).await;
-    let (code, _) = server.json("POST", FOOS, &foo("a", json!({"x": 1, "y": 2}))).await;
-    assert_eq!(code, 201);
+    server.create(FOOS, &foo("a", json!({"x": 1, "y": 2}))).await;
     let (code, status) = server.json("POST", FOOS, &foo("b", json!({"x": 2, "y": 1}))).await;
     assert_eq!(
         (code, message(&status)),

@@ -86,8 +86,7 @@ async fn unknown_metadata_is_reported_at_every_level() {
     let text = message(&status);
     assert!(text.contains("unknown field \"metadata.odd\""), "{status}");
     assert!(text.contains("unknown field \"spec.template.metadata.odd\""), "{status}");
-    let (code, created) = server.json("POST", FOOS, &object).await;
-    assert_eq!(code, 201, "{created}");
+    let created = server.create(FOOS, &object).await;
     let template = &created["spec"]["template"];
     assert_eq!((&template["y"], template["metadata"].get("odd")), (&json!(1), None));
     object["spec"]["template"]["kind"] = "".into();

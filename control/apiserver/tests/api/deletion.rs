@@ -143,8 +143,7 @@ async fn a_binding_assigns_the_pod_that_it_names() {
             )
         )
     );
-    let (code, _) = server.json("POST", &format!("{bindings}?dryRun=All"), &binding("a", "Node")).await;
-    assert_eq!(code, 201);
+    server.create(&format!("{bindings}?dryRun=All"), &binding("a", "Node")).await;
     assert_eq!(server.json("GET", &format!("{pods}/a"), &Value::Null).await.1["spec"].get("nodeName"), None);
     let (code, status) = server.json("POST", bindings, &binding("a", "Node")).await;
     assert_eq!((code, status["status"].as_str()), (201, Some("Success")), "{status}");

@@ -29,8 +29,7 @@ async fn selectors_must_compile_and_admin_access_needs_a_label() {
     assert_eq!(server.json("POST", CLAIMS, &administers).await.0, 422);
     let label = json!({"metadata": {"labels": {"resource.kubernetes.io/admin-access": "true"}}});
     server.patch("/api/v1/namespaces/default", "application/merge-patch+json", &label).await;
-    let (code, created) = server.json("POST", CLAIMS, &administers).await;
-    assert_eq!(code, 201, "{created}");
+    server.create(CLAIMS, &administers).await;
 }
 
 /// A user who may write claim status needs further permissions to allocate devices, and to report
@@ -52,8 +51,7 @@ async fn parts_of_the_status_need_permissions_of_their_own() {
         let path = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
         assert_eq!(server.json("POST", path, &binding).await.0, 201);
     }
-    let (code, created) = server.json("POST", CLAIMS, &claim("a", &json!({}))).await;
-    assert_eq!(code, 201, "{created}");
+    server.create(CLAIMS, &claim("a", &json!({}))).await;
 
     let device = json!({"driver": "a.b", "pool": "p", "device": "d"});
     let mut result = device.clone();

@@ -127,8 +127,7 @@ async fn token(server: &Server, namespace: &str, name: &str) -> String {
     let accounts: Api<ServiceAccount> = Api::namespaced(server.client(), namespace);
     accounts.create(&PostParams::default(), &account).await.unwrap();
     let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{name}/token");
-    let (code, answer) = server.json("POST", &path, &json!({"spec": {}})).await;
-    assert_eq!(code, 201, "{answer}");
+    let answer = server.create(&path, &json!({"spec": {}})).await;
     answer["status"]["token"].as_str().unwrap().to_owned()
 }
 

@@ -10,8 +10,7 @@ const MERGE: &str = "application/merge-patch+json";
 
 async fn ready_pod(server: &Server, name: &str) {
     let pod = json!({"metadata": {"name": name, "labels": {"app": "a"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
-    let (code, created) = server.json("POST", PODS, &pod).await;
-    assert_eq!(code, 201, "{created}");
+    server.create(PODS, &pod).await;
     let status = json!({"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}});
     let (code, _) = server.patch(&format!("{PODS}/{name}/status"), MERGE, &status).await;
     assert_eq!(code, 200);

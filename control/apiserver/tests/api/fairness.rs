@@ -30,8 +30,7 @@ async fn create_level(server: &Server, user: &str) -> [Value; 2] {
     for (uid, (plural, object)) in
         uids.iter_mut().zip([("flowschemas", schema), ("prioritylevelconfigurations", level)])
     {
-        let (code, created) = server.json("POST", &format!("{ROOT}/{plural}"), &object).await;
-        assert_eq!(code, 201, "{created}");
+        let created = server.create(&format!("{ROOT}/{plural}"), &object).await;
         *uid = created["metadata"]["uid"].clone();
     }
     uids
@@ -43,8 +42,7 @@ async fn user(server: &Server, name: &str) -> kube::Client {
     let subject = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": name});
     let binding = json!({"metadata": {"name": name}, "roleRef": role, "subjects": [subject]});
     let bindings = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
-    let (code, created) = server.json("POST", bindings, &binding).await;
-    assert_eq!(code, 201, "{created}");
+    server.create(bindings, &binding).await;
     server.api.client(name, &["system:authenticated"])
 }
 

@@ -26,8 +26,7 @@ async fn every_served_version_has_an_api_service() {
     let definition = json!({"metadata": {"name": "widgets.example.com"},
         "spec": {"group": "example.com", "scope": "Cluster", "names": names, "versions": versions}});
     let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-    let (code, created) = server.json("POST", definitions, &definition).await;
-    assert_eq!(code, 201, "{created}");
+    server.create(definitions, &definition).await;
     let own = format!("{SERVICES}/v1.example.com");
     answers(&server, &own, 200).await;
     server.json("DELETE", &format!("{definitions}/widgets.example.com"), &Value::Null).await;

@@ -113,6 +113,13 @@ impl Server {
         (code, serde_json::from_str(&body).unwrap())
     }
 
+    /// Creates an object, which must succeed.
+    pub(crate) async fn create(&self, path: &str, body: &Value) -> Value {
+        let (code, created) = self.json("POST", path, body).await;
+        assert_eq!(code, 201, "{created}");
+        created
+    }
+
     /// The warnings in a response.
     pub(crate) async fn warnings(&self, method: &str, path: &str, kind: &str, body: &Value) -> (u16, Vec<String>) {
         let request = Request::builder().method(method).uri(path).header("content-type", kind);
@@ -144,4 +151,20 @@ pub(crate) fn refusal<T: std::fmt::Debug>(result: kube::Result<T>) -> kube::core
         Err(kube::Error::Api(status)) => *status,
         other => panic!("expected a status, got {other:?}"),
     }
+}
+
+/// The code and the message of a refused request.
+pub(crate) fn refused<T: std::fmt::Debug>(result: kube::Result<T>) -> (u16, String) {
+    let status = refusal(result);
+    (status.code, status.message)
+}
+
+/// Waits until a condition holds.
+pub(crate) async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let all = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    assert!(tokio::time::timeout(SOON, all).await.is_ok(), "timed out: {what}");
 }

@@ -66,8 +66,7 @@ fn write(path: &Path, value: &Value) {
 /// Sends a TokenReview.
 async fn review(server: &Server, token: &str) -> Value {
     let review = json!({"spec": {"token": token}});
-    let (code, answer) = server.json("POST", "/apis/authentication.k8s.io/v1/tokenreviews", &review).await;
-    assert_eq!(code, 201, "{answer}");
+    let answer = server.create("/apis/authentication.k8s.io/v1/tokenreviews", &review).await;
     answer["status"].clone()
 }
 

@@ -200,8 +200,7 @@ async fn kinds_with_replicas_can_be_scaled() {
             continue;
         }
         body["metadata"] = json!({"name": "a"});
-        let (code, created) = server.json("POST", path, &body).await;
-        assert_eq!(code, 201, "{created}");
+        server.create(path, &body).await;
         let (_, mut scale) = server.json("GET", &format!("{path}/a/scale"), &Value::Null).await;
         assert_eq!((&scale["spec"]["replicas"], &scale["status"]["selector"]), (&json!(1), &json!("app=a")), "{kind}");
         scale["spec"]["replicas"] = json!(3);
@@ -240,8 +239,7 @@ async fn the_status_is_updated_separately() {
         };
         body["metadata"] = json!({"name": "a"});
         body["status"] = status.clone();
-        let (code, created) = server.json("POST", path, &body).await;
-        assert_eq!(code, 201, "{created}");
+        let created = server.create(path, &body).await;
         let (field, value) = status.as_object().unwrap().iter().next().unwrap();
         assert_ne!(&created["status"][field], value, "{kind}: a status is not set on creation");
         let change = json!({"metadata": {"annotations": {"sent": "yes"}}, "status": status});
@@ -291,8 +289,7 @@ async fn a_scale_has_its_own_table() {
     let server = Server::start().await;
     let path = "/apis/apps/v1/namespaces/default/deployments";
     let spec = json!({"replicas": 3, "selector": {"matchLabels": {"app": "a"}}, "template": template("Always")});
-    let (code, _) = server.json("POST", path, &json!({"metadata": {"name": "d"}, "spec": spec})).await;
-    assert_eq!(code, 201);
+    server.create(path, &json!({"metadata": {"name": "d"}, "spec": spec})).await;
     let (_, text) = server.raw("GET", &format!("{path}/d/scale"), &[("accept", TABLE)], "").await;
     let table: Value = serde_json::from_str(&text).unwrap();
     let names: Vec<&Value> =

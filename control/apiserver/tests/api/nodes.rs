@@ -9,7 +9,7 @@ use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
 use rcgen::{CertificateParams, DnType, KeyPair};
 use serde_json::{from_value, json};
 
-use crate::harness::{Server, refusal};
+use crate::harness::{Server, refused};
 use crate::listening::Listening;
 
 fn request(user: &str) -> CertificateSigningRequest {
@@ -22,12 +22,6 @@ fn request(user: &str) -> CertificateSigningRequest {
     .unwrap();
     csr.spec.request = ByteString(pem.into_bytes());
     csr
-}
-
-/// The code and the message of a refused request.
-fn refused<T: std::fmt::Debug>(result: kube::Result<T>) -> (u16, String) {
-    let status = refusal(result);
-    (status.code, status.message)
 }
 
 #[tokio::test]

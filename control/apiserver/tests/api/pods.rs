@@ -7,12 +7,6 @@ use crate::harness::Server;
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const MERGE: &str = "application/merge-patch+json";
 
-async fn create(server: &Server, path: &str, body: Value) -> Value {
-    let (code, created) = server.json("POST", path, &body).await;
-    assert_eq!(code, 201, "{created}");
-    created
-}
-
 fn pod(name: &str, resources: Value) -> Value {
     json!({
         "metadata": {"name": name, "labels": {"test": "yes"}},
@@ -28,7 +22,7 @@ fn pod(name: &str, resources: Value) -> Value {
 async fn pod_lifecycle() {
     let server = Server::start().await;
     let equal = json!({"cpu": "100m", "memory": "100Mi"});
-    let created = create(&server, PODS, pod("a", json!({"requests": equal, "limits": equal}))).await;
+    let created = server.create(PODS, &pod("a", json!({"requests": equal, "limits": equal}))).await;
     assert_eq!(
         (&created["status"]["phase"], &created["status"]["qosClass"]),
         (&json!("Pending"), &json!("Guaranteed"))
@@ -51,7 +45,7 @@ async fn pod_lifecycle() {
     assert_eq!((code, &replaced["status"]["conditions"][0]["status"]), (200, &json!("False")), "{replaced}");
 
     for name in ["b", "c"] {
-        create(&server, PODS, pod(name, json!({}))).await;
+        server.create(PODS, &pod(name, json!({}))).await;
     }
     let mine = "labelSelector=test=yes";
     let (_, list) = server.json("GET", &format!("/api/v1/pods?{mine}"), &Value::Null).await;
@@ -67,7 +61,7 @@ async fn pod_lifecycle() {
 async fn node_lifecycle() {
     let server = Server::start().await;
     let nodes = "/api/v1/nodes";
-    create(&server, nodes, json!({"metadata": {"name": "a", "labels": {"test": "yes"}}})).await;
+    server.create(nodes, &json!({"metadata": {"name": "a", "labels": {"test": "yes"}}})).await;
     let one = format!("{nodes}/a");
     let (_, patched) = server.patch(&one, MERGE, &json!({"metadata": {"labels": {"seen": "yes"}}})).await;
     assert_eq!(patched["metadata"]["labels"]["seen"], "yes");
@@ -97,7 +91,7 @@ async fn config_maps_and_secrets_have_valid_keys_and_can_be_immutable() {
         let body = json!({"metadata": {"name": "a"}, "data": {"": value}});
         let (code, status) = server.json("POST", &path, &body).await;
         assert_eq!((code, &status["details"]["causes"][0]["field"]), (422, &json!("data[]")), "{status}");
-        create(&server, &path, json!({"metadata": {"name": "a"}, "data": {"k": value}})).await;
+        server.create(&path, &json!({"metadata": {"name": "a"}, "data": {"k": value}})).await;
         let one = format!("{path}/a");
         let (code, _) = server.patch(&one, MERGE, &json!({"data": {"k": other}})).await;
         assert_eq!(code, 200, "{plural}");
@@ -137,7 +131,7 @@ async fn pods_accept_csi_volumes() {
     let mut pod = pod("a", json!({}));
     let source = json!({"driver": "inline.example.com", "volumeAttributes": {"a": "b"}, "readOnly": true});
     pod["spec"]["volumes"] = json!([{"name": "v", "csi": source}]);
-    create(&server, PODS, pod).await;
+    server.create(PODS, &pod).await;
     let (_, list) = server.json("GET", &format!("{PODS}?labelSelector=test=yes"), &Value::Null).await;
     let volumes = list["items"][0]["spec"]["volumes"].as_array().unwrap();
     assert!(volumes.iter().any(|volume| volume["csi"] == source), "{volumes:?}");
@@ -158,7 +152,7 @@ async fn label_keys_become_a_part_of_their_selectors() {
     let refusal = "matchLabelKeys: Forbidden: must not be specified when labelSelector is not set";
     assert!(status["message"].as_str().unwrap().ends_with(refusal), "{status}");
     let term = json!({"topologyKey": "zone", "labelSelector": {}, "mismatchLabelKeys": ["test"]});
-    let spec = create(&server, PODS, with(term)).await["spec"].take();
+    let spec = server.create(PODS, &with(term)).await["spec"].take();
     let merged = |operator| json!({"matchExpressions": [{"key": "test", "operator": operator, "values": ["yes"]}]});
     assert_eq!(spec["topologySpreadConstraints"][0]["labelSelector"], merged("In"));
     let terms = &spec["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];

@@ -10,12 +10,6 @@ const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const BOXES: &str = "/apis/example.com/v2/namespaces/default/boxes";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-async fn create(server: &Server, path: &str, body: Value) -> Value {
-    let (code, created) = server.json("POST", path, &body).await;
-    assert_eq!(code, 201, "{created}");
-    created
-}
-
 fn rule(group: &str, version: &str, resource: &str, operations: &[&str]) -> Value {
     json!({"resourceRules": [{"apiGroups": [group], "apiVersions": [version], "resources": [resource],
         "operations": operations}]})
@@ -23,10 +17,10 @@ fn rule(group: &str, version: &str, resource: &str, operations: &[&str]) -> Valu
 
 /// Creates a policy and its binding, both with the name `name`.
 async fn bind(server: &Server, kind: &str, name: &str, policy: Value, binding: Value) {
-    create(server, &format!("{GROUP}/{kind}policies"), json!({"metadata": {"name": name}, "spec": policy})).await;
+    server.create(&format!("{GROUP}/{kind}policies"), &json!({"metadata": {"name": name}, "spec": policy})).await;
     let mut spec = json!({"policyName": name});
     spec.as_object_mut().unwrap().extend(binding.as_object().unwrap().clone());
-    create(server, &format!("{GROUP}/{kind}policybindings"), json!({"metadata": {"name": name}, "spec": spec})).await;
+    server.create(&format!("{GROUP}/{kind}policybindings"), &json!({"metadata": {"name": name}, "spec": spec})).await;
 }
 
 async fn validate(server: &Server, name: &str, policy: Value, binding: Value) {
@@ -65,7 +59,7 @@ async fn validations_refuse_and_warn() {
     assert_eq!(status["details"]["causes"], json!([{"message": cause}]));
     let (code, status) = server.json("POST", DEPLOYMENTS, &deployment("two", 2)).await;
     assert_eq!((code, status["reason"].as_str()), (403, Some("Forbidden")), "{status}");
-    create(&server, DEPLOYMENTS, deployment("three", 3)).await;
+    server.create(DEPLOYMENTS, &deployment("three", 3)).await;
     let patch = json!({"spec": {"replicas": 4}});
     let three = format!("{DEPLOYMENTS}/three");
     let (code, _) = server.patch(&three, "application/merge-patch+json", &patch).await;
@@ -78,10 +72,10 @@ async fn validations_refuse_and_warn() {
     let warning = "Validation failed for ValidatingAdmissionPolicy 'p' with binding 'p': odd numbers only";
     assert_eq!((code, warnings), (201, vec![warning.to_owned()]));
     // Other resources, and policies without a binding, are not checked.
-    create(&server, CONFIG_MAPS, json!({"metadata": {"name": "a"}})).await;
+    server.create(CONFIG_MAPS, &json!({"metadata": {"name": "a"}})).await;
     let (code, _) = server.json("DELETE", &binding, &Value::Null).await;
     assert_eq!(code, 200);
-    create(&server, DEPLOYMENTS, deployment("one", 1)).await;
+    server.create(DEPLOYMENTS, &deployment("one", 1)).await;
 }
 
 #[tokio::test]
@@ -94,24 +88,24 @@ async fn bindings_have_parameters_and_selectors() {
     });
     let limit =
         |name: &str, max: &str| json!({"metadata": {"name": name, "labels": {"limit": "yes"}}, "data": {"max": max}});
-    create(&server, CONFIG_MAPS, limit("limit", "3")).await;
+    server.create(CONFIG_MAPS, &limit("limit", "3")).await;
     let reference = json!({"selector": {"matchLabels": {"limit": "yes"}}, "parameterNotFoundAction": "Deny"});
     let selector = json!({"matchLabels": {"kubernetes.io/metadata.name": "default"}});
     validate(&server, "p", policy, json!({"paramRef": reference, "matchResources": {"namespaceSelector": selector}}))
         .await;
-    create(&server, DEPLOYMENTS, deployment("three", 3)).await;
+    server.create(DEPLOYMENTS, &deployment("three", 3)).await;
     let (code, status) = server.json("POST", DEPLOYMENTS, &deployment("four", 4)).await;
     assert_eq!(code, 422, "{status}");
     // A changed parameter applies at once.
     let patch = json!({"data": {"max": "4"}});
     server.patch(&format!("{CONFIG_MAPS}/limit"), "application/merge-patch+json", &patch).await;
-    create(&server, DEPLOYMENTS, deployment("four", 4)).await;
+    server.create(DEPLOYMENTS, &deployment("four", 4)).await;
     server.json("DELETE", &format!("{CONFIG_MAPS}/limit"), &Value::Null).await;
     let (_, status) = server.json("POST", DEPLOYMENTS, &deployment("one", 1)).await;
     let why = "no params found for policy binding with `Deny` parameterNotFoundAction";
     assert!(status["message"].as_str().unwrap().ends_with(why), "{status}");
-    create(&server, "/api/v1/namespaces", json!({"metadata": {"name": "other"}})).await;
-    create(&server, "/apis/apps/v1/namespaces/other/deployments", deployment("many", 9)).await;
+    server.create("/api/v1/namespaces", &json!({"metadata": {"name": "other"}})).await;
+    server.create("/apis/apps/v1/namespaces/other/deployments", &deployment("many", 9)).await;
 }
 
 /// [sig-api-machinery] MutatingAdmissionPolicy should mutate a Deployment, also with annotations
@@ -129,7 +123,7 @@ async fn mutations_change_objects() {
     let patch = json!({"patchType": "JSONPatch", "jsonPatch": {"expression": patch}});
     let policy = json!({"matchConstraints": matches, "mutations": [patch], "reinvocationPolicy": "IfNeeded"});
     bind(&server, "mutatingadmission", "b", policy, json!({})).await;
-    let created = create(&server, DEPLOYMENTS, deployment("web", 1)).await;
+    let created = server.create(DEPLOYMENTS, &deployment("web", 1)).await;
     assert_eq!(created["spec"]["replicas"], 7);
     assert_eq!(created["metadata"]["annotations"]["by"], "policy");
     assert_eq!(created["metadata"]["labels"], json!({"count": "7"}));
@@ -165,7 +159,7 @@ async fn policies_match_all_versions_of_a_resource() {
     };
     validate(&server, "exact", policy("Exact"), json!({})).await;
     let sized = |name: &str| json!({"apiVersion": "example.com/v2", "kind": "Box", "metadata": {"name": name}, "spec": {"size": 3}});
-    create(&server, BOXES, sized("a")).await;
+    server.create(BOXES, &sized("a")).await;
     validate(&server, "equivalent", policy("Equivalent"), json!({})).await;
     let (code, status) = server.json("POST", BOXES, &sized("b")).await;
     assert_eq!(code, 422, "{status}");
@@ -183,10 +177,10 @@ async fn deletions_subresources_and_policies_themselves() {
     let policy = json!({"matchConstraints": all, "matchConditions": conditions,
         "validations": [{"expression": scaled, "message": "no"}]});
     validate(&server, "p", policy, json!({})).await;
-    create(&server, CONFIG_MAPS, json!({"metadata": {"name": "kept"}})).await;
+    server.create(CONFIG_MAPS, &json!({"metadata": {"name": "kept"}})).await;
     let (code, status) = server.json("DELETE", &format!("{CONFIG_MAPS}/kept"), &Value::Null).await;
     assert_eq!(code, 422, "{status}");
-    create(&server, DEPLOYMENTS, deployment("web", 1)).await;
+    server.create(DEPLOYMENTS, &deployment("web", 1)).await;
     let scale = format!("{DEPLOYMENTS}/web/scale");
     for (replicas, expected) in [(4, 200), (5, 422)] {
         let patch = json!({"spec": {"replicas": replicas}});
@@ -202,7 +196,7 @@ async fn deletions_subresources_and_policies_themselves() {
         let path = format!("{GROUP}/validatingadmission{kind}/closed");
         assert_eq!(server.json("DELETE", &path, &Value::Null).await.0, 200);
     }
-    create(&server, CONFIG_MAPS, json!({"metadata": {"name": "new"}})).await;
+    server.create(CONFIG_MAPS, &json!({"metadata": {"name": "new"}})).await;
 }
 
 #[tokio::test]

@@ -213,8 +213,7 @@ async fn what_gos_types_leave_out_or_add_is_no_change() {
         ),
     ] {
         let path = format!("/apis/{group}/v1/namespaces/default/{resource}");
-        let (code, created) = server.json("POST", &path, &json!({"metadata": {"name": "a"}, "spec": written})).await;
-        assert_eq!(code, 201, "{created}");
+        let created = server.create(&path, &json!({"metadata": {"name": "a"}, "spec": written})).await;
         let again = json!({"metadata": created["metadata"], "spec": returned});
         assert_eq!(server.json("PUT", &format!("{path}/a"), &again).await, (200, created));
     }

@@ -25,8 +25,7 @@ fn deployment(name: &str) -> Value {
 #[tokio::test]
 async fn the_server_sets_metadata() {
     let server = Server::start().await;
-    let (code, created) = server.json("POST", DEPLOYMENTS, &deployment("a")).await;
-    assert_eq!(code, 201, "{created}");
+    let created = server.create(DEPLOYMENTS, &deployment("a")).await;
     let meta = &created["metadata"];
     assert_eq!(meta["generation"], 1);
     assert_eq!(meta["namespace"], "default");
@@ -45,8 +44,7 @@ async fn names_are_generated() {
     let server = Server::start().await;
     let maps = "/api/v1/namespaces/default/configmaps";
     let body = json!({"metadata": {"generateName": "a-"}});
-    let (code, created) = server.json("POST", maps, &body).await;
-    assert_eq!(code, 201);
+    let created = server.create(maps, &body).await;
     let name = created["metadata"]["name"].as_str().unwrap();
     assert!(name.starts_with("a-") && name.len() == 7, "{name}");
     let (code, status) = server.json("POST", maps, &json!({"metadata": {}})).await;
@@ -57,8 +55,7 @@ async fn names_are_generated() {
 #[tokio::test]
 async fn a_dry_run_stores_nothing() {
     let server = Server::start().await;
-    let (code, created) = server.json("POST", &format!("{DEPLOYMENTS}?dryRun=All"), &deployment("a")).await;
-    assert_eq!(code, 201);
+    let created = server.create(&format!("{DEPLOYMENTS}?dryRun=All"), &deployment("a")).await;
     assert!(created["metadata"].get("resourceVersion").is_none(), "{created}");
     let (code, _) = server.json("GET", &format!("{DEPLOYMENTS}/a"), &Value::Null).await;
     assert_eq!(code, 404);
@@ -211,9 +208,7 @@ async fn a_list_respects_its_timeout() {
 async fn unknown_parameters_are_ignored() {
     let server = Server::start().await;
     let maps = "/api/v1/namespaces/default/configmaps";
-    let (code, created) =
-        server.json("POST", &format!("{maps}?novel=yes&=&x"), &json!({"metadata": {"name": "a"}})).await;
-    assert_eq!(code, 201, "{created}");
+    let created = server.create(&format!("{maps}?novel=yes&=&x"), &json!({"metadata": {"name": "a"}})).await;
     let (code, list) = server.json("GET", &format!("{maps}?novel=yes&_=1700000000"), &Value::Null).await;
     assert_eq!((code, list["items"].as_array().map(Vec::len)), (200, Some(1)));
     // An object with a resource version cannot be created.

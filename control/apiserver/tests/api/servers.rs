@@ -11,7 +11,7 @@ use kube::core::{ApiResource, GroupVersionKind};
 use serde_json::{Value, from_value, json};
 use skep_apiserver::{ApiServer, Options};
 
-use crate::harness::{SOON, Server, config_map, options, refusal};
+use crate::harness::{Server, config_map, eventually, options, refusal};
 
 /// Two servers with their addresses on one store.
 async fn pair() -> (Server, ApiServer) {
@@ -27,15 +27,6 @@ fn at(host: u8) -> Options {
 
 fn clients(first: &Server, second: &ApiServer) -> [Client; 2] {
     [first.client(), second.client("system:kube-test", &["system:masters"])]
-}
-
-async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let all = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    assert!(tokio::time::timeout(SOON, all).await.is_ok(), "timed out: {what}");
 }
 
 /// The endpoints of the Service `kubernetes`, as both kinds of objects list them.
@@ -100,8 +91,7 @@ async fn a_resource_that_one_server_installs_is_known_to_the_others() {
             },
         });
         let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-        let (code, created) = first.json("POST", path, &definition).await;
-        assert_eq!(code, 201, "{created}");
+        first.create(path, &definition).await;
         let one_path = format!("{path}/{plural}.example.com");
         eventually("the definition is established", async || {
             let (_, now) = first.json("GET", &one_path, &Value::Null).await;
@@ -154,8 +144,7 @@ async fn a_quota_holds_for_writes_of_all_servers() {
     const HARD: usize = 100;
     let (first, second) = pair().await;
     let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"count/secrets": HARD.to_string()}}});
-    let (code, quota) = first.json("POST", "/api/v1/namespaces/default/resourcequotas", &quota).await;
-    assert_eq!(code, 201, "{quota}");
+    let quota = first.create("/api/v1/namespaces/default/resourcequotas", &quota).await;
     let mut status = quota.clone();
     status["status"] = json!({"hard": quota["spec"]["hard"], "used": {"count/secrets": "0"}});
     let (code, status) = first.json("PUT", "/api/v1/namespaces/default/resourcequotas/q/status", &status).await;

@@ -38,8 +38,7 @@ async fn token(server: &Server, name: &str, spec: Value) -> String {
 
 async fn review(server: &Server, token: &str, audiences: &[&str]) -> Value {
     let spec = json!({"spec": {"token": token, "audiences": audiences}});
-    let (code, answer) = server.json("POST", "/apis/authentication.k8s.io/v1/tokenreviews", &spec).await;
-    assert_eq!(code, 201, "{answer}");
+    let answer = server.create("/apis/authentication.k8s.io/v1/tokenreviews", &spec).await;
     answer["status"].clone()
 }
 

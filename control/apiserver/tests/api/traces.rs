@@ -42,8 +42,7 @@ async fn a_webhook_belongs_to_the_trace_of_its_request() {
         "clientConfig": {"url": url, "caBundle": STANDARD.encode(&extension.ca_bundle)},
         "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"], "operations": ["*"]}]});
     let path = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
-    let (code, answer) = server.json("POST", path, &json!({"metadata": {"name": "a"}, "webhooks": [hook]})).await;
-    assert_eq!(code, 201, "{answer}");
+    server.create(path, &json!({"metadata": {"name": "a"}, "webhooks": [hook]})).await;
 
     let parent = format!("00-{TRACE}-b7ad6b7169203331-01");
     let headers = [("content-type", "application/json"), ("traceparent", parent.as_str())];
