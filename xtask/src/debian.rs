@@ -29,6 +29,10 @@ const RECIPES: [Recipe; 5] = [
 
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
+/// The Debian release with containerd 2, and the upstream version. Debian keeps only the newest
+/// revision of a package, so the revision is open.
+const CONTAINERD: (&str, &str) = ("forky", "2.1.9");
+
 const PATH: &str = "PATH=/usr/lib/postgresql/15/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The users that the packages' maintainer scripts would create.
@@ -73,12 +77,13 @@ pub(crate) fn etcd() -> Result<PathBuf> {
 }
 
 /// Returns the directory with containerd 2, which only Debian's next release has: the one in
-/// `SKEP_CONTAINERD`, or that of `unstable`.
+/// `SKEP_CONTAINERD`, or [`CONTAINERD`].
 pub(crate) fn containerd() -> Result<PathBuf> {
     if let Some(programs) = std::env::var_os("SKEP_CONTAINERD") {
         return Ok(std::path::absolute(programs)?);
     }
-    let directory = paths::cache().join("tools/containerd");
+    let (release, version) = CONTAINERD;
+    let directory = paths::cache().join(format!("tools/containerd-{version}"));
     if !directory.exists() {
         let work = tempfile::tempdir_in(paths::cache())?;
         let site = read(Command::new("apt-get").args([
@@ -88,9 +93,9 @@ pub(crate) fn containerd() -> Result<PathBuf> {
             "Label: Debian",
         ]))?;
         let site = site.lines().next().context("apt has no Debian source")?;
-        fs::write(work.path().join("sources.list"), format!("deb [signed-by={KEYRING}] {site} unstable main\n"))?;
+        fs::write(work.path().join("sources.list"), format!("deb [signed-by={KEYRING}] {site} {release} main\n"))?;
         fs::create_dir_all(work.path().join("lists/partial"))?;
-        for verb in [&["update"][..], &["download", "containerd"]] {
+        for verb in [&["update"][..], &["download", &format!("containerd={version}+*")]] {
             let mut apt = Command::new("apt-get");
             for (option, file) in [
                 ("Etc::SourceList", "sources.list"),
@@ -100,7 +105,8 @@ pub(crate) fn containerd() -> Result<PathBuf> {
             ] {
                 apt.arg(format!("-oDir::{option}={}", work.path().join(file).display()));
             }
-            run(apt.arg("-qq").args(verb).current_dir(work.path()))?;
+            run(apt.arg("-qq").args(verb).current_dir(work.path()))
+                .context("if Debian has replaced this version, update CONTAINERD in xtask/src/debian.rs")?;
         }
         run(Command::new("sh").args(["-c", "dpkg-deb --extract containerd_*.deb root"]).current_dir(work.path()))?;
         fs::create_dir_all(paths::cache().join("tools"))?;
