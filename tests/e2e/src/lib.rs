@@ -6,7 +6,7 @@ mod lines;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures::executor::block_on;
@@ -19,6 +19,8 @@ pub use lines::Lines;
 
 /// Timeout for anything that a test waits for.
 pub const WITHIN: Duration = Duration::from_secs(60);
+/// The longest pause between two checks of a condition.
+const PAUSE_MAX: Duration = Duration::from_millis(400);
 
 /// Two tests at a time run a cluster: one alone waits for most of its time, and small machines
 /// have two cores.
@@ -33,6 +35,16 @@ pub type Turn = SemaphorePermit<'static>;
 /// None: nothing closes the semaphore.
 pub fn turn() -> Result<Turn> {
     Ok(block_on(TURNS.acquire())?)
+}
+
+/// Waits until a condition is true. The pauses grow, because most conditions run kubectl, and would
+/// otherwise keep a CPU busy for the whole wait.
+fn poll(what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
+    let start = Instant::now();
+    wait_until(what, WITHIN, || {
+        std::thread::sleep((start.elapsed() / 4).min(PAUSE_MAX));
+        Ok(holds())
+    })
 }
 
 /// A cluster for one test, which is removed when the test ends.
@@ -53,9 +65,9 @@ impl Drop for TestCluster {
 
 fn assert_no_leaks(find: impl Fn() -> Vec<String>) {
     let mut leaks = Vec::new();
-    let _timeout = wait_until("no leaks", WITHIN, || {
+    let _timeout = poll("no leaks", || {
         leaks = find();
-        Ok(leaks.is_empty() || std::thread::panicking())
+        leaks.is_empty() || std::thread::panicking()
     });
     assert!(leaks.is_empty() || std::thread::panicking(), "a node has leaked {leaks:?}");
 }
@@ -141,8 +153,8 @@ impl TestCluster {
     ///
     /// # Errors
     /// The condition is not true within [`WITHIN`].
-    pub fn wait_until(&self, what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
-        wait_until(what, WITHIN, || Ok(holds()))
+    pub fn wait_until(&self, what: &str, holds: impl FnMut() -> bool) -> Result<()> {
+        poll(what, holds)
     }
 
     /// Waits until `holds` accepts the output of `kubectl get …`.
@@ -217,9 +229,9 @@ fn with_file(kubectl: impl Fn(&[&str]) -> Result<String>, verb: &str, manifest: 
 
 fn wait_for(kubectl: impl Fn(&[&str]) -> Result<String>, get: &[&str], holds: impl Fn(&str) -> bool) -> Result<String> {
     let mut last = String::new();
-    let outcome = wait_until(&format!("kubectl get {}", get.join(" ")), WITHIN, || {
+    let outcome = poll(&format!("kubectl get {}", get.join(" ")), || {
         last = kubectl(&[&["get"], get].concat()).unwrap_or_else(|error| format!("{error:#}"));
-        Ok(holds(&last))
+        holds(&last)
     });
     outcome.with_context(|| format!("last output: {last}")).map(|()| last)
 }

@@ -186,7 +186,7 @@ fn namespace_takes_its_contents_along() -> anyhow::Result<()> {
 
 #[test]
 fn containerd_that_dies_is_started_again() -> anyhow::Result<()> {
-    let test = TestCluster::start("e2e-runtime")?;
+    let test = TestCluster::start("e2e-containerd")?;
     serve_echo(&test)?;
     test.cluster.kill_containerd()?;
     // Containers survive, and new ones can be created after the restart.

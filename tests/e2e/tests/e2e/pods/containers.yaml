@@ -216,7 +216,7 @@
   spec: *empty
   prints: written
 
-# Probes.
+# Probes. Those that must pass have a long timeout: while all these pods start, the default of one second is too short.
 - name: probes-pass
   spec:
     restartPolicy: Always
@@ -225,22 +225,22 @@
       image: skep-echo:v1
       args: [serve, --grpc, "5000"]
       startupProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 1, failureThreshold: 60}
-      livenessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 1}
+      livenessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 1, timeoutSeconds: 30}
     - name: grpc
       image: busybox:1
       command: [sleep, "3600"]
       startupProbe: {grpc: {port: 5000}, periodSeconds: 1, failureThreshold: 60}
-      livenessProbe: {grpc: {port: 5000}, periodSeconds: 1}
+      livenessProbe: {grpc: {port: 5000}, periodSeconds: 1, timeoutSeconds: 30}
     - name: tcp
       image: busybox:1
       command: [sleep, "3600"]
       startupProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, failureThreshold: 60}
-      livenessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}
+      livenessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, timeoutSeconds: 30}
     - name: exec
       image: busybox:1
       command: [sh, -c, echo ok > /tmp/health; sleep 3600]
-      startupProbe: {exec: {command: [cat, /tmp/health]}, periodSeconds: 1, failureThreshold: 60}
-      livenessProbe: {exec: {command: [cat, /tmp/health]}, periodSeconds: 1}
+      startupProbe: {exec: {command: [cat, /tmp/health]}, periodSeconds: 1, timeoutSeconds: 30, failureThreshold: 60}
+      livenessProbe: {exec: {command: [cat, /tmp/health]}, periodSeconds: 1, timeoutSeconds: 30}
   shows:
     /status/phase: Running
     /status/containerStatuses/0/ready: true
@@ -250,7 +250,7 @@
 - name: probe-fails
   script: mkdir /tmp/w; echo ok > /tmp/w/healthz; httpd -p 8080 -h /tmp/w; until [ -e /tmp/started ]; do sleep 0.1; done; rm /tmp/w/healthz; sleep 3600
   container:
-    startupProbe: {exec: {command: [touch, /tmp/started]}, periodSeconds: 1, failureThreshold: 60}
+    startupProbe: {exec: {command: [touch, /tmp/started]}, periodSeconds: 1, timeoutSeconds: 30, failureThreshold: 60}
     livenessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 1, failureThreshold: 1}
   spec: {restartPolicy: Always}
   shows: {/status/phase: Running, /status/containerStatuses/0/restartCount: 2+}
@@ -260,7 +260,7 @@
   shows: {/status/phase: Running, /status/containerStatuses/0/restartCount: 1+}
 - name: ready-late
   script: sleep 3600
-  container: {readinessProbe: {exec: {command: ["true"]}, initialDelaySeconds: 5, periodSeconds: 1}}
+  container: {readinessProbe: {exec: {command: ["true"]}, initialDelaySeconds: 5, periodSeconds: 1, timeoutSeconds: 30}}
   spec: {restartPolicy: Always}
   shows: {/status/phase: Running, /status/containerStatuses/0/ready: true, /status/containerStatuses/0/restartCount: 0}
 - name: ready-never
