@@ -48,7 +48,9 @@ pub struct Cluster {
     artifacts: Artifacts,
     listen: SocketAddr,
     options: Vec<String>,
-    process: Process,
+    /// `None` if another process owns the cluster.
+    process: Option<Process>,
+    kubeconfig: PathBuf,
     /// The time from the start of the process until the node is Ready.
     pub ready_after: Duration,
     /// A host outside the cluster.
@@ -104,12 +106,43 @@ impl Cluster {
         fs::create_dir_all(state_dir(name))?;
         let started = Instant::now();
         let options: Vec<String> = options.iter().map(|option| (*option).to_owned()).collect();
-        let process = spawn(name, artifacts, node.path().as_path(), listen, &options)?;
+        let process = Some(spawn(name, artifacts, node.path().as_path(), listen, &options)?);
+        let kubeconfig = kubeconfig(name);
         let (name, artifacts, ready_after) = (name.to_owned(), artifacts.clone(), Duration::ZERO);
-        let mut cluster = Cluster { name, artifacts, listen, options, process, ready_after, outside, node };
+        let mut cluster = Cluster { name, artifacts, listen, options, process, kubeconfig, ready_after, outside, node };
         cluster.wait_ready()?;
         cluster.ready_after = started.elapsed();
         Ok(cluster)
+    }
+
+    /// A cluster that another process has started. Dropping this value leaves it running.
+    #[must_use]
+    pub fn existing(name: &str, artifacts: Artifacts) -> Cluster {
+        let [node, outside] = netns_names(name).map(|name| Netns::existing(&name));
+        Cluster {
+            name: name.to_owned(),
+            artifacts,
+            listen: (Ipv4Addr::LOCALHOST, 0).into(),
+            options: Vec::new(),
+            process: None,
+            kubeconfig: kubeconfig(name),
+            ready_after: Duration::ZERO,
+            outside,
+            node,
+        }
+    }
+
+    /// Creates a namespace, and makes it the default of this value's kubectl.
+    ///
+    /// # Errors
+    /// The namespace exists, or gets no service account in time.
+    pub fn use_new_namespace(&mut self, namespace: &str) -> Result<()> {
+        let own = state_dir(&self.name).join(format!("{namespace}.kubeconfig"));
+        fs::copy(&self.kubeconfig, &own).context("copy the kubeconfig")?;
+        self.kubeconfig = own;
+        self.kubectl(&["config", "set-context", "--current", "--namespace", namespace])?;
+        self.kubectl(&["create", "namespace", namespace])?;
+        wait_until("a service account", READY_WITHIN, || Ok(self.kubectl(&["get", "sa", "default"]).is_ok()))
     }
 
     /// Kills `skep up` with SIGKILL. Containers and the BPF programs keep running.
@@ -117,8 +150,8 @@ impl Cluster {
     /// # Errors
     /// The process has already exited.
     pub fn kill(&mut self) -> Result<()> {
-        self.process.signal(Signal::SIGKILL)?;
-        self.process.child().wait().context("wait for the killed process")?;
+        self.process().signal(Signal::SIGKILL)?;
+        self.process().child().wait().context("wait for the killed process")?;
         Ok(())
     }
 
@@ -161,14 +194,14 @@ impl Cluster {
     /// As for [`Cluster::start`].
     pub fn restart(&mut self) -> Result<()> {
         fs::remove_file(kubeconfig(&self.name)).context("remove the old kubeconfig")?;
-        self.process = spawn(&self.name, &self.artifacts, &self.node.path(), self.listen, &self.options)?;
+        self.process = Some(spawn(&self.name, &self.artifacts, &self.node.path(), self.listen, &self.options)?);
         self.wait_ready()
     }
 
     fn wait_ready(&mut self) -> Result<()> {
         let (name, kubeconfig) = (self.name.clone(), kubeconfig(&self.name));
         wait_until("the node to be Ready", READY_WITHIN, || {
-            if let Some(status) = self.process.try_wait()? {
+            if let Some(status) = self.process().try_wait()? {
                 bail!("skep up ended with {status}:\n{}", log_tail(&name));
             }
             let status = "jsonpath={.items[*].status.conditions[?(@.type=='Ready')].status}";
@@ -189,7 +222,7 @@ impl Cluster {
     #[must_use]
     pub fn kubectl_command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.artifacts.kubectl);
-        command.args(args).env("KUBECONFIG", kubeconfig(&self.name));
+        command.args(args).env("KUBECONFIG", &self.kubeconfig);
         command
     }
 
@@ -222,7 +255,8 @@ impl Cluster {
     /// # Errors
     /// The process has ended.
     pub fn rss_mib(&self) -> Result<u64> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.process.id()))?;
+        let pid = self.process.as_ref().context("another process owns the cluster")?.id();
+        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let line =
             status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS in the process' status")?;
         let kib: u64 = line.trim().trim_end_matches(" kB").trim().parse().context("parse VmRSS")?;
@@ -230,8 +264,11 @@ impl Cluster {
     }
 
     /// The process of `skep up`.
+    ///
+    /// # Panics
+    /// The cluster is from [`Cluster::existing`].
     pub fn process(&mut self) -> &mut Process {
-        &mut self.process
+        self.process.as_mut().expect("only the owner of a cluster controls its process")
     }
 
     /// Keeps the cluster running after this process ends.
@@ -244,7 +281,7 @@ impl Cluster {
     /// # Errors
     /// The process exited with an error.
     pub fn stop(mut self) -> Result<()> {
-        let status = self.process.stop()?;
+        let status = self.process().stop()?;
         if !status.success() {
             bail!("skep up ended with {status}:\n{}", log_tail(&self.name));
         }

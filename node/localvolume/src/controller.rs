@@ -153,8 +153,7 @@ mod tests {
     struct Disk(tempfile::TempDir);
 
     impl Disk {
-        /// `None` if the kernel was built without quotas.
-        fn new() -> Option<Self> {
+        fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let (image, point) = (dir.path().join("image"), dir.path().join("disk"));
             fs::File::create(&image).unwrap().set_len(64 << 20).unwrap();
@@ -163,7 +162,8 @@ mod tests {
             make.args(["-q", "-O", "quota,project", "-E", "quotatype=prjquota"]).arg(&image);
             assert!(make.status().unwrap().success());
             let mounted = Command::new("mount").args(["-o", "loop,prjquota"]).args([&image, &point]).output().unwrap();
-            mounted.status.success().then_some(Self(dir))
+            assert!(mounted.status.success(), "this test needs root and a kernel with quotas: {mounted:?}");
+            Self(dir)
         }
     }
 
@@ -175,10 +175,7 @@ mod tests {
 
     #[test]
     fn a_volume_cannot_become_larger_than_its_quota() {
-        let Some(disk) = Disk::new() else {
-            eprintln!("not tested: this kernel has no quotas");
-            return;
-        };
+        let disk = Disk::new();
         let volumes = disk.0.path().join("disk");
         let (one, other) = (volumes.join("one"), volumes.join("other"));
         assert!(create(&one, 4 << 20, false).unwrap());

@@ -5,15 +5,13 @@
 mod lines;
 
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use futures::executor::block_on;
+use anyhow::{Context, Result};
 use skep_testkit::cluster::{Artifacts, Cluster, remove};
 use skep_testkit::fleet::{self, Fleet};
 use skep_testkit::wait_until;
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 pub use lines::Lines;
 
@@ -21,21 +19,6 @@ pub use lines::Lines;
 pub const WITHIN: Duration = Duration::from_secs(60);
 /// The longest pause between two checks of a condition.
 const PAUSE_MAX: Duration = Duration::from_millis(400);
-
-/// Two tests at a time run a cluster: one alone waits for most of its time, and small machines
-/// have two cores.
-static TURNS: Semaphore = Semaphore::const_new(2);
-
-/// Holds the place of a test that runs a cluster.
-pub type Turn = SemaphorePermit<'static>;
-
-/// Waits until fewer than two tests run a cluster.
-///
-/// # Errors
-/// None: nothing closes the semaphore.
-pub fn turn() -> Result<Turn> {
-    Ok(block_on(TURNS.acquire())?)
-}
 
 /// Waits until a condition is true. The pauses grow, because most conditions run kubectl, and would
 /// otherwise keep a CPU busy for the whole wait.
@@ -51,15 +34,19 @@ fn poll(what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
 pub struct TestCluster {
     /// The cluster.
     pub cluster: Cluster,
-    _state: State,
-    _turn: Turn,
+    /// `None` for the shared cluster.
+    state: Option<State>,
 }
 
 /// Fails the test if the node leaks resources of deleted pods. A cluster that the test has stopped
-/// is not checked.
+/// is not checked. `./x test` checks the shared cluster, after all tests.
 impl Drop for TestCluster {
     fn drop(&mut self) {
-        assert_no_leaks(|| self.cluster.leaks().unwrap_or_default());
+        if self.state.is_some() {
+            assert_no_leaks(|| self.cluster.leaks().unwrap_or_default());
+        } else if let Err(error) = self.delete_namespace() {
+            eprintln!("failed to delete the test's namespace: {error:#}");
+        }
     }
 }
 
@@ -87,13 +74,35 @@ impl Drop for State {
 }
 
 impl TestCluster {
-    /// Waits for other tests and starts a cluster named after the test.
+    /// Starts a cluster named after the test.
     ///
     /// # Errors
     /// The environment does not name the binaries, as `./x test` does, or the cluster does not
     /// start.
     pub fn start(name: &str) -> Result<TestCluster> {
         Self::start_as(name, skep()?, &[])
+    }
+
+    /// Creates a namespace, as kubectl's default, in the cluster that `SKEP_SHARED_CLUSTER` names.
+    /// Without that variable, starts a cluster for it.
+    ///
+    /// Other tests use the cluster at the same time. The test must stay in its own namespaces, and
+    /// leave the node, its ports and all cluster-scoped objects alone.
+    ///
+    /// # Errors
+    /// As for [`TestCluster::start`].
+    pub fn shared(namespace: &str) -> Result<TestCluster> {
+        let mut test = match std::env::var("SKEP_SHARED_CLUSTER") {
+            Ok(name) => TestCluster { cluster: Cluster::existing(&name, artifacts()?), state: None },
+            Err(_) => Self::start(namespace)?,
+        };
+        test.cluster.use_new_namespace(namespace)?;
+        Ok(test)
+    }
+
+    fn delete_namespace(&self) -> Result<String> {
+        let namespace = self.cluster.kubectl(&["config", "view", "--minify", "-o", "jsonpath={..namespace}"])?;
+        self.cluster.kubectl(&["delete", "namespace", &namespace, "--wait=false"])
     }
 
     /// Like [`TestCluster::start`], with more options of `skep up`.
@@ -118,11 +127,10 @@ impl TestCluster {
     /// # Errors
     /// As for [`TestCluster::start`].
     pub fn start_as(name: &str, skep: PathBuf, options: &[&str]) -> Result<TestCluster> {
-        let turn = turn()?;
         let artifacts = artifacts()?;
         let state = State { name: name.to_owned(), skep: artifacts.skep.clone() };
         let cluster = Cluster::start_with(name, &Artifacts { skep, ..artifacts }, ([127, 0, 0, 1], 0).into(), options)?;
-        Ok(TestCluster { cluster, _state: state, _turn: turn })
+        Ok(TestCluster { cluster, state: Some(state) })
     }
 
     /// Starts the current binary with the state of a killed one. Returns when the node is Ready.
@@ -170,7 +178,6 @@ impl TestCluster {
 pub struct TestFleet {
     /// The cluster.
     pub fleet: Fleet,
-    _turn: Turn,
 }
 
 /// As for a [`TestCluster`], for each node that runs and is ready.
@@ -181,27 +188,25 @@ impl Drop for TestFleet {
 }
 
 impl TestFleet {
-    /// Waits for other tests and starts a cluster named after the test.
+    /// Starts a cluster named after the test.
     ///
     /// # Errors
     /// As for [`TestCluster::start`].
     pub fn start(name: &str, options: fleet::Options) -> Result<TestFleet> {
-        let turn = turn()?;
         let fleet = Fleet::start(name, &artifacts()?, options)?;
-        Ok(TestFleet { fleet, _turn: turn })
+        Ok(TestFleet { fleet })
     }
 
     /// Starts a cluster with the binary of an earlier release, given by `SKEP_FORMER`. Processes
-    /// that start later run the current one. `None` without that variable.
+    /// that start later run the current one.
     ///
     /// # Errors
     /// As for [`TestCluster::start`].
-    pub fn start_former(name: &str, options: fleet::Options) -> Result<Option<TestFleet>> {
-        let Ok(former) = path("SKEP_FORMER") else { return Ok(None) };
-        let turn = turn()?;
+    pub fn start_former(name: &str, options: fleet::Options) -> Result<TestFleet> {
+        let former = path("SKEP_FORMER")?;
         let mut fleet = Fleet::start(name, &Artifacts { skep: former, ..artifacts()? }, options)?;
         fleet.use_binary(skep()?);
-        Ok(Some(TestFleet { fleet, _turn: turn }))
+        Ok(TestFleet { fleet })
     }
 
     /// Applies a manifest.
@@ -254,18 +259,6 @@ pub fn kubectl() -> Result<PathBuf> {
 
 fn path(name: &str) -> Result<PathBuf> {
     std::env::var_os(name).map(PathBuf::from).with_context(|| format!("{name} is not set: run ./x test"))
-}
-
-/// Whether a test has the files of Debian's packages that `./x test` installs only in CI. Without
-/// them it is skipped.
-///
-/// # Errors
-/// One is missing in CI.
-pub fn is_installed(files: &[&str]) -> Result<bool> {
-    let Some(missing) = files.iter().find(|file| !Path::new(file).exists()) else { return Ok(true) };
-    ensure!(std::env::var_os("CI").is_none(), "{missing} is missing");
-    eprintln!("skipped: {missing} is missing; CI=1 ./x test installs it");
-    Ok(false)
 }
 
 /// The binaries and images that `./x test` has built.

@@ -20,6 +20,7 @@ const VALUE_BYTES: usize = 8 << 10;
 
 /// The child process. Does nothing in the test process itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "started by another test"]
 async fn child() {
     let Some(dir) = std::env::var_os(CHILD_DIR) else { return };
     let store = Store::open(Options::new(dir, 1)).await.unwrap();
@@ -90,7 +91,7 @@ pub(crate) fn tear_log(dir: &Path, tear: Tear) {
 /// Runs a child, kills it after `kill_after` acknowledgements, and returns all acknowledgements.
 fn run(dir: &Path, kill_after: usize) -> Vec<Ack> {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "crash::child", "--nocapture", "--test-threads=1"]).env(CHILD_DIR, dir);
+    command.args(["--exact", "crash::child", "--ignored", "--nocapture", "--test-threads=1"]).env(CHILD_DIR, dir);
     let mut child = Killed(command.stdout(Stdio::piped()).spawn().unwrap());
     let lines = BufReader::new(child.0.stdout.take().unwrap()).split(b'\n');
     let mut acks = Vec::new();

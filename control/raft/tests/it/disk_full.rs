@@ -15,18 +15,12 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// `None` where mounting is not allowed, with a message. Fails under CI.
-    pub(crate) fn new(mib: u32) -> Option<Disk> {
+    pub(crate) fn new(mib: u32) -> Disk {
         let dir = TempDir::new().unwrap();
         let options = format!("size={mib}m");
-        match mount(Some("tmpfs"), dir.path(), Some("tmpfs"), MsFlags::empty(), Some(options.as_str())) {
-            Ok(()) => Some(Disk { dir }),
-            Err(error) => {
-                assert!(std::env::var_os("CI").is_none(), "mounting a tmpfs needs root: {error}");
-                eprintln!("not run, since mounting a tmpfs needs root: {error}");
-                None
-            }
-        }
+        mount(Some("tmpfs"), dir.path(), Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))
+            .expect("mounting a tmpfs needs root");
+        Disk { dir }
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -64,7 +58,7 @@ fn options(disk: &Disk, reserve_bytes: u64) -> Options {
 
 #[tokio::test]
 async fn writes_are_refused_before_the_disk_is_full_and_resume() {
-    let Some(disk) = Disk::new(192) else { return };
+    let disk = Disk::new(192);
     let store = Store::open(options(&disk, 96 << 20)).await.unwrap();
     store.txn(put("kept", "v")).await.unwrap();
     let mut written = 0;
@@ -96,7 +90,7 @@ async fn writes_are_refused_before_the_disk_is_full_and_resume() {
 
 #[tokio::test]
 async fn a_snapshot_that_does_not_fit_stops_nothing() {
-    let Some(disk) = Disk::new(256) else { return };
+    let disk = Disk::new(256);
     let store = Store::open(options(&disk, 96 << 20)).await.unwrap();
     // The database compresses these values, and a snapshot does not: soon it does not fit.
     for number in 0..400 {
@@ -112,7 +106,7 @@ async fn a_snapshot_that_does_not_fit_stops_nothing() {
 
 #[tokio::test]
 async fn without_a_reserve_the_store_fails_and_can_be_reopened() {
-    let Some(disk) = Disk::new(64) else { return };
+    let disk = Disk::new(64);
     let store = Store::open(options(&disk, 0)).await.unwrap();
     let acknowledged = store.txn(put("kept", "v")).await.unwrap().revision;
     let ballast = disk.fill();

@@ -43,6 +43,7 @@ enum Fault {
 
 /// A member process. Does nothing in the test process itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "started by other tests"]
 async fn member() {
     let Ok(member) = std::env::var(MEMBER) else { return };
     let [dir, id, address, writer] = member.split(' ').collect::<Vec<_>>()[..] else { panic!("{member}") };
@@ -81,7 +82,7 @@ impl Members {
     fn start(&mut self, id: NodeId) {
         self.starts += 1;
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "faults::member", "--nocapture", "--test-threads=1"]);
+        command.args(["--exact", "faults::member", "--ignored", "--nocapture", "--test-threads=1"]);
         command.env(MEMBER, format!("{} {id} {} {}", self.dir.display(), self.addresses[&id], self.starts));
         let mut child = Killed(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
         let (lines, sender) = (BufReader::new(child.0.stdout.take().unwrap()).lines(), self.news.0.clone());
@@ -198,6 +199,6 @@ async fn members_that_are_cut_off_keep_acknowledged_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_others_go_on_when_the_leaders_disk_is_full() {
-    let Some(disks) = (1..=3).map(|id| Some((id, Disk::new(192)?))).collect() else { return };
+    let disks = (1..=3).map(|id| (id, Disk::new(192))).collect();
     survive(&[Fault::FullDisk], disks).await;
 }

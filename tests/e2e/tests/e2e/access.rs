@@ -25,18 +25,18 @@ fn pod(tools: &str) -> String {
 /// `[sig-auth] ServiceAccounts should mount an API token into pods`, as a client sees it.
 #[test]
 fn a_pod_calls_the_api_with_its_own_token() -> anyhow::Result<()> {
-    let test = TestCluster::start("e2e-access")?;
+    let test = TestCluster::shared("e2e-access")?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     kubectl(&["create", "serviceaccount", "bot"])?;
     kubectl(&["create", "role", "reader", "--verb=get,list", "--resource=configmaps"])?;
-    kubectl(&["create", "rolebinding", "reader", "--role=reader", "--serviceaccount=default:bot"])?;
+    kubectl(&["create", "rolebinding", "reader", "--role=reader", "--serviceaccount=e2e-access:bot"])?;
     let tools = std::env::var("SKEP_KUBECTL")?;
     let tools = std::path::Path::new(&tools).parent().and_then(|path| path.to_str()).unwrap_or_default();
     test.apply(&pod(tools))?;
     let mounts = ["pod", "client", "-o", "jsonpath={.spec.containers[0].volumeMounts[*].mountPath}"];
     test.wait_for(&mounts, |text| text.contains("/var/run/secrets/kubernetes.io/serviceaccount"))?;
-    let denied = "secrets is forbidden: User \"system:serviceaccount:default:bot\" cannot list resource \"secrets\" in API \
-                  group \"\" in the namespace \"default\"";
+    let denied = "secrets is forbidden: User \"system:serviceaccount:e2e-access:bot\" cannot list resource \"secrets\" in API \
+                  group \"\" in the namespace \"e2e-access\"";
     let mut log = String::new();
     let seen = test.wait_until("the pod asks the API", || {
         log = kubectl(&["logs", "client"]).unwrap_or_else(|error| format!("{error:#}"));
@@ -45,11 +45,11 @@ fn a_pod_calls_the_api_with_its_own_token() -> anyhow::Result<()> {
     assert!(seen.is_ok(), "output: {log}");
 
     let can = |verb: &str, resource: &str| {
-        kubectl(&["auth", "can-i", verb, resource, "--as=system:serviceaccount:default:bot"])
+        kubectl(&["auth", "can-i", verb, resource, "--as=system:serviceaccount:e2e-access:bot"])
     };
     assert_eq!(can("list", "configmaps")?.trim(), "yes");
     assert!(can("list", "secrets").is_err(), "can-i exits with 1 if the answer is no");
-    let list = kubectl(&["auth", "can-i", "--list", "--as=system:serviceaccount:default:bot"])?;
+    let list = kubectl(&["auth", "can-i", "--list", "--as=system:serviceaccount:e2e-access:bot"])?;
     assert!(list.contains("configmaps") && list.contains("selfsubjectrulesreviews"), "{list}");
     let who = kubectl(&["auth", "whoami", "--as=jane", "--as-group=people"])?;
     assert!(who.contains("jane") && who.contains("people"), "{who}");
@@ -64,7 +64,7 @@ fn a_pod_calls_the_api_with_its_own_token() -> anyhow::Result<()> {
                   type: kubernetes.io/service-account-token\n";
     test.apply(secret)?;
     test.wait_for(&["secret", "old", "-o", "jsonpath={.data.token}"], |text| !text.is_empty())?;
-    let role = "apiVersion: rbac.authorization.k8s.io/v1\nkind: Role\nmetadata: {name: reader, namespace: default}\nrules:\n\
+    let role = "apiVersion: rbac.authorization.k8s.io/v1\nkind: Role\nmetadata: {name: reader}\nrules:\n\
                 - {apiGroups: [\"\"], resources: [pods], verbs: [get]}\n";
     let file = std::env::temp_dir().join(format!("skep-e2e-{}-role.yaml", std::process::id()));
     std::fs::write(&file, role)?;

@@ -24,7 +24,7 @@ fn pod(name: &str) -> String {
 
 #[test]
 fn a_quota_refuses_the_third_pod_and_a_level_the_privileged_one() -> anyhow::Result<()> {
-    let test = TestCluster::start("e2e-admission")?;
+    let test = TestCluster::shared("e2e-admission")?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     kubectl(&["create", "namespace", "small"])?;
     kubectl(&["create", "quota", "few", "--hard=pods=2", "-n", "small"])?;

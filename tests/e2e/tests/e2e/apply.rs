@@ -28,7 +28,7 @@ fn output(test: &TestCluster, args: &[&str], manifest: &str) -> Result<(Option<i
 
 #[test]
 fn kubectl_applies_on_the_servers_side() -> Result<()> {
-    let test = TestCluster::start("e2e-apply")?;
+    let test = TestCluster::shared("e2e-apply")?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     let version = || {
         kubectl(&[

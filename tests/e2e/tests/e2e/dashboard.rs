@@ -58,9 +58,6 @@ async fn look(browser: &Browser, name: &str) -> Result<()> {
 
 #[test]
 fn users_find_and_fix_problems_in_the_dashboard() -> Result<()> {
-    if !skep_e2e::is_installed(&["/usr/bin/chromium", "/usr/bin/chromedriver"])? {
-        return Ok(());
-    }
     let test = TestCluster::start("e2e-dashboard")?;
     serve_echo(&test)?;
     test.apply(PODS)?;

@@ -52,7 +52,7 @@ fn lookup(
 /// ExternalName services`, `DNS should support configurable pod DNS nameservers`.
 #[test]
 fn pods_resolve_names_with_either_library() -> Result<()> {
-    let test = TestCluster::start("e2e-dns")?;
+    let test = TestCluster::shared("e2e-dns")?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     let shown = ["-n", "kube-system", "get", "service", "-l", "k8s-app=kube-dns", "-o", "jsonpath={..clusterIP}"];
     assert_eq!(kubectl(&shown)?, "10.96.0.10");
@@ -61,12 +61,12 @@ fn pods_resolve_names_with_either_library() -> Result<()> {
     let named = |hostname: &str| json!({"hostname": hostname, "subdomain": "db"});
     let custom = json!({
         "dnsPolicy": "None",
-        "dnsConfig": {"nameservers": ["10.96.0.10"], "searches": ["db.default.svc.cluster.local"]},
+        "dnsConfig": {"nameservers": ["10.96.0.10"], "searches": ["db.e2e-dns.svc.cluster.local"]},
     });
     let objects = [
         service("db", &json!({"clusterIP": "None", "selector": {"app": "client"}, "ports": port})),
         service("web", &json!({"selector": {"app": "client"}, "ports": port})),
-        service("alias", &json!({"type": "ExternalName", "externalName": "web.default.svc.cluster.local"})),
+        service("alias", &json!({"type": "ExternalName", "externalName": "web.e2e-dns.svc.cluster.local"})),
         client("one", &named("first")),
         client("two", &named("second")),
         client("custom", &custom),
@@ -82,18 +82,18 @@ fn pods_resolve_names_with_either_library() -> Result<()> {
     let (one, two, web) = (one?, two?, address("service", "web", "{.spec.clusterIP}")?);
 
     let settings = kubectl(&["exec", "one", "--", "cat", "/etc/resolv.conf"])?;
-    ensure!(settings.contains("search default.svc.cluster.local svc.cluster.local cluster.local"), "{settings}");
+    ensure!(settings.contains("search e2e-dns.svc.cluster.local svc.cluster.local cluster.local"), "{settings}");
     ensure!(settings.contains("nameserver 10.96.0.10\n") && settings.contains("options ndots:5\n"), "{settings}");
 
     for library in LIBRARIES {
         for (pod, name, expected) in [
             ("one", "kubernetes.default", "10.96.0.1"),
             ("one", "web", &web),
-            ("one", "web.default.svc", &web),
-            ("one", "WEB.default.svc.cluster.local", &web),
+            ("one", "web.e2e-dns.svc", &web),
+            ("one", "WEB.e2e-dns.svc.cluster.local", &web),
             ("one", "alias", &web),
             ("one", "second.db", &two),
-            ("two", "first.db.default.svc.cluster.local", &one),
+            ("two", "first.db.e2e-dns.svc.cluster.local", &one),
             ("custom", "second", &two),
             ("host", "web", &web),
         ] {

@@ -25,8 +25,11 @@ fn serving(test: &TestCluster, replicas: usize) -> Result<Vec<String>> {
     })?;
     let names: Vec<String> = listed.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect();
     for name in &names {
-        let said =
-            test.cluster.kubectl(&["get", "--raw", &format!("/api/v1/namespaces/default/pods/{name}/proxy/name")])?;
+        let said = test.cluster.kubectl(&[
+            "get",
+            "--raw",
+            &format!("/api/v1/namespaces/e2e-guestbook/pods/{name}/proxy/name"),
+        ])?;
         ensure!(said.trim() == name, "{name} says {said}");
     }
     Ok(names)
@@ -42,7 +45,7 @@ fn serving(test: &TestCluster, replicas: usize) -> Result<Vec<String>> {
 /// `[sig-cli] Kubectl client Update Demo should scale a replication controller`.
 #[test]
 fn applications_are_created_used_and_stopped() -> Result<()> {
-    let test = TestCluster::start("e2e-guestbook")?;
+    let test = TestCluster::shared("e2e-guestbook")?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     for kind in ["ReplicaSet", "ReplicationController"] {
         test.with_file("create", &echo(kind), &[])?;
@@ -82,7 +85,7 @@ fn replication_controller(test: &TestCluster, pods: &[String]) -> Result<()> {
     kubectl(&["expose", "rc", "demo", "--name=first", "--port=1234", "--target-port=8080"])?;
     kubectl(&["expose", "service", "first", "--name=second", "--port=2345", "--target-port=8080"])?;
     for service in ["first:1234", "second:2345"] {
-        let path = format!("/api/v1/namespaces/default/services/{service}/proxy/name");
+        let path = format!("/api/v1/namespaces/e2e-guestbook/services/{service}/proxy/name");
         test.wait_until("the service to answer", || {
             kubectl(&["get", "--raw", &path]).is_ok_and(|said| pods.iter().any(|pod| said.trim() == pod))
         })?;
@@ -106,7 +109,11 @@ fn guestbook(test: &TestCluster) -> Result<()> {
         kubectl(&["rollout", "status", &format!("deployment/{name}"), "--timeout=60s"])?;
     }
     let ask = |path: &str| {
-        kubectl(&["get", "--raw", &format!("/api/v1/namespaces/default/services/frontend:80/proxy/cgi-bin/{path}")])
+        kubectl(&[
+            "get",
+            "--raw",
+            &format!("/api/v1/namespaces/e2e-guestbook/services/frontend:80/proxy/cgi-bin/{path}"),
+        ])
     };
     test.wait_until("the guestbook to take an entry", || ask("set?entry=was-here").is_ok())?;
     test.wait_until("the entry to be read", || ask("get").is_ok_and(|book| book.contains("entry=was-here")))?;

@@ -7,7 +7,7 @@ const MANIFEST: &str = include_str!("jobs.yaml");
 
 #[test]
 fn jobs_run_to_completion_fail_and_repeat() -> Result<()> {
-    let test = TestCluster::start("e2e-jobs")?;
+    let test = TestCluster::shared("e2e-jobs")?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     let ends = |job: &str, condition: &str| {
         kubectl(&["wait", &format!("--for=condition={condition}"), &format!("job/{job}"), "--timeout=60s"])

@@ -113,7 +113,7 @@ fn deployment_rolls_out_back_and_is_garbage_collected() -> anyhow::Result<()> {
 
 #[test]
 fn bad_manifests_get_kubernetes_answers() -> anyhow::Result<()> {
-    let test = TestCluster::start("e2e-bad")?;
+    let test = TestCluster::shared("e2e-bad")?;
     let refused = |verb: &str, manifest: &str, more: &[&str]| match test.with_file(verb, manifest, more) {
         Ok(text) => panic!("accepted: {text}"),
         Err(error) => format!("{error:#}"),
@@ -137,7 +137,7 @@ fn bad_manifests_get_kubernetes_answers() -> anyhow::Result<()> {
 
 #[test]
 fn missing_image_backs_off_and_crash_restarts() -> anyhow::Result<()> {
-    let test = TestCluster::start("e2e-image")?;
+    let test = TestCluster::shared("e2e-image")?;
     test.cluster.kubectl(&["run", "missing", "--image=no-such-image:1"])?;
     let waiting = ["pod", "missing", "-o", "jsonpath={.status.containerStatuses[0].state.waiting.reason}"];
     test.wait_for(&waiting, |reason| reason == "ErrImagePull")?;
@@ -164,7 +164,7 @@ fn missing_image_backs_off_and_crash_restarts() -> anyhow::Result<()> {
 
 #[test]
 fn namespace_takes_its_contents_along() -> anyhow::Result<()> {
-    let test = TestCluster::start("e2e-namespace")?;
+    let test = TestCluster::shared("e2e-namespace")?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     let pod = "apiVersion: v1\nkind: Namespace\nmetadata: {name: short-lived}\n---\n\
                apiVersion: v1\nkind: ConfigMap\nmetadata: {name: settings, namespace: short-lived}\ndata: {colour: blue}\n---\n\
@@ -203,7 +203,7 @@ fn containerd_that_dies_is_started_again() -> anyhow::Result<()> {
 /// [NodeConformance]`
 #[test]
 fn probes_restart_and_hold_back_and_logs_follow() -> anyhow::Result<()> {
-    let test = TestCluster::start("e2e-probes")?;
+    let test = TestCluster::shared("e2e-probes")?;
     let mortal = "apiVersion: v1\nkind: Pod\nmetadata: {name: mortal}\nspec:\n  terminationGracePeriodSeconds: 1\n  containers:\n  \
                   - name: mortal\n    image: busybox:1\n    command: [sh, -c, 'touch /tmp/health; sleep 2; rm /tmp/health; sleep 3600']\n    \
                   livenessProbe: {exec: {command: [cat, /tmp/health]}, periodSeconds: 1, failureThreshold: 1}\n    \
@@ -236,7 +236,7 @@ fn probes_restart_and_hold_back_and_logs_follow() -> anyhow::Result<()> {
 
 #[test]
 fn typed_clients_send_protobuf() -> anyhow::Result<()> {
-    let test = TestCluster::start("e2e-typed")?;
+    let test = TestCluster::shared("e2e-typed")?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     kubectl(&["create", "namespace", "typed"])?;
     let typed = |args: &[&str]| kubectl(&[&["-n", "typed"][..], args].concat());

@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use skep_e2e::{Turn, WITHIN, kubectl, skep, turn};
+use skep_e2e::{WITHIN, kubectl, skep};
 use skep_netns::Server;
 use skep_testkit::{Cgroup, Netns, Process, wait_until};
 
@@ -42,12 +42,10 @@ struct Stock {
     _switch: Netns,
     cgroup: Cgroup,
     dir: tempfile::TempDir,
-    _turn: Turn,
 }
 
 impl Stock {
     fn start() -> Result<Self> {
-        let turn = turn()?;
         let tag = format!("skx{}", std::process::id());
         let dir = tempfile::Builder::new().prefix(&tag).tempdir()?;
         let make = |name: &str| Netns::create(&format!("{tag}-{name}"));
@@ -98,7 +96,6 @@ impl Stock {
             _switch: switch,
             cgroup: Cgroup::create(&tag)?,
             dir,
-            _turn: turn,
         };
         let ready = || Ok(stock.path("admin").exists() && stock.kubectl(&["get", "--raw", "/readyz"]).is_ok());
         wait_until("the API server", WITHIN, ready).with_context(|| stock.log("server.log"))?;

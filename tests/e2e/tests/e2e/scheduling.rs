@@ -165,7 +165,6 @@ impl Cluster {
 
 #[test]
 fn schedulers_decide_as_explained() -> Result<()> {
-    let _turn = skep_e2e::turn()?;
     let stock = std::env::var_os("SKEP_KUBE_SCHEDULER").map(PathBuf::from);
     let (seeds, pods) =
         (std::env::var("SKEP_SEEDS").map_or(Ok(1), |seeds| seeds.parse())?, if stock.is_some() { 60 } else { 12 });

@@ -5,7 +5,7 @@ use skep_e2e::TestCluster;
 /// `kubectl explain` describes every field of every kind, from both versions of OpenAPI.
 #[test]
 fn every_field_of_every_kind_is_explained() -> anyhow::Result<()> {
-    let test = TestCluster::start("e2e-explain")?;
+    let test = TestCluster::shared("e2e-explain")?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     let resources = kubectl(&["api-resources", "--no-headers", "-o", "name", "--verbs=create"])?;
     assert!(resources.lines().count() >= 15, "{resources}");
@@ -42,7 +42,7 @@ fn every_field_of_every_kind_is_explained() -> anyhow::Result<()> {
 /// objects, and the validation that servers and clients do.
 #[test]
 fn manifests_are_checked_against_the_schema() -> anyhow::Result<()> {
-    let test = TestCluster::start("e2e-schema")?;
+    let test = TestCluster::shared("e2e-schema")?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     assert!(kubectl(&["api-versions"])?.lines().any(|line| line == "v1"));
 

@@ -181,10 +181,7 @@ fn any_server_can_die() -> Result<()> {
 /// Needs the binary of an earlier release in `SKEP_FORMER`.
 #[test]
 fn servers_of_two_versions_work_together() -> Result<()> {
-    let Some(mut test) = TestFleet::start_former("e2e-versions", Options { servers: 3, ..Options::default() })? else {
-        eprintln!("not run: SKEP_FORMER names no earlier release");
-        return Ok(());
-    };
+    let mut test = TestFleet::start_former("e2e-versions", Options { servers: 3, ..Options::default() })?;
     let servers = test.fleet.servers();
     wait_until("three voters", WITHIN, || Ok(!test.fleet.skep(&["server", "list"])?.contains("learner")))?;
     start_client(&test)?;

@@ -84,7 +84,7 @@ fn forwarded(lines: &Lines) -> Result<SocketAddr> {
 /// Pods should support remote command execution over websockets [NodeConformance]
 #[test]
 fn commands_run_in_containers_and_files_go_both_ways() -> Result<()> {
-    let test = TestCluster::start("e2e-exec")?;
+    let test = TestCluster::shared("e2e-exec")?;
     test.apply(BOX)?;
     test.cluster.kubectl(&["wait", "--for=condition=Ready", "pod/box", "--timeout=60s"])?;
     // With WebSocket, and with SPDY as older clients use it.
@@ -123,7 +123,7 @@ fn commands_run_in_containers_and_files_go_both_ways() -> Result<()> {
     let command = "for i in $(seq 100); do stty size | grep 33 && break; sleep 0.1; done; test -t 0 && exit 5";
     let line = format!("stty rows 33 cols 77; {program} exec -it box -- sh -c '{command}'");
     let mut script = Command::new("script");
-    script.args(["-qec", &line, "/dev/null"]).env("KUBECONFIG", skep_testkit::cluster::kubeconfig("e2e-exec"));
+    script.args(["-qec", &line, "/dev/null"]).envs(kubectl.get_envs().filter_map(|(name, value)| Some((name, value?))));
     let said = feed(&mut script, b"")?;
     assert_eq!(said.status.code(), Some(5));
     assert!(text(&said.stdout).contains("33 77"), "{}", text(&said.stdout));
@@ -143,7 +143,7 @@ fn commands_run_in_containers_and_files_go_both_ways() -> Result<()> {
 
 #[test]
 fn attached_and_run_with_terminals_and_pipes() -> Result<()> {
-    let test = TestCluster::start("e2e-attach")?;
+    let test = TestCluster::shared("e2e-attach")?;
     let run = ["run", "once", "-i", "--rm", "--quiet", "--image=busybox:1", "--restart=Never", "--command", "--"];
     let mut command = test.cluster.kubectl_command(&[&run[..], &["sh", "-c", "cat; exit 6"]].concat());
     let said = feed(&mut command, b"typed\n")?;
@@ -158,7 +158,10 @@ fn attached_and_run_with_terminals_and_pipes() -> Result<()> {
     test.apply(talker)?;
     test.cluster.kubectl(&["wait", "--for=condition=Ready", "pod/talker", "--timeout=60s"])?;
     let ended = test.cluster.kubectl(&["attach", "talker", "-c", "ended"]).unwrap_err().to_string();
-    assert!(ended.contains("unable to upgrade connection: container ended not found in pod talker_default"), "{ended}");
+    assert!(
+        ended.contains("unable to upgrade connection: container ended not found in pod talker_e2e-attach"),
+        "{ended}"
+    );
     let mut command = test.cluster.kubectl_command(&["attach", "-i", "--quiet", "talker"]);
     let mut client = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     client.stdin.as_mut().context("no input")?.write_all(b"hello\n")?;
@@ -250,7 +253,7 @@ fn ports_are_forwarded_and_requests_proxied() -> Result<()> {
 /// Kubectl logs logs should be able to retrieve and filter logs
 #[test]
 fn logs_are_filtered_and_of_all_containers() -> Result<()> {
-    let test = TestCluster::start("e2e-logs")?;
+    let test = TestCluster::shared("e2e-logs")?;
     let pod = "apiVersion: v1\nkind: Pod\nmetadata: {name: many}\nspec:\n  terminationGracePeriodSeconds: 1\n  initContainers:\n  \
                - {name: setup, image: 'busybox:1', command: [echo, prepared]}\n  containers:\n  \
                - {name: lines, image: 'busybox:1', command: [sh, -c, 'for i in 1 2 3 4 5; do echo line $i; done; while :; do sleep 1; done']}\n  \

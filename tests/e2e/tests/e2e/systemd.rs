@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use skep_e2e::{WITHIN, artifacts, is_installed, turn};
+use skep_e2e::{WITHIN, artifacts};
 use skep_testkit::cluster::{PAUSE, SHARED_DISK, log_path, log_tail, state_dir};
 use skep_testkit::{Netns, Process, remove_cgroup_tree, wait_until};
 
@@ -119,10 +119,6 @@ fn read(command: &mut Command) -> Result<String> {
 
 #[test]
 fn pods_are_slices_that_keep_their_limits_and_end_before_the_machine() -> Result<()> {
-    if !is_installed(&["/lib/systemd/systemd", "/usr/bin/dbus-daemon", "/usr/bin/crun"])? {
-        return Ok(());
-    }
-    let _turn = turn()?;
     let machine = Machine::boot()?;
     let manifest = state_dir(NAME).join("pods.yaml");
     fs::write(&manifest, PODS)?;

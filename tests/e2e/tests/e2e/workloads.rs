@@ -9,7 +9,7 @@ const MANIFEST: &str = include_str!("workloads.yaml");
 
 #[test]
 fn daemon_sets_and_stateful_sets_roll_out_back_and_restart() -> Result<()> {
-    let test = TestCluster::start("e2e-workloads")?;
+    let test = TestCluster::shared("e2e-workloads")?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     test.apply(MANIFEST)?;
     for (workload, pods) in [("daemonset/everywhere", 1), ("statefulset/ordered", 2)] {
