@@ -9,6 +9,8 @@ if [ "$(id -u)" = 0 ]; then default_cache=/var/cache/skep; else default_cache="$
 export SKEP_CACHE_DIR="${SKEP_CACHE_DIR:-$default_cache}"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$SKEP_CACHE_DIR/target}"
 export PATH="$SKEP_CACHE_DIR/tools/bin:$PATH:$HOME/.cargo/bin"
+# CI builds once and runs no debugger.
+[ -z "${CI:-}" ] || export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false
 # The LLVM of the eBPF toolchain.
 export LLVM_PREFIX="${LLVM_PREFIX:-/usr/lib/llvm-22}"
 
@@ -53,7 +55,7 @@ install_bpf_linker() {
 }
 
 # CI checks that the committed eBPF objects match their source.
-case "${1:-help}${CI:+-ci}" in ebpf* | test-ci) builds_ebpf=yes ;; *) builds_ebpf= ;; esac
+case "${1:-help}${CI:+-ci}" in ebpf* | lint-ci | test-ci) builds_ebpf=yes ;; *) builds_ebpf= ;; esac
 [ "${1:-}" != conformance ] || packages="$packages $conformance_packages"
 [ "${1:-}${CI:+-ci}" != test-ci ] || packages="$packages $ci_packages"
 
@@ -64,7 +66,8 @@ help | --help | -h) ;;
     if command -v dpkg-query >/dev/null && command -v apt-get >/dev/null; then
         # shellcheck disable=SC2086
         install_packages $packages ${builds_ebpf:+$ebpf_packages}
-        [ -z "$builds_ebpf" ] || install_bpf_linker
+        # `test --lint` leaves this to `lint`, which runs beside the tests.
+        [ -z "$builds_ebpf" ] || [ "$1" = test ] || install_bpf_linker
     else
         say "not a Debian host: install a C++ compiler, libclang, protoc, containerd, runc, busybox and iproute2"
         say "to change eBPF programs, also install bpf-linker and nightly Rust with rust-src"

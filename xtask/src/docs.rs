@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::build::{self, Profile};
 use crate::paths;
@@ -32,6 +32,14 @@ pub(crate) fn run() -> Result<()> {
     build::binaries(Profile::Dev, &["skep"])?;
     let commands = read(Command::new(build::skep(Profile::Dev)).arg("manual"))?;
     fs::write(root.join("docs/commands.md"), commands).context("write docs/commands.md")
+}
+
+/// Fails if a generated chapter is out of date. A test of the CLI checks `docs/commands.md`.
+pub(crate) fn check(root: &Path) -> Result<()> {
+    for (chapter, make) in CHAPTERS {
+        ensure!(generated(root, chapter, make)? == text(root, chapter)?, "{chapter} is out of date: run ./x docs");
+    }
+    Ok(())
 }
 
 fn text(root: &Path, name: &str) -> Result<String> {
@@ -85,9 +93,7 @@ mod tests {
     fn generated_parts_are_up_to_date_and_every_page_is_in_the_book() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let text = |name: &str| fs::read_to_string(root.join(name)).unwrap();
-        for (chapter, make) in CHAPTERS {
-            assert!(generated(&root, chapter, make).unwrap() == text(chapter), "{chapter}: run ./x docs");
-        }
+        check(&root).unwrap();
         assert!(text("docs/drop-reasons.md").contains("| 1 | `no_backend` | A connection"));
         for directory in ["", "adr/"] {
             for entry in fs::read_dir(root.join("docs").join(directory)).unwrap() {

@@ -36,11 +36,15 @@ pub(crate) fn build() -> Result<()> {
     Ok(())
 }
 
-/// Rebuilds the programs if their source has changed.
+/// Rebuilds the programs if their source has changed. In CI, that is an error.
 pub(crate) fn refresh() -> Result<()> {
     if is_current()? {
         return Ok(());
     }
+    ensure!(
+        !crate::shell::is_ci(),
+        "the source of the eBPF programs has changed: run ./x ebpf and commit ebpf/objects"
+    );
     say("the source of the eBPF programs has changed: ./x ebpf");
     run(Command::new(paths::root().join("x")).arg("ebpf"))
 }
@@ -48,7 +52,6 @@ pub(crate) fn refresh() -> Result<()> {
 /// Fails if a committed object does not match its source.
 pub(crate) fn verify() -> Result<()> {
     const ADVICE: &str = "run ./x ebpf and commit ebpf/objects";
-    ensure!(is_current()?, "the source of the eBPF programs has changed since they were built: {ADVICE}");
     for (name, object) in compile()? {
         let held = code(&objects().join(&name)).context(ADVICE)?;
         ensure!(held == code(&object)?, "the object of {name} does not match its source: {ADVICE}");

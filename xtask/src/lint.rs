@@ -9,16 +9,19 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, Result};
 
 use crate::shell::{self, cargo, say};
-use crate::{build, paths};
+use crate::{build, docs, ebpf, paths, tools};
 
-/// The version of cargo-deny that deny.toml is written for.
-const CARGO_DENY: &str = "0.20.2";
+/// The oldest version of cargo-deny that is known to read deny.toml.
+const CARGO_DENY: &str = "0.19.0";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Apply rustfmt's fixes.
     #[arg(long)]
     fix: bool,
+    /// Skip the run time check of the eBPF programs, which needs an idle machine.
+    #[arg(long)]
+    untimed: bool,
 }
 
 /// Runs all linters, and lists the failed ones at the end.
@@ -34,8 +37,16 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     check("layers", layers::check());
     check("size", size::check());
     check("fmt", fmt(args.fix));
+    check("generated docs", docs::check(&paths::root()));
+    if shell::is_ci() {
+        check("eBPF objects", ebpf::verify());
+    }
     check("clippy", clippy());
-    check("budget", budget());
+    check("eBPF clippy", ebpf::clippy());
+    check("rustdoc", rustdoc());
+    if !args.untimed {
+        check("budget", budget());
+    }
     check("deny", deny());
     if failed.is_empty() {
         say("lint: ok");
@@ -63,6 +74,12 @@ fn clippy() -> Result<()> {
     shell::run(&mut command)
 }
 
+fn rustdoc() -> Result<()> {
+    let mut command = cargo();
+    command.args(["doc", "--quiet", "--locked", "--workspace", "--no-deps", "--keep-going"]);
+    shell::run(command.env("RUSTDOCFLAGS", "-D warnings"))
+}
+
 /// Checks the run time of each eBPF program against `tests/netns/budget.txt`.
 fn budget() -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
@@ -76,21 +93,10 @@ fn budget() -> Result<()> {
 
 /// Checks the licences and sources of all dependencies.
 fn deny() -> Result<()> {
-    let installed = Command::new("cargo-deny").arg("--version").output().is_ok_and(|output| output.status.success());
-    if !installed {
-        say("installing cargo-deny (about five minutes)");
-        let mut command = cargo();
-        command.args(["install", "--quiet", "--locked", "cargo-deny", "--version", CARGO_DENY, "--root"]);
-        command.arg(paths::cache().join("tools")).env("CARGO_TARGET_DIR", paths::cache().join("tools/build"));
-        shell::run(&mut command)?;
-        std::fs::remove_dir_all(paths::cache().join("tools/build")).context("remove cargo-deny's build directory")?;
-    }
+    tools::ensure_subcommand("cargo-deny", CARGO_DENY)?;
     for directory in [paths::root(), paths::root().join("ebpf/programs")] {
         let mut command = cargo();
-        command
-            .current_dir(directory)
-            .args(["deny", "--log-level", "error", "--config"])
-            .arg(paths::root().join("deny.toml"));
+        command.current_dir(directory).args(["deny", "--log-level", "error"]);
         shell::run(command.args(["check", "licenses", "bans", "sources"]))?;
     }
     Ok(())

@@ -70,7 +70,8 @@ enum Verb {
     /// Kill daemons, partition hosts and fill disks in a cluster under load, and check that nothing
     /// is lost, broken or leaked.
     Soak(soak::Args),
-    /// Check formatting, clippy, layering, file sizes, eBPF run times and licences.
+    /// Check formatting, clippy, rustdoc, layering, file sizes, generated files, eBPF run times and
+    /// licences.
     Lint(lint::Args),
     /// Run one of the benchmarks below.
     Bench(bench::Args),

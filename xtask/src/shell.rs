@@ -35,6 +35,11 @@ pub(crate) fn read(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&stdout).into_owned())
 }
 
+/// Whether this is a run of continuous integration.
+pub(crate) fn is_ci() -> bool {
+    std::env::var_os("CI").is_some()
+}
+
 /// Prints a progress line.
 pub(crate) fn say(text: &str) {
     eprintln!("x: {text}");

@@ -1,164 +1,197 @@
-//! `./x test`: runs all tests.
+//! `./x test`: builds what the tests need, and runs them with cargo-nextest.
 
-use std::collections::BTreeSet;
+mod needs;
+
+use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
+use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
+use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow, ensure};
+use skep_testkit::cluster::{self as testkit, Artifacts, Cluster};
+use skep_testkit::{Process, stop_on_signals, stopping, wait_until};
 
 use crate::build::{self, Profile};
-use crate::shell::{cargo, say};
-use crate::{cluster, ebpf, paths, tools};
+use crate::shell::{self, cargo, say};
+use crate::steps::{self, step};
+use crate::{cluster, kubectl, paths, tools};
+
+/// The oldest version that `.config/nextest.toml` accepts.
+const NEXTEST: &str = "0.9.132";
+/// The cluster that the end-to-end tests of a full run share.
+const SHARED: &str = "e2e-shared";
+/// How long a child process may take to exit after a signal.
+const GRACE: Duration = Duration::from_secs(20);
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Only this package, e.g. `skep-store`.
     #[arg(long, short)]
     package: Option<String>,
+    /// Also run `./x lint --untimed`, at low priority beside the tests.
+    #[arg(long)]
+    lint: bool,
     /// Only tests whose name contains this string.
     name: Option<String>,
-    /// Arguments for the test runner, after `--`.
+    /// Arguments for `cargo nextest run`, after `--`, e.g. `--no-capture`.
     #[arg(last = true)]
     rest: Vec<String>,
 }
 
-/// Maximum number of failed tests to retry. More failures mean that something is broken.
-const RETRIES_MAX: usize = 5;
-
-/// Test counts.
-#[derive(Default)]
-struct Tally {
-    passed: u64,
-    failed: u64,
-    ignored: u64,
-    /// Test binaries that started but printed no result.
-    unfinished: u64,
-    /// Tests that failed, as the runner names them.
-    failures: BTreeSet<String>,
+impl Args {
+    fn selects(&self, packages: &[&str]) -> bool {
+        self.package.as_deref().is_none_or(|package| packages.contains(&package))
+    }
 }
 
-/// Builds the artifacts, runs the tests, and prints a summary line.
+/// Builds and runs the tests. The last line is nextest's summary, with any other failures.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    if std::env::var_os("CI").is_some() {
-        ebpf::verify()?;
+    let work = tempfile::tempdir()?;
+    let (binaries, lint_log) = (work.path().join("binaries.json"), work.path().join("lint.log"));
+    let mut nextest = cargo();
+    let artifacts = prepare(args, &binaries, &mut nextest)?;
+    let threads = 2 * std::thread::available_parallelism().map_or(1, usize::from);
+    // With the list of binaries, nextest does not wait for clippy's lock on the target directory.
+    nextest.args(["nextest", "run", "--binaries-metadata"]).arg(&binaries).args(["--filterset", &needs::filterset()]);
+    if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
+        nextest.env("NEXTEST_TEST_THREADS", threads.to_string());
     }
-    build::run(Profile::Dev)?;
-    let parts = cluster::artifacts(Profile::Dev)?;
-    let command = || {
-        let mut command = cargo();
-        command.args(["test", "--locked", "--no-fail-fast", "--tests"]);
-        match &args.package {
-            Some(package) => command.args(["--package", package]),
-            None => command.arg("--workspace"),
-        };
-        command.env("SKEP_BIN", &parts.skep).env("SKEP_KUBECTL", &parts.kubectl).env("SKEP_IMAGES", paths::images());
-        if args.package.as_deref().is_none_or(|package| ["skep-e2e", "skep-etcd"].contains(&package)) {
-            command.envs(tools::variables());
+    nextest.args(&args.name).args(&args.rest);
+
+    stop_on_signals()?;
+    let lint = args.lint.then(|| start_lint(&lint_log)).transpose()?;
+    // With fewer tests, each starts its own cluster.
+    let shares = args.name.is_none() && args.selects(&["skep-e2e"]) && nix::unistd::geteuid().is_root();
+    let (passed, mut summary, shared) = match artifacts.filter(|_| shares) {
+        Some(artifacts) => {
+            let shared = Shared::start(&artifacts)?;
+            let (passed, summary) = execute(nextest.env("SKEP_SHARED_CLUSTER", SHARED))?;
+            (passed, summary, shared.finish())
         }
-        command
+        None => execute(&mut nextest).map(|(passed, summary)| (passed, summary, Ok(())))?,
     };
-    say("running the tests");
-    let mut first = command();
-    first.args(&args.name).arg("--").args(&args.rest);
-    let (mut tally, mut well) = execute(&mut first)?;
-    if (1..=RETRIES_MAX).contains(&tally.failures.len()) && tally.failed == tally.failures.len() as u64 {
-        say("retrying the failed tests one at a time");
-        // One at a time, since not every runner takes several names.
-        for name in std::mem::take(&mut tally.failures) {
-            let (again, _) = execute(command().args(["--", "--exact", &name]))?;
-            if tally.amend(&again) {
-                println!("\n{name} is flaky and needs a fix: it failed, then passed alone");
-            }
+    let linted = lint.map_or(Ok(()), |lint| step("wait for the linters", || finish_lint(lint, &lint_log)));
+
+    let mut code = if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    for (name, result) in [("the shared cluster's check", shared), ("the linters", linted)] {
+        if let Err(error) = result {
+            say(&format!("{name} failed: {error:#}"));
+            summary += &format!("; {name} failed");
+            code = ExitCode::FAILURE;
         }
-        well = tally.failed == 0 && tally.unfinished == 0;
     }
-    // A killed test binary reports no counts.
-    let unfinished = if well || tally.failed > 0 { "" } else { "; a test binary did not finish (see above)" };
-    println!("\n{} passed, {} failed, {} skipped{unfinished}", tally.passed, tally.failed, tally.ignored);
-    Ok(if well && tally.passed > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    steps::print_if_long();
+    println!("\n{summary}");
+    Ok(code)
 }
 
-/// Runs tests, echoes their output, and counts them. Returns `false` if a test or its binary
-/// failed.
-fn execute(command: &mut Command) -> Result<(Tally, bool)> {
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("start cargo test")?;
-    let stdout = child.stdout.take().context("cargo test has no output")?;
-    let mut tally = Tally::default();
-    for line in BufReader::new(stdout).lines() {
-        let line = line?;
-        tally.count(&line);
-        println!("{line}");
+/// Compiles and downloads at the same time. Lists the test binaries in the file `binaries`, and
+/// sets the tests' environment. Returns the artifacts if the tests start clusters.
+fn prepare(args: &Args, binaries: &Path, nextest: &mut Command) -> Result<Option<Artifacts>> {
+    let starts_clusters = args.selects(&["skep-e2e", "skep-fuzz-objects"]);
+    let download = || -> Result<Vec<_>> {
+        if !args.selects(&["skep-e2e", "skep-etcd"]) {
+            return Ok(Vec::new());
+        }
+        kubectl::path()?;
+        Ok(tools::variables())
+    };
+    let mut list = cargo();
+    list.args(["nextest", "list", "--locked", "--tests", "--list-type=binaries-only", "--message-format=json"]);
+    match &args.package {
+        Some(package) => list.args(["--package", package]),
+        None => list.arg("--workspace"),
+    };
+    tools::ensure_subcommand("cargo-nextest", NEXTEST)?;
+    std::thread::scope(|scope| -> Result<()> {
+        let downloads = scope.spawn(download);
+        if starts_clusters { build::run(Profile::Dev) } else { build::prepare() }?;
+        step("compile the tests", || shell::run(list.stdout(File::create(binaries)?)))?;
+        nextest.envs(downloads.join().map_err(|_| anyhow!("the downloads panicked"))??);
+        Ok(())
+    })?;
+    let artifacts = starts_clusters.then(|| cluster::artifacts(Profile::Dev)).transpose()?;
+    if let Some(Artifacts { skep, kubectl, .. }) = &artifacts {
+        nextest.env("SKEP_BIN", skep).env("SKEP_KUBECTL", kubectl).env("SKEP_IMAGES", paths::images());
     }
-    Ok((tally, child.wait()?.success()))
+    Ok(artifacts)
 }
 
-impl Tally {
-    /// Adds the counts from a line such as `test result: ok. 3 passed; 0 failed; 0 ignored; …`.
-    fn count(&mut self, line: &str) {
-        if line.starts_with("running ") && (line.ends_with(" tests") || line.ends_with(" test")) {
-            self.unfinished += 1;
-            return;
-        }
-        let Some(result) = line.strip_prefix("test result: ") else {
-            let ended = line.strip_prefix("test ").and_then(|line| line.split_once(" ... "));
-            if let Some((path, "FAILED")) = ended {
-                self.failures.insert(path.to_owned());
-            }
-            return;
-        };
-        self.unfinished = self.unfinished.saturating_sub(1);
-        for part in result.split(['.', ';']) {
-            let Some((number, what)) = part.trim().split_once(' ') else { continue };
-            let Ok(number) = number.parse::<u64>() else { continue };
-            match what {
-                "passed" => self.passed += number,
-                "failed" => self.failed += number,
-                "ignored" => self.ignored += number,
-                _ => {}
+/// Runs nextest. Returns whether all tests passed, and its summary line.
+fn execute(nextest: &mut Command) -> Result<(bool, String)> {
+    let mut process = Process::spawn(nextest.stdin(Stdio::null()).stderr(Stdio::piped()), GRACE)?;
+    let output = BufReader::new(process.child().stderr.take().context("nextest has no output")?);
+    let echo = std::thread::spawn(move || {
+        let mut summary = None;
+        for line in output.split(b'\n').map_while(Result::ok) {
+            let line = String::from_utf8_lossy(&line);
+            eprintln!("{line}");
+            if summary.is_none() && line.contains("Summary") && line.contains(" run: ") {
+                summary = Some(line.trim().to_owned());
             }
         }
+        summary
+    });
+    let passed = step("run the tests", || wait(&mut process))?;
+    Ok((passed, echo.join().ok().flatten().unwrap_or_else(|| "nextest printed no summary".to_owned())))
+}
+
+/// Waits for a process, and returns whether it succeeded. Stops it after a signal.
+fn wait(process: &mut Process) -> Result<bool> {
+    while !stopping() && process.try_wait()?.is_none() {
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    // Ctrl-C has reached it too, and after a second signal nextest kills its tests at once.
+    let _timeout = wait_until("the process to exit", GRACE, || Ok(process.try_wait()?.is_some()));
+    Ok(process.stop()?.success())
+}
+
+fn start_lint(log: &Path) -> Result<Process> {
+    let (mut lint, log) = (Command::new("nice"), File::create(log)?);
+    lint.arg("-n19").arg(paths::root().join("x")).args(["lint", "--untimed"]);
+    Process::spawn(lint.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log), GRACE)
+}
+
+fn finish_lint(mut lint: Process, log: &Path) -> Result<()> {
+    let passed = wait(&mut lint)?;
+    eprint!("{}", fs::read_to_string(log)?);
+    ensure!(passed, "see above");
+    Ok(())
+}
+
+/// The shared cluster. Dropping it removes the cluster and its state.
+struct Shared(Option<Cluster>);
+
+impl Shared {
+    fn start(artifacts: &Artifacts) -> Result<Shared> {
+        let mut shared = Shared(None);
+        let start = || Cluster::start(SHARED, artifacts, ([127, 0, 0, 1], 0).into());
+        shared.0 = Some(step("start the shared cluster", start)?);
+        Ok(shared)
     }
 
-    /// Replaces a failed test's result with that of its retry. Returns whether the retry passed.
-    fn amend(&mut self, again: &Self) -> bool {
-        let passed = again.passed > 0 && again.failed == 0;
-        if passed {
-            self.failed -= 1;
-            self.passed += 1;
-        }
-        passed
+    /// Fails if the cluster does not answer, cannot delete a test's namespace, or has leaked.
+    fn finish(self) -> Result<()> {
+        let Some(cluster) = self.0.as_ref().filter(|_| !stopping()) else { return Ok(()) };
+        let mut left = Vec::new();
+        let clean = wait_until("the node to clean up", Duration::from_mins(2), || {
+            let namespaces = cluster.kubectl(&["get", "namespaces", "--no-headers"])?;
+            left = namespaces.lines().filter(|line| line.contains("Terminating")).map(str::to_owned).collect();
+            if left.is_empty() {
+                left = cluster.leaks()?;
+            }
+            Ok(left.is_empty())
+        });
+        clean.with_context(|| format!("left: {left:?}; {}", testkit::log_tail(SHARED)))
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::{BTreeSet, Tally};
-
-    #[test]
-    fn a_retry_replaces_the_first_result() {
-        let tally = |lines: &[&str]| {
-            let mut tally = Tally::default();
-            lines.iter().for_each(|line| tally.count(line));
-            tally
-        };
-        assert_eq!(tally(&["running 1 test"]).unfinished, 1);
-        let end = "test result: FAILED. 7 passed; 2 failed; 1 ignored";
-        let mut first = tally(&["running 10 tests", "test a::slow ... FAILED", "test a::wrong ... FAILED", end]);
-        assert_eq!(first.unfinished, 0);
-        assert_eq!(first.failures, BTreeSet::from(["a::slow".to_owned(), "a::wrong".to_owned()]));
-        assert!(first.amend(&tally(&["test a::slow ... ok", "test result: ok. 1 passed; 0 failed; 0 ignored"])));
-        assert!(
-            !first.amend(&tally(&["test a::wrong ... FAILED", "test result: FAILED. 0 passed; 1 failed; 0 ignored"]))
-        );
-        assert!(!first.amend(&tally(&["test result: ok. 0 passed; 0 failed; 0 ignored"])), "nothing has run");
-        assert_eq!((first.passed, first.failed, first.ignored), (8, 1, 1));
-    }
-
-    #[test]
-    fn tally_adds_up_result_lines() {
-        let mut tally = Tally::default();
-        tally.count("test result: ok. 3 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.01s");
-        tally.count("test result: FAILED. 2 passed; 4 failed; 0 ignored; 0 measured; 0 filtered out");
-        assert_eq!((tally.passed, tally.failed, tally.ignored), (5, 4, 1));
+impl Drop for Shared {
+    fn drop(&mut self) {
+        self.0 = None;
+        if let Err(error) = testkit::remove(SHARED, &build::skep(Profile::Dev)) {
+            say(&format!("failed to remove the shared cluster; run ./x clean: {error:#}"));
+        }
     }
 }

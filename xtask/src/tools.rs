@@ -1,8 +1,8 @@
-//! Third-party clients from PyPI: downloaded once, verified against the checksums next to the
-//! tests, and cached.
+//! Third-party tools: downloaded once, in pinned versions, and cached. Clients come from PyPI, and
+//! are verified against the checksums next to the tests.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -62,6 +62,30 @@ pub(crate) fn variables() -> Vec<(&'static str, PathBuf)> {
         }
     }
     variables
+}
+
+/// Installs a cargo subcommand into the cache, unless `PATH` has this version or a newer one. Takes
+/// conda-forge's build if micromamba is installed, and compiles it otherwise.
+pub(crate) fn ensure_subcommand(name: &str, version: &str) -> Result<()> {
+    let numbers = |version: &str| version.split('.').map(|number| number.parse().ok()).collect::<Vec<Option<u32>>>();
+    let installed = shell::read(Command::new(name).arg("--version")).unwrap_or_default();
+    if installed.split_whitespace().nth(1).is_some_and(|installed| numbers(installed) >= numbers(version)) {
+        return Ok(());
+    }
+    let tools = paths::cache().join("tools");
+    let (prefix, link) = (tools.join(format!("{name}-{version}")), tools.join("bin").join(name));
+    let mut conda = Command::new("micromamba");
+    conda.args(["create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix"]);
+    if shell::read(conda.arg(&prefix).arg(format!("{name}=={version}"))).is_err() {
+        say(&format!("compiling {name} (some minutes)"));
+        let mut cargo = shell::cargo();
+        cargo.args(["install", "--quiet", "--locked", "--debug", name, "--version", version, "--root"]).arg(&prefix);
+        // Without a target directory, cargo builds in a temporary one.
+        shell::run(cargo.env_remove("CARGO_TARGET_DIR"))?;
+    }
+    fs::create_dir_all(tools.join("bin"))?;
+    let _absent = fs::remove_file(&link);
+    symlink(prefix.join("bin").join(name), &link).with_context(|| format!("create {}", link.display()))
 }
 
 impl Tool {

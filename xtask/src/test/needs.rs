@@ -1,0 +1,74 @@
+//! What tests need from the host. A test whose need is not met fails when it runs, so it is
+//! filtered out, which nextest reports as skipped.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::shell::{is_ci, read, say};
+
+/// A requirement of some tests.
+struct Need {
+    what: &'static str,
+    /// A nextest filterset.
+    tests: &'static str,
+    is_met: fn() -> bool,
+    /// Whether CI must meet it. The tests then run there in any case.
+    in_ci: bool,
+}
+
+const NEEDS: [Need; 5] = [
+    Need {
+        what: "root",
+        tests: "package(skep-e2e) | package(skep-netns) | package(skep-lab) | binary_id(skep-fuzz-objects::seeded) \
+                | binary_id(skep-kubelet::kubelet) | package(skep-raft) & test(/^disk_full::|disk_is_full/) \
+                | package(skep-kubelet) & test(/^volume::(mount|subpath)::/) | test(mounts_are_not_entered) \
+                | test(a_file_becomes_a_device_that_can_grow)",
+        is_met: || nix::unistd::geteuid().is_root(),
+        in_ci: true,
+    },
+    Need {
+        what: "the packages chromium and chromium-driver",
+        tests: "package(skep-e2e) & test(/^dashboard::/)",
+        is_met: || exist(&["/usr/bin/chromium", "/usr/bin/chromedriver"]),
+        in_ci: true,
+    },
+    Need {
+        what: "the packages systemd, dbus-daemon and crun",
+        tests: "package(skep-e2e) & test(/^systemd::/)",
+        is_met: || exist(&["/lib/systemd/systemd", "/usr/bin/dbus-daemon", "/usr/bin/crun"]),
+        in_ci: true,
+    },
+    Need {
+        what: "root and a kernel with project quotas",
+        tests: "test(a_volume_cannot_become_larger_than_its_quota)",
+        is_met: has_quotas,
+        in_ci: false,
+    },
+    Need {
+        what: "an earlier release in SKEP_FORMER",
+        tests: "test(servers_of_two_versions_work_together)",
+        is_met: || std::env::var_os("SKEP_FORMER").is_some(),
+        in_ci: false,
+    },
+];
+
+/// Returns a filterset of the tests that can run here, and says what the others need.
+pub(super) fn filterset() -> String {
+    let mut filterset = "all()".to_owned();
+    for need in NEEDS.iter().filter(|need| !(need.in_ci && is_ci() || (need.is_met)())) {
+        say(&format!("skipping tests that need {}", need.what));
+        filterset += &format!(" - ({})", need.tests);
+    }
+    filterset
+}
+
+fn exist(files: &[&str]) -> bool {
+    files.iter().all(|file| Path::new(file).exists())
+}
+
+/// Tries to mount a file system with project quotas. The mount ends with its namespace.
+fn has_quotas() -> bool {
+    let script = "mkfs.ext4 -q -O quota,project -E quotatype=prjquota image 8M && mount -o loop,prjquota image .";
+    tempfile::tempdir()
+        .is_ok_and(|dir| read(Command::new("unshare").args(["--mount", "sh", "-c", script]).current_dir(&dir)).is_ok())
+}
