@@ -69,6 +69,7 @@ pub enum Choice {
 }
 
 /// Result of [`select`].
+#[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Selection {
     /// A backend was chosen.

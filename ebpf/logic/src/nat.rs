@@ -73,6 +73,7 @@ pub enum Existing {
 }
 
 /// Result of adding an entry.
+#[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Added {
     /// The entry was added.
@@ -116,6 +117,7 @@ impl SnatPorts {
 }
 
 /// Result of creating a flow.
+#[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Opened {
     /// The flow exists.

@@ -72,6 +72,7 @@ pub struct End {
 }
 
 /// Verdict on a packet.
+#[repr(u32)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The packet may pass.

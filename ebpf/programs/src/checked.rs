@@ -1,34 +1,72 @@
 //! Global functions: the verifier checks each once, independently. Other functions are checked
-//! again at every call. Global functions are exported, return a number, and take the context,
-//! numbers and pointers that may be null.
+//! again at every call. Global functions are exported, and take the context, numbers and pointers
+//! that may be null.
+//!
+//! The verifier requires their return type to be an integer or an enum without fields, so a
+//! `Result` is flattened into a `*Code` enum. A global function counts its own drops, except those
+//! of malformed packets.
 
 use skep_logic::Malformed;
 
-/// Result of a global function: the packet is malformed. It is neither a tc verdict nor a count.
-pub(crate) const MALFORMED: i32 = -2;
+use crate::TcVerdict;
 
-/// From the result of a global function.
-#[inline(always)]
-pub(crate) fn verdict(code: i32) -> Result<i32, Malformed> {
-    if code == MALFORMED { Err(Malformed) } else { Ok(code) }
+/// A `Result<TcVerdict, Malformed>` as the result of a global function.
+#[repr(i32)]
+pub(crate) enum TcCode {
+    Malformed = -2,
+    Next = TcVerdict::Next as i32,
+    Drop = TcVerdict::Drop as i32,
+    Redirect = TcVerdict::Redirect as i32,
 }
 
-/// To the result of a global function.
-#[inline(always)]
-pub(crate) fn code(verdict: Result<i32, Malformed>) -> i32 {
-    verdict.unwrap_or(MALFORMED)
+impl TcCode {
+    #[inline(always)]
+    pub(crate) fn encode(result: Result<TcVerdict, Malformed>) -> Self {
+        match result {
+            Err(Malformed) => Self::Malformed,
+            Ok(TcVerdict::Next) => Self::Next,
+            Ok(TcVerdict::Drop) => Self::Drop,
+            Ok(TcVerdict::Redirect) => Self::Redirect,
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn decode(self) -> Result<TcVerdict, Malformed> {
+        match self {
+            Self::Malformed => Err(Malformed),
+            Self::Next => Ok(TcVerdict::Next),
+            Self::Drop => Ok(TcVerdict::Drop),
+            Self::Redirect => Ok(TcVerdict::Redirect),
+        }
+    }
 }
 
-/// As [`code`], without a value.
-#[inline(always)]
-pub(crate) fn done(result: Result<(), Malformed>) -> i32 {
-    code(result.map(|()| 0))
+/// A `Result<bool, Malformed>` as the result of a global function.
+#[repr(u32)]
+pub(crate) enum BoolCode {
+    False,
+    True,
+    Malformed,
 }
 
-/// As [`verdict`], without a value.
-#[inline(always)]
-pub(crate) fn is_done(code: i32) -> Result<(), Malformed> {
-    verdict(code).map(|_| ())
+impl BoolCode {
+    #[inline(always)]
+    pub(crate) fn encode(result: Result<bool, Malformed>) -> Self {
+        match result {
+            Ok(false) => Self::False,
+            Ok(true) => Self::True,
+            Err(Malformed) => Self::Malformed,
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn decode(self) -> Result<bool, Malformed> {
+        match self {
+            Self::False => Ok(false),
+            Self::True => Ok(true),
+            Self::Malformed => Err(Malformed),
+        }
+    }
 }
 
 /// Pointer arguments of a global function, as references. Returns `$otherwise` if one is null. The

@@ -125,7 +125,7 @@ fn ends(ops: *mut bpf_sock_ops) -> (Ip, Ip) {
 
 /// The storage of the socket.
 #[inline(always)]
-fn stored<'a>(ctx: &'a SockOpsContext, flags: u32) -> Option<&'a mut SockOrigin> {
+fn stored<'a>(ctx: &SockOpsContext, flags: u32) -> Option<&'a mut SockOrigin> {
     let storage = (&raw const SOCK_ORIGIN).cast_mut().cast();
     // SAFETY: the context is valid for the whole program, and so is its socket. The kernel frees
     // the storage only after this program has ended, and it calls programs for a socket one at a

@@ -12,8 +12,9 @@ use skep_abi::{
 use skep_logic::{Flow, TCP_SYN, ends, is_wanted};
 
 use crate::checked::arguments;
+use crate::kernel::count_row;
 use crate::maps::{DECISION, FLOW_EVENTS, WATCHES};
-use crate::{DROP, Skb, config, count};
+use crate::{DropReason, Skb, TcVerdict, config, count};
 
 /// Whether a flow watcher is active.
 #[inline(always)]
@@ -38,18 +39,18 @@ pub fn note_decision(skb: &Skb, decision: Metric) {
 
 /// Drops a packet and counts the reason.
 #[inline(always)]
-pub fn drop_packet(skb: &Skb, why: Metric) -> i32 {
+pub(crate) fn drop_packet(skb: &Skb, why: DropReason) -> TcVerdict {
     drop_for(skb, why, 0)
 }
 
 /// As [`drop_packet`], for a packet to a service.
 #[inline(always)]
-pub fn drop_for(skb: &Skb, why: Metric, service: u32) -> i32 {
-    count(why, skb.len());
+pub(crate) fn drop_for(skb: &Skb, why: DropReason, service: u32) -> TcVerdict {
+    count_row(why as u32, skb.len());
     if is_watched() {
         report_packet(skb.raw(), FLOW_DROPPED.into(), why as u32, service);
     }
-    DROP
+    TcVerdict::Drop
 }
 
 /// Reports that a packet is rejected. Call it before the packet is changed.

@@ -4,32 +4,34 @@ use aya_ebpf::bindings::__sk_buff;
 use skep_abi::{Metric, PROTO_ICMPV6, REMOTE_PODS};
 use skep_logic::{Frame, Malformed, Tables as _};
 
-use crate::checked::{MALFORMED, arguments, code, verdict};
-use crate::egress::guard_transit;
+use crate::checked::{TcCode, arguments};
+use crate::egress::lacks_gateway;
 use crate::{
-    Kernel, NEXT, NOT_SERVICE, Skb, TRANSLATED, drop_packet, egress, endpoint, is_for_tunnel, is_of_stack,
-    note_decision, remote, reverse, serve,
+    DropReason, Kernel, Served, Skb, TcVerdict, egress, endpoint, is_for_tunnel, is_of_stack, note_decision, remote,
+    reverse, serve,
 };
 
 /// Delivers a packet to its pod, forwards it to a backend, or forwards a reply to its client. All
 /// else is for the host stack.
 #[inline(always)]
-pub fn receive(skb: &Skb, frame: &Frame) -> Result<i32, Malformed> {
+pub fn receive(skb: &Skb, frame: &Frame) -> Result<TcVerdict, DropReason> {
     if let Some(endpoint) = endpoint(&frame.ip.dst) {
         note_decision(skb, Metric::RemoteDelivery);
-        return skb.deliver(frame, &endpoint);
+        return Ok(skb.deliver(frame, &endpoint)?);
     }
     match serve(skb, frame, false)? {
-        TRANSLATED => forward_to_backend(skb),
-        NOT_SERVICE => {
+        Served::Translated => forward_to_backend(skb),
+        Served::NotService => {
             let is_own = Kernel::at_link().is_node_address(&frame.ip.dst);
             if is_own || egress(&frame.ip.dst).is_some_and(|own| own.addr == frame.ip.dst) {
                 forward_reply(skb, frame, is_own)
+            } else if lacks_gateway(frame) {
+                Err(DropReason::NoGateway)
             } else {
-                Ok(guard_transit(skb, frame))
+                Ok(TcVerdict::Next)
             }
         }
-        verdict => Ok(verdict),
+        Served::Done(verdict) => Ok(verdict),
     }
 }
 
@@ -37,59 +39,59 @@ pub fn receive(skb: &Skb, frame: &Frame) -> Result<i32, Malformed> {
 /// elsewhere, which sees the node's address. The stack refuses packets with the node's own source
 /// address, so a packet without a route is dropped here.
 #[inline(always)]
-fn forward_to_backend(skb: &Skb) -> Result<i32, Malformed> {
-    let Some(frame) = skb.frame()? else { return Ok(NEXT) };
+fn forward_to_backend(skb: &Skb) -> Result<TcVerdict, DropReason> {
+    let Some(frame) = skb.frame()? else { return Ok(TcVerdict::Next) };
     if let Some(endpoint) = endpoint(&frame.ip.dst) {
-        return skb.deliver(frame, &endpoint);
+        return Ok(skb.deliver(frame, &endpoint)?);
     }
     if is_for_tunnel(skb, frame) {
-        return Ok(drop_packet(skb, Metric::DropTunnelPort));
+        return Err(DropReason::TunnelPort);
     }
     if is_of_stack(&frame.ip.dst) {
-        return Ok(NEXT);
+        return Ok(TcVerdict::Next);
     }
     match skb.forward(frame)? {
-        NEXT => Ok(drop_packet(skb, Metric::DropNoRoute)),
+        TcVerdict::Next => Err(DropReason::NoRoute),
         verdict => Ok(verdict),
     }
 }
 
 /// Forwards a reply that was sent to the node's address, or to an egress address.
 #[inline(always)]
-fn forward_reply(skb: &Skb, frame: &Frame, is_own: bool) -> Result<i32, Malformed> {
+fn forward_reply(skb: &Skb, frame: &Frame, is_own: bool) -> Result<TcVerdict, DropReason> {
     let Some(ifindex) = reverse(skb, frame)? else {
         // The stack would send a packet to an egress address back to the router. Neighbours ask by
         // ICMPv6.
-        return Ok(if is_own || frame.ip.proto == PROTO_ICMPV6 { NEXT } else { drop_packet(skb, Metric::DropNoRoute) });
+        return if is_own || frame.ip.proto == PROTO_ICMPV6 { Ok(TcVerdict::Next) } else { Err(DropReason::NoRoute) };
     };
-    let Some(frame) = skb.frame()? else { return Ok(NEXT) };
+    let Some(frame) = skb.frame()? else { return Ok(TcVerdict::Next) };
     match endpoint(&frame.ip.dst) {
-        Some(endpoint) => skb.deliver(frame, &endpoint),
-        None => skb.reply_to_client(frame, ifindex),
+        Some(endpoint) => Ok(skb.deliver(frame, &endpoint)?),
+        None => Ok(skb.reply_to_client(frame, ifindex)?),
     }
 }
 
 /// Sends a reply to the client behind an interface.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn reply_to_client(skb: *mut __sk_buff, frame: *const Frame, ifindex: u32) -> i32 {
-    arguments!(frame or MALFORMED);
-    code(Skb::of(skb).route_to_client(frame, ifindex))
+extern "C" fn reply_to_client(skb: *mut __sk_buff, frame: *const Frame, ifindex: u32) -> TcCode {
+    arguments!(frame or TcCode::Malformed);
+    TcCode::encode(Skb::of(skb).route_to_client(frame, ifindex))
 }
 
 impl Skb {
     /// Sends a reply to the client behind an interface. A remote pod gets it by its route or
     /// through the tunnel, like any packet.
     #[inline(always)]
-    pub fn reply_to_client(&self, frame: &Frame, ifindex: u32) -> Result<i32, Malformed> {
-        verdict(reply_to_client(self.raw(), frame, ifindex))
+    pub fn reply_to_client(&self, frame: &Frame, ifindex: u32) -> Result<TcVerdict, Malformed> {
+        reply_to_client(self.raw(), frame, ifindex).decode()
     }
 
     #[inline(always)]
-    fn route_to_client(&self, frame: &Frame, ifindex: u32) -> Result<i32, Malformed> {
+    fn route_to_client(&self, frame: &Frame, ifindex: u32) -> Result<TcVerdict, Malformed> {
         if remote(&frame.ip.dst).is_some_and(|remote| remote.flags & REMOTE_PODS != 0) {
             return self.forward(frame);
         }
-        if ifindex == 0 { Ok(NEXT) } else { self.route_reply(frame, ifindex) }
+        if ifindex == 0 { Ok(TcVerdict::Next) } else { self.route_reply(frame, ifindex) }
     }
 }

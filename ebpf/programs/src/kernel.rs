@@ -131,12 +131,7 @@ impl Tables for Kernel {
 
     #[inline(always)]
     fn select(&self, key: &SvcKey, picked: &mut Selected) -> Selection {
-        match select_backend(key, picked, self.hash.map_or(ANY_BACKEND, i64::from)) {
-            SELECTED => Selection::Backend,
-            NO_BACKEND => Selection::NoBackend,
-            RACED => Selection::Raced,
-            _ => Selection::NotService,
-        }
+        select_backend(key, picked, self.hash.map_or(ANY_BACKEND, i64::from))
     }
 
     #[inline(always)]
@@ -148,10 +143,6 @@ impl Tables for Kernel {
 
 /// Sentinel hash: any backend will do.
 const ANY_BACKEND: i64 = -1;
-const SELECTED: i32 = 0;
-const NO_BACKEND: i32 = 1;
-const RACED: i32 = 2;
-const NOT_SERVICE: i32 = 3;
 
 /// The row of the previous backend; negative if the service no longer lists it.
 #[unsafe(no_mangle)]
@@ -164,17 +155,12 @@ extern "C" fn previous_row(head: *const Svc, last: *const Previous) -> i64 {
 /// Chooses a backend of the service in `picked`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn select_backend(key: *const SvcKey, picked: *mut Selected, hash: i64) -> i32 {
-    arguments!(key or NOT_SERVICE);
-    arguments!(mut picked or NOT_SERVICE);
+extern "C" fn select_backend(key: *const SvcKey, picked: *mut Selected, hash: i64) -> Selection {
+    arguments!(key or Selection::NotService);
+    arguments!(mut picked or Selection::NotService);
     let mut kernel = Kernel::at_link();
     kernel.hash = u32::try_from(hash).ok();
-    match select(&kernel, key, picked) {
-        Selection::Backend => SELECTED,
-        Selection::NoBackend => NO_BACKEND,
-        Selection::Raced => RACED,
-        Selection::NotService => NOT_SERVICE,
-    }
+    select(&kernel, key, picked)
 }
 
 /// A search for a backend in a list.
@@ -222,7 +208,13 @@ pub fn debugging() -> bool {
 /// Counts one event and its bytes.
 #[inline(always)]
 pub fn count(metric: Metric, bytes: u32) {
-    if let Some(counter) = METRICS.get_ptr_mut(metric as u32) {
+    count_row(metric as u32, bytes);
+}
+
+/// As [`count`], by the number of the metric.
+#[inline(always)]
+pub(crate) fn count_row(row: u32, bytes: u32) {
+    if let Some(counter) = METRICS.get_ptr_mut(row) {
         // SAFETY: the pointer is valid for this CPU's row, and programs on one CPU do not interrupt
         // each other here.
         unsafe {

@@ -28,29 +28,30 @@ mod scratch;
 mod serve;
 mod socket;
 mod source;
+mod verdict;
 mod xdp;
 
 pub use bind::guard_node_port;
 pub use connection::follow_connection;
 pub use egress::egress;
 pub use endpoint::{endpoint, link, mark_translated, remote, sender};
-pub use event::{drop_for, drop_packet, is_followed, is_watched, note_decision, note_refusal};
+pub use event::{is_followed, is_watched, note_decision, note_refusal};
 pub use ingress::receive;
 pub use kernel::{Kernel, config, count, debugging, is_of_stack};
 pub use maps::{SOCK_ORIGIN, UDP_ORIGIN};
 pub use nat::masquerade;
 pub use neighbour::answer_neighbour;
-pub use packet::{DROP, NEXT, Skb};
+pub use packet::Skb;
 pub use policy::{may_enter, may_pass};
 pub use release::forget_socket;
 pub use reverse::reverse;
 pub use rewrite::Field;
-pub use serve::{NOT_SERVICE, TRANSLATED, is_here, serve};
+pub use serve::{Served, is_here, serve};
 pub use socket::SockAddrHook;
 pub use source::{has_hidden_packet, has_tunnel_port, is_for_tunnel, is_misplaced, is_pods, may_tunnel};
+pub use verdict::{DropReason, SockVerdict, TcVerdict, run_tc};
 pub use xdp::relay;
 
-#[cfg(target_arch = "bpf")]
 #[panic_handler]
 fn panic(_info: &core::panic::PanicInfo<'_>) -> ! {
     // The verifier rejects a program that can panic.

@@ -13,10 +13,10 @@ use skep_logic::{
     current, ends, expel, is_alike, note_tcp, open, outbound, read_embedded, reserve,
 };
 
-use crate::checked::{MALFORMED, arguments, code, done, is_done, verdict};
+use crate::checked::{BoolCode, arguments};
 use crate::maps::{FRAGMENTS, NAT, TRANSLATION};
 use crate::scratch::Translation;
-use crate::{Field, NEXT, Skb, config, drop_packet, link, note_decision};
+use crate::{DropReason, Field, Skb, TcVerdict, config, link, note_decision};
 
 const EEXIST: i32 = -17;
 
@@ -69,11 +69,7 @@ impl NatTable for Flows {
 
     #[inline(always)]
     fn reserve(&self, key: &NatKey, flow: &NatFlow) -> Added {
-        match reserve_port(key, flow) {
-            0 => Added::Yes,
-            1 => Added::Taken,
-            _ => Added::Full,
-        }
+        reserve_port(key, flow)
     }
 
     #[inline(always)]
@@ -94,17 +90,12 @@ impl NatTable for Flows {
     }
 }
 
-/// Adds a flow's entry for replies, which reserves its port: 0, or 1 if the port is in use, or 2 if
-/// the table is full.
+/// Adds a flow's entry for replies, which reserves its port.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn reserve_port(key: *const NatKey, flow: *const NatFlow) -> i32 {
-    arguments!(key, flow or 2);
-    match reserve(&Flows, key, flow) {
-        Added::Yes => 0,
-        Added::Taken => 1,
-        Added::Full => 2,
-    }
+extern "C" fn reserve_port(key: *const NatKey, flow: *const NatFlow) -> Added {
+    arguments!(key, flow or Added::Full);
+    reserve(&Flows, key, flow)
 }
 
 /// Removes the flow that has the port of this one, if it is over.
@@ -134,19 +125,24 @@ fn snat_ports(ifindex: u32, v4: bool, egress: Option<&Egress>) -> Option<SnatPor
 #[inline(always)]
 pub fn read_translation<'a>(skb: &Skb, frame: &Frame, dir: u8) -> Result<Option<&'a mut Translation>, Malformed> {
     let Some(translation) = TRANSLATION.get_ptr_mut(0) else { return Ok(None) };
-    let is_some = verdict(read_packet(skb.raw(), frame, dir, translation))? != 0;
+    let is_some = read_packet(skb.raw(), frame, dir, translation).decode()?;
     // SAFETY: the row belongs to this CPU, and no other program runs on it until this one has
     // ended.
     Ok(if is_some { Some(unsafe { &mut *translation }) } else { None })
 }
 
-/// Reads the packet's fields that are subject to NAT: 1, or 0 if there are none.
+/// Reads the packet's fields that are subject to NAT. False if there are none.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn read_packet(skb: *mut __sk_buff, frame: *const Frame, dir: u8, translation: *mut Translation) -> i32 {
-    arguments!(frame or MALFORMED);
-    arguments!(mut translation or MALFORMED);
-    code(fill(&Skb::of(skb), &frame.ip, dir, translation).map(i32::from))
+extern "C" fn read_packet(
+    skb: *mut __sk_buff,
+    frame: *const Frame,
+    dir: u8,
+    translation: *mut Translation,
+) -> BoolCode {
+    arguments!(frame or BoolCode::Malformed);
+    arguments!(mut translation or BoolCode::Malformed);
+    BoolCode::encode(fill(&Skb::of(skb), &frame.ip, dir, translation))
 }
 
 #[inline(always)]
@@ -181,18 +177,18 @@ fn fill(skb: &Skb, ip: &IpHeader, dir: u8, translation: &mut Translation) -> Res
     Ok(true)
 }
 
-/// Finds the flow of a packet: 1, or 0 if there is none.
+/// Finds the flow of a packet. False if there is none.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn lookup_flow(translation: *mut Translation) -> i32 {
-    arguments!(mut translation or 0);
-    i32::from(current(&Flows, &translation.key, &mut translation.flow))
+extern "C" fn lookup_flow(translation: *mut Translation) -> bool {
+    arguments!(mut translation or false);
+    current(&Flows, &translation.key, &mut translation.flow)
 }
 
 /// Whether the packet has a flow. It is in `translation` then.
 #[inline(always)]
 pub fn is_known(translation: &mut Translation) -> bool {
-    lookup_flow(translation) != 0
+    lookup_flow(translation)
 }
 
 /// Whether the packet is a reply. It has no flow in its own direction.
@@ -204,26 +200,12 @@ pub fn is_reply(translation: &mut Translation) -> bool {
     answers
 }
 
-/// Creates a flow: 0, or 1 if no port is free, or 2 if the table is full.
+/// Creates the flow of a translation.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn create_flow(translation: *mut Translation) -> i32 {
-    arguments!(mut translation or 2);
-    match open(&Flows, &translation.key, &translation.snat, &mut translation.flow) {
-        Opened::Yes => 0,
-        Opened::NoPort => 1,
-        Opened::Full => 2,
-    }
-}
-
-/// Creates the flow of a translation.
-#[inline(always)]
-pub fn create(translation: &mut Translation) -> Opened {
-    match create_flow(translation) {
-        0 => Opened::Yes,
-        1 => Opened::NoPort,
-        _ => Opened::Full,
-    }
+pub(crate) extern "C" fn create_flow(translation: *mut Translation) -> Opened {
+    arguments!(mut translation or Opened::Full);
+    open(&Flows, &translation.key, &translation.snat, &mut translation.flow)
 }
 
 #[inline(always)]
@@ -236,10 +218,10 @@ fn fragment_key(ip: &IpHeader) -> FragmentKey {
 pub fn translate(skb: &Skb, frame: &Frame, translation: &Translation) -> Result<(), Malformed> {
     let Translation { key, flow, .. } = translation;
     if (flow.dst, flow.dst_port) != (key.dst, key.dst_port) {
-        is_done(write_end(skb.raw(), frame, translation, DESTINATION))?;
+        write_end(skb.raw(), frame, translation, DESTINATION).decode()?;
     }
     if (flow.src, flow.src_port) != (key.src, key.src_port) {
-        is_done(write_end(skb.raw(), frame, translation, SOURCE))?;
+        write_end(skb.raw(), frame, translation, SOURCE).decode()?;
     }
     track(translation);
     Ok(())
@@ -268,8 +250,13 @@ const DESTINATION: u32 = 1;
 /// Writes the new source or the new destination into a packet.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn write_end(skb: *mut __sk_buff, frame: *const Frame, translation: *const Translation, field: u32) -> i32 {
-    arguments!(frame, translation or MALFORMED);
+extern "C" fn write_end(
+    skb: *mut __sk_buff,
+    frame: *const Frame,
+    translation: *const Translation,
+    field: u32,
+) -> BoolCode {
+    arguments!(frame, translation or BoolCode::Malformed);
     let Translation { key, flow, .. } = translation;
     let (field, old, new) = if field == SOURCE {
         (Field::Source, (key.src, key.src_port), (flow.src, flow.src_port))
@@ -277,38 +264,39 @@ extern "C" fn write_end(skb: *mut __sk_buff, frame: *const Frame, translation: *
         (Field::Destination, (key.dst, key.dst_port), (flow.dst, flow.dst_port))
     };
     let (skb, ip) = (Skb::of(skb), &frame.ip);
-    done(if translation.is_error {
+    let written = if translation.is_error {
         skb.rewrite_error(ip, &translation.inner, field, &new)
     } else if translation.is_later {
         skb.rewrite_address(ip, field, &new.0)
     } else {
         skb.rewrite(ip, field, &old, &new)
-    })
+    };
+    BoolCode::encode(written.map(|()| true))
 }
 
 /// SNATs a pod's packet that leaves the cluster to the node's address or its egress IP. A packet on
 /// its way to its gateway is unchanged.
 #[inline(always)]
-pub fn masquerade(skb: &Skb, frame: &Frame, egress: Option<&Egress>) -> Result<i32, Malformed> {
+pub fn masquerade(skb: &Skb, frame: &Frame, egress: Option<&Egress>) -> Result<TcVerdict, DropReason> {
     if egress.is_some_and(|egress| egress.addr.is_none()) && !skb.is_sent_via() {
-        return Ok(drop_packet(skb, Metric::DropNoGateway));
+        return Err(DropReason::NoGateway);
     }
-    let Some(snat) = snat_ports(skb.ifindex(), frame.ip.v4, egress) else { return Ok(NEXT) };
+    let Some(snat) = snat_ports(skb.ifindex(), frame.ip.v4, egress) else { return Ok(TcVerdict::Next) };
     let Some(translation) = read_translation(skb, frame, NAT_FORWARD)? else {
-        return Ok(drop_packet(skb, Metric::DropNatProtocol));
+        return Err(DropReason::NatProtocol);
     };
     // The ICMP error is about a packet that the pod cannot have received.
     if translation.key.src != frame.ip.src {
-        return Ok(drop_packet(skb, Metric::DropMalformed));
+        return Err(DropReason::Malformed);
     }
     match outbound(&Flows, &translation.key, translation.opens, &snat, &mut translation.flow) {
         Outbound::As(_, _) => {
             note_decision(skb, Metric::MasqueradeForward);
             translate(skb, frame, translation)?;
-            Ok(NEXT)
+            Ok(TcVerdict::Next)
         }
-        Outbound::Unknown => Ok(NEXT),
-        Outbound::NoPort => Ok(drop_packet(skb, Metric::DropNatPorts)),
-        Outbound::Full => Ok(drop_packet(skb, Metric::DropTableFull)),
+        Outbound::Unknown => Ok(TcVerdict::Next),
+        Outbound::NoPort => Err(DropReason::NatPorts),
+        Outbound::Full => Err(DropReason::TableFull),
     }
 }

@@ -8,12 +8,23 @@ use skep_logic::{End, Flow};
 
 use crate::checked::arguments;
 
-/// Result of [`find_opener`]: no local pod has the connection.
-pub(crate) const UNKNOWN: i32 = 0;
-/// Result of [`find_opener`]: the packet's source.
-pub(crate) const SOURCE: i32 = 1;
-/// Result of [`find_opener`]: the packet's destination.
-pub(crate) const DESTINATION: i32 = 2;
+/// The end of a packet that opened its connection.
+#[repr(u32)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Opener {
+    /// No local pod has the connection.
+    Unknown,
+    Source,
+    Destination,
+}
+
+impl Opener {
+    /// Whether the packet's source opened the connection, if that is known.
+    #[inline(always)]
+    pub(crate) fn is_source(self) -> Option<bool> {
+        (self != Self::Unknown).then_some(self == Self::Source)
+    }
+}
 
 const TCP_LISTEN: u32 = 10;
 
@@ -21,16 +32,21 @@ const TCP_LISTEN: u32 = 10;
 /// the ends.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn find_opener(skb: *mut __sk_buff, flow: *const Flow, src: *const End, dst: *const End) -> i32 {
-    arguments!(flow, src, dst or UNKNOWN);
+pub(crate) extern "C" fn find_opener(
+    skb: *mut __sk_buff,
+    flow: *const Flow,
+    src: *const End,
+    dst: *const End,
+) -> Opener {
+    arguments!(flow, src, dst or Opener::Unknown);
     let (local, remote) = ((&flow.src, flow.src_port.to_ne()), (&flow.dst, flow.dst_port.to_ne()));
     let (netns, [by_pod, by_peer], (own, own_port), (peer, peer_port)) = if src.netns != 0 {
-        (src.netns, [SOURCE, DESTINATION], local, remote)
+        (src.netns, [Opener::Source, Opener::Destination], local, remote)
     } else {
-        (dst.netns, [DESTINATION, SOURCE], remote, local)
+        (dst.netns, [Opener::Destination, Opener::Source], remote, local)
     };
     if netns == 0 {
-        return UNKNOWN;
+        return Opener::Unknown;
     }
     let ports = own_port << 16 | peer_port;
     let accepted = if own.is_v4() {
@@ -40,7 +56,7 @@ pub(crate) extern "C" fn find_opener(skb: *mut __sk_buff, flow: *const Flow, src
         is_accepted(skb, netns, [a, b, c, d, e, f, g, h, ports])
     };
     match accepted {
-        None => UNKNOWN,
+        None => Opener::Unknown,
         Some(true) => by_peer,
         Some(false) => by_pod,
     }

@@ -4,13 +4,8 @@ use aya_ebpf::{bindings::__sk_buff, helpers::bpf_skb_load_bytes, programs::TcCon
 use skep_abi::Mac;
 use skep_logic::{ETH_LEN, Frame, Malformed, Packet};
 
-use crate::checked::{MALFORMED, arguments, code, verdict};
+use crate::checked::{BoolCode, arguments};
 use crate::maps::FRAME;
-
-/// Verdict: pass to the next program on the interface, or to the stack after the last one.
-pub const NEXT: i32 = -1;
-/// Verdict: the packet is dropped.
-pub const DROP: i32 = 2;
 
 /// Offset of the transport header after an IPv4 header without options.
 const TRANSPORT_V4: usize = ETH_LEN + 20;
@@ -40,12 +35,12 @@ impl Packet for Skb {
     }
 }
 
-/// Reads the headers of a packet: 1, or 0 if it is not IP.
+/// Reads the headers of a packet. False if it is not IP.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn read_frame(skb: *mut __sk_buff, frame: *mut Frame) -> i32 {
-    arguments!(mut frame or MALFORMED);
-    code(frame.read(&Skb::of(skb)).map(i32::from))
+extern "C" fn read_frame(skb: *mut __sk_buff, frame: *mut Frame) -> BoolCode {
+    arguments!(mut frame or BoolCode::Malformed);
+    BoolCode::encode(frame.read(&Skb::of(skb)))
 }
 
 impl Skb {
@@ -76,7 +71,7 @@ impl Skb {
     #[inline(always)]
     pub fn frame<'f>(&self) -> Result<Option<&'f Frame>, Malformed> {
         let Some(frame) = FRAME.get_ptr_mut(0) else { return Ok(None) };
-        let is_ip = verdict(read_frame(self.raw(), frame))? != 0;
+        let is_ip = read_frame(self.raw(), frame).decode()?;
         // SAFETY: the row belongs to this CPU, and no other tc program runs on it until this one
         // has ended.
         Ok(if is_ip { Some(unsafe { &*frame }) } else { None })
@@ -107,7 +102,7 @@ impl Skb {
 
     /// Frame length in bytes.
     #[inline(always)]
-    pub fn len(&self) -> u32 {
+    pub(crate) fn len(&self) -> u32 {
         self.0.len()
     }
 }

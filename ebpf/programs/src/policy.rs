@@ -15,7 +15,7 @@ pub use self::enforce::{may_enter, may_pass};
 use crate::Kernel;
 use crate::checked::arguments;
 use crate::maps::{BLOCKS, IDENTITIES, POLICY, POLICY_HITS, VERDICT_CACHE};
-use crate::opener::{DESTINATION, SOURCE, UNKNOWN, find_opener};
+use crate::opener::{Opener, find_opener};
 
 impl Policies for Kernel {
     #[inline(always)]
@@ -53,8 +53,7 @@ impl Policies for Kernel {
 
     #[inline(always)]
     fn opened_by_source(&self, flow: &Flow, src: &End, dst: &End) -> Option<bool> {
-        let opener = find_opener(self.packet?, flow, src, dst);
-        (opener != UNKNOWN).then_some(opener == SOURCE)
+        find_opener(self.packet?, flow, src, dst).is_source()
     }
 
     #[inline(always)]
@@ -79,47 +78,42 @@ impl Policies for Kernel {
 
     #[inline(always)]
     fn evaluate(&self, flow: &Flow, src: &End, dst: &End, opened: Option<bool>) -> Verdict {
-        match policy_verdict(
-            flow,
-            src,
-            dst,
-            opened.map_or(UNKNOWN, |by_source| if by_source { SOURCE } else { DESTINATION }),
-            self.from_stack.into(),
-        ) {
-            0 => Verdict::Pass,
-            1 => Verdict::Egress,
-            _ => Verdict::Ingress,
-        }
+        let opener = match opened {
+            None => Opener::Unknown,
+            Some(true) => Opener::Source,
+            Some(false) => Opener::Destination,
+        };
+        policy_verdict(flow, src, dst, opener, self.from_stack.into())
     }
 
     #[inline(always)]
     fn allows(&self, key: &PolicyKey, own: &Ip, other: &Ip) -> bool {
-        policy_allows(key, own, other) != 0
+        policy_allows(key, own, other)
     }
 }
 
-/// The policies' verdict on a flow, by who opened it (see [`crate::opener`]): 0 if it may pass, 1
-/// if egress policies deny it, 2 if ingress policies do.
+/// The policies' verdict on a flow, by who opened it.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn policy_verdict(flow: *const Flow, src: *const End, dst: *const End, opener: i32, from_stack: u32) -> i32 {
-    arguments!(flow, src, dst or 2);
+extern "C" fn policy_verdict(
+    flow: *const Flow,
+    src: *const End,
+    dst: *const End,
+    opener: Opener,
+    from_stack: u32,
+) -> Verdict {
+    arguments!(flow, src, dst or Verdict::Ingress);
     let mut kernel = Kernel::at_link();
     kernel.from_stack = from_stack != 0;
-    let opened = (opener != UNKNOWN).then_some(opener == SOURCE);
-    match evaluate(&kernel, flow, src, dst, opened) {
-        Verdict::Pass => 0,
-        Verdict::Egress => 1,
-        Verdict::Ingress => 2,
-    }
+    evaluate(&kernel, flow, src, dst, opener.is_source())
 }
 
-/// Whether the rows allow traffic between two addresses: 1, or 0.
+/// Whether the rows allow traffic between two addresses.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn policy_allows(key: *const PolicyKey, own: *const Ip, other: *const Ip) -> i32 {
-    arguments!(key, own, other or 0);
-    allows(&Kernel::at_link(), key, own, other).into()
+extern "C" fn policy_allows(key: *const PolicyKey, own: *const Ip, other: *const Ip) -> bool {
+    arguments!(key, own, other or false);
+    allows(&Kernel::at_link(), key, own, other)
 }
 
 /// A search over all peer ids of an address.

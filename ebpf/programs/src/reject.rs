@@ -7,9 +7,9 @@ use aya_ebpf::{
 use skep_abi::Metric;
 use skep_logic::{Cause, ETH_LEN, Frame, IpHeader, Malformed, Packet as _, REPLY_MAX, REPLY_MIN, refusal};
 
-use crate::checked::{MALFORMED, arguments, code, verdict};
+use crate::checked::{TcCode, arguments};
 use crate::maps::REPLY;
-use crate::{DROP, Skb, count};
+use crate::{Skb, TcVerdict, count};
 
 const V4_LEN: usize = 20;
 const V6_LEN: usize = 40;
@@ -26,49 +26,49 @@ const STACK: u32 = 2;
 /// Turns a packet into its rejection.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn reject(skb: *mut __sk_buff, frame: *const Frame, mtu: u16, sender: u32) -> i32 {
-    arguments!(frame or MALFORMED);
-    code(Skb::of(skb).into_refusal(frame, mtu, sender))
+extern "C" fn reject(skb: *mut __sk_buff, frame: *const Frame, mtu: u16, sender: u32) -> TcCode {
+    arguments!(frame or TcCode::Malformed);
+    TcCode::encode(Skb::of(skb).send_refusal(frame, mtu, sender))
 }
 
 /// Turns an echo request into its reply.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn echo(skb: *mut __sk_buff, frame: *const Frame, sender: u32) -> i32 {
-    arguments!(frame or MALFORMED);
-    code(Skb::of(skb).into_reply(frame, sender))
+extern "C" fn echo(skb: *mut __sk_buff, frame: *const Frame, sender: u32) -> TcCode {
+    arguments!(frame or TcCode::Malformed);
+    TcCode::encode(Skb::of(skb).send_echo_reply(frame, sender))
 }
 
 impl Skb {
     /// Turns the packet into its rejection and sends it back. `mtu` is the exceeded MTU, or 0 for a
     /// closed port. A packet that gets no reply is dropped.
     #[inline(always)]
-    pub fn reject(&self, frame: &Frame, mtu: u16, inside: bool) -> Result<i32, Malformed> {
-        verdict(reject(self.raw(), frame, mtu, inside.into()))
+    pub fn reject(&self, frame: &Frame, mtu: u16, inside: bool) -> Result<TcVerdict, Malformed> {
+        reject(self.raw(), frame, mtu, inside.into()).decode()
     }
 
     /// The same for a datagram that the host stack sends by the interface.
     #[inline(always)]
-    pub fn reject_own(&self, frame: &Frame) -> Result<i32, Malformed> {
-        verdict(reject(self.raw(), frame, 0, STACK))
+    pub fn reject_own(&self, frame: &Frame) -> Result<TcVerdict, Malformed> {
+        reject(self.raw(), frame, 0, STACK).decode()
     }
 
     /// Answers an echo request to a service's address.
     #[inline(always)]
-    pub fn echo(&self, frame: &Frame, inside: bool) -> Result<i32, Malformed> {
-        verdict(echo(self.raw(), frame, inside.into()))
+    pub fn echo(&self, frame: &Frame, inside: bool) -> Result<TcVerdict, Malformed> {
+        echo(self.raw(), frame, inside.into()).decode()
     }
 
     #[inline(always)]
-    fn into_refusal(&self, frame: &Frame, mtu: u16, sender: u32) -> Result<i32, Malformed> {
-        let Some(reply) = REPLY.get_ptr_mut(0) else { return Ok(DROP) };
+    fn send_refusal(&self, frame: &Frame, mtu: u16, sender: u32) -> Result<TcVerdict, Malformed> {
+        let Some(reply) = REPLY.get_ptr_mut(0) else { return Ok(TcVerdict::Drop) };
         // SAFETY: the row belongs to this CPU, and no other tc program runs on it until this one
         // has ended.
         let reply = unsafe { &mut *reply };
         refusal(self, frame, if mtu == 0 { Cause::Port } else { Cause::TooBig(mtu) }, reply)?;
         let len = reply.len;
         if (len as usize) < REPLY_MIN {
-            return Ok(DROP);
+            return Ok(TcVerdict::Drop);
         }
         self.become_reply(&frame.ip, &reply.bytes, len)?;
         count(Metric::Rejected, self.len());
@@ -76,7 +76,7 @@ impl Skb {
     }
 
     #[inline(always)]
-    fn into_reply(&self, frame: &Frame, sender: u32) -> Result<i32, Malformed> {
+    fn send_echo_reply(&self, frame: &Frame, sender: u32) -> Result<TcVerdict, Malformed> {
         let (dst, src) = frame.macs();
         let ip = &frame.ip;
         self.0.store(0, &src, 0).map_err(|_| Malformed)?;
@@ -128,15 +128,14 @@ impl Skb {
 
     /// Sends the packet back to its sender. Delivery into a pod bypasses the veth's programs.
     #[inline(always)]
-    pub(crate) fn send_back(&self, sender: u32) -> i32 {
+    pub(crate) fn send_back(&self, sender: u32) -> TcVerdict {
         // SAFETY: the helpers take no pointer.
-        let verdict = unsafe {
+        TcVerdict::of_redirect(unsafe {
             match sender {
                 POD => bpf_redirect_peer(self.ifindex(), 0),
                 STACK => bpf_redirect(self.ifindex(), BPF_F_INGRESS.into()),
                 _ => bpf_redirect(self.ifindex(), 0),
             }
-        };
-        verdict as i32
+        })
     }
 }

@@ -7,17 +7,15 @@ use aya_ebpf::{
 };
 use skep_abi::{PROTO_UDP, SockOrigin, UdpOriginKey};
 
-use crate::{SOCK_ORIGIN, UDP_ORIGIN};
-
-const PASS: i32 = 1;
+use crate::{SOCK_ORIGIN, SockVerdict, UDP_ORIGIN};
 
 /// Removes the entry of a UDP socket's latest translation. Its key has the socket's cookie, which
 /// is never used again. The kernel frees the socket's storage.
 #[inline(always)]
-pub fn forget_socket(ctx: &SockContext) -> i32 {
+pub fn forget_socket(ctx: &SockContext) -> SockVerdict {
     // SAFETY: the context is valid for the whole program.
     if unsafe { (*ctx.sock).protocol } != u32::from(PROTO_UDP) {
-        return PASS;
+        return SockVerdict::Pass;
     }
     let storage = (&raw const SOCK_ORIGIN).cast_mut().cast();
     // SAFETY: at this hook, the context stands for the socket. Its storage is freed later.
@@ -30,5 +28,5 @@ pub fn forget_socket(ctx: &SockContext) -> i32 {
         // Sockets that were never connected have no entry.
         let _ = UDP_ORIGIN.remove(&key);
     }
-    PASS
+    SockVerdict::Pass
 }

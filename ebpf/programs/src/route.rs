@@ -18,9 +18,9 @@ use skep_abi::{
 };
 use skep_logic::{ETH_LEN, Frame, Malformed, Packet as _};
 
-use crate::checked::{MALFORMED, arguments, code, verdict};
+use crate::checked::{TcCode, arguments};
 use crate::event::report_decision;
-use crate::{NEXT, Skb, config, count, link, remote};
+use crate::{Skb, TcVerdict, config, count, link, remote};
 
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
@@ -35,35 +35,35 @@ const FOR_THIS_HOST: u32 = 0;
 /// Forwards a packet to another host.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn forward(skb: *mut __sk_buff, frame: *const Frame) -> i32 {
-    arguments!(frame or MALFORMED);
+extern "C" fn forward(skb: *mut __sk_buff, frame: *const Frame) -> TcCode {
+    arguments!(frame or TcCode::Malformed);
     match config() {
-        Some(config) => code(Skb::of(skb).tunnel_or_route(frame, config)),
-        None => NEXT,
+        Some(config) => TcCode::encode(Skb::of(skb).tunnel_or_route(frame, config)),
+        None => TcCode::Next,
     }
 }
 
 /// Sends a packet to the node that has `via`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn send_via(skb: *mut __sk_buff, frame: *const Frame, via: *const Ip) -> i32 {
-    arguments!(frame, via or MALFORMED);
-    let (skb, Some(config), Some(remote)) = (Skb::of(skb), config(), remote(via)) else { return NEXT };
+extern "C" fn send_via(skb: *mut __sk_buff, frame: *const Frame, via: *const Ip) -> TcCode {
+    arguments!(frame, via or TcCode::Malformed);
+    let (skb, Some(config), Some(remote)) = (Skb::of(skb), config(), remote(via)) else { return TcCode::Next };
     if remote.flags & REMOTE_TUNNEL != 0 {
-        return code(skb.tunnel(frame, &remote.node, config));
+        return TcCode::encode(skb.tunnel(frame, &remote.node, config));
     }
-    code(skb.send_to_neighbour(frame, via, remote.id))
+    TcCode::encode(skb.send_to_neighbour(frame, via, remote.id))
 }
 
-/// Whether [`send_via`] reaches the node that has `via`: 1 or 0.
+/// Whether [`send_via`] reaches the node that has `via`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn reaches_via(skb: *mut __sk_buff, via: *const Ip) -> i32 {
-    arguments!(via or 0);
-    let Some(remote) = remote(via) else { return 0 };
+extern "C" fn reaches_via(skb: *mut __sk_buff, via: *const Ip) -> bool {
+    arguments!(via or false);
+    let Some(remote) = remote(via) else { return false };
     // SAFETY: the struct is made of integers, so zeros are valid.
     let mut fib: bpf_fib_lookup = unsafe { core::mem::zeroed() };
-    i32::from(remote.flags & REMOTE_TUNNEL != 0 || Skb::of(skb).is_next_hop(via, remote.id, &mut fib))
+    remote.flags & REMOTE_TUNNEL != 0 || Skb::of(skb).is_next_hop(via, remote.id, &mut fib)
 }
 
 /// Looks up the route between two addresses. `ctx` is the context of the packet.
@@ -102,21 +102,21 @@ fn prefer_link(fib: &mut bpf_fib_lookup, ifindex: u32, dst: &Ip) {
 impl Skb {
     /// Forwards the packet to another node, or out of the cluster.
     #[inline(always)]
-    pub fn forward(&self, frame: &Frame) -> Result<i32, Malformed> {
-        verdict(forward(self.raw(), frame))
+    pub fn forward(&self, frame: &Frame) -> Result<TcVerdict, Malformed> {
+        forward(self.raw(), frame).decode()
     }
 
     /// Sends the packet to the node that has `via`, whatever its destination is: through the
-    /// tunnel, or to a neighbour. [`NEXT`] if that cannot be done.
+    /// tunnel, or to a neighbour. [`TcVerdict::Next`] if that cannot be done.
     #[inline(always)]
-    pub(crate) fn send_via(&self, frame: &Frame, via: &Ip) -> Result<i32, Malformed> {
-        verdict(send_via(self.raw(), frame, via))
+    pub(crate) fn send_via(&self, frame: &Frame, via: &Ip) -> Result<TcVerdict, Malformed> {
+        send_via(self.raw(), frame, via).decode()
     }
 
     /// Whether the node that has `via` is reachable directly or through the tunnel.
     #[inline(always)]
     pub(crate) fn reaches_via(&self, via: &Ip) -> bool {
-        reaches_via(self.raw(), via) != 0
+        reaches_via(self.raw(), via)
     }
 
     /// Whether [`Skb::send_via`] has sent the packet out of this interface.
@@ -127,14 +127,14 @@ impl Skb {
     }
 
     #[inline(never)]
-    fn send_to_neighbour(&self, frame: &Frame, via: &Ip, node: u32) -> Result<i32, Malformed> {
+    fn send_to_neighbour(&self, frame: &Frame, via: &Ip, node: u32) -> Result<TcVerdict, Malformed> {
         // SAFETY: the struct is made of integers, so zeros are valid.
         let mut fib: bpf_fib_lookup = unsafe { core::mem::zeroed() };
         if !self.is_next_hop(via, node, &mut fib) {
-            return Ok(NEXT);
+            return Ok(TcVerdict::Next);
         }
         let verdict = self.redirect_by_route(frame, &fib)?;
-        if verdict != NEXT {
+        if verdict != TcVerdict::Next {
             // SAFETY: the context is valid for the whole program.
             unsafe { (*self.raw()).mark = SENT_VIA };
         }
@@ -170,7 +170,7 @@ impl Skb {
     }
 
     #[inline(always)]
-    fn tunnel_or_route(&self, frame: &Frame, config: &Config) -> Result<i32, Malformed> {
+    fn tunnel_or_route(&self, frame: &Frame, config: &Config) -> Result<TcVerdict, Malformed> {
         let (verdict, decision) = if config.overlay != 0
             && let Some(remote) = remote(&frame.ip.dst)
             && remote.flags & REMOTE_TUNNEL != 0
@@ -181,7 +181,7 @@ impl Skb {
         };
         // Done here because the caller has little stack left.
         if config.flags & CONFIG_FOLLOWED != 0 {
-            let decision = if verdict == NEXT { Metric::PodToStack } else { decision };
+            let decision = if verdict == TcVerdict::Next { Metric::PodToStack } else { decision };
             report_decision(self.raw(), decision as u32);
         }
         Ok(verdict)
@@ -190,7 +190,7 @@ impl Skb {
     /// Sends the packet to its next hop. The host stack gets the packet, and answers it, if there
     /// is no route through an external interface, the packet is too large, or its TTL has expired.
     #[inline(never)]
-    fn route(&self, frame: &Frame, config: &Config) -> Result<i32, Malformed> {
+    fn route(&self, frame: &Frame, config: &Config) -> Result<TcVerdict, Malformed> {
         let ip = &frame.ip;
         // SAFETY: the struct is made of integers, so zeros are valid.
         let mut fib: bpf_fib_lookup = unsafe { core::mem::zeroed() };
@@ -199,7 +199,7 @@ impl Skb {
         let found = self.fib_lookup(&ip.src, &ip.dst, &mut fib, 0);
         if !found || (config.flags & CONFIG_FOREIGN == 0 && link(fib.ifindex).is_none()) {
             count(Metric::PodToStack, self.len());
-            return Ok(NEXT);
+            return Ok(TcVerdict::Next);
         }
         count(Metric::PodToLink, self.len());
         self.redirect_by_route(frame, &fib)
@@ -208,7 +208,7 @@ impl Skb {
     /// Sends a reply through the client's ingress interface if that has a route, and otherwise by
     /// the node's routes: the interface may have been replaced, or routing may be asymmetric.
     #[inline(never)]
-    pub(crate) fn route_reply(&self, frame: &Frame, ifindex: u32) -> Result<i32, Malformed> {
+    pub(crate) fn route_reply(&self, frame: &Frame, ifindex: u32) -> Result<TcVerdict, Malformed> {
         let ip = &frame.ip;
         // SAFETY: as above.
         let mut fib: bpf_fib_lookup = unsafe { core::mem::zeroed() };
@@ -232,13 +232,13 @@ impl Skb {
 
     /// Sends the packet out of an interface. The kernel finds the next hop.
     #[inline(always)]
-    fn redirect_neigh(&self, frame: &Frame, ifindex: u32) -> Result<i32, Malformed> {
+    fn redirect_neigh(&self, frame: &Frame, ifindex: u32) -> Result<TcVerdict, Malformed> {
         let (dst, src) = frame.macs();
         if !self.hop(frame, dst, src)? {
-            return Ok(NEXT);
+            return Ok(TcVerdict::Next);
         }
         // SAFETY: a null pointer and length 0 mean that the helper looks up the next hop.
-        Ok(unsafe { bpf_redirect_neigh(ifindex, core::ptr::null_mut(), 0, 0) as i32 })
+        Ok(TcVerdict::of_redirect(unsafe { bpf_redirect_neigh(ifindex, core::ptr::null_mut(), 0, 0) }))
     }
 
     /// Replaces `own` by the address of the interface that leads to a backend outside the cluster.
@@ -268,17 +268,18 @@ impl Skb {
 
     /// Sends the packet by a route that was found.
     #[inline(always)]
-    fn redirect_by_route(&self, frame: &Frame, fib: &bpf_fib_lookup) -> Result<i32, Malformed> {
+    fn redirect_by_route(&self, frame: &Frame, fib: &bpf_fib_lookup) -> Result<TcVerdict, Malformed> {
         let (dst, src) = frame.macs();
         if !self.hop(frame, dst, src)? {
-            return Ok(NEXT);
+            return Ok(TcVerdict::Next);
         }
         // SAFETY: the lookup has written the next hop and its family, and the length is correct.
         unsafe {
             let mut next: bpf_redir_neigh = core::mem::zeroed();
             next.nh_family = u32::from(fib.family);
             next.__bindgen_anon_1.ipv6_nh = fib.__bindgen_anon_4.ipv6_dst;
-            Ok(bpf_redirect_neigh(fib.ifindex, &raw mut next, size_of::<bpf_redir_neigh>() as i32, 0) as i32)
+            let len = size_of::<bpf_redir_neigh>() as i32;
+            Ok(TcVerdict::of_redirect(bpf_redirect_neigh(fib.ifindex, &raw mut next, len, 0)))
         }
     }
 
@@ -310,10 +311,10 @@ impl Skb {
     /// Sends the packet to a node through the tunnel. If it is too large, the host stack gets it
     /// and fragments or answers it.
     #[inline(never)]
-    fn tunnel(&self, frame: &Frame, node: &Ip, config: &Config) -> Result<i32, Malformed> {
+    fn tunnel(&self, frame: &Frame, node: &Ip, config: &Config) -> Result<TcVerdict, Malformed> {
         if self.exceeded_mtu(config.overlay).is_some() || !self.hop(frame, TUNNEL_MAC, TUNNEL_MAC)? {
             count(Metric::PodToStack, self.len());
-            return Ok(NEXT);
+            return Ok(TcVerdict::Next);
         }
         // SAFETY: the struct is made of integers, so zeros are valid.
         let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };
@@ -339,7 +340,7 @@ impl Skb {
         }
         count(Metric::PodToTunnel, self.len());
         // SAFETY: the helper takes no pointer.
-        Ok(unsafe { bpf_redirect(config.overlay, 0) as i32 })
+        Ok(TcVerdict::of_redirect(unsafe { bpf_redirect(config.overlay, 0) }))
     }
 
     /// The VXLAN network identifier that the packet came with, and its outer source address.

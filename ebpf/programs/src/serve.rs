@@ -12,15 +12,15 @@ use skep_logic::{
     is_service_address, pick,
 };
 
-use crate::checked::{MALFORMED, arguments, code, verdict};
-use crate::event::report;
+use crate::checked::{TcCode, arguments};
+use crate::event::{drop_for, drop_packet, report};
 use crate::figures::{FLOW, REFUSED, add_figure};
 use crate::maps::{NAT, SOURCES};
-use crate::nat::{Flows, create, is_known, is_reply, read_translation, track, translate};
+use crate::nat::{Flows, create_flow, is_known, is_reply, read_translation, track, translate};
 use crate::scratch::Translation;
 use crate::{
-    Kernel, NEXT, Skb, config, count, drop_for, drop_packet, endpoint, is_of_stack, is_watched, note_decision,
-    note_refusal, remote,
+    DropReason, Kernel, Skb, TcVerdict, config, count, endpoint, is_of_stack, is_watched, note_decision, note_refusal,
+    remote,
 };
 
 /// Sentinel MTU: nothing listens on the packet's port.
@@ -30,77 +30,136 @@ const NO_PORT: u16 = 0;
 /// again, even if their tables differ (ADR 277).
 const DSR_HOPS: u8 = 255;
 
-/// Result of [`serve`]: the packet was translated and goes to a backend. Not a tc verdict.
-pub const TRANSLATED: i32 = 1_000;
-/// Result of [`serve`]: the packet is not for a service and is unchanged.
-pub const NOT_SERVICE: i32 = 1_001;
+/// Result of [`serve`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Served {
+    /// The packet was translated and goes to a backend.
+    Translated,
+    /// The packet is not for a service and is unchanged.
+    NotService,
+    /// The packet was answered, dropped or forwarded.
+    Done(TcVerdict),
+}
 
-/// Translates a packet for a service: [`TRANSLATED`], [`NOT_SERVICE`], or a verdict.
+/// A `Result<Served, Malformed>` as the result of a global function.
+#[repr(i32)]
+enum ServedCode {
+    Malformed = TcCode::Malformed as i32,
+    Next = TcCode::Next as i32,
+    Drop = TcCode::Drop as i32,
+    Redirect = TcCode::Redirect as i32,
+    Translated,
+    NotService,
+}
+
+/// Result of [`find_service`] and [`pick_backend`].
+#[repr(u32)]
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lookup {
+    /// The packet is not for a service.
+    NotService,
+    /// The flow keeps its backend.
+    KnownFlow,
+    /// The flow is new, and a backend is chosen.
+    NewFlow,
+    /// The service IP does not expose this port.
+    OtherPort,
+    /// The client is not in `loadBalancerSourceRanges`.
+    SourceDenied,
+    /// All backends are on other nodes, and the traffic policy is `Local`.
+    RemoteOnly,
+    /// The service has no backend.
+    NoBackend,
+    /// Every attempt raced with an update.
+    Raced,
+    /// The flow was evicted, and its backend cannot be determined.
+    UnknownBackend,
+}
+
+/// Translates a packet for a service.
 #[inline(always)]
-pub fn serve(skb: &Skb, frame: &Frame, inside: bool) -> Result<i32, Malformed> {
-    verdict(serve_packet(skb.raw(), frame, inside.into()))
+pub fn serve(skb: &Skb, frame: &Frame, inside: bool) -> Result<Served, Malformed> {
+    match serve_packet(skb.raw(), frame, inside.into()) {
+        ServedCode::Malformed => Err(Malformed),
+        ServedCode::Next => Ok(Served::Done(TcVerdict::Next)),
+        ServedCode::Drop => Ok(Served::Done(TcVerdict::Drop)),
+        ServedCode::Redirect => Ok(Served::Done(TcVerdict::Redirect)),
+        ServedCode::Translated => Ok(Served::Translated),
+        ServedCode::NotService => Ok(Served::NotService),
+    }
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn serve_packet(skb: *mut __sk_buff, frame: *const Frame, inside: u32) -> i32 {
-    arguments!(frame or MALFORMED);
-    code(dispatch(&Skb::of(skb), frame, inside != 0))
+extern "C" fn serve_packet(skb: *mut __sk_buff, frame: *const Frame, inside: u32) -> ServedCode {
+    arguments!(frame or ServedCode::Malformed);
+    match dispatch(&Skb::of(skb), frame, inside != 0) {
+        Err(Malformed) => ServedCode::Malformed,
+        Ok(Served::Done(TcVerdict::Next)) => ServedCode::Next,
+        Ok(Served::Done(TcVerdict::Drop)) => ServedCode::Drop,
+        Ok(Served::Done(TcVerdict::Redirect)) => ServedCode::Redirect,
+        Ok(Served::Translated) => ServedCode::Translated,
+        Ok(Served::NotService) => ServedCode::NotService,
+    }
 }
 
 #[inline(always)]
-fn dispatch(skb: &Skb, frame: &Frame, inside: bool) -> Result<i32, Malformed> {
-    let Some(translation) = read_translation(skb, frame, NAT_FORWARD)? else { return Ok(NOT_SERVICE) };
+fn dispatch(skb: &Skb, frame: &Frame, inside: bool) -> Result<Served, Malformed> {
+    let Some(translation) = read_translation(skb, frame, NAT_FORWARD)? else { return Ok(Served::NotService) };
     translation.known = is_known(translation);
     // A connection from outside whose flow was evicted may find its backend again.
     let is_midstream = !inside && !translation.known && translation.is_midstream();
     if !translation.opens && !is_midstream {
         return match translation.known && translation.flow.service != 0 {
-            true if translation.flow.row == NAT_ENDED => skb.reject(frame, NO_PORT, inside),
+            true if translation.flow.row == NAT_ENDED => skb.reject(frame, NO_PORT, inside).map(Served::Done),
             true => forward(skb, frame, translation, inside),
-            false => Ok(NOT_SERVICE),
+            false => Ok(Served::NotService),
         };
     }
     let mut found = find_service(translation, inside.into());
-    if found == NEW_FLOW {
-        found = if is_midstream && is_reply(translation) { NONE } else { pick_backend(translation, inside.into()) };
+    if found == Lookup::NewFlow {
+        found = if is_midstream && is_reply(translation) {
+            Lookup::NotService
+        } else {
+            pick_backend(translation, inside.into())
+        };
     }
     match found {
-        KNOWN_FLOW => {
+        Lookup::KnownFlow => {
             update_row(translation);
             forward(skb, frame, translation, inside)
         }
-        NEW_FLOW if !set_backend(skb, frame, translation, inside) => Ok(NOT_SERVICE),
-        NEW_FLOW => match create(translation) {
+        Lookup::NewFlow if !set_backend(skb, frame, translation, inside) => Ok(Served::NotService),
+        Lookup::NewFlow => match create_flow(translation) {
             Opened::Yes => {
                 if translation.opens {
                     note_flow(translation);
                 }
                 forward(skb, frame, translation, inside)
             }
-            Opened::NoPort => Ok(drop_packet(skb, Metric::DropNatPorts)),
-            Opened::Full => Ok(drop_packet(skb, Metric::DropTableFull)),
+            Opened::NoPort => Ok(Served::Done(drop_packet(skb, DropReason::NatPorts))),
+            Opened::Full => Ok(Served::Done(drop_packet(skb, DropReason::TableFull))),
         },
-        OTHER_PORT if is_whole_echo(frame) => skb.echo(frame, inside),
-        OTHER_PORT | UNKNOWN_BACKEND => {
-            note_refusal(skb, if found == OTHER_PORT { REASON_UNKNOWN_PORT } else { REASON_UNKNOWN_BACKEND }, 0);
-            skb.reject(frame, NO_PORT, inside)
+        Lookup::OtherPort if is_whole_echo(frame) => skb.echo(frame, inside).map(Served::Done),
+        Lookup::OtherPort | Lookup::UnknownBackend => {
+            note_refusal(skb, if found == Lookup::OtherPort { REASON_UNKNOWN_PORT } else { REASON_UNKNOWN_BACKEND }, 0);
+            skb.reject(frame, NO_PORT, inside).map(Served::Done)
         }
-        SOURCE_DENIED => Ok(drop_for(skb, Metric::DropSource, translation.picked.head.service)),
-        REMOTE_ONLY => {
+        Lookup::SourceDenied => Ok(Served::Done(drop_for(skb, DropReason::Source, translation.picked.head.service))),
+        Lookup::RemoteOnly => {
             let service = translation.picked.head.service;
             add_figure(service, REFUSED, 0);
-            Ok(drop_for(skb, Metric::DropNoLocalBackend, service))
+            Ok(Served::Done(drop_for(skb, DropReason::NoLocalBackend, service)))
         }
-        NO_BACKEND => {
+        Lookup::NoBackend => {
             let service = translation.picked.head.service;
             count(Metric::DropNoBackend, skb.len());
             add_figure(service, REFUSED, 0);
             note_refusal(skb, Metric::DropNoBackend as u32, service);
-            skb.reject(frame, NO_PORT, inside)
+            skb.reject(frame, NO_PORT, inside).map(Served::Done)
         }
-        RACED => Ok(drop_for(skb, Metric::DropBackendRace, translation.picked.head.service)),
-        _ => Ok(NOT_SERVICE),
+        Lookup::Raced => Ok(Served::Done(drop_for(skb, DropReason::BackendRace, translation.picked.head.service))),
+        Lookup::NotService => Ok(Served::NotService),
     }
 }
 
@@ -127,26 +186,6 @@ extern "C" fn note_flow(translation: *const Translation) -> i32 {
     })
 }
 
-// Results of `find_service` and `pick_backend`.
-/// The packet is not for a service.
-const NONE: i32 = 0;
-/// The flow keeps its backend.
-const KNOWN_FLOW: i32 = 1;
-/// The flow is new, and a backend is chosen.
-const NEW_FLOW: i32 = 2;
-/// The service IP does not expose this port.
-const OTHER_PORT: i32 = 3;
-/// The client is not in `loadBalancerSourceRanges`.
-const SOURCE_DENIED: i32 = 4;
-/// All backends are on other nodes, and the traffic policy is `Local`.
-const REMOTE_ONLY: i32 = 5;
-/// The service has no backend.
-const NO_BACKEND: i32 = 6;
-/// Every attempt raced with an update.
-const RACED: i32 = 7;
-/// The flow was evicted, and its backend cannot be determined.
-const UNKNOWN_BACKEND: i32 = 8;
-
 /// Whether it is an echo request that can be answered here. For a fragmented one, the checksum over
 /// all fragments is not known.
 #[inline(always)]
@@ -156,45 +195,46 @@ fn is_whole_echo(frame: &Frame) -> bool {
 }
 
 #[inline(always)]
-fn forward(skb: &Skb, frame: &Frame, translation: &Translation, inside: bool) -> Result<i32, Malformed> {
+fn forward(skb: &Skb, frame: &Frame, translation: &Translation, inside: bool) -> Result<Served, Malformed> {
     // The client must see its own packet in the error, from an address that it knows, so this comes
     // before the translation.
     if !inside && let Some(mtu) = exceeded_tunnel_mtu(skb, &translation.flow.dst) {
         if frame.ip.v4 && !frame.ip.unfragmented {
-            return Ok(drop_packet(skb, Metric::DropNoRoute));
+            return Ok(Served::Done(drop_packet(skb, DropReason::NoRoute)));
         }
-        return skb.reject(frame, mtu, false);
+        return skb.reject(frame, mtu, false).map(Served::Done);
     }
     if translation.flow.is_direct != 0 {
-        return verdict(forward_unchanged(skb.raw(), frame, translation));
+        return forward_unchanged(skb.raw(), frame, translation).decode().map(Served::Done);
     }
     translate(skb, frame, translation)?;
     count(if inside { Metric::ServiceForward } else { Metric::NodePortForward }, skb.len());
-    Ok(TRANSLATED)
+    Ok(Served::Translated)
 }
 
 /// Direct server return: the backend's node chooses the same backend, by the Maglev table.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn forward_unchanged(skb: *mut __sk_buff, frame: *const Frame, translation: *const Translation) -> i32 {
-    arguments!(frame, translation or MALFORMED);
+extern "C" fn forward_unchanged(skb: *mut __sk_buff, frame: *const Frame, translation: *const Translation) -> TcCode {
+    arguments!(frame, translation or TcCode::Malformed);
     let skb = Skb::of(skb);
     // No answer is seen, so the flow stays half-open, and soon makes room for others.
     track(translation);
-    match if frame.ip.hops == DSR_HOPS { Ok(NEXT) } else { skb.send_via(frame, &translation.flow.dst) } {
-        Ok(NEXT) => drop_packet(&skb, Metric::DropNoRoute),
+    let sent = if frame.ip.hops == DSR_HOPS { Ok(TcVerdict::Next) } else { skb.send_via(frame, &translation.flow.dst) };
+    TcCode::encode(match sent {
+        Ok(TcVerdict::Next) => Ok(drop_packet(&skb, DropReason::NoRoute)),
         sent => {
             note_decision(&skb, Metric::DsrForward);
-            code(sent.and_then(|verdict| skb.set_hops(frame, DSR_HOPS).map(|()| verdict)))
+            sent.and_then(|verdict| skb.set_hops(frame, DSR_HOPS).map(|()| verdict))
         }
-    }
+    })
 }
 
 /// Finds the service of a packet and writes it to `translation`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn find_service(translation: *mut Translation, inside: u32) -> i32 {
-    arguments!(mut translation or NONE);
+extern "C" fn find_service(translation: *mut Translation, inside: u32) -> Lookup {
+    arguments!(mut translation or Lookup::NotService);
     let inside = inside != 0;
     let kernel = if inside { Kernel::at_pod() } else { Kernel::at_link() };
     let (addr, port, proto) = (translation.key.dst, translation.key.dst_port, translation.key.proto);
@@ -203,27 +243,31 @@ extern "C" fn find_service(translation: *mut Translation, inside: u32) -> i32 {
     let may_be_known_elsewhere =
         !translation.opens && config().is_some_and(|config| config.flags & CONFIG_FOREIGN != 0);
     if !find(&kernel, &mut translation.service, &mut translation.picked.head) {
-        return if !may_be_known_elsewhere && is_service_address(&kernel, addr) { OTHER_PORT } else { NONE };
+        return if !may_be_known_elsewhere && is_service_address(&kernel, addr) {
+            Lookup::OtherPort
+        } else {
+            Lookup::NotService
+        };
     }
     let head = &translation.picked.head;
     if may_be_known_elsewhere && head.slots == 0 {
-        return NONE;
+        return Lookup::NotService;
     }
     if inside {
-        return NEW_FLOW;
+        return Lookup::NewFlow;
     }
     if head.flags & (SVC_NODE_PORT | SVC_EXTERNAL) == 0 {
-        return NONE;
+        return Lookup::NotService;
     }
-    if may_use(head, &translation.key.src) { NEW_FLOW } else { SOURCE_DENIED }
+    if may_use(head, &translation.key.src) { Lookup::NewFlow } else { Lookup::SourceDenied }
 }
 
 /// Chooses a backend of the service. Datagrams of a known flow keep their backend while the service
 /// lists it.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn pick_backend(translation: *mut Translation, inside: u32) -> i32 {
-    arguments!(mut translation or NONE);
+extern "C" fn pick_backend(translation: *mut Translation, inside: u32) -> Lookup {
+    arguments!(mut translation or Lookup::NotService);
     let Translation { key, flow, service, picked, opens, .. } = translation;
     let head = &picked.head;
     let known = translation.known && flow.service == head.service;
@@ -234,17 +278,17 @@ extern "C" fn pick_backend(translation: *mut Translation, inside: u32) -> i32 {
         kernel.hash = Some(flow_hash(service, &key.src, port));
     }
     if !*opens && !is_certain(&kernel, head, &key.src) {
-        return UNKNOWN_BACKEND;
+        return Lookup::UnknownBackend;
     }
     match pick(&kernel, service, picked, &key.src, last) {
         Selection::Backend if known && flow.dst == picked.backend.addr && flow.dst_port == picked.backend.port => {
-            KNOWN_FLOW
+            Lookup::KnownFlow
         }
-        Selection::Backend => NEW_FLOW,
-        Selection::NoBackend if picked.head.flags & SVC_REMOTE_ONLY != 0 => REMOTE_ONLY,
-        Selection::NoBackend => NO_BACKEND,
-        Selection::Raced => RACED,
-        Selection::NotService => NONE,
+        Selection::Backend => Lookup::NewFlow,
+        Selection::NoBackend if picked.head.flags & SVC_REMOTE_ONLY != 0 => Lookup::RemoteOnly,
+        Selection::NoBackend => Lookup::NoBackend,
+        Selection::Raced => Lookup::Raced,
+        Selection::NotService => Lookup::NotService,
     }
 }
 

@@ -3,7 +3,7 @@
 use aya_ebpf::{
     EbpfContext as _,
     bindings::bpf_sock_addr,
-    helpers::{bpf_get_netns_cookie, bpf_get_socket_cookie, bpf_set_retval},
+    helpers::{bpf_get_netns_cookie, bpf_get_socket_cookie},
     programs::SockAddrContext,
 };
 use aya_log_ebpf::info;
@@ -17,15 +17,9 @@ use crate::checked::arguments;
 use crate::connection::now_us;
 use crate::event::report;
 use crate::figures::{FLOW, REFUSED, add_figure};
-use crate::{Kernel, SOCK_ORIGIN, UDP_ORIGIN, count, debugging, is_followed, is_watched};
-
-/// Result of a hook: the call proceeds.
-const PASS: i32 = 1;
-/// Result of a hook: the call fails with the error that was set.
-const REFUSE: i32 = 0;
+use crate::{Kernel, SOCK_ORIGIN, SockVerdict, UDP_ORIGIN, count, debugging, is_followed, is_watched};
 
 const TRANSLATED: u32 = Metric::Connect as u32;
-const ECONNREFUSED: i32 = 111;
 const IPPROTO_MPTCP: u32 = 262;
 
 /// A call on a socket. `V6` is for IPv6 sockets, which reach IPv4 by mapped addresses.
@@ -34,11 +28,11 @@ pub struct SockAddrHook<'a, const V6: bool>(pub &'a SockAddrContext);
 impl<const V6: bool> SockAddrHook<'_, V6> {
     /// `connect`.
     #[inline(always)]
-    pub fn connect(&self) -> i32 {
+    pub fn connect(&self) -> SockVerdict {
         let dst = self.destination();
         let mut chosen = ChosenBackend::default();
         match choose_backend(self.0, &dst, &Previous::default(), &mut chosen) {
-            BACKEND => {
+            Lookup::Backend => {
                 self.store(&dst, &chosen);
                 if dst.proto == PROTO_UDP {
                     // With its cookie as key, so that the socket is found when its backend is
@@ -57,48 +51,48 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
                 count(Metric::Connect, 0);
                 self.redirect(&dst, &chosen)
             }
-            NOT_SERVICE => {
+            Lookup::NotService => {
                 self.forget(&dst);
-                PASS
+                SockVerdict::Pass
             }
-            OTHER_PORT if !has_ports(dst.proto) => PASS,
+            Lookup::OtherPort if !has_ports(dst.proto) => SockVerdict::Pass,
             // Applications connect UDP sockets to learn their source address. Datagrams are refused
             // later.
-            OTHER_PORT if dst.proto == PROTO_UDP => {
+            Lookup::OtherPort if dst.proto == PROTO_UDP => {
                 self.forget(&dst);
-                PASS
+                SockVerdict::Pass
             }
-            OTHER_PORT => self.refuse(&dst, &chosen, Metric::Rejected),
-            NO_BACKEND => self.refuse(&dst, &chosen, Metric::DropNoBackend),
-            _ => self.refuse(&dst, &chosen, Metric::DropBackendRace),
+            Lookup::OtherPort => self.refuse(&dst, &chosen, Metric::Rejected),
+            Lookup::NoBackend => self.refuse(&dst, &chosen, Metric::DropNoBackend),
+            Lookup::Raced => self.refuse(&dst, &chosen, Metric::DropBackendRace),
         }
     }
 
     /// `sendto` and the like, on an unconnected UDP socket. It keeps its backend while the service
     /// lists it.
     #[inline(always)]
-    pub fn send(&self) -> i32 {
+    pub fn send(&self) -> SockVerdict {
         let dst = Destination { proto: PROTO_UDP, ..self.destination() };
         let held = self.stored();
         let known = held.service != 0 && held.addr == dst.addr && held.port == dst.port;
         let last = Previous { known, addr: held.backend, port: held.backend_port, row: held.row };
         let mut chosen = ChosenBackend::default();
         match choose_backend(self.0, &dst, &last, &mut chosen) {
-            BACKEND => {
+            Lookup::Backend => {
                 self.remember(&held, &dst, &chosen);
                 count(Metric::SendMsg, 0);
                 self.redirect(&dst, &chosen)
             }
-            NOT_SERVICE => PASS,
-            OTHER_PORT => self.refuse(&dst, &chosen, Metric::Rejected),
-            NO_BACKEND => self.refuse(&dst, &chosen, Metric::DropNoBackend),
-            _ => self.refuse(&dst, &chosen, Metric::DropBackendRace),
+            Lookup::NotService => SockVerdict::Pass,
+            Lookup::OtherPort => self.refuse(&dst, &chosen, Metric::Rejected),
+            Lookup::NoBackend => self.refuse(&dst, &chosen, Metric::DropNoBackend),
+            Lookup::Raced => self.refuse(&dst, &chosen, Metric::DropBackendRace),
         }
     }
 
     /// `recvfrom` and `getpeername`: show the service's address instead of the backend's.
     #[inline(always)]
-    pub fn show_origin(&self) -> i32 {
+    pub fn show_origin(&self) -> SockVerdict {
         let Destination { addr, port, proto } = self.destination();
         let last = self.stored();
         if last.service != 0 && last.backend == addr && last.backend_port == port {
@@ -110,7 +104,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
                 self.write(&earlier.addr, earlier.port);
             }
         }
-        PASS
+        SockVerdict::Pass
     }
 
     /// Destination of the call. Multipath TCP counts as TCP, because each of its subflows is a TCP
@@ -153,7 +147,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
     }
 
     #[inline(always)]
-    fn redirect(&self, dst: &Destination, chosen: &ChosenBackend) -> i32 {
+    fn redirect(&self, dst: &Destination, chosen: &ChosenBackend) -> SockVerdict {
         if debugging() {
             if V6 {
                 log_redirect6(dst, chosen)
@@ -162,11 +156,11 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
             };
         }
         self.write(&chosen.addr, chosen.port);
-        PASS
+        SockVerdict::Pass
     }
 
     #[inline(always)]
-    fn refuse(&self, dst: &Destination, chosen: &ChosenBackend, why: Metric) -> i32 {
+    fn refuse(&self, dst: &Destination, chosen: &ChosenBackend, why: Metric) -> SockVerdict {
         count(why, 0);
         if why as u32 == Metric::DropNoBackend as u32 {
             add_figure(chosen.service, REFUSED, 0);
@@ -182,9 +176,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
                 log_refusal4(dst, why as u32)
             };
         }
-        // SAFETY: the helper takes no pointer.
-        unsafe { bpf_set_retval(-ECONNREFUSED) };
-        REFUSE
+        SockVerdict::ConnectionRefused
     }
 
     /// The socket's latest translation; zeros if there is none. Not an `Option`, because the
@@ -376,17 +368,20 @@ struct ChosenBackend {
     row: u32,
 }
 
-// Results of a lookup.
-/// The service has a backend.
-const BACKEND: i32 = 0;
-/// The address is not a service IP.
-const NOT_SERVICE: i32 = 1;
-/// The service IP does not expose this port.
-const OTHER_PORT: i32 = 2;
-/// The service has no backend.
-const NO_BACKEND: i32 = 3;
-/// Every attempt raced with an update.
-const RACED: i32 = 4;
+/// Result of a lookup.
+#[repr(u32)]
+enum Lookup {
+    /// The service has a backend.
+    Backend,
+    /// The address is not a service IP.
+    NotService,
+    /// The service IP does not expose this port.
+    OtherPort,
+    /// The service has no backend.
+    NoBackend,
+    /// Every attempt raced with an update.
+    Raced,
+}
 
 /// The service of a call.
 #[repr(C)]
@@ -399,16 +394,20 @@ struct FoundService {
 /// Finds the service of a call.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn find_called_service(ctx: *mut bpf_sock_addr, dst: *const Destination, found: *mut FoundService) -> i32 {
-    arguments!(dst or NOT_SERVICE);
-    arguments!(mut found or NOT_SERVICE);
+extern "C" fn find_called_service(
+    ctx: *mut bpf_sock_addr,
+    dst: *const Destination,
+    found: *mut FoundService,
+) -> Lookup {
+    arguments!(dst or Lookup::NotService);
+    arguments!(mut found or Lookup::NotService);
     let ctx = SockAddrContext::new(ctx);
     let kernel = Kernel::at_socket(&ctx);
     found.key = SvcKey { addr: dst.addr, port: dst.port, proto: dst.proto, scope: SCOPE_EXTERNAL };
     if find(&kernel, &mut found.key, &mut found.picked.head) {
-        return BACKEND;
+        return Lookup::Backend;
     }
-    if is_service_address(&kernel, dst.addr) { OTHER_PORT } else { NOT_SERVICE }
+    if is_service_address(&kernel, dst.addr) { Lookup::OtherPort } else { Lookup::NotService }
 }
 
 /// Chooses a backend of the service: the previous one while it is listed, or by the affinity of the
@@ -420,32 +419,32 @@ extern "C" fn choose_from_service(
     found: *mut FoundService,
     last: *const Previous,
     picked: *mut ChosenBackend,
-) -> i32 {
-    arguments!(last or NOT_SERVICE);
-    arguments!(mut found, picked or NOT_SERVICE);
+) -> Lookup {
+    arguments!(last or Lookup::NotService);
+    arguments!(mut found, picked or Lookup::NotService);
     // SAFETY: the helper reads the context that it is given.
     let client = Ip::of_cookie(unsafe { bpf_get_netns_cookie(ctx.cast()) });
     match pick(&Kernel::at_link(), &found.key, &mut found.picked, &client, *last) {
         Selection::Backend => {
             let Selected { row, backend, .. } = &found.picked;
             *picked = ChosenBackend { addr: backend.addr, port: backend.port, service: backend.service, row: *row };
-            BACKEND
+            Lookup::Backend
         }
-        Selection::NotService => NOT_SERVICE,
+        Selection::NotService => Lookup::NotService,
         Selection::NoBackend => {
             picked.service = found.picked.head.service;
-            NO_BACKEND
+            Lookup::NoBackend
         }
-        Selection::Raced => RACED,
+        Selection::Raced => Lookup::Raced,
     }
 }
 
 /// Chooses a backend for a call.
 #[inline(always)]
-fn choose_backend(ctx: &SockAddrContext, dst: &Destination, last: &Previous, chosen: &mut ChosenBackend) -> i32 {
+fn choose_backend(ctx: &SockAddrContext, dst: &Destination, last: &Previous, chosen: &mut ChosenBackend) -> Lookup {
     let mut found = FoundService::default();
     match find_called_service(ctx.sock_addr, dst, &mut found) {
-        BACKEND => choose_from_service(ctx.sock_addr, &mut found, last, chosen),
+        Lookup::Backend => choose_from_service(ctx.sock_addr, &mut found, last, chosen),
         other => other,
     }
 }

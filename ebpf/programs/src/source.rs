@@ -11,21 +11,21 @@ use crate::{Skb, config, endpoint, remote};
 /// tunnel mode, of any pod.
 #[inline(always)]
 pub fn is_misplaced(skb: &Skb, frame: &Frame) -> bool {
-    has_misplaced_source(skb.raw(), frame) != 0
+    has_misplaced_source(skb.raw(), frame)
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn has_misplaced_source(skb: *mut __sk_buff, frame: *const Frame) -> i32 {
-    arguments!(frame or 1);
+extern "C" fn has_misplaced_source(skb: *mut __sk_buff, frame: *const Frame) -> bool {
+    arguments!(frame or true);
     let src = &frame.ip.src;
-    i32::from(match config().map_or(0, |config| config.overlay) {
+    match config().map_or(0, |config| config.overlay) {
         0 => endpoint(src).is_some(),
         // `skep net explain` cannot make outer headers, so it runs `host_ingress` for the tunnel
         // too.
         // SAFETY: the context is valid for the whole program.
         overlay => is_pods(src) && unsafe { (*skb).ifindex } != overlay,
-    })
+    }
 }
 
 /// Whether a frame has a second VLAN tag below a priority tag. The kernel strips only the first
@@ -53,15 +53,15 @@ pub fn may_tunnel(sender: &Ip, frame: &Frame) -> bool {
 /// address, the receiver would trust its content.
 #[inline(always)]
 pub fn is_for_tunnel(skb: &Skb, frame: &Frame) -> bool {
-    frame.ip.proto == PROTO_UDP && has_tunnel_destination(skb.raw(), frame) != 0
+    frame.ip.proto == PROTO_UDP && has_tunnel_destination(skb.raw(), frame)
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn has_tunnel_destination(skb: *mut __sk_buff, frame: *const Frame) -> i32 {
-    arguments!(frame or 1);
+extern "C" fn has_tunnel_destination(skb: *mut __sk_buff, frame: *const Frame) -> bool {
+    arguments!(frame or true);
     let ip = &frame.ip;
-    i32::from(ip.part != Part::Later && has_tunnel() && has_tunnel_port(&Skb::of(skb), frame) && !is_pods(&ip.dst))
+    ip.part != Part::Later && has_tunnel() && has_tunnel_port(&Skb::of(skb), frame) && !is_pods(&ip.dst)
 }
 
 /// Whether a UDP packet has the tunnel's destination port.

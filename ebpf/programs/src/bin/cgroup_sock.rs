@@ -14,55 +14,55 @@ use skep_programs::{SockAddrHook, forget_socket, guard_node_port};
 
 #[cgroup_sock_addr(connect4)]
 pub fn connect4(ctx: SockAddrContext) -> i32 {
-    SockAddrHook::<false>(&ctx).connect()
+    SockAddrHook::<false>(&ctx).connect().finish()
 }
 
 #[cgroup_sock_addr(sendmsg4)]
 pub fn sendmsg4(ctx: SockAddrContext) -> i32 {
-    SockAddrHook::<false>(&ctx).send()
+    SockAddrHook::<false>(&ctx).send().finish()
 }
 
 #[cgroup_sock_addr(recvmsg4)]
 pub fn recvmsg4(ctx: SockAddrContext) -> i32 {
-    SockAddrHook::<false>(&ctx).show_origin()
+    SockAddrHook::<false>(&ctx).show_origin().finish()
 }
 
 #[cgroup_sock_addr(getpeername4)]
 pub fn getpeername4(ctx: SockAddrContext) -> i32 {
-    SockAddrHook::<false>(&ctx).show_origin()
+    SockAddrHook::<false>(&ctx).show_origin().finish()
 }
 
 #[cgroup_sock_addr(connect6)]
 pub fn connect6(ctx: SockAddrContext) -> i32 {
-    SockAddrHook::<true>(&ctx).connect()
+    SockAddrHook::<true>(&ctx).connect().finish()
 }
 
 #[cgroup_sock_addr(sendmsg6)]
 pub fn sendmsg6(ctx: SockAddrContext) -> i32 {
-    SockAddrHook::<true>(&ctx).send()
+    SockAddrHook::<true>(&ctx).send().finish()
 }
 
 #[cgroup_sock_addr(recvmsg6)]
 pub fn recvmsg6(ctx: SockAddrContext) -> i32 {
-    SockAddrHook::<true>(&ctx).show_origin()
+    SockAddrHook::<true>(&ctx).show_origin().finish()
 }
 
 #[cgroup_sock_addr(getpeername6)]
 pub fn getpeername6(ctx: SockAddrContext) -> i32 {
-    SockAddrHook::<true>(&ctx).show_origin()
+    SockAddrHook::<true>(&ctx).show_origin().finish()
 }
 
 #[cgroup_sock(post_bind4)]
 pub fn post_bind4(ctx: SockContext) -> i32 {
-    guard_node_port(&ctx)
+    guard_node_port(&ctx).finish()
 }
 
 #[cgroup_sock(post_bind6)]
 pub fn post_bind6(ctx: SockContext) -> i32 {
-    guard_node_port(&ctx)
+    guard_node_port(&ctx).finish()
 }
 
 #[cgroup_sock(sock_release)]
 pub fn sock_release(ctx: SockContext) -> i32 {
-    forget_socket(&ctx)
+    forget_socket(&ctx).finish()
 }

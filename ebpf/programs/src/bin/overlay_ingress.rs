@@ -4,46 +4,51 @@
 #![no_main]
 
 use aya_ebpf::{bindings::__sk_buff, macros::classifier, programs::TcContext};
-use skep_abi::Metric;
-use skep_logic::{Frame, Malformed};
-use skep_programs::{DROP, Skb, config, drop_packet, may_tunnel, receive};
+use skep_logic::Frame;
+use skep_programs::{DropReason, Skb, TcVerdict, config, may_tunnel, receive, run_tc};
 
 #[classifier]
 pub fn overlay_ingress(ctx: TcContext) -> i32 {
-    let skb = Skb::of(ctx.skb.skb);
-    deliver(&skb).unwrap_or_else(|Malformed| drop_packet(&skb, Metric::DropMalformed))
+    run_tc(&ctx, deliver)
 }
 
 #[inline(always)]
-fn deliver(skb: &Skb) -> Result<i32, Malformed> {
-    let Some(config) = config() else { return Ok(DROP) };
+fn deliver(skb: &Skb) -> Result<TcVerdict, DropReason> {
+    let Some(config) = config() else { return Ok(TcVerdict::Drop) };
     // Other protocols have no use in the tunnel, and no source address to check.
-    let Some(frame) = skb.frame()? else { return Ok(drop_packet(skb, Metric::DropTunnelSource)) };
+    let Some(frame) = skb.frame()? else { return Err(DropReason::TunnelSource) };
     match check_sender(skb.raw(), frame, config.vni) {
-        0 => skb.set_packet_host().and_then(|()| receive(skb, frame)),
-        WRONG_ID => Ok(drop_packet(skb, Metric::DropTunnelId)),
-        _ => Ok(drop_packet(skb, Metric::DropTunnelSource)),
+        Sender::Valid => {
+            skb.set_packet_host()?;
+            receive(skb, frame)
+        }
+        Sender::WrongId => Err(DropReason::TunnelId),
+        Sender::WrongSource => Err(DropReason::TunnelSource),
     }
 }
 
-/// Results of [`check_sender`] besides 0.
-const WRONG_ID: i32 = 1;
-const WRONG_SOURCE: i32 = 2;
+/// Result of [`check_sender`].
+#[repr(u32)]
+enum Sender {
+    Valid,
+    WrongId,
+    WrongSource,
+}
 
 /// Checks the outer headers. Not inlined, to save stack.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn check_sender(skb: *mut __sk_buff, frame: *const Frame, vni: u32) -> i32 {
+extern "C" fn check_sender(skb: *mut __sk_buff, frame: *const Frame, vni: u32) -> Sender {
     // SAFETY: the verifier has checked that the pointer is valid or null.
-    let Some(frame) = (unsafe { frame.as_ref() }) else { return WRONG_SOURCE };
+    let Some(frame) = (unsafe { frame.as_ref() }) else { return Sender::WrongSource };
     match Skb::of(skb).tunnel_origin() {
         Some((id, sender)) if id == vni => {
             if may_tunnel(&sender, frame) {
-                0
+                Sender::Valid
             } else {
-                WRONG_SOURCE
+                Sender::WrongSource
             }
         }
-        _ => WRONG_ID,
+        _ => Sender::WrongId,
     }
 }

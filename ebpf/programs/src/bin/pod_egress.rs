@@ -9,70 +9,66 @@ use aya_log_ebpf::info;
 use skep_abi::{EP_TRANSLATED, Endpoint, Metric};
 use skep_logic::{Frame, Malformed, Tables as _};
 use skep_programs::{
-    DROP, Kernel, NOT_SERVICE, Skb, TRANSLATED, debugging, drop_packet, endpoint, is_for_tunnel, is_pods,
-    mark_translated, may_pass, note_decision, reverse, sender, serve,
+    DropReason, Kernel, Served, Skb, TcVerdict, debugging, endpoint, is_for_tunnel, is_pods, mark_translated, may_pass,
+    note_decision, reverse, run_tc, sender, serve,
 };
 
 #[classifier]
 pub fn pod_egress(ctx: TcContext) -> i32 {
-    let skb = Skb::of(ctx.skb.skb);
-    send(&skb).unwrap_or_else(|Malformed| drop_packet(&skb, Metric::DropMalformed))
+    run_tc(&ctx, send)
 }
 
 #[inline(always)]
-fn send(skb: &Skb) -> Result<i32, Malformed> {
-    let Some(frame) = skb.frame()? else { return Ok(drop_packet(skb, Metric::DropNotUnicast)) };
+fn send(skb: &Skb) -> Result<TcVerdict, DropReason> {
+    let Some(frame) = skb.frame()? else { return Err(DropReason::NotUnicast) };
     if frame.ip.dst.is_multicast() {
-        return Ok(drop_packet(skb, Metric::DropNotUnicast));
+        return Err(DropReason::NotUnicast);
     }
-    let Some(own) = sender(skb, frame) else { return Ok(drop_packet(skb, Metric::DropSpoofed)) };
+    let Some(own) = sender(skb, frame) else { return Err(DropReason::Spoofed) };
     let (mut frame, mut peer) = (frame, endpoint(&frame.ip.dst));
     if peer.is_none() && !is_pods(&frame.ip.dst) {
         let outcome = translate(skb, frame, &own)?;
         match outcome {
-            TRANSLATED => frame = skb.frame()?.ok_or(Malformed)?,
-            NOT_SERVICE => {}
-            verdict => return Ok(verdict),
+            Served::Translated => frame = skb.frame()?.ok_or(Malformed)?,
+            Served::NotService => {}
+            Served::Done(verdict) => return Ok(verdict),
         }
         if is_for_tunnel(skb, frame) {
-            return Ok(drop_packet(skb, Metric::DropTunnelPort));
+            return Err(DropReason::TunnelPort);
         }
         // Assigned after the call: the verifier refuses to save the unset fields of `None` for it.
-        peer = if outcome == TRANSLATED { endpoint(&frame.ip.dst) } else { None };
+        peer = if outcome == Served::Translated { endpoint(&frame.ip.dst) } else { None };
         // A pod's connection to itself by a service is not subject to policy, and neither are the
         // replies, which go to the node's address.
         if let Some(itself) = peer.filter(|peer| peer.ifindex == own.ifindex) {
-            return skb.redirect_to_pod(frame, &itself);
+            return Ok(skb.redirect_to_pod(frame, &itself)?);
         }
     }
     if !may_pass(skb, frame, Some(&own), peer.as_ref())? {
-        return Ok(DROP);
+        return Ok(TcVerdict::Drop);
     }
     if let Some(peer) = peer {
         note_decision(skb, Metric::LocalDelivery);
         if debugging() {
             log_delivery(frame, peer.ifindex);
         }
-        return skb.deliver_reply(frame, &peer);
+        return Ok(skb.deliver_reply(frame, &peer)?);
     }
-    forward_or_reply(skb, frame)
+    Ok(forward_or_reply(skb, frame)?)
 }
 
 /// Translates a packet for a service. If the packet is the pod's reply to itself, it is sent back
 /// to the pod.
 #[inline(always)]
-fn translate(skb: &Skb, frame: &Frame, own: &Endpoint) -> Result<i32, Malformed> {
+fn translate(skb: &Skb, frame: &Frame, own: &Endpoint) -> Result<Served, Malformed> {
     if own.flags & EP_TRANSLATED != 0
         && Kernel::at_pod().is_node_address(&frame.ip.dst)
         && reverse(skb, frame)?.is_some()
     {
-        return match skb.frame()? {
-            Some(frame) => skb.redirect_to_pod(frame, own),
-            None => Err(Malformed),
-        };
+        return skb.redirect_to_pod(skb.frame()?.ok_or(Malformed)?, own).map(Served::Done);
     }
     let outcome = serve(skb, frame, true)?;
-    if outcome == TRANSLATED {
+    if outcome == Served::Translated {
         mark_translated(own, &frame.ip.src);
     }
     Ok(outcome)
@@ -80,14 +76,11 @@ fn translate(skb: &Skb, frame: &Frame, own: &Endpoint) -> Result<i32, Malformed>
 
 /// Forwards the packet, or returns a reply to its client.
 #[inline(always)]
-fn forward_or_reply(skb: &Skb, frame: &Frame) -> Result<i32, Malformed> {
+fn forward_or_reply(skb: &Skb, frame: &Frame) -> Result<TcVerdict, Malformed> {
     if let Some(ifindex) = reverse(skb, frame)? {
         // The source is now an address of the node or a service. The stack would refuse such a
         // packet from a veth.
-        return match skb.frame()? {
-            Some(frame) => skb.reply_to_client(frame, ifindex),
-            None => Err(Malformed),
-        };
+        return skb.reply_to_client(skb.frame()?.ok_or(Malformed)?, ifindex);
     }
     skb.forward_for_pod(frame)
 }

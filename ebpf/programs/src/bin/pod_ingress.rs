@@ -4,19 +4,16 @@
 #![no_main]
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
-use skep_abi::Metric;
-use skep_logic::Malformed;
-use skep_programs::{DROP, NEXT, Skb, drop_packet, endpoint, may_enter};
+use skep_programs::{DropReason, Skb, TcVerdict, endpoint, may_enter, run_tc};
 
 #[classifier]
 pub fn pod_ingress(ctx: TcContext) -> i32 {
-    let skb = Skb::of(ctx.skb.skb);
-    admit(&skb).unwrap_or_else(|Malformed| drop_packet(&skb, Metric::DropMalformed))
+    run_tc(&ctx, admit)
 }
 
 #[inline(always)]
-fn admit(skb: &Skb) -> Result<i32, Malformed> {
-    let Some(frame) = skb.frame()? else { return Ok(NEXT) };
+fn admit(skb: &Skb) -> Result<TcVerdict, DropReason> {
+    let Some(frame) = skb.frame()? else { return Ok(TcVerdict::Next) };
     let (src, dst) = (endpoint(&frame.ip.src), endpoint(&frame.ip.dst));
-    Ok(if may_enter(skb, frame, src.as_ref(), dst.as_ref())? { NEXT } else { DROP })
+    Ok(if may_enter(skb, frame, src.as_ref(), dst.as_ref())? { TcVerdict::Next } else { TcVerdict::Drop })
 }

@@ -4,7 +4,7 @@ use aya_ebpf::bindings::__sk_buff;
 use skep_abi::{Endpoint, FLOW_DECIDED, FLOW_DROPPED, FragmentPorts, Metric, REASON_ALLOWED};
 use skep_logic::{End, Flow, Frame, Malformed, Part, Verdict, enforce, is_enforced, is_related, passes_by_cache};
 
-use crate::checked::{MALFORMED, arguments, verdict};
+use crate::checked::arguments;
 use crate::event::report_policy;
 use crate::maps::{FRAGMENTS, POLICY_CHECK};
 use crate::scratch::PolicyCheck;
@@ -38,15 +38,17 @@ fn check_policy(skb: &Skb, frame: &Frame, src: &End, dst: &End, from_stack: bool
     // SAFETY: the row belongs to this CPU, and no other program runs on it until this one has its
     // verdict.
     let check = unsafe { &mut *check };
-    let passes = match verdict(check_cache(skb.raw(), frame, check))? {
-        REPORTS => concerns_known_flow(skb.raw(), frame, &mut check.reported),
-        passes => passes,
+    let passes = match check_cache(skb.raw(), frame, check) {
+        Cached::Miss => false,
+        Cached::Pass => true,
+        Cached::IcmpError => concerns_known_flow(skb.raw(), frame, &mut check.reported),
+        Cached::Malformed => return Err(Malformed),
     };
-    if passes != 0 {
+    if passes {
         return Ok(true);
     }
     (check.src, check.dst, check.from_stack) = (*src, *dst, from_stack);
-    if judge(skb.raw(), check) != 0 {
+    if judge(skb.raw(), check) {
         if is_followed() {
             report_policy(&check.flow, FLOW_DECIDED.into(), REASON_ALLOWED);
         }
@@ -67,35 +69,38 @@ fn end(endpoint: Option<&Endpoint>) -> End {
     }
 }
 
-/// Result of [`check_cache`]: the packet is an ICMP error, which passes if the flow that it is
-/// about does.
-const REPORTS: i32 = 2;
-
-/// Reads a packet's flow: 1 if it passes by its entry in `CT_CACHE`, or [`REPORTS`], or 0.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn check_cache(skb: *mut __sk_buff, frame: *const Frame, check: *mut PolicyCheck) -> i32 {
-    arguments!(frame or MALFORMED);
-    arguments!(mut check or MALFORMED);
-    let flow = &mut check.flow;
-    if let Err(Malformed) = flow.read(&Skb::of(skb), frame) {
-        return MALFORMED;
-    }
-    if flow.reports {
-        return REPORTS;
-    }
-    if flow.part != Part::Whole {
-        return 0;
-    }
-    passes_by_cache(&Kernel::at_link(), flow).into()
+/// Result of [`check_cache`].
+#[repr(u32)]
+enum Cached {
+    Miss,
+    Pass,
+    /// The packet is an ICMP error, which passes if the flow that it is about does.
+    IcmpError,
+    Malformed,
 }
 
-/// The verdict on a packet by all tables: 1 if it may pass.
+/// Reads a packet's flow, and looks it up in `CT_CACHE`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn judge(skb: *mut __sk_buff, check: *mut PolicyCheck) -> i32 {
-    arguments!(mut check or 0);
-    passes(&Skb::of(skb), check).into()
+extern "C" fn check_cache(skb: *mut __sk_buff, frame: *const Frame, check: *mut PolicyCheck) -> Cached {
+    arguments!(frame or Cached::Malformed);
+    arguments!(mut check or Cached::Malformed);
+    let flow = &mut check.flow;
+    if let Err(Malformed) = flow.read(&Skb::of(skb), frame) {
+        return Cached::Malformed;
+    }
+    if flow.reports {
+        return Cached::IcmpError;
+    }
+    if flow.part == Part::Whole && passes_by_cache(&Kernel::at_link(), flow) { Cached::Pass } else { Cached::Miss }
+}
+
+/// Whether a packet may pass, by all tables.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn judge(skb: *mut __sk_buff, check: *mut PolicyCheck) -> bool {
+    arguments!(mut check or false);
+    passes(&Skb::of(skb), check)
 }
 
 #[inline(always)]
@@ -123,17 +128,17 @@ fn passes(skb: &Skb, check: &mut PolicyCheck) -> bool {
     false
 }
 
-/// Whether an ICMP error is about a known flow: 1, or 0. The flow is written to `slot`.
+/// Whether an ICMP error is about a known flow. The flow is written to `slot`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn concerns_known_flow(skb: *mut __sk_buff, frame: *const Frame, slot: *mut Flow) -> i32 {
-    arguments!(frame or 0);
-    arguments!(mut slot or 0);
+extern "C" fn concerns_known_flow(skb: *mut __sk_buff, frame: *const Frame, slot: *mut Flow) -> bool {
+    arguments!(frame or false);
+    arguments!(mut slot or false);
     let (skb, l4) = (Skb::of(skb), frame.ip.l4);
     let is_read =
         if frame.ip.v4 { read_reported::<true>(&skb, l4, slot) } else { read_reported::<false>(&skb, l4, slot) };
     // An error goes to the sender of the packet that it quotes.
-    (is_read && slot.src == frame.ip.dst && is_related(&Kernel::at_link(), slot)).into()
+    is_read && slot.src == frame.ip.dst && is_related(&Kernel::at_link(), slot)
 }
 
 /// Not inlined, to save stack.
