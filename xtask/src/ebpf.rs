@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 use sha2::{Digest, Sha256};
 
 use crate::paths;
-use crate::shell::{read, run, say};
+use crate::shell::{cargo, read, run, say};
 
 const TARGET: &str = "bpfel-unknown-none";
 /// Separates the words of `CARGO_ENCODED_RUSTFLAGS`.
@@ -57,6 +57,14 @@ pub(crate) fn verify() -> Result<()> {
         ensure!(held == code(&object)?, "the object of {name} does not match its source: {ADVICE}");
     }
     Ok(())
+}
+
+/// Runs clippy on the programs. They are checked for the host's target, which needs neither the
+/// eBPF toolchain nor `bpf-linker`; none of their code depends on the target.
+pub(crate) fn clippy() -> Result<()> {
+    let mut command = cargo();
+    command.current_dir(paths::root().join("ebpf/programs")).env("CARGO_TARGET_DIR", paths::target().join("bpf-lint"));
+    run(command.args(["clippy", "--quiet", "--locked", "--", "-D", "warnings"]))
 }
 
 /// Returns an object without its BTF, whose order differs between builds of the same source.
