@@ -25,7 +25,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(400);
 fn poll(what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
     let start = Instant::now();
     wait_until(what, WITHIN, || {
-        std::thread::sleep((start.elapsed() / 4).min(PAUSE_MAX));
+        std::thread::sleep(start.elapsed().checked_div(4).unwrap_or_default().min(PAUSE_MAX));
         Ok(holds())
     })
 }
