@@ -178,6 +178,8 @@ fn a_webhooks_certificate_and_pods_are_replaced_under_load() -> Result<()> {
     test.apply(&configuration(&[&second], "Fail")?)?;
     kubectl(&["rollout", "restart", "deployment/server"])?;
     kubectl(&["rollout", "status", "deployment/server", "--timeout=60s"])?;
+    // The rollout is complete while the old pods are still terminating.
+    test.wait_until("the end of the old servers", || pods().is_ok_and(|pods| pods.split_whitespace().count() == 2))?;
     let killed = pods()?.split_whitespace().next().context("no pod")?.to_owned();
     kubectl(&["delete", "pod", &killed, "--grace-period=0", "--force"])?;
     kubectl(&["rollout", "status", "deployment/server", "--timeout=60s"])?;
@@ -193,6 +195,5 @@ fn a_webhooks_certificate_and_pods_are_replaced_under_load() -> Result<()> {
                  \"https://server.hooks.svc:443/allow?timeout=5s\": no endpoints available for service \"server\"";
     assert!(refused.contains(words), "{refused}");
     test.apply(&configuration(&[&second], "Ignore")?)?;
-    test.cluster.kubectl(&["create", "configmap", "accepted"])?;
-    Ok(())
+    test.wait_until("the new failure policy", || test.cluster.kubectl(&["create", "configmap", "accepted"]).is_ok())
 }
