@@ -61,7 +61,7 @@ pub(crate) struct Args {
     /// Resume the last run.
     #[arg(long = "continue")]
     resume: bool,
-    /// Number of parallel tests. [Serial] tests run one at a time in a separate cluster.
+    /// Number of parallel tests. `[Serial]` tests run one at a time in a separate cluster.
     #[arg(long, default_value_t = 6)]
     jobs: usize,
     /// Number of nodes in the parallel cluster. Each reports all of this machine's CPUs as its

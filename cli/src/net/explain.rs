@@ -20,8 +20,8 @@ const NODES_MAX: usize = 4;
 pub(super) struct ExplainArgs {
     /// The client: a pod (NAMESPACE/NAME), an ADDRESS, or `node` for a host process.
     pub(super) source: String,
-    /// The destination: SERVICE or POD (NAMESPACE/NAME), ADDRESS or `node`, then [:PORT] and
-    /// [/PROTOCOL]. Without a port, a ping is traced.
+    /// The destination: SERVICE or POD (NAMESPACE/NAME), ADDRESS or `node`, optionally with :PORT
+    /// and /PROTOCOL. Without a port, a ping is traced.
     pub(super) destination: String,
     /// Wait for the next real connection between the two, and print the datapath's decisions on all
     /// nodes that are reachable through the kubeconfig.

@@ -67,7 +67,7 @@ pub(super) struct Kubelet {
     /// The external runtime's directory for CNI configuration.
     #[arg(long, default_value = "/etc/cni/net.d", value_name = "DIR", requires = "container_runtime_endpoint")]
     cni_conf_dir: PathBuf,
-    /// A mirror to try before a registry, e.g. registry.example=https://mirror.example. May be
+    /// A mirror to try before a registry, e.g. `registry.example=https://mirror.example`. May be
     /// repeated.
     #[arg(long = "registry-mirror", value_name = "REGISTRY=URL", value_parser = mirror)]
     pub(super) registry_mirrors: Vec<(String, String)>,

@@ -83,7 +83,7 @@ pub trait Kind: Send + Sync + 'static {
     /// [`Kind::fields`] the others.
     const FIELDS: &'static [&'static str] = &["metadata.name", "metadata.namespace"];
 
-    /// `apiVersion` of the stored objects, if it differs; see [`Conversion`].
+    /// `apiVersion` of the stored objects, if it differs; see `Conversion`.
     const STORED_API_VERSION: Option<&'static str> = None;
     /// Whether objects have `metadata.generation`, which starts at 1 and increases when
     /// [`Kind::spec_changed`].

@@ -6,7 +6,7 @@
 //! Services.
 //!
 //! [`PolicyModel`] takes Pods, Namespaces and NetworkPolicies, and returns identities, address
-//! blocks and rows of allowed traffic. [`reference`] evaluates the same objects directly, for
+//! blocks and rows of allowed traffic. [`mod@reference`] evaluates the same objects directly, for
 //! tests. [`Nodes`] takes Nodes, and [`plan_routing`] computes routes and prefixes for one of them.
 //!
 //! An invalid field is reported as a [`Problem`], and the rest of the object is used. Other API

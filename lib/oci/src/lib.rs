@@ -1,5 +1,5 @@
 //! Builds container images without a registry: OCI image layouts, as tar archives that containerd
-//! imports. [`write`] is the entry point.
+//! imports. [`write()`] is the entry point.
 //!
 //! Invariant: equal content gives equal bytes, because owners and times are fixed.
 
