@@ -19,9 +19,7 @@ pub(crate) fn validate_conditions(errors: &mut Errors, path: &Path<'_>, conditio
             errors.duplicate(&path.child("type"), condition.type_.as_str());
         }
         errors.invalid_each(&path.child("type"), &condition.type_, names::qualified_name(&condition.type_));
-        if !STATUSES.contains(&condition.status.as_str()) {
-            errors.not_supported(&path.child("status"), condition.status.as_str(), &STATUSES);
-        }
+        errors.one_of(&path.child("status"), condition.status.as_str(), &STATUSES);
         if let Some(generation) = condition.observed_generation.filter(|generation| *generation < 0) {
             errors.invalid(&path.child("observedGeneration"), generation, "must be greater than or equal to zero");
         }

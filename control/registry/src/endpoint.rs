@@ -37,11 +37,7 @@ pub(crate) fn validate_ip(errors: &mut Errors, path: &Path<'_>, ip: &str) {
 
 /// Validates a transport protocol.
 pub(crate) fn validate_protocol(errors: &mut Errors, path: &Path<'_>, protocol: Option<&str>) {
-    match protocol.unwrap_or_default() {
-        "TCP" | "UDP" | "SCTP" => {}
-        "" => errors.required(path, ""),
-        other => errors.not_supported(path, other, &["SCTP", "TCP", "UDP"]),
-    }
+    errors.required_one_of(path, protocol.unwrap_or_default(), &["SCTP", "TCP", "UDP"]);
 }
 
 /// Validates the application protocol of a port.

@@ -169,6 +169,22 @@ impl Errors {
         self.push(FieldErrorKind::NotSupported, path, &body, &detail);
     }
 
+    /// Adds an error if there is a value, and it is not one of the supported ones.
+    pub fn one_of<'a>(&mut self, path: &Path<'_>, value: impl Into<Option<&'a str>>, supported: &[&str]) {
+        let value: Option<&str> = value.into();
+        if let Some(value) = value.filter(|value| !supported.contains(value)) {
+            self.not_supported(path, value, supported);
+        }
+    }
+
+    /// Like [`Errors::one_of`], but an empty value is reported as missing.
+    pub fn required_one_of(&mut self, path: &Path<'_>, value: &str, supported: &[&str]) {
+        match value {
+            "" => self.required(path, ""),
+            value => self.one_of(path, value, supported),
+        }
+    }
+
     /// Adds an error: the value must be unique and is not.
     pub fn duplicate(&mut self, path: &Path<'_>, value: impl Into<Value>) {
         self.push(FieldErrorKind::Duplicate, path, &format!("Duplicate value: {}", value.into()), "");

@@ -74,9 +74,7 @@ pub(crate) fn validate_modes(errors: &mut Errors, path: &Path<'_>, modes: &[Stri
 
 /// Validates the volume mode: file system or block device.
 pub(crate) fn validate_mode(errors: &mut Errors, path: &Path<'_>, mode: Option<&str>) {
-    if let Some(mode) = mode.filter(|mode| !matches!(*mode, "Block" | "Filesystem")) {
-        errors.not_supported(path, mode, &["Block", "Filesystem"]);
-    }
+    errors.one_of(path, mode, &["Block", "Filesystem"]);
 }
 
 /// Validates the name of a StorageClass or VolumeAttributesClass.

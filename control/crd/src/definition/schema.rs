@@ -219,11 +219,7 @@ impl Walk<'_> {
             if !expression.is_empty() && expression.trim().is_empty() {
                 errors.required(&at.child("messageExpression"), "messageExpression must be non-empty if specified");
             }
-            if let Some(reason) = rule.get("reason").and_then(Value::as_str)
-                && !rule::REASONS.contains(&reason)
-            {
-                errors.not_supported(&at.child("reason"), reason, &rule::REASONS);
-            }
+            errors.one_of(&at.child("reason"), rule.get("reason").and_then(Value::as_str), &rule::REASONS);
             let field = text("fieldPath");
             if !field.is_empty() {
                 if field.trim().is_empty() {
@@ -261,9 +257,7 @@ fn list_and_map_types(errors: &mut Errors, path: &Path<'_>, fields: &Map<String,
         } else if kind != wanted {
             errors.invalid(&path.child("type"), kind, &detail);
         }
-        if !allowed.contains(&value) {
-            errors.not_supported(&path.child(key), value, allowed);
-        }
+        errors.one_of(&path.child(key), value, allowed);
     }
     let items = fields.get("items").and_then(Value::as_object);
     let item_text = |key: &str| items.and_then(|items| items.get(key)).and_then(Value::as_str);

@@ -56,11 +56,7 @@ pub(crate) fn validate(
     }
     let path = Path::root("spec");
     group(errors, &path.child("group"), &spec.group);
-    match spec.scope.as_str() {
-        "Cluster" | "Namespaced" => {}
-        "" => errors.required(&path.child("scope"), ""),
-        other => errors.not_supported(&path.child("scope"), other, &["Cluster", "Namespaced"]),
-    }
+    errors.required_one_of(&path.child("scope"), &spec.scope, &["Cluster", "Namespaced"]);
     versions(errors, &path, spec, old);
     names(errors, &path.child("names"), &spec.names, true);
     conversion(errors, &path.child("conversion"), spec);

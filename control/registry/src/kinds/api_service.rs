@@ -85,9 +85,7 @@ impl Kind for ApiServices {
     fn validate_status_update(errors: &mut Errors, new: &APIService, _: &APIService) {
         let path = Path::root("status.conditions");
         for (i, condition) in new.status.iter().flat_map(|status| status.conditions.iter().flatten()).enumerate() {
-            if !STATUSES.contains(&condition.status.as_str()) {
-                errors.not_supported(&path.index(i).child("status"), condition.status.as_str(), &STATUSES);
-            }
+            errors.one_of(&path.index(i).child("status"), condition.status.as_str(), &STATUSES);
         }
     }
 

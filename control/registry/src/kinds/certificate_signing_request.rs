@@ -197,9 +197,7 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &CertificateSigning
     }
     let repeated = repeats(usages.iter(), |usage| usage);
     for (i, usage) in usages.iter().enumerate() {
-        if !USAGES.contains(&usage.as_str()) {
-            errors.not_supported(&field.index(i), usage.as_str(), USAGES);
-        }
+        errors.one_of(&field.index(i), usage.as_str(), USAGES);
         if repeated.contains(&i) {
             errors.duplicate(&field.index(i), usage.as_str());
         }

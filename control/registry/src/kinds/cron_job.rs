@@ -103,11 +103,11 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &CronJobSpec) {
     }
     not_negative(errors, &path.child("startingDeadlineSeconds"), spec.starting_deadline_seconds);
     let at = path.child("concurrencyPolicy");
-    match spec.concurrency_policy.as_deref().unwrap_or_default() {
-        "Allow" | "Forbid" | "Replace" => {}
-        "" => errors.required(&at, ""),
-        other => errors.not_supported(&at, other, &["Allow", "Forbid", "Replace"]),
-    }
+    errors.required_one_of(
+        &at,
+        spec.concurrency_policy.as_deref().unwrap_or_default(),
+        &["Allow", "Forbid", "Replace"],
+    );
     for (field, limit) in [
         ("successfulJobsHistoryLimit", spec.successful_jobs_history_limit),
         ("failedJobsHistoryLimit", spec.failed_jobs_history_limit),

@@ -67,9 +67,7 @@ impl Kind for CsiDrivers {
         }
         validate_tokens(errors, &path.child("tokenRequests"), spec.token_requests.as_deref().unwrap_or_default());
         for mode in spec.volume_lifecycle_modes.iter().flatten() {
-            if !matches!(mode.as_str(), "Ephemeral" | "Persistent") {
-                errors.not_supported(&path.child("volumeLifecycleModes"), mode.as_str(), &["Ephemeral", "Persistent"]);
-            }
+            errors.one_of(&path.child("volumeLifecycleModes"), mode.as_str(), &["Ephemeral", "Persistent"]);
         }
         if let Some(seconds) = spec.node_allocatable_update_period_seconds.filter(|seconds| *seconds < 10) {
             let path = path.child("nodeAllocatableUpdatePeriodSeconds");

@@ -42,11 +42,7 @@ impl Kind for EndpointSlices {
     fn validate(errors: &mut Errors, object: &EndpointSlice) {
         let path = Path::root("addressType");
         let kind = object.address_type.as_str();
-        match kind {
-            "IPv4" | "IPv6" | "FQDN" => {}
-            "" => errors.required(&path, ""),
-            other => errors.not_supported(&path, other, &["FQDN", "IPv4", "IPv6"]),
-        }
+        errors.required_one_of(&path, kind, &["FQDN", "IPv4", "IPv6"]);
         let path = Path::root("endpoints");
         let endpoints = object.endpoints.as_deref().unwrap_or_default();
         if endpoints.len() > ENDPOINTS_MAX {

@@ -74,9 +74,7 @@ fn validate_types(errors: &mut Errors, path: &Path<'_>, types: &[String]) {
         return;
     }
     for (i, one) in types.iter().enumerate() {
-        if !TYPES.contains(&one.as_str()) {
-            errors.not_supported(&path.index(i), one.as_str(), TYPES);
-        }
+        errors.one_of(&path.index(i), one.as_str(), TYPES);
     }
 }
 
@@ -84,9 +82,7 @@ fn validate_ports(errors: &mut Errors, path: &Path<'_>, ports: Option<&[NetworkP
     for (i, port) in ports.into_iter().flatten().enumerate() {
         let path = path.index(i);
         let protocol = port.protocol.as_deref();
-        if let Some(other) = protocol.filter(|name| !matches!(*name, "TCP" | "UDP" | "SCTP")) {
-            errors.not_supported(&path.child("protocol"), other, &["TCP", "UDP", "SCTP"]);
-        }
+        errors.one_of(&path.child("protocol"), protocol, &["TCP", "UDP", "SCTP"]);
         let at = path.child("endPort");
         match (&port.port, port.end_port) {
             (None, Some(end)) => errors.invalid(&at, end, "may not be specified when `port` is not specified"),

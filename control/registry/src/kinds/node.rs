@@ -190,13 +190,7 @@ fn validate_taints(errors: &mut Errors, path: &Path<'_>, taints: &[Taint]) {
         errors.invalid_each(&path.child("key"), &taint.key, names::qualified_name(&taint.key));
         let value = taint.value.as_deref().unwrap_or_default();
         errors.invalid_each(&path.child("value"), value, names::label_value(value));
-        match taint.effect.as_str() {
-            "NoSchedule" | "PreferNoSchedule" | "NoExecute" => {}
-            "" => errors.required(&path.child("effect"), ""),
-            other => {
-                errors.not_supported(&path.child("effect"), other, &["NoSchedule", "PreferNoSchedule", "NoExecute"]);
-            }
-        }
+        errors.required_one_of(&path.child("effect"), &taint.effect, &["NoSchedule", "PreferNoSchedule", "NoExecute"]);
         if repeated.contains(&i) {
             errors.duplicate(&path, serde_json::to_value(taint).unwrap_or_default());
         }

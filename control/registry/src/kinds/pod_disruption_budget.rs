@@ -55,9 +55,7 @@ impl Kind for PodDisruptionBudgets {
         validate_label_selector(errors, &path.child("selector"), &spec.selector.unwrap_or_default());
         let policies = ["AlwaysAllow", "IfHealthyBudget"];
         let policy = spec.unhealthy_pod_eviction_policy.as_deref();
-        if let Some(policy) = policy.filter(|policy| !policies.contains(policy)) {
-            errors.not_supported(&path.child("unhealthyPodEvictionPolicy"), policy, &policies);
-        }
+        errors.one_of(&path.child("unhealthyPodEvictionPolicy"), policy, &policies);
     }
 
     fn validate_status_update(errors: &mut Errors, new: &PodDisruptionBudget, _old: &PodDisruptionBudget) {

@@ -135,11 +135,8 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &StatefulSetSpec) {
     validate_strategy(errors, &path.child("updateStrategy"), &spec.update_strategy.clone().unwrap_or_default());
     let retention = spec.persistent_volume_claim_retention_policy.clone().unwrap_or_default();
     for (field, policy) in [("whenDeleted", retention.when_deleted), ("whenScaled", retention.when_scaled)] {
-        let policy = policy.unwrap_or_default();
-        if !matches!(policy.as_str(), "Retain" | "Delete") {
-            let at = path.child("persistentVolumeClaimRetentionPolicy");
-            errors.not_supported(&at.child(field), policy, &["Delete", "Retain"]);
-        }
+        let at = path.child("persistentVolumeClaimRetentionPolicy");
+        errors.one_of(&at.child(field), policy.as_deref().unwrap_or_default(), &["Delete", "Retain"]);
     }
     not_negative(errors, &path.child("replicas"), spec.replicas.map(i64::from));
     not_negative(errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));

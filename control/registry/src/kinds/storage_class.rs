@@ -47,11 +47,7 @@ impl Kind for StorageClasses {
         }
         validate_parameters(errors, object.parameters.as_ref());
         let path = Path::root("reclaimPolicy");
-        if let Some(policy) = object.reclaim_policy.as_deref()
-            && !matches!(policy, "Delete" | "Retain")
-        {
-            errors.not_supported(&path, policy, &["Delete", "Retain"]);
-        }
+        errors.one_of(&path, object.reclaim_policy.as_deref(), &["Delete", "Retain"]);
         let path = Path::root("volumeBindingMode");
         match object.volume_binding_mode.as_deref() {
             Some("Immediate" | "WaitForFirstConsumer") => {}

@@ -33,11 +33,11 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec
     validate_containers(errors, path, spec, &volumes);
     resources::validate_pod_level(errors, path, spec);
     validate_host_users(errors, path, spec);
-    match spec.restart_policy.as_deref().unwrap_or_default() {
-        "Always" | "OnFailure" | "Never" => {}
-        "" => errors.required(&path.child("restartPolicy"), ""),
-        other => errors.not_supported(&path.child("restartPolicy"), other, &["Always", "Never", "OnFailure"]),
-    }
+    errors.required_one_of(
+        &path.child("restartPolicy"),
+        spec.restart_policy.as_deref().unwrap_or_default(),
+        &["Always", "Never", "OnFailure"],
+    );
     validate_dns(errors, path, spec);
     if let Some(selector) = &spec.node_selector {
         validate_labels(errors, &path.child("nodeSelector"), selector);
@@ -168,9 +168,7 @@ fn validate_security_context(errors: &mut Errors, path: &Path<'_>, context: &Pod
         validate_id(errors, &path.child("supplementalGroups").index(i), Some(*group));
     }
     let policies = ["Always", "OnRootMismatch"];
-    if let Some(policy) = context.fs_group_change_policy.as_deref().filter(|policy| !policies.contains(policy)) {
-        errors.not_supported(&path.child("fsGroupChangePolicy"), policy, &policies);
-    }
+    errors.one_of(&path.child("fsGroupChangePolicy"), context.fs_group_change_policy.as_deref(), &policies);
     let mut seen = BTreeSet::new();
     for (i, sysctl) in context.sysctls.iter().flatten().enumerate() {
         let (path, name) = (path.child("sysctls"), sysctl.name.as_str());
@@ -185,9 +183,7 @@ fn validate_security_context(errors: &mut Errors, path: &Path<'_>, context: &Pod
     container::validate_seccomp(errors, &path.child("seccompProfile"), context.seccomp_profile.as_ref());
     container::validate_app_armor(errors, &path.child("appArmorProfile"), context.app_armor_profile.as_ref());
     let policies = ["Merge", "Strict"];
-    if let Some(policy) = context.supplemental_groups_policy.as_deref().filter(|policy| !policies.contains(policy)) {
-        errors.not_supported(&path.child("supplementalGroupsPolicy"), policy, &policies);
-    }
+    errors.one_of(&path.child("supplementalGroupsPolicy"), context.supplemental_groups_policy.as_deref(), &policies);
 }
 
 /// Whether a sysctl name is valid. Dots or slashes separate its segments.
@@ -213,9 +209,7 @@ fn validate_platform(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
         validate_quantity(errors, &path.child("overhead").key(name), quantity);
     }
     let policies = ["Never", "PreemptLowerPriority"];
-    if let Some(policy) = spec.preemption_policy.as_deref().filter(|policy| !policies.contains(policy)) {
-        errors.not_supported(&path.child("preemptionPolicy"), policy, &policies);
-    }
+    errors.one_of(&path.child("preemptionPolicy"), spec.preemption_policy.as_deref(), &policies);
     let mut seen = BTreeSet::new();
     for (i, claim) in spec.resource_claims.iter().flatten().enumerate() {
         let path = path.child("resourceClaims");

@@ -47,9 +47,7 @@ impl Kind for ValidatingAdmissionPolicyBindings {
         }
         let repeated = repeats(actions.iter(), |action| action);
         for (i, action) in actions.iter().enumerate() {
-            if !ACTIONS.contains(&action.as_str()) {
-                errors.not_supported(&at.index(i), action.as_str(), &ACTIONS);
-            }
+            errors.one_of(&at.index(i), action.as_str(), &ACTIONS);
             if repeated.contains(&i) {
                 errors.duplicate(&at.index(i), action.as_str());
             }

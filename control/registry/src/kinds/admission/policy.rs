@@ -134,10 +134,7 @@ impl Kind for MutatingAdmissionPolicies {
         // Deletions have nothing to mutate.
         let rules = spec.match_constraints.iter().flat_map(|matches| matches.resource_rules.iter().flatten());
         for operation in rules.flat_map(|rule| rule.operations.iter().flatten()) {
-            if !MUTATED.contains(&operation.as_str()) {
-                let at = path.child("matchConstraints.resourceRules.operations");
-                errors.not_supported(&at, operation.as_str(), &MUTATED);
-            }
+            errors.one_of(&path.child("matchConstraints.resourceRules.operations"), operation.as_str(), &MUTATED);
         }
         let mutations = spec.mutations.as_deref().unwrap_or_default();
         let at = path.child("mutations");
@@ -230,9 +227,7 @@ fn validate_validation(errors: &mut Errors, path: &Path<'_>, validation: &Valida
         let detail = "must be non-empty if specified";
         errors.invalid(&path.child("messageExpression"), expression, detail);
     }
-    if let Some(reason) = validation.reason.as_deref().filter(|reason| !REASONS.contains(reason)) {
-        errors.not_supported(&path.child("reason"), reason, &REASONS);
-    }
+    errors.one_of(&path.child("reason"), validation.reason.as_deref(), &REASONS);
 }
 
 /// The name of the policy becomes the prefix of the keys.
@@ -265,11 +260,7 @@ fn validate_mutation(errors: &mut Errors, path: &Path<'_>, mutation: &Mutation) 
         ("ApplyConfiguration", "applyConfiguration", mutation.apply_configuration.as_ref().map(|one| &one.expression)),
         ("JSONPatch", "jsonPatch", mutation.json_patch.as_ref().map(|one| &one.expression)),
     ];
-    match mutation.patch_type.as_str() {
-        "" => errors.required(&path.child("patchType"), ""),
-        "ApplyConfiguration" | "JSONPatch" => {}
-        other => errors.not_supported(&path.child("patchType"), other, &["ApplyConfiguration", "JSONPatch"]),
-    }
+    errors.required_one_of(&path.child("patchType"), &mutation.patch_type, &["ApplyConfiguration", "JSONPatch"]);
     for (kind, field, expression) in expressions {
         let at = path.child(field);
         match (kind == mutation.patch_type, expression) {

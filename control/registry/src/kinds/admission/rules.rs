@@ -77,9 +77,7 @@ fn validate(errors: &mut Errors, path: &Path<'_>, rule: &Rule<'_>) {
         }
     }
     validate_resources(errors, &path.child("resources"), rule.resources);
-    if let Some(scope) = rule.scope.filter(|scope| !matches!(*scope, "*" | "Cluster" | "Namespaced")) {
-        errors.not_supported(&path.child("scope"), scope, &["*", "Cluster", "Namespaced"]);
-    }
+    errors.one_of(&path.child("scope"), rule.scope, &["*", "Cluster", "Namespaced"]);
 }
 
 /// Validates resources such as `pods`, `pods/*` and `*/status`. No entry may repeat what a wildcard
@@ -140,23 +138,17 @@ pub(super) fn validate_matches(errors: &mut Errors, path: &Path<'_>, matches: &M
 
 /// Validates `matchPolicy`.
 pub(super) fn validate_match_policy(errors: &mut Errors, path: &Path<'_>, policy: Option<&str>) {
-    if let Some(policy) = policy.filter(|policy| !matches!(*policy, "Equivalent" | "Exact")) {
-        errors.not_supported(path, policy, &["Equivalent", "Exact"]);
-    }
+    errors.one_of(path, policy, &["Equivalent", "Exact"]);
 }
 
 /// Validates `failurePolicy`.
 pub(super) fn validate_failure_policy(errors: &mut Errors, path: &Path<'_>, policy: Option<&str>) {
-    if let Some(policy) = policy.filter(|policy| !matches!(*policy, "Fail" | "Ignore")) {
-        errors.not_supported(path, policy, &["Fail", "Ignore"]);
-    }
+    errors.one_of(path, policy, &["Fail", "Ignore"]);
 }
 
 /// Validates `reinvocationPolicy`.
 pub(super) fn validate_reinvocation(errors: &mut Errors, path: &Path<'_>, policy: Option<&str>) {
-    if let Some(policy) = policy.filter(|policy| !matches!(*policy, "IfNeeded" | "Never")) {
-        errors.not_supported(path, policy, &["IfNeeded", "Never"]);
-    }
+    errors.one_of(path, policy, &["IfNeeded", "Never"]);
 }
 
 /// Validates `matchConditions`.

@@ -85,9 +85,7 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &FlowSchemaSpec, na
         errors.invalid(&at, precedence, "only the schema named 'exempt' may have matchingPrecedence 1");
     }
     let method = spec.distinguisher_method.as_ref().map(|method| method.type_.as_str());
-    if let Some(method) = method.filter(|method| !METHODS.contains(method)) {
-        errors.not_supported(&path.child("distinguisherMethod.type"), method, &METHODS);
-    }
+    errors.one_of(&path.child("distinguisherMethod.type"), method, &METHODS);
     let at = path.child("priorityLevelConfiguration.name");
     match spec.priority_level_configuration.name.as_str() {
         "" => errors.required(&at, "must reference a priority level"),

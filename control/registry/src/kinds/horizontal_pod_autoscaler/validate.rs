@@ -200,9 +200,7 @@ fn validate_rules(errors: &mut Errors, path: &Path<'_>, rules: &HPAScalingRules)
         errors.invalid(&path.child("tolerance"), tolerance.as_str(), "must be greater than or equal to 0");
     }
     let selections = ["Disabled", "Max", "Min"];
-    if let Some(policy) = rules.select_policy.as_deref().filter(|policy| !selections.contains(policy)) {
-        errors.not_supported(&path.child("selectPolicy"), policy, &selections);
-    }
+    errors.one_of(&path.child("selectPolicy"), rules.select_policy.as_deref(), &selections);
     let at = path.child("policies");
     let policies = rules.policies.as_deref().unwrap_or_default();
     if policies.is_empty() {
@@ -210,9 +208,7 @@ fn validate_rules(errors: &mut Errors, path: &Path<'_>, rules: &HPAScalingRules)
     }
     for (i, policy) in policies.iter().enumerate() {
         let at = at.index(i);
-        if !matches!(policy.type_.as_str(), "Percent" | "Pods") {
-            errors.not_supported(&at.child("type"), policy.type_.as_str(), &["Percent", "Pods"]);
-        }
+        errors.one_of(&at.child("type"), policy.type_.as_str(), &["Percent", "Pods"]);
         if policy.value <= 0 {
             errors.invalid(&at.child("value"), policy.value, "must be greater than zero");
         }

@@ -84,13 +84,9 @@ fn default(role: &mut RoleRef, subjects: Option<&mut [Subject]>) {
 fn validate(errors: &mut Errors, role: &RoleRef, subjects: Option<&[Subject]>, namespaced: bool) {
     let path = Path::root("roleRef");
     let group = role.api_group.as_deref().unwrap_or_default();
-    if group != GROUP {
-        errors.not_supported(&path.child("apiGroup"), group, &[GROUP]);
-    }
+    errors.one_of(&path.child("apiGroup"), group, &[GROUP]);
     let kinds: &[&str] = if namespaced { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
-    if !kinds.contains(&role.kind.as_str()) {
-        errors.not_supported(&path.child("kind"), role.kind.as_str(), kinds);
-    }
+    errors.one_of(&path.child("kind"), role.kind.as_str(), kinds);
     if role.name.is_empty() {
         errors.required(&path.child("name"), "");
     } else {
@@ -112,18 +108,12 @@ fn validate_subject(errors: &mut Errors, path: &Path<'_>, subject: &Subject, nam
             if !subject.name.is_empty() {
                 errors.invalid_each(&path.child("name"), &subject.name, names::dns1123_subdomain(&subject.name));
             }
-            if !group.is_empty() {
-                errors.not_supported(&path.child("apiGroup"), group, &[""]);
-            }
+            errors.one_of(&path.child("apiGroup"), group, &[""]);
             if !namespaced && subject.namespace.as_deref().unwrap_or_default().is_empty() {
                 errors.required(&path.child("namespace"), "");
             }
         }
-        "User" | "Group" => {
-            if group != GROUP {
-                errors.not_supported(&path.child("apiGroup"), group, &[GROUP]);
-            }
-        }
+        "User" | "Group" => errors.one_of(&path.child("apiGroup"), group, &[GROUP]),
         other => errors.not_supported(&path.child("kind"), other, &[SERVICE_ACCOUNT, "User", "Group"]),
     }
 }

@@ -142,19 +142,13 @@ fn validate_addresses(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) 
     let repeated = repeats(families.iter(), |family| family);
     for (i, family) in families.iter().enumerate() {
         let path = at.index(i);
-        if !matches!(family.as_str(), "IPv4" | "IPv6") {
-            errors.not_supported(&path, family.as_str(), &["IPv4", "IPv6"]);
-        }
+        errors.one_of(&path, family.as_str(), &["IPv4", "IPv6"]);
         if repeated.contains(&i) {
             errors.duplicate(&path, family.as_str());
         }
     }
-    if let Some(policy) = spec.ip_family_policy.as_deref() {
-        let supported = ["PreferDualStack", "RequireDualStack", "SingleStack"];
-        if !supported.contains(&policy) {
-            errors.not_supported(&path.child("ipFamilyPolicy"), policy, &supported);
-        }
-    }
+    let supported = ["PreferDualStack", "RequireDualStack", "SingleStack"];
+    errors.one_of(&path.child("ipFamilyPolicy"), spec.ip_family_policy.as_deref(), &supported);
     let ips = spec.cluster_ips.as_deref().unwrap_or_default();
     let at = path.child("clusterIPs");
     let first = spec.cluster_ip.as_deref().unwrap_or_default();
@@ -239,12 +233,8 @@ fn validate_policies(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
         None | Some("Cluster" | "Local") => {}
         Some(other) => errors.not_supported(&at, other, &["Cluster", "Local"]),
     }
-    if let Some(distribution) = spec.traffic_distribution.as_deref() {
-        let supported = ["PreferClose", "PreferSameNode", "PreferSameZone"];
-        if !supported.contains(&distribution) {
-            errors.not_supported(&path.child("trafficDistribution"), distribution, &supported);
-        }
-    }
+    let supported = ["PreferClose", "PreferSameNode", "PreferSameZone"];
+    errors.one_of(&path.child("trafficDistribution"), spec.traffic_distribution.as_deref(), &supported);
 }
 
 pub(super) fn update(errors: &mut Errors, new: &Service, old: &Service) {

@@ -66,24 +66,14 @@ pub(super) fn validate_init(errors: &mut Errors, path: &Path<'_>, container: &Co
 }
 
 fn validate_policies(errors: &mut Errors, path: &Path<'_>, container: &Container) {
-    match container.image_pull_policy.as_deref().unwrap_or_default() {
-        "Always" | "IfNotPresent" | "Never" => {}
-        "" => errors.required(&path.child("imagePullPolicy"), ""),
-        other => errors.not_supported(&path.child("imagePullPolicy"), other, &["Always", "IfNotPresent", "Never"]),
-    }
-    match container.termination_message_policy.as_deref().unwrap_or_default() {
-        "File" | "FallbackToLogsOnError" => {}
-        "" => errors.required(&path.child("terminationMessagePolicy"), ""),
-        other => {
-            let supported = ["FallbackToLogsOnError", "File"];
-            errors.not_supported(&path.child("terminationMessagePolicy"), other, &supported);
-        }
-    }
-    if let Some(policy) = container.restart_policy.as_deref()
-        && !matches!(policy, "Always" | "Never" | "OnFailure")
-    {
-        errors.not_supported(&path.child("restartPolicy"), policy, &["Always", "Never", "OnFailure"]);
-    }
+    errors.required_one_of(
+        &path.child("imagePullPolicy"),
+        container.image_pull_policy.as_deref().unwrap_or_default(),
+        &["Always", "IfNotPresent", "Never"],
+    );
+    let policy = container.termination_message_policy.as_deref().unwrap_or_default();
+    errors.required_one_of(&path.child("terminationMessagePolicy"), policy, &["FallbackToLogsOnError", "File"]);
+    errors.one_of(&path.child("restartPolicy"), container.restart_policy.as_deref(), &["Always", "Never", "OnFailure"]);
 }
 
 /// KEP-5307.
@@ -100,17 +90,13 @@ fn validate_restart_rules(errors: &mut Errors, path: &Path<'_>, container: &Cont
     }
     for (i, rule) in rules.iter().enumerate() {
         let (path, actions, operators) = (path.index(i), ["Restart", "RestartAllContainers"], ["In", "NotIn"]);
-        if !actions.contains(&rule.action.as_str()) {
-            errors.not_supported(&path.child("action"), rule.action.as_str(), &actions);
-        }
+        errors.one_of(&path.child("action"), rule.action.as_str(), &actions);
         let path = path.child("exitCodes");
         let Some(codes) = &rule.exit_codes else {
             errors.required(&path, "must be specified");
             continue;
         };
-        if !operators.contains(&codes.operator.as_str()) {
-            errors.not_supported(&path.child("operator"), codes.operator.as_str(), &operators);
-        }
+        errors.one_of(&path.child("operator"), codes.operator.as_str(), &operators);
         if let Some(values) = codes.values.as_ref().filter(|values| values.len() > CODES_MAX) {
             errors.too_many(&path.child("values"), values.len(), CODES_MAX);
         }
@@ -188,12 +174,8 @@ fn validate_mounts(errors: &mut Errors, path: &Path<'_>, mounts: &[VolumeMount],
             Some("Enabled" | "IfPossible") => {}
             Some(other) => errors.not_supported(&at, other, &["Disabled", "Enabled", "IfPossible"]),
         }
-        if let Some(propagation) = mount.mount_propagation.as_deref() {
-            let supported = ["Bidirectional", "HostToContainer", "None"];
-            if !supported.contains(&propagation) {
-                errors.not_supported(&path.child("mountPropagation"), propagation, &supported);
-            }
-        }
+        let supported = ["Bidirectional", "HostToContainer", "None"];
+        errors.one_of(&path.child("mountPropagation"), mount.mount_propagation.as_deref(), &supported);
     }
 }
 
@@ -242,16 +224,12 @@ fn validate_resize_policy(errors: &mut Errors, path: &Path<'_>, container: &Cont
         if !seen.insert(resource) {
             errors.duplicate(&path, resource);
         }
-        match resource {
-            "cpu" | "memory" => {}
-            "" => errors.required(&path.child("resourceName"), ""),
-            other => errors.not_supported(&path.child("resourceName"), other, &["cpu", "memory"]),
-        }
-        match policy.restart_policy.as_str() {
-            "NotRequired" | "RestartContainer" => {}
-            "" => errors.required(&path.child("restartPolicy"), ""),
-            other => errors.not_supported(&path.child("restartPolicy"), other, &["NotRequired", "RestartContainer"]),
-        }
+        errors.required_one_of(&path.child("resourceName"), resource, &["cpu", "memory"]);
+        errors.required_one_of(
+            &path.child("restartPolicy"),
+            &policy.restart_policy,
+            &["NotRequired", "RestartContainer"],
+        );
     }
 }
 
@@ -292,11 +270,7 @@ pub(super) fn validate_inner_path(errors: &mut Errors, path: &Path<'_>, text: &s
 fn validate_security(errors: &mut Errors, path: &Path<'_>, security: &SecurityContext) {
     validate_id(errors, &path.child("runAsUser"), security.run_as_user);
     validate_id(errors, &path.child("runAsGroup"), security.run_as_group);
-    if let Some(kind) = security.proc_mount.as_deref()
-        && !matches!(kind, "Default" | "Unmasked")
-    {
-        errors.not_supported(&path.child("procMount"), kind, &["Default", "Unmasked"]);
-    }
+    errors.one_of(&path.child("procMount"), security.proc_mount.as_deref(), &["Default", "Unmasked"]);
     validate_seccomp(errors, &path.child("seccompProfile"), security.seccomp_profile.as_ref());
     validate_app_armor(errors, &path.child("appArmorProfile"), security.app_armor_profile.as_ref());
     if security.allow_privilege_escalation == Some(false) {

@@ -85,11 +85,7 @@ fn validate_key_ref(errors: &mut Errors, path: &Path<'_>, name: &str, key: &str)
 
 /// Validates a reference to a field of the pod, such as an entry of its labels or annotations.
 pub(super) fn validate_field_ref(errors: &mut Errors, path: &Path<'_>, field: &ObjectFieldSelector, known: &[&str]) {
-    match field.api_version.as_deref().unwrap_or_default() {
-        "" => errors.required(&path.child("apiVersion"), ""),
-        "v1" => {}
-        other => errors.not_supported(&path.child("apiVersion"), other, &["v1"]),
-    }
+    errors.required_one_of(&path.child("apiVersion"), field.api_version.as_deref().unwrap_or_default(), &["v1"]);
     let at = path.child("fieldPath");
     let text = field.field_path.as_str();
     if text.is_empty() {

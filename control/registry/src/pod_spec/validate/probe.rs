@@ -119,10 +119,7 @@ fn validate_http_get(errors: &mut Errors, path: &Path<'_>, get: &HTTPGetAction) 
         errors.required(&path.child("path"), "");
     }
     validate_target_port(errors, &path.child("port"), &get.port);
-    match get.scheme.as_deref().unwrap_or_default() {
-        "HTTP" | "HTTPS" => {}
-        other => errors.not_supported(&path.child("scheme"), other, &["HTTP", "HTTPS"]),
-    }
+    errors.one_of(&path.child("scheme"), get.scheme.as_deref().unwrap_or_default(), &["HTTP", "HTTPS"]);
     for header in get.http_headers.iter().flatten() {
         errors.invalid_each(&path.child("httpHeaders"), &header.name, names::http_header_name(&header.name));
     }

@@ -224,9 +224,7 @@ fn validate_spread(errors: &mut Errors, path: &Path<'_>, constraints: &[Topology
         }
         let when = constraint.when_unsatisfiable.as_str();
         let supported = ["DoNotSchedule", "ScheduleAnyway"];
-        if !supported.contains(&when) {
-            errors.not_supported(&path.child("whenUnsatisfiable"), when, &supported);
-        }
+        errors.one_of(&path.child("whenUnsatisfiable"), when, &supported);
         if repeated.contains(&i) {
             errors.duplicate(&path, format!("{{{}, {when}}}", constraint.topology_key));
         }
@@ -243,9 +241,7 @@ fn validate_spread(errors: &mut Errors, path: &Path<'_>, constraints: &[Topology
             ("nodeAffinityPolicy", constraint.node_affinity_policy.as_deref()),
             ("nodeTaintsPolicy", constraint.node_taints_policy.as_deref()),
         ] {
-            if let Some(policy) = policy.filter(|policy| !matches!(*policy, "Honor" | "Ignore")) {
-                errors.not_supported(&path.child(field), policy, &["Honor", "Ignore"]);
-            }
+            errors.one_of(&path.child(field), policy, &["Honor", "Ignore"]);
         }
         let keys = constraint.match_label_keys.as_deref().unwrap_or_default();
         validate_label_keys(errors, &path.child("matchLabelKeys"), keys, constraint.label_selector.is_some());

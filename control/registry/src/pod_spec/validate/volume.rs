@@ -99,9 +99,7 @@ pub(crate) fn validate_host_path(errors: &mut Errors, path: &Path<'_>, source: &
     let kind = source.type_.as_deref().unwrap_or_default();
     let supported =
         ["", "BlockDevice", "CharDevice", "Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket"];
-    if !supported.contains(&kind) {
-        errors.not_supported(&path.child("type"), kind, &supported);
-    }
+    errors.one_of(&path.child("type"), kind, &supported);
 }
 
 fn validate_mode(errors: &mut Errors, path: &Path<'_>, mode: Option<i32>) {

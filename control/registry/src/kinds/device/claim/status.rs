@@ -130,11 +130,7 @@ fn validate_result(errors: &mut Errors, path: &Path<'_>, result: &DeviceRequestA
 }
 
 fn validate_source(errors: &mut Errors, path: &Path<'_>, config: &DeviceAllocationConfiguration) {
-    match config.source.as_str() {
-        "" => errors.required(path, ""),
-        "FromClaim" | "FromClass" => {}
-        other => errors.not_supported(path, other, &["FromClaim", "FromClass"]),
-    }
+    errors.required_one_of(path, &config.source, &["FromClaim", "FromClass"]);
 }
 
 fn validate_device(errors: &mut Errors, path: &Path<'_>, device: &AllocatedDeviceStatus) {

@@ -111,9 +111,5 @@ fn validate_taint(errors: &mut Errors, path: &Path<'_>, taint: &DeviceTaint) {
     errors.invalid_each(&path.child("key"), &taint.key, names::qualified_name(&taint.key));
     let value = taint.value.as_deref().unwrap_or_default();
     errors.invalid_each(&path.child("value"), value, names::label_value(value));
-    match taint.effect.as_str() {
-        "" => errors.required(&path.child("effect"), ""),
-        effect if EFFECTS.contains(&effect) => {}
-        other => errors.not_supported(&path.child("effect"), other, &EFFECTS),
-    }
+    errors.required_one_of(&path.child("effect"), &taint.effect, &EFFECTS);
 }

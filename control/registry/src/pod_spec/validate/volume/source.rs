@@ -35,9 +35,7 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, volume: &Volume) {
             errors.invalid(&path.child("reference"), reference, "must not have leading or trailing whitespace");
         }
         let policies = ["Always", "IfNotPresent", "Never"];
-        if let Some(policy) = source.pull_policy.as_deref().filter(|policy| !policies.contains(policy)) {
-            errors.not_supported(&path.child("pullPolicy"), policy, &policies);
-        }
+        errors.one_of(&path.child("pullPolicy"), source.pull_policy.as_deref(), &policies);
     }
     if let Some(source) = &volume.fc {
         let path = path.child("fc");
