@@ -28,11 +28,7 @@ pub(crate) fn validate_conditions(errors: &mut Errors, path: &Path<'_>, conditio
             errors.required(&path.child("lastTransitionTime"), "");
         }
         let at = path.child("reason");
-        if condition.reason.is_empty() {
-            errors.required(&at, "");
-        } else {
-            errors.invalid_each(&at, &condition.reason, names::condition_reason(&condition.reason));
-        }
+        errors.required_name(&at, &condition.reason, names::condition_reason);
         if condition.reason.len() > REASON_BYTES_MAX {
             errors.too_long(&at, REASON_BYTES_MAX);
         }

@@ -138,6 +138,28 @@ impl Errors {
         self.push(FieldErrorKind::Required, path, "Required value", detail);
     }
 
+    /// Adds an error if a required string is empty.
+    pub fn not_empty(&mut self, path: &Path<'_>, value: &str) {
+        if value.is_empty() {
+            self.required(path, "");
+        }
+    }
+
+    /// Adds an error if a name is empty, and otherwise one for each message of its rule.
+    pub fn required_name(&mut self, path: &Path<'_>, name: &str, rule: fn(&str) -> Vec<String>) {
+        match name {
+            "" => self.required(path, ""),
+            name => self.invalid_each(path, name, rule(name)),
+        }
+    }
+
+    /// Like [`Errors::required_name`], for a name that may be absent or empty.
+    pub fn optional_name(&mut self, path: &Path<'_>, name: Option<&str>, rule: fn(&str) -> Vec<String>) {
+        if let Some(name) = name.filter(|name| !name.is_empty()) {
+            self.invalid_each(path, name, rule(name));
+        }
+    }
+
     /// Adds an error: a field may not be set, or not to this value.
     pub fn forbidden(&mut self, path: &Path<'_>, detail: &str) {
         self.push(FieldErrorKind::Forbidden, path, "Forbidden", detail);

@@ -341,9 +341,7 @@ pub(crate) fn validate_domain_path(errors: &mut Errors, path: &Path<'_>, value: 
 
 /// Validates the name of a CSI driver.
 pub(crate) fn validate_csi_driver(errors: &mut Errors, path: &Path<'_>, name: &str) {
-    if name.is_empty() {
-        errors.required(path, "");
-    }
+    errors.not_empty(path, name);
     if name.len() > LABEL_BYTES_MAX {
         errors.too_long(path, LABEL_BYTES_MAX);
     }

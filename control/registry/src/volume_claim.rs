@@ -79,9 +79,7 @@ pub(crate) fn validate_mode(errors: &mut Errors, path: &Path<'_>, mode: Option<&
 
 /// Validates the name of a StorageClass or VolumeAttributesClass.
 pub(crate) fn validate_class(errors: &mut Errors, path: &Path<'_>, class: Option<&str>) {
-    if let Some(class) = class.filter(|class| !class.is_empty()) {
-        errors.invalid_each(path, class, names::dns1123_subdomain(class));
-    }
+    errors.optional_name(path, class, names::dns1123_subdomain);
 }
 
 /// Validates an amount of storage.
@@ -96,9 +94,7 @@ pub(crate) fn validate_positive(errors: &mut Errors, path: &Path<'_>, quantity: 
 
 fn validate_source(errors: &mut Errors, path: &Path<'_>, source: &TypedObjectReference) {
     for (field, value) in [("name", &source.name), ("kind", &source.kind)] {
-        if value.is_empty() {
-            errors.required(&path.child(field), "");
-        }
+        errors.not_empty(&path.child(field), value);
     }
     match source.api_group.as_deref().unwrap_or_default() {
         "" if source.kind != "PersistentVolumeClaim" => {
@@ -108,9 +104,7 @@ fn validate_source(errors: &mut Errors, path: &Path<'_>, source: &TypedObjectRef
         "" => {}
         group => errors.invalid_each(&path.child("apiGroup"), group, names::dns1123_subdomain(group)),
     }
-    if let Some(namespace) = source.namespace.as_deref().filter(|namespace| !namespace.is_empty()) {
-        errors.invalid_each(&path.child("namespace"), namespace, names::dns1123_label(namespace));
-    }
+    errors.optional_name(&path.child("namespace"), source.namespace.as_deref(), names::dns1123_label);
 }
 
 /// Access modes as `kubectl` prints them: `RWO,ROX`.

@@ -199,9 +199,7 @@ fn subresources(errors: &mut Errors, path: &Path<'_>, subresources: Option<&api:
 }
 
 fn column(errors: &mut Errors, path: &Path<'_>, column: &api::CustomResourceColumnDefinition) {
-    if column.name.is_empty() {
-        errors.required(&path.child("name"), "");
-    }
+    errors.not_empty(&path.child("name"), &column.name);
     let types = format!("must be one of {}", COLUMN_TYPES.join(","));
     if column.type_.is_empty() {
         errors.required(&path.child("type"), &types);

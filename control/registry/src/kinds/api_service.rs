@@ -127,9 +127,7 @@ fn validate_local(errors: &mut Errors, path: &Path<'_>, spec: &APIServiceSpec) {
 fn validate_service(errors: &mut Errors, path: &Path<'_>, spec: &APIServiceSpec, service: &ServiceReference) {
     let at = path.child("service");
     for (field, value) in [("namespace", &service.namespace), ("name", &service.name)] {
-        if value.as_deref().unwrap_or_default().is_empty() {
-            errors.required(&at.child(field), "");
-        }
+        errors.not_empty(&at.child(field), value.as_deref().unwrap_or_default());
     }
     let port = service.port.unwrap_or(0);
     if let Some(detail) = names::port_number(port) {

@@ -18,9 +18,7 @@ impl Kind for Bindings {
         if !matches!(kind, "" | "Node") {
             errors.not_supported(&path.child("kind"), kind, &["Node", "<empty>"]);
         }
-        if object.target.name.as_deref().unwrap_or_default().is_empty() {
-            errors.required(&path.child("name"), "");
-        }
+        errors.not_empty(&path.child("name"), object.target.name.as_deref().unwrap_or_default());
     }
 }
 

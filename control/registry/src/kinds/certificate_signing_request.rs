@@ -236,9 +236,7 @@ fn validate_conditions(errors: &mut Errors, csr: &CertificateSigningRequest) {
     let repeated = repeats(list.iter(), |condition| &condition.type_);
     for (i, condition) in list.iter().enumerate() {
         let path = path.index(i);
-        if condition.type_.is_empty() {
-            errors.required(&path.child("type"), "");
-        }
+        errors.not_empty(&path.child("type"), &condition.type_);
         match condition.status.as_str() {
             "" => errors.required(&path.child("status"), ""),
             "True" => {}

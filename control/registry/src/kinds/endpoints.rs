@@ -74,9 +74,7 @@ impl Kind for EndpointsKind {
 
 fn validate_address(errors: &mut Errors, path: &Path<'_>, address: &EndpointAddress) {
     endpoint::validate_ip(errors, &path.child("ip"), &address.ip);
-    if let Some(hostname) = address.hostname.as_deref().filter(|hostname| !hostname.is_empty()) {
-        errors.invalid_each(&path.child("hostname"), hostname, names::dns1123_label(hostname));
-    }
+    errors.optional_name(&path.child("hostname"), address.hostname.as_deref(), names::dns1123_label);
     if let Some(node) = &address.node_name {
         errors.invalid_each(&path.child("nodeName"), node, names::dns1123_subdomain(node));
     }

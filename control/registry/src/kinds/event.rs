@@ -141,10 +141,7 @@ fn reporter(event: &Event) -> String {
 /// Newer clients set `eventTime`, and must name their controller.
 fn validate_reporter(errors: &mut Errors, event: &Event) {
     let controller = Path::root("reportingController");
-    match event.reporting_component.as_deref().unwrap_or_default() {
-        "" => errors.required(&controller, ""),
-        name => errors.invalid_each(&controller, name, names::qualified_name(name)),
-    }
+    errors.required_name(&controller, event.reporting_component.as_deref().unwrap_or_default(), names::qualified_name);
     for (field, value, max) in [
         ("reportingInstance", &event.reporting_instance, REPORTING_INSTANCE_BYTES_MAX),
         ("action", &event.action, ACTION_BYTES_MAX),

@@ -24,9 +24,7 @@ fn validate_conditions<'a>(errors: &mut Errors, types: impl Iterator<Item = &'a 
         if seen.contains(&kind) {
             errors.duplicate(&path.child("type"), kind);
         }
-        if kind.is_empty() {
-            errors.required(&path.child("type"), "");
-        }
+        errors.not_empty(&path.child("type"), kind);
         seen.push(kind);
     }
 }

@@ -66,9 +66,7 @@ impl Kind for IngressClasses {
 }
 
 fn validate_parameters(errors: &mut Errors, path: &Path<'_>, parameters: &IngressClassParametersReference) {
-    if let Some(group) = parameters.api_group.as_deref().filter(|group| !group.is_empty()) {
-        errors.invalid_each(&path.child("apiGroup"), group, names::dns1123_subdomain(group));
-    }
+    errors.optional_name(&path.child("apiGroup"), parameters.api_group.as_deref(), names::dns1123_subdomain);
     for (field, required, value) in
         [("kind", "kind is required", &parameters.kind), ("name", "name is required", &parameters.name)]
     {

@@ -21,18 +21,10 @@ impl Kind for IpAddresses {
     fn validate(errors: &mut Errors, object: &IPAddress) {
         let (path, parent) = (Path::root("spec.parentRef"), &object.spec.parent_ref);
         for (field, value) in [("resource", &parent.resource), ("name", &parent.name)] {
-            if value.is_empty() {
-                errors.required(&path.child(field), "");
-            } else {
-                errors.invalid_each(&path.child(field), value, names::path_segment(value));
-            }
+            errors.required_name(&path.child(field), value, names::path_segment);
         }
-        if let Some(group) = parent.group.as_deref().filter(|group| !group.is_empty()) {
-            errors.invalid_each(&path.child("group"), group, names::dns1123_subdomain(group));
-        }
-        if let Some(namespace) = parent.namespace.as_deref().filter(|namespace| !namespace.is_empty()) {
-            errors.invalid_each(&path.child("namespace"), namespace, names::path_segment(namespace));
-        }
+        errors.optional_name(&path.child("group"), parent.group.as_deref(), names::dns1123_subdomain);
+        errors.optional_name(&path.child("namespace"), parent.namespace.as_deref(), names::path_segment);
     }
 
     fn validate_update(errors: &mut Errors, new: &IPAddress, old: &IPAddress) {

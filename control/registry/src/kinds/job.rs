@@ -118,9 +118,7 @@ fn validate_own_selection(errors: &mut Errors, job: &Job, spec: &JobSpec) {
     let Some(selector) = spec.selector.as_ref().filter(|_| spec.manual_selector != Some(true)) else { return };
     let (uid, name) =
         (job.metadata.uid.as_deref().unwrap_or_default(), job.metadata.name.as_deref().unwrap_or_default());
-    if uid.is_empty() {
-        errors.required(&Path::root("metadata.uid"), "");
-    }
+    errors.not_empty(&Path::root("metadata.uid"), uid);
     let path = Path::root("spec.template.metadata.labels");
     let labels = spec.template.metadata.as_ref().and_then(|meta| meta.labels.as_ref());
     for (key, expected) in [(OLD_UID, uid), (OLD_NAME, name), (UID, uid), (NAME, name)] {

@@ -199,9 +199,7 @@ fn validate_sources(errors: &mut Errors, path: &Path<'_>, spec: &PersistentVolum
     if let Some(source) = &spec.csi {
         let at = path.child("csi");
         names::validate_csi_driver(errors, &at.child("driver"), &source.driver);
-        if source.volume_handle.is_empty() {
-            errors.required(&at.child("volumeHandle"), "");
-        }
+        errors.not_empty(&at.child("volumeHandle"), &source.volume_handle);
         for (field, secret) in [
             ("controllerPublishSecretRef", &source.controller_publish_secret_ref),
             ("controllerExpandSecretRef", &source.controller_expand_secret_ref),
@@ -211,9 +209,7 @@ fn validate_sources(errors: &mut Errors, path: &Path<'_>, spec: &PersistentVolum
             let Some(secret) = secret else { continue };
             let at = at.child(field);
             for (field, value) in [("name", &secret.name), ("namespace", &secret.namespace)] {
-                if value.as_deref().unwrap_or_default().is_empty() {
-                    errors.required(&at.child(field), "");
-                }
+                errors.not_empty(&at.child(field), value.as_deref().unwrap_or_default());
             }
         }
     }

@@ -49,9 +49,7 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec
         errors.invalid(&path.child("shareProcessNamespace"), true, detail);
     }
     for (i, secret) in spec.image_pull_secrets.iter().flatten().enumerate() {
-        if secret.name.is_empty() {
-            errors.required(&path.child("imagePullSecrets").index(i).child("name"), "");
-        }
+        errors.not_empty(&path.child("imagePullSecrets").index(i).child("name"), &secret.name);
     }
     validate_names(errors, path, spec);
     scheduling::validate_scheduling(errors, path, spec);
@@ -253,9 +251,7 @@ fn validate_names(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
         ("schedulerName", &spec.scheduler_name, names::qualified_name),
     ];
     for (field, value, rule) in rules {
-        if let Some(value) = value.as_deref().filter(|value| !value.is_empty()) {
-            errors.invalid_each(&path.child(field), value, rule(value));
-        }
+        errors.optional_name(&path.child(field), value.as_deref(), rule);
     }
     if let Some(name) = &spec.hostname_override {
         validate_hostname_override(errors, &path.child("hostnameOverride"), spec, name);

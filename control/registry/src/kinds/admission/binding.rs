@@ -118,11 +118,7 @@ fn validate_binding(
     matches: Option<&MatchResources>,
 ) {
     let at = path.child("policyName");
-    if policy.is_empty() {
-        errors.required(&at, "");
-    } else {
-        errors.invalid_each(&at, policy, names::dns1123_subdomain(policy));
-    }
+    errors.required_name(&at, policy, names::dns1123_subdomain);
     if let Some(parameters) = parameters {
         rules::validate_param_ref(errors, &path.child("paramRef"), parameters);
     }

@@ -159,9 +159,7 @@ pub(super) fn validate_conditions(errors: &mut Errors, path: &Path<'_>, conditio
     let repeated = repeats(conditions.iter(), |condition| &condition.name);
     for (i, condition) in conditions.iter().enumerate() {
         let at = path.index(i);
-        if condition.expression.trim().is_empty() {
-            errors.required(&at.child("expression"), "");
-        }
+        errors.not_empty(&at.child("expression"), condition.expression.trim());
         let name = condition.name.as_str();
         if name.is_empty() {
             errors.required(&at.child("name"), "");

@@ -142,10 +142,7 @@ fn validate_counters(
     counters: &BTreeMap<String, Counter>,
 ) {
     let at = path.child(field);
-    match name {
-        "" => errors.required(&at, ""),
-        name => errors.invalid_each(&at, name, names::dns1123_label(name)),
-    }
+    errors.required_name(&at, name, names::dns1123_label);
     let at = path.child("counters");
     match counters.len() {
         0 => errors.required(&at, ""),

@@ -45,11 +45,7 @@ pub(super) fn spec(errors: &mut Errors, path: &Path<'_>, spec: &HorizontalPodAut
 
 fn validate_reference(errors: &mut Errors, path: &Path<'_>, reference: &CrossVersionObjectReference) {
     for (field, value) in [("kind", &reference.kind), ("name", &reference.name)] {
-        if value.is_empty() {
-            errors.required(&path.child(field), "");
-        } else {
-            errors.invalid_each(&path.child(field), value, names::path_segment(value));
-        }
+        errors.required_name(&path.child(field), value, names::path_segment);
     }
     let version = reference.api_version.as_deref().unwrap_or_default();
     if version.matches('/').count() > 1 {

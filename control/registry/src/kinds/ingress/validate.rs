@@ -38,9 +38,7 @@ fn validate_tls(errors: &mut Errors, path: &Path<'_>, tls: &IngressTLS) {
     for (i, host) in tls.hosts.iter().flatten().enumerate() {
         validate_host(errors, &path.child("hosts").index(i), host);
     }
-    if let Some(secret) = tls.secret_name.as_deref().filter(|secret| !secret.is_empty()) {
-        errors.invalid_each(&path.child("secretName"), secret, names::dns1123_subdomain(secret));
-    }
+    errors.optional_name(&path.child("secretName"), tls.secret_name.as_deref(), names::dns1123_subdomain);
 }
 
 fn validate_host(errors: &mut Errors, path: &Path<'_>, host: &str) {
@@ -105,11 +103,7 @@ fn validate_backend(errors: &mut Errors, path: &Path<'_>, backend: &IngressBacke
 
 fn validate_service(errors: &mut Errors, path: &Path<'_>, service: &IngressServiceBackend) {
     let at = path.child("service.name");
-    if service.name.is_empty() {
-        errors.required(&at, "");
-    } else {
-        errors.invalid_each(&at, &service.name, names::dns1123_label(&service.name));
-    }
+    errors.required_name(&at, &service.name, names::dns1123_label);
     let port = service.port.clone().unwrap_or_default();
     let (name, number) = (port.name.unwrap_or_default(), port.number.unwrap_or(0));
     match (name.is_empty(), number) {
@@ -125,9 +119,7 @@ fn validate_service(errors: &mut Errors, path: &Path<'_>, service: &IngressServi
 }
 
 fn validate_reference(errors: &mut Errors, path: &Path<'_>, reference: &TypedLocalObjectReference) {
-    if let Some(group) = reference.api_group.as_deref().filter(|group| !group.is_empty()) {
-        errors.invalid_each(&path.child("apiGroup"), group, names::dns1123_subdomain(group));
-    }
+    errors.optional_name(&path.child("apiGroup"), reference.api_group.as_deref(), names::dns1123_subdomain);
     for (field, required, value) in
         [("kind", "kind is required", &reference.kind), ("name", "name is required", &reference.name)]
     {

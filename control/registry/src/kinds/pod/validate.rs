@@ -122,9 +122,11 @@ pub(super) fn status(errors: &mut Errors, pod: &Pod) {
             errors.invalid(&path.index(i).child("ip"), ip.ip.as_str(), detail);
         }
     }
-    if let Some(node) = status.nominated_node_name.as_deref().filter(|node| !node.is_empty()) {
-        errors.invalid_each(&Path::root("status.nominatedNodeName"), node, names::dns1123_subdomain(node));
-    }
+    errors.optional_name(
+        &Path::root("status.nominatedNodeName"),
+        status.nominated_node_name.as_deref(),
+        names::dns1123_subdomain,
+    );
 }
 
 #[cfg(test)]

@@ -99,9 +99,7 @@ fn validate(errors: &mut Errors, role: &RoleRef, subjects: Option<&[Subject]>, n
 }
 
 fn validate_subject(errors: &mut Errors, path: &Path<'_>, subject: &Subject, namespaced: bool) {
-    if subject.name.is_empty() {
-        errors.required(&path.child("name"), "");
-    }
+    errors.not_empty(&path.child("name"), &subject.name);
     let group = subject.api_group.as_deref().unwrap_or_default();
     match subject.kind.as_str() {
         SERVICE_ACCOUNT => {

@@ -51,10 +51,7 @@ fn validate_type(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
             }
             let path = path.child("externalName");
             let name = spec.external_name.as_deref().unwrap_or_default();
-            match name.strip_suffix('.').unwrap_or(name) {
-                "" => errors.required(&path, ""),
-                name => errors.invalid_each(&path, name, names::dns1123_subdomain(name)),
-            }
+            errors.required_name(&path, name.strip_suffix('.').unwrap_or(name), names::dns1123_subdomain);
         }
         "" => errors.required(&path.child("type"), ""),
         other => {
@@ -279,9 +276,7 @@ pub(super) fn status(errors: &mut Errors, service: &Service) {
                 Some(other) => errors.not_supported(&path.child("ipMode"), other, &["Proxy", "VIP"]),
             }
         }
-        if let Some(name) = ingress.hostname.as_deref().filter(|name| !name.is_empty()) {
-            errors.invalid_each(&path.child("hostname"), name, names::dns1123_subdomain(name));
-        }
+        errors.optional_name(&path.child("hostname"), ingress.hostname.as_deref(), names::dns1123_subdomain);
     }
 }
 

@@ -18,11 +18,7 @@ pub(super) struct Context<'a> {
 }
 
 pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, container: &Container, context: &Context<'_>) {
-    if container.name.is_empty() {
-        errors.required(&path.child("name"), "");
-    } else {
-        errors.invalid_each(&path.child("name"), &container.name, names::dns1123_label(&container.name));
-    }
+    errors.required_name(&path.child("name"), &container.name, names::dns1123_label);
     let image = container.image.as_deref().unwrap_or_default();
     if image.is_empty() {
         errors.required(&path.child("image"), "");

@@ -28,11 +28,7 @@ const RESOURCES: [&str; 6] = [
 pub(super) fn validate_env(errors: &mut Errors, path: &Path<'_>, variables: &[EnvVar]) {
     for (i, variable) in variables.iter().enumerate() {
         let path = path.index(i);
-        if variable.name.is_empty() {
-            errors.required(&path.child("name"), "");
-        } else {
-            errors.invalid_each(&path.child("name"), &variable.name, names::env_var_name(&variable.name));
-        }
+        errors.required_name(&path.child("name"), &variable.name, names::env_var_name);
         let Some(source) = &variable.value_from else { continue };
         let path = path.child("valueFrom");
         if variable.value.as_deref().is_some_and(|value| !value.is_empty()) {
@@ -73,14 +69,8 @@ fn validate_source(errors: &mut Errors, path: &Path<'_>, source: &EnvVarSource) 
 }
 
 fn validate_key_ref(errors: &mut Errors, path: &Path<'_>, name: &str, key: &str) {
-    if name.is_empty() {
-        errors.required(&path.child("name"), "");
-    }
-    if key.is_empty() {
-        errors.required(&path.child("key"), "");
-    } else {
-        errors.invalid_each(&path.child("key"), key, names::config_map_key(key));
-    }
+    errors.not_empty(&path.child("name"), name);
+    errors.required_name(&path.child("key"), key, names::config_map_key);
 }
 
 /// Validates a reference to a field of the pod, such as an entry of its labels or annotations.
@@ -121,18 +111,12 @@ pub(super) fn validate_resource_ref(errors: &mut Errors, path: &Path<'_>, refere
 pub(super) fn validate_env_from(errors: &mut Errors, path: &Path<'_>, sources: &[EnvFromSource]) {
     for (i, source) in sources.iter().enumerate() {
         let path = path.index(i);
-        if let Some(prefix) = source.prefix.as_deref().filter(|prefix| !prefix.is_empty()) {
-            errors.invalid_each(&path.child("prefix"), prefix, names::env_var_name(prefix));
-        }
+        errors.optional_name(&path.child("prefix"), source.prefix.as_deref(), names::env_var_name);
         let config = source.config_map_ref.as_ref().map(|reference| ("configMapRef", &reference.name));
         let secret = source.secret_ref.as_ref().map(|reference| ("secretRef", &reference.name));
         for (field, name) in config.into_iter().chain(secret) {
             let path = path.child(field);
-            if name.is_empty() {
-                errors.required(&path.child("name"), "");
-            } else {
-                errors.invalid_each(&path.child("name"), name, names::dns1123_subdomain(name));
-            }
+            errors.required_name(&path.child("name"), name, names::dns1123_subdomain);
         }
         match (config, secret) {
             (None, None) => errors.invalid(&path, "", "must specify one of: `configMapRef` or `secretRef`"),

@@ -115,9 +115,7 @@ impl Handler<'_> {
 }
 
 fn validate_http_get(errors: &mut Errors, path: &Path<'_>, get: &HTTPGetAction) {
-    if get.path.as_deref().unwrap_or_default().is_empty() {
-        errors.required(&path.child("path"), "");
-    }
+    errors.not_empty(&path.child("path"), get.path.as_deref().unwrap_or_default());
     validate_target_port(errors, &path.child("port"), &get.port);
     errors.one_of(&path.child("scheme"), get.scheme.as_deref().unwrap_or_default(), &["HTTP", "HTTPS"]);
     for header in get.http_headers.iter().flatten() {

@@ -56,17 +56,13 @@ fn validate_source(errors: &mut Errors, path: &Path<'_>, volume: &Volume) {
     }
     if let Some(source) = &volume.secret {
         let path = path.child("secret");
-        if source.secret_name.as_deref().unwrap_or_default().is_empty() {
-            errors.required(&path.child("secretName"), "");
-        }
+        errors.not_empty(&path.child("secretName"), source.secret_name.as_deref().unwrap_or_default());
         validate_mode(errors, &path.child("defaultMode"), source.default_mode);
         validate_items(errors, &path.child("items"), source.items.as_deref().unwrap_or_default());
     }
     if let Some(source) = &volume.config_map {
         let path = path.child("configMap");
-        if source.name.is_empty() {
-            errors.required(&path.child("name"), "");
-        }
+        errors.not_empty(&path.child("name"), &source.name);
         validate_mode(errors, &path.child("defaultMode"), source.default_mode);
         validate_items(errors, &path.child("items"), source.items.as_deref().unwrap_or_default());
     }
@@ -111,9 +107,7 @@ fn validate_mode(errors: &mut Errors, path: &Path<'_>, mode: Option<i32>) {
 fn validate_items(errors: &mut Errors, path: &Path<'_>, items: &[KeyToPath]) {
     for (i, item) in items.iter().enumerate() {
         let path = path.index(i);
-        if item.key.is_empty() {
-            errors.required(&path.child("key"), "");
-        }
+        errors.not_empty(&path.child("key"), &item.key);
         validate_file_path(errors, &path.child("path"), &item.path);
         validate_mode(errors, &path.child("mode"), item.mode);
     }
@@ -137,9 +131,7 @@ fn validate_files(errors: &mut Errors, path: &Path<'_>, files: &[DownwardAPIVolu
 
 /// Validates a file's path in a volume. Names that begin with two dots are reserved.
 fn validate_file_path(errors: &mut Errors, path: &Path<'_>, text: &str) {
-    if text.is_empty() {
-        errors.required(path, "");
-    }
+    errors.not_empty(path, text);
     validate_inner_path(errors, path, text);
     if text.starts_with("..") && !text.starts_with("../") {
         errors.invalid(path, text, "must not start with '..'");
@@ -157,16 +149,12 @@ fn validate_projection(errors: &mut Errors, path: &Path<'_>, projection: &Volume
     }
     if let Some(source) = &projection.config_map {
         let path = path.child("configMap");
-        if source.name.is_empty() {
-            errors.required(&path.child("name"), "");
-        }
+        errors.not_empty(&path.child("name"), &source.name);
         validate_items(errors, &path.child("items"), source.items.as_deref().unwrap_or_default());
     }
     if let Some(source) = &projection.secret {
         let path = path.child("secret");
-        if source.name.is_empty() {
-            errors.required(&path.child("name"), "");
-        }
+        errors.not_empty(&path.child("name"), &source.name);
         validate_items(errors, &path.child("items"), source.items.as_deref().unwrap_or_default());
     }
     if let Some(source) = &projection.downward_api {

@@ -155,10 +155,7 @@ fn as_alternative(request: &ExactDeviceRequest) -> DeviceSubRequest {
 
 fn validate_wanted(errors: &mut Errors, path: &Path<'_>, request: &DeviceSubRequest) {
     let at = path.child("deviceClassName");
-    match request.device_class_name.as_str() {
-        "" => errors.required(&at, ""),
-        class => errors.invalid_each(&at, class, names::dns1123_subdomain(class)),
-    }
+    errors.required_name(&at, &request.device_class_name, names::dns1123_subdomain);
     validate_selectors(errors, &path.child("selectors"), request.selectors.as_ref());
     let (at, count) = (path.child("count"), request.count.unwrap_or(0));
     match request.allocation_mode.as_deref().unwrap_or_default() {

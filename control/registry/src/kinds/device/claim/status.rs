@@ -95,9 +95,7 @@ fn device_text(device: &AllocatedDeviceStatus) -> String {
 
 fn validate_user(errors: &mut Errors, path: &Path<'_>, user: &ResourceClaimConsumerReference) {
     for (field, value) in [("resource", &user.resource), ("name", &user.name), ("uid", &user.uid)] {
-        if value.is_empty() {
-            errors.required(&path.child(field), "");
-        }
+        errors.not_empty(&path.child(field), value);
     }
 }
 

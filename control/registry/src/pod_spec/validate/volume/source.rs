@@ -67,9 +67,7 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, volume: &Volume) {
 /// Validates an NFS share.
 pub(crate) fn validate_nfs(errors: &mut Errors, path: &Path<'_>, source: &NFSVolumeSource) {
     for (field, value) in [("server", &source.server), ("path", &source.path)] {
-        if value.is_empty() {
-            errors.required(&path.child(field), "");
-        }
+        errors.not_empty(&path.child(field), value);
     }
     if !source.path.starts_with('/') {
         errors.invalid(&path.child("path"), source.path.as_str(), "must be an absolute path");
@@ -77,9 +75,7 @@ pub(crate) fn validate_nfs(errors: &mut Errors, path: &Path<'_>, source: &NFSVol
 }
 
 fn validate_iscsi(errors: &mut Errors, path: &Path<'_>, source: &ISCSIVolumeSource) {
-    if source.target_portal.is_empty() {
-        errors.required(&path.child("targetPortal"), "");
-    }
+    errors.not_empty(&path.child("targetPortal"), &source.target_portal);
     let (at, name) = (path.child("iqn"), source.iqn.as_str());
     if name.is_empty() {
         errors.required(&at, "");
