@@ -56,7 +56,6 @@ pub enum BackupError {
         /// The directory or bucket.
         place: String,
         /// The cause.
-        #[source]
         source: std::io::Error,
     },
 }

@@ -11,7 +11,6 @@ pub(crate) enum Error {
         /// The object, e.g. `Pod default/web-x`.
         object: String,
         /// The client's error.
-        #[source]
         source: Box<kube::Error>,
     },
     /// The object is invalid and must be changed.

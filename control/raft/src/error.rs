@@ -13,7 +13,6 @@ pub enum OpenError {
         /// The store's directory.
         dir: PathBuf,
         /// The cause.
-        #[source]
         source: io::Error,
     },
     /// The directory already contains a store.

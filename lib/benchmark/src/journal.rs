@@ -31,7 +31,6 @@ pub enum JournalError {
         /// The file.
         path: PathBuf,
         /// The cause.
-        #[source]
         source: io::Error,
     },
     /// An interrupted run would be lost.
@@ -54,7 +53,6 @@ pub enum JournalError {
         /// The line's number, from 1.
         line: usize,
         /// The parse error.
-        #[source]
         source: serde_json::Error,
     },
     /// The runs' results would not be comparable.

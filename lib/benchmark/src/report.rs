@@ -27,7 +27,6 @@ pub enum ReportError {
         /// The file.
         path: PathBuf,
         /// The cause.
-        #[source]
         source: io::Error,
     },
     /// A plot cannot be drawn.
@@ -36,7 +35,6 @@ pub enum ReportError {
         /// The plot's name.
         plot: String,
         /// The cause.
-        #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
 }

@@ -73,7 +73,6 @@ pub enum ResultsError {
         /// The file.
         path: PathBuf,
         /// The cause.
-        #[source]
         source: io::Error,
     },
     /// The file has another schema version.
@@ -90,7 +89,6 @@ pub enum ResultsError {
         /// The line.
         line: String,
         /// The parse error.
-        #[source]
         source: serde_json::Error,
     },
     /// The file is not a results.json.
@@ -99,7 +97,6 @@ pub enum ResultsError {
         /// The file.
         path: PathBuf,
         /// The parse error.
-        #[source]
         source: serde_json::Error,
     },
 }

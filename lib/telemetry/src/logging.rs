@@ -31,7 +31,6 @@ pub enum InitError {
         /// The given filter.
         filter: String,
         /// The parse error.
-        #[source]
         source: tracing_subscriber::filter::ParseError,
     },
     /// A subscriber is already installed.

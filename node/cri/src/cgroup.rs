@@ -23,7 +23,6 @@ pub enum CgroupError {
         /// The file or directory.
         path: PathBuf,
         /// The system's error.
-        #[source]
         source: io::Error,
     },
     /// systemd did not start, change or stop a slice.

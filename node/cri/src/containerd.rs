@@ -100,7 +100,6 @@ pub enum ContainerdError {
         /// The file or directory.
         path: PathBuf,
         /// The system's error.
-        #[source]
         source: std::io::Error,
     },
     /// The process did not start, or could not be signalled.

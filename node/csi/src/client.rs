@@ -27,7 +27,6 @@ pub enum Error {
         /// The path as given.
         path: std::path::PathBuf,
         /// Why it is not valid.
-        #[source]
         source: tonic::transport::Error,
     },
     /// The driver or the connection returned an error. It is printed as Go's gRPC clients print it.

@@ -12,7 +12,6 @@ pub enum Error {
         /// The file.
         path: PathBuf,
         /// The system's error.
-        #[source]
         source: std::io::Error,
     },
     /// The input is invalid.
@@ -63,7 +62,6 @@ pub enum Error {
         /// The server's address.
         server: String,
         /// The TLS error.
-        #[source]
         source: Box<kube::Error>,
     },
     /// The API cannot be reached, or it returned an error.
@@ -72,7 +70,6 @@ pub enum Error {
         /// The operation, for example `request a certificate`.
         verb: &'static str,
         /// The API's error.
-        #[source]
         source: Box<kube::Error>,
     },
     /// A certificate request was denied, or breaks its signer's rules.

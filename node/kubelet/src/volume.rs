@@ -51,12 +51,7 @@ pub(crate) enum Error {
     #[error("UnmountVolume.TearDown failed for volume \"{volume}\" : {reason}")]
     TearDown { volume: String, reason: String },
     #[error("{what} {path:?}")]
-    File {
-        what: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    File { what: &'static str, path: PathBuf, source: io::Error },
     #[error("container {container}: volumeMounts {mount}: {reason}")]
     Mount { container: String, mount: String, reason: String },
     #[error("a volume task ended early")]

@@ -39,7 +39,6 @@ pub enum Error {
         /// The directory or the socket.
         path: PathBuf,
         /// The I/O error.
-        #[source]
         source: io::Error,
     },
     /// A server ended early.
