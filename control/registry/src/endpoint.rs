@@ -50,11 +50,7 @@ pub(crate) fn validate_app_protocol(errors: &mut Errors, path: &Path<'_>, protoc
 /// Validates a pod's port, given by number or name.
 pub(crate) fn validate_target_port(errors: &mut Errors, path: &Path<'_>, port: &IntOrString) {
     match port {
-        IntOrString::Int(number) => {
-            if let Some(detail) = names::port_number(*number) {
-                errors.invalid(path, *number, detail);
-            }
-        }
+        IntOrString::Int(number) => errors.port_number(path, *number),
         IntOrString::String(name) => errors.invalid_each(path, name, names::port_name(name)),
     }
 }

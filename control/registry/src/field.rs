@@ -160,6 +160,13 @@ impl Errors {
         }
     }
 
+    /// Adds an error if the number is not that of a port.
+    pub(crate) fn port_number(&mut self, path: &Path<'_>, number: i32) {
+        if let Some(detail) = crate::names::port_number(number) {
+            self.invalid(path, number, detail);
+        }
+    }
+
     /// Adds an error: a field may not be set, or not to this value.
     pub fn forbidden(&mut self, path: &Path<'_>, detail: &str) {
         self.push(FieldErrorKind::Forbidden, path, "Forbidden", detail);

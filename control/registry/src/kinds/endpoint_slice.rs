@@ -163,8 +163,8 @@ fn validate_ports(errors: &mut Errors, slice: &EndpointSlice) {
         if !seen.insert(name) {
             errors.duplicate(&path.child("name"), name);
         }
-        if let Some((number, detail)) = port.port.and_then(|number| Some((number, names::port_number(number)?))) {
-            errors.invalid(&path.child("port"), number, detail);
+        if let Some(number) = port.port {
+            errors.port_number(&path.child("port"), number);
         }
         endpoint::validate_protocol(errors, &path.child("protocol"), port.protocol.as_deref());
         endpoint::validate_app_protocol(errors, &path.child("appProtocol"), port.app_protocol.as_deref());

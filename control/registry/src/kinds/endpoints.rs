@@ -86,9 +86,7 @@ fn validate_port(errors: &mut Errors, path: &Path<'_>, port: &EndpointPort, name
         "" => {}
         name => errors.invalid_each(&path.child("name"), name, names::dns1123_label(name)),
     }
-    if let Some(detail) = names::port_number(port.port) {
-        errors.invalid(&path.child("port"), port.port, detail);
-    }
+    errors.port_number(&path.child("port"), port.port);
     endpoint::validate_protocol(errors, &path.child("protocol"), port.protocol.as_deref());
     endpoint::validate_app_protocol(errors, &path.child("appProtocol"), port.app_protocol.as_deref());
 }

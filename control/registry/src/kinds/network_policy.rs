@@ -94,16 +94,12 @@ fn validate_ports(errors: &mut Errors, path: &Path<'_>, ports: Option<&[NetworkP
                 errors.invalid_each(&path.child("port"), name, names::port_name(name));
             }
             (Some(IntOrString::Int(number)), end) => {
-                if let Some(detail) = names::port_number(*number) {
-                    errors.invalid(&path.child("port"), *number, detail);
-                }
+                errors.port_number(&path.child("port"), *number);
                 let Some(end) = end else { continue };
                 if end < *number {
                     errors.invalid(&at, end, "must be greater than or equal to `port`");
                 }
-                if let Some(detail) = names::port_number(end) {
-                    errors.invalid(&at, end, detail);
-                }
+                errors.port_number(&at, end);
             }
         }
     }

@@ -110,11 +110,7 @@ fn validate_service(errors: &mut Errors, path: &Path<'_>, service: &IngressServi
         (true, 0) => errors.required(path, "port name or number is required"),
         (false, 1..) => errors.invalid(path, "", "cannot set both port name & port number"),
         (false, _) => errors.invalid_each(&path.child("service.port.name"), &name, names::port_name(&name)),
-        (true, number) => {
-            if let Some(detail) = names::port_number(number) {
-                errors.invalid(&path.child("service.port.number"), number, detail);
-            }
-        }
+        (true, number) => errors.port_number(&path.child("service.port.number"), number),
     }
 }
 

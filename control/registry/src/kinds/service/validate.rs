@@ -81,9 +81,7 @@ fn validate_ports(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
                 }
             }
         }
-        if let Some(detail) = names::port_number(port.port) {
-            errors.invalid(&path.child("port"), port.port, detail);
-        }
+        errors.port_number(&path.child("port"), port.port);
         if kind(spec) == "LoadBalancer" && port.port == KUBELET_PORT {
             let detail = format!("may not expose port {KUBELET_PORT} externally since it is used by kubelet");
             errors.invalid(&path.child("port"), port.port, &detail);
@@ -220,8 +218,8 @@ fn validate_policies(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
         if !has_health_check_port(spec) {
             let detail = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
             errors.invalid(&path, health, detail);
-        } else if let Some(detail) = names::port_number(health) {
-            errors.invalid(&path, health, detail);
+        } else {
+            errors.port_number(&path, health);
         }
     }
     let at = path.child("internalTrafficPolicy");

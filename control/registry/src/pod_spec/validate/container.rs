@@ -112,11 +112,7 @@ fn validate_ports(errors: &mut Errors, path: &Path<'_>, ports: &[ContainerPort],
         }
         match port.container_port {
             0 => errors.required(&path.child("containerPort"), ""),
-            number => {
-                if let Some(detail) = names::port_number(number) {
-                    errors.invalid(&path.child("containerPort"), number, detail);
-                }
-            }
+            number => errors.port_number(&path.child("containerPort"), number),
         }
         let host_port = port.host_port.unwrap_or(0);
         if let Some(detail) = names::port_number(host_port).filter(|_| host_port != 0) {
