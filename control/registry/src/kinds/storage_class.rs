@@ -46,8 +46,7 @@ impl Kind for StorageClasses {
             errors.invalid_each(&path, &object.provisioner, names::qualified_name(&object.provisioner.to_lowercase()));
         }
         validate_parameters(errors, object.parameters.as_ref());
-        let path = Path::root("reclaimPolicy");
-        errors.one_of(&path, object.reclaim_policy.as_deref(), &["Delete", "Retain"]);
+        errors.one_of(&Path::root("reclaimPolicy"), object.reclaim_policy.as_deref(), &["Delete", "Retain"]);
         let path = Path::root("volumeBindingMode");
         match object.volume_binding_mode.as_deref() {
             Some("Immediate" | "WaitForFirstConsumer") => {}

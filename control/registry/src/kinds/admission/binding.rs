@@ -117,8 +117,7 @@ fn validate_binding(
     parameters: Option<&ParamRef>,
     matches: Option<&MatchResources>,
 ) {
-    let at = path.child("policyName");
-    errors.required_name(&at, policy, names::dns1123_subdomain);
+    errors.required_name(&path.child("policyName"), policy, names::dns1123_subdomain);
     if let Some(parameters) = parameters {
         rules::validate_param_ref(errors, &path.child("paramRef"), parameters);
     }

@@ -102,8 +102,7 @@ fn validate_backend(errors: &mut Errors, path: &Path<'_>, backend: &IngressBacke
 }
 
 fn validate_service(errors: &mut Errors, path: &Path<'_>, service: &IngressServiceBackend) {
-    let at = path.child("service.name");
-    errors.required_name(&at, &service.name, names::dns1123_label);
+    errors.required_name(&path.child("service.name"), &service.name, names::dns1123_label);
     let port = service.port.clone().unwrap_or_default();
     let (name, number) = (port.name.unwrap_or_default(), port.number.unwrap_or(0));
     match (name.is_empty(), number) {
