@@ -170,6 +170,14 @@ pub trait Kind: Send + Sync + 'static {
     /// Validation of an update of a subresource other than `status`.
     fn validate_part_update(_errors: &mut Errors, _part: Subresource, _new: &Self::Object, _old: &Self::Object) {}
 
+    /// Decodes an object and sets its defaults.
+    #[cfg(test)]
+    fn defaulted(value: serde_json::Value) -> Self::Object {
+        let mut object: Self::Object = crate::decode::decode(value).expect("the object has the right types").0;
+        Self::default(&mut object);
+        object
+    }
+
     /// The result of [`Kind::validate`].
     fn create_errors(object: &Self::Object) -> Vec<FieldError> {
         Errors::of(|errors| Self::validate(errors, object))

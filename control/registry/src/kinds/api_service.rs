@@ -146,8 +146,7 @@ mod tests {
     use super::*;
 
     fn service(name: &str, spec: &Value) -> APIService {
-        let mut object = crate::decode::decode(json!({"metadata": {"name": name}, "spec": spec})).unwrap().0;
-        ApiServices::default(&mut object);
+        let mut object = ApiServices::defaulted(json!({"metadata": {"name": name}, "spec": spec}));
         ApiServices::prepare_for_create(&mut object);
         object
     }

@@ -283,10 +283,7 @@ mod tests {
     const REQUEST: &str = include_str!("certificate_signing_request/node.pem");
 
     fn csr(spec: Value, status: Value) -> CertificateSigningRequest {
-        let mut csr =
-            crate::decode::decode(json!({"metadata": {"name": "a"}, "spec": spec, "status": status})).unwrap().0;
-        CertificateSigningRequests::default(&mut csr);
-        csr
+        CertificateSigningRequests::defaulted(json!({"metadata": {"name": "a"}, "spec": spec, "status": status}))
     }
 
     fn good() -> Value {

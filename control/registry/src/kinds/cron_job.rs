@@ -150,9 +150,7 @@ mod tests {
         let mut value = json!({"metadata": {"name": "c"}, "spec": {"schedule": "*/5 * * * *", "jobTemplate": {"spec": {
             "template": {"spec": {"restartPolicy": "OnFailure", "containers": [{"name": "c", "image": "i"}]}}}}}});
         change(&mut value);
-        let mut object = crate::decode::decode(value).unwrap().0;
-        CronJobs::default(&mut object);
-        object
+        CronJobs::defaulted(value)
     }
 
     fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {

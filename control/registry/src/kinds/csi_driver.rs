@@ -134,9 +134,7 @@ mod tests {
     use super::*;
 
     fn driver(spec: &Value) -> CSIDriver {
-        let mut object = crate::decode::decode(json!({"metadata": {"name": "d"}, "spec": spec})).unwrap().0;
-        CsiDrivers::default(&mut object);
-        object
+        CsiDrivers::defaulted(json!({"metadata": {"name": "d"}, "spec": spec}))
     }
 
     #[test]

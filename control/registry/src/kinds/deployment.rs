@@ -168,9 +168,7 @@ mod tests {
             "template": {"metadata": {"labels": {"app": "web"}},
                 "spec": {"containers": [{"name": "c", "image": "i"}]}}}});
         change(&mut value);
-        let mut object = crate::decode::decode(value).unwrap().0;
-        Deployments::default(&mut object);
-        object
+        Deployments::defaulted(value)
     }
 
     fn text(change: impl FnOnce(&mut Value)) -> Vec<String> {

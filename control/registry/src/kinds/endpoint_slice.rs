@@ -178,9 +178,7 @@ mod tests {
     use super::*;
 
     fn slice(value: Value) -> EndpointSlice {
-        let mut slice = crate::decode::decode(value).unwrap().0;
-        EndpointSlices::default(&mut slice);
-        slice
+        EndpointSlices::defaulted(value)
     }
 
     fn text(value: Value) -> Vec<String> {

@@ -97,9 +97,7 @@ mod tests {
     use super::*;
 
     fn class(spec: &Value) -> IngressClass {
-        let mut object = crate::decode::decode(json!({"metadata": {"name": "c"}, "spec": spec})).unwrap().0;
-        IngressClasses::default(&mut object);
-        object
+        IngressClasses::defaulted(json!({"metadata": {"name": "c"}, "spec": spec}))
     }
 
     #[test]

@@ -175,10 +175,7 @@ mod tests {
     use super::*;
 
     fn range(item: Value) -> LimitRange {
-        let mut range =
-            crate::decode::decode(json!({"metadata": {"name": "a"}, "spec": {"limits": [item]}})).unwrap().0;
-        LimitRanges::default(&mut range);
-        range
+        LimitRanges::defaulted(json!({"metadata": {"name": "a"}, "spec": {"limits": [item]}}))
     }
 
     fn problems(item: Value) -> Vec<String> {

@@ -160,9 +160,7 @@ mod tests {
     use super::*;
 
     fn policy(spec: &Value) -> NetworkPolicy {
-        let mut policy = crate::decode::decode(json!({"spec": spec})).unwrap().0;
-        NetworkPolicies::default(&mut policy);
-        policy
+        NetworkPolicies::defaulted(json!({"spec": spec}))
     }
 
     fn problems(spec: &Value) -> Vec<String> {

@@ -205,9 +205,7 @@ mod tests {
     use crate::field::texts;
 
     fn node(value: Value) -> Node {
-        let mut node = crate::decode::decode(value).unwrap().0;
-        Nodes::default(&mut node);
-        node
+        Nodes::defaulted(value)
     }
 
     #[test]

@@ -222,9 +222,7 @@ mod tests {
     use super::*;
 
     fn volume(spec: &Value) -> PersistentVolume {
-        let mut object = crate::decode::decode(json!({"metadata": {"name": "v"}, "spec": spec})).unwrap().0;
-        PersistentVolumes::default(&mut object);
-        object
+        PersistentVolumes::defaulted(json!({"metadata": {"name": "v"}, "spec": spec}))
     }
 
     fn problems(spec: &Value) -> Vec<String> {

@@ -163,9 +163,7 @@ mod tests {
             "resources": {"requests": {"storage": "1Gi"}}}, "status": {"phase": "Bound", "capacity": {"storage": "1Gi"},
             "accessModes": ["ReadWriteOnce"]}});
         change(&mut value);
-        let mut object = crate::decode::decode(value).unwrap().0;
-        PersistentVolumeClaims::default(&mut object);
-        object
+        PersistentVolumeClaims::defaulted(value)
     }
 
     #[test]

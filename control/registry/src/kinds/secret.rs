@@ -135,9 +135,7 @@ mod tests {
     use super::*;
 
     fn secret(value: Value) -> Secret {
-        let mut secret = crate::decode::decode(value).unwrap().0;
-        Secrets::default(&mut secret);
-        secret
+        Secrets::defaulted(value)
     }
 
     #[test]

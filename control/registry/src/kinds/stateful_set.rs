@@ -209,9 +209,7 @@ mod tests {
             "template": {"metadata": {"labels": {"app": "s"}}, "spec": {"containers": [{"name": "c", "image": "i",
                 "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}}}});
         change(&mut value);
-        let mut object = crate::decode::decode(value).unwrap().0;
-        StatefulSets::default(&mut object);
-        object
+        StatefulSets::defaulted(value)
     }
 
     #[test]

@@ -144,9 +144,7 @@ mod tests {
     use crate::field::texts;
 
     fn class(value: Value) -> StorageClass {
-        let mut class = crate::decode::decode(value).unwrap().0;
-        StorageClasses::default(&mut class);
-        class
+        StorageClasses::defaulted(value)
     }
 
     #[test]

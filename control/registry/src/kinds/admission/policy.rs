@@ -286,9 +286,7 @@ mod tests {
         let rule = json!({"apiGroups": ["apps"], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["deployments"]});
         let mut spec = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": "true"}]});
         change(&mut spec);
-        let mut object = crate::decode::decode(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap().0;
-        ValidatingAdmissionPolicies::default(&mut object);
-        object
+        ValidatingAdmissionPolicies::defaulted(json!({"metadata": {"name": "p"}, "spec": spec}))
     }
 
     fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {

@@ -231,9 +231,7 @@ mod tests {
     }
 
     fn schema(name: &str, spec: &Value) -> FlowSchema {
-        let mut object = crate::decode::decode(json!({"metadata": {"name": name}, "spec": spec})).unwrap().0;
-        FlowSchemas::default(&mut object);
-        object
+        FlowSchemas::defaulted(json!({"metadata": {"name": name}, "spec": spec}))
     }
 
     #[test]

@@ -196,9 +196,7 @@ mod tests {
     }
 
     fn level(name: &str, spec: &Value) -> PriorityLevelConfiguration {
-        let mut object = crate::decode::decode(json!({"metadata": {"name": name}, "spec": spec})).unwrap().0;
-        PriorityLevelConfigurations::default(&mut object);
-        object
+        PriorityLevelConfigurations::defaulted(json!({"metadata": {"name": name}, "spec": spec}))
     }
 
     #[test]

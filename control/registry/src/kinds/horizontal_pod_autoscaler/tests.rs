@@ -7,9 +7,7 @@ fn autoscaler(change: impl FnOnce(&mut Value)) -> HorizontalPodAutoscaler {
     let mut value = json!({"metadata": {"name": "h"}, "spec": {"maxReplicas": 3,
         "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"}}});
     change(&mut value);
-    let mut object = crate::decode::decode(value).unwrap().0;
-    HorizontalPodAutoscalers::default(&mut object);
-    object
+    HorizontalPodAutoscalers::defaulted(value)
 }
 
 fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {

@@ -7,8 +7,7 @@ fn job(change: impl FnOnce(&mut Value)) -> Job {
     let mut value = json!({"metadata": {"name": "j", "uid": "u"}, "spec": {
         "template": {"spec": {"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]}}}});
     change(&mut value);
-    let mut object = crate::decode::decode(value).unwrap().0;
-    Jobs::default(&mut object);
+    let mut object = Jobs::defaulted(value);
     Jobs::prepare_for_create(&mut object);
     object
 }

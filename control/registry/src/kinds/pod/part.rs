@@ -190,8 +190,7 @@ mod tests {
         let mut value = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i:1",
             "resources": {"requests": {"cpu": "1", "ephemeral-storage": "1Gi"}}}]}});
         change(&mut value);
-        let mut pod = crate::decode::decode(value).unwrap().0;
-        Pods::default(&mut pod);
+        let mut pod = Pods::defaulted(value);
         Pods::prepare_for_create(&mut pod);
         pod
     }

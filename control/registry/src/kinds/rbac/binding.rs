@@ -144,9 +144,7 @@ mod tests {
     use crate::field::texts;
 
     fn binding(value: Value) -> ClusterRoleBinding {
-        let mut binding = crate::decode::decode(value).unwrap().0;
-        ClusterRoleBindings::default(&mut binding);
-        binding
+        ClusterRoleBindings::defaulted(value)
     }
 
     #[test]

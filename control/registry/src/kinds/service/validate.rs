@@ -286,9 +286,7 @@ mod tests {
     use crate::kind::Kind as _;
 
     fn made(spec: Value) -> Service {
-        let mut service: Service = crate::decode::decode(json!({"spec": spec})).unwrap().0;
-        super::super::Services::default(&mut service);
-        service
+        super::super::Services::defaulted(json!({"spec": spec}))
     }
 
     fn text(spec: Value) -> Vec<String> {

@@ -6,9 +6,7 @@ use crate::field::texts;
 
 fn claim(spec: &Value, status: &Value) -> ResourceClaim {
     let value = json!({"metadata": {"name": "c", "namespace": "n"}, "spec": {"devices": spec}, "status": status});
-    let mut object = crate::decode::decode(value).unwrap().0;
-    ResourceClaims::default(&mut object);
-    object
+    ResourceClaims::defaulted(value)
 }
 
 #[test]
