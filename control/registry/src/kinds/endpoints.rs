@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, Endpoints};
 
 use crate::endpoint;
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, default_text};
 use crate::kind::Kind;
 use crate::names;
 use crate::strategy::{Cell, Column};
@@ -25,9 +25,7 @@ impl Kind for EndpointsKind {
 
     fn default(object: &mut Endpoints) {
         for port in object.subsets.iter_mut().flatten().flat_map(|subset| subset.ports.iter_mut().flatten()) {
-            if port.protocol.as_deref().unwrap_or_default().is_empty() {
-                port.protocol = Some("TCP".to_owned());
-            }
+            default_text(&mut port.protocol, "TCP");
         }
     }
 

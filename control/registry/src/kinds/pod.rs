@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodIP, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, default_text};
 use crate::kind::{Kind, with_generations};
 use crate::metadata::MetadataField;
 use crate::pod_spec;
@@ -220,9 +220,7 @@ fn phase(pod: &Pod) -> &str {
 
 /// Sets the defaults of upstream's `ServiceAccount` admission plugin.
 fn admit(spec: &mut PodSpec) {
-    if spec.service_account_name.as_deref().unwrap_or_default().is_empty() {
-        spec.service_account_name = Some("default".to_owned());
-    }
+    default_text(&mut spec.service_account_name, "default");
     spec.service_account.clone_from(&spec.service_account_name);
 }
 

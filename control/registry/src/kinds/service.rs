@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ClientIPConfig, Service, ServiceSpec, ServiceStatus, SessionAffinityConfig};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::field::Errors;
+use crate::field::{Errors, default_text};
 use crate::kind::Kind;
 use crate::names;
 use crate::strategy::{Allocated, Cell, Claim, Column, Pools, Subresource};
@@ -138,12 +138,7 @@ fn is_external(spec: &ServiceSpec) -> bool {
 }
 
 fn default_spec(spec: &mut ServiceSpec) {
-    let set = |field: &mut Option<String>, default: &str| {
-        if field.as_deref().unwrap_or_default().is_empty() {
-            *field = Some(default.to_owned());
-        }
-    };
-    set(&mut spec.session_affinity, "None");
+    default_text(&mut spec.session_affinity, "None");
     match spec.session_affinity.as_deref() {
         Some("None") => spec.session_affinity_config = None,
         Some("ClientIP") => {
@@ -153,9 +148,9 @@ fn default_spec(spec: &mut ServiceSpec) {
         }
         _ => {}
     }
-    set(&mut spec.type_, "ClusterIP");
+    default_text(&mut spec.type_, "ClusterIP");
     for port in spec.ports.iter_mut().flatten() {
-        set(&mut port.protocol, "TCP");
+        default_text(&mut port.protocol, "TCP");
         let unset = match &port.target_port {
             None | Some(IntOrString::Int(0)) => true,
             Some(IntOrString::String(name)) => name.is_empty(),
@@ -166,7 +161,7 @@ fn default_spec(spec: &mut ServiceSpec) {
         }
     }
     if is_external(spec) {
-        set(&mut spec.external_traffic_policy, "Cluster");
+        default_text(&mut spec.external_traffic_policy, "Cluster");
     }
     if has_cluster_ips(spec) {
         spec.internal_traffic_policy.get_or_insert_with(|| "Cluster".to_owned());

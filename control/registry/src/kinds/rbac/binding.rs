@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 
 use super::validate_name;
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, default_text};
 use crate::kind::Kind;
 use crate::names;
 use crate::strategy::{Cell, Column};
@@ -70,14 +70,9 @@ impl Kind for ClusterRoleBindings {
 }
 
 fn default(role: &mut RoleRef, subjects: Option<&mut [Subject]>) {
-    let group = |held: &mut Option<String>| {
-        if held.as_deref().unwrap_or_default().is_empty() {
-            *held = Some(GROUP.to_owned());
-        }
-    };
-    group(&mut role.api_group);
+    default_text(&mut role.api_group, GROUP);
     for subject in subjects.into_iter().flatten().filter(|subject| matches!(subject.kind.as_str(), "User" | "Group")) {
-        group(&mut subject.api_group);
+        default_text(&mut subject.api_group, GROUP);
     }
 }
 
