@@ -6,11 +6,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use k8s_openapi::ByteString;
 use serde_json::json;
 use skep_e2e::{TestCluster, WITHIN, kubectl, skep};
-use skep_testkit::cluster::state_dir;
+use skep_testkit::cluster::{read, state_dir};
 use skep_testkit::{Process, wait_until};
 use tempfile::TempDir;
 
@@ -63,11 +63,7 @@ impl Extension {
 
     /// Runs kubectl against this server, past the cluster's.
     fn kubectl(&self, args: &[&str]) -> Result<String> {
-        let mut command = Command::new(kubectl()?);
-        command.arg("--kubeconfig").arg(self.dir.path().join("admin.kubeconfig")).args(args);
-        let output = command.output().context("run kubectl")?;
-        anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        Ok(String::from_utf8(output.stdout)?)
+        read(Command::new(kubectl()?).arg("--kubeconfig").arg(self.dir.path().join("admin.kubeconfig")).args(args))
     }
 
     /// The APIService, and a Service that leads to this server.

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use skep_e2e::{TestFleet, WITHIN};
-use skep_testkit::cluster::kubeconfig;
+use skep_testkit::cluster::{kubeconfig, read};
 use skep_testkit::fleet::Options;
 use skep_testkit::wait_until;
 
@@ -34,9 +34,7 @@ impl Shop {
     fn helm(&self, args: &[&str]) -> Result<()> {
         let mut command = Command::new(tool("SKEP_HELM")?);
         command.args(args).args(["--wait", "--timeout=120s"]);
-        let output = command.env("KUBECONFIG", kubeconfig(NAME)).env("HOME", self.home.path()).output()?;
-        ensure!(output.status.success(), "helm {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr));
-        Ok(())
+        read(command.env("KUBECONFIG", kubeconfig(NAME)).env("HOME", self.home.path())).map(drop)
     }
 
     fn wait_ready(&self) -> Result<()> {

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Output;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use skep_e2e::{Lines, TestFleet, WITHIN};
 use skep_testkit::fleet::{Family, Options, SERVER};
 use skep_testkit::wait_until;
@@ -25,13 +25,7 @@ const SERVICE: &str = "apiVersion: v1\nkind: Service\nmetadata: {name: echo}\nsp
                        ports: [{port: 80, targetPort: 8080}]\n---\n";
 
 fn wget(test: &TestFleet, node: &str, url: &str) -> Result<String> {
-    let output = test
-        .fleet
-        .on_node(node, "busybox")?
-        .args(["timeout", "10", "busybox", "wget", "-q", "-O", "-", url])
-        .output()?;
-    ensure!(output.status.success(), "wget {url} on {node}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+    crate::wget(test.fleet.on_node(node, "busybox")?, url)
 }
 
 /// Waits until a pod answers a process on a node.

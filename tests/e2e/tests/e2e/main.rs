@@ -46,9 +46,11 @@ mod webhooks;
 mod workloads;
 
 use std::path::Path;
+use std::process::Command;
 
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use skep_e2e::{TestCluster, WITHIN};
+use skep_testkit::cluster::read;
 use skep_testkit::wait_until;
 
 const ECHO: &str = include_str!("../../../../deploy/demo/echo.yaml");
@@ -77,14 +79,12 @@ fn wait_for_agreement(test: &TestCluster) -> anyhow::Result<()> {
 /// The test server's answer through a ClusterIP, for a process on the node.
 fn ask(test: &TestCluster) -> anyhow::Result<String> {
     let address = test.cluster.kubectl(&["get", "service", "echo", "-o", "jsonpath={.spec.clusterIP}"])?;
-    let output = test
-        .cluster
-        .on_node("busybox")?
-        .args(["timeout", "10", "busybox", "wget", "-q", "-O", "-"])
-        .arg(format!("http://{address}/name"))
-        .output()?;
-    anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+    wget(test.cluster.on_node("busybox")?, &format!("http://{address}/name"))
+}
+
+/// Fetches a URL with a `busybox` command.
+fn wget(mut busybox: Command, url: &str) -> anyhow::Result<String> {
+    Ok(read(busybox.args(["timeout", "10", "busybox", "wget", "-q", "-O", "-", url]))?.trim().to_owned())
 }
 
 #[test]

@@ -5,7 +5,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -249,9 +249,7 @@ fn spawn(command: &mut Command, log: PathBuf) -> Result<Process> {
 }
 
 fn read(command: &mut Command) -> Result<String> {
-    let Output { status, stdout, stderr } = command.output()?;
-    ensure!(status.success(), "{command:?}: {}", String::from_utf8_lossy(&stderr));
-    Ok(String::from_utf8(stdout)?.trim().to_owned())
+    Ok(skep_testkit::cluster::read(command)?.trim().to_owned())
 }
 
 fn split(line: &str) -> Result<(String, String)> {

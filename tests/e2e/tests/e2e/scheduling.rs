@@ -11,6 +11,7 @@ use anyhow::{Result, ensure};
 use http::Method;
 use serde_json::{Value, json};
 use skep_e2e::WITHIN;
+use skep_testkit::cluster::read;
 use skep_testkit::scheduling::{NAMESPACES, PRIORITIES, RandomObjects};
 use skep_testkit::{Netns, Process, wait_until};
 use tempfile::TempDir;
@@ -105,9 +106,7 @@ impl Cluster {
         let mut command = Command::new(skep_e2e::skep()?);
         command.args(["scheduler", "explain", pod, "-n", namespace, "-o", format]);
         command.arg("--kubeconfig").arg(self.dir.path().join("admin.kubeconfig"));
-        let output = command.arg("--config").arg(self.dir.path().join("both.json")).output()?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        Ok(String::from_utf8(output.stdout)?)
+        read(command.arg("--config").arg(self.dir.path().join("both.json")))
     }
 
     /// `NAMESPACE/NAME` of all pods.

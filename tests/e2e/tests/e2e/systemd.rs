@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use skep_e2e::{WITHIN, artifacts};
-use skep_testkit::cluster::{PAUSE, SHARED_DISK, log_path, log_tail, state_dir};
+use skep_testkit::cluster::{PAUSE, SHARED_DISK, log_path, log_tail, read, state_dir};
 use skep_testkit::{Netns, Process, remove_cgroup_tree, wait_until};
 
 const NAME: &str = "e2e-systemd";
@@ -109,12 +109,6 @@ fn remove() -> Result<()> {
         fs::remove_dir_all(state_dir(NAME))?;
     }
     Netns::remove_stale(NAME)
-}
-
-fn read(command: &mut Command) -> Result<String> {
-    let output = command.output()?;
-    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8(output.stdout)?)
 }
 
 #[test]
