@@ -167,9 +167,7 @@ impl Cluster {
 
     async fn configure(&self, kind: &str, name: &str, hooks: Vec<Value>) {
         let path = format!("{CONFIGURATIONS}/{kind}webhookconfigurations");
-        let (code, body) =
-            self.server.json("POST", &path, &json!({"metadata": {"name": name}, "webhooks": hooks})).await;
-        assert_eq!(code, 201, "{body}");
+        self.server.create(&path, &json!({"metadata": {"name": name}, "webhooks": hooks})).await;
     }
 
     async fn validating(&self, hooks: Vec<Value>) {
@@ -187,9 +185,7 @@ impl Cluster {
     /// Limits the number of objects in the namespace.
     async fn limit(&self, hard: Value) {
         let path = "/api/v1/namespaces/default/resourcequotas";
-        let (code, mut quota) =
-            self.server.json("POST", path, &json!({"metadata": {"name": "q"}, "spec": {"hard": hard}})).await;
-        assert_eq!(code, 201, "{quota}");
+        let mut quota = self.server.create(path, &json!({"metadata": {"name": "q"}, "spec": {"hard": hard}})).await;
         let used: serde_json::Map<String, Value> =
             hard.as_object().unwrap().keys().map(|resource| (resource.clone(), json!("0"))).collect();
         quota["status"] = json!({"hard": hard, "used": used});
@@ -296,8 +292,7 @@ async fn defaults_and_plugins_follow_a_mutation() {
     let path = format!("/patch/{}", STANDARD.encode(patch.to_string()));
     cluster.mutating(vec![cluster.hook(&path, "pods", json!({}))]).await;
     let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "a"}]}});
-    let (code, created) = cluster.server.json("POST", PODS, &pod).await;
-    assert_eq!(code, 201, "{created}");
+    let created = cluster.server.create(PODS, &pod).await;
     let added = &created["spec"]["initContainers"][0];
     assert_eq!((&added["terminationMessagePolicy"], &added["name"]), (&json!("File"), &json!("added")));
     assert_eq!(created["spec"]["priority"], 2_000_001_000, "the plugin Priority runs again");
@@ -371,8 +366,7 @@ async fn equivalent_versions_match_and_are_converted() {
         "maxReplicas": 3, "targetCPUUtilizationPercentage": 50,
         "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"}}});
     let path = "/apis/autoscaling/v1/namespaces/default/horizontalpodautoscalers";
-    let (code, created) = cluster.server.json("POST", path, &scaler).await;
-    assert_eq!(code, 201, "{created}");
+    let created = cluster.server.create(path, &scaler).await;
     assert_eq!(
         (&created["apiVersion"], &created["spec"]["targetCPUUtilizationPercentage"]),
         (&json!("autoscaling/v1"), &json!(7))
@@ -620,8 +614,7 @@ async fn create_thing(cluster: &Cluster, field: &str, conversion: Value) -> Valu
     let path = format!("/patch/{}", STANDARD.encode(patch.to_string()));
     cluster.mutating(vec![cluster.hook(&path, "things", json!({"rules": rules}))]).await;
     let thing = json!({"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"name": "t"}, field: {"a": "b"}});
-    let (code, created) = cluster.server.json("POST", "/apis/example.com/v1/namespaces/default/things", &thing).await;
-    assert_eq!(code, 201, "{created}");
+    let created = cluster.server.create("/apis/example.com/v1/namespaces/default/things", &thing).await;
     let object = cluster.requests()[0].1["request"]["object"].clone();
     assert_eq!((&object["apiVersion"], &object["data"]), (&json!("example.com/v2"), &json!({"a": "b"})));
     created
