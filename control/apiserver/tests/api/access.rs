@@ -102,8 +102,7 @@ async fn access_reviews_report_permissions() {
     assert_eq!(who.username.as_deref(), Some("jane"));
     assert_eq!(who.groups.unwrap(), ["people", "system:authenticated"]);
 
-    let (code, _) = server.json("GET", "/apis/authorization.k8s.io/v1/subjectaccessreviews", &Value::Null).await;
-    assert_eq!(code, 405, "nothing is kept");
+    assert_eq!(server.code("GET", "/apis/authorization.k8s.io/v1/subjectaccessreviews").await, 405, "nothing is kept");
     let (_, list) = server.json("GET", "/apis/authorization.k8s.io/v1", &Value::Null).await;
     let verbs = |resource: &Value| resource["verbs"] == json!(["create"]);
     assert!(list["resources"].as_array().unwrap().iter().all(verbs), "{list}");

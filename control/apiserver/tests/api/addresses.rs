@@ -26,15 +26,12 @@ async fn a_cluster_ip_has_an_address_object_as_long_as_its_service_lives() {
     assert_eq!(address["metadata"]["labels"]["ipaddress.kubernetes.io/managed-by"], "ipallocator.k8s.io");
 
     // The IPAddress is restored if it is deleted.
-    let (code, _) = server.json("DELETE", &path, &Value::Null).await;
-    assert_eq!(code, 200);
-    eventually("the address is restored", async || server.json("GET", &path, &Value::Null).await.0 == 200).await;
-    let (code, _) = server.json("POST", SERVICES, &service("b", &ip.into())).await;
-    assert_eq!(code, 422);
+    assert_eq!(server.code("DELETE", &path).await, 200);
+    eventually("the address is restored", async || server.code("GET", &path).await == 200).await;
+    assert_eq!(server.json("POST", SERVICES, &service("b", &ip.into())).await.0, 422);
 
     server.json("DELETE", &format!("{SERVICES}/a"), &Value::Null).await;
-    let (code, _) = server.json("GET", &path, &Value::Null).await;
-    assert_eq!(code, 404);
+    assert_eq!(server.code("GET", &path).await, 404);
 }
 
 #[tokio::test]
@@ -61,8 +58,7 @@ async fn a_further_range_is_used_until_it_is_deleted() {
     assert_eq!((code, &created["spec"]["clusterIP"]), (201, &ip), "{created}");
 
     server.json("DELETE", &format!("{RANGES}/more"), &Value::Null).await;
-    let (code, _) = server.json("POST", SERVICES, &service("b", &"203.0.113.11".into())).await;
-    assert_eq!(code, 422);
+    assert_eq!(server.json("POST", SERVICES, &service("b", &"203.0.113.11".into())).await.0, 422);
 }
 
 /// Clusters of older versions have Services without these objects.

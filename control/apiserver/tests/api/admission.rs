@@ -62,8 +62,7 @@ async fn limit_ranges_set_defaults_and_refuse() {
         "pods \"large\" is forbidden: maximum cpu usage per Container is 500m, but limit is 600m"
     );
     // A changed range applies to later pods.
-    let (code, _) = server.patch(&format!("{LIMITS}/a"), MERGE, &json!({"spec": {"limits": []}})).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.patch(&format!("{LIMITS}/a"), MERGE, &json!({"spec": {"limits": []}})).await.0, 200);
     server.create(PODS, &pod("small", containers(json!({"requests": {"cpu": "10m"}})))).await;
 }
 
@@ -85,8 +84,7 @@ async fn limits_are_listed_patched_and_deleted() {
         )
         .await;
     assert_eq!((code, patched["metadata"]["labels"]["a"].as_str()), (200, Some("static")));
-    let (code, _) = server.json("DELETE", &format!("{LIMITS}?labelSelector=a%3Dstatic"), &Value::Null).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.code("DELETE", &format!("{LIMITS}?labelSelector=a%3Dstatic")).await, 200);
     let (_, left) = server.json("GET", LIMITS, &Value::Null).await;
     assert_eq!(left["items"].as_array().unwrap().len(), 1);
 }
@@ -108,10 +106,8 @@ async fn priority_classes_have_an_immutable_value() {
     );
     let (code, patched) = server.patch(&path, MERGE, &json!({"description": "new"})).await;
     assert_eq!((code, patched["description"].as_str(), patched["value"].as_i64()), (200, Some("new"), Some(1)));
-    let (code, _) = server.json("PUT", &path, &patched).await;
-    assert_eq!(code, 200);
-    let (code, _) = server.json("DELETE", &path, &Value::Null).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.json("PUT", &path, &patched).await.0, 200);
+    assert_eq!(server.code("DELETE", &path).await, 200);
 }
 
 #[tokio::test]
@@ -287,8 +283,7 @@ async fn only_stored_objects_are_charged() {
     let maps = "/api/v1/namespaces/default/configmaps";
     let map = |name: &str| json!({"metadata": {"name": name}});
     server.create(&format!("{maps}?dryRun=All"), &map("a")).await;
-    let (code, _) = server.json("POST", maps, &json!({"metadata": {"name": "A"}})).await;
-    assert_eq!(code, 422);
+    assert_eq!(server.json("POST", maps, &json!({"metadata": {"name": "A"}})).await.0, 422);
     assert_eq!(used(&server).await, json!({"configmaps": "0"}));
     server.create(maps, &map("a")).await;
     assert_eq!(used(&server).await, json!({"configmaps": "1"}));
@@ -330,7 +325,7 @@ async fn system_namespaces_cannot_be_deleted() {
     assert_eq!(code, 403);
     assert_eq!(status["message"], "namespaces \"kube-system\" is forbidden: this namespace may not be deleted");
     let class = "/apis/scheduling.k8s.io/v1/priorityclasses/system-node-critical";
-    assert_eq!(server.json("DELETE", class, &Value::Null).await.0, 403);
+    assert_eq!(server.code("DELETE", class).await, 403);
     let (code, status) = server.json("POST", "/api/v1/namespaces/none/pods", &pod("a", json!({}))).await;
     assert_eq!((code, status["message"].as_str()), (404, Some("namespaces \"none\" not found")));
 }
@@ -368,8 +363,7 @@ async fn runtime_classes_add_their_overhead() {
         refused(json!({"runtimeClassName": "vm", "nodeSelector": {"vm": "no"}})).await,
         "pods \"b\" is forbidden: conflict: runtimeClass.scheduling.nodeSelector[vm] = yes; pod.spec.nodeSelector[vm] = no"
     );
-    let (code, _) = server.json("DELETE", "/apis/node.k8s.io/v1/runtimeclasses/vm", &Value::Null).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.code("DELETE", "/apis/node.k8s.io/v1/runtimeclasses/vm").await, 200);
     assert_eq!(
         refused(json!({"runtimeClassName": "vm"})).await,
         "pods \"b\" is forbidden: pod rejected: RuntimeClass \"vm\" not found"
@@ -404,8 +398,7 @@ async fn claims_get_the_default_class_and_grow_if_it_allows() {
     let bound = json!({"status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}});
     let (code, status) = server.patch(&format!("{path}/status"), MERGE, &bound).await;
     assert_eq!(code, 200, "{status}");
-    let (code, _) = server.patch(&format!("{classes}/grows"), MERGE, &json!({"allowVolumeExpansion": false})).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.patch(&format!("{classes}/grows"), MERGE, &json!({"allowVolumeExpansion": false})).await.0, 200);
     let (code, status) = server.patch(&path, MERGE, &larger).await;
     assert_eq!((code, status["reason"].as_str()), (403, Some("Forbidden")), "{status}");
     assert_eq!(
@@ -413,8 +406,7 @@ async fn claims_get_the_default_class_and_grow_if_it_allows() {
         "persistentvolumeclaims \"a\" is forbidden: only dynamically provisioned pvc can be resized and the storageclass \
          that provisions the pvc must support resize"
     );
-    let (code, _) = server.patch(&format!("{classes}/grows"), MERGE, &json!({"allowVolumeExpansion": true})).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.patch(&format!("{classes}/grows"), MERGE, &json!({"allowVolumeExpansion": true})).await.0, 200);
     let (code, grown) = server.patch(&path, MERGE, &larger).await;
     assert_eq!((code, grown["spec"]["resources"]["requests"]["storage"].as_str()), (200, Some("2Gi")), "{grown}");
 }
@@ -448,8 +440,6 @@ async fn quotas_are_listed_patched_and_deleted() {
     assert_eq!((code, &patched["spec"]["hard"]["memory"]), (200, &json!("750Mi")));
     let (_, all) = server.json("GET", "/api/v1/resourcequotas?labelSelector=a%3Dpatched", &Value::Null).await;
     assert_eq!(all["items"].as_array().unwrap().len(), 1);
-    let (code, _) = server.json("DELETE", &format!("{QUOTAS}?labelSelector=a%3Dpatched"), &Value::Null).await;
-    assert_eq!(code, 200);
-    let (code, _) = server.json("GET", &path, &Value::Null).await;
-    assert_eq!(code, 404);
+    assert_eq!(server.code("DELETE", &format!("{QUOTAS}?labelSelector=a%3Dpatched")).await, 200);
+    assert_eq!(server.code("GET", &path).await, 404);
 }

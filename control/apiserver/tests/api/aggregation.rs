@@ -184,8 +184,7 @@ async fn discovery_and_openapi_include_other_servers() {
     let url = &index["paths"]["apis/wardle.example.com/v1alpha1"]["serverRelativeURL"];
     assert_eq!(get(url.as_str().unwrap()).await["uri"], "/openapi/v3/apis/wardle.example.com/v1alpha1?hash=A");
 
-    let (code, _) = cluster.server.json("DELETE", "/api/v1/namespaces/default/services/wardle", &Value::Null).await;
-    assert_eq!(code, 200);
+    assert_eq!(cluster.server.code("DELETE", "/api/v1/namespaces/default/services/wardle").await, 200);
     cluster.until("ServiceNotFound").await;
     assert_eq!(aggregated().await, json!({"version": "v1alpha1", "freshness": "Stale"}));
 }

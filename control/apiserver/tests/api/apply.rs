@@ -84,8 +84,7 @@ async fn conflicts_name_owners_and_fields() {
     assert_eq!(status["details"]["causes"], json!([cause]));
 
     let image = json!({"spec": {"replicas": 4}});
-    let (code, _) = server.patch(&format!("{path}?fieldManager=kubectl-patch"), MERGE, &image).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.patch(&format!("{path}?fieldManager=kubectl-patch"), MERGE, &image).await.0, 200);
     let (code, status) = server.apply(&path, "other", &deployment(&json!({"replicas": 3}))).await;
     assert_eq!(code, 409);
     assert_eq!(

@@ -68,7 +68,7 @@ async fn assert_usable(server: &Server, collection: &str, name: &str) {
     object["metadata"]["finalizers"] = json!([]);
     let (code, status) = server.json("PUT", &path, &object).await;
     assert_eq!(code, 200, "{}", message(&status));
-    assert_eq!(server.json("GET", &path, &Value::Null).await.0, 404);
+    assert_eq!(server.code("GET", &path).await, 404);
 }
 
 #[tokio::test]

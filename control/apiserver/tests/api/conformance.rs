@@ -228,6 +228,5 @@ async fn the_server_has_a_version_and_refuses_unsupported_forms() {
     assert_eq!(code, 406, "{text}");
     assert_eq!(serde_json::from_str::<Value>(&text).unwrap()["reason"], "NotAcceptable");
     let either = format!("{table},application/json");
-    let (code, _) = server.raw("POST", path, &[("accept", &either)], &review.to_string()).await;
-    assert_eq!(code, 201);
+    assert_eq!(server.raw("POST", path, &[("accept", &either)], &review.to_string()).await.0, 201);
 }

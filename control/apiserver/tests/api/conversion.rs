@@ -154,9 +154,8 @@ async fn objects_are_written_in_every_version() {
     let (_, same) = server.patch(&one, "application/merge-patch+json", &json!({"spec": {"port": "2"}})).await;
     assert_eq!(same["metadata"]["resourceVersion"], stored["metadata"]["resourceVersion"]);
     assert_eq!(webhook.seen(), before, "nothing changed, so nothing is converted");
-    let (code, _) = server.json("DELETE", &one, &Value::Null).await;
-    assert_eq!(code, 200);
-    assert_eq!(server.json("GET", &format!("{V1}/a"), &Value::Null).await.0, 404);
+    assert_eq!(server.code("DELETE", &one).await, 200);
+    assert_eq!(server.code("GET", &format!("{V1}/a")).await, 404);
 }
 
 #[tokio::test]
@@ -175,7 +174,7 @@ async fn many_watchers_need_one_conversion() {
         assert_eq!((&event["type"], &event["object"]["spec"]["host"]), (&json!("ADDED"), &json!("a")), "{event}");
     }
     assert_eq!(webhook.seen(), (1, 1));
-    assert_eq!(server.json("DELETE", &format!("{V1}/a"), &Value::Null).await.0, 200);
+    assert_eq!(server.code("DELETE", &format!("{V1}/a")).await, 200);
     for watch in &mut watches {
         let line = tokio::time::timeout(SOON, watch.next()).await.unwrap().unwrap().unwrap();
         let event: Value = serde_json::from_slice(&line).unwrap();
@@ -199,7 +198,7 @@ async fn a_failed_conversion_is_an_error_in_upstreams_words() {
     let (code, status) = server.json("POST", V2, &new).await;
     let expected = "conversion webhook for example.com/v2, Kind=Address failed: out of order";
     assert_eq!((code, message(&status)), (500, expected));
-    assert_eq!(server.json("GET", V1, &Value::Null).await.0, 200);
+    assert_eq!(server.code("GET", V1).await, 200);
     webhook.broken.store(false, Ordering::Relaxed);
     assert_eq!(server.json("GET", &format!("{V2}/a"), &Value::Null).await.1["spec"]["host"], "a");
 }
@@ -217,7 +216,7 @@ async fn a_list_may_contain_objects_that_are_stored_in_several_versions() {
     let (code, changed) = server.patch(&crd, "application/json-patch+json", &patch).await;
     assert_eq!((code, &changed["status"]["storedVersions"]), (200, &json!(["v1", "v2"])), "{changed}");
     // After a read, the server has installed the changed definition.
-    assert_eq!(server.json("GET", &crd, &Value::Null).await.0, 200);
+    assert_eq!(server.code("GET", &crd).await, 200);
     let new = address("v2", "b", json!({"host": "b", "port": "2"}));
     assert_eq!(server.json("POST", V2, &new).await.0, 201);
     let before = webhook.seen();
@@ -230,8 +229,7 @@ async fn a_list_may_contain_objects_that_are_stored_in_several_versions() {
     assert_eq!((&list["items"][0]["spec"]["host"], &list["items"][1]["spec"]["host"]), (&json!("a"), &json!("b")));
     assert_eq!(webhook.seen(), (before.0 + 2, before.1 + 2), "each list has one object in another version");
     // A write without a change migrates an object to the new version.
-    let (code, _) = server.patch(&format!("{V2}/a"), "application/merge-patch+json", &json!({})).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.patch(&format!("{V2}/a"), "application/merge-patch+json", &json!({})).await.0, 200);
     let stored = server.store.range(skep_store::Range {
         start: "/registry/example.com/addresses/default/a".into(),
         ..skep_store::Range::default()

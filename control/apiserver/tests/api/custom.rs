@@ -123,8 +123,7 @@ async fn an_established_definition_is_served() {
     let server = Server::start().await;
     establish(&server, &definition("foos", "Foo", &spec_schema())).await;
     // A resource whose definition is established is served.
-    let (code, _) = server.json("GET", FOOS, &Value::Null).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.code("GET", FOOS).await, 200);
 }
 
 #[tokio::test]
@@ -179,8 +178,7 @@ async fn status_scale_columns_and_selectors() {
 
     let (_, list) = server.json("GET", &format!("{FOOS}?fieldSelector=spec.color%3Dblue"), &Value::Null).await;
     assert_eq!(list["items"].as_array().unwrap().len(), 1);
-    let (code, _) = server.json("GET", &format!("{FOOS}?fieldSelector=spec.size%3D3"), &Value::Null).await;
-    assert_eq!(code, 400);
+    assert_eq!(server.code("GET", &format!("{FOOS}?fieldSelector=spec.size%3D3")).await, 400);
 
     let table = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];
     let (_, body) = server.raw("GET", &format!("{FOOS}/a"), &table, "").await;
@@ -292,8 +290,7 @@ async fn objects_are_served_in_all_versions() {
     let off = json!([{"op": "replace", "path": "/spec/versions/0/served", "value": false}]);
     server.patch(&path, "application/json-patch+json", &off).await;
     until(&server, FOOS, |list| list["reason"] == "NotFound").await;
-    let (code, _) = server.json("GET", &format!("{betas}/a"), &Value::Null).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.code("GET", &format!("{betas}/a")).await, 200);
 }
 
 #[tokio::test]
@@ -427,8 +424,7 @@ async fn definitions_are_listed_and_deleted_by_label() {
     let selected = format!("{CRDS}?labelSelector=set%3Dx");
     let (_, list) = server.json("GET", &selected, &Value::Null).await;
     assert_eq!(list["items"].as_array().unwrap().len(), 2);
-    let (code, _) = server.json("DELETE", &selected, &Value::Null).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.code("DELETE", &selected).await, 200);
     until(&server, &selected, |list| list["items"] == json!([])).await;
 }
 

@@ -78,8 +78,7 @@ async fn status_and_scale_have_separate_managers() {
     assert_eq!(applied["status"], json!({"phase": "on", "replicas": 2}));
     assert_eq!(owned(&applied, "applier", "status"), json!({"f:status": {"f:replicas": {}}}));
 
-    let (code, _) = server.apply(&path, "me", &foo("a", json!({"replicas": 2}))).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.apply(&path, "me", &foo("a", json!({"replicas": 2}))).await.0, 200);
     let scale = |replicas: i32| {
         let spec = json!({"replicas": replicas});
         json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": {"name": "a"}, "spec": spec})

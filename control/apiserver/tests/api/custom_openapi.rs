@@ -99,8 +99,7 @@ async fn published_versions_follow_the_definition() {
     let path = format!("{CRDS}/foos.example.com");
     let change = |pointer: &str, value: Value| json!([{"op": "replace", "path": pointer, "value": value}]);
     let json_patch = "application/json-patch+json";
-    let (code, _) = server.patch(&path, json_patch, &change("/spec/versions/1/name", "v4".into())).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.patch(&path, json_patch, &change("/spec/versions/1/name", "v4".into())).await.0, 200);
     // A read sees all earlier writes.
     server.json("GET", &path, &Value::Null).await;
     assert!(published(&server, "example.com", "v2", "Foo").await.iter().all(Option::is_none));

@@ -93,8 +93,7 @@ async fn a_namespace_is_removed_with_its_last_finalizer() {
     let mut free = pending;
     free.spec.as_mut().unwrap().finalizers = None;
     let free = serde_json::to_value(free).unwrap();
-    let (code, _) = server.json("PUT", "/api/v1/namespaces/n/finalize", &free).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.json("PUT", "/api/v1/namespaces/n/finalize", &free).await.0, 200);
     assert_eq!(refusal(namespaces.get("n").await).code, 404);
 
     let (code, status) = server.json("POST", "/api/v1/namespaces/n/configmaps", &body).await;

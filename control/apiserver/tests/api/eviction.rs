@@ -12,8 +12,7 @@ async fn ready_pod(server: &Server, name: &str) {
     let pod = json!({"metadata": {"name": name, "labels": {"app": "a"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     server.create(PODS, &pod).await;
     let status = json!({"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}});
-    let (code, _) = server.patch(&format!("{PODS}/{name}/status"), MERGE, &status).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.patch(&format!("{PODS}/{name}/status"), MERGE, &status).await.0, 200);
 }
 
 async fn evict(server: &Server, name: &str, query: &str) -> (u16, Value) {
@@ -53,17 +52,14 @@ async fn evictions_respect_budgets() {
     );
 
     allow(&server, "x", 1).await;
-    let (code, _) = evict(&server, "a", "?dryRun=All").await;
-    assert_eq!(code, 201);
+    assert_eq!(evict(&server, "a", "?dryRun=All").await.0, 201);
     let (code, answer) = evict(&server, "a", "").await;
     assert_eq!((code, answer["status"].as_str()), (201, Some("Success")), "{answer}");
-    let (code, _) = server.json("GET", &format!("{PODS}/a"), &Value::Null).await;
-    assert_eq!(code, 404);
+    assert_eq!(server.code("GET", &format!("{PODS}/a")).await, 404);
     let (_, held) = server.json("GET", &format!("{BUDGETS}/x"), &Value::Null).await;
     assert_eq!(held["status"]["disruptionsAllowed"], 0);
     assert!(held["status"]["disruptedPods"]["a"].is_string(), "{held}");
-    let (code, _) = evict(&server, "b", "").await;
-    assert_eq!(code, 429);
+    assert_eq!(evict(&server, "b", "").await.0, 429);
 
     // A pod that is not ready does not use the budget if enough other pods are healthy. Two budgets
     // for one pod are an error.
@@ -77,6 +73,5 @@ async fn evictions_respect_budgets() {
     server.json("DELETE", &format!("{BUDGETS}/y"), &Value::Null).await;
     let (code, answer) = evict(&server, "b", "").await;
     assert_eq!(code, 201, "{answer}");
-    let (code, _) = evict(&server, "none", "").await;
-    assert_eq!(code, 404);
+    assert_eq!(evict(&server, "none", "").await.0, 404);
 }

@@ -36,7 +36,7 @@ async fn every_served_version_has_an_api_service() {
 /// Waits until a GET has this status code.
 async fn answers(server: &Server, path: &str, wanted: u16) {
     let all = async {
-        while server.json("GET", path, &Value::Null).await.0 != wanted {
+        while server.code("GET", path).await != wanted {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
     };
@@ -58,8 +58,7 @@ async fn flow_schemas_and_priority_levels_exist_from_the_start() {
     }
     let change = json!({"spec": {"matchingPrecedence": 7}});
     let merge = "application/merge-patch+json";
-    let (code, _) = server.patch(&format!("{root}/flowschemas/catch-all"), merge, &change).await;
-    assert_eq!(code, 422);
+    assert_eq!(server.patch(&format!("{root}/flowschemas/catch-all"), merge, &change).await.0, 422);
 }
 
 #[tokio::test]
@@ -71,7 +70,7 @@ async fn the_store_is_a_component() {
     assert_eq!(all["items"][0]["conditions"], json!([condition]), "{all}");
     let (code, one) = server.json("GET", "/api/v1/componentstatuses/etcd-0", &Value::Null).await;
     assert_eq!((code, &one), (200, &all["items"][0]));
-    assert_eq!(server.json("GET", "/api/v1/componentstatuses/x", &Value::Null).await.0, 404);
-    assert_eq!(server.json("DELETE", "/api/v1/componentstatuses/etcd-0", &Value::Null).await.0, 405);
-    assert_eq!(server.json("DELETE", "/api/v1/namespaces", &Value::Null).await.0, 405);
+    assert_eq!(server.code("GET", "/api/v1/componentstatuses/x").await, 404);
+    assert_eq!(server.code("DELETE", "/api/v1/componentstatuses/etcd-0").await, 405);
+    assert_eq!(server.code("DELETE", "/api/v1/namespaces").await, 405);
 }

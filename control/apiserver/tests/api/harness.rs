@@ -113,6 +113,11 @@ impl Server {
         (code, serde_json::from_str(&body).unwrap())
     }
 
+    /// The status code of a request without a body.
+    pub(crate) async fn code(&self, method: &str, path: &str) -> u16 {
+        self.json(method, path, &Value::Null).await.0
+    }
+
     /// Creates an object, which must succeed.
     pub(crate) async fn create(&self, path: &str, body: &Value) -> Value {
         let (code, created) = self.json("POST", path, body).await;

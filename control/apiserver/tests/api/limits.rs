@@ -33,7 +33,7 @@ async fn start() -> Listening {
     });
     let path = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
     assert_eq!(listening.server.json("POST", path, &binding).await.0, 201);
-    assert_eq!(listening.server.json("GET", &format!("{path}/all"), &Value::Null).await.0, 200);
+    assert_eq!(listening.server.code("GET", &format!("{path}/all")).await, 200);
     listening
 }
 

@@ -105,12 +105,9 @@ async fn invalid_selectors_are_refused() {
         assert_eq!(status["message"], why);
     }
     assert_eq!(refusal(maps.list(&ListParams::default().labels("a in (b")).await).code, 400);
-    let (code, _) = server.json("GET", "/api/v1/configmaps?limit=x", &Value::Null).await;
-    assert_eq!(code, 400);
-    let (code, _) = server.json("GET", "/api/v1/configmaps?continue=x", &Value::Null).await;
-    assert_eq!(code, 400);
-    let (code, _) = server.json("GET", "/api/v1/configmaps?resourceVersion=x", &Value::Null).await;
-    assert_eq!(code, 422);
+    assert_eq!(server.code("GET", "/api/v1/configmaps?limit=x").await, 400);
+    assert_eq!(server.code("GET", "/api/v1/configmaps?continue=x").await, 400);
+    assert_eq!(server.code("GET", "/api/v1/configmaps?resourceVersion=x").await, 422);
 }
 
 #[tokio::test]
@@ -137,8 +134,7 @@ async fn lists_are_served_as_tables_and_metadata() {
     let (_, yaml) = server.raw("GET", &format!("{path}/m00"), &[("accept", "application/yaml")], "").await;
     let map: Value = serde_saphyr::from_str(&yaml).unwrap();
     assert_eq!(map["data"], json!({"key": "x"}));
-    let (code, _) = server.raw("GET", path, &[("accept", "text/plain")], "").await;
-    assert_eq!(code, 406);
+    assert_eq!(server.raw("GET", path, &[("accept", "text/plain")], "").await.0, 406);
 }
 
 #[tokio::test]

@@ -73,10 +73,8 @@ async fn node_lifecycle() {
     read["metadata"]["labels"]["updated"] = "yes".into();
     let (code, updated) = server.json("PUT", &one, &read).await;
     assert_eq!((code, &updated["metadata"]["labels"]["updated"]), (200, &json!("yes")), "{updated}");
-    let (code, _) = server.json("DELETE", &format!("{nodes}?labelSelector=updated=yes"), &Value::Null).await;
-    assert_eq!(code, 200);
-    let (code, _) = server.json("GET", &one, &Value::Null).await;
-    assert_eq!(code, 404);
+    assert_eq!(server.code("DELETE", &format!("{nodes}?labelSelector=updated=yes")).await, 200);
+    assert_eq!(server.code("GET", &one).await, 404);
 }
 
 /// `[sig-node] ConfigMap should fail to create ConfigMap with empty key`,

@@ -62,8 +62,7 @@ async fn validations_refuse_and_warn() {
     server.create(DEPLOYMENTS, &deployment("three", 3)).await;
     let patch = json!({"spec": {"replicas": 4}});
     let three = format!("{DEPLOYMENTS}/three");
-    let (code, _) = server.patch(&three, "application/merge-patch+json", &patch).await;
-    assert_eq!(code, 403);
+    assert_eq!(server.patch(&three, "application/merge-patch+json", &patch).await.0, 403);
     // A binding can warn instead.
     let binding = format!("{GROUP}/validatingadmissionpolicybindings/p");
     let patch = json!({"spec": {"validationActions": ["Warn"]}});
@@ -73,8 +72,7 @@ async fn validations_refuse_and_warn() {
     assert_eq!((code, warnings), (201, vec![warning.to_owned()]));
     // Other resources, and policies without a binding, are not checked.
     server.create(CONFIG_MAPS, &json!({"metadata": {"name": "a"}})).await;
-    let (code, _) = server.json("DELETE", &binding, &Value::Null).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.code("DELETE", &binding).await, 200);
     server.create(DEPLOYMENTS, &deployment("one", 1)).await;
 }
 
@@ -190,11 +188,10 @@ async fn deletions_subresources_and_policies_themselves() {
     // Otherwise nobody could remove a policy that refuses everything.
     let policy = json!({"matchConstraints": all, "validations": [{"expression": "false"}]});
     validate(&server, "closed", policy, json!({})).await;
-    let (code, _) = server.json("POST", CONFIG_MAPS, &json!({"metadata": {"name": "new"}})).await;
-    assert_eq!(code, 422);
+    assert_eq!(server.json("POST", CONFIG_MAPS, &json!({"metadata": {"name": "new"}})).await.0, 422);
     for kind in ["policybindings", "policies"] {
         let path = format!("{GROUP}/validatingadmission{kind}/closed");
-        assert_eq!(server.json("DELETE", &path, &Value::Null).await.0, 200);
+        assert_eq!(server.code("DELETE", &path).await, 200);
     }
     server.create(CONFIG_MAPS, &json!({"metadata": {"name": "new"}})).await;
 }

@@ -57,10 +57,8 @@ async fn a_dry_run_stores_nothing() {
     let server = Server::start().await;
     let created = server.create(&format!("{DEPLOYMENTS}?dryRun=All"), &deployment("a")).await;
     assert!(created["metadata"].get("resourceVersion").is_none(), "{created}");
-    let (code, _) = server.json("GET", &format!("{DEPLOYMENTS}/a"), &Value::Null).await;
-    assert_eq!(code, 404);
-    let (code, _) = server.json("POST", &format!("{DEPLOYMENTS}?dryRun=Some"), &deployment("a")).await;
-    assert_eq!(code, 400);
+    assert_eq!(server.code("GET", &format!("{DEPLOYMENTS}/a")).await, 404);
+    assert_eq!(server.json("POST", &format!("{DEPLOYMENTS}?dryRun=Some"), &deployment("a")).await.0, 400);
 }
 
 #[tokio::test]
@@ -92,11 +90,9 @@ async fn all_patch_types_work() {
     assert_eq!((code, status["reason"].as_str()), (422, Some("Invalid")));
     let (code, status) = server.patch(&path, "application/apply-patch+cbor", &deployment("a")).await;
     assert_eq!((code, status["reason"].as_str()), (415, Some("UnsupportedMediaType")));
-    let (code, _) = server.patch(&path, "application/merge-patch+json", &json!([])).await;
-    assert_eq!(code, 400);
+    assert_eq!(server.patch(&path, "application/merge-patch+json", &json!([])).await.0, 400);
     let rename = json!({"metadata": {"name": "b"}});
-    let (code, _) = server.patch(&path, "application/merge-patch+json", &rename).await;
-    assert_eq!(code, 400);
+    assert_eq!(server.patch(&path, "application/merge-patch+json", &rename).await.0, 400);
 }
 
 #[tokio::test]
@@ -119,8 +115,7 @@ async fn status_and_scale_are_updated_separately() {
     let (code, status) = server.patch(&scale, merge, &json!({"spec": {"replicas": -1}})).await;
     assert_eq!((code, status["details"]["causes"][0]["field"].as_str()), (422, Some("spec.replicas")));
     let (_, read) = server.json("GET", &scale, &Value::Null).await;
-    let (code, _) = server.json("PUT", &scale, &read).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.json("PUT", &scale, &read).await.0, 200);
 }
 
 #[tokio::test]
@@ -189,8 +184,7 @@ async fn invalid_requests_are_refused() {
         assert_eq!(code, 200, "{timeout}");
     }
     let large = format!("{{\"a\":\"{}\"}}", "x".repeat(3 * 1024 * 1024));
-    let (code, _) = server.raw("POST", pods, &json_type, &large).await;
-    assert_eq!(code, 413);
+    assert_eq!(server.raw("POST", pods, &json_type, &large).await.0, 413);
 }
 
 #[tokio::test]
@@ -250,8 +244,7 @@ async fn a_new_cluster_has_default_objects() {
     let (_, slice) = server.json("GET", path, &Value::Null).await;
     assert_eq!(slice["endpoints"][0]["addresses"][0], "192.0.2.1");
     for namespace in ["default", "kube-system", "kube-public", "kube-node-lease"] {
-        let (code, _) = server.json("GET", &format!("/api/v1/namespaces/{namespace}"), &Value::Null).await;
-        assert_eq!(code, 200);
+        assert_eq!(server.code("GET", &format!("/api/v1/namespaces/{namespace}")).await, 200);
     }
 }
 
@@ -262,8 +255,7 @@ async fn updates_create_the_same_kinds_as_upstream() {
     let body = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "l"}});
     let (code, created) = server.json("PUT", lease, &body).await;
     assert_eq!((code, created["metadata"]["name"].as_str()), (201, Some("l")));
-    let (code, _) = server.json("PUT", lease, &created).await;
-    assert_eq!(code, 200);
+    assert_eq!(server.json("PUT", lease, &created).await.0, 200);
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"}});
     let (code, status) = server.json("PUT", "/api/v1/namespaces/default/configmaps/m", &map).await;
     assert_eq!((code, status["reason"].as_str()), (404, Some("NotFound")));
@@ -274,7 +266,7 @@ async fn metrics_have_upstreams_names() {
     let server = Server::start().await;
     let maps = "/api/v1/namespaces/default/configmaps";
     server.json("GET", &format!("{maps}/none"), &Value::Null).await;
-    assert_eq!(server.json("GET", &format!("{maps}/none/invented"), &Value::Null).await.0, 404);
+    assert_eq!(server.code("GET", &format!("{maps}/none/invented")).await, 404);
     let map = json!({"metadata": {"name": "counted"}});
     server.json("POST", &format!("{maps}?dryRun=All"), &map).await;
     server.json("POST", maps, &map).await;

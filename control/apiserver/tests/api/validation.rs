@@ -30,8 +30,7 @@ async fn unknown_and_duplicate_fields_cause_errors_or_warnings() {
     ] {
         assert!(message.contains(fault), "{message}");
     }
-    let (code, _) = server.raw("POST", &format!("{DEPLOYMENTS}?fieldValidation=Ignore"), &json, body).await;
-    assert_eq!(code, 201);
+    assert_eq!(server.raw("POST", &format!("{DEPLOYMENTS}?fieldValidation=Ignore"), &json, body).await.0, 201);
     let (code, answer) = server.raw("POST", &format!("{DEPLOYMENTS}?fieldValidation=Other"), &json, body).await;
     assert!(code == 422 || code == 400, "{answer}");
 }
@@ -44,8 +43,7 @@ async fn unknown_metadata_is_refused() {
     let (code, status) = server.json("POST", &format!("{MAPS}?fieldValidation=Strict"), &body).await;
     assert_eq!(code, 400);
     assert!(status["message"].as_str().unwrap().contains("unknown field \"metadata.unknownMeta\""), "{status}");
-    let (code, _) = server.json("POST", MAPS, &body).await;
-    assert_eq!(code, 201, "the default is to warn");
+    assert_eq!(server.json("POST", MAPS, &body).await.0, 201, "the default is to warn");
     body["data"] = json!({"k": "v"});
     let (code, status) =
         server.patch(&format!("{MAPS}/a?fieldValidation=Strict"), "application/merge-patch+json", &body).await;

@@ -473,7 +473,7 @@ async fn the_failure_policy_decides_about_broken_webhooks() {
                     }
                 }
                 let path = format!("{CONFIGURATIONS}/{kind}webhookconfigurations/{name}");
-                assert_eq!(cluster.server.json("DELETE", &path, &Value::Null).await.0, 200);
+                assert_eq!(cluster.server.code("DELETE", &path).await, 200);
             }
         }
     }
@@ -524,8 +524,8 @@ async fn a_webhook_can_rename_a_new_object_but_not_move_it() {
     let why = "the namespace of the provided object does not match the namespace sent on the request";
     assert_eq!(refusal(cluster.create_map("moved").await), (400, why.to_owned()));
     assert_eq!(cluster.create_map("renamed").await.1["metadata"]["name"], "other");
-    assert_eq!(cluster.server.json("GET", &format!("{MAPS}/other"), &Value::Null).await.0, 200);
-    assert_eq!(cluster.server.json("GET", &format!("{MAPS}/renamed"), &Value::Null).await.0, 404);
+    assert_eq!(cluster.server.code("GET", &format!("{MAPS}/other")).await, 200);
+    assert_eq!(cluster.server.code("GET", &format!("{MAPS}/renamed")).await, 404);
     assert_ne!(cluster.create_map("identified").await.1["metadata"]["uid"], "mine");
 }
 
@@ -578,7 +578,7 @@ async fn webhooks_never_see_the_configuration_of_admission() {
     assert_eq!(cluster.create_map("x").await.0, 403);
     for kind in ["validating", "mutating"] {
         let path = format!("{CONFIGURATIONS}/{kind}webhookconfigurations/a");
-        assert_eq!(cluster.server.json("DELETE", &path, &Value::Null).await.0, 200);
+        assert_eq!(cluster.server.code("DELETE", &path).await, 200);
     }
     assert_eq!(cluster.create_map("x").await.0, 201);
 }
