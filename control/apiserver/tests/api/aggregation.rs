@@ -2,7 +2,6 @@
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
-use std::time::Instant;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -18,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 
-use crate::custom::message;
+use crate::custom::{message, until};
 use crate::extension::{Body, Extension, body};
 use crate::harness::{SOON, Server};
 use crate::pki::Pki;
@@ -91,16 +90,9 @@ impl Cluster {
 
     /// Waits until the condition `Available` has a reason, and returns it.
     async fn until(&self, reason: &str) -> Value {
-        let (path, deadline) = (format!("{SERVICES}/v1alpha1.wardle.example.com"), Instant::now() + SOON);
-        loop {
-            let (_, object) = self.server.json("GET", &path, &Value::Null).await;
-            let condition = &object["status"]["conditions"][0];
-            if condition["reason"] == reason {
-                return condition.clone();
-            }
-            assert!(Instant::now() < deadline, "the condition stays {condition}");
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
+        let path = format!("{SERVICES}/v1alpha1.wardle.example.com");
+        let object = until(&self.server, &path, |object| object["status"]["conditions"][0]["reason"] == reason).await;
+        object["status"]["conditions"][0].clone()
     }
 
     async fn available() -> Self {

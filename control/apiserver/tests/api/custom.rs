@@ -67,7 +67,7 @@ fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
 }
 
 /// Reads until the result matches.
-async fn until(server: &Server, path: &str, suits: impl Fn(&Value) -> bool) -> Value {
+pub(crate) async fn until(server: &Server, path: &str, suits: impl Fn(&Value) -> bool) -> Value {
     let deadline = Instant::now() + SOON;
     loop {
         let (_, value) = server.json("GET", path, &Value::Null).await;

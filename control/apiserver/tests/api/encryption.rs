@@ -10,7 +10,7 @@ use serde_json::{from_value, json};
 use skep_apiserver::Options;
 use skep_store::{Range, Storage};
 
-use crate::harness::{SOON, Server, config_map, options, refusal};
+use crate::harness::{SOON, Server, config_map, eventually, options, refusal};
 
 /// Writes a configuration whose first key encrypts Secrets.
 fn write_keys(path: &Path, keys: &[&str]) {
@@ -99,12 +99,7 @@ async fn without_its_key_an_object_is_refused_and_kept() {
     assert_eq!(elsewhere.list(&ListParams::default()).await.unwrap().items.len(), 0);
 
     write_keys(&path, &["b", "a"]);
-    let readable = async {
-        while secrets.get("s").await.is_err() {
-            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        }
-    };
-    tokio::time::timeout(SOON, readable).await.unwrap();
+    eventually("the secret is readable", async || secrets.get("s").await.is_ok()).await;
     assert_eq!(secrets.list(&ListParams::default()).await.unwrap().items.len(), 1);
 }
 

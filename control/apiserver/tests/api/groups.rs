@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{SOON, Server};
+use crate::harness::{Server, eventually};
 
 const SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 
@@ -35,12 +35,7 @@ async fn every_served_version_has_an_api_service() {
 
 /// Waits until a GET has this status code.
 async fn answers(server: &Server, path: &str, wanted: u16) {
-    let all = async {
-        while server.code("GET", path).await != wanted {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-    };
-    assert!(tokio::time::timeout(SOON, all).await.is_ok(), "{path} does not answer {wanted}");
+    eventually(&format!("{path} answers {wanted}"), async || server.code("GET", path).await == wanted).await;
 }
 
 #[tokio::test]
