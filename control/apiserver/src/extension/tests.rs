@@ -9,7 +9,7 @@ use skep_raft::Store;
 use skep_registry::Registry;
 use skep_store::{Op, Storage, Txn};
 use tokio::net::TcpListener;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::*;
 
@@ -18,13 +18,7 @@ struct Webhook {
     address: SocketAddr,
     ca_bundle: Vec<u8>,
     connections: Arc<AtomicUsize>,
-    stop: CancellationToken,
-}
-
-impl Drop for Webhook {
-    fn drop(&mut self) {
-        self.stop.cancel();
-    }
+    _stop: DropGuard,
 }
 
 impl Webhook {
@@ -51,7 +45,7 @@ impl Webhook {
             })
             .await;
         });
-        Self { address, ca_bundle: certificate.pem().into_bytes(), connections, stop }
+        Self { address, ca_bundle: certificate.pem().into_bytes(), connections, _stop: stop.drop_guard() }
     }
 
     fn at(&self, path: &str) -> ExtensionServer {
@@ -77,7 +71,7 @@ async fn answer(request: Request<Incoming>) -> Result<Response<Body>, Infallible
 }
 
 /// A cache that follows a store of its own.
-async fn cache() -> (Arc<Cache>, Store, tempfile::TempDir, tokio_util::sync::DropGuard) {
+async fn cache() -> (Arc<Cache>, Store, tempfile::TempDir, DropGuard) {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(skep_raft::Options::new(dir.path(), 1)).await.unwrap();
     let cache = Arc::new(Cache::new(Arc::new(Registry::builtin()), Vec::new()));

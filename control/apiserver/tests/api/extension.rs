@@ -17,7 +17,7 @@ use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use serde_json::{Value, json};
 use skep_store::{Op, Storage, Txn};
 use tokio::net::TcpListener;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::harness::Server;
 
@@ -32,13 +32,7 @@ pub(crate) struct Extension {
     pub(crate) address: SocketAddr,
     /// PEM.
     pub(crate) ca_bundle: String,
-    stop: CancellationToken,
-}
-
-impl Drop for Extension {
-    fn drop(&mut self) {
-        self.stop.cancel();
-    }
+    _stop: DropGuard,
 }
 
 impl Extension {
@@ -76,7 +70,7 @@ impl Extension {
             };
             skep_https::serve(listener, tls, skep_https::Limits::default(), stopped, service).await;
         });
-        Self { address, ca_bundle: cert.pem(), stop }
+        Self { address, ca_bundle: cert.pem(), _stop: stop.drop_guard() }
     }
 
     /// Makes this server the only endpoint of a Service in the namespace `default`. The slice is
