@@ -2,16 +2,14 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::Server;
+use crate::harness::{Server, extend};
 
 const JSON: &str = "application/json";
 const MERGE: &str = "application/merge-patch+json";
 
 fn pod(name: &str, spec: Value) -> Value {
     let mut pod = json!({"metadata": {"name": name}, "spec": {"containers": [{"name": "c", "image": "a"}]}});
-    for (key, value) in spec.as_object().unwrap() {
-        pod["spec"][key] = value.clone();
-    }
+    extend(&mut pod["spec"], &spec);
     pod
 }
 

@@ -5,7 +5,7 @@ use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, WatchEvent, W
 use serde_json::{Value, json};
 use skep_json::{OBJECT_DEPTH_MAX, RESERVED_KEY};
 
-use crate::custom::{CRDS, FOOS, definition, establish, foo, message};
+use crate::custom::{CRDS, FOOS, establish, foo, message, plain_definition};
 use crate::harness::Server;
 
 const JSON_PATCH: &str = "application/json-patch+json";
@@ -14,13 +14,6 @@ const OBJECT_BYTES_MAX: usize = (3 << 20) - (64 << 10);
 
 fn nested(levels: usize) -> Value {
     (0..levels).fold(json!(1), |inner, _| json!({"a": inner}))
-}
-
-fn plain_definition(schema: &Value) -> Value {
-    let mut definition = definition("foos", "Foo", schema);
-    definition["spec"]["versions"][0].as_object_mut().unwrap().remove("subresources");
-    definition["spec"]["versions"][0].as_object_mut().unwrap().remove("selectableFields");
-    definition
 }
 
 async fn serve(spec: Value) -> Server {

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::Service;
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 
-use crate::harness::{Server, config_map, refusal};
+use crate::harness::{Server, config_map, extend, refusal};
 
 #[tokio::test]
 async fn an_update_of_an_old_version_is_refused() {
@@ -77,9 +77,7 @@ async fn concurrent_patches_all_succeed() {
 
 fn service(name: &str, spec: &Value) -> Service {
     let mut service = json!({"metadata": {"name": name}, "spec": {"ports": [{"port": 80}]}});
-    for (key, value) in spec.as_object().unwrap() {
-        service["spec"][key] = value.clone();
-    }
+    extend(&mut service["spec"], spec);
     serde_json::from_value(service).unwrap()
 }
 

@@ -44,6 +44,13 @@ pub(crate) fn definition(plural: &str, kind: &str, schema: &Value) -> Value {
     })
 }
 
+pub(crate) fn plain_definition(schema: &Value) -> Value {
+    let mut definition = definition("foos", "Foo", schema);
+    definition["spec"]["versions"][0].as_object_mut().unwrap().remove("subresources");
+    definition["spec"]["versions"][0].as_object_mut().unwrap().remove("selectableFields");
+    definition
+}
+
 pub(crate) fn foo(name: &str, spec: Value) -> Value {
     json!({"apiVersion": "example.com/v1", "kind": "Foo", "metadata": {"name": name}, "spec": spec})
 }

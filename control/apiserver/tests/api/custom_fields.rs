@@ -2,15 +2,12 @@
 
 use serde_json::{Value, json};
 
-use crate::custom::{FOOS, definition, establish, foo, message};
+use crate::custom::{FOOS, establish, foo, message, plain_definition};
 use crate::harness::Server;
 
 async fn serve(schema: &Value) -> Server {
     let server = Server::start().await;
-    let mut definition = definition("foos", "Foo", schema);
-    definition["spec"]["versions"][0].as_object_mut().unwrap().remove("subresources");
-    definition["spec"]["versions"][0].as_object_mut().unwrap().remove("selectableFields");
-    establish(&server, &definition).await;
+    establish(&server, &plain_definition(schema)).await;
     server
 }
 

@@ -3,15 +3,13 @@
 use http::Request;
 use serde_json::{Value, json};
 
-use crate::harness::Server;
+use crate::harness::{Server, extend};
 
 const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
 
 fn claim(name: &str, request: &Value) -> Value {
     let mut exactly = json!({"deviceClassName": "gpu"});
-    for (field, value) in request.as_object().unwrap() {
-        exactly[field] = value.clone();
-    }
+    extend(&mut exactly, request);
     json!({"metadata": {"name": name}, "spec": {"devices": {"requests": [{"name": "r", "exactly": exactly}]}}})
 }
 

@@ -150,6 +150,11 @@ pub(crate) fn config_map(name: &str, value: &str) -> ConfigMap {
     }
 }
 
+/// Sets the fields of `more` in an object.
+pub(crate) fn extend(object: &mut Value, more: &Value) {
+    object.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+}
+
 /// The status of a refused request.
 pub(crate) fn refusal<T: std::fmt::Debug>(result: kube::Result<T>) -> kube::core::Status {
     match result {

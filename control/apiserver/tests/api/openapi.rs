@@ -2,7 +2,7 @@
 
 use std::io::Read as _;
 
-use http::{HeaderMap, Request};
+use http::HeaderMap;
 use serde_json::{Value, json};
 use skep_registry::{Registry, Scope};
 
@@ -11,13 +11,8 @@ use crate::harness::Server;
 const PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 
 pub(crate) async fn get(server: &Server, path: &str, headers: &[(&str, &str)]) -> (u16, HeaderMap, Vec<u8>) {
-    let mut request = Request::builder().uri(path);
-    for (name, value) in headers {
-        request = request.header(*name, *value);
-    }
-    let answer = server.client().send(request.body(kube::client::Body::empty()).unwrap()).await.unwrap();
-    let (parts, body) = answer.into_parts();
-    (parts.status.as_u16(), parts.headers, body.collect_bytes().await.unwrap().to_vec())
+    let (parts, body) = server.bytes("GET", path, headers, "").await;
+    (parts.status.as_u16(), parts.headers, body)
 }
 
 /// Every `$ref` in a document.

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::custom::{definition, establish, spec_schema};
-use crate::harness::Server;
+use crate::harness::{Server, extend};
 
 const GROUP: &str = "/apis/admissionregistration.k8s.io/v1";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
@@ -19,13 +19,13 @@ fn rule(group: &str, version: &str, resource: &str, operations: &[&str]) -> Valu
 async fn bind(server: &Server, kind: &str, name: &str, policy: Value, binding: Value) {
     server.create(&format!("{GROUP}/{kind}policies"), &json!({"metadata": {"name": name}, "spec": policy})).await;
     let mut spec = json!({"policyName": name});
-    spec.as_object_mut().unwrap().extend(binding.as_object().unwrap().clone());
+    extend(&mut spec, &binding);
     server.create(&format!("{GROUP}/{kind}policybindings"), &json!({"metadata": {"name": name}, "spec": spec})).await;
 }
 
 async fn validate(server: &Server, name: &str, policy: Value, binding: Value) {
     let mut bound = json!({"validationActions": ["Deny"]});
-    bound.as_object_mut().unwrap().extend(binding.as_object().unwrap().clone());
+    extend(&mut bound, &binding);
     bind(server, "validatingadmission", name, policy, bound).await;
 }
 

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use crate::audit::{event, options_with};
 use crate::custom::{definition, establish};
 use crate::extension::{Extension, body};
-use crate::harness::{SOON, Server, config_map};
+use crate::harness::{SOON, Server, config_map, extend};
 use crate::pki::Pki;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -159,9 +159,7 @@ impl Cluster {
             "clientConfig": self.client(path),
             "rules": [{"apiGroups": ["*"], "apiVersions": ["*"], "resources": [resource], "operations": ["*"]}],
         });
-        for (key, value) in more.as_object().unwrap() {
-            hook[key] = value.clone();
-        }
+        extend(&mut hook, &more);
         hook
     }
 
