@@ -29,12 +29,8 @@ pub(crate) fn validate_conditions(errors: &mut Errors, path: &Path<'_>, conditio
         }
         let at = path.child("reason");
         errors.required_name(&at, &condition.reason, names::condition_reason);
-        if condition.reason.len() > REASON_BYTES_MAX {
-            errors.too_long(&at, REASON_BYTES_MAX);
-        }
-        if condition.message.len() > MESSAGE_BYTES_MAX {
-            errors.too_long(&path.child("message"), MESSAGE_BYTES_MAX);
-        }
+        errors.max_bytes(&at, condition.reason.len(), REASON_BYTES_MAX);
+        errors.max_bytes(&path.child("message"), condition.message.len(), MESSAGE_BYTES_MAX);
     }
 }
 

@@ -241,6 +241,20 @@ impl Errors {
         );
     }
 
+    /// Adds an error if a list has more than `max` elements.
+    pub fn max_items(&mut self, path: &Path<'_>, len: usize, max: usize) {
+        if len > max {
+            self.too_many(path, len, max);
+        }
+    }
+
+    /// Adds an error if a value is longer than `max` bytes.
+    pub fn max_bytes(&mut self, path: &Path<'_>, len: usize, max: usize) {
+        if len > max {
+            self.too_long(path, max);
+        }
+    }
+
     /// Adds an error if an immutable field has changed.
     pub fn immutable<T: PartialEq + Serialize>(&mut self, path: &Path<'_>, new: &T, old: &T) {
         if new != old {

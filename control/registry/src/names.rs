@@ -342,9 +342,7 @@ pub(crate) fn validate_domain_path(errors: &mut Errors, path: &Path<'_>, value: 
 /// Validates the name of a CSI driver.
 pub(crate) fn validate_csi_driver(errors: &mut Errors, path: &Path<'_>, name: &str) {
     errors.not_empty(path, name);
-    if name.len() > LABEL_BYTES_MAX {
-        errors.too_long(path, LABEL_BYTES_MAX);
-    }
+    errors.max_bytes(path, name.len(), LABEL_BYTES_MAX);
     // Old drivers have upper case letters in their names.
     errors.invalid_each(path, name, dns1123_subdomain(&name.to_lowercase()));
 }

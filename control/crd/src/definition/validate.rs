@@ -256,9 +256,7 @@ fn selectable(errors: &mut Errors, path: &Path<'_>, version: &api::CustomResourc
             errors.duplicate(&at, given);
         }
     }
-    if seen.len() > SELECTABLE_FIELDS_MAX {
-        errors.too_many(path, seen.len(), SELECTABLE_FIELDS_MAX);
-    }
+    errors.max_items(path, seen.len(), SELECTABLE_FIELDS_MAX);
 }
 
 fn names(errors: &mut Errors, path: &Path<'_>, names: &api::CustomResourceDefinitionNames, required: bool) {

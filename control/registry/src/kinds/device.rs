@@ -68,9 +68,7 @@ fn validate_pool(errors: &mut Errors, path: &Path<'_>, name: &str) {
     if name.is_empty() {
         return errors.required(path, "");
     }
-    if name.len() > names::SUBDOMAIN_BYTES_MAX {
-        errors.too_long(path, names::SUBDOMAIN_BYTES_MAX);
-    }
+    errors.max_bytes(path, name.len(), names::SUBDOMAIN_BYTES_MAX);
     for part in name.split('/') {
         errors.invalid_each(path, part, names::dns1123_subdomain(part));
     }
@@ -90,9 +88,7 @@ fn validate_qualified_name(errors: &mut Errors, path: &Path<'_>, name: &str) {
     if domain.is_some() && identifier.is_empty() {
         return errors.invalid(path, "", "the name must not be empty");
     }
-    if identifier.len() > IDENTIFIER_BYTES_MAX {
-        errors.too_long(path, IDENTIFIER_BYTES_MAX);
-    }
+    errors.max_bytes(path, identifier.len(), IDENTIFIER_BYTES_MAX);
     errors.invalid_each(path, identifier, names::c_identifier(identifier));
 }
 

@@ -105,9 +105,7 @@ fn validate_endpoint(errors: &mut Errors, path: &Path<'_>, endpoint: &Endpoint, 
     }
     if let Some(topology) = &endpoint.deprecated_topology {
         let path = path.child("deprecatedTopology");
-        if topology.len() > TOPOLOGY_LABELS_MAX {
-            errors.too_many(&path, topology.len(), TOPOLOGY_LABELS_MAX);
-        }
+        errors.max_items(&path, topology.len(), TOPOLOGY_LABELS_MAX);
         crate::metadata::validate_labels(errors, &path, topology);
         if topology.contains_key("kubernetes.io/hostname") {
             errors.invalid(
@@ -122,9 +120,7 @@ fn validate_endpoint(errors: &mut Errors, path: &Path<'_>, endpoint: &Endpoint, 
     let nodes: Vec<String> = hints.for_nodes.into_iter().flatten().map(|node| node.name).collect();
     for (field, names) in [("hints.forZones", zones), ("hints.forNodes", nodes)] {
         let path = path.child(field);
-        if names.len() > HINTS_MAX {
-            errors.too_many(&path, names.len(), HINTS_MAX);
-        }
+        errors.max_items(&path, names.len(), HINTS_MAX);
         let repeated = repeats(names.iter(), |name| name);
         for (i, name) in names.iter().enumerate() {
             let path = path.index(i);

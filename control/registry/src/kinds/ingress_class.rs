@@ -35,9 +35,7 @@ impl Kind for IngressClasses {
         let spec = object.spec.clone().unwrap_or_default();
         let path = Path::root("spec");
         let (at, controller) = (path.child("controller"), spec.controller.unwrap_or_default());
-        if controller.len() > CONTROLLER_BYTES_MAX {
-            errors.too_long(&at, CONTROLLER_BYTES_MAX);
-        }
+        errors.max_bytes(&at, controller.len(), CONTROLLER_BYTES_MAX);
         names::validate_domain_path(errors, &at, &controller);
         if let Some(parameters) = &spec.parameters {
             validate_parameters(errors, &path.child("parameters"), parameters);

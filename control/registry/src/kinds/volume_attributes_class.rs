@@ -27,9 +27,7 @@ impl Kind for VolumeAttributesClasses {
         if parameters.is_empty() {
             errors.required(&path, "must contain at least one key/value pair");
         }
-        if parameters.len() > PARAMETERS_MAX {
-            errors.too_many(&path, parameters.len(), PARAMETERS_MAX);
-        }
+        errors.max_items(&path, parameters.len(), PARAMETERS_MAX);
         if parameters.contains_key("") {
             errors.invalid(&path, "", "field can not be empty.");
         }

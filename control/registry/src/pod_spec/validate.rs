@@ -265,9 +265,7 @@ fn validate_hostname_override(errors: &mut Errors, path: &Path<'_>, spec: &PodSp
             errors.forbidden(path, &format!("may not be specified when {other} is true"));
         }
     }
-    if name.len() > HOSTNAME_LEN_MAX {
-        errors.too_long(path, HOSTNAME_LEN_MAX);
-    }
+    errors.max_bytes(path, name.len(), HOSTNAME_LEN_MAX);
     errors.invalid_each(path, name, names::dns1123_subdomain(name));
 }
 

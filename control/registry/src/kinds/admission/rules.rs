@@ -153,9 +153,7 @@ pub(super) fn validate_reinvocation(errors: &mut Errors, path: &Path<'_>, policy
 
 /// Validates `matchConditions`.
 pub(super) fn validate_conditions(errors: &mut Errors, path: &Path<'_>, conditions: &[MatchCondition]) {
-    if conditions.len() > CONDITIONS_MAX {
-        errors.too_many(path, conditions.len(), CONDITIONS_MAX);
-    }
+    errors.max_items(path, conditions.len(), CONDITIONS_MAX);
     let repeated = repeats(conditions.iter(), |condition| &condition.name);
     for (i, condition) in conditions.iter().enumerate() {
         let at = path.index(i);

@@ -21,9 +21,7 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec) {
     let indexed = spec.completion_mode.as_deref() == Some("Indexed");
     if let Some(policy) = &spec.pod_failure_policy {
         let at = path.child("podFailurePolicy.rules");
-        if policy.rules.len() > RULES_MAX {
-            errors.too_many(&at, policy.rules.len(), RULES_MAX);
-        }
+        errors.max_items(&at, policy.rules.len(), RULES_MAX);
         let pod = spec.template.spec.as_ref();
         let init = pod.and_then(|pod| pod.init_containers.as_deref()).unwrap_or_default();
         let containers = pod.into_iter().flat_map(|pod| &pod.containers).chain(init);
@@ -81,9 +79,7 @@ fn validate_rule(
         validate_exit_codes(errors, &path.child("onExitCodes"), codes, containers);
     }
     let at = path.child("onPodConditions");
-    if patterns.len() > PATTERNS_MAX {
-        errors.too_many(&at, patterns.len(), PATTERNS_MAX);
-    }
+    errors.max_items(&at, patterns.len(), PATTERNS_MAX);
     for (i, pattern) in patterns.iter().enumerate() {
         let at = at.index(i);
         errors.invalid_each(&at.child("type"), &pattern.type_, names::qualified_name(&pattern.type_));
@@ -134,9 +130,7 @@ fn validate_success(errors: &mut Errors, path: &Path<'_>, rules: &[SuccessPolicy
     if rules.is_empty() {
         errors.required(path, "at least one rules must be specified when the successPolicy is specified");
     }
-    if rules.len() > RULES_MAX {
-        errors.too_many(path, rules.len(), RULES_MAX);
-    }
+    errors.max_items(path, rules.len(), RULES_MAX);
     let completions = spec.completions.unwrap_or(0);
     for (i, rule) in rules.iter().enumerate() {
         let path = path.index(i);

@@ -60,9 +60,7 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec
     }
     if let Some(manager) = spec.managed_by.as_deref() {
         names::validate_domain_path(errors, &path.child("managedBy"), manager);
-        if manager.len() > MANAGED_BY_BYTES_MAX {
-            errors.too_long(&path.child("managedBy"), MANAGED_BY_BYTES_MAX);
-        }
+        errors.max_bytes(&path.child("managedBy"), manager.len(), MANAGED_BY_BYTES_MAX);
     }
     validate_indexes(errors, path, spec);
     policy::validate(errors, path, spec);

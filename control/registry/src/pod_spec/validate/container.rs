@@ -81,9 +81,7 @@ fn validate_restart_rules(errors: &mut Errors, path: &Path<'_>, container: &Cont
         errors.required(&path.child("restartPolicy"), "must specify restartPolicy when restart rules are used");
     }
     let path = path.child("restartPolicyRules");
-    if rules.len() > RULES_MAX {
-        errors.too_many(&path, rules.len(), RULES_MAX);
-    }
+    errors.max_items(&path, rules.len(), RULES_MAX);
     for (i, rule) in rules.iter().enumerate() {
         let (path, actions, operators) = (path.index(i), ["Restart", "RestartAllContainers"], ["In", "NotIn"]);
         errors.one_of(&path.child("action"), rule.action.as_str(), &actions);

@@ -139,9 +139,7 @@ fn validate_device(errors: &mut Errors, path: &Path<'_>, device: &AllocatedDevic
         validate_uid(errors, &path.child("shareID"), share);
     }
     let (at, conditions) = (path.child("conditions"), device.conditions.as_deref().unwrap_or_default());
-    if conditions.len() > CONDITIONS_MAX {
-        errors.too_many(&at, conditions.len(), CONDITIONS_MAX);
-    }
+    errors.max_items(&at, conditions.len(), CONDITIONS_MAX);
     validate_conditions(errors, &at, conditions);
     if let Some(data) = device.data.as_ref().filter(|RawExtension(data)| !data.is_null()) {
         validate_data(errors, &path.child("data"), data);
