@@ -99,11 +99,7 @@ fn schema(resource: &Resource) -> Schema {
 impl Controller {
     async fn definitions(&self) -> Result<Vec<CustomResourceDefinition>, Error> {
         let all = Api::all(self.client.clone()).list(&ListParams::default()).await;
-        all.map(|list| list.items).map_err(|source| Error::Api {
-            verb: "list",
-            object: "CustomResourceDefinitions".to_owned(),
-            source: Box::new(source),
-        })
+        all.map(|list| list.items).map_err(|source| Error::api("list", "CustomResourceDefinitions".to_owned(), source))
     }
 
     fn find_builtin(&self, wanted: &Wanted) -> Option<(Version, Schema)> {

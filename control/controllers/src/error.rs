@@ -41,6 +41,11 @@ impl skep_reconcile::ReconcileError for Error {
 }
 
 impl Error {
+    /// A failed request.
+    pub(crate) fn api(verb: &'static str, object: String, source: kube::Error) -> Self {
+        Self::Api { verb, object, source: Box::new(source) }
+    }
+
     fn status(&self) -> Option<&kube::core::Status> {
         match self {
             Self::Api { source, .. } => match source.as_ref() {

@@ -158,11 +158,8 @@ impl<K: Writable> Objects<K> {
     /// Reads an object from the API server, for decisions that a stale cache must not affect.
     pub(crate) async fn read(&self, key: &ObjectKey) -> Result<Option<Arc<K>>, Error> {
         let read = self.api(&key.namespace).get_opt(&key.name).await;
-        read.map(|object| object.map(Arc::new)).map_err(|source| Error::Api {
-            verb: "get",
-            object: format!("{} {key}", K::kind(&())),
-            source: Box::new(source),
-        })
+        read.map(|object| object.map(Arc::new))
+            .map_err(|source| Error::api("get", format!("{} {key}", K::kind(&())), source))
     }
 
     fn api(&self, namespace: &str) -> Api<K> {
@@ -303,5 +300,5 @@ fn unless_gone<K>(written: Result<K, Error>) -> Result<Option<K>, Error> {
 
 fn api_error<K: Writable>(verb: &'static str, object: &K, source: kube::Error) -> Error {
     let object = format!("{} {}", K::kind(&()), ObjectKey::of(object));
-    Error::Api { verb, object, source: Box::new(source) }
+    Error::api(verb, object, source)
 }

@@ -137,11 +137,10 @@ impl Reconciler for Controller {
         for node in self.quarantined(&missing) {
             // Ask the API, because the cache may be outdated.
             let api: Api<Node> = Api::all(self.client.clone());
-            let found = api.get_metadata_opt(&node).await.map_err(|source| Error::Api {
-                verb: "get",
-                object: format!("Node {node}"),
-                source: Box::new(source),
-            })?;
+            let found = api
+                .get_metadata_opt(&node)
+                .await
+                .map_err(|source| Error::api("get", format!("Node {node}"), source))?;
             if found.is_none() {
                 orphaned.extend(self.of_node.get(&node));
             }

@@ -172,11 +172,8 @@ impl Controller {
         let api = Api::<CertificateSigningRequest>::all(self.client.clone());
         let patch = kube::api::Patch::Merge(patch);
         let patched = api.patch_subresource("approval", &key.name, &kube::api::PatchParams::default(), &patch).await;
-        let patched = patched.map_err(|source| Error::Api {
-            verb: "approve",
-            object: format!("CertificateSigningRequest {key}"),
-            source: Box::new(source),
-        })?;
+        let patched =
+            patched.map_err(|source| Error::api("approve", format!("CertificateSigningRequest {key}"), source))?;
         self.requests.informer().record(patched);
         tracing::info!(request = key.name, user = observed.request.spec.username, decision = type_, "request decided");
         Ok(())

@@ -248,5 +248,5 @@ fn describe(node: &Node) -> String {
 }
 
 fn error(verb: &'static str, node: &Node, source: kube::Error) -> Error {
-    Error::Api { verb, object: describe(node), source: Box::new(source) }
+    Error::api(verb, describe(node), source)
 }

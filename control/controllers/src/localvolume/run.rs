@@ -66,7 +66,7 @@ impl Controller {
             Err(error) => Err(kube::Error::HttpError(error)),
         };
         let object = format!("volume {volume} on node {node}");
-        answer.map_err(|source| Error::Api { verb: "provision", object, source: Box::new(source) })
+        answer.map_err(|source| Error::api("provision", object, source))
     }
 
     async fn create(&self, observed: &Observed, nodes: &[String], wanted: &Value) -> Result<(), Error> {

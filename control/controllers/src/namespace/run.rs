@@ -183,9 +183,7 @@ impl Controller {
         match api.replace_subresource("finalize", name(namespace), &PostParams::default(), &finalized).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
-            Err(source) => {
-                Err(Error::Api { verb: "finalize", object: format!("Namespace {key}"), source: Box::new(source) })
-            }
+            Err(source) => Err(Error::api("finalize", format!("Namespace {key}"), source)),
         }
     }
 }

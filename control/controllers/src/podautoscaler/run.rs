@@ -98,10 +98,8 @@ impl Reconciler for Controller {
     async fn apply(&self, key: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<(), Error> {
         let (Some((replicas, _)), Ok(scale)) = (&plan.rescale, &observed.scale) else { return Ok(()) };
         let target = &observed.autoscaler.spec.scale_target_ref;
-        let failed = |source| Error::Api {
-            verb: "update scale of",
-            object: format!("{} {}/{}", target.kind, key.namespace, target.name),
-            source: Box::new(source),
+        let failed = |source| {
+            Error::api("update scale of", format!("{} {}/{}", target.kind, key.namespace, target.name), source)
         };
         let version = target.api_version.as_deref().unwrap_or_default();
         let resource = self.resources.find(version, &target.kind).await;

@@ -101,11 +101,7 @@ impl Controller {
 }
 
 fn failed(verb: &'static str, quota: &ResourceQuota, source: kube::Error) -> Error {
-    Error::Api {
-        verb,
-        object: format!("objects counted by ResourceQuota {}", ObjectKey::of(quota)),
-        source: Box::new(source),
-    }
+    Error::api(verb, format!("objects counted by ResourceQuota {}", ObjectKey::of(quota)), source)
 }
 
 impl Reconciler for Controller {
@@ -121,11 +117,8 @@ impl Reconciler for Controller {
     // conflict.
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let api: Api<ResourceQuota> = Api::namespaced(self.client.clone(), &key.namespace);
-        let found = api.get_opt(&key.name).await.map_err(|source| Error::Api {
-            verb: "get",
-            object: format!("ResourceQuota {key}"),
-            source: Box::new(source),
-        })?;
+        let found =
+            api.get_opt(&key.name).await.map_err(|source| Error::api("get", format!("ResourceQuota {key}"), source))?;
         let Some(quota) = found.filter(|quota| quota.metadata.deletion_timestamp.is_none()) else { return Ok(None) };
         let mut measured = self.measure::<Pod>(&quota, PODS).await?;
         measured.add(&self.measure::<Service>(&quota, SERVICES).await?);
