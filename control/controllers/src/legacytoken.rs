@@ -28,12 +28,7 @@ pub(crate) async fn run(context: Context, signer: TokenSigner, trust: Option<wat
         trust: trust.clone(),
     };
     let queue = context.queue::<Controller>("legacytoken");
-    let keys = queue.clone();
-    controller.secrets.informer().on_change(move |change| {
-        if let Some(secret) = change.new.as_deref().filter(|secret| is_token(secret)) {
-            keys.add(ObjectKey::of(secret), "Secret");
-        }
-    });
+    controller.secrets.enqueue_if(&queue, "Secret", is_token);
     let (keys, secrets) = (queue.clone(), controller.secrets.clone());
     controller.accounts.informer().on_change(move |change| {
         // Only the creation or deletion of an account matters.

@@ -52,12 +52,7 @@ async fn serve<P: Provider>(context: &Context, provider: P) {
     }
     let (services, queue) =
         (Objects::<Service>::namespaced(&context.informers), context.queue::<Controller<P>>("service_lb"));
-    let keys = queue.clone();
-    services.informer().on_change(move |change| {
-        if let Some(service) = change.new.as_deref().filter(|service| is_concerned(service)) {
-            keys.add(ObjectKey::of(service), "Service");
-        }
-    });
+    services.enqueue_if(&queue, "Service", is_concerned);
     provider.watch_load_balancers(&queue);
     // Pools use one worker, so that no address is assigned twice.
     let workers = if P::IS_REMOTE { context.reconcile.workers } else { 1 };

@@ -133,6 +133,21 @@ impl<K: Writable> Objects<K> {
         });
     }
 
+    /// Enqueues each object that is created or changed, if `is_wanted` accepts its new state.
+    pub(crate) fn enqueue_if(
+        &self,
+        queue: &WorkQueue<ObjectKey>,
+        cause: &'static str,
+        is_wanted: impl Fn(&K) -> bool + Send + Sync + 'static,
+    ) {
+        let queue = queue.clone();
+        self.informer.on_change(move |change| {
+            if let Some(object) = change.new.as_deref().filter(|object| is_wanted(object)) {
+                queue.add(ObjectKey::of(object), cause);
+            }
+        });
+    }
+
     pub(crate) fn get(&self, key: &ObjectKey) -> Option<Arc<K>> {
         self.informer.get(&key.namespace, &key.name)
     }

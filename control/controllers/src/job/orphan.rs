@@ -25,12 +25,8 @@ pub(super) async fn run(context: Context) {
         pods.informer().index("job-tracking", |pod| is_tracked(pod).then(|| TRACKED.to_owned()).into_iter().collect());
     let controller = Controller { jobs: Objects::namespaced(&context.informers), pods, tracked };
     let queue = context.queue::<Controller>("job-orphan");
-    let (jobs, keys) = (controller.jobs.clone(), queue.clone());
-    controller.pods.informer().on_change(move |change| {
-        if let Some(pod) = change.new.as_ref().filter(|pod| is_orphan(pod, job_of(&jobs, pod).as_deref())) {
-            keys.add(ObjectKey::of(pod.as_ref()), "Pod");
-        }
-    });
+    let jobs = controller.jobs.clone();
+    controller.pods.enqueue_if(&queue, "Pod", move |pod| is_orphan(pod, job_of(&jobs, pod).as_deref()));
     context.run(controller, queue).await;
 }
 

@@ -25,12 +25,7 @@ pub(crate) async fn run(context: Context) {
     let namespaces: Objects<Namespace> = Objects::cluster(&context.informers);
     let pods: Objects<Pod> = Objects::namespaced(&context.informers);
     let queue = context.queue::<Controller>("namespace");
-    let keys = queue.clone();
-    namespaces.informer().on_change(move |change| {
-        if let Some(namespace) = change.new.as_ref().filter(|namespace| is_due(namespace)) {
-            keys.add(ObjectKey::of(namespace.as_ref()), "Namespace");
-        }
-    });
+    namespaces.enqueue_if(&queue, "Namespace", is_due);
     // The other objects wait for the last pod.
     let (keys, ending, left) = (queue.clone(), namespaces.clone(), pods.clone());
     pods.informer().on_change(move |change| {

@@ -43,12 +43,7 @@ pub(super) async fn run(context: &Context) {
         claims,
     };
     let queue = context.queue::<Controller>("resource_claim_pod");
-    let keys = queue.clone();
-    controller.pods.informer().on_change(move |change| {
-        if let Some(pod) = change.new.as_ref().filter(|pod| pod_claims(pod).next().is_some()) {
-            keys.add(ObjectKey::of(pod.as_ref()), "Pod");
-        }
-    });
+    controller.pods.enqueue_if(&queue, "Pod", |pod| pod_claims(pod).next().is_some());
     let keys = queue.clone();
     controller.templates.informer().on_change(move |change| {
         let waiting =
