@@ -88,18 +88,12 @@ fn storage_version_hash(resource: &Resource) -> Option<String> {
 /// extension API servers.
 pub(crate) fn groups<'a>(registry: &'a Registry, remotes: &'a [Arc<Remote>]) -> Vec<(&'a str, Vec<&'a str>)> {
     let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
-    for resource in registry.resources() {
-        match groups.iter_mut().find(|(group, _)| *group == resource.group) {
-            Some((_, versions)) if versions.contains(&&*resource.version) => {}
-            Some((_, versions)) => versions.push(&resource.version),
-            None => groups.push((&resource.group, vec![&resource.version])),
-        }
-    }
-    for remote in remotes {
-        match groups.iter_mut().find(|(group, _)| *group == remote.group) {
-            Some((_, versions)) if versions.contains(&&*remote.version) => {}
-            Some((_, versions)) => versions.push(&remote.version),
-            None => groups.push((&remote.group, vec![&remote.version])),
+    let local = registry.resources().iter().map(|resource| (&*resource.group, &*resource.version));
+    for (group, version) in local.chain(remotes.iter().map(|remote| (&*remote.group, &*remote.version))) {
+        match groups.iter_mut().find(|(known, _)| *known == group) {
+            Some((_, versions)) if versions.contains(&version) => {}
+            Some((_, versions)) => versions.push(version),
+            None => groups.push((group, vec![version])),
         }
     }
     let of = |group: &str, version: &str| {
