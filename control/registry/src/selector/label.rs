@@ -170,12 +170,6 @@ impl LabelSelector {
         Self { requirements }
     }
 
-    /// The requirements.
-    #[must_use]
-    pub fn requirements(&self) -> &[Requirement] {
-        &self.requirements
-    }
-
     /// Whether everything matches.
     #[must_use]
     pub fn is_everything(&self) -> bool {
