@@ -158,6 +158,7 @@ mod tests {
         to.record(from_value(object).unwrap());
     }
 
+    #[derive(Default)]
     struct Cluster {
         drivers: Informer<CSIDriver>,
         nodes: Informer<CSINode>,
@@ -170,14 +171,7 @@ mod tests {
     impl Cluster {
         /// The class `disks` of a driver that can have two volumes on the node `a`.
         fn new() -> (Self, CsiDrivers) {
-            let cluster = Self {
-                drivers: Informer::new(),
-                nodes: Informer::new(),
-                classes: Informer::new(),
-                claims: Informer::new(),
-                volumes: Informer::new(),
-                capacities: Informer::new(),
-            };
+            let cluster = Self::default();
             let driver = json!({"name": DRIVER, "nodeID": "a", "topologyKeys": ["rack"], "allocatable": {"count": 2}});
             add(&cluster.nodes, json!({"metadata": {"name": "a"}, "spec": {"drivers": [driver]}}));
             add(&cluster.classes, json!({"metadata": {"name": "disks"}, "provisioner": DRIVER}));

@@ -92,6 +92,7 @@ fn resources(options: &Options, machine: &MachineInfo, has: Requests, storage: u
 }
 
 /// The runtime's own status.
+#[derive(Default)]
 struct RuntimeHealth {
     ready: bool,
     reason: String,
@@ -181,15 +182,7 @@ impl StatusReporter {
 
     async fn observe(&self) -> RuntimeHealth {
         let cri = &self.context.cri;
-        let mut health = RuntimeHealth {
-            ready: false,
-            reason: "KubeletNotReady".to_owned(),
-            message: String::new(),
-            version: String::new(),
-            images: Vec::new(),
-            handlers: Vec::new(),
-            features: None,
-        };
+        let mut health = RuntimeHealth { reason: "KubeletNotReady".to_owned(), ..RuntimeHealth::default() };
         match cri.status(v1::StatusRequest::default()).await {
             Ok(answer) => {
                 health.handlers = answer.runtime_handlers.into_iter().map(handler).collect();
