@@ -71,6 +71,12 @@ fn serve_echo(test: &TestCluster) -> anyhow::Result<()> {
     test.wait_until("the Service to answer", || ask(test).is_ok_and(|name| name.starts_with("echo-")))
 }
 
+/// Creates a pod that runs a shell script, with a restart policy.
+fn run_script(test: &TestCluster, pod: &str, restart: &str, script: &str) -> anyhow::Result<()> {
+    let run = ["run", pod, "--image=busybox:1", "--restart", restart, "--command", "--", "sh", "-c", script];
+    test.cluster.kubectl(&run).map(drop)
+}
+
 /// Waits until the kernel's tables are as they should be.
 fn wait_for_agreement(test: &TestCluster) -> anyhow::Result<()> {
     test.wait_until("the kernel tables to converge", || test.cluster.skep_net(&["verify"]).is_ok())
@@ -143,16 +149,7 @@ fn missing_image_backs_off_and_crash_restarts() -> anyhow::Result<()> {
     test.wait_for(&waiting, |reason| reason == "ErrImagePull")?;
     test.wait_for(&waiting, |reason| reason == "ImagePullBackOff")?;
 
-    test.cluster.kubectl(&[
-        "run",
-        "crash",
-        "--image=busybox:1",
-        "--command",
-        "--",
-        "sh",
-        "-c",
-        "echo hello; exit 3",
-    ])?;
+    run_script(&test, "crash", "Always", "echo hello; exit 3")?;
     let restarts = ["pod", "crash", "-o", "jsonpath={.status.containerStatuses[0].restartCount}"];
     test.wait_for(&restarts, |count| count.parse().is_ok_and(|count: u32| count >= 1))?;
     let code = ["pod", "crash", "-o", "jsonpath={.status.containerStatuses[0].lastState.terminated.exitCode}"];
@@ -216,18 +213,7 @@ fn probes_restart_and_hold_back_and_logs_follow() -> anyhow::Result<()> {
     let reasons = ["events", "-o", "jsonpath={.items[*].reason}"];
     test.wait_for(&reasons, |reasons| reasons.contains("Unhealthy") && reasons.contains("Killing"))?;
 
-    let count = "for i in 1 2 3; do echo line $i; sleep 1; done";
-    test.cluster.kubectl(&[
-        "run",
-        "counter",
-        "--image=busybox:1",
-        "--restart=Never",
-        "--command",
-        "--",
-        "sh",
-        "-c",
-        count,
-    ])?;
+    run_script(&test, "counter", "Never", "for i in 1 2 3; do echo line $i; sleep 1; done")?;
     let phase = ["pod", "counter", "-o", "jsonpath={.status.phase}"];
     test.wait_for(&phase, |phase| phase == "Running" || phase == "Succeeded")?;
     assert_eq!(test.cluster.kubectl(&["logs", "--follow", "counter"])?, "line 1\nline 2\nline 3\n");
