@@ -154,4 +154,6 @@ impl Resolver {
 }
 
 #[cfg(test)]
+mod coredns;
+#[cfg(test)]
 mod tests;

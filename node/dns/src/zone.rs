@@ -22,7 +22,9 @@ pub struct Zone {
     /// The addresses of the DNS server.
     servers: Vec<IpAddr>,
     namespaces: HashMap<Box<str>, Namespace>,
-    /// The Services that have an address, or an endpoint with it.
+    /// The Service of each cluster IP.
+    cluster_ips: HashMap<IpAddr, ObjectName>,
+    /// The Services that have an endpoint with an address.
     owners: HashMap<IpAddr, Vec<Arc<ObjectName>>>,
     /// The Service of each slice. The label may change.
     slice_service: HashMap<ObjectName, Arc<ObjectName>>,
@@ -46,6 +48,7 @@ impl Zone {
             domain: domain.to_lowercase(),
             servers,
             namespaces: HashMap::new(),
+            cluster_ips: HashMap::new(),
             owners: HashMap::new(),
             slice_service: HashMap::new(),
             complete: false,
@@ -78,7 +81,7 @@ impl Zone {
         let (Some(namespace), Some(name)) = (&service.metadata.namespace, &service.metadata.name) else { return };
         self.remove_service(namespace, name);
         let records = Records::of(service);
-        self.add_owner(records.cluster_ips(), &Arc::new(ObjectName::new(namespace, name)));
+        self.cluster_ips.extend(records.cluster_ips().into_iter().map(|ip| (ip, ObjectName::new(namespace, name))));
         self.namespace(namespace).services.insert(name.as_str().into(), records);
     }
 
@@ -88,7 +91,12 @@ impl Zone {
         let Some(records) = self.namespaces.get_mut(namespace).and_then(|held| held.services.remove(name)) else {
             return;
         };
-        self.remove_owner(records.cluster_ips(), &ObjectName::new(namespace, name));
+        for address in records.cluster_ips() {
+            // In a new list, the next owner of the address comes before the removal of the last.
+            if self.cluster_ips.get(&address).is_some_and(|owner| owner.namespace == namespace && owner.name == name) {
+                self.cluster_ips.remove(&address);
+            }
+        }
         self.drop_if_empty(namespace);
     }
 
@@ -96,7 +104,7 @@ impl Zone {
     pub fn upsert_slice(&mut self, slice: &EndpointSlice) {
         let (Some(namespace), Some(name)) = (&slice.metadata.namespace, &slice.metadata.name) else { return };
         self.remove_slice(namespace, name);
-        let (Some(service), Some(decoded)) = (service_of(slice), Slice::of(slice)) else { return };
+        let (Some(service), decoded) = (service_of(slice), Slice::of(slice)) else { return };
         let service = Arc::new(ObjectName::new(namespace, service));
         self.add_owner(&decoded.addresses(), &service);
         let slices = self.namespace(namespace).slices.entry(service.name.as_str().into()).or_default();

@@ -1,6 +1,7 @@
-//! Finds the records of a name.
+//! Finds the records of a name, as CoreDNS's `kubernetes` plugin does with `pods insecure`. The
+//! differences are in docs/moving.md.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 
 use hickory_proto::rr::rdata::{CNAME, NS, PTR, SOA, SRV, TXT};
@@ -13,6 +14,10 @@ use super::{Namespace, Zone};
 const SCHEMA_VERSION: &str = "1.1.0";
 /// The TTL of answers, in seconds.
 const TTL_S: u32 = 5;
+/// The TTL of the version, as the specification has it.
+const SCHEMA_TTL_S: u32 = 28_800;
+/// The sum of the weights of a name's `SRV` records.
+const WEIGHTS: usize = 100;
 /// SOA timers for secondary servers, which do not exist.
 const REFRESH_S: i32 = 7_200;
 const RETRY_S: i32 = 1_800;
@@ -49,6 +54,20 @@ pub(crate) struct Answer {
     pub(crate) additionals: Vec<Record>,
 }
 
+/// The endpoints and ports that the labels before a Service's name select. Empty fields select all.
+#[derive(Clone, Copy, Default)]
+struct Selector<'a> {
+    host: &'a str,
+    port: &'a str,
+    protocol: &'a str,
+}
+
+/// The selected endpoints of a slice.
+struct Selected<'a> {
+    slice: &'a Slice,
+    endpoints: Vec<&'a Endpoint>,
+}
+
 impl Zone {
     /// The records of a name. `None` if the name is outside the zone.
     pub(crate) fn find(&self, name: &Name, kind: RecordType) -> Option<Found> {
@@ -56,9 +75,7 @@ impl Zone {
             return self.find_reverse(name, kind);
         }
         let lower = name.to_lowercase();
-        let own = lower.iter().take(lower.iter().len() - self.domain.iter().len());
-        let labels: Option<Vec<&str>> = own.map(|label| std::str::from_utf8(label).ok()).collect();
-        let found = labels.map_or(Found::NoName, |labels| self.find_labels(name, &labels, kind));
+        let found = self.own_labels(&lower).map_or(Found::NoName, |labels| self.find_labels(name, &labels, kind));
         Some(match found {
             Found::NoName if !self.complete => Found::Unknown,
             found => found,
@@ -72,21 +89,34 @@ impl Zone {
         Some(record(&self.domain, RData::SOA(soa)))
     }
 
+    /// The labels before the domain. `None` if one is not text.
+    fn own_labels<'a>(&self, name: &'a Name) -> Option<Vec<&'a str>> {
+        let own = name.iter().take(name.iter().len().checked_sub(self.domain.iter().len())?);
+        own.map(|label| std::str::from_utf8(label).ok()).collect()
+    }
+
     /// `labels` are those before the domain, in lower case.
     fn find_labels(&self, name: &Name, labels: &[&str], kind: RecordType) -> Found {
         match labels {
             [] => self.apex(name, kind),
             ["dns-version"] => answer(kind, RecordType::TXT, || {
-                let version = TXT::try_from(SCHEMA_VERSION.to_owned()).ok();
-                version.map(|version| record(name, RData::TXT(version))).into_iter().collect()
+                let version = TXT::try_from(SCHEMA_VERSION.to_owned()).ok().map(RData::TXT);
+                version.map(|version| Record::from_rdata(name.clone(), SCHEMA_TTL_S, version)).into_iter().collect()
             }),
             ["ns", "dns"] => addresses(name, self.servers.iter().copied(), kind),
-            // Empty non-terminals.
-            ["dns" | "svc" | "pod"] | [_, "pod"] => Found::Answer(Answer::default()),
-            [address, _, "pod"] => match undashed(address) {
-                Some(address) => addresses(name, [address], kind),
-                None => Found::NoName,
-            },
+            // Empty non-terminals. `dns` is not among them: it would end musl's search for a host
+            // of that name.
+            ["svc" | "pod"] | [_, "pod"] => Found::Answer(Answer::default()),
+            [below @ .., label, namespace, "pod"] if below.len() <= 2 => {
+                let Some(address) = undashed(label) else { return Found::NoName };
+                match self.below_domain(&[label, namespace, "pod"]).filter(|_| kind == RecordType::SRV) {
+                    Some(target) => Found::Answer(Answer {
+                        additionals: vec![record(&target, address_data(address))],
+                        records: vec![service_record(name, 1, 0, target)],
+                    }),
+                    None => addresses(name, [address], kind),
+                }
+            }
             [rest @ .., namespace, "svc"] => match self.namespaces.get(*namespace) {
                 Some(held) => self.find_service(name, held, namespace, rest, kind),
                 None => Found::NoName,
@@ -96,12 +126,14 @@ impl Zone {
     }
 
     fn apex(&self, name: &Name, kind: RecordType) -> Found {
-        let records = match kind {
-            RecordType::SOA => self.soa(),
-            RecordType::NS => self.below_domain(&["ns", "dns"]).map(|server| record(name, RData::NS(NS(server)))),
-            _ => None,
-        };
-        Found::Answer(Answer { records: records.into_iter().collect(), additionals: Vec::new() })
+        Found::Answer(match (kind, self.below_domain(&["ns", "dns"])) {
+            (RecordType::SOA, _) => Answer { records: self.soa().into_iter().collect(), additionals: Vec::new() },
+            (RecordType::NS, Some(server)) => Answer {
+                additionals: self.servers.iter().map(|ip| record(&server, address_data(*ip))).collect(),
+                records: vec![record(name, RData::NS(NS(server)))],
+            },
+            _ => Answer::default(),
+        })
     }
 
     /// `labels` are those before the namespace.
@@ -109,114 +141,62 @@ impl Zone {
         let Some((service, below)) = labels.split_last() else {
             return if held.services.is_empty() { Found::NoName } else { Found::Answer(Answer::default()) };
         };
-        let Some(records) = held.services.get(*service) else { return Found::NoName };
-        let slices = held.slices.get(*service).map(Vec::as_slice).unwrap_or_default();
-        let endpoints = || slices.iter().flat_map(|(_, slice)| &slice.endpoints).take(DNS_ENDPOINTS_MAX);
-        let path = [*service, namespace, "svc"];
-        match (below, records) {
-            ([], Records::ClusterIp { addresses: ips, .. }) => addresses(name, ips.iter().copied(), kind),
-            ([], Records::Headless) if endpoints().next().is_none() => Found::NoName,
-            ([], Records::Headless) => addresses(name, endpoints().map(|endpoint| endpoint.address), kind),
-            ([], Records::ExternalName(Some(target))) => {
-                let alias = record(name, RData::CNAME(CNAME(target.clone())));
-                match kind {
-                    RecordType::CNAME => Found::Answer(Answer { records: vec![alias], additionals: Vec::new() }),
-                    _ => Found::Alias(alias, target.clone()),
-                }
-            }
-            (_, Records::ExternalName(_)) => Found::NoName,
-            ([port, protocol], _) => {
-                let (Some(port), Some(protocol)) = (port.strip_prefix('_'), protocol.strip_prefix('_')) else {
-                    return Found::NoName;
-                };
-                let asked = |held: &Port| *held.name == *port && *held.protocol == *protocol && !port.is_empty();
-                self.service_records(name, records, slices, &path, asked, kind)
-            }
-            ([label], _) => {
-                if let Some(protocol) = label.strip_prefix('_') {
-                    let has = |port: &Port| !port.name.is_empty() && *port.protocol == *protocol;
-                    let exists = ports_of(records, slices).any(has);
-                    return if exists { Found::Answer(Answer::default()) } else { Found::NoName };
-                }
-                let address = undashed(label);
-                let named: Vec<IpAddr> = endpoints()
-                    .filter(|endpoint| endpoint.has_label(label, address))
-                    .map(|endpoint| endpoint.address)
-                    .collect();
-                if named.is_empty() { Found::NoName } else { addresses(name, named, kind) }
-            }
-            _ => Found::NoName,
-        }
-    }
-
-    /// The `SRV` records of the ports that `asked` selects, and the addresses of their targets.
-    fn service_records(
-        &self,
-        name: &Name,
-        records: &Records,
-        slices: &[(Box<str>, Slice)],
-        path: &[&str; 3],
-        asked: impl Fn(&Port) -> bool + Copy,
-        kind: RecordType,
-    ) -> Found {
-        if !ports_of(records, slices).any(asked) {
+        let (Some(records), Some(selector)) = (held.services.get(*service), Selector::of(below)) else {
             return Found::NoName;
+        };
+        let slices = || held.slices.get(*service).into_iter().flatten().map(|(_, slice)| slice);
+        let (selected, of_endpoints) = match records {
+            Records::ExternalName(target) if below.is_empty() => return alias(name, target, kind),
+            Records::ExternalName(_) => return Found::NoName,
+            Records::ClusterIp(own) if selector.host.is_empty() => (selector.select([own]), false),
+            Records::ClusterIp(_) | Records::Headless => (selector.select(slices()), true),
+        };
+        if selected.is_empty() {
+            let target = slices().find_map(|slice| slice.alias.as_deref()).filter(|_| below.is_empty());
+            return target.map_or(Found::NoName, |target| alias(name, target, kind));
         }
-        if kind != RecordType::SRV {
+        // The name between a Service and its ports is an empty non-terminal.
+        if matches!(below, [label] if label.starts_with('_')) {
             return Found::Answer(Answer::default());
         }
-        let (mut found, mut seen) = (Answer::default(), BTreeSet::new());
-        let mut add = |port: &Port, label: &[&str], ips: &[IpAddr]| {
-            let Some(target) = self.below_domain(&[label, &path[..]].concat()) else { return };
-            if seen.insert((port.number, label.concat())) {
-                found.records.push(record(name, RData::SRV(SRV::new(0, 100, port.number, target.clone()))));
-            }
-            found.additionals.extend(ips.iter().map(|ip| record(&target, address_data(*ip))));
-        };
-        match records {
-            Records::ClusterIp { addresses, ports } => {
-                ports.iter().filter(|port| asked(port)).for_each(|port| add(port, &[], addresses));
-            }
-            _ => {
-                let ports = slices.iter().flat_map(|(_, slice)| slice.ports.iter().map(move |port| (port, slice)));
-                let ports = ports.filter(|(port, _)| asked(port));
-                let pairs =
-                    ports.flat_map(|(port, slice)| slice.endpoints.iter().map(move |endpoint| (port, endpoint)));
-                pairs
-                    .take(DNS_RECORDS_MAX)
-                    .for_each(|(port, endpoint)| add(port, &[&endpoint.label()], &[endpoint.address]));
-            }
+        if kind != RecordType::SRV {
+            let endpoints = selected.iter().flat_map(|selected| &selected.endpoints);
+            return addresses(name, endpoints.map(|endpoint| endpoint.address), kind);
         }
-        Found::Answer(found)
+        Found::Answer(service_records(name, &selected, selector, |endpoint| {
+            let host = of_endpoints.then(|| endpoint.label());
+            let labels: Vec<&str> = host.as_deref().into_iter().chain([*service, namespace, "svc"]).collect();
+            self.below_domain(&labels)
+        }))
     }
 
     /// The names of an address in `in-addr.arpa` or `ip6.arpa`.
     fn find_reverse(&self, name: &Name, kind: RecordType) -> Option<Found> {
-        let net = name.parse_arpa_name().ok().filter(|net| net.prefix_len() == net.max_prefix_len())?;
-        let owners = self.owners.get(&net.addr())?;
-        // Several slices of a Service may have the address.
-        let owners: BTreeSet<_> = owners.iter().take(DNS_RECORDS_MAX).collect();
-        let mut unsearched = DNS_ENDPOINTS_MAX;
-        let targets = owners.into_iter().flat_map(|owner| {
-            let held = self.namespaces.get(owner.namespace.as_str());
-            let path = [owner.name.as_str(), &owner.namespace, "svc"];
-            let is_own = held
-                .and_then(|held| held.services.get(owner.name.as_str()))
-                .is_some_and(|records| records.cluster_ips().contains(&net.addr()));
-            if is_own {
-                return self.below_domain(&path).into_iter().collect::<Vec<_>>();
-            }
-            let slices = held.and_then(|held| held.slices.get(owner.name.as_str())).into_iter().flatten();
-            let endpoints =
-                slices.flat_map(|(_, slice)| &slice.endpoints).take(unsearched).inspect(|_| unsearched -= 1);
-            let own = endpoints.filter(|endpoint| endpoint.address == net.addr()).take(DNS_RECORDS_MAX);
-            let labels: BTreeSet<String> = own.map(Endpoint::label).collect();
-            labels.iter().filter_map(|label| self.below_domain(&[&[label.as_str()], &path[..]].concat())).collect()
-        });
-        let targets: Vec<Name> = targets.take(DNS_RECORDS_MAX).collect();
+        let address = name.parse_arpa_name().ok().filter(|net| net.prefix_len() == net.max_prefix_len())?.addr();
+        let targets = match self.cluster_ips.get(&address) {
+            Some(owner) => self.below_domain(&[&owner.name, &owner.namespace, "svc"]).into_iter().collect(),
+            None => self.endpoint_names(address)?,
+        };
         Some(answer(kind, RecordType::PTR, || {
             targets.into_iter().map(|target| record(name, RData::PTR(PTR(target)))).collect()
         }))
+    }
+
+    /// The names of the endpoints with an address. `None` if no endpoint has it.
+    fn endpoint_names(&self, address: IpAddr) -> Option<Vec<Name>> {
+        // Several slices of a Service may have the address.
+        let owners: BTreeSet<_> = self.owners.get(&address)?.iter().take(DNS_RECORDS_MAX).collect();
+        let mut unsearched = DNS_ENDPOINTS_MAX;
+        let names = owners.into_iter().flat_map(|owner| {
+            let held = self.namespaces.get(owner.namespace.as_str());
+            let slices = held.and_then(|held| held.slices.get(owner.name.as_str())).into_iter().flatten();
+            let endpoints =
+                slices.flat_map(|(_, slice)| &slice.endpoints).take(unsearched).inspect(|_| unsearched -= 1);
+            let own = endpoints.filter(|endpoint| endpoint.address == address).take(DNS_RECORDS_MAX);
+            let labels: BTreeSet<String> = own.map(Endpoint::label).collect();
+            labels.into_iter().filter_map(|label| self.below_domain(&[&label, &owner.name, &owner.namespace, "svc"]))
+        });
+        Some(names.take(DNS_RECORDS_MAX).collect())
     }
 
     /// A name below the domain. `None` if it would be too long.
@@ -225,14 +205,79 @@ impl Zone {
     }
 }
 
-/// All ports for which there are `SRV` records, and others.
-fn ports_of<'a>(records: &'a Records, slices: &'a [(Box<str>, Slice)]) -> impl Iterator<Item = &'a Port> {
-    let (own, of_endpoints) = match records {
-        Records::ClusterIp { ports, .. } => (ports.as_slice(), &[][..]),
-        _ => (&[][..], slices),
-    };
-    let with_endpoints = of_endpoints.iter().filter(|(_, slice)| !slice.endpoints.is_empty());
-    own.iter().chain(with_endpoints.flat_map(|(_, slice)| &slice.ports))
+impl<'a> Selector<'a> {
+    fn of(labels: &[&'a str]) -> Option<Self> {
+        let bare = |label: &'a str| label.strip_prefix('_').unwrap_or(label);
+        match *labels {
+            [] => Some(Self::default()),
+            [protocol] if protocol.starts_with('_') => Some(Self { protocol: bare(protocol), ..Self::default() }),
+            [host] => Some(Self { host, ..Self::default() }),
+            [port, protocol] => Some(Self { host: "", port: bare(port), protocol: bare(protocol) }),
+            _ => None,
+        }
+    }
+
+    fn has(&self, port: &Port) -> bool {
+        (self.port.is_empty() || *port.name == *self.port)
+            && (self.protocol.is_empty() || *port.protocol == *self.protocol)
+    }
+
+    /// Leaves out the slices without a selected endpoint.
+    fn select<'s>(&self, slices: impl IntoIterator<Item = &'s Slice>) -> Vec<Selected<'s>> {
+        let (address, mut unsearched) = (undashed(self.host), DNS_ENDPOINTS_MAX);
+        let needs_port = !self.port.is_empty() || !self.protocol.is_empty();
+        let slices = slices.into_iter().filter(|slice| !needs_port || slice.ports.iter().any(|port| self.has(port)));
+        let selected = slices.map(|slice| {
+            let searched = slice.endpoints.iter().take(unsearched);
+            unsearched -= searched.len();
+            let named = searched.filter(|endpoint| self.host.is_empty() || endpoint.has_label(self.host, address));
+            Selected { slice, endpoints: named.collect() }
+        });
+        selected.filter(|selected| !selected.endpoints.is_empty()).collect()
+    }
+}
+
+/// An `SRV` record for each selected endpoint and port, and the addresses of their targets.
+fn service_records(
+    name: &Name,
+    selected: &[Selected<'_>],
+    selector: Selector<'_>,
+    target: impl Fn(&Endpoint) -> Option<Name>,
+) -> Answer {
+    let pairs = selected.iter().flat_map(|selected| {
+        let ports = selected.slice.ports.iter().filter(|port| selector.has(port));
+        ports.flat_map(|port| selected.endpoints.iter().map(|endpoint| (port.number, *endpoint)))
+    });
+    let pairs: Vec<(u16, &Endpoint)> = pairs.take(DNS_RECORDS_MAX).collect();
+    let (mut found, mut seen_ports, mut seen_addresses) = (Answer::default(), HashSet::new(), HashSet::new());
+    for &(port, endpoint) in &pairs {
+        let Some(target) = target(endpoint) else { continue };
+        if seen_addresses.insert((endpoint.address, target.clone())) {
+            found.additionals.push(record(&target, address_data(endpoint.address)));
+        }
+        if seen_ports.insert((port, target.clone())) {
+            found.records.push(service_record(name, pairs.len(), port, target));
+        }
+    }
+    found
+}
+
+/// One of `count` records of equal weight.
+fn service_record(name: &Name, count: usize, port: u16, target: Name) -> Record {
+    let weight = u16::try_from(WEIGHTS / count.clamp(1, WEIGHTS)).unwrap_or(1);
+    record(name, RData::SRV(SRV::new(0, weight, port, target)))
+}
+
+/// The alias of `name` for `target`. An IP address cannot be the target of an alias.
+fn alias(name: &Name, target: &str, kind: RecordType) -> Found {
+    let parsed = Name::from_ascii(target).ok().filter(|_| target.parse::<IpAddr>().is_err());
+    let Some(mut target) = parsed else { return Found::NoName };
+    target.set_fqdn(true);
+    let alias = record(name, RData::CNAME(CNAME(target.clone())));
+    match kind {
+        RecordType::CNAME => Found::Answer(Answer { records: vec![alias], additionals: Vec::new() }),
+        _ => Found::Alias(alias, target),
+    }
 }
 
 fn record(name: &Name, data: RData) -> Record {

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use hickory_proto::rr::Name;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
@@ -13,14 +12,11 @@ const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// The records of a Service without its endpoints.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Records {
-    ClusterIp {
-        addresses: Vec<IpAddr>,
-        ports: Vec<Port>,
-    },
+    /// The cluster IPs, as endpoints with the Service's ports.
+    ClusterIp(Slice),
     /// All records follow from the endpoints.
     Headless,
-    /// `None` if the external name cannot be a domain name.
-    ExternalName(Option<Name>),
+    ExternalName(Box<str>),
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -37,6 +33,8 @@ pub(super) struct Port {
 pub(super) struct Slice {
     pub(super) endpoints: Vec<Endpoint>,
     pub(super) ports: Vec<Port>,
+    /// The first endpoint, if the slice has domain names instead of IP addresses.
+    pub(super) alias: Option<Box<str>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -49,28 +47,24 @@ impl Records {
     pub(super) fn of(service: &Service) -> Self {
         let Some(spec) = &service.spec else { return Self::Headless };
         if spec.type_.as_deref() == Some("ExternalName") {
-            let name = spec.external_name.as_deref().filter(|name| name.parse::<IpAddr>().is_err());
-            let target = name.and_then(|name| Name::from_ascii(name).ok());
-            return Self::ExternalName(target.map(|mut name| {
-                name.set_fqdn(true);
-                name
-            }));
+            return Self::ExternalName(spec.external_name.as_deref().unwrap_or_default().into());
         }
         let listed = spec.cluster_ips.as_deref().filter(|ips| !ips.is_empty());
         let texts = listed.unwrap_or(spec.cluster_ip.as_slice());
-        let addresses: Vec<IpAddr> = texts.iter().filter_map(|text| text.parse().ok()).collect();
-        if addresses.is_empty() {
+        let addresses = texts.iter().filter_map(|text| text.parse().ok());
+        let endpoints: Vec<Endpoint> = addresses.map(|address| Endpoint { address, hostname: None }).collect();
+        if endpoints.is_empty() {
             return Self::Headless;
         }
         let ports = spec.ports.iter().flatten();
         let ports = ports.filter_map(|port| Port::new(port.name.as_deref(), port.protocol.as_deref(), port.port));
-        Self::ClusterIp { addresses, ports: ports.collect() }
+        Self::ClusterIp(Slice { endpoints, ports: ports.collect(), alias: None })
     }
 
-    pub(super) fn cluster_ips(&self) -> &[IpAddr] {
+    pub(super) fn cluster_ips(&self) -> Vec<IpAddr> {
         match self {
-            Self::ClusterIp { addresses, .. } => addresses,
-            Self::Headless | Self::ExternalName(_) => &[],
+            Self::ClusterIp(own) => own.addresses(),
+            Self::Headless | Self::ExternalName(_) => Vec::new(),
         }
     }
 }
@@ -91,25 +85,25 @@ pub(super) fn service_of(slice: &EndpointSlice) -> Option<&str> {
 }
 
 impl Slice {
-    /// `None` if its endpoints have no IP addresses.
-    pub(super) fn of(slice: &EndpointSlice) -> Option<Self> {
-        if !matches!(slice.address_type.as_str(), "IPv4" | "IPv6") {
-            return None;
-        }
+    pub(super) fn of(slice: &EndpointSlice) -> Self {
         let ready = slice.endpoints.iter().flatten().filter(|endpoint| {
             // A missing condition counts as true. Services can publish endpoints that are not
             // ready: then they have this condition too.
             endpoint.conditions.as_ref().and_then(|conditions| conditions.ready).unwrap_or(true)
         });
-        // The addresses of an endpoint are equivalent, and only the first is used.
-        let endpoints = ready.filter_map(|endpoint| {
-            let address = endpoint.addresses.first()?.parse().ok()?;
+        let mut listed = ready.flat_map(|endpoint| endpoint.addresses.iter().map(move |text| (text, endpoint)));
+        if slice.address_type == "FQDN" {
+            let alias = listed.next().map(|(text, _)| text.as_str().into());
+            return Self { endpoints: Vec::new(), ports: Vec::new(), alias };
+        }
+        let endpoints = listed.filter_map(|(text, endpoint)| {
             let hostname = endpoint.hostname.as_deref().filter(|hostname| !hostname.is_empty());
-            Some(Endpoint { address, hostname: hostname.map(|hostname| hostname.to_ascii_lowercase().into()) })
+            let hostname = hostname.map(|hostname| hostname.to_ascii_lowercase().into());
+            Some(Endpoint { address: text.parse().ok()?, hostname })
         });
         let ports = slice.ports.iter().flatten();
         let ports = ports.filter_map(|port| Port::new(port.name.as_deref(), port.protocol.as_deref(), port.port?));
-        Some(Self { endpoints: endpoints.collect(), ports: ports.collect() })
+        Self { endpoints: endpoints.collect(), ports: ports.collect(), alias: None }
     }
 
     pub(super) fn addresses(&self) -> Vec<IpAddr> {

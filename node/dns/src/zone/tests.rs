@@ -74,7 +74,7 @@ fn the_tables_of_the_specification() {
         ("web.shop.svc A", "10.96.0.7"),
         ("web.shop.svc AAAA", "fd00:96::7"),
         ("_https._tcp.kubernetes.default.svc SRV", "0 100 443 kubernetes.default.svc.cluster.local. + 10.96.0.1"),
-        ("_dns._udp.web.shop.svc SRV", "0 100 53 web.shop.svc.cluster.local. + 10.96.0.7, fd00:96::7"),
+        ("_dns._udp.web.shop.svc SRV", "0 50 53 web.shop.svc.cluster.local. + 10.96.0.7, fd00:96::7"),
         ("_dns._tcp.web.shop.svc SRV", "no name"),
         ("1.0.96.10.in-addr.arpa. PTR", "kubernetes.default.svc.cluster.local."),
         (
@@ -90,7 +90,7 @@ fn the_tables_of_the_specification() {
         ("10-42-0-7.db.shop.svc A", "10.42.0.7"),
         (
             "_sql._tcp.db.shop.svc SRV",
-            "0 100 5432 db-0.db.shop.svc.cluster.local., 0 100 5432 10-42-0-7.db.shop.svc.cluster.local. \
+            "0 33 5432 db-0.db.shop.svc.cluster.local., 0 33 5432 10-42-0-7.db.shop.svc.cluster.local. \
              + 10.42.0.5, 10.42.0.7, fd00:42::5",
         ),
         ("5.0.42.10.in-addr.arpa. PTR", "db-0.db.shop.svc.cluster.local."),
@@ -113,12 +113,12 @@ fn the_tables_of_the_specification() {
 #[test]
 fn a_name_exists_if_there_is_one_below_it() {
     let zone = zone();
-    for name in ["svc", "pod", "shop.svc", "shop.pod", "_tcp.db.shop.svc", "_udp.web.shop.svc", "dns"] {
+    for name in ["svc", "pod", "shop.svc", "shop.pod", "_tcp.db.shop.svc", "_udp.web.shop.svc"] {
         assert_eq!(ask(&zone, &format!("{name} A")), "", "{name}");
         assert_eq!(ask(&zone, &format!("{name} TXT")), "", "{name}");
     }
     // Resolvers go on with the next domain only from here.
-    for name in ["none.svc", "none.shop.svc", "web.none.svc", "_udp.db.shop.svc", "a.b.c.web.shop.svc", "shop"] {
+    for name in ["none.svc", "none.shop.svc", "web.none.svc", "_udp.db.shop.svc", "a.b.c.web.shop.svc", "shop", "dns"] {
         assert_eq!(ask(&zone, &format!("{name} A")), "no name", "{name}");
     }
     assert_eq!(ask(&zone, "kubernetes.default.svc AAAA"), "", "it has an address of the other family");
@@ -127,7 +127,7 @@ fn a_name_exists_if_there_is_one_below_it() {
         assert_eq!(ask(&zone, &format!("{name} PTR")), "elsewhere", "{name}");
     }
     assert!(ask(&zone, "cluster.local. SOA").starts_with("ns.dns.cluster.local. hostmaster.cluster.local. "));
-    assert_eq!(ask(&zone, "cluster.local. NS"), "ns.dns.cluster.local.");
+    assert_eq!(ask(&zone, "cluster.local. NS"), "ns.dns.cluster.local. + 10.96.0.10");
     assert_eq!(ask(&zone, "ns.dns A"), "10.96.0.10");
 }
 
@@ -154,7 +154,18 @@ fn changes_and_removals_leave_nothing_behind() {
     zone.retain_services(&[kept].into());
     zone.retain_slices(&BTreeSet::new());
     assert_eq!([ask(&zone, "shop.svc A"), ask(&zone, "kubernetes.default.svc A")], ["no name", "10.96.0.1"]);
-    assert_eq!((zone.namespaces.len(), zone.owners.len(), zone.slice_service.len()), (1, 1, 0));
+    assert_eq!(
+        (zone.namespaces.len(), zone.cluster_ips.len(), zone.owners.len(), zone.slice_service.len()),
+        (1, 1, 0, 0)
+    );
+}
+
+#[test]
+fn a_cluster_ip_has_the_name_of_its_latest_service() {
+    let mut zone = zone();
+    zone.upsert_service(&service("shop", "next", &json!({"clusterIP": "10.96.0.7"})));
+    zone.remove_service("shop", "web");
+    assert_eq!(ask(&zone, "7.0.96.10.in-addr.arpa. PTR"), "next.shop.svc.cluster.local.");
 }
 
 #[test]
