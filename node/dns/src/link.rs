@@ -229,7 +229,8 @@ impl Client {
     async fn resolve(&self, request: &Request) -> Option<Vec<u8>> {
         let reply = match self.waiting.try_acquire() {
             Ok(_permit) => self.resolver.resolve(&request.query, &self.search).await,
-            Err(_) => Reply::empty(ResponseCode::ServFail),
+            // A failure would end musl's search, though the zone may have the name that it wants.
+            Err(_) => self.resolver.answer(&request.query, &[]).unwrap_or_else(|| Reply::empty(ResponseCode::ServFail)),
         };
         encode(request, reply)
     }
@@ -243,12 +244,27 @@ mod tests {
     use super::*;
     use crate::zone::Zone;
 
-    #[tokio::test]
-    async fn idle_connections_do_not_keep_a_new_one_out() {
+    fn client(search: Vec<Name>, waiting_max: usize) -> Arc<Client> {
         let mut zone = Zone::new("cluster.local.".parse().unwrap(), Vec::new());
         zone.set_complete();
         let resolver = Arc::new(Resolver::new(Arc::new(std::sync::RwLock::new(zone)), Vec::new()));
-        let client = Arc::new(Client { resolver, search: Vec::new(), waiting: Semaphore::new(WAITING_MAX) });
+        Arc::new(Client { resolver, search, waiting: Semaphore::new(waiting_max) })
+    }
+
+    #[tokio::test]
+    async fn a_client_with_too_many_waiting_queries_searches_by_itself() {
+        let client = client(vec!["a.svc.cluster.local.".parse().unwrap()], 0);
+        for (name, code) in [("web.b.a.svc.cluster.local.", ResponseCode::NXDomain), ("b.", ResponseCode::ServFail)] {
+            let mut question = Message::query();
+            question.add_query(Query::query(name.parse().unwrap(), RecordType::A));
+            let Step::Ask(request) = client.answer(&question.to_vec().unwrap(), Transport::Udp) else { panic!() };
+            assert_eq!(Message::from_vec(&client.resolve(&request).await.unwrap()).unwrap().response_code, code);
+        }
+    }
+
+    #[tokio::test]
+    async fn idle_connections_do_not_keep_a_new_one_out() {
+        let client = client(Vec::new(), WAITING_MAX);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move { serve_tcp(&listener, &client).await });

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::Duration;
 
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::rdata::CNAME;
@@ -18,6 +19,9 @@ use crate::zone::{Answer, Found};
 const ALIASES_MAX: usize = 8;
 /// The TTL of the CNAME for a name found through the search list, in seconds.
 const SEARCH_TTL_S: u32 = 5;
+/// The timeout for a whole search list. A client waits 5 s for one query, and has that time for
+/// each domain if it searches by itself.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers all queries of a node.
 pub(crate) struct Resolver {
@@ -62,27 +66,42 @@ impl Resolver {
     ///
     /// A client asks for a name with each domain of its search list in turn. If the name does not
     /// exist in the first one, the answer is the one that the client would find in the end, with an
-    /// alias that leads to it.
+    /// alias that leads to it. In any doubt it is the plain answer, and the client searches by
+    /// itself.
     pub(crate) async fn resolve(&self, query: &Query, search: &[Name]) -> Reply {
-        let (name, kind) = (query.name(), query.query_type());
-        let reply = self.chase(name, kind).await;
+        let reply = self.chase(query.name(), query.query_type()).await;
         if reply.code != ResponseCode::NXDomain {
             return reply;
         }
-        for candidate in self.candidates(query, search).into_iter().flatten() {
+        let Some(candidates) = self.candidates(query, search) else { return reply };
+        let found = tokio::time::timeout(SEARCH_TIMEOUT, self.search(query, candidates)).await;
+        found.ok().flatten().unwrap_or(reply)
+    }
+
+    /// The answer from the first candidate that exists, if it has an address. Clients disagree on a
+    /// name without one: glibc and Go try the next domain, and musl stops.
+    async fn search(&self, query: &Query, candidates: Vec<Name>) -> Option<Reply> {
+        let kind = query.query_type();
+        let has = |reply: &Reply, kind| reply.answers.iter().any(|record| record.record_type() == kind);
+        for candidate in candidates {
             let mut found = self.chase(&candidate, kind).await;
             match found.code {
-                ResponseCode::NoError => {
-                    let alias = RData::CNAME(CNAME(candidate));
-                    found.answers.insert(0, Record::from_rdata(name.clone(), SEARCH_TTL_S, alias));
-                    return found;
-                }
                 ResponseCode::NXDomain => {}
-                // The client continues the search by itself.
-                _ => break,
+                ResponseCode::NoError if has(&found, kind) => {
+                    let alias = RData::CNAME(CNAME(candidate));
+                    found.answers.insert(0, Record::from_rdata(query.name().clone(), SEARCH_TTL_S, alias));
+                    return Some(found);
+                }
+                ResponseCode::NoError => {
+                    // Without the alias, which would end the search of a client that wants only
+                    // this family.
+                    let other = if kind == RecordType::A { RecordType::AAAA } else { RecordType::A };
+                    return has(&self.chase(&candidate, other).await, other).then(Reply::default);
+                }
+                _ => return None,
             }
         }
-        reply
+        None
     }
 
     /// The zone's answer. The error is an alias that leads out of the zone. `None` if the name is
@@ -140,6 +159,10 @@ impl Resolver {
     fn candidates(&self, query: &Query, search: &[Name]) -> Option<Vec<Name>> {
         let (first, rest) = search.split_first()?;
         if !matches!(query.query_type(), RecordType::A | RecordType::AAAA) || !first.zone_of(query.name()) {
+            return None;
+        }
+        // The client may mean this very name, and must not get another host while its own is missing.
+        if self.zone.read().is_ok_and(|zone| zone.is_of_service(query.name())) {
             return None;
         }
         let own = query.name().iter().len() - first.iter().len();

@@ -1,5 +1,3 @@
-use std::time::Duration;
-
 use hickory_proto::op::{Message, OpCode};
 use hickory_proto::rr::rdata::{A, SOA};
 use serde_json::json;
@@ -8,8 +6,8 @@ use tokio::time::Instant;
 
 use super::*;
 
-/// A DNS server for `example.com`, which has an IPv4 address, and for nothing else. It counts the
-/// queries.
+/// A DNS server for `example.com`, which has an IPv4 address, and for a few hosts in `corp.example`.
+/// It counts the queries.
 struct Outside {
     address: SocketAddr,
     asked: Arc<AtomicUsize>,
@@ -46,6 +44,12 @@ fn answer(question: &Message) -> Message {
         ("example.com.", RecordType::A) => {
             let data = RData::A(A::new(192, 0, 2, 80));
             answer.add_answer(Record::from_rdata(query.name().clone(), 60, data));
+        }
+        ("db.corp.example." | "db-0.web.corp.example." | "empty.org.", RecordType::A) => {
+            answer.add_answer(Record::from_rdata(query.name().clone(), 60, RData::A(A::new(192, 0, 2, 81))));
+        }
+        ("empty.org.corp.example.", _) => {
+            answer.add_authority(Record::from_rdata(Name::root(), 60, RData::SOA(soa)));
         }
         // As some servers do, though the name exists.
         ("example.com.", RecordType::AAAA) => answer.metadata.response_code = ResponseCode::ServFail,
@@ -103,10 +107,40 @@ async fn the_first_question_of_a_search_gets_the_last_answer() {
         let found = "NoError web.shop.svc.cluster.local. 10.96.0.7";
         assert_eq!(ask(&resolver, &searched, RecordType::A).await, found, "{name}");
     }
-    assert_eq!(ask(&resolver, "none.shop.svc.cluster.local.", RecordType::A).await, "NXDomain ");
-    assert_eq!(ask(&resolver, "none.svc.cluster.local.", RecordType::A).await, "NXDomain ");
+    assert_eq!(ask(&resolver, "no.ne.shop.svc.cluster.local.", RecordType::A).await, "NXDomain ");
+    assert_eq!(ask(&resolver, "no.ne.svc.cluster.local.", RecordType::A).await, "NXDomain ");
     assert_eq!(outside.asked(), 4, "only the first question of a search leads outside");
-    assert_eq!(ask(&resolver, "none.shop.svc.cluster.local.", RecordType::SRV).await, "NXDomain ");
+    assert_eq!(ask(&resolver, "web.shop.shop.svc.cluster.local.", RecordType::SRV).await, "NXDomain ");
+}
+
+#[tokio::test]
+async fn the_client_searches_by_itself_past_a_name_without_addresses() {
+    let outside = Outside::start().await;
+    let resolver = resolver(&[outside.address], Vec::new());
+    // The first that exist: `empty.org.corp.example`, and the namespace `shop.svc.cluster.local`.
+    for name in ["empty.org", "shop.svc", "shop"] {
+        for kind in [RecordType::A, RecordType::AAAA] {
+            assert_eq!(ask(&resolver, &format!("{name}.shop.svc.cluster.local."), kind).await, "NXDomain ", "{name}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_other_host_stands_in_for_a_missing_service_or_endpoint() {
+    let outside = Outside::start().await;
+    let resolver = resolver(&[outside.address], Vec::new());
+    for name in ["db", "db-0.web"] {
+        assert_eq!(ask(&resolver, &format!("{name}.shop.svc.cluster.local."), RecordType::A).await, "NXDomain ");
+    }
+    assert_eq!(outside.asked(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_search_is_left_to_the_client() {
+    let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let (resolver, began) = (resolver(&[silent.local_addr().unwrap()], Vec::new()), Instant::now());
+    assert_eq!(ask(&resolver, "example.com.shop.svc.cluster.local.", RecordType::A).await, "NXDomain ");
+    assert_eq!(began.elapsed(), SEARCH_TIMEOUT);
 }
 
 #[tokio::test]
@@ -114,7 +148,7 @@ async fn a_failure_for_ipv6_does_not_hide_the_ipv4_address() {
     let outside = Outside::start().await;
     let resolver = resolver(&[outside.address], Vec::new());
     assert_eq!(ask(&resolver, "example.com.", RecordType::AAAA).await, "NoError ");
-    assert_eq!(ask(&resolver, "example.com.shop.svc.cluster.local.", RecordType::AAAA).await, "NoError example.com.");
+    assert_eq!(ask(&resolver, "example.com.shop.svc.cluster.local.", RecordType::AAAA).await, "NoError ");
 }
 
 #[tokio::test]
@@ -143,10 +177,7 @@ async fn a_silent_server_delays_only_its_own_names() {
     let resolver = resolver(&[silent.local_addr().unwrap()], Vec::new());
     let began = Instant::now();
     assert_eq!(ask(&resolver, "web.shop.svc.cluster.local.", RecordType::A).await, "NoError 10.96.0.7");
-    assert_eq!(
-        ask(&resolver, "web.shop.shop.svc.cluster.local.", RecordType::AAAA).await,
-        "NoError web.shop.svc.cluster.local."
-    );
+    assert_eq!(ask(&resolver, "web.shop.shop.svc.cluster.local.", RecordType::AAAA).await, "NoError ");
     assert_eq!(began.elapsed(), Duration::ZERO);
     assert_eq!(ask(&resolver, "example.com.", RecordType::A).await, "ServFail ");
     // Later queries time out quickly. A client may continue with its search list.

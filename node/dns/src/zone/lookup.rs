@@ -82,6 +82,18 @@ impl Zone {
         })
     }
 
+    /// Whether a name could be a Service's, or is below a Service that exists.
+    pub(crate) fn is_of_service(&self, name: &Name) -> bool {
+        let lower = name.to_lowercase();
+        match self.own_labels(&lower).filter(|_| self.domain.zone_of(name)).as_deref() {
+            Some([_, _, "svc"]) => true,
+            Some([.., service, namespace, "svc"]) => {
+                self.namespaces.get(*namespace).is_some_and(|held| held.services.contains_key(*service))
+            }
+            _ => false,
+        }
+    }
+
     /// The SOA record, which holds the TTL of negative answers (RFC 2308).
     pub(crate) fn soa(&self) -> Option<Record> {
         let (server, admin) = (self.below_domain(&["ns", "dns"])?, self.below_domain(&["hostmaster"])?);
