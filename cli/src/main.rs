@@ -1,4 +1,5 @@
-//! The `skep` command. When invoked as `skep-cni` or `loopback`, it acts as the CNI plugin.
+//! The `skep` command. When invoked as `skep-cni` or `loopback`, it acts as the CNI plugin, and as
+//! `skep-dns`, as the node's DNS server.
 
 mod admin;
 mod bench;
@@ -97,6 +98,9 @@ fn main() -> ExitCode {
     let called_as = std::env::args_os().next().unwrap_or_default();
     if skep_cni::is_plugin(&called_as) {
         return skep_cni::plugin_main();
+    }
+    if skep_noded::is_dns_server(&called_as) {
+        return skep_noded::dns_server_main();
     }
     let outcome = config::expand(std::env::args_os().collect()).and_then(|words| run(Args::parse_from(words).verb));
     outcome.unwrap_or_else(|error| {

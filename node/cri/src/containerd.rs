@@ -7,7 +7,6 @@ mod mirrors;
 mod shims;
 
 use std::collections::BTreeMap;
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -50,9 +49,6 @@ pub struct Options {
     pub handlers: BTreeMap<String, PathBuf>,
     /// Registries, each with a mirror URL. Mirrors are tried in order, before the registry.
     pub mirrors: Vec<(String, String)>,
-    /// A socket that must stay open while no daemon runs. containerd gets it as its standard input,
-    /// and never reads from it.
-    pub kept_socket: Option<Arc<OwnedFd>>,
 }
 
 impl Options {
@@ -68,7 +64,6 @@ impl Options {
             snapshotter: "overlayfs".to_owned(),
             handlers: BTreeMap::new(),
             mirrors: Vec::new(),
-            kept_socket: None,
         }
     }
 

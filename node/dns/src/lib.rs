@@ -1,40 +1,49 @@
 //! The node's DNS server.
 //!
-//! [`Zone`] has the cluster's names, as Kubernetes' DNS specification 1.1 defines them. The node
-//! fills it from its watches. [`spawn`] starts the server, which answers from the zone and forwards
+//! The server is a process of its own, which outlives the daemon (ADR 297). The daemon starts it
+//! with [`Process::start`], and sends it a [`Change`] for each event of its watches. The server
+//! answers for the cluster's names, as Kubernetes' DNS specification 1.1 defines them. It forwards
 //! all other queries to the node's own DNS servers, or to those of a stub domain.
 //!
 //! Invariants:
+//! * No query is lost when the daemon exits, or when a new server takes over from the running one.
 //! * The zone is in memory, so cluster names resolve while the API server is down, and without
-//!   waiting for an upstream server.
-//! * An empty non-terminal exists, and has no records. Resolvers try the next domain of their
-//!   search list only if a name does not exist.
+//!   waiting for an upstream server. A copy on disk outlives a reboot.
+//! * The server follows a client's search list only as far as every resolver would.
 //! * No name fails before all Services are known, and a query for IPv6 addresses never fails if the
 //!   name has IPv4 addresses.
 //! * Each pod has its own sockets, so that it cannot starve other pods. The server cannot be
 //!   reached from outside the node.
-//! * A panic costs one query.
+//! * A panic costs one query, or one change.
 //!
-//! Tasks: one thread for the server, with a task for each interface, each TCP connection, and each
-//! query that waits for upstream servers. All are limited per interface.
+//! Tasks: the server has one thread, with a task for each interface, each TCP connection, and each
+//! query that waits for upstream servers. All are limited per interface. Blocking tasks write the
+//! zone to disk and to the next server. In the daemon, one task copies the server's log.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 
 mod answer_cache;
+mod handover;
 mod link;
+mod links;
 mod message;
 mod outbox;
+mod process;
 mod resolver;
 mod server;
 mod upstream;
 mod zone;
+mod zone_file;
 
 /// The default DNS port.
 pub const PORT: u16 = 53;
 
+pub use handover::stop;
 pub use hickory_proto::rr::Name;
 pub use link::reserve;
-pub use server::{Options, PodLink, spawn};
+pub use links::PodLink;
+pub use process::{Options, Process, is_server};
+pub use server::server_main;
 pub use upstream::Stub;
-pub use zone::Zone;
+pub use zone::Change;

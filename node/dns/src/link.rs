@@ -5,6 +5,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -38,10 +39,9 @@ const IDLE_MAX: Duration = Duration::from_secs(10);
 const BACKLOG: u32 = 64;
 
 /// The sockets on an interface, for one address of the server.
-pub(crate) struct Link {
-    udp: Arc<UdpSocket>,
-    tcp: TcpListener,
-    client: Arc<Client>,
+pub(crate) struct Sockets {
+    pub(crate) udp: UdpSocket,
+    pub(crate) tcp: TcpListener,
 }
 
 /// The client on an interface.
@@ -51,25 +51,35 @@ struct Client {
     waiting: Semaphore,
 }
 
-impl Link {
+impl Sockets {
     /// Opens the sockets. Only packets that come in on the interface reach them.
     ///
     /// # Errors
     /// The interface or the address does not exist, or another process uses the port.
-    pub(crate) fn open(name: &str, address: IpAddr, resolver: Arc<Resolver>, search: Vec<Name>) -> io::Result<Self> {
+    pub(crate) fn open(link: &str, address: IpAddr) -> io::Result<Self> {
         let address = SocketAddr::from((address, PORT));
-        let client = Client { resolver, search, waiting: Semaphore::new(WAITING_MAX) };
-        let udp = UdpSocket::from_std(bind_udp(Some(name), address)?.into())?;
-        Ok(Self { udp: Arc::new(udp), tcp: bind_tcp(name, address)?, client: Arc::new(client) })
+        Ok(Self { udp: UdpSocket::from_std(bind_udp(Some(link), address)?.into())?, tcp: bind_tcp(link, address)? })
     }
 
-    /// Answers for as long as the future is polled.
-    pub(crate) async fn serve(self) {
-        tokio::join!(serve_udp(&self.udp, &self.client), serve_tcp(&self.tcp, &self.client));
+    /// Adopts the sockets that another server has opened. Also returns their interface and address.
+    ///
+    /// # Errors
+    /// The interface no longer exists.
+    pub(crate) fn adopt([udp, tcp]: [OwnedFd; 2]) -> io::Result<((String, IpAddr), Self)> {
+        let (udp, tcp) = (UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?);
+        let link = String::from_utf8_lossy(&udp.device()?.unwrap_or_default()).into_owned();
+        Ok(((link, udp.local_addr()?.ip()), Self { udp, tcp }))
     }
 }
 
-/// A fallback socket at a server address, for queries on interfaces without their own socket.
+/// Answers until `stop`. Then finishes the queries that it has read, and the open connections.
+pub(crate) async fn serve(sockets: Arc<Sockets>, resolver: Arc<Resolver>, search: Vec<Name>, stop: CancellationToken) {
+    let client = Arc::new(Client { resolver, search, waiting: Semaphore::new(WAITING_MAX) });
+    tokio::join!(serve_udp(&sockets, &client, &stop), serve_tcp(&sockets.tcp, &client, &stop));
+}
+
+/// A fallback socket at a server address, for queries on interfaces without their own socket. It
+/// is never read. Clients then retry, instead of failing at once.
 ///
 /// # Errors
 /// The address does not exist, or another process uses the port.
@@ -99,14 +109,18 @@ fn bind_tcp(link: &str, address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-async fn serve_udp(socket: &Arc<UdpSocket>, client: &Arc<Client>) {
-    let mut buffer = vec![0; QUERY_LEN_MAX];
+async fn serve_udp(sockets: &Arc<Sockets>, client: &Arc<Client>, stop: &CancellationToken) {
+    let (socket, mut buffer, mut stopped) = (&sockets.udp, vec![0; QUERY_LEN_MAX], pin!(stop.cancelled()));
     let (mut outbox, mut waiting) = (Outbox::default(), JoinSet::new());
     // Whether several queries were queued last time. If not, the answer is not batched.
     let mut is_busy = false;
     loop {
         while waiting.try_join_next().is_some() {}
-        let mut received = socket.recv_from(&mut buffer).await;
+        let mut received = tokio::select! {
+            biased;
+            () = &mut stopped => break,
+            received = socket.recv_from(&mut buffer) => received,
+        };
         let mut answered = 0;
         while let Ok((len, from)) = received {
             match client.answer(buffer.get(..len).unwrap_or_default(), Transport::Udp) {
@@ -114,10 +128,10 @@ async fn serve_udp(socket: &Arc<UdpSocket>, client: &Arc<Client>) {
                 Step::Send(answer) => send(socket, &answer, from).await,
                 Step::Nothing => {}
                 Step::Ask(request) => {
-                    let (socket, client) = (Arc::clone(socket), Arc::clone(client));
+                    let (sockets, client) = (Arc::clone(sockets), Arc::clone(client));
                     waiting.spawn(async move {
                         if let Some(answer) = client.resolve(&request).await {
-                            send(&socket, &answer, from).await;
+                            send(&sockets.udp, &answer, from).await;
                         }
                     });
                 }
@@ -142,9 +156,10 @@ async fn serve_udp(socket: &Arc<UdpSocket>, client: &Arc<Client>) {
             }
         }
     }
+    while waiting.join_next().await.is_some() {}
 }
 
-async fn serve_tcp(listener: &TcpListener, client: &Arc<Client>) {
+async fn serve_tcp(listener: &TcpListener, client: &Arc<Client>, stop: &CancellationToken) {
     static LIMIT: LazyLock<Connections> = LazyLock::new(|| {
         Connections::public("DNS connections", within_file_limit(CONNECTIONS_MAX, 32), &CancellationToken::new())
     });
@@ -160,8 +175,10 @@ async fn serve_tcp(listener: &TcpListener, client: &Arc<Client>) {
                 }));
             }
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
+            () = stop.cancelled() => break,
         }
     }
+    while connections.join_next().await.is_some() {}
 }
 
 /// Answers queries in sequence. Each message has a length prefix.
@@ -246,7 +263,7 @@ mod tests {
 
     fn client(search: Vec<Name>, waiting_max: usize) -> Arc<Client> {
         let mut zone = Zone::new("cluster.local.".parse().unwrap(), Vec::new());
-        zone.set_complete();
+        zone.apply(crate::Change::complete());
         let resolver = Arc::new(Resolver::new(Arc::new(std::sync::RwLock::new(zone)), Vec::new()));
         Arc::new(Client { resolver, search, waiting: Semaphore::new(waiting_max) })
     }
@@ -267,7 +284,7 @@ mod tests {
         let client = client(Vec::new(), WAITING_MAX);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        tokio::spawn(async move { serve_tcp(&listener, &client).await });
+        tokio::spawn(async move { serve_tcp(&listener, &client, &CancellationToken::new()).await });
         let mut question = Message::query();
         question.add_query(Query::query("a.b.svc.cluster.local.".parse().unwrap(), RecordType::A));
         let question = question.to_vec().unwrap();

@@ -9,11 +9,10 @@ use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::rdata::CNAME;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
-use crate::Zone;
 use crate::answer_cache::AnswerCache;
 use crate::message::Reply;
 use crate::upstream::{Stub, Upstreams};
-use crate::zone::{Answer, Found};
+use crate::zone::{Answer, Found, Zone};
 
 /// The maximum length of a CNAME chain.
 const ALIASES_MAX: usize = 8;
@@ -107,10 +106,7 @@ impl Resolver {
     /// The zone's answer. The error is an alias that leads out of the zone. `None` if the name is
     /// not in the zone.
     fn local(&self, name: &Name, kind: RecordType) -> Option<Result<Reply, (Record, Name)>> {
-        // After a panic in an update, the zone is not trusted until it is built anew.
-        let Ok(zone) = self.zone.read() else {
-            return self.domain.zone_of(name).then_some(Ok(Reply::empty(ResponseCode::ServFail)));
-        };
+        let zone = self.zone.read().unwrap_or_else(PoisonError::into_inner);
         let negative = |code| Reply {
             code,
             authoritative: true,
@@ -162,7 +158,7 @@ impl Resolver {
             return None;
         }
         // The client may mean this very name, and must not get another host while its own is missing.
-        if self.zone.read().is_ok_and(|zone| zone.is_of_service(query.name())) {
+        if self.zone.read().unwrap_or_else(PoisonError::into_inner).is_of_service(query.name()) {
             return None;
         }
         let own = query.name().iter().len() - first.iter().len();

@@ -1,92 +1,145 @@
-//! The node's DNS server.
+//! The server's process.
 
-use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
-use std::sync::{Arc, RwLock};
-use std::thread::JoinHandle;
+use std::os::fd::AsFd as _;
+use std::process::ExitCode;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use hickory_proto::rr::Name;
-use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
+use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::net::unix::pipe;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::signal::unix::{SignalKind, signal};
 
-use crate::link::Link;
+use crate::links::Links;
+use crate::process::{Input, NAME, Start};
 use crate::resolver::Resolver;
-use crate::{PORT, Stub, Zone};
+use crate::zone::Zone;
+use crate::zone_file::ZoneFile;
+use crate::{Change, Options, PORT, PodLink, handover};
 
-/// The interface of host processes and host-network pods.
-const LOOPBACK: &str = "lo";
 /// The interval for retrying failed interfaces and rereading `resolv.conf`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The time for open queries and connections after SIGTERM.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The settings of the DNS server.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The listen addresses. They must exist on the node.
-    pub addresses: Vec<IpAddr>,
-    /// The file that lists the DNS servers for all names outside the cluster.
-    pub resolv_conf: PathBuf,
-    /// Stub domains, which have their own DNS servers.
-    pub stubs: Vec<Stub>,
-}
-
-/// A pod's interface and its search list.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PodLink {
-    /// The name of the interface on the node.
-    pub name: String,
-    /// The domains in the pod's `resolv.conf`.
-    pub search: Vec<String>,
-}
-
-/// Serves the pods of `links` and host processes until `stop`. Runs on its own thread, so that
-/// other work in the process does not delay answers.
-///
-/// # Errors
-/// The thread cannot be started.
-pub fn spawn(
-    options: Options,
-    zone: Arc<RwLock<Zone>>,
-    links: watch::Receiver<Vec<PodLink>>,
-    stop: CancellationToken,
-) -> io::Result<JoinHandle<()>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let serve = move || {
-        runtime.block_on(async {
-            let resolver = Arc::new(Resolver::new(zone, options.stubs.clone()));
-            let run = || {
-                let (options, resolver) = (options.clone(), Arc::clone(&resolver));
-                let server = Server { options, resolver, served: BTreeMap::new(), upstreams: Vec::new() };
-                stop.run_until_cancelled(server.run(links.clone()))
-            };
-            skep_supervisor::supervise("dns-server", &stop, run).await;
-        });
-    };
-    std::thread::Builder::new().name("dns".to_owned()).spawn(serve)
-}
+/// The lines that the daemon writes.
+type Daemon = Lines<BufReader<pipe::Receiver>>;
 
 struct Server {
     options: Options,
+    zone: Arc<RwLock<Zone>>,
     resolver: Arc<Resolver>,
-    /// By interface: its search list, and the tasks that serve it.
-    served: BTreeMap<String, (Vec<String>, JoinSet<()>)>,
+    wanted: Vec<PodLink>,
+    links: Links,
     upstreams: Vec<IpAddr>,
 }
 
+/// Runs the DNS server until SIGTERM, and returns its exit code.
+#[must_use]
+pub fn server_main() -> ExitCode {
+    // Signals from the daemon's terminal must not reach the server.
+    let _leader = nix::unistd::setsid();
+    // The kernel has named the process `exe`.
+    let _unnamed = std::fs::write("/proc/self/comm", NAME);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    match runtime.and_then(|runtime| runtime.block_on(run())) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("the DNS server failed: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run() -> io::Result<()> {
+    let mut daemon = BufReader::new(pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?).lines();
+    let Start { options, links: wanted, log_filter } =
+        serde_json::from_str(&daemon.next_line().await?.unwrap_or_default())?;
+    let log = skep_telemetry::Settings { json: true, filter: log_filter, traces: None, service: NAME };
+    skep_telemetry::init(&log).map_err(io::Error::other)?;
+    skep_supervisor::install_panic_hook();
+    let mut terminate = signal(SignalKind::terminate())?;
+    // This raises the limit, before two sockets per pod and address arrive.
+    let _files = skep_https::within_file_limit(usize::MAX, 1);
+
+    let (listener, inheritance) = handover::take_over(&options.dir)?;
+    listener.set_nonblocking(true)?;
+    let listener = UnixListener::from_std(listener)?;
+    let file = ZoneFile::new(&options.dir);
+    let zone = Arc::new(RwLock::new(Zone::new(options.domain.clone(), options.addresses.clone())));
+    let resolver = Arc::new(Resolver::new(Arc::clone(&zone), options.stubs.clone()));
+    let links = Links::new(options.addresses.clone(), Arc::clone(&resolver), inheritance.sockets);
+    let mut server = Server { options, zone: Arc::clone(&zone), resolver, wanted, links, upstreams: Vec::new() };
+    let snapshot: Vec<Change> = serde_json::from_slice(&{ inheritance.zone }).unwrap_or_else(|_| file.load());
+    snapshot.into_iter().for_each(|change| server.apply(change));
+    server.check();
+    tokio::select! {
+        never = server.follow(daemon, &listener, &file) => match never {},
+        never = file.follow(&zone) => match never {},
+        _ = terminate.recv() => {}
+    }
+    drop(listener);
+    let _unfinished = tokio::time::timeout(DRAIN_TIMEOUT, server.links.drain()).await;
+    Ok(())
+}
+
 impl Server {
-    async fn run(mut self, mut links: watch::Receiver<Vec<PodLink>>) {
-        let mut check = tokio::time::interval(CHECK_INTERVAL);
+    async fn follow(&mut self, mut daemon: Daemon, listener: &UnixListener, file: &ZoneFile) -> Infallible {
+        let (mut check, mut has_daemon) = (tokio::time::interval(CHECK_INTERVAL), true);
         loop {
             tokio::select! {
-                _ = check.tick() => self.read_upstreams(),
-                changed = links.changed() => if changed.is_err() { return },
+                line = daemon.next_line(), if has_daemon => match line.ok().flatten() {
+                    Some(line) => self.handle(&line, file),
+                    None => {
+                        has_daemon = false;
+                        file.flush();
+                    }
+                },
+                Ok((stream, _)) = listener.accept() => self.hand_over(stream),
+                _ = check.tick() => self.check(),
             }
-            let wanted = links.borrow_and_update().clone();
-            self.sync(&wanted);
+            // Queries come before the rest of a long list.
+            tokio::task::yield_now().await;
         }
+    }
+
+    fn handle(&mut self, line: &str, file: &ZoneFile) {
+        match serde_json::from_str(line) {
+            Ok(Input::Zone(change)) => {
+                self.apply(change);
+                file.mark_changed();
+            }
+            Ok(Input::Links(links)) => {
+                self.wanted = links;
+                self.links.sync(&self.wanted);
+            }
+            // The daemon died while it wrote the line.
+            Err(error) => tracing::warn!(%error, "ignoring a malformed line from the daemon"),
+        }
+    }
+
+    fn apply(&self, change: Change) {
+        let mut zone = self.zone.write().unwrap_or_else(PoisonError::into_inner);
+        // A change affects only the names of its own objects.
+        let _logged = skep_supervisor::catch(|| zone.apply(change));
+    }
+
+    fn hand_over(&self, stream: UnixStream) {
+        let (sockets, zone) =
+            (self.links.sockets(), self.zone.read().unwrap_or_else(PoisonError::into_inner).snapshot());
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = stream.into_std().and_then(|stream| handover::send(&stream, &sockets, &zone)) {
+                tracing::warn!(%error, "failed to hand over to a new DNS server");
+            }
+        });
+    }
+
+    fn check(&mut self) {
+        self.read_upstreams();
+        self.links.sync(&self.wanted);
     }
 
     fn read_upstreams(&mut self) {
@@ -108,44 +161,6 @@ impl Server {
             self.upstreams = upstreams;
         }
     }
-
-    /// Opens sockets on new interfaces, and closes those of removed ones.
-    fn sync(&mut self, links: &[PodLink]) {
-        let own = PodLink { name: LOOPBACK.to_owned(), search: Vec::new() };
-        let wanted: BTreeMap<&str, &Vec<String>> =
-            links.iter().chain([&own]).map(|link| (link.name.as_str(), &link.search)).collect();
-        // An interface's task only ends by a panic. Its sockets are then reopened.
-        self.served.retain(|name, (search, tasks)| {
-            wanted.get(name.as_str()) == Some(&&*search) && tasks.try_join_next().is_none()
-        });
-        for (name, search) in wanted {
-            if self.served.contains_key(name) {
-                continue;
-            }
-            match self.open(name, search) {
-                Ok(tasks) => {
-                    self.served.insert(name.to_owned(), (search.clone(), tasks));
-                }
-                Err(error) => tracing::warn!(link = name, %error, "failed to serve DNS on the interface; retrying"),
-            }
-        }
-    }
-
-    fn open(&self, link: &str, search: &[String]) -> io::Result<JoinSet<()>> {
-        let search: Vec<Name> = search.iter().filter_map(|domain| absolute(domain)).collect();
-        let mut tasks = JoinSet::new();
-        for address in &self.options.addresses {
-            tasks.spawn(Link::open(link, *address, Arc::clone(&self.resolver), search.clone())?.serve());
-        }
-        Ok(tasks)
-    }
-}
-
-/// Parses a search domain. It is fully qualified with or without a trailing dot.
-fn absolute(domain: &str) -> Option<Name> {
-    let mut name = Name::from_ascii(domain).ok()?;
-    name.set_fqdn(true);
-    Some(name)
 }
 
 /// The addresses in a `resolv.conf`.

@@ -11,6 +11,7 @@ use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig, R
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError, NoRecords};
 use hickory_resolver::{Resolver, TokioResolver};
+use serde::{Deserialize, Serialize};
 
 use crate::message::Reply;
 
@@ -25,9 +26,10 @@ const TTL_MAX: Duration = Duration::from_secs(3_600);
 const NEGATIVE_TTL_MAX: Duration = Duration::from_secs(30);
 
 /// The servers for a domain and all names below it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stub {
     /// The domain.
+    #[serde(with = "crate::process::name")]
     pub domain: Name,
     /// Its DNS servers.
     pub servers: Vec<SocketAddr>,

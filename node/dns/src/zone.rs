@@ -1,5 +1,6 @@
 //! The cluster's names, from its Services and EndpointSlices.
 
+mod change;
 mod lookup;
 mod object;
 
@@ -8,16 +9,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use hickory_proto::rr::Name;
-use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use skep_netmodel::ObjectName;
 
+pub use self::change::Change;
+use self::change::Kind;
 pub(crate) use self::lookup::{Answer, Found};
-use self::object::{Records, Slice, service_of};
+use self::object::{Records, Slice};
 
 /// The cluster's names, as in version 1.1 of Kubernetes' DNS specification.
 #[derive(Debug)]
-pub struct Zone {
+pub(crate) struct Zone {
     domain: Name,
     /// The addresses of the DNS server.
     servers: Vec<IpAddr>,
@@ -37,13 +38,13 @@ pub struct Zone {
 /// The Services of a namespace and their endpoints, each by the Service's name.
 #[derive(Debug, Default)]
 struct Namespace {
-    services: HashMap<Box<str>, Records>,
-    slices: HashMap<Box<str>, Vec<(Box<str>, Slice)>>,
+    services: HashMap<Box<str>, Arc<Records>>,
+    slices: HashMap<Box<str>, Vec<(Box<str>, Arc<Slice>)>>,
 }
 
 impl Zone {
     /// An empty zone. `domain` is the cluster domain, and `servers` are the DNS server's addresses.
-    pub fn new(domain: Name, servers: Vec<IpAddr>) -> Self {
+    pub(crate) fn new(domain: Name, servers: Vec<IpAddr>) -> Self {
         Self {
             domain: domain.to_lowercase(),
             servers,
@@ -56,11 +57,6 @@ impl Zone {
         }
     }
 
-    /// Removes all names. They are unknown until [`Zone::set_complete`].
-    pub fn clear(&mut self) {
-        *self = Self { serial: self.serial.wrapping_add(1), ..Self::new(self.domain.clone(), self.servers.clone()) };
-    }
-
     /// The cluster's domain.
     pub(crate) fn domain(&self) -> &Name {
         &self.domain
@@ -71,23 +67,46 @@ impl Zone {
         self.serial
     }
 
-    /// Marks the zone as synced. From now on, a name without an object does not exist.
-    pub fn set_complete(&mut self) {
-        self.complete = true;
+    /// Whether all Services and EndpointSlices are known.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.complete
     }
 
-    /// Adds or updates a Service.
-    pub fn upsert_service(&mut self, service: &Service) {
-        let (Some(namespace), Some(name)) = (&service.metadata.namespace, &service.metadata.name) else { return };
-        self.remove_service(namespace, name);
-        let records = Records::of(service);
-        self.cluster_ips.extend(records.cluster_ips().into_iter().map(|ip| (ip, ObjectName::new(namespace, name))));
-        self.namespace(namespace).services.insert(name.as_str().into(), records);
-    }
-
-    /// Removes a Service.
-    pub fn remove_service(&mut self, namespace: &str, name: &str) {
+    pub(crate) fn apply(&mut self, change: Change) {
         self.serial = self.serial.wrapping_add(1);
+        match change.0 {
+            Kind::Service(name, records) => self.upsert_service(&name, records),
+            Kind::Slice(name, service, slice) => self.upsert_slice(name, service, slice),
+            Kind::RemoveService(name) => self.remove_service(&name.namespace, &name.name),
+            Kind::RemoveSlice(name) => self.remove_slice(&name.namespace, &name.name),
+            Kind::RetainServices(listed) => self.retain_services(&listed),
+            Kind::RetainSlices(listed) => self.retain_slices(&listed),
+            Kind::Complete => self.complete = true,
+        }
+    }
+
+    /// The changes that turn an empty zone into this one. They share its records.
+    pub(crate) fn snapshot(&self) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for (namespace, held) in &self.namespaces {
+            let named = |name: &str| ObjectName::new(&**namespace, name);
+            changes.extend(held.services.iter().map(|(name, records)| Kind::Service(named(name), Arc::clone(records))));
+            for (service, slices) in &held.slices {
+                let change =
+                    |(name, slice): &(Box<str>, _)| Kind::Slice(named(name), service.to_string(), Arc::clone(slice));
+                changes.extend(slices.iter().map(change));
+            }
+        }
+        changes.into_iter().chain(self.complete.then_some(Kind::Complete)).map(Change).collect()
+    }
+
+    fn upsert_service(&mut self, name: &ObjectName, records: Arc<Records>) {
+        self.remove_service(&name.namespace, &name.name);
+        self.cluster_ips.extend(records.cluster_ips().into_iter().map(|address| (address, name.clone())));
+        self.namespace(&name.namespace).services.insert(name.name.as_str().into(), records);
+    }
+
+    fn remove_service(&mut self, namespace: &str, name: &str) {
         let Some(records) = self.namespaces.get_mut(namespace).and_then(|held| held.services.remove(name)) else {
             return;
         };
@@ -100,21 +119,16 @@ impl Zone {
         self.drop_if_empty(namespace);
     }
 
-    /// Adds or updates an EndpointSlice.
-    pub fn upsert_slice(&mut self, slice: &EndpointSlice) {
-        let (Some(namespace), Some(name)) = (&slice.metadata.namespace, &slice.metadata.name) else { return };
-        self.remove_slice(namespace, name);
-        let (Some(service), decoded) = (service_of(slice), Slice::of(slice)) else { return };
-        let service = Arc::new(ObjectName::new(namespace, service));
-        self.add_owner(&decoded.addresses(), &service);
-        let slices = self.namespace(namespace).slices.entry(service.name.as_str().into()).or_default();
-        slices.push((name.as_str().into(), decoded));
-        self.slice_service.insert(ObjectName::new(namespace, name), service);
+    fn upsert_slice(&mut self, name: ObjectName, service: String, slice: Arc<Slice>) {
+        self.remove_slice(&name.namespace, &name.name);
+        let service = Arc::new(ObjectName::new(&*name.namespace, service));
+        self.add_owner(&slice.addresses(), &service);
+        let slices = self.namespace(&name.namespace).slices.entry(service.name.as_str().into()).or_default();
+        slices.push((name.name.as_str().into(), slice));
+        self.slice_service.insert(name, service);
     }
 
-    /// Removes an EndpointSlice.
-    pub fn remove_slice(&mut self, namespace: &str, name: &str) {
-        self.serial = self.serial.wrapping_add(1);
+    fn remove_slice(&mut self, namespace: &str, name: &str) {
         let Some(service) = self.slice_service.remove(&ObjectName::new(namespace, name)) else { return };
         let Some(held) = self.namespaces.get_mut(namespace) else { return };
         let Some(slices) = held.slices.get_mut(service.name.as_str()) else { return };
@@ -128,8 +142,7 @@ impl Zone {
         self.drop_if_empty(namespace);
     }
 
-    /// Removes all Services that are not listed, after a new list of a watch.
-    pub fn retain_services(&mut self, listed: &BTreeSet<ObjectName>) {
+    fn retain_services(&mut self, listed: &BTreeSet<ObjectName>) {
         let held = self
             .namespaces
             .iter()
@@ -138,8 +151,7 @@ impl Zone {
         gone.iter().for_each(|name| self.remove_service(&name.namespace, &name.name));
     }
 
-    /// Removes all EndpointSlices that are not listed, after a new list of a watch.
-    pub fn retain_slices(&mut self, listed: &BTreeSet<ObjectName>) {
+    fn retain_slices(&mut self, listed: &BTreeSet<ObjectName>) {
         let gone: Vec<ObjectName> = self.slice_service.keys().filter(|name| !listed.contains(name)).cloned().collect();
         gone.iter().for_each(|name| self.remove_slice(&name.namespace, &name.name));
     }

@@ -1,72 +1,104 @@
 //! Cluster DNS: the node answers the queries of its pods itself, at the address that all nodes have
-//! for it (ADR 73).
+//! for it (ADR 73). The server is a process that outlives the daemon (ADR 297).
 
 mod zone;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, RwLock};
-use std::thread::JoinHandle;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use futures::StreamExt as _;
+use futures::stream::BoxStream;
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodIP, PodSpec, PodStatus, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use skep_cni::{Attachment, Network, add_loopback_address, remove_loopback_address};
-use skep_dns::{PodLink, Zone};
+use skep_dns::{Change, PodLink, Process};
 use skep_informer::Feed;
 use skep_supervisor::Tasks;
-use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
-use tokio_util::sync::CancellationToken;
 
 use crate::options::{Options, parse_domain};
 use crate::quarantine::Quarantine;
 
-pub(crate) async fn reserve(addresses: &[IpAddr]) -> Result<Option<OwnedFd>> {
-    for address in addresses {
+/// The directory of the DNS server, which holds its copy of the zone.
+fn dns_dir(state_dir: &Path) -> PathBuf {
+    state_dir.join("dns")
+}
+
+/// Adds the server's addresses to the node, and returns the fallback socket at the first. Without
+/// addresses, ends the server of an earlier daemon.
+///
+/// # Errors
+/// An address cannot be added, or another process uses the port.
+pub(crate) async fn reserve(options: &Options) -> Result<Option<OwnedFd>> {
+    for address in &options.dns_addresses {
         add_loopback_address(*address).await.with_context(|| format!("add the cluster DNS address {address}"))?;
     }
-    let Some(first) = addresses.first() else { return Ok(None) };
+    let Some(first) = options.dns_addresses.first() else {
+        skep_dns::stop(&dns_dir(&options.state_dir)).context("stop the DNS server of an earlier daemon")?;
+        return Ok(None);
+    };
     let socket = skep_dns::reserve(*first).with_context(|| format!("use port {} of {first}", skep_dns::PORT))?;
     Ok(Some(socket))
 }
 
-/// Starts the DNS server, which keeps its records while the API server is unreachable.
+/// Adds the loop that runs the DNS server. Each run starts a new server, which takes over from the
+/// last one.
 ///
 /// # Errors
-/// The thread cannot be started.
+/// The cluster's domain is invalid.
 pub(crate) fn start(
     options: &Options,
     network: Arc<Network>,
     (services, slices): (Feed<Service>, Feed<EndpointSlice>),
     quarantine: Quarantine,
     tasks: &mut Tasks,
-    stop: &CancellationToken,
-) -> Result<JoinHandle<()>> {
-    let addresses = options.dns_addresses.clone();
-    let zone = Arc::new(RwLock::new(Zone::new(parse_domain(&options.cluster_domain)?, addresses.clone())));
-    let (sender, links) = watch::channel(Vec::new());
-    let followed = Arc::clone(&zone);
-    tasks.spawn("dns-zone", move |stop| {
-        let (services, slices) = (quarantine.filter(services.events()), quarantine.filter(slices.events()));
-        stop.run_until_cancelled_owned(zone::follow(Arc::clone(&followed), services, slices, quarantine.clone()))
-    });
-    tasks.spawn("dns-links", move |stop| {
-        let sender = sender.clone();
-        stop.run_until_cancelled_owned(WatchStream::new(network.subscribe()).for_each(move |attachments| {
-            sender.send_replace(attachments.iter().map(link).collect());
-            std::future::ready(())
-        }))
-    });
+) -> Result<()> {
     let server = skep_dns::Options {
-        addresses,
+        addresses: options.dns_addresses.clone(),
+        domain: parse_domain(&options.cluster_domain)?,
         resolv_conf: options.resolv_conf.clone(),
         stubs: options.stub_domains.iter().map(|stub| stub.0.clone()).collect(),
+        dir: dns_dir(&options.state_dir),
     };
-    skep_dns::spawn(server, zone, links, stop.clone()).context("start the DNS server")
+    tasks.spawn("dns", move |stop| {
+        let links = WatchStream::new(network.subscribe());
+        let links = links.map(|attachments| attachments.iter().map(link).collect::<Vec<_>>()).boxed();
+        let run = run(server.clone(), links, zone::changes(services.events(), slices.events(), &quarantine));
+        stop.run_until_cancelled_owned(async move {
+            if let Err(error) = run.await {
+                tracing::error!(%error, "the DNS server failed; starting a new one");
+            }
+        })
+    });
+    Ok(())
+}
+
+/// Starts a server, and keeps it up to date until it fails or an input ends.
+async fn run(
+    options: skep_dns::Options,
+    mut links: BoxStream<'static, Vec<PodLink>>,
+    mut changes: BoxStream<'static, Change>,
+) -> io::Result<()> {
+    let mut server = Process::start(options, links.next().await.unwrap_or_default()).await?;
+    loop {
+        tokio::select! {
+            next = links.next() => match next {
+                Some(next) => server.set_links(next).await?,
+                None => return Ok(()),
+            },
+            next = changes.next() => match next {
+                Some(next) => server.apply(next).await?,
+                None => return Ok(()),
+            },
+            status = server.exited() => return Err(io::Error::other(status?.to_string())),
+        }
+    }
 }
 
 /// Removes the server's addresses from the node.

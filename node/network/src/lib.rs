@@ -14,7 +14,7 @@
 //! Tasks: one for each watch, the loop for external interfaces, the removal of stale sockets, the
 //! service loop with a listener for each health check node port, the health checks of the proxy,
 //! the policy loop, the routing loop, the loop for announcements with its election, the loop for
-//! BGP with a task for each session, the garbage collection of flows, the DNS server with its zone,
+//! BGP with a task for each session, the garbage collection of flows, the loop for the DNS server,
 //! the socket's server, and the writer of Events.
 //!
 //! Channels: each loop reads [`Watches`] through a bounded queue, and notices reach the writer of
@@ -55,6 +55,7 @@ mod watches;
 pub use node::NodeNetwork;
 pub use options::{Options, StubDomain};
 pub use proxy::{ProxyOptions, run_service_proxy};
+pub use skep_dns::{is_server as is_dns_server, server_main as dns_server_main};
 pub use socket::socket_path;
 pub use watches::Watches;
 

@@ -11,7 +11,6 @@ use skep_informer::{Feed, Recorder};
 use skep_netmodel::NodeIdentity;
 use skep_supervisor::Tasks;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use crate::announce::Announcer;
 use crate::load_balancers::Addresses;
@@ -33,19 +32,17 @@ struct Loops<'a> {
 }
 
 impl NodeNetwork {
-    /// Subscribes the loops to `watches`, and adds them to `tasks`. Returns the thread of the DNS
-    /// server, if the node has one. That thread ends with `stop`.
+    /// Subscribes the loops to `watches`, and adds them to `tasks`.
     ///
     /// # Errors
-    /// The network is not open, or the thread cannot be started.
+    /// The network is not open.
     pub fn start_loops(
         &self,
         client: &kube::Client,
         recorder: Recorder,
         watches: &mut Watches,
         tasks: &mut Tasks,
-        stop: &CancellationToken,
-    ) -> Result<Option<std::thread::JoinHandle<()>>> {
+    ) -> Result<()> {
         let datapath = self.datapath.clone().context("the datapath is not open")?;
         let network = self.network.clone().context("the network is not open")?;
         let mut loops = Loops { node: self, options: &self.options, client, watches, tasks };
@@ -55,10 +52,10 @@ impl NodeNetwork {
         loops.start_services(datapath, &network, &reporter, balancers)?;
         loops.start_policy(&reporter)?;
         if self.options.dns_addresses.is_empty() {
-            return Ok(None);
+            return Ok(());
         }
         let feeds = (Feed::all(client, &mut loops.watches.services), Feed::all(client, &mut loops.watches.slices));
-        dns::start(&self.options, network, feeds, Quarantine::new(&reporter), loops.tasks, stop).map(Some)
+        dns::start(&self.options, network, feeds, Quarantine::new(&reporter), loops.tasks)
     }
 }
 

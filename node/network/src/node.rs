@@ -33,6 +33,8 @@ pub struct NodeNetwork {
     pub(crate) policy_tables: Option<Arc<PolicyTables>>,
     pub(crate) network: Option<Arc<Network>>,
     socket: Option<Socket>,
+    /// Keeps queries from being refused while their interface has no DNS server.
+    dns_fallback: Option<OwnedFd>,
 }
 
 impl NodeNetwork {
@@ -50,6 +52,7 @@ impl NodeNetwork {
             policy_tables: None,
             network: None,
             socket: None,
+            dns_fallback: None,
         }
     }
 
@@ -85,6 +88,7 @@ impl NodeNetwork {
         let network = Arc::new(Network::open(network, Arc::clone(&links) as Arc<_>).await?);
         links.retain(&network.attachments().await)?;
         self.network = Some(Arc::clone(&network));
+        self.dns_fallback = dns::reserve(&self.options).await?;
         let inspect = InspectService::new(
             &self.options.name,
             &datapath,
@@ -106,18 +110,9 @@ impl NodeNetwork {
         Datapath::open(&options).context("start the datapath")
     }
 
-    /// Adds the cluster DNS addresses to the node, and returns a socket bound to the first. While
-    /// it is open and no server runs, queries go unanswered and clients retry, instead of failing
-    /// at once.
-    ///
-    /// # Errors
-    /// An address cannot be added, or another process uses the port.
-    pub async fn reserve_dns(&self) -> Result<Option<OwnedFd>> {
-        dns::reserve(&self.options.dns_addresses).await
-    }
-
-    /// Closes the node's socket. Everything in the kernel stays.
+    /// Closes the node's sockets. The DNS server and everything in the kernel stay.
     pub async fn release(&mut self) {
+        drop(self.dns_fallback.take());
         if let Some(socket) = self.socket.take() {
             socket.close().await;
         }

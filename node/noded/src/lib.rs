@@ -25,7 +25,7 @@ mod preflight;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::EventSource;
 use skep_https::{ClusterTrust, ServerTls};
 use skep_informer::{Feed, Recorder};
@@ -47,7 +47,7 @@ pub use skep_kubelet::{
     ThresholdError,
 };
 pub use skep_netmodel::RoutingMode;
-pub use skep_network::{ProxyOptions, StubDomain};
+pub use skep_network::{ProxyOptions, StubDomain, dns_server_main, is_dns_server};
 
 /// Checks whether this host can run a node. Changes nothing.
 ///
@@ -142,7 +142,7 @@ async fn serve(
     let (mut watches, mut tasks) = (Watches::default(), Tasks::new(stop));
     let source = EventSource { component: Some("skep-node".to_owned()), host: Some(options.name.clone()) };
     let recorder = Recorder::spawn_as(client.clone(), source, stop.clone());
-    let dns = node.network.start_loops(&client, recorder.clone(), &mut watches, &mut tasks, stop)?;
+    node.network.start_loops(&client, recorder.clone(), &mut watches, &mut tasks)?;
     let proxy = skep_ingress::Options { name: options.name.clone(), addresses: options.node_ips.clone() };
     let (api, own_node) = (client.clone(), Feed::named(&client, &mut watches.nodes, &options.name));
     tasks.spawn("ingress", move |stop| {
@@ -165,9 +165,6 @@ async fn serve(
     let ended = skep_kubelet::run_with(agent, client, own, stop.clone()).await.context("kubelet");
     tasks.stop().await;
     watching.shutdown().await;
-    if let Some(dns) = dns {
-        tokio::task::spawn_blocking(|| dns.join()).await?.map_err(|_| anyhow!("the DNS server panicked"))?;
-    }
     ended
 }
 
@@ -233,7 +230,7 @@ pub fn clean(state_dir: &Path, name: &str) -> Result<()> {
     skep_cri::clean(state_dir, &CgroupDriver::Cgroupfs.node_cgroup(name)).context("stop what the node left running")?;
     skep_bpf::detach_all(&skep_bpf::pin_dir(name)).context("detach the datapath")?;
     skep_localvolume::remove_devices(&volumes_dir(state_dir)).context("remove the volumes' loop devices")?;
-    for part in ["run", "cni", "pods", "logs", "plugins", "plugins_registry", "device-plugins"] {
+    for part in ["run", "cni", "dns", "pods", "logs", "plugins", "plugins_registry", "device-plugins"] {
         let path = state_dir.join(part);
         skep_cri::remove_tree(&path).with_context(|| format!("remove {}", path.display()))?;
     }

@@ -1,7 +1,6 @@
 //! Starts and stops the components of one node.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -91,13 +90,12 @@ impl Node {
     }
 
     async fn start_runtime(&mut self) -> Result<()> {
-        let (mut options, install, socket) = (self.containerd_options(), self.install(), self.cri_socket());
+        let (options, install, socket) = (self.containerd_options(), self.install(), self.cri_socket());
         let snapshotter = options.snapshotter.clone();
         let binary = std::env::current_exe().context("find the path of this binary")?;
         // An upgrade may have replaced the binary since this process started.
         let binary = if binary.exists() { binary } else { "/proc/self/exe".into() };
         install.install_plugins(&binary).context("install the CNI plugin")?;
-        options.kept_socket = self.network.reserve_dns().await?.map(Arc::new);
         self.cri = Some(match self.options.outside_runtime {
             Some(_) => wait_for_runtime(&socket, self.options.cgroup_driver).await?,
             None => self.containerd.insert(Containerd::start(options).await?).client(),
@@ -120,7 +118,8 @@ impl Node {
         Install { bin_dir, conf_dir, socket: socket_path(&self.options.state_dir) }
     }
 
-    /// Stops the daemon's components. Pods, their network and containerd keep running.
+    /// Stops the daemon's components. Pods, their network, the DNS server and containerd keep
+    /// running.
     pub(crate) async fn release(&mut self) {
         self.network.release().await;
         if let Some(containerd) = self.containerd.take() {

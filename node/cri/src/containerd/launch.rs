@@ -94,8 +94,6 @@ impl Launch {
         let procs_path = self.cgroups.unified().dir(&cgroup).join("cgroup.procs");
         let procs = OpenOptions::new().write(true).open(&procs_path).map_err(|source| file(&procs_path, source))?;
         let log = self.open_log()?;
-        let kept = self.options.kept_socket.as_ref().map(|socket| socket.try_clone());
-        let stdin = kept.transpose().map_err(ContainerdError::Process)?.map_or_else(Stdio::null, Stdio::from);
         let mut command = Command::new(&self.binary);
         command
             .arg("--config")
@@ -103,7 +101,7 @@ impl Launch {
             .env("PATH", &self.path)
             .env_remove("NOTIFY_SOCKET")
             .current_dir("/")
-            .stdin(stdin)
+            .stdin(Stdio::null())
             .stdout(log.try_clone().map_err(|source| file(&self.log, source))?)
             .stderr(log);
         let procs_fd = procs.as_raw_fd();

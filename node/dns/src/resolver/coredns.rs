@@ -16,6 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 
 use super::*;
+use crate::Change;
 
 const ANSWERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/resolver/coredns/answers.txt");
 const DOMAIN: &str = "cluster.local.";
@@ -54,9 +55,9 @@ async fn answers_differ_from_those_of_coredns_only_as_listed() {
         }
     }
     let mut zone = Zone::new(DOMAIN.parse().unwrap(), vec![[127, 0, 0, 1].into()]);
-    objects("Service").into_iter().for_each(|object| zone.upsert_service(&from_value(object).unwrap()));
-    objects("EndpointSlice").into_iter().for_each(|object| zone.upsert_slice(&from_value(object).unwrap()));
-    zone.set_complete();
+    objects("Service").into_iter().for_each(|object| zone.apply(Change::service(&from_value(object).unwrap())));
+    objects("EndpointSlice").into_iter().for_each(|object| zone.apply(Change::slice(&from_value(object).unwrap())));
+    zone.apply(Change::complete());
     let (resolver, mut wrong) = (Resolver::new(Arc::new(RwLock::new(zone)), Vec::new()), Table::new());
     for (question, query) in questions() {
         let reply = resolver.resolve(&query, &[]).await;

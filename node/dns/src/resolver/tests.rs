@@ -5,6 +5,7 @@ use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
 use super::*;
+use crate::Change;
 
 /// A DNS server for `example.com`, which has an IPv4 address, and for a few hosts in `corp.example`.
 /// It counts the queries.
@@ -71,9 +72,9 @@ fn resolver(servers: &[SocketAddr], stubs: Vec<Stub>) -> Resolver {
         ("circle", json!({"type": "ExternalName", "externalName": "circle.shop.svc.cluster.local"})),
     ] {
         let service = json!({"metadata": {"namespace": "shop", "name": name}, "spec": spec});
-        zone.upsert_service(&serde_json::from_value(service).unwrap());
+        zone.apply(Change::service(&serde_json::from_value(service).unwrap()));
     }
-    zone.set_complete();
+    zone.apply(Change::complete());
     let resolver = Resolver::new(Arc::new(RwLock::new(zone)), stubs);
     resolver.set_upstreams(servers);
     resolver

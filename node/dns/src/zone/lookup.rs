@@ -156,8 +156,8 @@ impl Zone {
         let (Some(records), Some(selector)) = (held.services.get(*service), Selector::of(below)) else {
             return Found::NoName;
         };
-        let slices = || held.slices.get(*service).into_iter().flatten().map(|(_, slice)| slice);
-        let (selected, of_endpoints) = match records {
+        let slices = || held.slices.get(*service).into_iter().flatten().map(|(_, slice)| &**slice);
+        let (selected, of_endpoints) = match &**records {
             Records::ExternalName(target) if below.is_empty() => return alias(name, target, kind),
             Records::ExternalName(_) => return Found::NoName,
             Records::ClusterIp(own) if selector.host.is_empty() => (selector.select([own]), false),

@@ -5,12 +5,13 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use serde::{Deserialize, Serialize};
 
 /// The label that names the Service of a slice.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// The records of a Service without its endpoints.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Records {
     /// The cluster IPs, as endpoints with the Service's ports.
     ClusterIp(Slice),
@@ -19,7 +20,7 @@ pub(super) enum Records {
     ExternalName(Box<str>),
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Port {
     /// Empty if the port has no name.
     pub(super) name: Box<str>,
@@ -29,17 +30,19 @@ pub(super) struct Port {
 }
 
 /// The ready endpoints of a slice.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Slice {
     pub(super) endpoints: Vec<Endpoint>,
     pub(super) ports: Vec<Port>,
     /// The first endpoint, if the slice has domain names instead of IP addresses.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) alias: Option<Box<str>>,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Endpoint {
     pub(super) address: IpAddr,
+    #[serde(skip_serializing_if = "Option::is_none")]
     hostname: Option<Box<str>>,
 }
 

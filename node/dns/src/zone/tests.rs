@@ -1,6 +1,8 @@
 //! The tables of Kubernetes' DNS specification 1.1, and what resolvers need besides.
 
 use hickory_proto::rr::RecordType;
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::{Value, json};
 
 use super::*;
@@ -19,28 +21,38 @@ fn slice(service: &str, number: u8, family: &str, endpoints: &Value, ports: &Val
 fn zone() -> Zone {
     let mut zone = Zone::new("Cluster.Local.".parse().unwrap(), vec![[10, 96, 0, 10].into()]);
     let ports = json!([{"name": "https", "port": 443, "targetPort": 6443}]);
-    zone.upsert_service(&service("default", "kubernetes", &json!({"clusterIP": "10.96.0.1", "ports": ports})));
+    zone.apply(Change::service(&service("default", "kubernetes", &json!({"clusterIP": "10.96.0.1", "ports": ports}))));
     let ports = json!([{"name": "http", "port": 80}, {"port": 81}, {"name": "dns", "port": 53, "protocol": "UDP"}]);
     let ips = json!(["10.96.0.7", "fd00:96::7"]);
-    zone.upsert_service(&service("shop", "web", &json!({"clusterIP": ips[0], "clusterIPs": ips, "ports": ports})));
+    zone.apply(Change::service(&service(
+        "shop",
+        "web",
+        &json!({"clusterIP": ips[0], "clusterIPs": ips, "ports": ports}),
+    )));
     let ports = json!([{"name": "http", "port": 8080, "protocol": "TCP"}]);
-    zone.upsert_slice(&slice("web", 1, "IPv4", &json!([{"addresses": ["10.42.0.1"]}]), &ports));
+    zone.apply(Change::slice(&slice("web", 1, "IPv4", &json!([{"addresses": ["10.42.0.1"]}]), &ports)));
 
-    zone.upsert_service(&service("shop", "db", &json!({"clusterIP": "None", "ports": [{"port": 5432}]})));
+    zone.apply(Change::service(&service("shop", "db", &json!({"clusterIP": "None", "ports": [{"port": 5432}]}))));
     let ports = json!([{"name": "sql", "port": 5432, "protocol": "TCP"}]);
     let endpoints = json!([
         {"addresses": ["10.42.0.5"], "hostname": "db-0", "conditions": {"ready": true}},
         {"addresses": ["10.42.0.6"], "hostname": "db-1", "conditions": {"ready": false}},
         {"addresses": ["10.42.0.7"]},
     ]);
-    zone.upsert_slice(&slice("db", 1, "IPv4", &endpoints, &ports));
-    zone.upsert_slice(&slice("db", 2, "IPv6", &json!([{"addresses": ["fd00:42::5"], "hostname": "db-0"}]), &ports));
+    zone.apply(Change::slice(&slice("db", 1, "IPv4", &endpoints, &ports)));
+    zone.apply(Change::slice(&slice(
+        "db",
+        2,
+        "IPv6",
+        &json!([{"addresses": ["fd00:42::5"], "hostname": "db-0"}]),
+        &ports,
+    )));
 
-    zone.upsert_service(&service("shop", "empty", &json!({"clusterIP": "None"})));
+    zone.apply(Change::service(&service("shop", "empty", &json!({"clusterIP": "None"}))));
     let external = |name: &str| json!({"type": "ExternalName", "externalName": name});
-    zone.upsert_service(&service("shop", "pay", &external("www.example.com")));
-    zone.upsert_service(&service("shop", "odd", &external("192.0.2.1")));
-    zone.set_complete();
+    zone.apply(Change::service(&service("shop", "pay", &external("www.example.com"))));
+    zone.apply(Change::service(&service("shop", "odd", &external("192.0.2.1"))));
+    zone.apply(Change::complete());
     zone
 }
 
@@ -134,25 +146,25 @@ fn a_name_exists_if_there_is_one_below_it() {
 #[test]
 fn no_name_is_denied_before_all_are_known() {
     let mut zone = Zone::new("cluster.local.".parse().unwrap(), Vec::new());
-    zone.upsert_service(&service("shop", "web", &json!({"clusterIP": "10.96.0.7"})));
+    zone.apply(Change::service(&service("shop", "web", &json!({"clusterIP": "10.96.0.7"}))));
     assert_eq!([ask(&zone, "web.shop.svc A"), ask(&zone, "other.shop.svc A")], ["10.96.0.7", "unknown"]);
-    zone.set_complete();
+    zone.apply(Change::complete());
     assert_eq!(ask(&zone, "other.shop.svc A"), "no name");
 }
 
 #[test]
 fn changes_and_removals_leave_nothing_behind() {
     let mut zone = zone();
-    zone.upsert_service(&service("shop", "web", &json!({"clusterIP": "10.96.0.8", "ports": []})));
+    zone.apply(Change::service(&service("shop", "web", &json!({"clusterIP": "10.96.0.8", "ports": []}))));
     assert_eq!(ask(&zone, "web.shop.svc A"), "10.96.0.8");
     assert_eq!(ask(&zone, "7.0.96.10.in-addr.arpa. PTR"), "elsewhere");
-    zone.upsert_slice(&slice("db", 1, "IPv4", &json!([{"addresses": ["10.42.0.8"]}]), &json!([])));
+    zone.apply(Change::slice(&slice("db", 1, "IPv4", &json!([{"addresses": ["10.42.0.8"]}]), &json!([]))));
     assert_eq!(ask(&zone, "db.shop.svc A"), "10.42.0.8");
     assert_eq!(ask(&zone, "5.0.42.10.in-addr.arpa. PTR"), "elsewhere");
 
     let kept = ObjectName::new("default", "kubernetes");
-    zone.retain_services(&[kept].into());
-    zone.retain_slices(&BTreeSet::new());
+    zone.apply(Change::retain_services([kept].into()));
+    zone.apply(Change::retain_slices(BTreeSet::new()));
     assert_eq!([ask(&zone, "shop.svc A"), ask(&zone, "kubernetes.default.svc A")], ["no name", "10.96.0.1"]);
     assert_eq!(
         (zone.namespaces.len(), zone.cluster_ips.len(), zone.owners.len(), zone.slice_service.len()),
@@ -163,9 +175,30 @@ fn changes_and_removals_leave_nothing_behind() {
 #[test]
 fn a_cluster_ip_has_the_name_of_its_latest_service() {
     let mut zone = zone();
-    zone.upsert_service(&service("shop", "next", &json!({"clusterIP": "10.96.0.7"})));
-    zone.remove_service("shop", "web");
+    zone.apply(Change::service(&service("shop", "next", &json!({"clusterIP": "10.96.0.7"}))));
+    zone.apply(Change::remove_service(ObjectName::new("shop", "web")));
     assert_eq!(ask(&zone, "7.0.96.10.in-addr.arpa. PTR"), "next.shop.svc.cluster.local.");
+}
+
+/// Servers of other versions read and write this encoding.
+#[test]
+fn the_encoding_of_a_snapshot_stays_the_same() {
+    let name = |name: &str| json!({"namespace": "shop", "name": name});
+    let ports = json!([{"name": "http", "protocol": "tcp", "number": 80}]);
+    let endpoints = json!([{"address": "10.42.0.5", "hostname": "db-0"}]);
+    let saved = [
+        json!({"Service": [name("web"), {"ClusterIp": {"endpoints": [{"address": "10.96.0.7"}], "ports": ports}}]}),
+        json!({"Service": [name("pay"), {"ExternalName": "example.com"}]}),
+        json!({"Service": [name("db"), "Headless"]}),
+        json!({"Slice": [name("db-1"), "db", {"endpoints": endpoints, "ports": ports}]}),
+        json!({"Slice": [name("far-1"), "far", {"endpoints": [], "ports": [], "alias": "example.org"}]}),
+        json!("Complete"),
+    ];
+    let mut zone = Zone::new("cluster.local.".parse().unwrap(), Vec::new());
+    saved.iter().for_each(|change| zone.apply(serde_json::from_value(change.clone()).unwrap()));
+    assert_eq!(ask(&zone, "db.shop.svc SRV"), "0 100 80 db-0.db.shop.svc.cluster.local. + 10.42.0.5");
+    let snapshot: Vec<Value> = zone.snapshot().iter().map(|change| json!(change)).collect();
+    assert!(snapshot.len() == saved.len() && saved.iter().all(|change| snapshot.contains(change)), "{snapshot:?}");
 }
 
 #[test]
@@ -174,7 +207,7 @@ fn a_huge_headless_service_is_answered_in_part() {
     let address = |number: usize| std::net::Ipv4Addr::from(0x0a64_0000 + number as u32).to_string();
     let with = |len: usize| {
         let (mut zone, endpoints) = (zone(), (0..len).map(|number| json!({"addresses": [address(number)]})));
-        zone.upsert_slice(&slice("empty", 1, "IPv4", &endpoints.collect(), &json!([{"name": "a", "port": 1}])));
+        zone.apply(Change::slice(&slice("empty", 1, "IPv4", &endpoints.collect(), &json!([{"name": "a", "port": 1}]))));
         zone
     };
     for zone in [DNS_RECORDS_MAX, DNS_RECORDS_MAX + 1].map(with) {

@@ -1,97 +1,66 @@
-//! Keeps the zone up to date from the node's watches.
+//! Turns the node's watches into changes to the zone.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::future::ready;
+use std::sync::Arc;
 
 use futures::StreamExt as _;
+use futures::stream::{self, BoxStream};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::ResourceExt;
 use kube::runtime::watcher::Event;
-use skep_dns::Zone;
+use kube::{Resource, ResourceExt as _};
+use skep_dns::Change;
 use skep_informer::Events;
 use skep_netmodel::ObjectName;
 
 use crate::quarantine::Quarantine;
 
-/// Applies all events until one of the watches ends.
-pub(super) async fn follow(
-    zone: Arc<RwLock<Zone>>,
+/// The changes that the events of one kind make.
+struct Listing<K> {
+    apply: fn(&K) -> Change,
+    remove: fn(ObjectName) -> Change,
+    retain: fn(BTreeSet<ObjectName>) -> Change,
+}
+
+/// A change for each event. The zone is complete once both kinds have been listed.
+pub(super) fn changes(
     services: Events<Service>,
     slices: Events<EndpointSlice>,
-    quarantine: Quarantine,
-) {
-    if zone.is_poisoned() {
-        // A panic may have left the zone half updated. The server has not answered from it so far.
-        zone.write().unwrap_or_else(PoisonError::into_inner).clear();
-        zone.clear_poison();
-    }
-    let [mut listed_services, mut listed_slices] = [Listing::default(), Listing::default()];
-    let (mut services, mut slices) = (services.fuse(), slices.fuse());
-    loop {
-        tokio::select! {
-            event = services.next() => {
-                let Some(event) = event else { return };
-                let mut zone = zone.write().unwrap_or_else(PoisonError::into_inner);
-                match listed_services.handle(event) {
-                    Update::Apply(service) => zone.upsert_service(&quarantine.suspect(service)),
-                    Update::Delete(name) => zone.remove_service(&name.namespace, &name.name),
-                    Update::Retain(listed) => zone.retain_services(&listed),
-                    Update::None => {}
+    quarantine: &Quarantine,
+) -> BoxStream<'static, Change> {
+    let services = Listing { apply: Change::service, remove: Change::remove_service, retain: Change::retain_services }
+        .changes(services, quarantine.clone());
+    let slices = Listing { apply: Change::slice, remove: Change::remove_slice, retain: Change::retain_slices }
+        .changes(slices, quarantine.clone());
+    let mut unlisted = 2_u8;
+    let add_complete = move |(change, ends_first_list): (Change, bool)| {
+        unlisted -= u8::from(ends_first_list);
+        stream::iter([change].into_iter().chain((ends_first_list && unlisted == 0).then(Change::complete)))
+    };
+    stream::select(services, slices).flat_map(add_complete).boxed()
+}
+
+impl<K: Resource<DynamicType = ()> + Send + Sync + 'static> Listing<K> {
+    /// Each change, and whether it ends the first list.
+    fn changes(self, events: Events<K>, quarantine: Quarantine) -> BoxStream<'static, (Change, bool)> {
+        let (events, mut names, mut is_first) = (quarantine.filter(events), BTreeSet::new(), true);
+        let change = move |event: Event<Arc<K>>| {
+            let name = |object: &K| ObjectName::new(object.namespace().unwrap_or_default(), object.name_any());
+            ready(match event {
+                Event::Apply(object) => Some(((self.apply)(&quarantine.suspect(object)), false)),
+                Event::Delete(object) => Some(((self.remove)(name(&object)), false)),
+                Event::Init => {
+                    names.clear();
+                    None
                 }
-            }
-            event = slices.next() => {
-                let Some(event) = event else { return };
-                let mut zone = zone.write().unwrap_or_else(PoisonError::into_inner);
-                match listed_slices.handle(event) {
-                    Update::Apply(slice) => zone.upsert_slice(&quarantine.suspect(slice)),
-                    Update::Delete(name) => zone.remove_slice(&name.namespace, &name.name),
-                    Update::Retain(listed) => zone.retain_slices(&listed),
-                    Update::None => {}
+                Event::InitApply(object) => {
+                    names.insert(name(&object));
+                    Some(((self.apply)(&quarantine.suspect(object)), false))
                 }
-            }
-        }
-        if listed_services.complete && listed_slices.complete {
-            zone.write().unwrap_or_else(PoisonError::into_inner).set_complete();
-        }
-    }
-}
-
-/// The names of the objects in the current list of a watch.
-#[derive(Default)]
-struct Listing {
-    names: BTreeSet<ObjectName>,
-    /// Whether a list has been completed once.
-    complete: bool,
-}
-
-/// The change that an event makes.
-enum Update<K> {
-    Apply(Arc<K>),
-    Delete(ObjectName),
-    /// All other objects are gone.
-    Retain(BTreeSet<ObjectName>),
-    None,
-}
-
-impl Listing {
-    fn handle<K: ResourceExt>(&mut self, event: Event<Arc<K>>) -> Update<K> {
-        let name = |object: &K| ObjectName::new(object.namespace().unwrap_or_default(), object.name_any());
-        match event {
-            Event::Apply(object) => Update::Apply(object),
-            Event::Delete(object) => Update::Delete(name(&object)),
-            Event::Init => {
-                self.names.clear();
-                Update::None
-            }
-            Event::InitApply(object) => {
-                self.names.insert(name(&object));
-                Update::Apply(object)
-            }
-            Event::InitDone => {
-                self.complete = true;
-                Update::Retain(std::mem::take(&mut self.names))
-            }
-        }
+                Event::InitDone => Some(((self.retain)(std::mem::take(&mut names)), std::mem::take(&mut is_first))),
+            })
+        };
+        events.filter_map(change).boxed()
     }
 }

@@ -152,6 +152,55 @@ fn names_outlive_the_api_server_and_obey_policies() -> Result<()> {
     Ok(())
 }
 
+/// A pod's queries while its node's daemon is dead and while the next one starts, and a reboot
+/// without the API server.
+#[test]
+fn names_outlive_the_daemon() -> Result<()> {
+    let mut test = TestFleet::start("e2e-dns-kill", Options { nodes: 1, ..Options::default() })?;
+    let node = test.fleet.nodes().swap_remove(0);
+    // One query at a time, without retries. The pod exits at the first that fails.
+    let script = "export RES_OPTIONS='attempts:1 timeout:30'; \
+                  until lookup-glibc kubernetes.default; do sleep 0.1; done; : >/dev/shm/began; \
+                  until [ -e /dev/shm/end ]; do \
+                  lookup-glibc kubernetes.default.svc.cluster.local. >/dev/null || exit 1; sleep 0.01; done";
+    let container = json!({
+        "name": "main", "image": "skep-resolvers:1", "command": ["sh", "-c", script],
+        "readinessProbe": {"exec": {"command": ["sh", "-c", "[ -e /dev/shm/began ]"]}, "periodSeconds": 1},
+    });
+    test.apply(&client("asks", &json!({"restartPolicy": "Never", "containers": [container]})))?;
+    wait_ready(&test, &["asks"])?;
+    let resolves = |test: &TestFleet, name: &str, address: &str| -> Result<bool> {
+        let name = format!("{name}.default.svc.cluster.local");
+        let asked = test.fleet.on_node(&node, "busybox")?.args(["nslookup", &name, "10.96.0.10"]).output()?;
+        Ok(String::from_utf8_lossy(&asked.stdout).contains(&format!("Address: {address}\n")))
+    };
+
+    test.fleet.kill_node(&node)?;
+    ensure!(resolves(&test, "kubernetes", "10.96.0.1")?, "no answer without the daemon");
+    test.apply(&service("late", &json!({"ports": [{"port": 80}]})))?;
+    let late = test.fleet.kubectl(&["get", "service", "late", "-o", "jsonpath={.spec.clusterIP}"])?;
+    test.fleet.start_node(&node, &[])?;
+    wait_until("the next daemon's server", WITHIN, || resolves(&test, "late", &late))?;
+    // The exec itself may fail, because it ends the container.
+    wait_until("the pod to exit", WITHIN, || {
+        let _ended = test.fleet.kubectl(&["exec", "asks", "--", "sh", "-c", ": >/dev/shm/end"]);
+        let phase = test.fleet.kubectl(&["get", "pod", "asks", "-o", "jsonpath={.status.phase}"])?;
+        Ok(phase == "Succeeded" || phase == "Failed")
+    })?;
+    let phase = test.fleet.kubectl(&["get", "pod", "asks", "-o", "jsonpath={.status.phase}"])?;
+    ensure!(phase == "Succeeded", "a query failed");
+    test.fleet.kubectl(&["delete", "pod", "asks"])?;
+
+    let saved = test.fleet.node_dir(&node).join("dns/zone.json");
+    wait_until("the saved zone", WITHIN, || {
+        Ok(std::fs::read_to_string(&saved).is_ok_and(|zone| zone.contains("late")))
+    })?;
+    test.fleet.kill_server(SERVER)?;
+    test.fleet.power_off(&node)?;
+    test.fleet.start_node(&node, &[])?;
+    wait_until("names without the API server", WITHIN, || resolves(&test, "late", &late))
+}
+
 const SERVERS: [&str; 2] = ["10.96.0.10", "fd00:96::a"];
 
 /// DNS servers of both families, answers over TCP, a pod that floods queries, and a replacement for

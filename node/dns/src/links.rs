@@ -1,0 +1,106 @@
+//! The interfaces on which the server answers.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use hickory_proto::rr::Name;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::link::{Sockets, serve};
+use crate::resolver::Resolver;
+
+/// The interface of host processes and host-network pods.
+const LOOPBACK: &str = "lo";
+
+/// A pod's interface and its search list.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodLink {
+    /// The name of the interface on the node.
+    pub name: String,
+    /// The domains in the pod's `resolv.conf`.
+    pub search: Vec<String>,
+}
+
+/// The sockets and tasks of all interfaces.
+pub(crate) struct Links {
+    addresses: Vec<IpAddr>,
+    resolver: Arc<Resolver>,
+    /// The predecessor's sockets by interface and address, until the first sync.
+    inherited: BTreeMap<(String, IpAddr), Sockets>,
+    served: BTreeMap<String, Served>,
+    stop: CancellationToken,
+}
+
+struct Served {
+    search: Vec<String>,
+    sockets: Vec<Arc<Sockets>>,
+    tasks: JoinSet<()>,
+}
+
+impl Links {
+    pub(crate) fn new(addresses: Vec<IpAddr>, resolver: Arc<Resolver>, inherited: Vec<[OwnedFd; 2]>) -> Self {
+        // An error means that the interface is gone.
+        let inherited = inherited.into_iter().filter_map(|fds| Sockets::adopt(fds).ok()).collect();
+        Self { addresses, resolver, inherited, served: BTreeMap::new(), stop: CancellationToken::new() }
+    }
+
+    /// Opens sockets on new interfaces, and closes those of removed ones.
+    pub(crate) fn sync(&mut self, links: &[PodLink]) {
+        let own = PodLink { name: LOOPBACK.to_owned(), search: Vec::new() };
+        let wanted: BTreeMap<&str, &Vec<String>> =
+            links.iter().chain([&own]).map(|link| (link.name.as_str(), &link.search)).collect();
+        // An interface's task only ends by a panic. Its sockets are then reopened.
+        self.served.retain(|name, served| {
+            wanted.get(name.as_str()) == Some(&&served.search) && served.tasks.try_join_next().is_none()
+        });
+        for (name, search) in wanted {
+            if self.served.contains_key(name) {
+                continue;
+            }
+            match self.open(name, search) {
+                Ok(served) => {
+                    self.served.insert(name.to_owned(), served);
+                }
+                Err(error) => tracing::warn!(link = name, %error, "failed to serve DNS on the interface; retrying"),
+            }
+        }
+        self.inherited.clear();
+    }
+
+    pub(crate) fn sockets(&self) -> Vec<Arc<Sockets>> {
+        self.served.values().flat_map(|served| &served.sockets).cloned().collect()
+    }
+
+    /// Stops reading from the sockets, and waits until all that was read is answered.
+    pub(crate) async fn drain(self) {
+        self.stop.cancel();
+        for mut served in self.served.into_values() {
+            while served.tasks.join_next().await.is_some() {}
+        }
+    }
+
+    fn open(&mut self, link: &str, search: &[String]) -> io::Result<Served> {
+        let mut served = Served { search: search.to_vec(), sockets: Vec::new(), tasks: JoinSet::new() };
+        let search: Vec<Name> = search.iter().filter_map(|domain| absolute(domain)).collect();
+        for &address in &self.addresses {
+            let inherited = self.inherited.remove(&(link.to_owned(), address));
+            let sockets = Arc::new(inherited.map_or_else(|| Sockets::open(link, address), Ok)?);
+            let stop = self.stop.child_token();
+            served.tasks.spawn(serve(Arc::clone(&sockets), Arc::clone(&self.resolver), search.clone(), stop));
+            served.sockets.push(sockets);
+        }
+        Ok(served)
+    }
+}
+
+/// Parses a search domain. It is fully qualified with or without a trailing dot.
+fn absolute(domain: &str) -> Option<Name> {
+    let mut name = Name::from_ascii(domain).ok()?;
+    name.set_fqdn(true);
+    Some(name)
+}

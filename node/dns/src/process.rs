@@ -1,0 +1,151 @@
+//! The server's process, as the daemon sees it.
+//!
+//! The daemon writes one [`Input`] per line to the server's standard input, and reads its log from
+//! its standard error. Both run the same binary, so these formats can change freely.
+
+use std::ffi::OsStr;
+use std::io;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use hickory_proto::rr::Name;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::process::{Child, ChildStderr, ChildStdin, Command};
+use tracing::level_filters::LevelFilter;
+
+use crate::{Change, PodLink, Stub};
+
+/// The name under which the binary acts as the DNS server.
+pub(crate) const NAME: &str = "skep-dns";
+/// A server that does not read for this long is replaced. Longer than a handover may take.
+const SEND_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The settings of the DNS server.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Options {
+    /// The listen addresses. They must exist on the node.
+    pub addresses: Vec<IpAddr>,
+    /// The cluster's domain.
+    #[serde(with = "name")]
+    pub domain: Name,
+    /// The file that lists the DNS servers for all names outside the cluster.
+    pub resolv_conf: PathBuf,
+    /// Stub domains, which have their own DNS servers.
+    pub stubs: Vec<Stub>,
+    /// The directory for the saved zone, and for the socket at which the next server takes over.
+    pub dir: PathBuf,
+}
+
+/// The first line of the server's input.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Start {
+    pub(crate) options: Options,
+    pub(crate) links: Vec<PodLink>,
+    pub(crate) log_filter: String,
+}
+
+/// Each further line.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Input {
+    Zone(Change),
+    Links(Vec<PodLink>),
+}
+
+/// A running DNS server. It keeps answering from its last state when this value is dropped or the
+/// daemon dies, until the next server takes over.
+pub struct Process {
+    child: Child,
+    input: ChildStdin,
+}
+
+/// Whether the binary was started by [`Process::start`], and must call
+/// [`server_main`](crate::server_main).
+#[must_use]
+pub fn is_server(argv0: &OsStr) -> bool {
+    argv0 == NAME
+}
+
+impl Process {
+    /// Starts the caller's binary as a server for host processes and the pods of `links`. The
+    /// server inherits the caller's namespaces and cgroup.
+    ///
+    /// # Errors
+    /// The process cannot be started, or exits at once.
+    pub async fn start(options: Options, links: Vec<PodLink>) -> io::Result<Self> {
+        // An upgrade may have replaced the file at the binary's path.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0(NAME).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+        let mut child = command.spawn()?;
+        let (input, log) = child.stdin.take().zip(child.stderr.take()).ok_or(io::ErrorKind::BrokenPipe)?;
+        tokio::spawn(copy_log(log));
+        let mut process = Self { child, input };
+        let log_filter = format!("warn,skep_dns={}", LevelFilter::current());
+        process.send(&Start { options, links, log_filter }).await?;
+        Ok(process)
+    }
+
+    /// Changes the zone.
+    ///
+    /// # Errors
+    /// The server has exited, or hangs.
+    pub async fn apply(&mut self, change: Change) -> io::Result<()> {
+        self.send(&Input::Zone(change)).await
+    }
+
+    /// Sets the pods that the server answers.
+    ///
+    /// # Errors
+    /// The server has exited, or hangs.
+    pub async fn set_links(&mut self, links: Vec<PodLink>) -> io::Result<()> {
+        self.send(&Input::Links(links)).await
+    }
+
+    /// Waits until the server exits. Cancel safe.
+    ///
+    /// # Errors
+    /// The process cannot be waited for.
+    pub async fn exited(&mut self) -> io::Result<ExitStatus> {
+        self.child.wait().await
+    }
+
+    async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        let mut line = serde_json::to_vec(message)?;
+        line.push(b'\n');
+        tokio::time::timeout(SEND_TIMEOUT, self.input.write_all(&line)).await?
+    }
+}
+
+/// Copies the server's JSON lines to the daemon's log. If the server inherited the daemon's
+/// standard error instead, a pipe from the daemon would never end.
+async fn copy_log(log: ChildStderr) {
+    let mut lines = BufReader::new(log).lines();
+    while let Ok(Some(line)) = lines.next_line().await {
+        let mut fields: Map<String, Value> = serde_json::from_str(&line).unwrap_or_default();
+        let [level, message, _] = ["level", "message", "timestamp"].map(|key| fields.remove(key).unwrap_or_default());
+        let (message, fields) = (message.as_str().unwrap_or(&line), Value::Object(fields));
+        match level.as_str() {
+            Some("TRACE" | "DEBUG") => tracing::debug!(%fields, "{message}"),
+            Some("INFO") => tracing::info!(%fields, "{message}"),
+            Some("WARN") => tracing::warn!(%fields, "{message}"),
+            _ => tracing::error!(%fields, "{message}"),
+        }
+    }
+}
+
+/// A domain name as text.
+pub(crate) mod name {
+    use hickory_proto::rr::Name;
+    use serde::{Deserialize as _, Deserializer, Serializer, de};
+
+    pub(crate) fn serialize<S: Serializer>(name: &Name, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&name.to_ascii())
+    }
+
+    pub(crate) fn deserialize<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Name, D::Error> {
+        Name::from_ascii(String::deserialize(deserializer)?).map_err(de::Error::custom)
+    }
+}

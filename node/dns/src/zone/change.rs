@@ -1,0 +1,82 @@
+//! Changes to the zone. The daemon sends them to the server, and a list of them is a snapshot.
+//!
+//! A server reads the snapshots of other versions, so the encoding must stay compatible.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::{Deserialize, Serialize};
+use skep_netmodel::ObjectName;
+
+use super::object::{Records, Slice, service_of};
+
+/// A change to the cluster's names.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Change(pub(super) Kind);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Kind {
+    Service(ObjectName, Arc<Records>),
+    /// With the name of its Service.
+    Slice(ObjectName, String, Arc<Slice>),
+    RemoveService(ObjectName),
+    RemoveSlice(ObjectName),
+    RetainServices(BTreeSet<ObjectName>),
+    RetainSlices(BTreeSet<ObjectName>),
+    Complete,
+}
+
+impl Change {
+    /// Adds or updates a Service.
+    #[must_use]
+    pub fn service(service: &Service) -> Self {
+        Self(Kind::Service(name_of(&service.metadata), Arc::new(Records::of(service))))
+    }
+
+    /// Adds or updates an EndpointSlice.
+    #[must_use]
+    pub fn slice(slice: &EndpointSlice) -> Self {
+        let name = name_of(&slice.metadata);
+        Self(match service_of(slice) {
+            Some(service) => Kind::Slice(name, service.to_owned(), Arc::new(Slice::of(slice))),
+            None => Kind::RemoveSlice(name),
+        })
+    }
+
+    /// Removes a Service.
+    #[must_use]
+    pub fn remove_service(name: ObjectName) -> Self {
+        Self(Kind::RemoveService(name))
+    }
+
+    /// Removes an EndpointSlice.
+    #[must_use]
+    pub fn remove_slice(name: ObjectName) -> Self {
+        Self(Kind::RemoveSlice(name))
+    }
+
+    /// Removes all Services that are not listed, after a new list of a watch.
+    #[must_use]
+    pub fn retain_services(listed: BTreeSet<ObjectName>) -> Self {
+        Self(Kind::RetainServices(listed))
+    }
+
+    /// Removes all EndpointSlices that are not listed, after a new list of a watch.
+    #[must_use]
+    pub fn retain_slices(listed: BTreeSet<ObjectName>) -> Self {
+        Self(Kind::RetainSlices(listed))
+    }
+
+    /// Marks the zone as synced. From now on, a name without an object does not exist.
+    #[must_use]
+    pub fn complete() -> Self {
+        Self(Kind::Complete)
+    }
+}
+
+fn name_of(metadata: &ObjectMeta) -> ObjectName {
+    ObjectName::new(metadata.namespace.as_deref().unwrap_or_default(), metadata.name.as_deref().unwrap_or_default())
+}
