@@ -7,6 +7,7 @@ mod bench;
 mod build;
 mod clean;
 mod cluster;
+mod compare;
 mod conformance;
 mod debian;
 mod demo;
@@ -61,6 +62,9 @@ enum Verb {
     Test(test::Args),
     /// Run the Kubernetes e2e suite against a cluster, and write docs/conformance.md.
     Conformance(conformance::Args),
+    /// Compare Skep with the software that it replaces.
+    #[command(subcommand)]
+    Compare(compare::Peer),
     /// Look for bugs with generated input.
     Fuzz(fuzz::Args),
     /// Simulate the replicated store under network, disk and process faults.
@@ -119,6 +123,7 @@ fn run(verb: Verb) -> Result<ExitCode> {
         Verb::Kubectl(args) => kubectl::run(&args),
         Verb::Test(args) => test::run(&args),
         Verb::Conformance(args) => conformance::run(&args),
+        Verb::Compare(peer) => compare::run(&peer).map(done),
         Verb::Fuzz(args) => fuzz::run(&args),
         Verb::Sim(args) => sim::run(&args),
         Verb::Soak(args) => soak::run(&args),
