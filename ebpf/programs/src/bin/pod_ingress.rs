@@ -1,10 +1,12 @@
-//! Policy enforcement for packets from the host stack to a pod, on the host side of its veth.
+//! Packets from the host stack to a pod, on the host side of its veth: policy enforcement, and
+//! reverse NAT for replies of host-network backends and for the node's ICMP errors.
 
 #![no_std]
 #![no_main]
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
-use skep_programs::{DropReason, Skb, TcVerdict, endpoint, may_enter, run_tc};
+use skep_abi::EP_TRANSLATED;
+use skep_programs::{DropReason, Skb, TcVerdict, endpoint, may_enter, reverse, run_tc};
 
 #[classifier]
 pub fn pod_ingress(ctx: TcContext) -> i32 {
@@ -15,5 +17,12 @@ pub fn pod_ingress(ctx: TcContext) -> i32 {
 fn admit(skb: &Skb) -> Result<TcVerdict, DropReason> {
     let Some(frame) = skb.frame()? else { return Ok(TcVerdict::Next) };
     let (src, dst) = (endpoint(&frame.ip.src), endpoint(&frame.ip.dst));
-    Ok(if may_enter(skb, frame, src.as_ref(), dst.as_ref())? { TcVerdict::Next } else { TcVerdict::Drop })
+    let may_be_reply = dst.as_ref().is_some_and(|dst| dst.flags & EP_TRANSLATED != 0);
+    if !may_enter(skb, frame, src.as_ref(), dst.as_ref())? {
+        return Ok(TcVerdict::Drop);
+    }
+    if may_be_reply {
+        reverse(skb, frame)?;
+    }
+    Ok(TcVerdict::Next)
 }

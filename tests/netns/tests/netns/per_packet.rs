@@ -9,7 +9,7 @@ use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netmodel::{Backend, Protocol};
 use skep_netns::{
-    Cluster, POD_PORT, Setup, ask, backend, call_at, cluster_ip, datagrams_at, moved, node_port, service,
+    Cluster, POD_PORT, Server, Setup, ask, backend, call_at, cluster_ip, datagrams_at, moved, node_port, service,
 };
 use skep_testkit::Netns;
 
@@ -99,6 +99,35 @@ fn a_backend_of_another_node_is_reached_through_the_tunnel() {
 #[test]
 fn a_pod_reaches_itself_through_its_service() {
     reach(Native, 0, 0);
+}
+
+/// Services should function for service endpoints using hostNetwork.
+#[test]
+fn host_network_backends_and_those_outside_are_reached() {
+    let cluster = Cluster::new(&Setup::default());
+    let mut hosts = vec![("outside", vec![skep_netns::OUTSIDE, skep_netns::OUTSIDE_V6])];
+    hosts.extend(cluster.nodes.iter().map(|node| (node.spec.name.as_str(), node.spec.addresses.clone())));
+    let start = |node: &skep_netns::Member| Server::start_dual(&node.netns, &node.spec.name, POD_PORT);
+    let _servers: Vec<Server> = cluster.nodes.iter().map(start).collect();
+    let pod = &cluster.pod(0, 0).netns;
+    for (name, addresses) in hosts {
+        serve(&cluster, |family| vec![backend(addresses[family], POD_PORT)]);
+        for to in [vip(0, 80), vip(1, 80)] {
+            assert_eq!(call_at(pod, to).unwrap().0, name, "{to}");
+            assert_eq!(ask(&datagrams_at(pod, 0, to)).unwrap().0, name, "{to}");
+        }
+    }
+}
+
+/// The host stack sends the ICMP error, about the translated packet.
+#[test]
+fn a_client_learns_the_path_mtu_from_its_node() {
+    let cluster = Cluster::new(&Setup::default());
+    serve(&cluster, |family| vec![backend(cluster.pod(1, 0).addresses[family], POD_PORT)]);
+    cluster.nodes[0].netns.ip(&["link", "set", skep_netns::LINK, "mtu", "1400"]).unwrap();
+    for to in [vip(0, 80), vip(1, 80)] {
+        crate::mtu::learns(&crate::mtu::unfragmented(&cluster.pod(0, 0).netns, to), 1_420, 1_400);
+    }
 }
 
 /// Services: should be rejected when no endpoints exist.
