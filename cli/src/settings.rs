@@ -306,6 +306,10 @@ pub(crate) struct Node {
     /// off (at tcx), or auto (native if the drivers support it and there is no tunnel).
     #[arg(long, default_value_t = skep_noded::Xdp::Auto, value_name = "MODE")]
     pub(crate) xdp: skep_noded::Xdp,
+    /// Where pods' connections to Services are translated, unless a pod's annotations decide:
+    /// socket (in system calls) or packet (outside the pod, as service meshes need).
+    #[arg(long, default_value_t = skep_noded::ServiceTranslation::Socket, value_name = "MODE")]
+    service_translation: skep_noded::ServiceTranslation,
     /// A prefix outside the cluster that can route to pod addresses. Packets to it are not
     /// masqueraded. May be repeated.
     #[arg(long, value_name = "CIDR")]
@@ -493,6 +497,7 @@ impl Node {
             serve_host: self.serve_host,
             routing: self.routing,
             xdp: self.xdp,
+            service_translation: self.service_translation,
             masquerade_except: self.masquerade_except.clone(),
             teardown: !keep,
             shutdown_stages: self.kubelet.shutdown_stages()?,

@@ -157,10 +157,11 @@ pub(super) fn endpoints(rows: &[v1::Endpoint]) -> Text {
             one.ifindex.to_string(),
             one.pod_mac.clone(),
             one.id.to_string(),
+            or_dash(&one.translation),
             one.host_mac.clone(),
         ]
     };
-    table(&["ADDRESS", "POD", "INTERFACE", "IFINDEX", "MAC", "ID", "+HOST-MAC"], rows.iter().map(row))
+    table(&["ADDRESS", "POD", "INTERFACE", "IFINDEX", "MAC", "ID", "TRANSLATION", "+HOST-MAC"], rows.iter().map(row))
 }
 
 pub(super) fn remotes(rows: &[v1::Remote]) -> Text {

@@ -26,3 +26,13 @@ pub struct Endpoint {
     /// unknown.
     pub netns: u32,
 }
+
+/// Value of `POD_NETNS`, whose key is the cookie of an endpoint's network namespace.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PodNetns {
+    /// Endpoint id.
+    pub endpoint: u32,
+    /// 1 if the socket hooks leave all of the pod's sockets to `pod_egress` (ADR 299).
+    pub is_per_packet: u32,
+}

@@ -3,14 +3,14 @@
 use crate::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Backend, BlockPrefix, CT_WAYS, Config, Counter, Ct, CtBucket,
     CtKey, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Metric, Name, NameKey,
-    NatFlow, NatKey, Origin, Peer, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote, RuleKey, ServiceFigures,
-    SockOrigin, SourcePrefix, Svc, SvcKey, UdpOriginKey, WATCHES_MAX,
+    NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote, RuleKey,
+    ServiceFigures, SockOrigin, SourcePrefix, Svc, SvcKey, UdpOriginKey, WATCHES_MAX,
 };
 
 /// Incremented when a map's layout or meaning changes. The daemon then repopulates its own maps
 /// (ADR 166) and copies those that programs write. Their values may only grow at the end, where 0
 /// must mean the previous behaviour. A map with a new meaning needs a new name.
-pub const ABI_VERSION: u32 = 10;
+pub const ABI_VERSION: u32 = 11;
 
 /// `BPF_F_NO_PREALLOC`.
 pub const F_NO_PREALLOC: u32 = 1;
@@ -31,7 +31,7 @@ pub mod size {
     pub const UDP_ORIGIN: usize = 65_536;
     /// `AFFINITY`.
     pub const AFFINITY: usize = 65_536;
-    /// `ENDPOINTS`.
+    /// `ENDPOINTS` and `POD_NETNS`.
     pub const ENDPOINTS: usize = 4_096;
     /// `IPCACHE`: three rows for each node and family, and the CIDRs that an operator lists.
     pub const IPCACHE: usize = 65_536;
@@ -153,6 +153,8 @@ pub const UDP_ORIGIN: MapSpec = map::<UdpOriginKey, Origin>("UDP_ORIGIN", MapKin
 pub const AFFINITY: MapSpec = map::<AffinityKey, Affinity>("AFFINITY", MapKind::LruHash, 0, size::AFFINITY);
 /// Endpoints of this node.
 pub const ENDPOINTS: MapSpec = map::<Ip, Endpoint>("ENDPOINTS", MapKind::Hash, 0, size::ENDPOINTS);
+/// Network namespaces of the endpoints, for the socket hooks.
+pub const POD_NETNS: MapSpec = map::<u64, PodNetns>("POD_NETNS", MapKind::Hash, 0, size::ENDPOINTS);
 /// Cluster prefixes: the node that owns each, and how to reach it.
 pub const IPCACHE: MapSpec = map::<PrefixKey, Remote>("IPCACHE", MapKind::LpmTrie, F_NO_PREALLOC, size::IPCACHE);
 /// Translated flows.
@@ -210,7 +212,7 @@ pub const LOGS: MapSpec =
     MapSpec { name: "AYA_LOGS", kind: MapKind::RingBuf, key_size: 0, value_size: 0, flags: 0, entries: 1 << 17 };
 
 /// Every map of a node.
-pub const MAPS: [MapSpec; 30] = [
+pub const MAPS: [MapSpec; 31] = [
     SVC,
     BACKENDS,
     MAGLEV,
@@ -219,6 +221,7 @@ pub const MAPS: [MapSpec; 30] = [
     UDP_ORIGIN,
     AFFINITY,
     ENDPOINTS,
+    POD_NETNS,
     IPCACHE,
     NAT,
     NODE_ADDRS,

@@ -8,8 +8,8 @@ use aya_ebpf::{
 use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Backend, Config, Counter, Ct, CtBucket, CtKey, Egress, Endpoint,
     F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Metric, NatFlow,
-    NatKey, Origin, Peer, PolicyEpoch, PolicyKey, PolicyRow, Remote, RuleKey, ServiceFigures, SockOrigin, Source, Svc,
-    SvcKey, UdpOriginKey, WATCHES_MAX, size,
+    NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyKey, PolicyRow, Remote, RuleKey, ServiceFigures, SockOrigin,
+    Source, Svc, SvcKey, UdpOriginKey, WATCHES_MAX, size,
 };
 use skep_logic::{CachedVerdict, Frame, Reply, VERDICT_CACHE_ROWS};
 
@@ -31,6 +31,8 @@ pub static UDP_ORIGIN: LruHashMap<UdpOriginKey, Origin, { size::UDP_ORIGIN }> = 
 pub static AFFINITY: LruHashMap<AffinityKey, Affinity, { size::AFFINITY }> = LruHashMap::new();
 #[btf_map]
 pub static ENDPOINTS: HashMap<Ip, Endpoint, { size::ENDPOINTS }> = HashMap::new();
+#[btf_map]
+pub static POD_NETNS: HashMap<u64, PodNetns, { size::ENDPOINTS }> = HashMap::new();
 #[btf_map]
 pub static IPCACHE: LpmTrie<Ip, Remote, { size::IPCACHE }> = LpmTrie::new();
 #[btf_map]

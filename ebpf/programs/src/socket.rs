@@ -17,6 +17,7 @@ use crate::checked::arguments;
 use crate::connection::now_us;
 use crate::event::report;
 use crate::figures::{FLOW, REFUSED, add_figure};
+use crate::maps::POD_NETNS;
 use crate::{Kernel, SOCK_ORIGIN, SockVerdict, UDP_ORIGIN, count, debugging, is_followed, is_watched};
 
 const TRANSLATED: u32 = Metric::Connect as u32;
@@ -373,7 +374,7 @@ struct ChosenBackend {
 enum Lookup {
     /// The service has a backend.
     Backend,
-    /// The address is not a service IP.
+    /// The address is not a service IP, or `pod_egress` translates the packets.
     NotService,
     /// The service IP does not expose this port.
     OtherPort,
@@ -439,11 +440,22 @@ extern "C" fn choose_from_service(
     }
 }
 
+/// Whether the call is left to `pod_egress`, which translates each packet.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_per_packet(ctx: *mut bpf_sock_addr) -> bool {
+    // SAFETY: the helper reads the context that it is given, and the value is read at once.
+    let Some(pod) = (unsafe { POD_NETNS.get(bpf_get_netns_cookie(ctx.cast())) }) else { return false };
+    pod.is_per_packet != 0
+}
+
 /// Chooses a backend for a call.
 #[inline(always)]
 fn choose_backend(ctx: &SockAddrContext, dst: &Destination, last: &Previous, chosen: &mut ChosenBackend) -> Lookup {
     let mut found = FoundService::default();
     match find_called_service(ctx.sock_addr, dst, &mut found) {
+        Lookup::NotService => Lookup::NotService,
+        _ if is_per_packet(ctx.sock_addr) => Lookup::NotService,
         Lookup::Backend => choose_from_service(ctx.sock_addr, &mut found, last, chosen),
         other => other,
     }

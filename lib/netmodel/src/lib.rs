@@ -34,6 +34,7 @@ mod service;
 mod slice;
 mod spec;
 mod traffic;
+mod translation;
 
 pub use host_port::{HostPort, HostPorts};
 pub use identity::{ANY_POD, ANYONE};
@@ -47,3 +48,4 @@ pub use quota::{Quota, Refusal};
 pub use routing::{Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSpec, plan_routing};
 pub use spec::{Backend, BackendState, Frontend, FrontendAddress, HealthCheck, Protocol, Scope, ServiceSpec};
 pub use traffic::NodeIdentity;
+pub use translation::ServiceTranslation;

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::PathBuf;
 
-use skep_abi::{EP_TRANSLATED, Endpoint, Ip, Mac, NAME_ENDPOINT, Name, NameKey};
+use skep_abi::{EP_TRANSLATED, Endpoint, Ip, Mac, NAME_ENDPOINT, Name, NameKey, PodNetns};
+use skep_netmodel::ServiceTranslation;
 
 use crate::error::Context as _;
 use crate::inspect::Maps;
-use crate::{Error, netlink};
+use crate::stack::in_netns;
+use crate::{Error, netlink, probe};
 
 /// A local pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,6 +25,10 @@ pub struct EndpointSpec {
     pub pod_mac: Mac,
     /// `namespace/name`.
     pub pod: String,
+    /// The path of its network namespace.
+    pub netns: PathBuf,
+    /// Where its connections to Services are translated.
+    pub translation: ServiceTranslation,
 }
 
 /// Writes a row for each address of an endpoint, with its `EP_*` flags. Addresses keep their id.
@@ -42,6 +49,13 @@ pub(crate) fn upsert(maps: &Maps, spec: &EndpointSpec, flags: u32) -> Result<u32
     for key in &keys {
         maps.endpoints.put(key, &endpoint)?;
     }
+    // A namespace that is gone has no sockets.
+    let cookie = in_netns(&spec.netns, probe::netns_cookie).transpose()?;
+    forget_netns(maps, id, cookie)?;
+    if let Some(cookie) = cookie {
+        let is_per_packet = u32::from(spec.translation == ServiceTranslation::Packet);
+        maps.pod_netns.put(&cookie, &PodNetns { endpoint: id, is_per_packet })?;
+    }
     Ok(id)
 }
 
@@ -49,13 +63,30 @@ pub(crate) fn upsert(maps: &Maps, spec: &EndpointSpec, flags: u32) -> Result<u32
 pub(crate) fn remove(maps: &Maps, addresses: &[IpAddr]) -> Result<bool, Error> {
     let keys: Vec<Ip> = addresses.iter().map(|&address| address.into()).collect();
     let held = held(maps, &keys)?;
-    for (key, _) in &held {
+    for (key, endpoint) in &held {
+        forget_netns(maps, endpoint.id, None)?;
         maps.endpoints.delete(key)?;
     }
     for (_, endpoint) in &held {
         maps.names.delete(&NameKey { kind: NAME_ENDPOINT, id: endpoint.id })?;
     }
     Ok(!held.is_empty())
+}
+
+/// Ids of the endpoints with [`ServiceTranslation::Packet`].
+pub(crate) fn per_packet(maps: &Maps) -> Result<BTreeSet<u32>, Error> {
+    let pods = maps.pod_netns.dump()?.into_iter();
+    Ok(pods.filter(|(_, pod)| pod.is_per_packet != 0).map(|(_, pod)| pod.endpoint).collect())
+}
+
+/// Removes the network namespaces of an endpoint, except the one with the cookie `kept`.
+fn forget_netns(maps: &Maps, id: u32, kept: Option<u64>) -> Result<(), Error> {
+    for (cookie, pod) in maps.pod_netns.dump()? {
+        if pod.endpoint == id && Some(cookie) != kept {
+            maps.pod_netns.delete(&cookie)?;
+        }
+    }
+    Ok(())
 }
 
 fn held(maps: &Maps, keys: &[Ip]) -> Result<Vec<(Ip, Endpoint)>, Error> {

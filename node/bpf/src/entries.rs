@@ -4,7 +4,7 @@ use aya::Pod;
 use skep_abi::{
     AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, Backend, CONFIG, CT, CT_CACHE, CT_SHARE, EGRESS, ENDPOINTS, FRAGMENTS,
     FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MaglevRow, MapSpec, NAMES, NAT,
-    NODE_ADDRS, POLICY, POLICY_STATE, SOURCES, SVC, UDP_ORIGIN,
+    NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, SOURCES, SVC, UDP_ORIGIN,
 };
 use skep_tables::{MapEntry, Show};
 
@@ -27,6 +27,7 @@ impl Inspector {
             UDP_ORIGIN => list(spec, &maps.udp_origin)?,
             AFFINITY => list(spec, &maps.affinity)?,
             ENDPOINTS => list(spec, &maps.endpoints)?,
+            POD_NETNS => list(spec, &maps.pod_netns)?,
             IPCACHE => list(spec, &maps.ipcache)?,
             NAT => list(spec, &maps.nat)?,
             NODE_ADDRS => list(spec, &maps.node_addresses)?,
@@ -47,12 +48,12 @@ impl Inspector {
             CT_CACHE => self.cached_flows()?.iter().map(|(key, ct)| MapEntry::new(spec.name, key, ct)).collect(),
             FRAGMENTS => list(spec, &Table::<FragmentKey, FragmentPorts>::new(self.pins.require_map(spec)?, *spec))?,
             BACKENDS => {
-                let rows = (0..).zip(MappedRows::<Backend>::open(&self.pins, spec, false)?.load(u32::MAX));
+                let rows = (0u32..).zip(MappedRows::<Backend>::open(&self.pins, spec, false)?.load(u32::MAX));
                 let used = rows.filter(|(_, row)| row.service != 0);
                 return Ok(Some(used.map(|(number, row)| MapEntry::new(spec.name, &number, &row)).collect()));
             }
             MAGLEV => {
-                let rows = (0..).zip(MappedRows::<MaglevRow>::open(&self.pins, spec, false)?.load(u32::MAX));
+                let rows = (0u32..).zip(MappedRows::<MaglevRow>::open(&self.pins, spec, false)?.load(u32::MAX));
                 let used = rows.filter(|(_, row)| *row != MaglevRow::default());
                 return Ok(Some(used.map(|(number, row)| MapEntry::new(spec.name, &number, &row)).collect()));
             }

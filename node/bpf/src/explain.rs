@@ -15,8 +15,8 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicU16;
 
 use skep_abi::{
-    BACKENDS, Backend, Config, ENDPOINTS, Endpoint, Ip, NAME_ENDPOINT, NODE_ADDRS, NODE_OWN, NameKey, PROTO_TCP,
-    PROTO_UDP,
+    BACKENDS, Backend, Config, ENDPOINTS, Endpoint, Ip, NAME_ENDPOINT, NODE_ADDRS, NODE_OWN, NameKey, POD_NETNS,
+    PROTO_TCP, PROTO_UDP,
 };
 use skep_tables::{MapEntry, Show};
 
@@ -168,7 +168,7 @@ impl<'a> Explainer<'a> {
         let has_socket = matches!(question.proto, PROTO_TCP | PROTO_UDP)
             && question.has_socket
             && !matches!(origin, Origin::Outside(..));
-        if !has_socket || !self.has_socket_program(question, &mut steps)? {
+        if self.is_per_packet(&origin, &mut steps)? || !has_socket || !self.has_socket_program(question, &mut steps)? {
             if let Some((head, _)) = self.service_entry(asked, question.proto, !matches!(origin, Origin::Outside(..))) {
                 self.renew_affinity(question, &head)?;
             }
@@ -188,6 +188,19 @@ impl<'a> Explainer<'a> {
         }
         let outcome = outcomes.remove(0);
         Ok(Explanation { steps, outcome, others: outcomes })
+    }
+
+    /// Whether the socket programs leave the connection to `pod_egress`. If so, adds a step.
+    fn is_per_packet(&self, origin: &Origin, steps: &mut Vec<Step>) -> Result<bool, Error> {
+        let Origin::Pod(own, _) = origin else { return Ok(false) };
+        let pods = self.kernel.maps.pod_netns.dump()?;
+        let Some((cookie, pod)) = pods.iter().find(|(_, pod)| pod.endpoint == own.id) else { return Ok(false) };
+        if pod.is_per_packet == 0 {
+            return Ok(false);
+        }
+        let decision = "not translated here: this pod's Services are translated per packet";
+        steps.push(step("socket", decision, vec![entry(POD_NETNS.name, cookie, pod)]));
+        Ok(true)
     }
 
     /// Whether the socket program is attached. If not, adds a step; the tc programs then translate.

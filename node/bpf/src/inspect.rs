@@ -11,10 +11,11 @@ use skep_abi::{
     AFFINITY, ANNOUNCED, Affinity, AffinityKey, Announced, AnnouncedKey, BACKENDS, BLOCKS, BlockPrefix, CONFIG, CT,
     CT_CACHE, CT_SHARE, Config, Counter, Ct, CtBucket, CtKey, EGRESS, ENDPOINTS, Egress, Endpoint, FIGURES, FlowWatch,
     IDENTITIES, IPCACHE, Ip, LINKS, Link, MAGLEV, MAPS, METRICS, Mac, MaglevRow, MapKind, MapSpec, Metric,
-    NAME_ENDPOINT, NAME_SERVICE, NAMES, NAT, NODE_ADDRS, NODE_OWN, Name, NameKey, NatFlow, NatKey, Origin, POLICY,
-    POLICY_HITS, POLICY_STATE, Peer, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote, RuleKey, SOURCES, SVC,
-    ServiceFigures, SourcePrefix, Svc, SvcKey, UDP_ORIGIN, UdpOriginKey, WATCHES,
+    NAME_ENDPOINT, NAME_SERVICE, NAMES, NAT, NODE_ADDRS, NODE_OWN, Name, NameKey, NatFlow, NatKey, Origin, POD_NETNS,
+    POLICY, POLICY_HITS, POLICY_STATE, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote,
+    RuleKey, SOURCES, SVC, ServiceFigures, SourcePrefix, Svc, SvcKey, UDP_ORIGIN, UdpOriginKey, WATCHES,
 };
+use skep_netmodel::ServiceTranslation;
 use skep_tables::{Dump, ServiceRow, decode_services};
 
 use crate::attach::{LINK_CGROUP, LINK_TCX, LINK_XDP, TCX_EGRESS, TCX_INGRESS};
@@ -22,7 +23,7 @@ use crate::error::Context as _;
 use crate::mapped::MappedRows;
 use crate::pin::Pins;
 use crate::table::{Table, possible_cpus};
-use crate::{Error, sys};
+use crate::{Error, endpoint, sys};
 
 /// The maps that the daemon reads and writes.
 #[derive(Debug)]
@@ -30,6 +31,7 @@ pub(crate) struct Maps {
     pub(crate) services: Table<SvcKey, Svc>,
     pub(crate) sources: Table<SourcePrefix, u32>,
     pub(crate) endpoints: Table<Ip, Endpoint>,
+    pub(crate) pod_netns: Table<u64, PodNetns>,
     pub(crate) ipcache: Table<PrefixKey, Remote>,
     pub(crate) nat: Table<NatKey, NatFlow>,
     pub(crate) node_addresses: Table<Ip, u32>,
@@ -75,6 +77,8 @@ pub struct EndpointRow {
     pub host_mac: Mac,
     /// MAC address of the pod's side.
     pub pod_mac: Mac,
+    /// Where its connections to Services are translated.
+    pub translation: ServiceTranslation,
 }
 
 /// A map.
@@ -143,6 +147,7 @@ impl Inspector {
             services: Table::new(pins.require_map(&SVC)?, SVC),
             sources: Table::new(pins.require_map(&SOURCES)?, SOURCES),
             endpoints: Table::new(pins.require_map(&ENDPOINTS)?, ENDPOINTS),
+            pod_netns: Table::new(pins.require_map(&POD_NETNS)?, POD_NETNS),
             ipcache: Table::new(pins.require_map(&IPCACHE)?, IPCACHE),
             nat: Table::new(pins.require_map(&NAT)?, NAT),
             node_addresses: Table::new(pins.require_map(&NODE_ADDRS)?, NODE_ADDRS),
@@ -229,6 +234,9 @@ impl Inspector {
     /// A map cannot be read.
     pub fn endpoints(&self) -> Result<Vec<EndpointRow>, Error> {
         let names = self.names(NAME_ENDPOINT)?;
+        let per_packet = endpoint::per_packet(&self.maps)?;
+        let translation =
+            |id| if per_packet.contains(&id) { ServiceTranslation::Packet } else { ServiceTranslation::Socket };
         let mut rows: Vec<EndpointRow> = self
             .maps
             .endpoints
@@ -241,6 +249,7 @@ impl Inspector {
                 ifindex: endpoint.ifindex,
                 host_mac: endpoint.host_mac,
                 pod_mac: endpoint.pod_mac,
+                translation: translation(endpoint.id),
             })
             .collect();
         rows.sort_unstable_by_key(|row| row.address);
@@ -385,6 +394,7 @@ impl Inspector {
         let entries = match spec.name {
             name if name == SVC.name => Some(maps.services.dump()?.len()),
             name if name == ENDPOINTS.name => Some(maps.endpoints.dump()?.len()),
+            name if name == POD_NETNS.name => Some(maps.pod_netns.dump()?.len()),
             name if name == NODE_ADDRS.name => Some(maps.node_addresses.dump()?.len()),
             name if name == LINKS.name => Some(maps.links.dump()?.len()),
             name if name == ANNOUNCED.name => Some(maps.announced.dump()?.len()),

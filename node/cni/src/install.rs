@@ -50,7 +50,11 @@ impl Install {
             // Runtimes that support 1.1 then also call GC and STATUS.
             "cniVersions": ["0.4.0", "1.0.0", "1.1.0"],
             "name": NETWORK,
-            "plugins": [{ "type": PLUGIN, "socket": self.socket, "capabilities": { "portMappings": true, "dns": true } }],
+            "plugins": [{
+                "type": PLUGIN,
+                "socket": self.socket,
+                "capabilities": { "portMappings": true, "dns": true, "io.kubernetes.cri.pod-annotations": true },
+            }],
         });
         let text = serde_json::to_vec_pretty(&conflist).map_err(io::Error::other)?;
         replace(&self.conf_dir.join(CONF_FILE), &text)

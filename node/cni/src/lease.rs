@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Deserializer, Serialize};
+use skep_netmodel::ServiceTranslation;
 
 use crate::mac::Mac;
 
@@ -48,6 +49,9 @@ pub struct Attachment {
     /// The pod's DNS search domains.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub search: Vec<String>,
+    /// The translation that the pod's annotations ask for. `None` means the node's default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub translation: Option<ServiceTranslation>,
 }
 
 /// A port of the node that leads to a pod: CNI's `portMappings`, Kubernetes' `hostPort`. containerd

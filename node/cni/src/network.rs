@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use skep_netmodel::ServiceTranslation;
 use tokio::sync::{Mutex, watch};
 
 use crate::cni;
@@ -80,6 +81,7 @@ pub(crate) struct Pod {
     pub(crate) uid: String,
     pub(crate) port_mappings: Vec<PortMapping>,
     pub(crate) search: Vec<String>,
+    pub(crate) translation: Option<ServiceTranslation>,
 }
 
 /// The node's side of the pod network. It handles one call at a time, as the kernel handles such
@@ -284,6 +286,7 @@ impl Network {
             mtu: self.mtu,
             port_mappings: pod.port_mappings,
             search: pod.search,
+            translation: pod.translation,
         }
     }
 

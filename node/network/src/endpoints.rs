@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use anyhow::{Context as _, Result};
 use skep_bpf::{Datapath, EndpointSpec};
 use skep_cni::{Attachment, Endpoints};
+use skep_netmodel::ServiceTranslation;
 use skep_observe::{Difference, Inspector, Verify};
 
 use crate::policy::PolicyTables;
@@ -15,12 +16,18 @@ use crate::policy::PolicyTables;
 pub(crate) struct PodEndpoints {
     datapath: Arc<Datapath>,
     policy_tables: Arc<PolicyTables>,
+    /// For pods that ask for none.
+    translation: ServiceTranslation,
     desired: Mutex<BTreeMap<IpAddr, EndpointSpec>>,
 }
 
 impl PodEndpoints {
-    pub(crate) fn new(datapath: Arc<Datapath>, policy_tables: Arc<PolicyTables>) -> Self {
-        PodEndpoints { datapath, policy_tables, desired: Mutex::default() }
+    pub(crate) fn new(
+        datapath: Arc<Datapath>,
+        policy_tables: Arc<PolicyTables>,
+        translation: ServiceTranslation,
+    ) -> Self {
+        PodEndpoints { datapath, policy_tables, translation, desired: Mutex::default() }
     }
 
     fn desired(&self) -> MutexGuard<'_, BTreeMap<IpAddr, EndpointSpec>> {
@@ -55,7 +62,7 @@ impl PodEndpoints {
 
 impl Endpoints for PodEndpoints {
     fn attached(&self, attachment: &Attachment) -> Result<()> {
-        let spec = spec(attachment);
+        let spec = spec(attachment, self.translation);
         // No policy selects a sandbox that belongs to no pod.
         if !attachment.pod_name.is_empty() {
             let known = self.is_known(&spec)?;
@@ -85,15 +92,16 @@ impl Endpoints for PodEndpoints {
 impl Verify for PodEndpoints {
     fn verify(&self, kernel: &Inspector) -> Result<Vec<Difference>, skep_bpf::Error> {
         let desired = self.desired().clone();
-        let text =
-            |pod: &str, ifindex: u32, mac: [u8; 6]| format!("{pod} on interface {ifindex} with MAC address {mac:02x?}");
+        let text = |pod: &str, ifindex: u32, mac: [u8; 6], translation: ServiceTranslation| {
+            format!("{pod} on interface {ifindex} with MAC address {mac:02x?}, {translation} translation")
+        };
         let held = kernel.endpoints()?.into_iter();
         let mut held: BTreeMap<IpAddr, String> =
-            held.map(|row| (row.address, text(&row.pod, row.ifindex, row.pod_mac))).collect();
+            held.map(|row| (row.address, text(&row.pod, row.ifindex, row.pod_mac, row.translation))).collect();
         let mut differences = Vec::new();
         for (address, spec) in &desired {
-            let (wanted, holds) =
-                (text(&spec.pod, spec.ifindex, spec.pod_mac), held.remove(address).unwrap_or_default());
+            let wanted = text(&spec.pod, spec.ifindex, spec.pod_mac, spec.translation);
+            let holds = held.remove(address).unwrap_or_default();
             if wanted != holds {
                 let key = address.to_string();
                 differences.push(Difference { table: "ENDPOINTS", key, desired: wanted, held: holds });
@@ -120,13 +128,15 @@ impl Verify for PodEndpoints {
     }
 }
 
-fn spec(attachment: &Attachment) -> EndpointSpec {
+fn spec(attachment: &Attachment, default: ServiceTranslation) -> EndpointSpec {
     EndpointSpec {
         addresses: attachment.addresses.clone(),
         ifindex: attachment.host_ifindex,
         host_mac: attachment.host_mac.0,
         pod_mac: attachment.pod_mac.0,
         pod: pod_name(attachment),
+        netns: attachment.netns.clone(),
+        translation: attachment.translation.unwrap_or(default),
     }
 }
 

@@ -75,7 +75,8 @@ impl NodeNetwork {
         let policy_tables =
             Arc::new(PolicyTables::open(Arc::clone(&datapath), dns::as_pod(&self.options.dns_addresses))?);
         self.policy_tables = Some(Arc::clone(&policy_tables));
-        let links = Arc::new(PodEndpoints::new(Arc::clone(&datapath), Arc::clone(&policy_tables)));
+        let translation = self.options.service_translation;
+        let links = Arc::new(PodEndpoints::new(Arc::clone(&datapath), Arc::clone(&policy_tables), translation));
         let network = skep_cni::Options {
             pod_cidrs: self.options.pod_cidrs.clone(),
             node_ips: self.options.node_ips.clone(),

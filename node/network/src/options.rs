@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, anyhow};
 use ipnet::IpNet;
 use skep_bpf::Xdp;
 use skep_dns::{Name, Stub};
-use skep_netmodel::RoutingMode;
+use skep_netmodel::{RoutingMode, ServiceTranslation};
 
 use crate::links;
 
@@ -42,6 +42,8 @@ pub struct Options {
     pub routing: RoutingMode,
     /// How packets from outside reach backends on other hosts.
     pub xdp: Xdp,
+    /// Where connections to Services are translated, for pods that do not choose.
+    pub service_translation: ServiceTranslation,
     /// Whether packets from pods leave the cluster with the node's address as their source.
     pub masquerade: bool,
     /// Prefixes to which packets are not masqueraded.

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Taint;
 use skep_bpf::Xdp;
 use skep_cri::CgroupDriver;
 use skep_kubelet::{CredentialProviders, EvictionOptions, ResourceOptions, SecurityOptions};
-use skep_netmodel::RoutingMode;
+use skep_netmodel::{RoutingMode, ServiceTranslation};
 use skep_network::StubDomain;
 
 /// The maximum length of a node name. It is the Node object's name, and part of the names of a
@@ -77,6 +77,8 @@ pub struct Options {
     pub routing: RoutingMode,
     /// How packets from outside reach backends on other hosts.
     pub xdp: Xdp,
+    /// Where connections to Services are translated, for pods that do not choose.
+    pub service_translation: ServiceTranslation,
     /// Whether packets from pods leave the cluster with the node's address as their source.
     pub masquerade: bool,
     /// Prefixes outside the cluster that can route to pod addresses. Packets to them are not
@@ -138,6 +140,7 @@ impl Default for Options {
             serve_host: false,
             routing: RoutingMode::Native,
             xdp: Xdp::default(),
+            service_translation: ServiceTranslation::default(),
             masquerade: true,
             masquerade_except: Vec::new(),
             eviction: EvictionOptions::default(),
@@ -225,6 +228,7 @@ impl Options {
             stub_domains: self.stub_domains.clone(),
             routing: self.routing,
             xdp: self.xdp,
+            service_translation: self.service_translation,
             masquerade: self.masquerade,
             masquerade_except: self.masquerade_except.clone(),
             teardown: self.teardown,

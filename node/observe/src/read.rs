@@ -223,6 +223,7 @@ fn endpoint(row: EndpointRow, links: bool) -> v1::Endpoint {
         link: if links { link_name(row.ifindex).unwrap_or_default() } else { String::new() },
         host_mac: mac(row.host_mac),
         pod_mac: mac(row.pod_mac),
+        translation: row.translation.to_string(),
     }
 }
 

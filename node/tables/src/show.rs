@@ -6,8 +6,8 @@ use serde::Serialize;
 use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, BACKEND_TERMINATING, Backend, Be16, BlockPrefix, Config, Ct, CtKey,
     Egress, Endpoint, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, NAT_ENDED, NAT_FORWARD, Name, NameKey, NatFlow,
-    NatKey, Origin, POLICY_ALLOW, POLICY_INGRESS, Peer, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote,
-    SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey, UdpOriginKey,
+    NatKey, Origin, POLICY_ALLOW, POLICY_INGRESS, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey,
+    Remote, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey, UdpOriginKey,
 };
 
 use crate::decode::protocol;
@@ -51,6 +51,12 @@ fn mac(bytes: [u8; 6]) -> String {
 }
 
 impl Show for u32 {
+    fn show(&self) -> String {
+        self.to_string()
+    }
+}
+
+impl Show for u64 {
     fn show(&self) -> String {
         self.to_string()
     }
@@ -119,6 +125,12 @@ impl Show for Endpoint {
     fn show(&self) -> String {
         let (host, pod) = (mac(self.host_mac), mac(self.pod_mac));
         format!("endpoint {}, ifindex {}, MAC {pod} behind {host}, flags {:#x}", self.id, self.ifindex, self.flags)
+    }
+}
+
+impl Show for PodNetns {
+    fn show(&self) -> String {
+        format!("endpoint {}{}", self.endpoint, if self.is_per_packet == 0 { "" } else { ", per packet" })
     }
 }
 

@@ -43,6 +43,8 @@ pub struct Setup {
     pub xdp: Xdp,
     /// Source ports for masquerading; `None` for the default.
     pub ports: Option<std::ops::RangeInclusive<u16>>,
+    /// Annotations of each node's first pod.
+    pub annotations: Vec<(&'static str, &'static str)>,
 }
 
 /// Nodes, their pods, and a host outside, which has a server on [`POD_PORT`].
@@ -112,6 +114,8 @@ impl Endpoints for Shared {
             host_mac: attachment.host_mac.0,
             pod_mac: attachment.pod_mac.0,
             pod: format!("{}/{}", attachment.pod_namespace, attachment.pod_name),
+            netns: attachment.netns.clone(),
+            translation: attachment.translation.unwrap_or_default(),
         };
         self.netns
             .enter(|| datapath.attach_pod_link(spec.ifindex).and_then(|()| datapath.upsert_endpoint(&spec)))??;
@@ -136,6 +140,7 @@ impl Default for Setup {
             listed: Vec::new(),
             xdp: Xdp::default(),
             ports: None,
+            annotations: Vec::new(),
         }
     }
 }
@@ -179,7 +184,7 @@ impl Cluster {
             let again = runtime.block_on(node.network.sync_routes(&spec.routes, OVERLAY_VNI))?;
             anyhow::ensure!((again.written, again.removed) == (0, 0), "written again: {again:?}");
             for pod in 1..=setup.pods {
-                node.add_pod(&tag, pod, &runtime)?;
+                node.add_pod(&tag, pod, if pod == 1 { &setup.annotations } else { &[] }, &runtime)?;
             }
         }
         let server = Server::start_dual(&outside, "outside", POD_PORT);
@@ -249,16 +254,18 @@ impl Member {
         Ok(Self { pods: Vec::new(), spec, network, netns, datapath: shared, links, options, pins, cgroup })
     }
 
-    fn add_pod(&mut self, tag: &str, number: u8, runtime: &Runtime) -> Result<()> {
+    fn add_pod(&mut self, tag: &str, number: u8, annotations: &[(&str, &str)], runtime: &Runtime) -> Result<()> {
         let name = format!("{}-pod{number}", self.spec.name);
         let netns = Netns::create(&format!("{tag}-{name}"))?;
+        let annotations: serde_json::Value = annotations.iter().copied().collect();
+        let capabilities = serde_json::json!({"io.kubernetes.cri.pod-annotations": annotations});
         let request = CniRequest {
             command: "ADD".to_owned(),
             container_id: name.clone(),
             netns: netns.path(),
             ifname: "eth0".to_owned(),
             args: format!("K8S_POD_NAMESPACE=test;K8S_POD_NAME={name}"),
-            config: br#"{"cniVersion":"1.1.0"}"#.to_vec(),
+            config: serde_json::to_vec(&serde_json::json!({"cniVersion": "1.1.0", "runtimeConfig": capabilities}))?,
         };
         let answer = runtime.block_on(skep_cni::handle_cni(&self.network, &request))?;
         let again = runtime.block_on(skep_cni::handle_cni(&self.network, &request))?;

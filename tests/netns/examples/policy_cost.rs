@@ -254,7 +254,16 @@ impl<'a> Made<'a> {
         let link = cluster.pod(0, 0).attachment.host_ifindex;
         for address in MADE {
             let (addresses, pod) = (vec![address.into()], format!("x/made-{address}"));
-            let spec = EndpointSpec { addresses, ifindex: link, host_mac: MADE_MAC, pod_mac: MADE_MAC, pod };
+            let (netns, translation) = Default::default();
+            let spec = EndpointSpec {
+                addresses,
+                ifindex: link,
+                host_mac: MADE_MAC,
+                pod_mac: MADE_MAC,
+                pod,
+                netns,
+                translation,
+            };
             let node = &cluster.nodes[0];
             node.netns.enter(|| node.datapath().upsert_endpoint(&spec))??;
         }

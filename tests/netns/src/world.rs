@@ -148,6 +148,8 @@ impl World {
             host_mac: pod.host_mac,
             pod_mac: pod.pod_mac,
             pod: format!("test/{}", pod.name),
+            netns: pod.netns.path(),
+            translation: skep_netmodel::ServiceTranslation::Socket,
         };
         let datapath = self.datapath();
         self.node.enter(|| datapath.upsert_endpoint(&spec).and_then(|_| datapath.attach_pod_link(pod.ifindex)))??;

@@ -1,5 +1,6 @@
 //! The network configuration that the runtime passes to the plugin.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Deserializer};
@@ -46,6 +47,9 @@ pub(crate) struct RuntimeConfig {
     /// `dns`: the pod's resolver settings.
     #[serde(default)]
     pub(crate) dns: Dns,
+    /// The pod's annotations. Runtimes send `null` if it has none.
+    #[serde(rename = "io.kubernetes.cri.pod-annotations", default)]
+    pub(crate) annotations: Option<BTreeMap<String, String>>,
 }
 
 /// The part of a pod's resolver settings that we read. containerd capitalizes the names.

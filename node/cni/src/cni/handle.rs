@@ -5,6 +5,8 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
+use skep_netmodel::ServiceTranslation;
+
 use super::{AddResult, Address, Config, Error, Interface, Request, Route};
 use crate::lease::{Attachment, AttachmentKey};
 use crate::link::host_prefix_len;
@@ -47,6 +49,7 @@ async fn dispatch(network: &Network, request: &Request, config: &Config) -> Resu
                 // Runtimes also list container ports without a host port.
                 port_mappings: mappings.iter().filter(|mapping| mapping.host_port != 0).cloned().collect(),
                 search: config.runtime_config.dns.searches.clone(),
+                translation: config.runtime_config.annotations.as_ref().and_then(ServiceTranslation::of_pod),
             };
             let attachment = network.add(pod).await?;
             Ok(add_result(&attachment).to_json(&config.cni_version).to_string())

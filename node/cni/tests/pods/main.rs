@@ -89,7 +89,10 @@ async fn pods() {
     let containerd = restarts(&place, &archive, containerd, &a).await;
     drop(daemon);
     let daemon = Daemon::start(&place).await;
-    assert_eq!(daemon.network.attachments().await.len(), 2);
+    let mut attachments = daemon.network.attachments().await;
+    attachments.sort_by(|a, b| a.pod_name.cmp(&b.pod_name));
+    let translations: Vec<_> = attachments.iter().map(|one| one.translation).collect();
+    assert_eq!(translations, [None, Some(skep_netmodel::ServiceTranslation::Packet)]);
     assert_eq!(daemon.recorder.log.lock().unwrap().len(), 2);
     traffic(&client, &in_b, &fetch, &a_ip).await;
 

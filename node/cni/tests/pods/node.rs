@@ -133,6 +133,11 @@ pub(crate) fn sandbox_config(place: &Place, name: &str) -> v1::PodSandboxConfig 
             attempt: 0,
         }),
         hostname: name.to_owned(),
+        // Pod b has a sidecar.
+        annotations: (name == "b")
+            .then(|| ("sidecar.istio.io/status".to_owned(), "{}".to_owned()))
+            .into_iter()
+            .collect(),
         log_directory: place.state_dir.join("logs").to_string_lossy().into_owned(),
         linux: Some(v1::LinuxPodSandboxConfig {
             cgroup_parent: format!("{}/pods/pod{name}", place.cgroup),

@@ -9,6 +9,7 @@ use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::Api;
 use skep_clock::TimestampExt as _;
 use skep_cri::v1;
+use skep_netmodel::ServiceTranslation;
 
 use super::features::Features;
 use super::{PodKey, cgroup, host_network};
@@ -43,7 +44,11 @@ pub(crate) async fn create(context: SharedContext, pod: Arc<Pod>, key: PodKey, a
     let pids_max = context.options.resources.pod_pids_max;
     let made = tokio::task::spawn_blocking(move || cgroup::ensure(&cgroups, &cgroup, &pod_resources(&spec), pids_max));
     made.await.map_err(|error| failed(error.to_string()))?.map_err(failed)?;
-    let config = config(&context, &pod, &key, attempt);
+    let mut config = config(&context, &pod, &key, attempt);
+    // The runtime passes annotations to the CNI plugin, but not the handler.
+    if let Some(translation) = ServiceTranslation::of_handler(&runtime_handler) {
+        config.annotations.insert(ServiceTranslation::ANNOTATION.to_owned(), translation.to_string());
+    }
     for (reason, message) in pod_dns(&pod, &context.options, &context.host_dns).warnings {
         context.recorder.warning(&pod, None, reason, message);
     }

@@ -15,6 +15,7 @@ mod links;
 mod lists;
 mod maglev;
 mod masquerade;
+mod mesh;
 mod midstream;
 mod mtu;
 mod node_port;

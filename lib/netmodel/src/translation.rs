@@ -1,0 +1,91 @@
+//! Where a pod's connections to Services are translated (ADR 299).
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+/// Annotations that the sidecar injectors of Istio and Linkerd add to a pod.
+const SIDECAR_ANNOTATIONS: [&str; 2] = ["sidecar.istio.io/status", "linkerd.io/proxy-version"];
+/// Prefixes of the usual runtime handlers of Kata Containers and gVisor.
+const GUEST_KERNEL_HANDLERS: [&str; 3] = ["kata", "runsc", "gvisor"];
+
+/// Where a Service's address is replaced by a backend's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ServiceTranslation {
+    /// In the system calls of a socket.
+    #[default]
+    Socket,
+    /// In each packet, after it has left the pod. The pod's network stack sees the Service's
+    /// address.
+    Packet,
+}
+
+impl ServiceTranslation {
+    /// The pod annotation that selects a mode.
+    pub const ANNOTATION: &str = "network.skep.io/service-translation";
+
+    /// The mode that a pod's annotations ask for; `None` leaves it to the node.
+    pub fn of_pod(annotations: &BTreeMap<String, String>) -> Option<Self> {
+        let has_sidecar = SIDECAR_ANNOTATIONS.iter().any(|key| annotations.contains_key(*key));
+        let chosen = annotations.get(Self::ANNOTATION).and_then(|value| value.parse().ok());
+        chosen.or(has_sidecar.then_some(Self::Packet))
+    }
+
+    /// The mode that a RuntimeClass's handler needs, if any. The sockets of a guest kernel run no
+    /// hooks.
+    pub fn of_handler(handler: &str) -> Option<Self> {
+        GUEST_KERNEL_HANDLERS.iter().any(|prefix| handler.starts_with(prefix)).then_some(Self::Packet)
+    }
+}
+
+impl fmt::Display for ServiceTranslation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Socket => "socket",
+            Self::Packet => "packet",
+        })
+    }
+}
+
+impl FromStr for ServiceTranslation {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "socket" => Ok(Self::Socket),
+            "packet" => Ok(Self::Packet),
+            _ => Err(format!("invalid service translation {text:?}: expected socket or packet")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ServiceTranslation::{self, Packet, Socket};
+
+    #[test]
+    fn the_annotation_overrides_the_marks_of_a_mesh() {
+        let (own, istio) = (ServiceTranslation::ANNOTATION, ("sidecar.istio.io/status", "{}"));
+        for (annotations, expected) in [
+            (vec![("sidecar.istio.io/inject", "false")], None),
+            (vec![istio], Some(Packet)),
+            (vec![("linkerd.io/proxy-version", "edge-26.1.1")], Some(Packet)),
+            (vec![(own, "packet")], Some(Packet)),
+            (vec![(own, "socket"), istio], Some(Socket)),
+            (vec![(own, "yes"), istio], Some(Packet)),
+            (vec![(own, "yes")], None),
+        ] {
+            let annotations = annotations.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+            assert_eq!(ServiceTranslation::of_pod(&annotations), expected, "{annotations:?}");
+        }
+    }
+
+    #[test]
+    fn handlers_with_a_guest_kernel_need_packets() {
+        let modes = ["kata-qemu", "runsc", "runc", ""].map(ServiceTranslation::of_handler);
+        assert_eq!(modes, [Some(Packet), Some(Packet), None, None]);
+    }
+}

@@ -1,0 +1,81 @@
+//! Pods with a sidecar, whose sockets the hooks see and leave alone.
+
+use std::net::SocketAddr;
+
+use skep_abi::{Metric, PROTO_TCP};
+use skep_bpf::{Explainer, Question, Surroundings};
+use skep_netmodel::ServiceTranslation::{Packet, Socket};
+use skep_netns::{Cluster, POD_PORT, Server, Setup, ask, backend, call_at, datagrams_at, moved};
+
+use crate::per_packet::{serve, vip};
+
+/// One node. Its first pod has a sidecar, and its second is the backend.
+fn meshed() -> Cluster {
+    let annotations = vec![("sidecar.istio.io/status", "{}")];
+    let cluster = Cluster::new(&Setup { nodes: 1, pods: 2, annotations, ..Setup::default() });
+    serve(&cluster, |family| vec![backend(cluster.pod(0, 1).addresses[family], POD_PORT)]);
+    cluster
+}
+
+/// The sidecar takes the Service's address by a local route, as with TPROXY.
+#[test]
+fn a_sidecar_gets_connections_with_the_services_address() {
+    let cluster = meshed();
+    let (node, pod) = (&cluster.nodes[0], &cluster.pod(0, 0).netns);
+    let _sidecars = [80, 81].map(|port| Server::start_dual(pod, "sidecar", port));
+    for family in 0..2 {
+        pod.ip(&["route", "add", "local", &vip(family, 0).ip().to_string(), "dev", "lo"]).unwrap();
+    }
+    // A mesh also routes ports that the Service lacks, and Services without backends.
+    for has_backends in [true, false] {
+        if !has_backends {
+            serve(&cluster, |_| Vec::new());
+        }
+        for to in [vip(0, 80), vip(1, 80), vip(0, 81), vip(1, 81)] {
+            assert_eq!(node.inside(|| call_at(pod, to)).unwrap().0, "sidecar", "{to}");
+        }
+    }
+}
+
+#[test]
+fn only_the_marked_pod_is_translated_per_packet() {
+    let cluster = meshed();
+    let (node, backend) = (&cluster.nodes[0], &cluster.pod(0, 1).name);
+    let is_per_packet = |pod: usize, to: SocketAddr| {
+        let call = || node.inside(|| call_at(&cluster.pod(0, pod).netns, to)).unwrap();
+        let ((name, ..), calls) = moved(node, Metric::Connect, call);
+        assert_eq!(name, *backend);
+        calls == 0
+    };
+    for to in [vip(0, 80), vip(1, 80)] {
+        assert_eq!([is_per_packet(0, to), is_per_packet(1, to)], [true, false]);
+        let socket = node.inside(|| datagrams_at(&cluster.pod(0, 0).netns, 0, to));
+        assert_eq!(ask(&socket).unwrap().0, *backend);
+    }
+    let unconnected = node.inside(|| skep_netns::udp_socket(&cluster.pod(0, 0).netns));
+    let SocketAddr::V4(to) = vip(0, 80) else { panic!("an IPv4 address") };
+    assert_eq!(skep_netns::ask_udp(&unconnected, to).unwrap().2, to.into());
+    assert_eq!(node.counter(Metric::SendMsg), 0);
+}
+
+#[test]
+fn endpoints_and_explanations_show_the_path() {
+    let cluster = meshed();
+    let node = &cluster.nodes[0];
+    let (kernel, around) = (node.datapath().inspect(), Surroundings::default());
+    let shown: Vec<_> = kernel.endpoints().unwrap().into_iter().map(|row| row.translation).collect();
+    assert_eq!(shown, [Packet, Socket, Packet, Socket]);
+    let explain = || {
+        let explainer = Explainer::open(&kernel, &around).unwrap();
+        [0, 1].map(|pod| {
+            let (source, destination) = (Some(cluster.pod(0, pod).addresses[0]), vip(0, 80).ip());
+            let question = Question { source, destination, port: 80, proto: PROTO_TCP, has_socket: true };
+            explainer.explain(&question).unwrap().steps
+        })
+    };
+    let [meshed, plain] = node.netns.enter(explain).unwrap();
+    assert!(meshed[0].decision.contains("per packet") && meshed[1].at.starts_with("pod_egress"), "{meshed:#?}");
+    assert_eq!(plain[0].at, "connect4");
+    node.datapath().remove_endpoint(&cluster.pod(0, 0).addresses).unwrap();
+    assert_eq!(kernel.entries("POD_NETNS").unwrap().unwrap().len(), 1);
+}
