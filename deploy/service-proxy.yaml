@@ -58,6 +58,7 @@ spec:
         app.kubernetes.io/name: skep-service-proxy
     spec:
       hostNetwork: true
+      hostPID: true  # to reconnect UDP sockets whose backend was removed
       dnsPolicy: ClusterFirstWithHostNet
       priorityClassName: system-node-critical
       serviceAccountName: skep-service-proxy

@@ -52,7 +52,7 @@ pub use metric::{Counter, Metric};
 pub use name::{NAME_ENDPOINT, NAME_LEN_MAX, NAME_NODE, NAME_POLICY, NAME_SERVICE, Name, NameKey};
 pub use nat::{NAT_ENDED, NAT_FORWARD, NAT_REVERSE, NatFlow, NatKey};
 pub use net::{Be16, Ip4, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
-pub use origin::{Origin, SockOrigin, UdpOriginKey};
+pub use origin::{Origin, PARKING_PORT, SockOrigin, UdpOriginKey};
 pub use policy::{
     BlockPrefix, EP_EGRESS, EP_INGRESS, FRAGMENT_POLICY, FRAGMENT_TRANSLATED, FragmentKey, FragmentPorts, PEER_ANY_POD,
     PEER_ANYONE, POLICY_ALLOW, POLICY_BITS, POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_DENY, POLICY_EGRESS,

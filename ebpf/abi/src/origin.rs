@@ -2,6 +2,10 @@
 
 use crate::{Be16, Ip};
 
+/// The discard port (RFC 863). A UDP socket whose service has no backend is connected to this port
+/// of the node, until the daemon reconnects it (ADR 298).
+pub const PARKING_PORT: Be16 = Be16::new(9);
+
 /// Value of `SOCK_ORIGIN`, the storage of a socket: its latest translation.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,5 +1,5 @@
 //! Per-packet load balancing, for traffic that no socket hook has translated: from outside, and
-//! from pods whose sockets the hooks do not see.
+//! from pods whose sockets the hooks do not see or leave alone.
 
 use aya_ebpf::{bindings::__sk_buff, btf_maps::lpm_trie::Key};
 use skep_abi::{

@@ -8,8 +8,8 @@ use aya_ebpf::{
 };
 use aya_log_ebpf::info;
 use skep_abi::{
-    Be16, FLOW_DECIDED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, Metric, Origin, PROTO_TCP, PROTO_UDP,
-    REASON_UNKNOWN_PORT, SCOPE_EXTERNAL, SockOrigin, SvcKey, UdpOriginKey,
+    Be16, FLOW_DECIDED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, Metric, Origin, PARKING_PORT, PROTO_TCP,
+    PROTO_UDP, REASON_UNKNOWN_PORT, SCOPE_EXTERNAL, SockOrigin, SvcKey, UdpOriginKey,
 };
 use skep_logic::{Previous, Selected, Selection, find, is_service_address, pick};
 
@@ -18,36 +18,33 @@ use crate::connection::now_us;
 use crate::event::report;
 use crate::figures::{FLOW, REFUSED, add_figure};
 use crate::maps::POD_NETNS;
-use crate::{Kernel, SOCK_ORIGIN, SockVerdict, UDP_ORIGIN, count, debugging, is_followed, is_watched};
+use crate::{Kernel, SOCK_ORIGIN, SockVerdict, UDP_ORIGIN, config, count, debugging, is_followed, is_watched};
 
 const TRANSLATED: u32 = Metric::Connect as u32;
 const IPPROTO_MPTCP: u32 = 262;
+/// `TCP_ESTABLISHED`, which is also the state of a connected UDP socket.
+const CONNECTED: u32 = 1;
 
 /// A call on a socket. `V6` is for IPv6 sockets, which reach IPv4 by mapped addresses.
 pub struct SockAddrHook<'a, const V6: bool>(pub &'a SockAddrContext);
 
 impl<const V6: bool> SockAddrHook<'_, V6> {
-    /// `connect`.
+    /// `connect`. A UDP socket keeps its backend while the service lists it, so the daemon may
+    /// repeat the call (ADR 298).
     #[inline(always)]
     pub fn connect(&self) -> SockVerdict {
         let dst = self.destination();
+        let held = if dst.proto == PROTO_UDP { self.stored() } else { SockOrigin::default() };
         let mut chosen = ChosenBackend::default();
-        match choose_backend(self.0, &dst, &Previous::default(), &mut chosen) {
+        match choose_backend(self.0, &dst, &previous(&held, &dst), true, &mut chosen) {
             Lookup::Backend => {
-                self.store(&dst, &chosen);
                 if dst.proto == PROTO_UDP {
-                    // With its cookie as key, so that the socket is found when its backend is
-                    // removed.
-                    let at = SockOrigin { backend: chosen.addr, backend_port: chosen.port, ..SockOrigin::default() };
-                    self.store_udp_origin(&SockOrigin {
-                        addr: dst.addr,
-                        port: dst.port,
-                        service: chosen.service,
-                        ..at
-                    });
-                    self.note_translation(&dst, &chosen);
-                } else if is_followed() {
-                    report_call(self.0.sock_addr, &dst, &chosen, TRANSLATED);
+                    self.remember(&held, &dst, &chosen);
+                } else {
+                    self.store(&dst, &chosen);
+                    if is_followed() {
+                        report_call(self.0.sock_addr, &dst, &chosen, TRANSLATED);
+                    }
                 }
                 count(Metric::Connect, 0);
                 self.redirect(&dst, &chosen)
@@ -64,9 +61,25 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
                 SockVerdict::Pass
             }
             Lookup::OtherPort => self.refuse(&dst, &chosen, Metric::Rejected),
-            Lookup::NoBackend => self.refuse(&dst, &chosen, Metric::DropNoBackend),
+            Lookup::NoBackend => {
+                let refusal = self.refuse(&dst, &chosen, Metric::DropNoBackend);
+                if dst.proto == PROTO_UDP { self.park(&dst, &mut chosen) } else { refusal }
+            }
             Lookup::Raced => self.refuse(&dst, &chosen, Metric::DropBackendRace),
         }
+    }
+
+    /// Connects a UDP socket to the node's [`PARKING_PORT`], which refuses its datagrams. Unlike
+    /// the service's address, that has a route, and gives the socket a source address that backends
+    /// can answer.
+    #[inline(always)]
+    fn park(&self, dst: &Destination, chosen: &mut ChosenBackend) -> SockVerdict {
+        let node = config().map(|config| if dst.addr.is_v4() { &config.node_v4 } else { &config.node_v6 });
+        let Some(node) = node.filter(|node| !node.is_none()) else { return SockVerdict::ConnectionRefused };
+        (chosen.addr, chosen.port) = (*node, PARKING_PORT);
+        self.store(dst, chosen);
+        self.write(&chosen.addr, chosen.port);
+        SockVerdict::Pass
     }
 
     /// `sendto` and the like, on an unconnected UDP socket. It keeps its backend while the service
@@ -75,10 +88,8 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
     pub fn send(&self) -> SockVerdict {
         let dst = Destination { proto: PROTO_UDP, ..self.destination() };
         let held = self.stored();
-        let known = held.service != 0 && held.addr == dst.addr && held.port == dst.port;
-        let last = Previous { known, addr: held.backend, port: held.backend_port, row: held.row };
         let mut chosen = ChosenBackend::default();
-        match choose_backend(self.0, &dst, &last, &mut chosen) {
+        match choose_backend(self.0, &dst, &previous(&held, &dst), false, &mut chosen) {
             Lookup::Backend => {
                 self.remember(&held, &dst, &chosen);
                 count(Metric::SendMsg, 0);
@@ -243,7 +254,7 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
         }
     }
 
-    /// Stores an earlier translation, or that of a connected socket.
+    /// Stores an earlier translation.
     #[inline(never)]
     fn store_udp_origin(&self, held: &SockOrigin) {
         let origin = Origin { addr: held.addr, port: held.port, pad: [0; 2], service: held.service };
@@ -346,6 +357,13 @@ fn origin(dst: &Destination, chosen: &ChosenBackend) -> SockOrigin {
     }
 }
 
+/// The socket's backend, if its latest translation was for this destination.
+#[inline(always)]
+fn previous(held: &SockOrigin, dst: &Destination) -> Previous {
+    let known = held.service != 0 && held.addr == dst.addr && held.port == dst.port;
+    Previous { known, addr: held.backend, port: held.backend_port, row: held.row }
+}
+
 #[inline(always)]
 const fn has_ports(proto: u8) -> bool {
     proto == PROTO_TCP || proto == PROTO_UDP
@@ -440,22 +458,31 @@ extern "C" fn choose_from_service(
     }
 }
 
-/// Whether the call is left to `pod_egress`, which translates each packet.
+/// Whether the call is left to `pod_egress`, which translates each packet. That includes `sendto`
+/// on a connected UDP socket, which only accepts replies from the service's address.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn is_per_packet(ctx: *mut bpf_sock_addr) -> bool {
+extern "C" fn is_per_packet(ctx: *mut bpf_sock_addr, proto: u32, connects: u32) -> bool {
     // SAFETY: the helper reads the context that it is given, and the value is read at once.
     let Some(pod) = (unsafe { POD_NETNS.get(bpf_get_netns_cookie(ctx.cast())) }) else { return false };
-    pod.is_per_packet != 0
+    // SAFETY: the context and its socket are valid for the whole program.
+    let is_connected = || unsafe { (*(*ctx).__bindgen_anon_1.sk).state } == CONNECTED;
+    pod.is_per_packet != 0 || (proto == u32::from(PROTO_UDP) && (connects != 0 || is_connected()))
 }
 
 /// Chooses a backend for a call.
 #[inline(always)]
-fn choose_backend(ctx: &SockAddrContext, dst: &Destination, last: &Previous, chosen: &mut ChosenBackend) -> Lookup {
+fn choose_backend(
+    ctx: &SockAddrContext,
+    dst: &Destination,
+    last: &Previous,
+    connects: bool,
+    chosen: &mut ChosenBackend,
+) -> Lookup {
     let mut found = FoundService::default();
     match find_called_service(ctx.sock_addr, dst, &mut found) {
         Lookup::NotService => Lookup::NotService,
-        _ if is_per_packet(ctx.sock_addr) => Lookup::NotService,
+        _ if is_per_packet(ctx.sock_addr, dst.proto.into(), connects.into()) => Lookup::NotService,
         Lookup::Backend => choose_from_service(ctx.sock_addr, &mut found, last, chosen),
         other => other,
     }

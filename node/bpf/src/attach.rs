@@ -12,7 +12,7 @@ use crate::pin::Pins;
 use crate::{Error, sys};
 
 /// Programs at the node's cgroup, with their `bpf_attach_type`.
-pub(crate) const AT_CGROUP: [(&str, u32); 12] = [
+pub(crate) const AT_CGROUP: [(&str, u32); 11] = [
     ("connect4", 10),
     ("connect6", 11),
     ("post_bind4", 12),
@@ -23,7 +23,6 @@ pub(crate) const AT_CGROUP: [(&str, u32); 12] = [
     ("recvmsg6", 20),
     ("getpeername4", 29),
     ("getpeername6", 30),
-    ("sock_release", 34),
     ("sock_ops", 3),
 ];
 

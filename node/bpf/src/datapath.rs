@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use nix::fcntl::Flock;
 use skep_abi::{
     ABI_VERSION, BACKENDS, Backend, CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_FOREIGN, CONFIG_MASQUERADE, Config, EP_EGRESS,
-    EP_INGRESS, Ip, MAGLEV, MaglevRow, NAME_SERVICE, Name, NameKey, OVERLAY_VNI,
+    EP_INGRESS, Ip, MAGLEV, MaglevRow, NAME_SERVICE, Name, NameKey, OVERLAY_VNI, PROTO_UDP,
 };
 use skep_netmodel::{Change, RemoteSpec, ServiceSpec};
 use skep_tables::{Difference, Full, Limits, Plan, Tables};
@@ -66,6 +66,8 @@ pub(crate) struct State {
     remotes: Option<Vec<RemoteSpec>>,
     /// Backends that were removed since the last call of [`Datapath::take_removed_backends`].
     removed_backends: HashSet<RemovedBackend>,
+    /// Whether a UDP service has changed since the last call of [`Datapath::take_udp_changed`].
+    udp_changed: bool,
 }
 
 /// Cost of a change of the tables.
@@ -268,10 +270,15 @@ impl Datapath {
         DebugLines::follow(info.id, &self.following)
     }
 
-    /// Backends that services have lost since the last call and whose connections must end. Pass
-    /// them to [`Inspector::destroy_stale_sockets`] and [`Inspector::end_stale_flows`].
+    /// Backends that services have lost since the last call, for [`Inspector::end_stale_flows`],
+    /// [`Inspector::destroy_stale_sockets`] and [`Inspector::stale_udp_sockets`].
     pub fn take_removed_backends(&self) -> HashSet<RemovedBackend> {
         std::mem::take(&mut self.state().removed_backends)
+    }
+
+    /// Whether a UDP service has changed since the last call, so that sockets may be stale.
+    pub fn take_udp_changed(&self) -> bool {
+        std::mem::take(&mut self.state().udp_changed)
     }
 
     /// The kernel's maps. When a map grows, later calls return the new one.
@@ -323,6 +330,8 @@ impl Datapath {
             let removed =
                 |&Backend { service, addr, port, proto, .. }: &Backend| RemovedBackend { service, addr, port, proto };
             state.removed_backends.extend(plan.removed_backends.iter().map(removed));
+            let mut keys = plan.heads.iter().map(|(key, _)| key).chain(&plan.removed_heads);
+            state.udp_changed |= keys.any(|key| key.proto == PROTO_UDP);
             Ok(plan)
         })?;
         Ok(Applied {
@@ -401,7 +410,21 @@ impl State {
             endpoints.map(|(address, endpoint)| (address.into(), endpoint.flags & (EP_INGRESS | EP_EGRESS))).collect();
         let tables = Tables::restore(limits, &inspector.dump()?);
         let (links, remotes, removed_backends) = Default::default();
-        Ok(Self { programs, migration: None, tables, rows, maglev, config, links, enforced, remotes, removed_backends })
+        // The previous daemon may have left sockets parked.
+        let udp_changed = true;
+        Ok(Self {
+            programs,
+            migration: None,
+            tables,
+            rows,
+            maglev,
+            config,
+            links,
+            enforced,
+            remotes,
+            removed_backends,
+            udp_changed,
+        })
     }
 
     /// Rereads the tables from the kernel, and keeps all other state.

@@ -168,7 +168,10 @@ impl<'a> Explainer<'a> {
         let has_socket = matches!(question.proto, PROTO_TCP | PROTO_UDP)
             && question.has_socket
             && !matches!(origin, Origin::Outside(..));
-        if self.is_per_packet(&origin, &mut steps)? || !has_socket || !self.has_socket_program(question, &mut steps)? {
+        if self.is_per_packet(question, &origin, &mut steps)?
+            || !has_socket
+            || !self.has_socket_program(question, &mut steps)?
+        {
             if let Some((head, _)) = self.service_entry(asked, question.proto, !matches!(origin, Origin::Outside(..))) {
                 self.renew_affinity(question, &head)?;
             }
@@ -191,14 +194,17 @@ impl<'a> Explainer<'a> {
     }
 
     /// Whether the socket programs leave the connection to `pod_egress`. If so, adds a step.
-    fn is_per_packet(&self, origin: &Origin, steps: &mut Vec<Step>) -> Result<bool, Error> {
+    fn is_per_packet(&self, question: &Question, origin: &Origin, steps: &mut Vec<Step>) -> Result<bool, Error> {
         let Origin::Pod(own, _) = origin else { return Ok(false) };
         let pods = self.kernel.maps.pod_netns.dump()?;
         let Some((cookie, pod)) = pods.iter().find(|(_, pod)| pod.endpoint == own.id) else { return Ok(false) };
-        if pod.is_per_packet == 0 {
+        let decision = if pod.is_per_packet != 0 {
+            "not translated here: this pod's Services are translated per packet"
+        } else if question.proto == PROTO_UDP && question.has_socket {
+            "not translated here: a pod's connected UDP sockets are translated per packet"
+        } else {
             return Ok(false);
-        }
-        let decision = "not translated here: this pod's Services are translated per packet";
+        };
         steps.push(step("socket", decision, vec![entry(POD_NETNS.name, cookie, pod)]));
         Ok(true)
     }

@@ -37,6 +37,7 @@ mod options;
 mod pin;
 mod policy;
 mod probe;
+mod reconnect;
 mod remote;
 mod sockets;
 mod stack;
@@ -59,12 +60,13 @@ pub use flows::{Sweep, Swept};
 pub use inspect::{CounterRow, EndpointRow, Inspector, MapRow, ProgramRow};
 pub use options::{Options, Sizes};
 pub use pin::{detach_all, pin_dir};
+pub use reconnect::reconnect_udp_sockets;
 pub use remote::RemoteRow;
 pub use skep_abi::{
     Be16, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowWatch, OVERLAY_VNI, TUNNEL_PORT,
     WATCHED_SERVICES_MAX, WATCHES_MAX, reason_name,
 };
-pub use sockets::RemovedBackend;
+pub use sockets::{RemovedBackend, UdpSocketId};
 pub use stack::NeighbourRow;
 pub use stats::ServiceStatsRow;
 pub use translation::{AffinityRow, TranslationRow};

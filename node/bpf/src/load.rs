@@ -37,7 +37,6 @@ static OBJECTS: [Object; 8] = [
             "getpeername6",
             "post_bind4",
             "post_bind6",
-            "sock_release",
         ],
     ),
     ("sock_ops", object!("sock_ops"), &["sock_ops"]),

@@ -1,6 +1,7 @@
 //! Host feature checks, before anything is created.
 
-use std::net::Ipv4Addr;
+use std::io;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::path::Path;
 
@@ -34,20 +35,18 @@ pub(crate) fn is_bpffs(path: &Path) -> bool {
 pub(crate) fn netns_cookie() -> Result<u64, Error> {
     const SO_NETNS_COOKIE: i32 = 71;
     let what = || "read the network namespace's cookie".to_owned();
-    let socket = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).context(what)?;
-    let mut cookie = 0u64;
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).context(what)?;
+    socket_option(&socket, SO_NETNS_COOKIE).context(what)
+}
+
+/// A 64-bit option at the socket level.
+pub(crate) fn socket_option(socket: &UdpSocket, name: i32) -> io::Result<u64> {
+    let mut value = 0u64;
     let mut len = size_of::<u64>() as libc::socklen_t;
     // SAFETY: the buffer has 8 bytes and lives until the call returns.
-    let ret = unsafe {
-        libc::getsockopt(
-            socket.as_raw_fd(),
-            libc::SOL_SOCKET,
-            SO_NETNS_COOKIE,
-            std::ptr::from_mut(&mut cookie).cast(),
-            &raw mut len,
-        )
-    };
-    if ret == 0 { Ok(cookie) } else { Err(std::io::Error::last_os_error()).context(what) }
+    let ret =
+        unsafe { libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, name, (&raw mut value).cast(), &raw mut len) };
+    if ret == 0 { Ok(value) } else { Err(io::Error::last_os_error()) }
 }
 
 fn is_at_least(release: &str, floor: (u32, u32)) -> bool {

@@ -1,15 +1,14 @@
-//! Destroys sockets whose backend was removed, using `sock_diag`. Their applications get an error
-//! and reconnect.
+//! Lists connected sockets with `sock_diag`, and destroys the TCP sockets of removed backends for
+//! services that ask for it.
 //!
-//! A connected socket is translated once, in `connect`. Its storage has the original destination,
-//! which the kernel shows for TCP sockets. For UDP sockets, `UDP_ORIGIN` has it by the socket's
-//! cookie. Only sockets that a service sent to this backend are destroyed.
+//! A TCP socket is translated once, in `connect`. Its storage has the original destination, so only
+//! sockets that a service sent to this backend are destroyed.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::io;
-use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd as _, OwnedFd};
 
-use skep_abi::{Be16, Ip, Ip4, SOCK_ORIGIN, SockOrigin, UdpOriginKey};
+use skep_abi::{Be16, Ip, Ip4, PROTO_TCP, PROTO_UDP, SOCK_ORIGIN, SockOrigin};
 
 use crate::error::Context as _;
 use crate::netlink::{
@@ -34,10 +33,12 @@ const STORAGE_VALUE: u16 = 3;
 const ID_LEN: usize = 48;
 /// Offset of the socket's id in messages and requests.
 const MESSAGE_ID: usize = 4;
+/// Offset of the socket's inode number in a message.
+const MESSAGE_INODE: usize = 68;
 /// Offset of the attributes in a message.
 const MESSAGE_LEN: usize = 72;
 
-/// A backend that was removed from a service, and whose connections must end.
+/// A backend that was removed from a service, and whose connections must end or move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RemovedBackend {
     /// Id of the service.
@@ -50,20 +51,30 @@ pub struct RemovedBackend {
     pub proto: u8,
 }
 
+/// A connected UDP socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UdpSocketId {
+    pub(crate) inode: u32,
+    pub(crate) cookie: u64,
+}
+
 impl Inspector {
-    /// Destroys the sockets in the calling thread's network namespace that are connected to removed
-    /// backends. Returns how many.
+    /// Destroys the TCP sockets in the calling thread's network namespace that are connected to
+    /// removed backends. Returns how many.
     ///
     /// # Errors
     /// The kernel does not list its sockets, or cannot destroy them (`CONFIG_INET_DIAG_DESTROY`).
     pub fn destroy_stale_sockets(&self, gone: &HashSet<RemovedBackend>) -> Result<usize, Error> {
+        if gone.iter().all(|one| one.proto != PROTO_TCP) {
+            return Ok(0);
+        }
         let netlink = open(NETLINK_SOCK_DIAG).context(|| "open a sock_diag socket".to_owned())?;
         let storage = self.pins.require_map(&SOCK_ORIGIN)?;
-        let protocols: BTreeSet<u8> = gone.iter().map(|one| one.proto).collect();
+        let with_storage = attribute(REQUEST_STORAGES, &attribute(REQUEST_MAP, &storage.as_raw_fd().to_ne_bytes()));
         let mut destroyed = 0;
-        for kind in protocols.into_iter().flat_map(|proto| [Kind::v4(proto), Kind::v6(proto)]) {
-            for socket in dump(&netlink, kind, storage.as_fd()).context(|| "list sockets".to_owned())? {
-                if self.is_stale(kind, &socket, gone)?
+        for kind in [Kind::v4(PROTO_TCP), Kind::v6(PROTO_TCP)] {
+            for socket in dump(&netlink, kind, &with_storage).context(|| "list sockets".to_owned())? {
+                if is_stale(kind, &socket, gone)
                     && destroy(&netlink, kind, &socket.id).context(|| "destroy a socket".to_owned())?
                 {
                     destroyed += 1;
@@ -72,20 +83,27 @@ impl Inspector {
         }
         Ok(destroyed)
     }
+}
 
-    /// Whether a socket was translated to a removed backend.
-    fn is_stale(&self, kind: Kind, socket: &Socket, gone: &HashSet<RemovedBackend>) -> Result<bool, Error> {
-        let (addr, port) = destination(kind, &socket.id);
-        let is_gone = |service| gone.contains(&RemovedBackend { service, addr, port, proto: kind.proto });
-        if !gone.iter().any(|one| one.addr == addr && one.port == port) {
-            return Ok(false);
+/// The connected UDP sockets in the calling thread's network namespace, with their actual peers.
+pub(crate) fn connected_udp() -> io::Result<Vec<(UdpSocketId, (Ip, Be16))>> {
+    let netlink = open(NETLINK_SOCK_DIAG)?;
+    let mut found = Vec::new();
+    for kind in [Kind::v4(PROTO_UDP), Kind::v6(PROTO_UDP)] {
+        for Socket { id, inode, .. } in dump(&netlink, kind, &[])? {
+            found.push((UdpSocketId { inode, cookie: cookie(&id) }, destination(kind, &id)));
         }
-        if let Some(origin) = socket.origin {
-            return Ok(origin.backend == addr && origin.backend_port == port && is_gone(origin.service));
-        }
-        let key = UdpOriginKey { cookie: cookie(&socket.id), backend: addr, port, pad: [0; 6] };
-        Ok(self.maps.udp_origin.get(&key)?.is_some_and(|earlier| is_gone(earlier.service)))
     }
+    Ok(found)
+}
+
+/// Whether a socket was translated to a removed backend.
+fn is_stale(kind: Kind, socket: &Socket, gone: &HashSet<RemovedBackend>) -> bool {
+    let (addr, port) = destination(kind, &socket.id);
+    socket.origin.is_some_and(|SockOrigin { backend, backend_port, service, .. }| {
+        (backend, backend_port) == (addr, port)
+            && gone.contains(&RemovedBackend { service, addr, port, proto: kind.proto })
+    })
 }
 
 type SocketId = [u8; ID_LEN];
@@ -93,6 +111,7 @@ type SocketId = [u8; ID_LEN];
 /// A connected socket.
 struct Socket {
     id: SocketId,
+    inode: u32,
     /// The translation, if the kernel shows it.
     origin: Option<SockOrigin>,
 }
@@ -125,11 +144,12 @@ fn request(kind: Kind, states: u32, id: &SocketId) -> Vec<u8> {
 /// A socket from a message.
 fn socket(payload: &[u8]) -> Option<Socket> {
     let id = *payload.get(MESSAGE_ID..)?.first_chunk()?;
+    let inode = u32::from_ne_bytes(*payload.get(MESSAGE_INODE..)?.first_chunk()?);
     let storage = [STORAGES, STORAGE, STORAGE_VALUE].into_iter().try_fold(payload.get(MESSAGE_LEN..)?, find_attribute);
     let origin = storage.filter(|value| value.len() == size_of::<SockOrigin>());
     // SAFETY: the length is that of the type, and any bytes are a valid value.
     let origin = origin.map(|value| unsafe { value.as_ptr().cast::<SockOrigin>().read_unaligned() });
-    Some(Socket { id, origin })
+    Some(Socket { id, inode, origin })
 }
 
 /// Destination of a socket. The id has ports and addresses in network order.
@@ -150,10 +170,9 @@ fn cookie(id: &SocketId) -> u64 {
     u64::from(word(COOKIE)) | u64::from(word(COOKIE + 4)) << 32
 }
 
-/// The connected sockets of a kind, with their value in the map `storage`.
-fn dump(netlink: &OwnedFd, kind: Kind, storage: BorrowedFd<'_>) -> io::Result<Vec<Socket>> {
-    let map = attribute(REQUEST_MAP, &storage.as_raw_fd().to_ne_bytes());
-    let request = [request(kind, CONNECTED, &[0; ID_LEN]), attribute(REQUEST_STORAGES, &map)].concat();
+/// The connected sockets of a kind. `attributes` ask for more about each.
+fn dump(netlink: &OwnedFd, kind: Kind, attributes: &[u8]) -> io::Result<Vec<Socket>> {
+    let request = [&request(kind, CONNECTED, &[0; ID_LEN]), attributes].concat();
     send(netlink, &message(SOCK_DIAG_BY_FAMILY, DUMP, &request))?;
     let mut found = Vec::new();
     let mut buffer = vec![0; 65_536];
@@ -190,8 +209,6 @@ fn destroy(netlink: &OwnedFd, kind: Kind, id: &SocketId) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use skep_abi::PROTO_UDP;
-
     use super::*;
 
     #[test]

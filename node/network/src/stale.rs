@@ -1,4 +1,5 @@
-//! Destroys sockets and flows to backends that were removed.
+//! Handles sockets and flows whose backend was removed: reconnects UDP sockets (ADR 298), and
+//! resets TCP connections if their Service asks for it.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -8,7 +9,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
-use skep_bpf::{Datapath, RemovedBackend};
+use skep_bpf::{Datapath, RemovedBackend, reconnect_udp_sockets};
 use skep_cni::Network;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -29,7 +30,7 @@ impl PodNamespaces {
             PodNamespaces::In(dir) => match std::fs::read_dir(dir) {
                 Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
                 Err(error) => {
-                    tracing::warn!(%error, dir = %dir.display(), "failed to list the pods' network namespaces; their sockets to removed backends stay open");
+                    tracing::warn!(%error, dir = %dir.display(), "failed to list the pods' network namespaces; their sockets keep removed backends");
                     Vec::new()
                 }
             },
@@ -37,16 +38,16 @@ impl PodNamespaces {
     }
 }
 
-/// Until `stop`, destroys sockets to removed backends, in all network namespaces of the node. It
-/// runs in a task of its own, so that table writes never wait for it.
+/// Until `stop`, handles stale sockets in all network namespaces of the node. It runs in a task of
+/// its own, so that table writes never wait for it.
 pub(crate) async fn run(datapath: Arc<Datapath>, pods: PodNamespaces, gone: Arc<Notify>, stop: CancellationToken) {
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
             () = gone.notified() => {}
         }
-        let backends = datapath.take_removed_backends();
-        if backends.is_empty() {
+        let (udp_changed, backends) = (datapath.take_udp_changed(), datapath.take_removed_backends());
+        if !udp_changed && backends.is_empty() {
             continue;
         }
         let pods = pods.list().await;
@@ -54,27 +55,27 @@ pub(crate) async fn run(datapath: Arc<Datapath>, pods: PodNamespaces, gone: Arc<
         // Runs on a new thread that then ends, because it does not return to the node's network
         // namespace.
         let (answer, answered) = tokio::sync::oneshot::channel();
-        let sweep = move || drop(answer.send(destroy(&datapath, pods, &backends)));
-        if let Err(error) = std::thread::Builder::new().name("stale-sockets".to_owned()).spawn(sweep) {
-            tracing::warn!(%error, "failed to close sockets to removed backends");
+        let work = move || drop(answer.send(sweep(&datapath, pods, &backends)));
+        if let Err(error) = std::thread::Builder::new().name("stale-sockets".to_owned()).spawn(work) {
+            tracing::warn!(%error, "failed to handle sockets to removed backends");
             continue;
         }
         match answered.await {
-            Ok(Ok(0)) => {}
-            Ok(Ok(ended)) => tracing::info!(ended, "closed sockets and flows to removed backends"),
+            Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::warn!(error = format!("{error:#}"), "failed to close sockets to removed backends");
+                tracing::warn!(error = format!("{error:#}"), "failed to handle sockets to removed backends");
             }
-            Err(_) => tracing::warn!("the thread that closes sockets to removed backends panicked"),
+            Err(_) => tracing::warn!("the thread that handles sockets to removed backends panicked"),
         }
     }
 }
 
-/// Destroys the flows first, then the sockets in the thread's own network namespace and in those of
+/// Handles the flows first, then the sockets in the thread's own network namespace and in those of
 /// the pods. Skips namespaces that no longer exist.
-fn destroy(datapath: &Datapath, pods: Vec<PathBuf>, gone: &HashSet<RemovedBackend>) -> Result<usize> {
+fn sweep(datapath: &Datapath, pods: Vec<PathBuf>, gone: &HashSet<RemovedBackend>) -> Result<()> {
     let kernel = datapath.inspect();
-    let mut ended = kernel.end_stale_flows(gone)? + kernel.destroy_stale_sockets(gone)?;
+    let mut reset = kernel.end_stale_flows(gone)? + kernel.destroy_stale_sockets(gone)?;
+    let mut stale = kernel.stale_udp_sockets(gone)?;
     for path in pods {
         let Ok(file) = File::open(&path) else { continue };
         match setns(&file, CloneFlags::CLONE_NEWNET) {
@@ -83,7 +84,15 @@ fn destroy(datapath: &Datapath, pods: Vec<PathBuf>, gone: &HashSet<RemovedBacken
             Err(Errno::EINVAL) => continue,
             Err(error) => return Err(error).with_context(|| format!("enter {}", path.display())),
         }
-        ended += kernel.destroy_stale_sockets(gone)?;
+        reset += kernel.destroy_stale_sockets(gone)?;
+        stale.extend(kernel.stale_udp_sockets(gone)?);
     }
-    Ok(ended)
+    if reset > 0 {
+        tracing::info!(reset, "reset TCP connections to removed backends");
+    }
+    if !stale.is_empty() {
+        let reconnected = reconnect_udp_sockets(&stale)?;
+        tracing::info!(stale = stale.len(), reconnected, "reconnected UDP sockets to their Services");
+    }
+    Ok(())
 }

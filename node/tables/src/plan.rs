@@ -27,7 +27,7 @@ pub struct Plan {
     pub removed_sources: Vec<SourcePrefix>,
     /// Ids whose names are no longer needed.
     pub removed_names: Vec<u32>,
-    /// Removed backends whose connections must end.
+    /// Removed backends whose connections must end or move.
     pub removed_backends: Vec<Backend>,
     /// Ranges of backends that are free a grace period after the services were written.
     /// [`crate::Tables`] keeps track of them.

@@ -342,8 +342,8 @@ impl Ids {
     }
 }
 
-/// Backends that are no longer listed and whose connections must end. That is always so for UDP,
-/// and for TCP if the Service asks for it.
+/// Backends that are no longer listed and whose sockets must not stay. UDP sockets always move, and
+/// TCP connections end if the Service asks for it.
 fn removed_backends(former: &ServiceEntry, next: &[Backend], reset: bool) -> Vec<Backend> {
     let stays: HashSet<(Ip, Be16)> = next.iter().map(|row| (row.addr, row.port)).collect();
     let end = former.rows.iter().filter(|row| reset || row.proto == PROTO_UDP);

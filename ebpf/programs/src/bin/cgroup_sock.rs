@@ -1,7 +1,7 @@
 //! Socket-level load balancing for pods and the host. `connect` and `sendmsg` are sent to a
 //! backend, and `recvmsg` and `getpeername` show the service's address. `post_bind` protects node
-//! ports, and `sock_release` cleans up. IPv6 sockets that connect to mapped IPv4 addresses use the
-//! hooks for IPv6; unconnected ones use `sendmsg4`.
+//! ports. IPv6 sockets that connect to mapped IPv4 addresses use the hooks for IPv6; unconnected
+//! ones use `sendmsg4`.
 
 #![no_std]
 #![no_main]
@@ -10,7 +10,7 @@ use aya_ebpf::{
     macros::{cgroup_sock, cgroup_sock_addr},
     programs::{SockAddrContext, SockContext},
 };
-use skep_programs::{SockAddrHook, forget_socket, guard_node_port};
+use skep_programs::{SockAddrHook, guard_node_port};
 
 #[cgroup_sock_addr(connect4)]
 pub fn connect4(ctx: SockAddrContext) -> i32 {
@@ -60,9 +60,4 @@ pub fn post_bind4(ctx: SockContext) -> i32 {
 #[cgroup_sock(post_bind6)]
 pub fn post_bind6(ctx: SockContext) -> i32 {
     guard_node_port(&ctx).finish()
-}
-
-#[cgroup_sock(sock_release)]
-pub fn sock_release(ctx: SockContext) -> i32 {
-    forget_socket(&ctx).finish()
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
     AFFINITY, Affinity, AffinityKey, BACKENDS, Backend, Config, Ip, MaglevRow, Metric, NAME_SERVICE, NODE_OWN,
-    SCOPE_EXTERNAL, SVC, Svc, SvcKey,
+    PROTO_UDP, SCOPE_EXTERNAL, SVC, Svc, SvcKey,
 };
 use skep_logic::{Previous, Selected, Selection, Tables, find, is_service_address, pick};
 use skep_tables::MapEntry;
@@ -149,7 +149,9 @@ impl Explainer<'_> {
                     } else {
                         "has backend rows of another Service"
                     };
-                    let decision = format!("Service {} {why}, so the call is refused", self.service_name(&head));
+                    let is_parked = proto == PROTO_UDP && failed == Selection::NoBackend;
+                    let what = if is_parked { "datagrams are" } else { "the call is" };
+                    let decision = format!("Service {} {why}, so {what} refused", self.service_name(&head));
                     steps.push(step(at, &decision, vec![entry(SVC.name, &key, &head)]));
                     return Ok(Err(refused(asked, reason)));
                 }

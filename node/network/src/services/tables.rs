@@ -32,7 +32,7 @@ impl ServiceTables {
         ServiceTables { foreign_pods: true, ..ServiceTables::new(datapath) }
     }
 
-    /// Notified after writes that may have removed backends.
+    /// Notified after writes that may have left sockets stale.
     pub(crate) fn backends_removed(&self) -> Arc<Notify> {
         Arc::clone(&self.gone)
     }

@@ -314,7 +314,7 @@ fn the_service_proxy_serves_a_cluster_of_others() -> Result<()> {
         stock.wait_for_answer_of("pod0")?;
     }
 
-    a_stale_socket_is_destroyed(&stock)?;
+    a_udp_socket_follows_its_service(&stock)?;
     let pins = Path::new("/sys/fs/bpf/skep").join(NODE);
     drop(stock.proxy.take());
     assert!(pins.exists(), "it was told to keep them");
@@ -360,20 +360,24 @@ fn both_families_are_served_at_a_link_that_comes_later(stock: &Stock) -> Result<
     stock.wait_for_answer_of("pod0")
 }
 
-/// A UDP socket whose backend is removed gets an error, instead of sending to it forever.
-fn a_stale_socket_is_destroyed(stock: &Stock) -> Result<()> {
+/// Connected UDP sockets of a pod and of the node move to the new backend.
+fn a_udp_socket_follows_its_service(stock: &Stock) -> Result<()> {
     let talks = format!(
-        "exec 3<>/dev/udp/{VIP}/53; echo -n who >&3; timeout 10 dd bs=99 count=1 <&3 2>/dev/null; \
-         while echo -n more >&3; do sleep 0.05; done 2>/dev/null; echo destroyed"
+        "exec 3<>/dev/udp/{VIP}/53; \
+         while sleep 0.05; do echo -n who >&3; timeout 1 dd bs=99 count=1 <&3; done 2>/dev/null"
     );
-    let log = stock.path("udp.log");
-    let mut talker = spawn_piped(stock.served(&stock.pods[1], &talks)?, &log)?;
-    wait_until("an answer over UDP", WITHIN, || Ok(fs::read_to_string(&log)?.contains("pod0")))?;
+    let logs = ["pod-udp.log", "node-udp.log"].map(|name| stock.path(name));
+    let _pod = spawn_piped(stock.served(&stock.pods[1], &talks)?, &logs[0])?;
+    let _node = spawn_piped(stock.served(&stock.node, &talks)?, &logs[1])?;
+    let wait_for = |name: &str| {
+        logs.iter().try_for_each(|log| {
+            wait_until("an answer over UDP", WITHIN, || Ok(fs::read_to_string(log)?.contains(name)))
+                .with_context(|| format!("{name} in {}: {}", log.display(), stock.log("proxy.log")))
+        })
+    };
+    wait_for("pod0")?;
     stock.set_endpoints(&[(OTHER_IP, false)])?;
-    wait_until("the end of the socket", WITHIN, || Ok(fs::read_to_string(&log)?.contains("destroyed")))
-        .with_context(|| stock.log("proxy.log"))?;
-    ensure!(talker.child().wait()?.success(), "the talker failed");
-    Ok(())
+    wait_for("other")
 }
 
 fn spawn_piped(mut command: Command, log: &PathBuf) -> Result<Process> {

@@ -4,6 +4,7 @@
 mod announce;
 mod churn;
 mod client_ports;
+mod connected_udp;
 mod events;
 mod explain;
 mod faults;

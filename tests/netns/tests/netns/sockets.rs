@@ -104,40 +104,6 @@ fn a_connected_udp_socket_talks_to_the_service() {
     assert_eq!(socket.peer_addr().unwrap(), SocketAddr::V4(pod));
 }
 
-/// Conntrack: should be able to preserve UDP traffic when server pod cycles for a ClusterIP
-/// service.
-#[test]
-fn a_socket_to_a_backend_that_is_gone_is_destroyed_and_no_other() {
-    let world = World::new(3);
-    serve(&world, "dns", Protocol::Udp, VIP, &world.backends()[..1]);
-    serve(&world, "ntp", Protocol::Udp, OTHER, &world.backends()[..1]);
-    let connected = |to: SocketAddrV4| {
-        let socket = udp_socket(&world.pods[2].netns);
-        socket.connect(to).unwrap();
-        socket.send(b"who").unwrap();
-        socket.recv(&mut [0; 64]).unwrap();
-        socket
-    };
-    let direct = SocketAddrV4::new(world.pods[0].address, POD_PORT);
-    let (stale, others) = (connected(VIP), [connected(OTHER), connected(direct)]);
-    assert!(world.datapath().take_removed_backends().is_empty());
-    serve(&world, "dns", Protocol::Udp, VIP, &world.backends()[1..2]);
-    let gone = world.datapath().take_removed_backends();
-    assert_eq!(gone.len(), 1);
-    let destroy = |netns: &skep_testkit::Netns| {
-        netns.enter(|| world.datapath().inspect().destroy_stale_sockets(&gone).unwrap()).unwrap()
-    };
-    assert_eq!((destroy(&world.node), destroy(&world.pods[2].netns)), (0, 1));
-    assert_eq!(stale.recv(&mut [0; 8]).unwrap_err().kind(), ErrorKind::ConnectionAborted);
-    // The application connects again and gets a reply.
-    let (name, ..) = ask_udp(&udp_socket(&world.pods[2].netns), VIP).unwrap();
-    assert_eq!(name, "pod1");
-    for socket in &others {
-        socket.send(b"who").unwrap();
-        socket.recv(&mut [0; 64]).unwrap();
-    }
-}
-
 #[test]
 fn a_connection_ends_with_its_backend_where_the_service_asks_for_it() {
     let world = World::new(3);
@@ -195,7 +161,9 @@ fn without_a_backend_it_is_refused_at_once() {
     for from in [&world.pods[0].netns, &world.node] {
         assert_eq!(call_tcp(from, VIP).unwrap_err().kind(), ErrorKind::ConnectionRefused);
         assert_eq!(udp_socket(from).send_to(b"who", VIP).unwrap_err().kind(), ErrorKind::ConnectionRefused);
-        assert_eq!(udp_socket(from).connect(VIP).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        let connected = udp_socket(from);
+        connected.connect(VIP).unwrap();
+        assert_eq!(skep_netns::ask(&connected).unwrap_err().kind(), ErrorKind::ConnectionRefused);
     }
     assert_eq!(counter(&world, Metric::DropNoBackend) - before, 6);
 }
@@ -260,14 +228,8 @@ fn nothing_is_kept_of_a_connected_socket_that_closed() {
         let maps = world.datapath().inspect().maps().unwrap();
         maps.iter().find(|row| row.name == "UDP_ORIGIN").unwrap().entries.unwrap()
     };
-    let sockets: Vec<UdpSocket> = (0..20)
-        .map(|_| {
-            let socket = udp_socket(&world.pods[0].netns);
-            world.pods[0].netns.enter(|| socket.connect(VIP)).unwrap().unwrap();
-            socket
-        })
-        .collect();
-    assert_eq!(kept(), 20);
-    drop(sockets);
+    for from in [&world.pods[0].netns, &world.node] {
+        udp_socket(from).connect(VIP).unwrap();
+    }
     assert_eq!(kept(), 0);
 }

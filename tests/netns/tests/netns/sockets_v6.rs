@@ -59,7 +59,7 @@ fn connections_and_datagrams_spread_over_all_backends() {
             }
         }
     });
-    assert_eq!(node.counter(Metric::ServiceForward), 0, "no packet was translated");
+    assert_eq!(node.counter(Metric::ServiceForward), 1, "only the pod's connected UDP socket is per packet");
     assert!(node.counter(Metric::SendMsg) >= 6);
 }
 
