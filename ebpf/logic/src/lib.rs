@@ -39,7 +39,7 @@ pub use icmp::{Embedded, Ends, embedded, ends, read_embedded};
 pub use maglev::flow_hash;
 pub use nat::{
     Added, Existing, NatTable, Opened, Outbound, SnatPorts, changes_connection, current, expel, forget, is_alike,
-    is_fresh, note_tcp, open, outbound, reserve,
+    is_fresh, is_held, note_tcp, open, outbound, reserve,
 };
 pub use neighbour::{ON_LINK_HOPS, Solicitation};
 pub use packet::{

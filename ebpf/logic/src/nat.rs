@@ -142,11 +142,11 @@ pub enum Outbound {
     Full,
 }
 
-/// The other entry of a flow.
+/// The key of a flow's other entry.
 #[inline(always)]
-fn mirror(key: &NatKey, flow: &NatFlow) -> (NatKey, NatFlow) {
+fn mirror_key(key: &NatKey, flow: &NatFlow) -> NatKey {
     let dir = if key.dir == NAT_FORWARD { NAT_REVERSE } else { NAT_FORWARD };
-    let other = NatKey {
+    NatKey {
         src: flow.dst,
         dst: flow.src,
         src_port: flow.dst_port,
@@ -154,9 +154,14 @@ fn mirror(key: &NatKey, flow: &NatFlow) -> (NatKey, NatFlow) {
         proto: key.proto,
         dir,
         pad: [0; 2],
-    };
+    }
+}
+
+/// The other entry of a flow.
+#[inline(always)]
+fn mirror(key: &NatKey, flow: &NatFlow) -> (NatKey, NatFlow) {
     let back = NatFlow { src: key.dst, dst: key.src, src_port: key.dst_port, dst_port: key.src_port, ..*flow };
-    (other, back)
+    (mirror_key(key, flow), back)
 }
 
 /// Whether the flow's other entry was seen a short while ago.
@@ -181,7 +186,7 @@ pub const fn changes_connection(tcp_flags: u8) -> bool {
 #[inline(always)]
 pub fn note_tcp<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow, tcp_flags: u8) {
     let is_clients = key.dir == NAT_FORWARD;
-    let reply = if is_clients { mirror(key, flow).0 } else { *key };
+    let reply = if is_clients { mirror_key(key, flow) } else { *key };
     let now = table.now_ns();
     table.update(&reply, |held| {
         held.checked_ns = now;
@@ -232,25 +237,39 @@ pub fn current<T: NatTable>(table: &T, key: &NatKey, flow: &mut NatFlow) -> bool
 /// Removes both entries of a flow.
 #[inline(never)]
 pub fn forget<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow) {
-    let (other, back) = mirror(key, flow);
-    if table.has(&other, &back) == Existing::Same {
+    // The other entry is compared in place, to save stack.
+    let (other, mut is_ours) = (mirror_key(key, flow), false);
+    table.update(&other, |back| {
+        is_ours = back.src == key.dst
+            && back.dst == key.src
+            && back.src_port == key.dst_port
+            && back.dst_port == key.src_port;
+    });
+    if is_ours {
         table.remove(&other);
     }
     table.remove(key);
 }
 
 /// Creates a flow. `flow` has the new destination and gets the new source: the address of `snat`,
-/// with a port that no other flow to this destination has. A client that keeps its address also
-/// keeps its port if no other is found.
+/// with a port that no other flow to this destination has, and that `is_used` does not report as
+/// having an owner outside the table. A client that keeps its address also keeps its port if no
+/// other is found.
 #[inline(always)]
-pub fn open<T: NatTable>(table: &T, key: &NatKey, snat: &SnatPorts, flow: &mut NatFlow) -> Opened {
+pub fn open<T: NatTable>(
+    table: &T,
+    key: &NatKey,
+    snat: &SnatPorts,
+    flow: &mut NatFlow,
+    is_used: impl Fn(&NatFlow) -> bool,
+) -> Opened {
     if snat.addr.is_none() || snat.port_min > snat.port_max {
         return Opened::NoPort;
     }
     (flow.src, flow.checked_ns) = (snat.addr, table.now_ns());
     (flow.is_opening, flow.client_closed, flow.server_closed, flow.is_reset) = (0, 0, 0, 0);
     flow.src_port = first_port(table, key, flow.service != 0, snat);
-    let mut reserved = table.reserve(key, flow);
+    let mut reserved = if is_used(flow) { Added::Taken } else { table.reserve(key, flow) };
     for attempt in 1..TRIES {
         if reserved != Added::Taken {
             break;
@@ -260,7 +279,9 @@ pub fn open<T: NatTable>(table: &T, key: &NatKey, snat: &SnatPorts, flow: &mut N
         if attempt >= TRIES_FREE {
             table.expel(key, flow);
         }
-        reserved = table.reserve(key, flow);
+        if !is_used(flow) {
+            reserved = table.reserve(key, flow);
+        }
     }
     if reserved == Added::Taken && snat.addr == key.src {
         flow.src_port = key.src_port;
@@ -287,20 +308,29 @@ pub fn reserve<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow) -> Added {
 /// Removes the flow that holds the port of `flow` if it has ended or has been idle too long.
 #[inline(always)]
 pub fn expel<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow) {
-    let (reply, _) = mirror(key, flow);
+    is_held(table, &mirror_key(key, flow), flow.checked_ns);
+}
+
+/// Whether a flow has this entry for replies. A flow that has ended or has been idle too long is
+/// removed instead.
+#[inline(always)]
+pub fn is_held<T: NatTable>(table: &T, reply: &NatKey, now_ns: u64) -> bool {
     let mut held = NatFlow::default();
-    if table.read(&reply, &mut held)
-        // Another CPU may have written a later time.
-        && flow.checked_ns.saturating_sub(held.checked_ns) >= keeps_port_ns(key.proto, &held)
-    {
-        forget(table, &reply, &held);
+    if !table.read(reply, &mut held) {
+        return false;
     }
+    // Another CPU may have written a later time.
+    if now_ns.saturating_sub(held.checked_ns) < keeps_port_ns(reply.proto, &held) {
+        return true;
+    }
+    forget(table, reply, &held);
+    false
 }
 
 /// Removes the entry for replies.
 #[inline(never)]
 fn release<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow) {
-    table.remove(&mirror(key, flow).0);
+    table.remove(&mirror_key(key, flow));
 }
 
 /// The source port that is tried first. For a client of a service it is always the same, so that a
@@ -356,9 +386,16 @@ fn add_forward<T: NatTable>(table: &T, key: &NatKey, flow: &mut NatFlow) -> Open
 }
 
 /// Translates a pod's packet that leaves the cluster; `key` is its tuple with [`NAT_FORWARD`]. If
-/// it has no flow and `opens` one, the flow is created.
+/// it has no flow and `opens` one, the flow is created by [`open`].
 #[inline(always)]
-pub fn outbound<T: NatTable>(table: &T, key: &NatKey, opens: bool, snat: &SnatPorts, flow: &mut NatFlow) -> Outbound {
+pub fn outbound<T: NatTable>(
+    table: &T,
+    key: &NatKey,
+    opens: bool,
+    snat: &SnatPorts,
+    flow: &mut NatFlow,
+    is_used: impl Fn(&NatFlow) -> bool,
+) -> Outbound {
     if current(table, key, flow) {
         if flow.src == snat.addr {
             return Outbound::As(flow.src, flow.src_port);
@@ -370,7 +407,7 @@ pub fn outbound<T: NatTable>(table: &T, key: &NatKey, opens: bool, snat: &SnatPo
     }
     (flow.dst, flow.dst_port) = (key.dst, key.dst_port);
     (flow.service, flow.row, flow.ifindex, flow.is_direct) = (0, 0, 0, 0);
-    match open(table, key, snat, flow) {
+    match open(table, key, snat, flow, is_used) {
         Opened::Yes => Outbound::As(flow.src, flow.src_port),
         Opened::NoPort => Outbound::NoPort,
         Opened::Full => Outbound::Full,

@@ -10,11 +10,12 @@ use skep_abi::{
 };
 use skep_logic::{
     Added, Existing, Frame, IpHeader, Malformed, NatTable, Opened, Outbound, Part, SnatPorts, changes_connection,
-    current, ends, expel, is_alike, note_tcp, open, outbound, read_embedded, reserve,
+    current, ends, expel, is_alike, is_held, note_tcp, open, outbound, read_embedded, reserve,
 };
 
 use crate::checked::{BoolCode, arguments};
 use crate::maps::{FRAGMENTS, NAT, TRANSLATION};
+use crate::port::{is_nat_port, is_port_used};
 use crate::scratch::Translation;
 use crate::{DropReason, Field, Skb, TcVerdict, config, link, note_decision};
 
@@ -107,6 +108,14 @@ extern "C" fn expel_flow(key: *const NatKey, flow: *const NatFlow) -> i32 {
     0
 }
 
+/// Whether a flow that is not over has this entry for replies.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn is_port_held(reply: *const NatKey) -> bool {
+    arguments!(reply or false);
+    is_held(&Flows, reply, Flows.now_ns())
+}
+
 /// SNAT address and ports for flows that leave through an interface; `None` if masquerading is off
 /// or the interface has no address of the family.
 #[inline(always)]
@@ -194,8 +203,11 @@ pub fn is_known(translation: &mut Translation) -> bool {
 /// Whether the packet is a reply. It has no flow in its own direction.
 #[inline(always)]
 pub fn is_reply(translation: &mut Translation) -> bool {
+    if !is_nat_port(translation.key.dst_port) {
+        return false;
+    }
     translation.key.dir = NAT_REVERSE;
-    let answers = is_known(translation);
+    let answers = if translation.opens { is_port_held(&translation.key) } else { is_known(translation) };
     translation.key.dir = NAT_FORWARD;
     answers
 }
@@ -203,9 +215,10 @@ pub fn is_reply(translation: &mut Translation) -> bool {
 /// Creates the flow of a translation.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn create_flow(translation: *mut Translation) -> Opened {
+pub(crate) extern "C" fn create_flow(skb: *mut __sk_buff, translation: *mut Translation) -> Opened {
     arguments!(mut translation or Opened::Full);
-    open(&Flows, &translation.key, &translation.snat, &mut translation.flow)
+    let Translation { key, snat, flow, .. } = translation;
+    open(&Flows, key, snat, flow, |flow| is_port_used(skb, key, flow))
 }
 
 #[inline(always)]
@@ -289,7 +302,8 @@ pub fn masquerade(skb: &Skb, frame: &Frame, egress: Option<&Egress>) -> Result<T
     if translation.key.src != frame.ip.src {
         return Err(DropReason::Malformed);
     }
-    match outbound(&Flows, &translation.key, translation.opens, &snat, &mut translation.flow) {
+    let Translation { key, opens, flow, .. } = translation;
+    match outbound(&Flows, key, *opens, &snat, flow, |flow| is_port_used(skb.raw(), key, flow)) {
         Outbound::As(_, _) => {
             note_decision(skb, Metric::MasqueradeForward);
             translate(skb, frame, translation)?;

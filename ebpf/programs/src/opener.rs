@@ -75,14 +75,15 @@ fn is_accepted<const WORDS: usize>(skb: *mut __sk_buff, netns: u32, mut tuple: [
     Some(socket_state(skb, netns, &mut tuple) == TCP_LISTEN)
 }
 
-/// State of the socket that gets packets with this tuple; 0 if there is none.
+/// State of the TCP socket that gets packets with this tuple; 0 if there is none. `netns` is
+/// [`skep_abi::Endpoint::netns`], or 0 for the node's namespace.
 #[inline(always)]
-fn socket_state<const WORDS: usize>(skb: *mut __sk_buff, netns: u32, tuple: &mut [u32; WORDS]) -> u32 {
+pub(crate) fn socket_state<const WORDS: usize>(skb: *mut __sk_buff, netns: u32, tuple: &mut [u32; WORDS]) -> u32 {
     // SAFETY: the context is valid for the whole program, and the tuple has the length of its
     // family. The socket is released after its state was read.
     unsafe {
         let (tuple, len) = (tuple.as_mut_ptr().cast(), size_of::<[u32; WORDS]>() as u32);
-        let socket = bpf_skc_lookup_tcp(skb.cast(), tuple, len, (netns - 1).into(), 0);
+        let socket = bpf_skc_lookup_tcp(skb.cast(), tuple, len, netns.wrapping_sub(1).into(), 0);
         if socket.is_null() {
             return 0;
         }

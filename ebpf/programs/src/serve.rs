@@ -117,12 +117,12 @@ fn dispatch(skb: &Skb, frame: &Frame, inside: bool) -> Result<Served, Malformed>
         };
     }
     let mut found = find_service(translation, inside.into());
+    // A flow may have got its port before the service did. It keeps its replies.
+    if found != Lookup::NotService && !inside && !translation.known && is_reply(translation) {
+        return Ok(Served::NotService);
+    }
     if found == Lookup::NewFlow {
-        found = if is_midstream && is_reply(translation) {
-            Lookup::NotService
-        } else {
-            pick_backend(translation, inside.into())
-        };
+        found = pick_backend(translation, inside.into());
     }
     match found {
         Lookup::KnownFlow => {
@@ -130,7 +130,7 @@ fn dispatch(skb: &Skb, frame: &Frame, inside: bool) -> Result<Served, Malformed>
             forward(skb, frame, translation, inside)
         }
         Lookup::NewFlow if !set_backend(skb, frame, translation, inside) => Ok(Served::NotService),
-        Lookup::NewFlow => match create_flow(translation) {
+        Lookup::NewFlow => match create_flow(skb.raw(), translation) {
             Opened::Yes => {
                 if translation.opens {
                     note_flow(translation);

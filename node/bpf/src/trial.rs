@@ -92,7 +92,9 @@ impl Trial {
     pub(crate) fn run(&self, program: &str, packet: &mut Vec<u8>, ifindex: u32) -> Result<Ran, Error> {
         let before = self.counts()?;
         let mut context = sys::RunContext::default();
-        context[10] = ifindex;
+        // `ingress_ifindex` and `ifindex`. Without the first, `host_egress` would take a translated
+        // packet for one of the host's own.
+        (context[9], context[10]) = (ifindex, ifindex);
         let program = self.programs.get(program).as_fd();
         let (verdict, _) = sys::test_run(program, packet, &context, 1).context(|| "run a program".to_owned())?;
         let rose = Metric::ALL.into_iter().zip(before.iter().zip(self.counts()?));

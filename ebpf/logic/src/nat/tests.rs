@@ -78,7 +78,11 @@ fn back(port: Be16) -> NatKey {
 }
 
 fn outbound(table: &Memory, key: &NatKey, opens: bool, snat: &SnatPorts) -> Outbound {
-    super::outbound(table, key, opens, snat, &mut NatFlow::default())
+    super::outbound(table, key, opens, snat, &mut NatFlow::default(), |_| false)
+}
+
+fn open(table: &Memory, key: &NatKey, snat: &SnatPorts, flow: &mut NatFlow) -> Opened {
+    super::open(table, key, snat, flow, |_| false)
 }
 
 /// The flow of a reply.
@@ -98,6 +102,29 @@ fn a_pod_does_not_choose_the_nodes_port() {
     assert_eq!(outbound(&table, &key(2, 50_000), false, &OUTSIDE), Outbound::As(NODE, moved));
     assert_eq!(inbound(&table, &back(moved)), Some((POD, Be16::new(50_000))));
     assert_eq!(inbound(&table, &back(other)), Some((key(3, 0).src, Be16::new(10_005))));
+}
+
+#[test]
+fn a_port_with_another_owner_is_not_allocated() {
+    let table = Memory::default();
+    let is_odd = |flow: &NatFlow| flow.src_port.get() % 2 == 1;
+    for own in 50_000..50_008 {
+        let mut flow = NatFlow::default();
+        let sent = super::outbound(&table, &key(2, own), true, &OUTSIDE, &mut flow, is_odd);
+        assert!(matches!(sent, Outbound::As(..)) && !is_odd(&flow), "{sent:?}");
+    }
+    let sent = super::outbound(&table, &key(3, 1), true, &OUTSIDE, &mut NatFlow::default(), |_| true);
+    assert_eq!((sent, table.held.borrow().len()), (Outbound::NoPort, 16));
+}
+
+#[test]
+fn an_idle_flow_does_not_hold_its_port_against_another_owner() {
+    let table = Memory::default();
+    outbound(&table, &NatKey { proto: PROTO_UDP, ..key(2, 50_000) }, true, &ONE);
+    let reply = NatKey { proto: PROTO_UDP, ..back(PORT) };
+    assert!(is_held(&table, &reply, 60 * SECOND_NS - 1));
+    assert!(!is_held(&table, &reply, 60 * SECOND_NS));
+    assert!(table.held.borrow().is_empty());
 }
 
 #[test]
@@ -313,7 +340,7 @@ fn a_clients_flow_that_was_evicted_whole_gets_its_port_again() {
     let open = |table: &Memory, port: u16| {
         let to = NatFlow { dst: POD, dst_port: Be16::new(80), service: 7, ..NatFlow::default() };
         let mut flow = to;
-        assert_eq!(super::open(table, &key(9, port), &OUTSIDE, &mut flow), Opened::Yes);
+        assert_eq!(open(table, &key(9, port), &OUTSIDE, &mut flow), Opened::Yes);
         flow.src_port
     };
     for port in 40_000..40_100 {

@@ -9,8 +9,8 @@ use aya_ebpf::{macros::classifier, programs::TcContext};
 use skep_abi::{PROTO_UDP, REASON_UNKNOWN_PORT};
 use skep_logic::{Malformed, is_service_address};
 use skep_programs::{
-    DropReason, Kernel, Skb, TcVerdict, egress, endpoint, has_tunnel_port, is_of_stack, masquerade, note_refusal,
-    remote, reverse, run_tc,
+    DropReason, Kernel, Skb, TcVerdict, avoid_host_collision, egress, endpoint, has_tunnel_port, is_of_stack,
+    masquerade, note_refusal, remote, reverse, run_tc,
 };
 
 #[classifier]
@@ -36,6 +36,7 @@ fn translate(skb: &Skb) -> Result<TcVerdict, DropReason> {
             note_refusal(skb, REASON_UNKNOWN_PORT, 0);
             Ok(skb.reject_own(frame)?)
         }
-        _ => Ok(TcVerdict::Next),
+        None => Ok(avoid_host_collision(skb, frame)?),
+        Some(_) => Ok(TcVerdict::Next),
     }
 }

@@ -24,6 +24,7 @@ mod north_south;
 mod per_packet;
 mod pods;
 mod policy;
+mod port_owners;
 mod programs;
 mod refusals;
 mod routing;

@@ -1,0 +1,104 @@
+//! NAT, frontends and the host's sockets share the ports of a node (ADR 300).
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::ops::RangeInclusive;
+
+use skep_netmodel::{Frontend, FrontendAddress, Protocol, Scope};
+use skep_netns::{
+    Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, backend, call, call_from, datagrams, datagrams_at, node_port,
+    service, there_and_back,
+};
+
+const OUTSIDES: [IpAddr; 2] = [OUTSIDE, OUTSIDE_V6];
+/// The NAT range, which overlaps the node ports here. With half of it taken, fewer than one flow in
+/// a hundred million finds no port.
+const PORTS: RangeInclusive<u16> = 30_000..=30_399;
+const FLOWS: usize = 20;
+
+fn cluster() -> Cluster {
+    Cluster::new(&Setup { nodes: 1, pods: 2, ports: Some(PORTS), ..Setup::default() })
+}
+
+fn host_port(address: IpAddr, port: u16) -> Frontend {
+    Frontend { address: FrontendAddress::External(address), port, scope: Scope::External }
+}
+
+/// Serves the frontends with the second pod.
+fn serve(cluster: &Cluster, family: usize, frontends: &[Frontend]) {
+    let backends = [backend(cluster.pod(0, 1).addresses[family], POD_PORT)];
+    let changes = [("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]
+        .map(|(name, protocol)| service(name, protocol, frontends, &backends));
+    cluster.nodes[0].datapath().apply_services(&changes).unwrap();
+}
+
+/// Opens flows from the first pod to the outside. All must get even ports.
+fn only_even_ports_are_allocated(cluster: &Cluster, to: IpAddr) {
+    let pod = &cluster.pod(0, 0).netns;
+    for _ in 0..FLOWS {
+        let seen = [ask(&datagrams(pod, 0, to)).unwrap().1, call(pod, to).unwrap().1];
+        assert!(seen.iter().all(|peer| peer.port() % 2 == 0), "{seen:?}");
+    }
+}
+
+#[test]
+fn masquerading_leaves_host_ports_and_node_ports_to_their_owners() {
+    let cluster = cluster();
+    for (family, to) in OUTSIDES.into_iter().enumerate() {
+        let own = cluster.nodes[0].spec.addresses[family];
+        let frontend = |port| if port % 4 == 1 { host_port(own, port) } else { node_port(port) };
+        serve(&cluster, family, &PORTS.skip(1).step_by(2).map(frontend).collect::<Vec<_>>());
+        only_even_ports_are_allocated(&cluster, to);
+    }
+}
+
+#[test]
+fn masquerading_leaves_the_ports_of_the_hosts_sockets_to_them() {
+    let cluster = cluster();
+    let bind = |port| {
+        let any = (Ipv6Addr::UNSPECIFIED, port);
+        (UdpSocket::bind(any).unwrap(), TcpListener::bind(any).unwrap())
+    };
+    let _sockets = cluster.nodes[0].netns.enter(|| PORTS.skip(1).step_by(2).map(bind).collect::<Vec<_>>()).unwrap();
+    for to in OUTSIDES {
+        only_even_ports_are_allocated(&cluster, to);
+    }
+}
+
+#[test]
+fn a_flow_keeps_its_replies_when_its_port_becomes_a_host_port() {
+    let cluster = cluster();
+    let pod = &cluster.pod(0, 0).netns;
+    for (family, to) in OUTSIDES.into_iter().enumerate() {
+        let (socket, (_, by_tcp, mut stream)) = (datagrams(pod, 0, to), call(pod, to).unwrap());
+        let (_, by_udp) = ask(&socket).unwrap();
+        let mut frontends = [by_udp, by_tcp].map(|peer| host_port(peer.ip(), peer.port())).to_vec();
+        frontends.dedup();
+        serve(&cluster, family, &frontends);
+        assert_eq!(ask(&socket).unwrap(), ("outside".to_owned(), by_udp));
+        there_and_back(&mut stream, 1_000);
+        assert_eq!(ask(&datagrams_at(&cluster.outside, 0, by_udp)).unwrap().0, cluster.pod(0, 1).name);
+    }
+}
+
+#[test]
+fn the_host_can_use_the_port_of_a_masqueraded_flow() {
+    let cluster = cluster();
+    let (host, pod) = (&cluster.nodes[0].netns, &cluster.pod(0, 0).netns);
+    for to in OUTSIDES {
+        // Without a collision, the host's port is unchanged.
+        let free = datagrams(host, *PORTS.start(), to);
+        assert_eq!(ask(&free).unwrap().1.port(), *PORTS.start());
+
+        let pods = datagrams(pod, 0, to);
+        let (_, taken) = ask(&pods).unwrap();
+        let hosts = datagrams(host, taken.port(), to);
+        let (_, moved) = ask(&hosts).unwrap();
+        assert!(moved.ip() == taken.ip() && moved.port() != taken.port(), "{moved}");
+        assert_eq!([ask(&pods).unwrap().1, ask(&hosts).unwrap().1], [taken, moved]);
+
+        let (_, taken, mut pods) = call(pod, to).unwrap();
+        let (_, _, mut hosts) = call_from(host, taken.port(), SocketAddr::new(to, POD_PORT)).unwrap();
+        there_and_back(&mut hosts, 100_000);
+        there_and_back(&mut pods, 100_000);
+    }
+}
