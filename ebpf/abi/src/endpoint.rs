@@ -6,6 +6,9 @@ pub type Mac = [u8; 6];
 /// Flag of [`Endpoint::flags`], set by programs: packets from this endpoint were translated, so
 /// packets to it may be replies that need the reverse translation.
 pub const EP_TRANSLATED: u32 = 1 << 8;
+/// Flag of [`Endpoint::flags`], set by programs: the endpoint has served clients that keep their
+/// address and port, so their direct flows to it may collide with translated ones.
+pub const EP_EXPOSED: u32 = 1 << 9;
 
 /// Value of `ENDPOINTS`, whose key is an [`crate::Ip`]. A pod with addresses of both families has
 /// two rows with the same value.
@@ -20,7 +23,7 @@ pub struct Endpoint {
     pub host_mac: Mac,
     /// MAC address of the pod side.
     pub pod_mac: Mac,
-    /// [`crate::EP_INGRESS`], [`crate::EP_EGRESS`], [`EP_TRANSLATED`].
+    /// [`crate::EP_INGRESS`], [`crate::EP_EGRESS`], [`EP_TRANSLATED`], [`EP_EXPOSED`].
     pub flags: u32,
     /// Id of the pod's network namespace in the node's (`ip netns list-id`), plus 1; 0 if it is
     /// unknown.

@@ -93,6 +93,8 @@ pub struct SnatPorts {
     pub port_min: u16,
     /// Last port.
     pub port_max: u16,
+    /// Whether the client's own port is tried first, if `addr` is the client's.
+    pub keeps_port: bool,
 }
 
 impl SnatPorts {
@@ -268,8 +270,21 @@ pub fn open<T: NatTable>(
     }
     (flow.src, flow.checked_ns) = (snat.addr, table.now_ns());
     (flow.is_opening, flow.client_closed, flow.server_closed, flow.is_reset) = (0, 0, 0, 0);
-    flow.src_port = first_port(table, key, flow.service != 0, snat);
-    let mut reserved = if is_used(flow) { Added::Taken } else { table.reserve(key, flow) };
+    let mut reserved = Added::Taken;
+    // A client must not choose a port on the node's address: a host listener might use it later.
+    if snat.addr == key.src && (snat.keeps_port || key.src_port.get() < UNPRIVILEGED) {
+        flow.src_port = key.src_port;
+        table.expel(key, flow);
+        if !is_used(flow) {
+            reserved = table.reserve(key, flow);
+        }
+    }
+    if reserved == Added::Taken {
+        flow.src_port = first_port(table, key, flow.service != 0, snat);
+        if !is_used(flow) {
+            reserved = table.reserve(key, flow);
+        }
+    }
     for attempt in 1..TRIES {
         if reserved != Added::Taken {
             break;
@@ -333,18 +348,11 @@ fn release<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow) {
     table.remove(&mirror_key(key, flow));
 }
 
-/// The source port that is tried first. For a client of a service it is always the same, so that a
-/// connection gets it again if both entries were evicted.
-///
-/// A client that keeps its address gets another port, because it may use its own one to connect to
-/// the backend directly, and replies could not be told apart.
+/// The port of the range that is tried first. For a client of a service it is always the same, so
+/// that a connection gets it again if both entries were evicted.
 #[inline(always)]
 fn first_port<T: NatTable>(table: &T, key: &NatKey, is_clients: bool, snat: &SnatPorts) -> Be16 {
     let own = key.src_port.get();
-    // A client must not choose a port on the node's address: a host listener might use it.
-    if snat.addr == key.src && own < UNPRIVILEGED {
-        return key.src_port;
-    }
     if !is_clients {
         return random_port(table, snat);
     }

@@ -1,14 +1,15 @@
 //! Packets from other hosts, received on an external interface or through the tunnel.
 
 use aya_ebpf::bindings::__sk_buff;
-use skep_abi::{Metric, PROTO_ICMPV6, REMOTE_PODS};
+use skep_abi::{EP_EXPOSED, Metric, PROTO_ICMPV6, PROTO_UDP, REMOTE_PODS};
 use skep_logic::{Frame, Malformed, Tables as _};
 
 use crate::checked::{TcCode, arguments};
 use crate::egress::lacks_gateway;
+use crate::port::avoid_collision;
 use crate::{
-    DropReason, Kernel, Served, Skb, TcVerdict, egress, endpoint, is_for_tunnel, is_of_stack, note_decision, remote,
-    reverse, serve,
+    DropReason, Kernel, Served, Skb, TcVerdict, egress, endpoint, has_tunnel_port, is_for_tunnel, is_of_stack,
+    note_decision, remote, reverse, serve,
 };
 
 /// Delivers a packet to its pod, forwards it to a backend, or forwards a reply to its client. All
@@ -16,6 +17,9 @@ use crate::{
 #[inline(always)]
 pub fn receive(skb: &Skb, frame: &Frame) -> Result<TcVerdict, DropReason> {
     if let Some(endpoint) = endpoint(&frame.ip.dst) {
+        if endpoint.flags & EP_EXPOSED != 0 && avoid_collision(skb, frame)? == TcVerdict::Drop {
+            return Ok(TcVerdict::Drop);
+        }
         note_decision(skb, Metric::RemoteDelivery);
         return Ok(skb.deliver(frame, &endpoint)?);
     }
@@ -27,6 +31,8 @@ pub fn receive(skb: &Skb, frame: &Frame) -> Result<TcVerdict, DropReason> {
                 forward_reply(skb, frame, is_own)
             } else if lacks_gateway(frame) {
                 Err(DropReason::NoGateway)
+            } else if is_of_stack(&frame.ip.dst) {
+                Ok(avoid_collision(skb, frame)?)
             } else {
                 Ok(TcVerdict::Next)
             }
@@ -60,9 +66,13 @@ fn forward_to_backend(skb: &Skb) -> Result<TcVerdict, DropReason> {
 #[inline(always)]
 fn forward_reply(skb: &Skb, frame: &Frame, is_own: bool) -> Result<TcVerdict, DropReason> {
     let Some(ifindex) = reverse(skb, frame)? else {
+        if is_own {
+            let is_tunnelled = frame.ip.proto == PROTO_UDP && has_tunnel_port(skb, frame);
+            return Ok(if is_tunnelled { TcVerdict::Next } else { avoid_collision(skb, frame)? });
+        }
         // The stack would send a packet to an egress address back to the router. Neighbours ask by
         // ICMPv6.
-        return if is_own || frame.ip.proto == PROTO_ICMPV6 { Ok(TcVerdict::Next) } else { Err(DropReason::NoRoute) };
+        return if frame.ip.proto == PROTO_ICMPV6 { Ok(TcVerdict::Next) } else { Err(DropReason::NoRoute) };
     };
     let Some(frame) = skb.frame()? else { return Ok(TcVerdict::Next) };
     match endpoint(&frame.ip.dst) {

@@ -126,7 +126,7 @@ fn snat_ports(ifindex: u32, v4: bool, egress: Option<&Egress>) -> Option<SnatPor
         None if config.flags & CONFIG_MASQUERADE != 0 => link(ifindex)?.addr(v4),
         None => return None,
     };
-    let snat = SnatPorts { addr, port_min: config.nat_port_min, port_max: config.nat_port_max };
+    let snat = SnatPorts { addr, port_min: config.nat_port_min, port_max: config.nat_port_max, keeps_port: false };
     (!addr.is_none()).then_some(snat)
 }
 
@@ -217,8 +217,8 @@ pub fn is_reply(translation: &mut Translation) -> bool {
 #[inline(never)]
 pub(crate) extern "C" fn create_flow(skb: *mut __sk_buff, translation: *mut Translation) -> Opened {
     arguments!(mut translation or Opened::Full);
-    let Translation { key, snat, flow, .. } = translation;
-    open(&Flows, key, snat, flow, |flow| is_port_used(skb, key, flow))
+    let Translation { key, snat, flow, opens, .. } = translation;
+    open(&Flows, key, snat, flow, |flow| is_port_used(skb, key, flow, (*opens).into()))
 }
 
 #[inline(always)]
@@ -303,7 +303,7 @@ pub fn masquerade(skb: &Skb, frame: &Frame, egress: Option<&Egress>) -> Result<T
         return Err(DropReason::Malformed);
     }
     let Translation { key, opens, flow, .. } = translation;
-    match outbound(&Flows, key, *opens, &snat, flow, |flow| is_port_used(skb.raw(), key, flow)) {
+    match outbound(&Flows, key, *opens, &snat, flow, |flow| is_port_used(skb.raw(), key, flow, (*opens).into())) {
         Outbound::As(_, _) => {
             note_decision(skb, Metric::MasqueradeForward);
             translate(skb, frame, translation)?;

@@ -26,7 +26,7 @@ impl Opener {
     }
 }
 
-const TCP_LISTEN: u32 = 10;
+pub(crate) const TCP_LISTEN: u32 = 10;
 
 /// Finds the end that opened the connection of a packet, whose socket belongs to a pod at one of
 /// the ends.

@@ -1,17 +1,19 @@
-//! Port ownership: NAT shares the node's ports with frontends and with the host's sockets (ADR 300).
+//! Port ownership (ADR 300). NAT shares the node's ports with frontends and with the host's
+//! sockets, and a client's ports with its direct flows to the backend.
 
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_F_CURRENT_NETNS},
     helpers::{bpf_sk_lookup_udp, bpf_sk_release},
 };
-use skep_abi::{Be16, NAT_FORWARD, NAT_REVERSE, NatFlow, NatKey, PROTO_TCP, PROTO_UDP};
-use skep_logic::{Frame, Malformed, Opened, Part, SnatPorts, ends, lookup};
+use skep_abi::{Be16, EP_EXPOSED, Ip, NAT_FORWARD, NAT_REVERSE, NatFlow, NatKey, PROTO_TCP, PROTO_UDP};
+use skep_logic::{Frame, Malformed, Opened, Part, SnatPorts, Tables as _, ends, lookup};
 
 use crate::checked::{TcCode, arguments};
 use crate::event::drop_packet;
+use crate::maps::ENDPOINTS;
 use crate::nat::{create_flow, is_known, is_port_held, read_translation, translate};
-use crate::opener::socket_state;
-use crate::{DropReason, Kernel, Skb, TcVerdict, config, is_of_stack};
+use crate::opener::{TCP_LISTEN, socket_state};
+use crate::{DropReason, Kernel, Skb, TcVerdict, config, endpoint, is_of_stack};
 
 /// The node's network namespace, for [`socket_state`].
 const NODE_NETNS: u32 = 0;
@@ -25,10 +27,53 @@ pub(crate) fn is_nat_port(port: Be16) -> bool {
 /// Whether the source port that a new flow tries has an owner outside `NAT`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) extern "C" fn is_port_used(skb: *mut __sk_buff, key: *const NatKey, flow: *const NatFlow) -> bool {
+pub(crate) extern "C" fn is_port_used(
+    skb: *mut __sk_buff,
+    key: *const NatKey,
+    flow: *const NatFlow,
+    opens: u32,
+) -> bool {
     arguments!(key, flow or true);
-    (flow.src != key.src || is_of_stack(&flow.src))
-        && (is_frontend(key.proto, flow) || has_host_socket(skb, key.proto, flow))
+    if flow.src != key.src || is_of_stack(&flow.src) {
+        return is_frontend(key.proto, flow) || has_host_socket(skb, key.proto, flow);
+    }
+    if key.proto != PROTO_TCP || flow.ifindex == 0 || flow.is_direct != 0 {
+        return false;
+    }
+    let netns = match endpoint(&flow.dst) {
+        Some(backend) if backend.netns != 0 => backend.netns,
+        _ if Kernel::at_link().is_node_address(&flow.dst) => NODE_NETNS,
+        // The backend's sockets are out of reach, so the client's port is assumed to be in use.
+        _ => return flow.src_port == key.src_port,
+    };
+    // The socket of a connection whose flow was evicted is that connection's own.
+    opens != 0 && is_connected(skb, netns, flow)
+}
+
+/// Whether the backend has a TCP connection with the flow's tuple.
+#[inline(never)]
+fn is_connected(skb: *mut __sk_buff, netns: u32, flow: &NatFlow) -> bool {
+    let ports = flow.dst_port.to_ne() << 16 | flow.src_port.to_ne();
+    let state = if flow.src.is_v4() {
+        socket_state(skb, netns, &mut [flow.src.v4().to_ne(), flow.dst.v4().to_ne(), ports])
+    } else {
+        let ([a, b, c, d], [e, f, g, h]) = (flow.src.words(), flow.dst.words());
+        socket_state(skb, netns, &mut [a, b, c, d, e, f, g, h, ports])
+    };
+    state != 0 && state != TCP_LISTEN
+}
+
+/// Sets [`EP_EXPOSED`] if the backend is a local pod.
+#[inline(always)]
+pub(crate) fn mark_exposed(backend: &Ip) {
+    let Some(endpoint) = ENDPOINTS.get_ptr_mut(backend) else { return };
+    // SAFETY: the pointer is valid for the map's element. If the daemon replaces the element
+    // meanwhile, the next flow sets the flag again.
+    unsafe {
+        if (*endpoint).flags & EP_EXPOSED == 0 {
+            (*endpoint).flags |= EP_EXPOSED;
+        }
+    }
 }
 
 /// Whether the flow's source is a host port, a node port or an external address of a service.
@@ -106,7 +151,8 @@ fn remap(skb: &Skb, frame: &Frame) -> Result<TcVerdict, Malformed> {
         }
         (flow.dst, flow.dst_port) = (key.dst, key.dst_port);
         (flow.service, flow.row, flow.ifindex, flow.is_direct) = (0, 0, 0, 0);
-        translation.snat = SnatPorts { addr: key.src, port_min: config.nat_port_min, port_max: config.nat_port_max };
+        let (port_min, port_max) = (config.nat_port_min, config.nat_port_max);
+        translation.snat = SnatPorts { addr: key.src, port_min, port_max, keeps_port: false };
         match create_flow(skb.raw(), translation) {
             Opened::Yes => {}
             Opened::NoPort => return Ok(drop_packet(skb, DropReason::NatPorts)),

@@ -17,6 +17,7 @@ use crate::event::{drop_for, drop_packet, report};
 use crate::figures::{FLOW, REFUSED, add_figure};
 use crate::maps::{NAT, SOURCES};
 use crate::nat::{Flows, create_flow, is_known, is_reply, read_translation, track, translate};
+use crate::port::mark_exposed;
 use crate::scratch::Translation;
 use crate::{
     DropReason, Kernel, Skb, TcVerdict, config, count, endpoint, is_of_stack, is_watched, note_decision, note_refusal,
@@ -330,6 +331,11 @@ fn set_backend(skb: &Skb, frame: &Frame, translation: &mut Translation, inside: 
         && frame.ip.hops != DSR_HOPS
         && skb.reaches_via(&backend.addr);
     flow.is_direct = is_direct.into();
+    // Direct flows of local pods are not checked for collisions.
+    snat.keeps_port = sees_client && !inside;
+    if snat.keeps_port {
+        mark_exposed(&backend.addr);
+    }
     if sees_client || is_direct {
         snat.addr = key.src;
         return true;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use skep_abi::{EP_TRANSLATED, Endpoint, Ip, Mac, NAME_ENDPOINT, Name, NameKey, PodNetns};
+use skep_abi::{EP_EXPOSED, EP_TRANSLATED, Endpoint, Ip, Mac, NAME_ENDPOINT, Name, NameKey, PodNetns};
 use skep_netmodel::ServiceTranslation;
 
 use crate::error::Context as _;
@@ -41,7 +41,7 @@ pub(crate) fn upsert(maps: &Maps, spec: &EndpointSpec, flags: u32) -> Result<u32
         None => free_id(maps)?,
     };
     // Flags that programs have set stay.
-    let noted = held.iter().fold(0, |all, (_, held)| all | held.flags & EP_TRANSLATED);
+    let noted = held.iter().fold(0, |all, (_, held)| all | held.flags & (EP_TRANSLATED | EP_EXPOSED));
     maps.names.put(&NameKey { kind: NAME_ENDPOINT, id }, &Name::new(&spec.pod))?;
     let netns = netlink::peer_netns(spec.ifindex).context(|| format!("inspect interface {}", spec.ifindex))?;
     let (host_mac, pod_mac, flags) = (spec.host_mac, spec.pod_mac, flags | noted);

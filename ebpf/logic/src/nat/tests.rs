@@ -11,7 +11,7 @@ use super::*;
 const POD: Ip = Ip::from_v4(Ip4([10, 42, 0, 2]));
 const NODE: Ip = Ip::from_v4(Ip4([192, 168, 0, 2]));
 const FAR: Ip = Ip::from_v4(Ip4([192, 0, 2, 9]));
-const OUTSIDE: SnatPorts = SnatPorts { addr: NODE, port_min: 10_000, port_max: 10_031 };
+const OUTSIDE: SnatPorts = SnatPorts { addr: NODE, port_min: 10_000, port_max: 10_031, keeps_port: false };
 
 #[derive(Default)]
 struct Memory {
@@ -210,6 +210,26 @@ fn a_client_that_keeps_its_address_gets_another_port_for_each_service() {
 }
 
 #[test]
+fn a_client_from_outside_keeps_its_port_unless_it_collides() {
+    let table = Memory::default();
+    let port = |service: u8, addr: Ip, is_connected: bool| {
+        let vip = Ip::from_v4(Ip4([192, 0, 3, service]));
+        let key = NatKey { src: FAR, dst: vip, proto: PROTO_UDP, ..key(2, 40_000) };
+        let mut flow = NatFlow { dst: POD, dst_port: Be16::new(8080), service: 7, ..NatFlow::default() };
+        let is_used = |flow: &NatFlow| is_connected && flow.src_port == key.src_port;
+        let snat = SnatPorts { addr, keeps_port: true, ..OUTSIDE };
+        assert_eq!(super::open(&table, &key, &snat, &mut flow, is_used), Opened::Yes);
+        flow.src_port.get()
+    };
+    assert_ne!(port(1, NODE, false), 40_000, "the client chose a port of the node");
+    assert_ne!(port(2, FAR, true), 40_000, "the port of a direct connection was taken");
+    assert_eq!(port(3, FAR, false), 40_000);
+    assert_ne!(port(4, FAR, false), 40_000, "two flows have one port");
+    table.now_ns.set(60 * SECOND_NS);
+    assert_eq!(port(5, FAR, false), 40_000, "an idle flow kept the port");
+}
+
+#[test]
 fn a_client_keeps_its_port_if_it_is_privileged_or_no_other_is_free() {
     let table = Memory::default();
     assert_eq!(serve(&table, 700, 1, 9, true).1.src_port.get(), 700);
@@ -228,7 +248,7 @@ fn connections_of_one_client_get_the_first_port_that_is_tried() {
     let (table, addr) = (Memory::default(), key(2, 0).src);
     for own in (32_768..61_000).step_by(2) {
         let mut flow = NatFlow { dst: POD, dst_port: Be16::new(80), service: 7, ..NatFlow::default() };
-        let snat = SnatPorts { addr, port_min: 10_000, port_max: 29_999 };
+        let snat = SnatPorts { addr, port_min: 10_000, port_max: 29_999, keeps_port: false };
         assert_eq!(open(&table, &key(2, own), &snat, &mut flow), Opened::Yes);
     }
     assert_eq!(table.seed.get(), 0, "a random port was tried");

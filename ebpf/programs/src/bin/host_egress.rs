@@ -30,7 +30,9 @@ fn translate(skb: &Skb) -> Result<TcVerdict, DropReason> {
     }
     match reverse(skb, frame)? {
         // The stack chose the interface by the untranslated address.
-        Some(ifindex) if ifindex != skb.ifindex() => Ok(skb.reply_to_client(skb.frame()?.ok_or(Malformed)?, ifindex)?),
+        Some(ifindex) if ifindex != 0 && ifindex != skb.ifindex() => {
+            Ok(skb.reply_to_client(skb.frame()?.ok_or(Malformed)?, ifindex)?)
+        }
         // Sockets refuse other calls, but no hook sees what a connected UDP socket sends.
         None if frame.ip.proto == PROTO_UDP && is_service_address(&Kernel::at_link(), frame.ip.dst) => {
             note_refusal(skb, REASON_UNKNOWN_PORT, 0);

@@ -1,10 +1,13 @@
-//! Clients that use one port for a Service and for its backend. A kernel chooses source ports
-//! separately for each destination.
+//! Source ports of clients. A client may use one port for a Service and for its backend, because a
+//! kernel chooses source ports separately for each destination.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use skep_netns::{Cluster, POD_PORT, Setup, backend, call_from, there_and_back};
+use skep_netmodel::RoutingMode::{Native, Vxlan};
+use skep_netns::{
+    Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call_from, datagrams_at, there_and_back,
+};
 use skep_testkit::Netns;
 
 use crate::per_packet::{PORT, serve, vip};
@@ -54,5 +57,45 @@ fn a_host_outside_reaches_a_node_port_and_its_backend_from_one_port() {
     for family in 0..2 {
         let service = SocketAddr::new(cluster.nodes[0].spec.addresses[family], PORT);
         both_work(&cluster.outside, service, SocketAddr::new(target.addresses[family], POD_PORT), 40_000);
+    }
+}
+
+#[test]
+fn a_host_outside_reaches_a_node_port_and_its_host_network_backend_from_one_port() {
+    let cluster = Cluster::new(&Setup { nodes: 1, ..Setup::default() });
+    let node = &cluster.nodes[0];
+    let _server = Server::start_dual(&node.netns, "host", POD_PORT);
+    serve(&cluster, |family| vec![backend(node.spec.addresses[family], POD_PORT)]);
+    for &own in &node.spec.addresses {
+        both_work(&cluster.outside, SocketAddr::new(own, PORT), SocketAddr::new(own, POD_PORT), 40_000);
+    }
+}
+
+#[test]
+fn a_pod_of_another_node_reaches_a_node_port_and_its_backend_from_one_port() {
+    for routing in [Native, Vxlan] {
+        let cluster = Cluster::new(&Setup { routing, ..Setup::default() });
+        let (node, target) = (&cluster.nodes[0], cluster.pod(0, 0));
+        serve(&cluster, |family| vec![backend(target.addresses[family], POD_PORT)]);
+        for family in 0..2 {
+            let service = SocketAddr::new(node.spec.addresses[family], PORT);
+            both_work(&cluster.pod(1, 0).netns, service, SocketAddr::new(target.addresses[family], POD_PORT), 40_000);
+        }
+    }
+}
+
+/// Host ports and `externalTrafficPolicy: Local` take this path.
+#[test]
+fn a_backend_that_sees_the_clients_address_sees_its_port() {
+    let cluster = Cluster::new(&Setup { nodes: 1, ..Setup::default() });
+    let node = &cluster.nodes[0];
+    let _server = Server::start_dual(&node.netns, "host", POD_PORT);
+    for (port, target) in [(40_404, &cluster.pod(0, 0).addresses[..]), (40_405, &node.spec.addresses[..])] {
+        serve(&cluster, |family| vec![backend(target[family], POD_PORT)]);
+        for (family, client) in [OUTSIDE, OUTSIDE_V6].into_iter().enumerate() {
+            let (to, client) = (SocketAddr::new(node.spec.addresses[family], PORT), SocketAddr::new(client, port));
+            assert_eq!(call_from(&cluster.outside, port, to).unwrap().1, client);
+            assert_eq!(ask(&datagrams_at(&cluster.outside, port, to)).unwrap().1, client);
+        }
     }
 }
