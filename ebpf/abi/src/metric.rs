@@ -42,7 +42,7 @@ pub enum Metric {
     DropIngressPolicy = 16,
     /// Denied by the source's egress policy.
     DropEgressPolicy = 17,
-    /// A later fragment for a policy-enforced pod came before the first one, which has the ports.
+    /// A later fragment came without the first one, which has the ports, and could not wait for it.
     DropFragment = 18,
     /// A host process was denied binding a port that a Service uses.
     BindRefused = 32,
@@ -84,6 +84,8 @@ pub enum Metric {
     FlowEventLost = 81,
     /// An ARP request or a neighbour solicitation for an announced address was answered.
     NeighbourReply = 82,
+    /// A fragment came before the first one of its datagram, and was held until that arrives.
+    FragmentHeld = 83,
 }
 
 impl Metric {
@@ -91,7 +93,7 @@ impl Metric {
     pub const ROWS: u32 = 128;
 
     /// Every metric, by number.
-    pub const ALL: [Self; 39] = [
+    pub const ALL: [Self; 40] = [
         Self::DropNoBackend,
         Self::DropBackendRace,
         Self::DropMalformed,
@@ -131,6 +133,7 @@ impl Metric {
         Self::PolicyLookup,
         Self::FlowEventLost,
         Self::NeighbourReply,
+        Self::FragmentHeld,
     ];
 
     /// The name in tables and metrics.
@@ -175,6 +178,7 @@ impl Metric {
             Self::PolicyLookup => "policy_lookup",
             Self::FlowEventLost => "flow_event_lost",
             Self::NeighbourReply => "neighbour_reply",
+            Self::FragmentHeld => "fragment_held",
         }
     }
 

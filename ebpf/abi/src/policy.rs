@@ -105,6 +105,9 @@ pub struct PolicyEpoch {
 pub const FRAGMENT_POLICY: u8 = 0;
 /// Value of [`FragmentKey::by`]: for translation, where an echo has one port only.
 pub const FRAGMENT_TRANSLATED: u8 = 1;
+/// Value of [`FragmentKey::by`]: the first fragment has arrived from another host. No ports are
+/// stored.
+pub const FRAGMENT_ARRIVED: u8 = 2;
 
 /// Key of `FRAGMENTS`: fields that all fragments of a datagram have.
 #[repr(C)]

@@ -2,10 +2,11 @@
 
 use aya_ebpf::bindings::__sk_buff;
 use skep_abi::{EP_EXPOSED, Metric, PROTO_ICMPV6, PROTO_UDP, REMOTE_PODS};
-use skep_logic::{Frame, Malformed, Tables as _};
+use skep_logic::{Frame, Malformed, Part, Tables as _};
 
 use crate::checked::{TcCode, arguments};
 use crate::egress::lacks_gateway;
+use crate::fragment::order_fragment;
 use crate::port::avoid_collision;
 use crate::{
     DropReason, Kernel, Served, Skb, TcVerdict, egress, endpoint, has_tunnel_port, is_for_tunnel, is_of_stack,
@@ -15,7 +16,13 @@ use crate::{
 /// Delivers a packet to its pod, forwards it to a backend, or forwards a reply to its client. All
 /// else is for the host stack.
 #[inline(always)]
-pub fn receive(skb: &Skb, frame: &Frame) -> Result<TcVerdict, DropReason> {
+pub fn receive(skb: &Skb, mut frame: &Frame) -> Result<TcVerdict, DropReason> {
+    if frame.ip.part != Part::Whole {
+        if order_fragment(skb, frame)? == TcVerdict::Drop {
+            return Ok(TcVerdict::Drop);
+        }
+        frame = skb.frame()?.ok_or(Malformed)?;
+    }
     if let Some(endpoint) = endpoint(&frame.ip.dst) {
         if endpoint.flags & EP_EXPOSED != 0 && avoid_collision(skb, frame)? == TcVerdict::Drop {
             return Ok(TcVerdict::Drop);

@@ -33,6 +33,7 @@ impl TcVerdict {
 #[derive(Clone, Copy)]
 pub enum DropReason {
     BackendRace = Metric::DropBackendRace as u32,
+    Fragment = Metric::DropFragment as u32,
     Malformed = Metric::DropMalformed as u32,
     NatPorts = Metric::DropNatPorts as u32,
     NatProtocol = Metric::DropNatProtocol as u32,

@@ -5,7 +5,7 @@
 
 use aya_ebpf::{bindings::__sk_buff, macros::classifier, programs::TcContext};
 use skep_logic::Frame;
-use skep_programs::{DropReason, Skb, TcVerdict, config, may_tunnel, receive, run_tc};
+use skep_programs::{DropReason, Skb, TcVerdict, config, is_release, may_tunnel, receive, run_tc};
 
 #[classifier]
 pub fn overlay_ingress(ctx: TcContext) -> i32 {
@@ -49,6 +49,8 @@ extern "C" fn check_sender(skb: *mut __sk_buff, frame: *const Frame, vni: u32) -
                 Sender::WrongSource
             }
         }
+        // A clone has lost the outer headers. They were checked before it was made.
+        None if is_release(&Skb::of(skb)) => Sender::Valid,
         _ => Sender::WrongId,
     }
 }

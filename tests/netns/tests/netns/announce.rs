@@ -16,7 +16,7 @@ use skep_netns::{
 use skep_testkit::wait_until;
 
 /// In the network of the nodes and of the host outside.
-const ADDRESSES: [IpAddr; 2] =
+pub(crate) const ADDRESSES: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 168, 77, 200)), IpAddr::V6(Ipv6Addr::new(0xfd00, 0x77, 0, 0, 0, 0, 0, 0x200))];
 const LONG: Duration = Duration::from_secs(3_600);
 
@@ -28,7 +28,7 @@ fn announce(node: &Member, addresses: &[IpAddr], is_fresh: bool, valid: Duration
 }
 
 /// Serves both addresses on a node, for TCP and UDP.
-fn serve(node: &Member, pods: &[&MemberPod], dsr: bool) {
+pub(crate) fn serve(node: &Member, pods: &[&MemberPod], dsr: bool) {
     for (family, address) in ADDRESSES.into_iter().enumerate() {
         let frontend = Frontend { address: FrontendAddress::Balancer(address), port: 80, scope: Scope::External };
         let backends: Vec<_> = pods.iter().map(|pod| backend(pod.addresses[family], POD_PORT)).collect();

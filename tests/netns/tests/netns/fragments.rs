@@ -82,7 +82,7 @@ fn an_icmp_error_passes_only_to_the_sender_of_what_it_quotes() {
 }
 
 /// A raw socket. It also works for SCTP where the kernel does not support that.
-fn raw(netns: &Netns, own: IpAddr, protocol: u8) -> UdpSocket {
+pub(crate) fn raw(netns: &Netns, own: IpAddr, protocol: u8) -> UdpSocket {
     let domain = if own.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     let open = || {
         // SAFETY: the call takes no pointer; the descriptor is owned from here on.

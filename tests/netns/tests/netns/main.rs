@@ -27,6 +27,7 @@ mod policy;
 mod port_owners;
 mod programs;
 mod refusals;
+mod reordering;
 mod routing;
 mod sockets;
 mod sockets_v6;
