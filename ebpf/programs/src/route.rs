@@ -299,10 +299,15 @@ impl Skb {
         Ok((frame.ip.l4 - ETH_LEN + transport) as u16 + segment as u16)
     }
 
-    /// The MTU of an interface, if the packet or one of its segments exceeds it.
+    /// The tunnel's MTU, if the packet or one of its segments is too large for the tunnel to a
+    /// node. A packet that may be fragmented always fits into an outer IPv4 packet, because the
+    /// kernel fragments that.
     #[inline(always)]
-    pub fn exceeded_mtu(&self, ifindex: u32) -> Option<u16> {
-        let mut mtu = 0;
+    pub(crate) fn exceeded_tunnel_mtu(&self, frame: &Frame, node: &Ip, config: &Config) -> Option<u16> {
+        if !frame.ip.unfragmented && node.is_v4() {
+            return None;
+        }
+        let (ifindex, mut mtu) = (config.overlay, 0);
         // SAFETY: context and result are valid for the call.
         let fits = unsafe { bpf_check_mtu(self.0.as_ptr(), ifindex, &raw mut mtu, 0, CHECK_SEGMENTS) } == 0;
         if fits { None } else { Some(mtu as u16) }
@@ -312,7 +317,7 @@ impl Skb {
     /// and fragments or answers it.
     #[inline(never)]
     fn tunnel(&self, frame: &Frame, node: &Ip, config: &Config) -> Result<TcVerdict, Malformed> {
-        if self.exceeded_mtu(config.overlay).is_some() || !self.hop(frame, TUNNEL_MAC, TUNNEL_MAC)? {
+        if self.exceeded_tunnel_mtu(frame, node, config).is_some() || !self.hop(frame, TUNNEL_MAC, TUNNEL_MAC)? {
             count(Metric::PodToStack, self.len());
             return Ok(TcVerdict::Next);
         }

@@ -199,10 +199,7 @@ fn is_whole_echo(frame: &Frame) -> bool {
 fn forward(skb: &Skb, frame: &Frame, translation: &Translation, inside: bool) -> Result<Served, Malformed> {
     // The client must see its own packet in the error, from an address that it knows, so this comes
     // before the translation.
-    if !inside && let Some(mtu) = exceeded_tunnel_mtu(skb, &translation.flow.dst) {
-        if frame.ip.v4 && !frame.ip.unfragmented {
-            return Ok(Served::Done(drop_packet(skb, DropReason::NoRoute)));
-        }
+    if !inside && let Some(mtu) = exceeded_tunnel_mtu(skb, frame, &translation.flow.dst) {
         return skb.reject(frame, mtu, false).map(Served::Done);
     }
     if translation.flow.is_direct != 0 {
@@ -349,10 +346,10 @@ fn set_backend(skb: &Skb, frame: &Frame, translation: &mut Translation, inside: 
 
 /// The tunnel's MTU, if the packet goes through the tunnel and exceeds it.
 #[inline(always)]
-fn exceeded_tunnel_mtu(skb: &Skb, dst: &Ip) -> Option<u16> {
+fn exceeded_tunnel_mtu(skb: &Skb, frame: &Frame, dst: &Ip) -> Option<u16> {
     let config = config().filter(|config| config.overlay != 0)?;
     let remote = remote(dst).filter(|remote| remote.flags & REMOTE_TUNNEL != 0)?;
-    if remote.node.is_none() { None } else { skb.exceeded_mtu(config.overlay) }
+    if remote.node.is_none() { None } else { skb.exceeded_tunnel_mtu(frame, &remote.node, config) }
 }
 
 /// Whether an address is on this node: that of a pod, or the node's own.
