@@ -114,6 +114,9 @@ fn dispatch(skb: &Skb, frame: &Frame, inside: bool) -> Result<Served, Malformed>
         return match translation.known && translation.flow.service != 0 {
             true if translation.flow.row == NAT_ENDED => skb.reject(frame, NO_PORT, inside).map(Served::Done),
             true => forward(skb, frame, translation, inside),
+            false if !inside && translation.is_error && is_for_remote_backend(frame, translation) => {
+                forward_unchanged(skb.raw(), frame, translation).decode().map(Served::Done)
+            }
             false => Ok(Served::NotService),
         };
     }
@@ -210,6 +213,18 @@ fn forward(skb: &Skb, frame: &Frame, translation: &Translation, inside: bool) ->
     Ok(Served::Translated)
 }
 
+/// Whether an ICMP error is about a flow with direct server return whose backend is on another
+/// node. The backend is in `translation` then. A router's error may arrive at any node.
+#[inline(always)]
+fn is_for_remote_backend(frame: &Frame, translation: &mut Translation) -> bool {
+    let is_found = translation.key.dst == frame.ip.dst
+        && find_service(translation, 0) == Lookup::NewFlow
+        && translation.picked.head.flags & SVC_DSR != 0
+        && pick_backend(translation, 0) == Lookup::NewFlow;
+    translation.flow.dst = translation.picked.backend.addr;
+    is_found && !is_here(&translation.flow.dst)
+}
+
 /// Direct server return: the backend's node chooses the same backend, by the Maglev table.
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -218,12 +233,18 @@ extern "C" fn forward_unchanged(skb: *mut __sk_buff, frame: *const Frame, transl
     let skb = Skb::of(skb);
     // No answer is seen, so the flow stays half-open, and soon makes room for others.
     track(translation);
-    let sent = if frame.ip.hops == DSR_HOPS { Ok(TcVerdict::Next) } else { skb.send_via(frame, &translation.flow.dst) };
+    // Many routers send errors with the TTL that marks other packets, so errors keep theirs.
+    let is_marked = frame.ip.hops == DSR_HOPS && !translation.is_error;
+    let sent = if is_marked { Ok(TcVerdict::Next) } else { skb.send_via(frame, &translation.flow.dst) };
     TcCode::encode(match sent {
         Ok(TcVerdict::Next) => Ok(drop_packet(&skb, DropReason::NoRoute)),
         sent => {
             note_decision(&skb, Metric::DsrForward);
-            sent.and_then(|verdict| skb.set_hops(frame, DSR_HOPS).map(|()| verdict))
+            if translation.is_error {
+                sent
+            } else {
+                sent.and_then(|verdict| skb.set_hops(frame, DSR_HOPS).map(|()| verdict))
+            }
         }
     })
 }

@@ -4,12 +4,14 @@ use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
-use skep_netmodel::RoutingMode::Vxlan;
-use skep_netns::{Cluster, Setup, datagrams_at};
-use skep_testkit::wait_until;
+use serde_json::json;
+use skep_netmodel::RoutingMode::{Native, Vxlan};
+use skep_netns::{Cluster, LINK, POD_PORT, Setup, call_at, datagrams_at, there_and_back, write_sysctl};
+use skep_testkit::{Netns, wait_until};
 
 use crate::announce::{ADDRESSES, serve};
 use crate::mtu::path_mtu;
+use crate::policy::set_policy;
 use crate::reordering::enter_at;
 
 /// Two nodes, and a Service with the pod of the first. Its clients come by the second.
@@ -62,4 +64,44 @@ fn a_sender_without_df_learns_the_mtu_of_a_tunnel_over_ipv6() {
     let socket = fragmentable(&cluster);
     is_eventually_echoed(&socket, 9_000);
     assert_eq!(path_mtu(&socket), 1_430);
+}
+
+/// A client behind the host outside, which routes to it with an MTU of 1,300 bytes. The client's
+/// own interface has a larger one, so TCP does not avoid large segments by its MSS.
+fn client_behind_a_narrow_path(cluster: &Cluster) -> Netns {
+    let (router, far) = (&cluster.outside, Netns::create(&format!("skr{}-narrow", std::process::id())).unwrap());
+    router.ip(&["link", "add", "far", "up", "type", "veth", "peer", "name", "eth0", "netns", far.name()]).unwrap();
+    far.ip(&["link", "set", "eth0", "up"]).unwrap();
+    for (near, client, len, via, options) in [
+        ("192.0.2.1", "192.0.2.2", 24, "192.168.77.1", &[][..]),
+        ("fd00:f::1", "fd00:f::2", 64, "fd00:77::1", &["nodad"][..]),
+    ] {
+        router.ip(&[&["addr", "add", &format!("{near}/{len}"), "dev", "far"], options].concat()).unwrap();
+        far.ip(&[&["addr", "add", &format!("{client}/{len}"), "dev", "eth0"], options].concat()).unwrap();
+        far.ip(&["route", "add", "default", "via", near]).unwrap();
+        router.ip(&["route", "add", client, "dev", "far", "mtu", "lock", "1300"]).unwrap();
+        cluster.nodes.iter().for_each(|node| node.netns.ip(&["route", "add", client, "via", via]).unwrap());
+    }
+    write_sysctl(router, "net/ipv4/ip_forward", "1").unwrap();
+    write_sysctl(router, "net/ipv6/conf/all/forwarding", "1").unwrap();
+    far
+}
+
+/// With ECMP, a router's error takes another path than the connection that it is about.
+#[test]
+fn with_direct_server_return_an_icmp_error_may_arrive_at_any_node() {
+    for (routing, errors_at, ttl) in [(Native, 2, "64"), (Vxlan, 2, "255"), (Native, 1, "255")] {
+        let cluster = stage(&Setup { routing, nodes: 3, pods: 2, ..Setup::default() }, true);
+        cluster.nodes.iter().for_each(|node| serve(node, &[cluster.pod(0, 1)], true));
+        set_policy(&cluster.nodes[0], json!({"ingress": [{"ports": [{"port": POD_PORT}]}]}));
+        let (router, client) = (&cluster.outside, client_behind_a_narrow_path(&cluster));
+        write_sysctl(router, "net/ipv4/ip_default_ttl", ttl).unwrap();
+        write_sysctl(router, &format!("net/ipv6/conf/{LINK}/hop_limit"), ttl).unwrap();
+        for (family, flag) in ["-4", "-6"].into_iter().enumerate() {
+            let (to, via) = (ADDRESSES[family], cluster.nodes[errors_at].spec.addresses[family].to_string());
+            router.ip(&["route", "add", &to.to_string(), "via", &via, "table", "7"]).unwrap();
+            router.ip(&[flag, "rule", "add", "iif", "lo", "table", "7"]).unwrap();
+            there_and_back(&mut call_at(&client, SocketAddr::new(to, 80)).unwrap().2, 300_000);
+        }
+    }
 }
