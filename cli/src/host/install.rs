@@ -20,8 +20,13 @@ use super::{
 use crate::config::{self, Config};
 
 /// The sysctls that a node changes, relative to `/proc/sys/net`.
-const SYSCTLS: [&str; 4] =
-    ["ipv4/ip_forward", "ipv4/conf/all/rp_filter", "ipv4/conf/default/rp_filter", "ipv6/conf/all/forwarding"];
+const SYSCTLS: [&str; 5] = [
+    "ipv4/ip_forward",
+    "ipv4/ip_forward_use_pmtu",
+    "ipv4/conf/all/rp_filter",
+    "ipv4/conf/default/rp_filter",
+    "ipv6/conf/all/forwarding",
+];
 
 /// The settings that must be the same on all machines of a cluster.
 const SHARED: [(&str, &str); 8] = [

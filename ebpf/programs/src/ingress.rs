@@ -7,6 +7,7 @@ use skep_logic::{Frame, Malformed, Part, Tables as _};
 use crate::checked::{TcCode, arguments};
 use crate::egress::lacks_gateway;
 use crate::fragment::order_fragment;
+use crate::mtu::exceeded_route_mtu;
 use crate::port::avoid_collision;
 use crate::{
     DropReason, Kernel, Served, Skb, TcVerdict, egress, endpoint, has_tunnel_port, is_for_tunnel, is_of_stack,
@@ -64,7 +65,10 @@ fn forward_to_backend(skb: &Skb) -> Result<TcVerdict, DropReason> {
         return Ok(TcVerdict::Next);
     }
     match skb.forward(frame)? {
-        TcVerdict::Next => Err(DropReason::NoRoute),
+        TcVerdict::Next => match exceeded_route_mtu(skb.raw(), frame) as u16 {
+            0 => Err(DropReason::NoRoute),
+            mtu => Ok(skb.report_mtu(frame, mtu)?),
+        },
         verdict => Ok(verdict),
     }
 }
@@ -109,6 +113,11 @@ impl Skb {
         if remote(&frame.ip.dst).is_some_and(|remote| remote.flags & REMOTE_PODS != 0) {
             return self.forward(frame);
         }
-        if ifindex == 0 { Ok(TcVerdict::Next) } else { self.route_reply(frame, ifindex) }
+        if ifindex == 0 {
+            return Ok(TcVerdict::Next);
+        }
+        let mut mtu = 0;
+        let verdict = self.route_reply(frame, ifindex, &mut mtu)?;
+        if mtu == 0 { Ok(verdict) } else { self.report_mtu(frame, mtu) }
     }
 }

@@ -15,6 +15,7 @@ mod fragment;
 mod ingress;
 mod kernel;
 mod maps;
+mod mtu;
 mod nat;
 mod neighbour;
 mod opener;

@@ -20,6 +20,7 @@ use skep_logic::{ETH_LEN, Frame, Malformed, Packet as _};
 
 use crate::checked::{TcCode, arguments};
 use crate::event::report_decision;
+use crate::mtu::exceeded_mtu;
 use crate::{Skb, TcVerdict, config, count, link, remote};
 
 const AF_INET: u8 = 2;
@@ -206,13 +207,15 @@ impl Skb {
     }
 
     /// Sends a reply through the client's ingress interface if that has a route, and otherwise by
-    /// the node's routes: the interface may have been replaced, or routing may be asymmetric.
+    /// the node's routes: the interface may have been replaced, or routing may be asymmetric. If a
+    /// packet must not be fragmented and exceeds the route's MTU, that is written to `mtu` instead.
     #[inline(never)]
-    pub(crate) fn route_reply(&self, frame: &Frame, ifindex: u32) -> Result<TcVerdict, Malformed> {
+    pub(crate) fn route_reply(&self, frame: &Frame, ifindex: u32, mtu: &mut u16) -> Result<TcVerdict, Malformed> {
         let ip = &frame.ip;
+        let len = if ip.unfragmented { self.packet_len(frame)? } else { 0 };
         // SAFETY: as above.
         let mut fib: bpf_fib_lookup = unsafe { core::mem::zeroed() };
-        fib.ifindex = ifindex;
+        (fib.ifindex, fib.__bindgen_anon_1.tot_len) = (ifindex, len);
         // For IPv6, `BPF_FIB_LOOKUP_OUTPUT` ignores rules by source address. Without it, the lookup
         // still prefers this interface among routes of one metric.
         let flags = if ip.v4 { BPF_FIB_LOOKUP_OUTPUT } else { 0 };
@@ -223,11 +226,11 @@ impl Skb {
             return self.redirect_by_route(frame, &fib);
         }
         fib.ifindex = self.ifindex();
-        if self.fib_lookup(&ip.src, &ip.dst, &mut fib, 0) {
-            self.redirect_by_route(frame, &fib)
-        } else {
-            self.redirect_neigh(frame, ifindex)
+        if exceeded_mtu(&fib, len) == 0 && self.fib_lookup(&ip.src, &ip.dst, &mut fib, 0) {
+            return self.redirect_by_route(frame, &fib);
         }
+        *mtu = exceeded_mtu(&fib, len);
+        if *mtu == 0 { self.redirect_neigh(frame, ifindex) } else { Ok(TcVerdict::Drop) }
     }
 
     /// Sends the packet out of an interface. The kernel finds the next hop.
@@ -285,7 +288,7 @@ impl Skb {
 
     /// Length of the IP packet, or of each segment if the buffer has several.
     #[inline(always)]
-    fn packet_len(&self, frame: &Frame) -> Result<u16, Malformed> {
+    pub(crate) fn packet_len(&self, frame: &Frame) -> Result<u16, Malformed> {
         let segment = self.segment();
         if segment == 0 {
             return Ok(self.len().saturating_sub(ETH_LEN as u32).min(u32::from(u16::MAX)) as u16);

@@ -11,6 +11,8 @@ pub(crate) fn prepare_node(v6: bool) -> io::Result<()> {
         set("ipv6/conf/all/forwarding", "1")?;
     }
     set("ipv4/ip_forward", "1")?;
+    // Without this, `bpf_fib_lookup` ignores a route's MTU unless it is locked.
+    set("ipv4/ip_forward_use_pmtu", "1")?;
     set("ipv4/conf/all/rp_filter", "0")?;
     set("ipv4/conf/default/rp_filter", "0")
 }

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
 
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
-use skep_netns::{Cluster, POD_PORT, Setup, ask, call, datagrams, datagrams_at, there_and_back};
+use skep_netns::{Cluster, LINK, OUTSIDE, POD_PORT, Setup, ask, call, datagrams, datagrams_at, there_and_back};
 use skep_testkit::Netns;
 
 /// Routers may limit the rate of errors, and the first one may be lost while neighbours are
@@ -177,4 +177,11 @@ fn a_pod_learns_the_mtu_of_an_external_router() {
             stream.read_exact(&mut vec![0; block.len()]).unwrap();
         });
     }
+}
+
+#[test]
+fn a_pod_learns_the_mtu_of_an_ipv4_route_that_is_not_locked() {
+    let cluster = cluster(Native);
+    cluster.nodes[0].netns.ip(&["route", "add", &OUTSIDE.to_string(), "dev", LINK, "mtu", "1400"]).unwrap();
+    learns(&from_pod(&cluster, OUTSIDE), 1_440, 1_400);
 }

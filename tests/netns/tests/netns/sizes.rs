@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use serde_json::json;
 use skep_netmodel::RoutingMode::{Native, Vxlan};
-use skep_netns::{Cluster, LINK, POD_PORT, Setup, call_at, datagrams_at, there_and_back, write_sysctl};
+use skep_netns::{
+    Cluster, LINK, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, call_at, datagrams_at, there_and_back, write_sysctl,
+};
 use skep_testkit::{Netns, wait_until};
 
 use crate::announce::{ADDRESSES, serve};
-use crate::mtu::path_mtu;
+use crate::mtu::{learns, path_mtu, unfragmented};
 use crate::policy::set_policy;
 use crate::reordering::enter_at;
 
@@ -102,6 +104,32 @@ fn with_direct_server_return_an_icmp_error_may_arrive_at_any_node() {
             router.ip(&["route", "add", &to.to_string(), "via", &via, "table", "7"]).unwrap();
             router.ip(&[flag, "rule", "add", "iif", "lo", "table", "7"]).unwrap();
             there_and_back(&mut call_at(&client, SocketAddr::new(to, 80)).unwrap().2, 300_000);
+        }
+    }
+}
+
+#[test]
+fn a_client_learns_the_mtu_of_the_route_to_its_backend() {
+    let cluster = stage(&Setup::default(), false);
+    for (family, address) in ADDRESSES.into_iter().enumerate() {
+        let (pod, via) = (cluster.pod(0, 0).addresses[family], cluster.nodes[0].spec.addresses[family]);
+        let route = ["route", "add", &pod.to_string(), "via", &via.to_string(), "mtu", "lock", "1400"];
+        cluster.nodes[1].netns.ip(&route).unwrap();
+        learns(&unfragmented(&cluster.outside, SocketAddr::new(address, 80)), 1_440, 1_400);
+    }
+}
+
+#[test]
+fn a_backend_learns_the_mtu_of_the_route_to_its_client() {
+    // The replies leave by the backend's node or by the client's.
+    for (routing, dsr, exit) in [(Native, true, 0), (Vxlan, true, 0), (Native, false, 1), (Vxlan, false, 1)] {
+        let cluster = stage(&Setup { routing, ..Setup::default() }, dsr);
+        for (address, client) in ADDRESSES.into_iter().zip([OUTSIDE, OUTSIDE_V6]) {
+            let route = ["route", "add", &client.to_string(), "dev", LINK, "mtu", "lock", "1300"];
+            cluster.nodes[exit].netns.ip(&route).unwrap();
+            let (_, peer, mut stream) = call_at(&cluster.outside, SocketAddr::new(address, 80)).unwrap();
+            there_and_back(&mut stream, 100_000);
+            assert_eq!(path_mtu(&datagrams_at(&cluster.pod(0, 0).netns, 0, peer)), 1_300, "{routing} {dsr} {peer}");
         }
     }
 }
