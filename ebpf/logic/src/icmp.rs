@@ -1,7 +1,7 @@
 //! ICMP of both families (RFC 792, RFC 4443): echoes, whose identifier is used as a port, and
 //! errors, which contain a packet of the flow that they are about.
 
-use skep_abi::{Be16, Ip, Ip4, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
+use skep_abi::{Be16, Ip, Ip4, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
 
 use crate::Malformed;
 use crate::packet::{Chain, IpHeader, Packet, Part, follow, opens_flow};
@@ -18,7 +18,7 @@ pub struct Ends {
     pub dst: Be16,
     /// Whether the packet may open a flow.
     pub opens: bool,
-    /// TCP's flags; 0 for others.
+    /// TCP's flags, or their equivalent for SCTP; 0 for others.
     pub tcp_flags: u8,
 }
 
@@ -63,7 +63,7 @@ const fn kind(v4: bool, icmp_type: u8) -> Kind {
     }
 }
 
-/// Ports of a TCP or UDP packet or an echo, or of its first fragment; `None` for anything else.
+/// Ports of a TCP, UDP or SCTP packet or an echo, or of its first fragment; otherwise `None`.
 ///
 /// # Errors
 /// The transport header is cut short.
@@ -145,7 +145,7 @@ pub fn read_embedded<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, inner: &mut 
     }
     let none = Be16::new(0);
     (inner.ends.src, inner.ends.dst) = match (ip.v4, inner.proto) {
-        (_, PROTO_TCP | PROTO_UDP) => {
+        (_, PROTO_TCP | PROTO_UDP | PROTO_SCTP) => {
             let [a, b, c, d] = packet.load::<4>(inner.l4).ok_or(Malformed)?;
             (Be16::from_bytes([a, b]), Be16::from_bytes([c, d]))
         }

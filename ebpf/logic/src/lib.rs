@@ -20,6 +20,7 @@ mod packet;
 mod policy;
 mod relay;
 mod reply;
+mod sctp;
 mod verdict_cache;
 mod watch;
 
@@ -50,5 +51,6 @@ pub use policy::{
 };
 pub use relay::{RELAY_V4_LEN, RELAY_V6_LEN, Relayed};
 pub use reply::{Cause, REPLY_MAX, REPLY_MIN, Reply, refusal};
+pub use sctp::{crc32c_multiply, update_crc32c};
 pub use verdict_cache::{CachedVerdict, VERDICT_CACHE_ROWS};
 pub use watch::{is_wanted, latency_bucket};

@@ -1,6 +1,6 @@
 //! NAT: flow translation and source port allocation.
 
-use skep_abi::{Be16, Ip, NAT_FORWARD, NAT_REVERSE, NatFlow, NatKey, PROTO_TCP, SCOPE_EXTERNAL, SvcKey};
+use skep_abi::{Be16, Ip, NAT_FORWARD, NAT_REVERSE, NatFlow, NatKey, PROTO_SCTP, PROTO_TCP, SCOPE_EXTERNAL, SvcKey};
 
 use crate::conntrack::{DATAGRAM_TIMEOUT_S, ESTABLISHED_TIMEOUT_S, SYN_TIMEOUT_S};
 use crate::flow::{TCP_FIN, TCP_RST};
@@ -209,7 +209,7 @@ pub fn note_tcp<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow, tcp_flags:
 /// Idle time after which another flow may reclaim this flow's port.
 #[inline(always)]
 const fn keeps_port_ns(proto: u8, flow: &NatFlow) -> u64 {
-    if proto != PROTO_TCP {
+    if proto != PROTO_TCP && proto != PROTO_SCTP {
         DATAGRAM_TIMEOUT_S as u64 * SECOND_NS
     } else if flow.is_reset != 0 {
         0

@@ -3,9 +3,10 @@
 mod ipv6;
 
 pub(crate) use ipv6::{Chain, follow};
-use skep_abi::{Be16, Ip, Ip4, Mac, PROTO_TCP, PROTO_UDP};
+use skep_abi::{Be16, Ip, Ip4, Mac, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
 
 use crate::checksum::decrement_ttl;
+use crate::sctp::tcp_flags_of;
 
 /// Bytes of an Ethernet header.
 pub const ETH_LEN: usize = 14;
@@ -107,14 +108,14 @@ pub enum Part {
     Later,
 }
 
-/// Ports of a TCP or UDP header.
+/// Ports of a TCP, UDP or SCTP header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
     /// Source port.
     pub src: Be16,
     /// Destination port.
     pub dst: Be16,
-    /// TCP's flags; 0 for UDP.
+    /// TCP's flags, or their equivalent for SCTP; 0 for UDP.
     pub tcp_flags: u8,
 }
 
@@ -206,20 +207,21 @@ impl Frame {
 }
 
 impl IpHeader {
-    /// Ports of a TCP or UDP packet, or of its first fragment; `None` for anything else.
+    /// Ports of a TCP, UDP or SCTP packet, or of its first fragment; `None` for anything else.
     ///
     /// # Errors
     /// The transport header is cut short.
     #[inline(always)]
     pub fn ports<P: Packet + ?Sized>(&self, packet: &P) -> Result<Option<Ports>, Malformed> {
-        if self.part == Part::Later || (self.proto != PROTO_TCP && self.proto != PROTO_UDP) {
+        if self.part == Part::Later || !matches!(self.proto, PROTO_TCP | PROTO_UDP | PROTO_SCTP) {
             return Ok(None);
         }
-        let (ports, tcp_flags) = if self.proto == PROTO_TCP {
-            let head = packet.peek::<14>(self.l4).ok_or(Malformed)?;
-            ([head[0], head[1], head[2], head[3]], head[13])
-        } else {
+        let (ports, tcp_flags) = if self.proto == PROTO_UDP {
             (packet.peek(self.l4).ok_or(Malformed)?, 0)
+        } else {
+            let head = packet.peek::<14>(self.l4).ok_or(Malformed)?;
+            let flags = if self.proto == PROTO_TCP { head[13] } else { tcp_flags_of(head[12]) };
+            ([head[0], head[1], head[2], head[3]], flags)
         };
         let [a, b, c, d] = ports;
         Ok(Some(Ports { src: Be16::from_bytes([a, b]), dst: Be16::from_bytes([c, d]), tcp_flags }))
@@ -237,10 +239,10 @@ impl Part {
     }
 }
 
-/// Whether a packet may open a flow. For TCP, that is a SYN without ACK.
+/// Whether a packet may open a flow. For TCP, that is a SYN without ACK, and for SCTP an INIT.
 #[inline(always)]
 pub fn opens_flow(ip: &IpHeader, ports: &Ports) -> bool {
-    ip.proto != PROTO_TCP || ports.tcp_flags & (TCP_SYN | TCP_ACK) == TCP_SYN
+    ip.proto == PROTO_UDP || ports.tcp_flags & (TCP_SYN | TCP_ACK) == TCP_SYN
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Rejections: the TCP RST or ICMP error that a host sends if nothing listens at a port.
 
-use skep_abi::{PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
+use skep_abi::{PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
 
 use crate::flow::{TCP_FIN, TCP_RST};
 use crate::packet::{ETH_LEN, Frame, IpHeader, Malformed, Packet, Part, TCP_ACK, TCP_SYN};
@@ -66,8 +66,8 @@ pub fn refusal<P: Packet + ?Sized>(
     let mtu = if let Cause::TooBig(mtu) = cause { mtu } else { 0 };
     match (cause, ip.proto) {
         (Cause::Port, PROTO_TCP) => reset(packet, frame, reply),
-        (_, PROTO_TCP | PROTO_UDP) if ip.v4 => error_v4(packet, frame, mtu, reply),
-        (_, PROTO_TCP | PROTO_UDP) => error_v6(packet, frame, mtu, reply),
+        (_, PROTO_TCP | PROTO_UDP | PROTO_SCTP) if ip.v4 => error_v4(packet, frame, mtu, reply),
+        (_, PROTO_TCP | PROTO_UDP | PROTO_SCTP) => error_v6(packet, frame, mtu, reply),
         _ => Ok(()),
     }
 }

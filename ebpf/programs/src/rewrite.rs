@@ -1,13 +1,14 @@
 //! Address and port rewriting with checksum updates, including the partial checksums of a veth.
 
 use aya_ebpf::{
-    bindings::{BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR},
+    bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR},
     helpers::bpf_csum_diff,
 };
-use skep_abi::{Be16, Ip, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
-use skep_logic::{ETH_LEN, Embedded, IpHeader, Malformed};
+use skep_abi::{Be16, Ip, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
+use skep_logic::{ETH_LEN, Embedded, IpHeader, Malformed, Packet as _, Part, crc32c_multiply, update_crc32c};
 
 use crate::Skb;
+use crate::checked::{BoolCode, arguments};
 
 const V4_CHECKSUM: usize = 10;
 const V4_SRC: usize = 12;
@@ -15,6 +16,7 @@ const V4_DST: usize = 16;
 const V6_SRC: usize = 8;
 const V6_DST: usize = 24;
 const ICMP_CHECKSUM: usize = 2;
+const SCTP_CHECKSUM: usize = 8;
 
 /// `BPF_F_IPV6`. Without it, newer kernels count an IPv6 address twice if the device has computed
 /// the checksum.
@@ -46,6 +48,7 @@ fn port_field(proto: u8, field: Field, l4: usize) -> PortField {
     match proto {
         PROTO_TCP => PortField { port, checksum: l4 + 16, pseudo: true },
         PROTO_UDP => PortField { port, checksum: l4 + 6, pseudo: true },
+        PROTO_SCTP => PortField { port, checksum: l4 + SCTP_CHECKSUM, pseudo: false },
         proto => PortField { port: l4 + 4, checksum: l4 + ICMP_CHECKSUM, pseudo: proto != PROTO_ICMP },
     }
 }
@@ -58,6 +61,21 @@ const fn address(v4: bool, field: Field, ip: usize) -> usize {
         (false, Field::Source) => V6_SRC,
         (false, Field::Destination) => V6_DST,
     }
+}
+
+/// Updates the checksum of an SCTP packet for a new port at offset `at`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn port_in_crc(skb: *mut __sk_buff, ip: *const IpHeader, at: u32, new: u32) -> BoolCode {
+    arguments!(ip or BoolCode::Malformed);
+    BoolCode::encode(Skb::of(skb).port_in_crc(ip, at as usize, Be16::from_ne(new)).map(|()| true))
+}
+
+/// [`crc32c_multiply`] as a global function.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn multiply_in_crc(a: u32, b: u32) -> u32 {
+    crc32c_multiply(a, b)
 }
 
 impl Skb {
@@ -74,7 +92,11 @@ impl Skb {
             }
             self.set_address(address(ip.v4, field, ETH_LEN), ETH_LEN, &old.0, &new.0)?;
         }
-        self.port_in_checksum(at.checksum, old.1, new.1, keep_zero)?;
+        if ip.proto != PROTO_SCTP {
+            self.port_in_checksum(at.checksum, old.1, new.1, keep_zero)?;
+        } else if old.1 != new.1 {
+            port_in_crc(self.raw(), ip, at.port as u32, new.1.to_ne()).decode()?;
+        }
         self.0.store(at.port, &new.1.bytes(), 0).map_err(|_| Malformed)
     }
 
@@ -136,6 +158,26 @@ impl Skb {
     fn port_in_checksum(&self, at: usize, old: Be16, new: Be16, flags: u64) -> Result<(), Malformed> {
         let (from, to) = (u64::from(old.to_ne()), u64::from(new.to_ne()));
         self.0.l4_csum_replace(at, from, to, flags | 2).map_err(|_| Malformed)
+    }
+
+    #[inline(always)]
+    fn port_in_crc(&self, ip: &IpHeader, at: usize, new: Be16) -> Result<(), Malformed> {
+        // The checksum depends on the packet's length, which a first fragment does not have.
+        if ip.part != Part::Whole {
+            return Err(Malformed);
+        }
+        let field = self.load::<4>(ip.l4 + SCTP_CHECKSUM).ok_or(Malformed)?;
+        // Linux leaves the field at zero if a device or GSO computes the checksum later.
+        if field == [0; 4] {
+            return Ok(());
+        }
+        let (len_at, counted_from) = if ip.v4 { (ETH_LEN + 2, ETH_LEN) } else { (ETH_LEN + 4, ETH_LEN + 40) };
+        let len = u16::from_be_bytes(self.load(len_at).ok_or(Malformed)?);
+        let len = len.wrapping_sub(ip.l4.wrapping_sub(counted_from) as u16);
+        let (old @ [a, b, c, d], [high, low]) = (self.load::<4>(ip.l4).ok_or(Malformed)?, new.bytes());
+        let new = if at == ip.l4 { [high, low, c, d] } else { [a, b, high, low] };
+        let field = update_crc32c(field, old, new, len, |a, b| multiply_in_crc(a, b));
+        self.0.store(ip.l4 + SCTP_CHECKSUM, &field, 0).map_err(|_| Malformed)
     }
 
     #[inline(never)]

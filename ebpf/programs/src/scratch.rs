@@ -1,6 +1,6 @@
 //! Scratch space in per-CPU maps, because a program and its callees share 512 bytes of stack.
 
-use skep_abi::{NatFlow, NatKey, PROTO_TCP, SvcKey};
+use skep_abi::{NatFlow, NatKey, PROTO_SCTP, PROTO_TCP, SvcKey};
 use skep_logic::{Embedded, End, Flow, Selected, SnatPorts};
 
 /// A packet that is checked against the policies.
@@ -30,7 +30,7 @@ pub struct Translation {
     pub snat: SnatPorts,
     /// Whether the packet may open a flow.
     pub opens: bool,
-    /// TCP's flags; 0 for others.
+    /// TCP's flags, or their equivalent for SCTP; 0 for others.
     pub tcp_flags: u8,
     /// Whether the packet has a flow, which is in `flow`.
     pub known: bool,
@@ -42,9 +42,9 @@ pub struct Translation {
 }
 
 impl Translation {
-    /// Whether this is a TCP packet that does not open a connection.
+    /// Whether this is a TCP or SCTP packet that does not open a connection.
     #[inline(always)]
     pub fn is_midstream(&self) -> bool {
-        self.key.proto == PROTO_TCP && !self.opens && !self.is_error && !self.is_later
+        matches!(self.key.proto, PROTO_TCP | PROTO_SCTP) && !self.opens && !self.is_error && !self.is_later
     }
 }

@@ -28,7 +28,7 @@ pub struct HostPort {
     pub host_port: u16,
     /// The container's port.
     pub container_port: u16,
-    /// `tcp` or `udp`.
+    /// `tcp`, `udp` or `sctp`.
     pub protocol: String,
 }
 
@@ -58,6 +58,7 @@ pub(crate) fn specs_of(
         let protocol = match port.protocol.to_ascii_lowercase().as_str() {
             "tcp" => Protocol::Tcp,
             "udp" => Protocol::Udp,
+            "sctp" => Protocol::Sctp,
             other => {
                 unusable("protocol", other);
                 continue;

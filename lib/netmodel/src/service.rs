@@ -270,6 +270,7 @@ fn decode_port(port: &ServicePort, index: usize, name: &ObjectName, problems: &m
     let protocol = match port.protocol.as_deref() {
         None | Some("TCP") => Protocol::Tcp,
         Some("UDP") => Protocol::Udp,
+        Some("SCTP") => Protocol::Sctp,
         Some(other) => {
             problems.push(Problem::new("Service", name, format!("spec.ports[{index}].protocol"), other));
             return None;

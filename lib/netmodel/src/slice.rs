@@ -120,6 +120,7 @@ pub(crate) fn decode_slice(
         let protocol = match port.protocol.as_deref() {
             None | Some("TCP") => Protocol::Tcp,
             Some("UDP") => Protocol::Udp,
+            Some("SCTP") => Protocol::Sctp,
             Some(_) => continue,
         };
         let Some(number) = u16::try_from(number).ok().filter(|&number| number != 0) else {

@@ -5,7 +5,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::Serialize;
-use skep_abi::{CONFIG_DEBUG, CONFIG_FOREIGN, CONFIG_MASQUERADE, Ip, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP};
+use skep_abi::{
+    CONFIG_DEBUG, CONFIG_FOREIGN, CONFIG_MASQUERADE, Ip, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
+};
 use skep_bpf::{AffinityRow, Error, Inspector, NeighbourRow, TranslationRow};
 use skep_tables::{MapEntry, ServiceRow};
 
@@ -81,6 +83,7 @@ fn protocol(number: u8) -> String {
     match number {
         PROTO_TCP => "TCP".to_owned(),
         PROTO_UDP => "UDP".to_owned(),
+        PROTO_SCTP => "SCTP".to_owned(),
         PROTO_ICMP | PROTO_ICMPV6 => "ICMP".to_owned(),
         other => other.to_string(),
     }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use skep_abi::{
-    BACKEND_TERMINATING, BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_TCP, PROTO_UDP, SCOPE_EXTERNAL,
-    SCOPE_INTERNAL, SOURCES, SVC, SVC_DSR, SVC_EXTERNAL, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES,
-    SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
+    BACKEND_TERMINATING, BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
+    SCOPE_EXTERNAL, SCOPE_INTERNAL, SOURCES, SVC, SVC_DSR, SVC_EXTERNAL, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET,
+    SVC_SOURCES, SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
 };
 use skep_netmodel::{BackendState, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec, maglev_table};
 
@@ -346,7 +346,7 @@ impl Ids {
 /// TCP connections end if the Service asks for it.
 fn removed_backends(former: &ServiceEntry, next: &[Backend], reset: bool) -> Vec<Backend> {
     let stays: HashSet<(Ip, Be16)> = next.iter().map(|row| (row.addr, row.port)).collect();
-    let end = former.rows.iter().filter(|row| reset || row.proto == PROTO_UDP);
+    let end = former.rows.iter().filter(|row| (reset && row.proto == PROTO_TCP) || row.proto == PROTO_UDP);
     end.filter(|row| !stays.contains(&(row.addr, row.port))).copied().collect()
 }
 
@@ -414,6 +414,7 @@ fn proto_of(protocol: Protocol) -> u8 {
     match protocol {
         Protocol::Tcp => PROTO_TCP,
         Protocol::Udp => PROTO_UDP,
+        Protocol::Sctp => PROTO_SCTP,
     }
 }
 

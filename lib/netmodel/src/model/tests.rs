@@ -140,7 +140,7 @@ fn unusable_fields_are_named_and_the_rest_is_served() {
     let object = service(json!({
         "clusterIPs": ["10.96.0.9", "ten"],
         "ports": [
-            {"name": "a", "port": 80, "nodePort": 99999}, {"name": "b", "port": 0}, {"name": "c", "port": 1, "protocol": "SCTP"},
+            {"name": "a", "port": 80, "nodePort": 99999}, {"name": "b", "port": 0}, {"name": "c", "port": 1, "protocol": "DCCP"},
         ],
     }));
     let outcome = model.upsert_service(&object);
@@ -151,7 +151,7 @@ fn unusable_fields_are_named_and_the_rest_is_served() {
             r#"Service shop/web: spec.clusterIPs[1]: invalid value "ten""#,
             r#"Service shop/web: spec.ports[0].nodePort: invalid value "99999""#,
             r#"Service shop/web: spec.ports[1].port: invalid value "0""#,
-            r#"Service shop/web: spec.ports[2].protocol: invalid value "SCTP""#,
+            r#"Service shop/web: spec.ports[2].protocol: invalid value "DCCP""#,
         ]
     );
     assert_eq!(outcome.changes.len(), 1);
@@ -394,10 +394,25 @@ fn host_ports_stand_beside_services() {
 }
 
 #[test]
+fn sctp_is_served_for_services_and_host_ports() {
+    let mut model = Model::new(node());
+    let ports = json!([{"name": "http", "port": 80, "protocol": "SCTP"}]);
+    model.upsert_service(&service(json!({"clusterIPs": ["10.96.0.9"], "ports": ports})));
+    let mut endpoints = slice("web-1", "web", json!([{"addresses": ["10.42.0.7"]}]));
+    endpoints.ports.as_mut().unwrap()[0].protocol = Some("SCTP".to_owned());
+    assert_eq!(text(&model.upsert_slice(&endpoints)), ["set shop/web:http SCTP at 10.96.0.9:80 to [10.42.0.7:8080]"]);
+    let pod = pod_with(&["10.42.0.5"], &[(Some("192.0.2.1"), 81, "sctp")]);
+    assert_eq!(
+        text(&model.replace_host_ports(&BTreeMap::from([(ObjectName::new("a", "b"), pod)]))),
+        ["set a/pod/b:81-sctp@192.0.2.1 SCTP at 192.0.2.1:81 to [10.42.0.5:80]"]
+    );
+}
+
+#[test]
 fn invalid_host_ports_are_reported() {
     let mut model = Model::new(node());
     let odd =
-        pod_with(&["10.42.0.5"], &[(Some("198.51.100.9"), 80, "tcp"), (None, 81, "sctp"), (Some("::1"), 82, "tcp")]);
+        pod_with(&["10.42.0.5"], &[(Some("198.51.100.9"), 80, "tcp"), (None, 81, "dccp"), (Some("::1"), 82, "tcp")]);
     let outcome = model.replace_host_ports(&BTreeMap::from([(ObjectName::new("a", "b"), odd)]));
     assert_eq!(outcome.changes, [], "a pod without IPv6 has nothing to answer at ::1");
     let told: Vec<String> = outcome.problems.iter().map(ToString::to_string).collect();
@@ -405,7 +420,7 @@ fn invalid_host_ports_are_reported() {
         told,
         [
             "Pod a/b: host ports[0].hostIP: invalid value \"198.51.100.9\"",
-            "Pod a/b: host ports[1].protocol: invalid value \"sctp\"",
+            "Pod a/b: host ports[1].protocol: invalid value \"dccp\"",
         ]
     );
 }

@@ -29,6 +29,7 @@ mod programs;
 mod refusals;
 mod reordering;
 mod routing;
+mod sctp;
 mod sizes;
 mod sockets;
 mod sockets_v6;
