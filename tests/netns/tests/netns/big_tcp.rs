@@ -1,0 +1,76 @@
+//! BIG TCP: packets of more than 64 KiB, whose IP and UDP headers have the length 0.
+
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::AsRawFd as _;
+use std::time::Duration;
+
+use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
+use skep_abi::Metric;
+use skep_netmodel::RoutingMode::{Native, Vxlan};
+use skep_netns::{Cluster, LINK, OUTSIDE, OUTSIDE_V6, Setup, call, call_at, there_and_back, write_sysctl};
+use skep_testkit::{Netns, wait_until};
+
+use crate::announce::{ADDRESSES, serve};
+use crate::reordering::enter_at;
+
+const GSO_MAX_SIZE: u32 = 180_000;
+
+/// Raises the GSO limits of an interface. Older versions of `ip` cannot set that of IPv4.
+fn allow_big_packets(netns: &Netns, link: &str) {
+    const IFLA_GSO_MAX_SIZE: u32 = 41;
+    const IFLA_GSO_IPV4_MAX_SIZE: u32 = 63;
+    let set = || {
+        let kind = u32::from(libc::RTM_SETLINK) | ((libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u32) << 16;
+        let (header, interface) = ([48, kind, 0, 0], [0, nix::net::if_::if_nametoindex(link).unwrap(), 0, 0]);
+        let sizes = [IFLA_GSO_MAX_SIZE << 16 | 8, GSO_MAX_SIZE, IFLA_GSO_IPV4_MAX_SIZE << 16 | 8, GSO_MAX_SIZE];
+        let request: Vec<u8> = [header, interface, sizes].concat().into_iter().flat_map(u32::to_le_bytes).collect();
+        let netlink = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, None).unwrap();
+        send(netlink.as_raw_fd(), &request, MsgFlags::empty()).unwrap();
+        let mut answer = [0; 128];
+        recv(netlink.as_raw_fd(), &mut answer, MsgFlags::empty()).unwrap();
+        assert_eq!(answer[16..20], [0; 4], "the kernel refuses BIG TCP on {link}");
+    };
+    netns.enter(set).unwrap();
+    write_sysctl(netns, "net/ipv4/tcp_min_tso_segs", "100").unwrap();
+}
+
+/// Exchanges data until the client has seen a packet of more than 64 KiB.
+fn carries_big_packets(client: &Netns, mut stream: TcpStream) {
+    let open = || socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::EthAll).unwrap();
+    wait_until("a big packet", Duration::from_secs(60), || {
+        let tap = client.enter(open)?;
+        nix::sys::socket::setsockopt(&tap, nix::sys::socket::sockopt::RcvBufForce, &(32 << 20))?;
+        there_and_back(&mut stream, 2 << 20);
+        let next = || recv(tap.as_raw_fd(), &mut [0; 1], MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_TRUNC).ok();
+        Ok(std::iter::from_fn(next).any(|len| len > 70_000))
+    })
+    .unwrap();
+}
+
+#[test]
+fn big_tcp_packets_are_forwarded_and_translated() {
+    for routing in [Native, Vxlan] {
+        let cluster = Cluster::new(&Setup { routing, ..Setup::default() });
+        allow_big_packets(&cluster.outside, LINK);
+        for node in &cluster.nodes {
+            allow_big_packets(&node.netns, LINK);
+            if routing == Vxlan {
+                allow_big_packets(&node.netns, skep_cni::OVERLAY);
+            }
+            allow_big_packets(&node.pods[0].netns, "eth0");
+            serve(node, &[cluster.pod(0, 0)], false);
+        }
+        enter_at(&cluster, 1);
+        let pod = &cluster.pod(1, 0).netns;
+        for (family, outside) in [OUTSIDE, OUTSIDE_V6].into_iter().enumerate() {
+            for to in [cluster.pod(0, 0).addresses[family], outside] {
+                carries_big_packets(pod, call(pod, to).unwrap().2);
+            }
+            let service = SocketAddr::new(ADDRESSES[family], 80);
+            carries_big_packets(&cluster.outside, call_at(&cluster.outside, service).unwrap().2);
+        }
+        for metric in [Metric::DropMalformed, Metric::DropNoRoute, Metric::Rejected, Metric::PodToStack] {
+            assert!(cluster.nodes.iter().all(|node| node.counter(metric) == 0), "{routing}: {}", metric.name());
+        }
+    }
+}
