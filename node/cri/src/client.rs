@@ -9,6 +9,7 @@ use tracing::{Instrument as _, trace_span};
 use crate::containers::containers_client::ContainersClient;
 use crate::events::events_client::EventsClient;
 use crate::snapshots::snapshots_client::SnapshotsClient;
+use crate::tasks::tasks_client::TasksClient;
 use crate::v1::image_service_client::ImageServiceClient;
 use crate::v1::runtime_service_client::RuntimeServiceClient;
 use crate::{metrics, v1};
@@ -92,6 +93,7 @@ pub struct Client {
     pub(crate) containers: ContainersClient<Channel>,
     pub(crate) events: EventsClient<Channel>,
     pub(crate) snapshots: SnapshotsClient<Channel>,
+    pub(crate) tasks: TasksClient<Channel>,
 }
 
 impl Client {
@@ -116,6 +118,7 @@ impl Client {
             containers: ContainersClient::new(channel.clone()),
             events: EventsClient::new(channel.clone()),
             snapshots: SnapshotsClient::new(channel.clone()),
+            tasks: TasksClient::new(channel.clone()),
             image: ImageServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX),
         })
     }

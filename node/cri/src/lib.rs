@@ -15,6 +15,7 @@ mod cgroup;
 mod client;
 mod containerd;
 mod ends;
+mod lost_task;
 mod metrics;
 mod mount;
 mod oci_spec;
@@ -45,6 +46,12 @@ mod containers {
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 mod events {
     tonic::include_proto!("containerd.services.events.v1");
+}
+
+/// The messages of containerd's task service, generated from `proto/`.
+#[allow(missing_docs, unreachable_pub, clippy::all)]
+mod tasks {
+    tonic::include_proto!("containerd.services.tasks.v1");
 }
 
 /// The longest path that fits into `sockaddr_un`, without the final zero.

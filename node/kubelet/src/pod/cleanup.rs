@@ -49,8 +49,7 @@ pub(crate) async fn remove_pod(
 }
 
 pub(crate) async fn remove_container(context: &SharedContext, id: &str) -> Result<(), String> {
-    let removed = context.cri.remove_container(v1::RemoveContainerRequest { container_id: id.to_owned() }).await;
-    ignore_missing(removed.map(drop))
+    ignore_missing(context.cri.remove_container_and_task(id).await)
 }
 
 pub(crate) async fn remove_sandbox(context: &SharedContext, id: &str) -> Result<(), String> {

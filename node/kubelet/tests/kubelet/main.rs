@@ -341,3 +341,30 @@ async fn a_shim_without_a_sandbox_is_removed_and_others_stay() {
     tokio::time::timeout(std::time::Duration::from_secs(120), is_removed).await.unwrap();
     site.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pod_is_deleted_although_cri_has_lost_a_task() {
+    let site = Site::start().await;
+    let api = Api::new();
+    let agent = site.agent(&api);
+    // The init container exits the first time, and keeps running the second time.
+    let mut object = pod("lost", "sleep 1000 & trap exit TERM; wait", &json!({}));
+    let mut init = object["spec"]["containers"][0].clone();
+    init["name"] = json!("init");
+    init["command"] = json!(["sh", "-c", "[ ! -e /ran ] || exec sleep 1000; : >/ran"]);
+    object["spec"]["initContainers"] = json!([init]);
+    api.put("pods", object);
+    let ready = api.wait("pod ready", |api| api.get("pods", "ns", "lost").filter(|pod| condition(pod, "Ready"))).await;
+    let id = ready["status"]["initContainerStatuses"][0]["containerID"].as_str().unwrap();
+
+    let mut start = std::process::Command::new("ctr");
+    start.arg("--address").arg(skep_cri::Options::new(site.dir.path(), &site.cgroup, image::NAME).socket());
+    start.args(["--namespace=k8s.io", "task", "start", "--detach", "--null-io"]);
+    let started = start.arg(id.trim_start_matches("containerd://")).output().unwrap();
+    assert!(started.status.success(), "{started:?}");
+
+    begin_delete(&api, "lost");
+    api.wait("pod deleted", |api| api.get("pods", "ns", "lost").is_none().then_some(())).await;
+    agent.stop().await;
+    site.end().await;
+}
