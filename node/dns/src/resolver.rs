@@ -157,7 +157,7 @@ impl Resolver {
         if !matches!(query.query_type(), RecordType::A | RecordType::AAAA) || !first.zone_of(query.name()) {
             return None;
         }
-        // The client may mean this very name, and must not get another host while its own is missing.
+        // The client may mean this very name, and must not get another host instead.
         if self.zone.read().unwrap_or_else(PoisonError::into_inner).is_of_service(query.name()) {
             return None;
         }

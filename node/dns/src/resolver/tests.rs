@@ -7,8 +7,8 @@ use tokio::time::Instant;
 use super::*;
 use crate::Change;
 
-/// A DNS server for `example.com`, which has an IPv4 address, and for a few hosts in `corp.example`.
-/// It counts the queries.
+/// A DNS server for `example.com`, which has an IPv4 address, and for a few hosts in
+/// `corp.example`. It counts the queries.
 struct Outside {
     address: SocketAddr,
     asked: Arc<AtomicUsize>,
