@@ -45,6 +45,12 @@ pub(crate) async fn create(context: SharedContext, pod: Arc<Pod>, key: PodKey, a
     let made = tokio::task::spawn_blocking(move || cgroup::ensure(&cgroups, &cgroup, &pod_resources(&spec), pids_max));
     made.await.map_err(|error| failed(error.to_string()))?.map_err(failed)?;
     let mut config = config(&context, &pod, &key, attempt);
+    if let Some(Err(error)) =
+        config.annotations.get(ServiceTranslation::ANNOTATION).map(|value| value.parse::<ServiceTranslation>())
+    {
+        let message = format!("ignoring annotation {}: {error}", ServiceTranslation::ANNOTATION);
+        context.recorder.warning(&pod, None, "InvalidAnnotation", message);
+    }
     // The runtime passes annotations to the CNI plugin, but not the handler.
     if let Some(translation) = ServiceTranslation::of_handler(&runtime_handler) {
         config.annotations.insert(ServiceTranslation::ANNOTATION.to_owned(), translation.to_string());
