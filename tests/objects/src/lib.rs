@@ -153,8 +153,8 @@ async fn rounds(tenant: &Tenant<'_>, cluster: &Cluster, options: &Options) -> Re
     let began = Instant::now();
     for round in 0..options.objects.div_ceil(ROUND_OBJECTS) {
         let objects = options.objects.min((round + 1) * ROUND_OBJECTS);
-        let pending = Namespace::create(tenant.admin, format!("pending-{round}"), false).await?;
-        let running = Namespace::create(tenant.admin, format!("running-{round}"), true).await?;
+        let pending = Namespace::create(tenant.admin, format!("pending-{round}"), false, options.large > 0).await?;
+        let running = Namespace::create(tenant.admin, format!("running-{round}"), true, options.large > 0).await?;
         let seed = |worker| (u64::from(options.seed) << 32) + round * (WORKERS + 1) + worker;
         let namespace = |worker| if worker == WORKERS { &running } else { &pending };
         try_join_all((0..=WORKERS).map(|worker| tenant.work(namespace(worker), seed(worker), objects))).await?;

@@ -24,7 +24,7 @@ pub(crate) struct Namespace {
 
 impl Namespace {
     /// Creates the namespace, with the fixtures that generated objects refer to.
-    pub(crate) async fn create(admin: &Api, name: String, runs_pods: bool) -> Result<Self> {
+    pub(crate) async fn create(admin: &Api, name: String, runs_pods: bool, has_large: bool) -> Result<Self> {
         // Generated pods must not get privileges on the machine that runs the fuzzer.
         let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
         admin.create("/api/v1/namespaces", &json!({"metadata": {"name": name, "labels": labels}})).await?;
@@ -44,7 +44,7 @@ impl Namespace {
         let fixtures = [
             ("api/v1", "configmaps", "large", json!({"data": {"key": "x".repeat(100_000)}})),
             ("api/v1", "secrets", "tls", tls(1)),
-            ("api/v1", "secrets", "chain", tls(1000)),
+            ("api/v1", "secrets", "chain", tls(if has_large { 1000 } else { 2 })),
             ("api/v1", "services", "web", json!({"spec": {"ports": [{"name": "n0", "port": 80}]}})),
             ("apis/apps/v1", "deployments", "web", json!({"spec": workload})),
             ("apis/gateway.networking.k8s.io/v1", "gateways", "web", json!({"spec": gateway})),

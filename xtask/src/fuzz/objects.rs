@@ -26,12 +26,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     const FUZZER: &str = "skep-fuzz-objects";
     let is_help = args.rest.iter().any(|word| word == "--help" || word == "-h");
     let profile = if args.dev || is_help || args.skep.is_some() { Profile::Dev } else { Profile::Release };
-    build::binaries(Profile::Dev, &[FUZZER, "skep-echo"])?;
-    if args.skep.is_none() && !is_help {
-        build::binaries(profile, &["skep"])?;
-    }
+    build::binaries(Profile::Dev, &["skep-echo"])?;
+    build::binaries(profile, if args.skep.is_none() && !is_help { &[FUZZER, "skep"] } else { &[FUZZER] })?;
     let skep = args.skep.clone().unwrap_or_else(|| build::skep(profile));
-    let mut command = Command::new(build::binary(FUZZER, Profile::Dev));
+    let mut command = Command::new(build::binary(FUZZER, profile));
     command.env("SKEP_KUBECTL", cluster::artifacts(Profile::Dev)?.kubectl).env("SKEP_IMAGES", paths::images());
     Err(command.env("SKEP_BIN", skep).args(&args.rest).exec()).context("run the fuzzer")
 }
