@@ -5,13 +5,14 @@
 //! ones, so most are valid. A run has rounds; each ends with the deletion of its namespaces.
 //!
 //! A run fails if the daemon exits, panics, returns a server error or exceeds its memory; if the
-//! pods or the Service of another namespace stop working; or if something cannot be deleted. The
+//! pods, logs or Service of another namespace stop working; or if something cannot be deleted. The
 //! seed fixes the generators, but not how their requests interleave.
 
 #![forbid(unsafe_code)]
 
 mod api;
 mod daemon;
+mod flood;
 mod generate;
 mod namespace;
 mod neighbor;
@@ -40,8 +41,6 @@ use crate::tenant::Tenant;
 
 /// Objects between two deletions of the tenant's namespaces.
 const ROUND_OBJECTS: u64 = 10_000;
-/// Concurrent requests of the tenant, besides those for pods that run.
-const WORKERS: u64 = 8;
 /// How long gets are timed on the idle server.
 const IDLE: Duration = Duration::from_secs(5);
 
@@ -55,9 +54,16 @@ pub struct Options {
     #[arg(long, default_value_t = 1)]
     pub seed: u32,
     /// The percentage of requests with high replica counts, or with lists or strings of up to 1
-    /// MiB.
+    /// MiB. Unless it is 0, the kubelet API is also flooded with idle connections.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub large: u8,
+    /// Generate only these kinds, such as `Pod,Service`. At least one must be namespaced.
+    #[arg(long, value_delimiter = ',')]
+    pub kinds: Vec<String>,
+    /// Concurrent requests of the tenant, besides those for pods that run. With 0, the node gets
+    /// more pods, and the server little else.
+    #[arg(long, default_value_t = 8)]
+    pub workers: u8,
     /// The name of the cluster. Runs with different names can share a machine.
     #[arg(long, default_value = "fuzz")]
     pub name: String,
@@ -108,8 +114,9 @@ pub fn run(options: &Options) -> Result<Report> {
 async fn fuzz(cluster: &Cluster, options: &Options) -> Result<Report> {
     let admin = Api::open(&kubeconfig(&options.name)).await?;
     let (schemas, neighbor) = (Schemas::discover(&admin).await?, Neighbor::start(&admin, cluster).await?);
+    let kinds = schemas.select(&options.kinds)?;
     let (api, large) = (admin.new_user(TENANT).await?, f64::from(options.large) / 100.0);
-    let tenant = Tenant { api, admin: &admin, schemas: &schemas, large, history: Default::default() };
+    let tenant = Tenant { api, admin: &admin, schemas: &schemas, kinds, large, history: Default::default() };
     let (idle_end, stop) = (CancellationToken::new(), CancellationToken::new());
     let (idle, ()) = tokio::join!(neighbor.time_gets(&idle_end), async {
         tokio::time::sleep(IDLE).await;
@@ -119,7 +126,7 @@ async fn fuzz(cluster: &Cluster, options: &Options) -> Result<Report> {
     let watched = tokio::try_join!(
         biased;
         daemon::watch(cluster, &options.name, &admin, &stop),
-        neighbor.check(cluster, &stop),
+        neighbor.check(cluster, options.large > 0, &stop),
         neighbor.time_gets(&stop),
         async {
             let _stop = stop.clone().drop_guard();
@@ -131,7 +138,7 @@ async fn fuzz(cluster: &Cluster, options: &Options) -> Result<Report> {
         Err(error) => format!("failed to save the log and the last requests: {error:#}"),
     })?;
     let history = std::mem::take(&mut *tenant.history());
-    for kind in schemas.kinds.iter().filter(|kind| kind.is_namespaced && options.large < 50) {
+    for kind in tenant.kinds.iter().filter(|kind| kind.is_namespaced && options.large < 50) {
         let name = format!("{} {}", kind.api_version, kind.name);
         ensure!(history.stored.contains_key(&name), "no {name} was accepted: add one to seeds.yaml, or run longer");
     }
@@ -150,14 +157,14 @@ async fn fuzz(cluster: &Cluster, options: &Options) -> Result<Report> {
 }
 
 async fn rounds(tenant: &Tenant<'_>, cluster: &Cluster, options: &Options) -> Result<()> {
-    let began = Instant::now();
+    let (began, workers) = (Instant::now(), u64::from(options.workers));
     for round in 0..options.objects.div_ceil(ROUND_OBJECTS) {
         let objects = options.objects.min((round + 1) * ROUND_OBJECTS);
         let pending = Namespace::create(tenant.admin, format!("pending-{round}"), false, options.large > 0).await?;
         let running = Namespace::create(tenant.admin, format!("running-{round}"), true, options.large > 0).await?;
-        let seed = |worker| (u64::from(options.seed) << 32) + round * (WORKERS + 1) + worker;
-        let namespace = |worker| if worker == WORKERS { &running } else { &pending };
-        try_join_all((0..=WORKERS).map(|worker| tenant.work(namespace(worker), seed(worker), objects))).await?;
+        let seed = |worker| (u64::from(options.seed) << 32) + round * (workers + 1) + worker;
+        let namespace = |worker| if worker == workers { &running } else { &pending };
+        try_join_all((0..=workers).map(|worker| tenant.work(namespace(worker), seed(worker), objects))).await?;
         tokio::try_join!(pending.delete(tenant.admin, tenant.schemas), running.delete(tenant.admin, tenant.schemas))?;
         let (seconds, resident_mib) = (began.elapsed().as_secs(), cluster.rss_mib()?);
         eprintln!("{objects} of {} objects after {seconds} s; the daemon uses {resident_mib} MiB", options.objects);

@@ -10,6 +10,7 @@ use skep_testkit::cluster::Cluster;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{Api, JSON, eventually};
+use crate::flood::during_flood;
 
 const NAME: &str = "neighbor";
 const NAMESPACE: &str = "/api/v1/namespaces/neighbor";
@@ -41,15 +42,27 @@ impl Neighbor {
         Ok(Self { api, address })
     }
 
-    /// Checks until `stop`, and at least once, that the Service answers and that a new Deployment
-    /// and Service come up. Returns how long each took.
-    pub(crate) async fn check(&self, cluster: &Cluster, stop: &CancellationToken) -> Result<Vec<Duration>> {
+    /// Checks until `stop`, and at least once, that the Service answers, that a new Deployment
+    /// and Service come up, and that the pod's log can be read, during a flood if `floods`.
+    /// Returns how long each start took.
+    pub(crate) async fn check(
+        &self,
+        cluster: &Cluster,
+        floods: bool,
+        stop: &CancellationToken,
+    ) -> Result<Vec<Duration>> {
         let mut starts = Vec::new();
         loop {
             ensure!(answers(cluster, &self.address).await?, "the Service of another namespace does not answer");
             let (name, began) = (format!("new-{}", starts.len()), Instant::now());
             deploy(&self.api, cluster, &name).await?;
             starts.push(began.elapsed());
+            let read = async { self.read_log(&name).await.context("another user cannot read a pod's log") };
+            if floods {
+                during_flood(cluster, read).await?;
+            } else {
+                read.await?;
+            }
             for path in [format!("{DEPLOYMENTS}/{name}"), format!("{NAMESPACE}/services/{name}")] {
                 self.api.expect_success(Method::DELETE, &path, JSON, Vec::new()).await?;
             }
@@ -57,6 +70,14 @@ impl Neighbor {
                 return Ok(starts);
             }
         }
+    }
+
+    async fn read_log(&self, deployment: &str) -> Result<()> {
+        let pods = self.api.get(&format!("{NAMESPACE}/pods?labelSelector=app%3D{deployment}")).await?;
+        let pod = pods["items"][0]["metadata"]["name"].as_str().context("the Deployment has no pod")?;
+        let answer = self.api.send(Method::GET, &format!("{NAMESPACE}/pods/{pod}/log"), "*/*", Vec::new()).await?;
+        ensure!(answer.status.is_success(), "{}", answer.text());
+        Ok(())
     }
 
     /// Times gets until `stop`, on a thread of its own so that the generator does not delay them.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use kube::discovery::{Discovery, Scope, verbs};
 use serde_json::{Map, Value, json};
 
@@ -60,6 +60,16 @@ impl Schemas {
             }
         }
         Ok(Self { kinds: kinds.into_values().collect(), components })
+    }
+
+    /// The kinds with these names, or all if there is no name.
+    pub(crate) fn select(&self, names: &[String]) -> Result<Vec<&Kind>> {
+        let kinds: Vec<_> = self.kinds.iter().filter(|kind| names.is_empty() || names.contains(&kind.name)).collect();
+        for name in names {
+            ensure!(kinds.iter().any(|kind| kind.name == *name), "the server has no kind {name} that can be created");
+        }
+        ensure!(kinds.iter().any(|kind| kind.is_namespaced), "no kind is namespaced, so no object would be stored");
+        Ok(kinds)
     }
 
     /// Follows references. Returns the name of the type, or "" for an inline schema.

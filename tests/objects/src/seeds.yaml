@@ -1,4 +1,4 @@
-# A small valid object of each namespaced kind, which the generator changes. Other kinds start from their required fields.
+# A small valid object of each namespaced kind, which the generator changes. Kinds without one start from their required fields.
 #
 # When the generator repeats a list item, it counts up the item's addresses, ports, and numbers after an `n`.
 # `large`, `tls`, `chain` and `web` name the fixtures of each namespace.
@@ -100,9 +100,12 @@ kinds:
             envFrom: [{prefix: n0, configMapRef: {name: large}}]
             volumeMounts: [{name: data, mountPath: /data}]
         volumes: [{name: data, configMap: {name: large, items: [{key: key, path: n0}]}}]
-    - spec:
+    - metadata: {labels: {app: web}}
+      spec:
         <<: *pod
-        affinity: {podAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [*term]}}
+        affinity:
+          podAffinity:
+            requiredDuringSchedulingIgnoredDuringExecution: [{<<: *term, topologyKey: kubernetes.io/hostname}]
         topologySpreadConstraints: [{<<: *term, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}]
         tolerations: [{key: n0, operator: Exists, effect: NoExecute, tolerationSeconds: 1}]
   PodDisruptionBudget: [{spec: {selector: *selector, maxUnavailable: 1}}]
@@ -129,3 +132,7 @@ kinds:
         selector: *selector
         template: *template
         volumeClaimTemplates: [{metadata: {name: n0}, spec: *claim}]
+  ValidatingAdmissionPolicy:
+    - spec:
+        matchConstraints: {resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]}
+        validations: [{expression: "true"}]

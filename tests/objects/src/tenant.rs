@@ -25,6 +25,9 @@ const CORPUS_LEN_MAX: usize = 32;
 const RECENT_LEN_MAX: usize = 256;
 /// The pause between the requests of the worker whose pods run.
 const NODE_INTERVAL: Duration = Duration::from_millis(300);
+/// That worker also deletes an object after this many requests. Otherwise its pods could fill the
+/// quota, and never stop.
+const NODE_DELETION_STEPS: u64 = 5;
 /// The kinds that a node acts on, each as often as it is to be chosen.
 const NODE_KINDS: &[&str] =
     &["Pod", "Pod", "Pod", "Pod", "Service", "Service", "NetworkPolicy", "Ingress", "Job", "StatefulSet", "DaemonSet"];
@@ -43,6 +46,8 @@ pub(crate) struct Tenant<'a> {
     /// For dry runs with cluster-scoped kinds, which the tenant cannot write.
     pub(crate) admin: &'a Api,
     pub(crate) schemas: &'a Schemas,
+    /// The kinds to generate.
+    pub(crate) kinds: Vec<&'a Kind>,
     /// The share of requests with long lists or strings.
     pub(crate) large: f64,
     pub(crate) history: Mutex<History>,
@@ -81,9 +86,12 @@ impl Tenant<'_> {
 
     /// Sends requests until the run has stored this many objects.
     pub(crate) async fn work(&self, namespace: &Namespace, seed: u64, objects: u64) -> Result<()> {
+        if namespace.runs_pods && !self.kinds.iter().any(|kind| NODE_KINDS.contains(&kind.name.as_str())) {
+            return Ok(());
+        }
         let generator = Generator::new(self.schemas, seed);
         let mut worker = Worker { tenant: self, namespace, generator, live: VecDeque::new(), corpus: HashMap::new() };
-        for number in 0.. {
+        for number in 0_u64.. {
             if self.history().objects() >= objects {
                 break;
             }
@@ -91,6 +99,9 @@ impl Tenant<'_> {
             worker.step(&format!("o{seed}-{number}")).await?;
             if namespace.runs_pods {
                 tokio::time::sleep(NODE_INTERVAL).await;
+                if number.is_multiple_of(NODE_DELETION_STEPS) && worker.live.len() > LIVE_LEN_MAX / 4 {
+                    worker.delete_oldest().await?;
+                }
             }
         }
         Ok(())
@@ -154,7 +165,8 @@ impl<'a> Worker<'a> {
         let (tenant, kind) = (self.tenant, self.choose_kind());
         let collection = kind.path(&self.namespace.name);
         let known = self.corpus.get(&collection).and_then(|known| known.choose(&mut self.generator.random)).cloned();
-        let known = known.filter(|_| self.generator.random.random_bool(0.8));
+        // The seeds have the lists that are worth growing, and the corpus loses some of them.
+        let known = known.filter(|_| self.generator.random.random_bool(if is_large { 0.2 } else { 0.8 }));
         let mut object = known.unwrap_or_else(|| self.generator.seed(kind));
         self.change(kind, &mut object, is_large);
         (object["apiVersion"], object["kind"]) = (kind.api_version.as_str().into(), kind.name.as_str().into());
@@ -176,13 +188,17 @@ impl<'a> Worker<'a> {
             self.remember(collection, object.clone());
         }
         self.live.push_back((kind, path, object));
-        if self.live.len() > LIVE_LEN_MAX
-            && let Some((_, path, _)) = self.live.pop_front()
-        {
-            let policy = self.generator.pick(&["Background", "Background", "Foreground"]);
-            tenant.send(&tenant.api, Method::DELETE, &format!("{path}?propagationPolicy={policy}"), JSON, None).await?;
+        if self.live.len() > LIVE_LEN_MAX {
+            self.delete_oldest().await?;
         }
         Ok(())
+    }
+
+    async fn delete_oldest(&mut self) -> Result<()> {
+        let Some((_, path, _)) = self.live.pop_front() else { return Ok(()) };
+        let policy = self.generator.pick(&["Background", "Background", "Foreground"]);
+        let url = format!("{path}?propagationPolicy={policy}");
+        self.tenant.send(&self.tenant.api, Method::DELETE, &url, JSON, None).await.map(drop)
     }
 
     async fn patch(&mut self, kind: &'a Kind, path: &str, before: Value, is_large: bool) -> Result<()> {
@@ -230,11 +246,15 @@ impl<'a> Worker<'a> {
     }
 
     fn choose_kind(&mut self) -> &'a Kind {
-        let name = self.namespace.runs_pods.then(|| self.generator.pick(NODE_KINDS));
-        let is_namespaced = name.is_some() || self.generator.random.random_bool(0.95);
-        let is_wanted = |kind: &&Kind| kind.is_namespaced == is_namespaced && name.is_none_or(|name| name == kind.name);
-        let kinds: Vec<&Kind> = self.tenant.schemas.kinds.iter().filter(is_wanted).collect();
-        self.generator.pick(&kinds)
+        loop {
+            let name = self.namespace.runs_pods.then(|| self.generator.pick(NODE_KINDS));
+            let is_namespaced = name.is_some() || self.generator.random.random_bool(0.95);
+            let is_wanted = |kind: &&Kind| kind.is_namespaced == is_namespaced && name.is_none_or(|it| it == kind.name);
+            let kinds: Vec<&Kind> = self.tenant.kinds.iter().copied().filter(is_wanted).collect();
+            if let Some(kind) = kinds.choose(&mut self.generator.random) {
+                return kind;
+            }
+        }
     }
 
     fn change(&mut self, kind: &'a Kind, object: &mut Value, is_large: bool) {

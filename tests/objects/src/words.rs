@@ -37,7 +37,8 @@ pub(crate) const TIMES: &[&str] = &[
 /// Pieces that a long string repeats: before, in the middle, and after.
 const REPEATED: &[[&str; 3]] =
     &[["a", "", ""], ["é", "", ""], ["a.", "a", ""], ["/a", "", ""], ["1,", "1", ""], ["$(n1)", "", ""]];
-const REPEATED_CEL: &[[&str; 3]] = &[["(", "true", ")"], ["true || ", "true", ""], ["", "device", ".a"]];
+const REPEATED_CEL: &[[&str; 3]] =
+    &[["(", "true", ")"], ["true || ", "true", ""], ["", "device", ".a"], ["", "1", "+1"]];
 
 /// Names of fields, in lower case, end in one of the first words. The first match counts.
 const STRINGS: &[(&[&str], &[&str])] = &[
