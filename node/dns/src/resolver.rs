@@ -163,6 +163,11 @@ impl Resolver {
         }
         let own = query.name().iter().len() - first.iter().len();
         let bare = Name::from_labels(query.name().iter().take(own)).ok().filter(|_| own > 0)?;
+        // musl ignores an alias whose target is not a host name, and reports the wrong canonical
+        // name.
+        if bare.iter().flatten().any(|byte| !byte.is_ascii_alphanumeric() && *byte != b'-') {
+            return None;
+        }
         if self.domain.zone_of(&bare) {
             // The name was already fully qualified, so other search domains do not apply.
             return Some(vec![bare]);
