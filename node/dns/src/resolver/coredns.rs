@@ -1,7 +1,9 @@
 //! Compares the answers for every record type at every form of name with those of CoreDNS.
 //!
-//! `answers.txt` has CoreDNS's answers for `objects.json`. With the binary in `SKEP_COREDNS`, the
-//! test records them anew; `./x compare dns` does that.
+//! `answers.txt` and `clients.txt` have CoreDNS's answers for `objects.json`. With the binary in
+//! `SKEP_COREDNS`, the tests record them anew; `./x compare dns` does that.
+
+mod clients;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -13,12 +15,11 @@ use hickory_proto::op::Message;
 use serde_json::{Value, from_value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 use super::*;
 use crate::Change;
 
-const ANSWERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/resolver/coredns/answers.txt");
 const DOMAIN: &str = "cluster.local.";
 const TYPES: [&str; 11] = ["A", "AAAA", "SRV", "CNAME", "PTR", "TXT", "MX", "NS", "SOA", "HTTPS", "ANY"];
 /// Names below the domain, and addresses for reverse lookups.
@@ -35,38 +36,35 @@ const NAMES: &str = "
     10-42-9-9.none.pod web.shop.pod
     10.96.0.7 fd00:96::8 10.42.0.1 10.42.0.5 10.42.0.6 10.42.0.9 fd00:42::7 192.0.2.7";
 
-/// Answers by name and record type.
-type Table = BTreeMap<(String, String), String>;
+/// Answers by question. A question has `N` parts, such as a name and a record type.
+type Table<const N: usize> = BTreeMap<[String; N], String>;
 
 #[tokio::test]
 async fn answers_differ_from_those_of_coredns_only_as_listed() {
     if let Some(binary) = std::env::var_os("SKEP_COREDNS") {
-        let recorded = tokio::time::timeout(Duration::from_secs(60), record(&binary)).await.unwrap();
-        std::fs::write(ANSWERS, recorded).unwrap();
+        tokio::time::timeout(Duration::from_secs(60), record(&binary)).await.unwrap();
     }
-    let mut expected = decode(&std::fs::read_to_string(ANSWERS).unwrap());
-    for (question, answer) in decode(include_str!("coredns/differences.txt")) {
-        assert_ne!(expected.insert(question.clone(), answer.clone()), Some(answer), "{question:?} does not differ");
-    }
+    let mut expected = expected("answers.txt", include_str!("coredns/differences.txt"));
     // For SOA and TXT, CoreDNS does not check whether a name exists.
     for name in NAMES.split_whitespace() {
-        if expected[&(name.to_owned(), "A".to_owned())] == "NXDomain" {
-            expected.extend(["SOA", "TXT"].map(|kind| ((name.to_owned(), kind.to_owned()), "NXDomain".to_owned())));
+        if expected[&[name, "A"].map(str::to_owned)] == "NXDomain" {
+            expected.extend(["SOA", "TXT"].map(|kind| ([name, kind].map(str::to_owned), "NXDomain".to_owned())));
         }
     }
+    let (resolver, mut answers) = (resolver(), Table::new());
+    for (question, query) in questions() {
+        let reply = resolver.resolve(&query, &[]).await;
+        answers.insert(question, describe(reply.code, &reply.answers, &reply.additionals));
+    }
+    assert_same(answers, &expected);
+}
+
+fn resolver() -> Resolver {
     let mut zone = Zone::new(DOMAIN.parse().unwrap(), vec![[127, 0, 0, 1].into()]);
     objects("Service").into_iter().for_each(|object| zone.apply(Change::service(&from_value(object).unwrap())));
     objects("EndpointSlice").into_iter().for_each(|object| zone.apply(Change::slice(&from_value(object).unwrap())));
     zone.apply(Change::complete());
-    let (resolver, mut wrong) = (Resolver::new(Arc::new(RwLock::new(zone)), Vec::new()), Table::new());
-    for (question, query) in questions() {
-        let reply = resolver.resolve(&query, &[]).await;
-        let answer = describe(reply.code, &reply.answers, &reply.additionals);
-        if answer != expected[&question] {
-            wrong.insert(question, answer);
-        }
-    }
-    assert!(wrong.is_empty(), "unexpected answers:\n{}", encode(&wrong));
+    Resolver::new(Arc::new(RwLock::new(zone)), Vec::new())
 }
 
 fn objects(kind: &str) -> Vec<Value> {
@@ -76,59 +74,120 @@ fn objects(kind: &str) -> Vec<Value> {
     all
 }
 
-fn questions() -> impl Iterator<Item = ((String, String), Query)> {
+fn questions() -> impl Iterator<Item = ([String; 2], Query)> {
     NAMES.split_whitespace().flat_map(|text| {
-        let below = format!("{text}.{DOMAIN}");
-        let named = |_| Name::from_ascii(below.trim_start_matches("@.")).unwrap();
-        let name = text.parse::<IpAddr>().map_or_else(named, Name::from);
-        TYPES.map(|kind| ((text.to_owned(), kind.to_owned()), Query::query(name.clone(), kind.parse().unwrap())))
+        let name = text.parse::<IpAddr>().map_or_else(|_| Name::from_ascii(rooted(text)).unwrap(), Name::from);
+        TYPES.map(|kind| ([text, kind].map(str::to_owned), Query::query(name.clone(), kind.parse().unwrap())))
     })
+}
+
+/// The absolute form of a name, as in a zone file.
+fn rooted(name: &str) -> String {
+    if name.ends_with('.') { name.to_owned() } else { format!("{name}.{DOMAIN}").replace("@.", "") }
 }
 
 /// The code, then the TTL and data of the answers and of the additional records, each sorted.
 fn describe(code: ResponseCode, answers: &[Record], additionals: &[Record]) -> String {
     let section = |records: &[Record]| {
-        let data = |record: &Record| match &record.data {
-            RData::SOA(soa) => format!("{} {} {} {}", record.ttl, soa.mname, soa.rname, soa.minimum),
-            data => format!("{} {data}", record.ttl),
-        };
-        let mut texts: Vec<String> = records.iter().map(data).collect();
+        let mut texts: Vec<String> = records.iter().map(|record| format!("{} {}", record.ttl, data(record))).collect();
         texts.sort();
         texts.join(", ").to_lowercase().replace(&format!(".{DOMAIN}"), "")
     };
     format!("{code:?} {} + {}", section(answers), section(additionals)).trim_end_matches([' ', '+']).to_owned()
 }
 
-/// One line for each name and answer: `NAME TYPE,TYPE ANSWER`.
-fn encode(table: &Table) -> String {
-    let mut kinds = BTreeMap::<_, Vec<&str>>::new();
-    table.iter().for_each(|((name, kind), answer)| kinds.entry((name, answer)).or_default().push(kind));
-    kinds.iter().map(|((name, answer), kinds)| format!("{name} {} {answer}\n", kinds.join(","))).collect()
+/// A record's data, without the serial number and timers of a SOA.
+fn data(record: &Record) -> String {
+    match &record.data {
+        RData::SOA(soa) => format!("{} {} {}", soa.mname, soa.rname, soa.minimum),
+        data => data.to_string(),
+    }
 }
 
-fn decode(text: &str) -> Table {
-    let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let rows = lines.map(|line| <[&str; 3]>::try_from(line.splitn(3, ' ').collect::<Vec<_>>()).unwrap());
-    rows.flat_map(|[name, kinds, answer]| kinds.split(',').map(move |kind| ((name.into(), kind.into()), answer.into())))
-        .collect()
+fn file(name: &str) -> String {
+    format!("{}/src/resolver/coredns/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
-async fn record(binary: &OsStr) -> String {
+fn write<const N: usize>(name: &str, version: &str, table: &Table<N>) {
+    std::fs::write(file(name), format!("# Written by `./x compare dns` with {version}.\n{}", encode(table))).unwrap();
+}
+
+/// The answers in a file, except for the differences.
+fn expected<const N: usize>(name: &str, differences: &str) -> Table<N> {
+    let mut expected = decode(&std::fs::read_to_string(file(name)).unwrap());
+    for (question, answer) in decode(differences) {
+        let recorded = expected.insert(question.clone(), answer.clone());
+        assert!(recorded.is_some_and(|recorded| recorded != answer), "{question:?} does not differ");
+    }
+    expected
+}
+
+fn assert_same<const N: usize>(mut answers: Table<N>, expected: &Table<N>) {
+    answers.retain(|question, answer| expected.get(question) != Some(answer));
+    assert!(answers.is_empty(), "unexpected answers:\n{}", encode(&answers));
+}
+
+/// Lines of a question's parts and the answer. Questions for one name with the same answer share a
+/// line: `NAME TYPE,TYPE ANSWER`.
+fn encode<const N: usize>(table: &Table<N>) -> String {
+    let mut rows: Vec<([String; N], &String)> =
+        table.iter().map(|(question, answer)| (question.clone(), answer)).collect();
+    for part in (1..N).rev() {
+        let mut merged = BTreeMap::<_, Vec<String>>::new();
+        for (mut question, answer) in rows {
+            let value = std::mem::take(&mut question[part]);
+            merged.entry((question, answer)).or_default().push(value);
+        }
+        let join = |((mut question, answer), values): (([String; N], _), Vec<String>)| {
+            question[part] = values.join(",");
+            (question, answer)
+        };
+        rows = merged.into_iter().map(join).collect();
+    }
+    rows.iter().map(|(question, answer)| format!("{} {answer}\n", question.join(" "))).collect()
+}
+
+fn decode<const N: usize>(text: &str) -> Table<N> {
+    let mut table = Table::new();
+    for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (words, mut questions): (Vec<&str>, _) = (line.splitn(N + 1, ' ').collect(), vec![Vec::new()]);
+        for values in &words[..N] {
+            let longer = |known: &Vec<String>| {
+                values.split(',').map(|value| [known.clone(), vec![value.to_owned()]].concat()).collect::<Vec<_>>()
+            };
+            questions = questions.iter().flat_map(longer).collect();
+        }
+        table.extend(questions.into_iter().map(|question| (question.try_into().unwrap(), words[N].to_owned())));
+    }
+    table
+}
+
+/// Starts CoreDNS, and also returns its version. With an upstream server, it forwards other names
+/// as in kubeadm's Corefile.
+async fn start(binary: &OsStr, address: SocketAddr, upstream: Option<SocketAddr>) -> (Child, String) {
     let api = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let plugin = format!("endpoint http://{}\npods insecure", api.local_addr().unwrap());
-    let zones = format!("{DOMAIN} in-addr.arpa ip6.arpa");
-    let config = format!(".:{} {{\nbind 127.0.0.1\nkubernetes {zones} {{\n{plugin}\n}}\n}}\n", address.port());
+    let (reverse, endpoint) = ("in-addr.arpa ip6.arpa", api.local_addr().unwrap());
+    let forwarding = upstream.map(|server| (format!("fallthrough {reverse}"), format!("forward . {server}")));
+    let (fallthrough, forward) = forwarding.unwrap_or_default();
+    let plugin =
+        format!("kubernetes {DOMAIN} {reverse} {{\nendpoint http://{endpoint}\npods insecure\n{fallthrough}\n}}");
+    let config = format!(".:{} {{\nbind {}\n{plugin}\n{forward}\n}}\n", address.port(), address.ip());
     tokio::spawn(serve_api(api));
     let mut command = Command::new(binary);
     command.args(["-conf", "stdin"]).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
     let mut coredns = command.spawn().unwrap();
     coredns.stdin.take().unwrap().write_all(config.as_bytes()).await.unwrap();
     // CoreDNS prints its version once it has listed all objects, and listens.
-    let (mut lines, mut version) = (BufReader::new(coredns.stdout.take().unwrap()).lines(), String::new());
+    let (mut lines, mut version) = (BufReader::new(coredns.stdout.as_mut().unwrap()).lines(), String::new());
     while !version.starts_with("CoreDNS-") {
         version = lines.next_line().await.unwrap().unwrap();
     }
+    (coredns, version)
+}
+
+async fn record(binary: &OsStr) {
+    let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let (_coredns, version) = start(binary, address, None).await;
     let mut table = Table::new();
     for (question, query) in questions() {
         let (mut stream, mut message) = (TcpStream::connect(address).await.unwrap(), Message::query());
@@ -139,7 +198,7 @@ async fn record(binary: &OsStr) -> String {
         let answer = Message::from_vec(&bytes).unwrap();
         table.insert(question, describe(answer.response_code, &answer.answers, &answer.additionals));
     }
-    format!("# Written by `./x compare dns` with {version}.\n{}", encode(&table))
+    write("answers.txt", &version, &table);
 }
 
 /// The part of the API that CoreDNS reads. Watches stay open and silent.

@@ -1,5 +1,5 @@
 use hickory_proto::op::{Message, OpCode};
-use hickory_proto::rr::rdata::{A, SOA};
+use hickory_proto::rr::rdata::{A, MX, SOA, SRV, TXT};
 use serde_json::json;
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
@@ -7,15 +7,15 @@ use tokio::time::Instant;
 use super::*;
 use crate::Change;
 
-/// A DNS server for `example.com`, which has an IPv4 address, and for a few hosts in
-/// `corp.example`. It counts the queries.
-struct Outside {
-    address: SocketAddr,
+/// A DNS server for `example.com`, which has an IPv4 address, for `example.net`, which has many
+/// types and two aliases, and for a few hosts in `corp.example`. It counts the queries.
+pub(super) struct Outside {
+    pub(super) address: SocketAddr,
     asked: Arc<AtomicUsize>,
 }
 
 impl Outside {
-    async fn start() -> Self {
+    pub(super) async fn start() -> Self {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let (address, asked) = (socket.local_addr().unwrap(), Arc::<AtomicUsize>::default());
         let count = Arc::clone(&asked);
@@ -39,17 +39,41 @@ impl Outside {
 fn answer(question: &Message) -> Message {
     let query = question.queries[0].clone();
     let mut answer = Message::response(question.id, OpCode::Query);
-    let name = query.name().to_string().to_lowercase();
+    let mut name = query.name().to_string().to_lowercase();
+    let aliases = [("www.example.net.", "example.net."), ("gone.example.net.", "none.example.net.")];
+    if let Some((_, target)) = aliases.into_iter().find(|(alias, _)| *alias == name) {
+        answer.add_answer(Record::from_rdata(query.name().clone(), 60, RData::CNAME(CNAME(target.parse().unwrap()))));
+        name = if query.query_type() == RecordType::CNAME { "example.net." } else { target }.to_owned();
+    }
     let soa = SOA::new(Name::root(), Name::root(), 1, 60, 60, 60, 60);
     match (name.as_str(), query.query_type()) {
         ("example.com.", RecordType::A) => {
             let data = RData::A(A::new(192, 0, 2, 80));
             answer.add_answer(Record::from_rdata(query.name().clone(), 60, data));
         }
-        ("db.corp.example." | "db-0.web.corp.example." | "empty.org.", RecordType::A) => {
+        ("example.net.", kind) => {
+            let name: Name = name.parse().unwrap();
+            let all = [
+                RData::A(A::new(192, 0, 2, 82)),
+                RData::AAAA("2001:db8::82".parse().unwrap()),
+                RData::MX(MX::new(10, name.clone())),
+                RData::SRV(SRV::new(0, 1, 443, name.clone())),
+                RData::TXT(TXT::try_from("text".to_owned()).unwrap()),
+            ];
+            let asked = all.into_iter().filter(|data| data.record_type() == kind);
+            answer.add_answers(asked.map(|data| Record::from_rdata(name.clone(), 60, data)));
+        }
+        ("db.corp.example." | "db-0.web.corp.example." | "intranet.corp.example." | "empty.org.", RecordType::A) => {
             answer.add_answer(Record::from_rdata(query.name().clone(), 60, RData::A(A::new(192, 0, 2, 81))));
         }
-        ("empty.org.corp.example.", _) => {
+        (
+            "db.corp.example."
+            | "db-0.web.corp.example."
+            | "intranet.corp.example."
+            | "empty.org."
+            | "empty.org.corp.example.",
+            _,
+        ) => {
             answer.add_authority(Record::from_rdata(Name::root(), 60, RData::SOA(soa)));
         }
         // As some servers do, though the name exists.
@@ -59,6 +83,7 @@ fn answer(question: &Message) -> Message {
             answer.add_authority(Record::from_rdata(Name::root(), 60, RData::SOA(soa)));
         }
     }
+    answer.metadata.recursion_available = true;
     answer.add_query(query);
     answer
 }
