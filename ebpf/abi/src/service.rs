@@ -69,7 +69,7 @@ pub struct Svc {
     pub base: u32,
     /// Number of active backends, which come first in the range.
     pub active: u32,
-    /// Number of terminating backends. They serve only while none is active (KEP-1669).
+    /// Number of terminating backends. They get new flows only while none is active (KEP-1669).
     pub terminating: u32,
     /// Session affinity timeout in seconds; 0 is none.
     pub affinity_timeout_s: u32,

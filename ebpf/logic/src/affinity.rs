@@ -1,8 +1,8 @@
 //! Session affinity: a client keeps its backend until a timeout, or until the backend is removed.
 
-use skep_abi::{Affinity, AffinityKey, Ip, Svc, SvcKey};
+use skep_abi::{Affinity, AffinityKey, Ip, PROTO_UDP, Svc, SvcKey};
 
-use crate::backend::{Choice, Previous, Selected, Selection, Tables, pick_near, usable};
+use crate::backend::{Choice, Previous, Selected, Selection, Tables, listed, pick_near, usable};
 
 const NS_PER_S: u64 = 1_000_000_000;
 
@@ -33,9 +33,12 @@ pub fn choose_for<T: Tables>(tables: &T, key: &SvcKey, head: Svc, client: Ip, la
 /// As [`choose_for`], in place: `picked` has the service.
 #[inline(always)]
 pub fn pick<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected, client: &Ip, mut last: Previous) -> Selection {
+    // A UDP flow may be a connection, as with QUIC, and stays with a terminating backend. With
+    // other protocols, only the first packet of a connection gets here.
+    let count = if last.known && key.proto == PROTO_UDP { listed(&picked.head) } else { usable(&picked.head) };
     let timeout_s = picked.head.affinity_timeout_s;
     if timeout_s == 0 {
-        return pick_near(tables, key, picked, &last);
+        return pick_near(tables, key, picked, &last, count);
     }
     let held = AffinityKey { client: *client, service: picked.head.service };
     let now_ns = tables.now_ns();
@@ -45,8 +48,9 @@ pub fn pick<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected, client: 
         let known = now_ns.saturating_sub(had.used_ns) <= u64::from(timeout_s) * NS_PER_S;
         last = Previous { known, addr: had.addr, port: had.port, row: had.row };
     }
-    let drawn = pick_near(tables, key, picked, &last);
-    if drawn == Selection::Backend {
+    let drawn = pick_near(tables, key, picked, &last, count);
+    // A draining flow must not replace the backend of the client's new flows.
+    if drawn == Selection::Backend && picked.row.wrapping_sub(picked.head.base) < usable(&picked.head) {
         let Selected { backend, row, .. } = picked;
         let last = Affinity { used_ns: now_ns, addr: backend.addr, port: backend.port, pad: [0; 2], row: *row };
         tables.keep_affinity(&held, &last);

@@ -186,14 +186,22 @@ impl Previous {
 #[inline(always)]
 fn choose_near<T: Tables>(tables: &T, key: &SvcKey, head: Svc, last: &Previous) -> Choice {
     let mut picked = Selected { head, ..Selected::default() };
-    pick_near(tables, key, &mut picked, last).with(picked)
+    pick_near(tables, key, &mut picked, last, listed(&head)).with(picked)
 }
 
-/// As [`choose_near`], in place: `picked` has the service.
+/// As [`choose_near`], in place: `picked` has the service. The previous backend stays only if it is
+/// among the first `count` of the list.
 #[inline(always)]
-pub(crate) fn pick_near<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected, last: &Previous) -> Selection {
+pub(crate) fn pick_near<T: Tables>(
+    tables: &T,
+    key: &SvcKey,
+    picked: &mut Selected,
+    last: &Previous,
+    count: u32,
+) -> Selection {
     if last.known
         && let Some(row) = tables.find_previous(&picked.head, last)
+        && row.wrapping_sub(picked.head.base) < count
         && let Some(backend) = tables.backend(row)
         && is_same(&backend, &last.of(picked.head.service))
     {
@@ -210,13 +218,13 @@ pub fn find_previous<T: Tables>(tables: &T, head: &Svc, last: &Previous) -> Opti
         return Some(last.row);
     }
     // The list was replaced, and the backend may be in another row.
-    tables.find(head.base, usable(head), &last.of(head.service))
+    tables.find(head.base, listed(head), &last.of(head.service))
 }
 
 /// Whether the previous backend is still in the same row.
 #[inline(always)]
 pub fn is_in_place<T: Tables>(tables: &T, head: &Svc, last: &Previous) -> bool {
-    last.row.wrapping_sub(head.base) < usable(head)
+    last.row.wrapping_sub(head.base) < listed(head)
         && tables.backend(last.row).is_some_and(|backend| is_same(&backend, &last.of(head.service)))
 }
 
@@ -258,9 +266,16 @@ pub fn is_same(a: &Backend, b: &Backend) -> bool {
     a.service == b.service && a.addr == b.addr && a.port == b.port
 }
 
+/// The number of backends that take new flows. They are the first of the list.
 #[inline(always)]
 pub(crate) fn usable(head: &Svc) -> u32 {
     if head.active > 0 { head.active } else { head.terminating }
+}
+
+/// The number of backends that keep their flows.
+#[inline(always)]
+pub(crate) fn listed(head: &Svc) -> u32 {
+    head.active.wrapping_add(head.terminating)
 }
 
 #[cfg(test)]

@@ -192,6 +192,26 @@ fn a_flow_stays_with_its_backend_while_it_is_listed() {
     assert_ne!(row.addr, gone.0);
 }
 
+#[test]
+fn only_a_udp_flow_stays_with_a_terminating_backend() {
+    let (host, client, terminating) = (host(7, 0, 50, 1), Ip::of_cookie(1), v4([10, 42, 0, 50]));
+    let head = Svc { affinity_timeout_s: 60, ..host.service(&key(VIP, 80)).unwrap() };
+    let choose = |proto, last| match crate::choose_for(&host, &SvcKey { proto, ..key(VIP, 80) }, head, client, last) {
+        Choice::Backend(picked) => picked.backend.addr,
+        other => panic!("{other:?}"),
+    };
+    let flow = |row| Previous { known: true, addr: terminating, port: Be16::new(8080), row };
+    assert_ne!(choose(PROTO_TCP, flow(50)), terminating, "a new connection from the same port");
+    let held = Affinity { used_ns: 0, addr: terminating, port: Be16::new(8080), pad: [0; 2], row: 50 };
+    host.keep_affinity(&AffinityKey { client, service: 7 }, &held);
+    let next = choose(PROTO_UDP, Previous::default());
+    assert_ne!(next, terminating, "a new flow of the same client");
+    for row in [50, 99] {
+        assert_eq!(choose(PROTO_UDP, flow(row)), terminating);
+        assert_eq!(choose(PROTO_UDP, Previous::default()), next);
+    }
+}
+
 proptest! {
     #[test]
     fn every_active_backend_gets_its_share(active in 1u32..40, base in 0u32..20, seed: u32) {

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use skep_bpf::reconnect_udp_sockets;
+use skep_netmodel::{Backend, BackendState};
 use skep_netns::{Cluster, POD_PORT, Setup, ask, backend, datagrams_at};
 use skep_testkit::Netns;
 
@@ -93,6 +94,37 @@ fn a_socket_that_is_older_than_its_service_follows() {
     for socket in &sockets {
         assert_eq!(ask(socket).unwrap().0, cluster.pod(1, 0).name);
     }
+}
+
+/// A QUIC connection cannot move, and finishes while its backend drains.
+#[test]
+fn a_flow_stays_with_a_terminating_backend() {
+    let cluster = cluster();
+    let (node, old, new) = (&cluster.nodes[0], cluster.pod(0, 1), cluster.pod(1, 0));
+    let served = |socket: &UdpSocket, to: SocketAddr| {
+        // The peer is named in each call, as QUIC libraries do.
+        socket.send_to(b"who", to).unwrap();
+        let mut answer = [0; 128];
+        let len = socket.recv(&mut answer).unwrap();
+        String::from_utf8_lossy(&answer[..len]).split_once(' ').unwrap().0.to_owned()
+    };
+    let node_port = SocketAddr::new(node.spec.addresses[0], PORT);
+    let connect = || {
+        let inside = [&cluster.pod(0, 0).netns, &node.netns].map(|client| (client, vip(0, 80)));
+        let inside = inside.map(|(client, to)| (node.inside(|| datagrams_at(client, 0, to)), to));
+        inside.into_iter().chain([(datagrams_at(&cluster.outside, 0, node_port), node_port)]).collect::<Vec<_>>()
+    };
+    change(&cluster, &node.netns, &[(0, 1)]);
+    let flows = connect();
+    flows.iter().for_each(|(socket, to)| assert_eq!(served(socket, *to), old.name));
+    serve(&cluster, |family| {
+        let draining = Backend { state: BackendState::Terminating, ..backend(old.addresses[family], POD_PORT) };
+        vec![backend(new.addresses[family], POD_PORT), draining]
+    });
+    flows.iter().for_each(|(socket, to)| assert_eq!(served(socket, *to), old.name));
+    connect().iter().for_each(|(socket, to)| assert_eq!(served(socket, *to), new.name));
+    change(&cluster, &node.netns, &[(1, 0)]);
+    flows.iter().for_each(|(socket, to)| assert_eq!(served(socket, *to), new.name));
 }
 
 #[test]
