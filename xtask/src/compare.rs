@@ -1,5 +1,7 @@
 //! Compares Skep with the software that it replaces.
 
+mod programs;
+
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -16,11 +18,15 @@ pub(crate) enum Peer {
     /// Record CoreDNS's answers for every record type at every form of name, and compare Skep's
     /// with them, also through glibc, musl and Go. Needs root and micromamba.
     Dns,
+    /// Run statsd, syslog, QUIC and a transparent proxy from Debian's packages through rollouts of
+    /// their backends.
+    Programs,
 }
 
 pub(crate) fn run(peer: &Peer) -> Result<()> {
     match peer {
         Peer::Dns => dns(),
+        Peer::Programs => programs::run(),
     }
 }
 

@@ -14,9 +14,9 @@ use crate::shell::{read, run, say};
 
 /// An image and its packages.
 #[derive(Debug)]
-struct Recipe {
-    name: &'static str,
-    packages: &'static [&'static str],
+pub(crate) struct Recipe {
+    pub(crate) name: &'static str,
+    pub(crate) packages: &'static [&'static str],
 }
 
 const RECIPES: [Recipe; 5] = [
@@ -130,31 +130,48 @@ pub(crate) fn root(package: &str) -> Result<PathBuf> {
     Ok(root)
 }
 
-/// Returns the archive of all images. Builds it if it is missing or Debian has newer packages.
+/// Returns the archive with the images of the end-to-end tests.
 pub(crate) fn archive() -> Result<PathBuf> {
-    let directory = paths::images().join("debian");
-    let (archive, stamp) = (directory.join("debian.tar"), directory.join("packages.txt"));
-    if archive.exists() && fs::read_to_string(&stamp).is_ok_and(|text| contents().is_ok_and(|now| now == text)) {
+    images("debian", &RECIPES)
+}
+
+/// Returns an archive of images. Builds it if it is missing or Debian has newer packages.
+pub(crate) fn images(name: &str, recipes: &[Recipe]) -> Result<PathBuf> {
+    let directory = paths::images().join(name);
+    let (archive, stamp) = (directory.join(format!("{name}.tar")), directory.join("packages.txt"));
+    if archive.exists() && fs::read_to_string(&stamp).is_ok_and(|text| contents(recipes).is_ok_and(|now| now == text)) {
         return Ok(archive);
     }
     say("building images from Debian packages");
     fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))?;
-    make(&archive)?;
-    fs::write(&stamp, contents()?)?;
+    make(&archive, recipes)?;
+    fs::write(&stamp, contents(recipes)?)?;
     Ok(archive)
 }
 
+/// Lists the recipes' packages with their versions, one per line.
+pub(crate) fn versions(recipes: &[Recipe]) -> Result<String> {
+    let all = packages(recipes);
+    let files = closure(&all)?;
+    let versions = files.iter().filter_map(|file| file.rsplit_once('_')?.0.split_once('_'));
+    let own = versions.filter(|(name, _)| all.contains(name));
+    Ok(own.map(|(name, version)| format!("{name} {}", version.replace("%3a", ":"))).collect::<Vec<_>>().join("\n"))
+}
+
+fn packages(recipes: &[Recipe]) -> Vec<&str> {
+    recipes.iter().flat_map(|recipe| recipe.packages).copied().collect()
+}
+
 /// Describes the images' contents, to detect changes.
-fn contents() -> Result<String> {
-    let all: Vec<&str> = RECIPES.iter().flat_map(|recipe| recipe.packages).copied().collect();
-    Ok(format!("{RECIPES:?}\n{PATH}\n{USERS}\n{LEFT_OUT:?}\n{:?}", closure(&all)?))
+fn contents(recipes: &[Recipe]) -> Result<String> {
+    Ok(format!("{recipes:?}\n{PATH}\n{USERS}\n{LEFT_OUT:?}\n{:?}", closure(&packages(recipes))?))
 }
 
 /// Each image has busybox, the packages that all images need, its own packages, and the users.
-fn make(archive: &Path) -> Result<()> {
+fn make(archive: &Path, recipes: &[Recipe]) -> Result<()> {
     let downloads = tempfile::tempdir_in(paths::cache())?;
-    RECIPES.iter().try_for_each(|recipe| download(recipe.packages, downloads.path()))?;
-    let closures = RECIPES.iter().map(|recipe| closure(recipe.packages)).collect::<Result<Vec<_>>>()?;
+    recipes.iter().try_for_each(|recipe| download(recipe.packages, downloads.path()))?;
+    let closures = recipes.iter().map(|recipe| closure(recipe.packages)).collect::<Result<Vec<_>>>()?;
     let shared = closures.iter().skip(1).fold(closures[0].clone(), |shared, files| &shared & files);
     let layer = |files: &BTreeSet<String>| unpack(files.iter().map(|file| downloads.path().join(file)));
     let (busybox, base) = (Layer::new(image::busybox()?)?, layer(&shared)?);
@@ -162,7 +179,7 @@ fn make(archive: &Path) -> Result<()> {
     let own = closures.iter().map(|files| layer(&(files - &shared))).collect::<Result<Vec<_>>>()?;
     let layers: Vec<_> = own.iter().map(|own| [&busybox, &base, own, &users]).collect();
     let shell = Image { cmd: &["sh"], env: &[PATH], ..Image::default() };
-    let images = RECIPES.iter().zip(&layers).map(|(recipe, layers)| Image { name: recipe.name, layers, ..shell });
+    let images = recipes.iter().zip(&layers).map(|(recipe, layers)| Image { name: recipe.name, layers, ..shell });
     image::write(archive, &images.collect::<Vec<_>>())
 }
 
