@@ -157,7 +157,16 @@ fn containers_get_what_their_pods_say() -> Result<()> {
     test.wait_until("all hooks to be called", || {
         kubectl(&["logs", "ears"]).is_ok_and(|heard| requests.iter().all(|request| heard.contains(request)))
     })?;
+    only_an_invalid_annotation_is_reported(&test)?;
     a_crowded_namespace_sets_no_service_links(&test)
+}
+
+fn only_an_invalid_annotation_is_reported(test: &TestCluster) -> Result<()> {
+    let lines = r#"jsonpath={range .items[*]}{.type} {.involvedObject.name}: {.message}{"\n"}{end}"#;
+    let events = ["events", "--field-selector=reason=InvalidAnnotation", "-o", lines];
+    let expected = "Warning mistyped-translation: ignoring annotation network.skep.io/service-translation: \
+                    invalid service translation \"packets\": expected socket or packet\n";
+    test.wait_for(&events, |events| events == expected).map(drop)
 }
 
 /// In a namespace with very many Services, a pod gets only the variables of the `kubernetes`

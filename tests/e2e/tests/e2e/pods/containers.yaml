@@ -216,6 +216,14 @@
   spec: *empty
   prints: written
 
+# An invalid annotation is ignored, with an event.
+- name: mistyped-translation
+  script: "true"
+  metadata: {annotations: {network.skep.io/service-translation: packets}}
+- name: valid-translation
+  script: "true"
+  metadata: {annotations: {network.skep.io/service-translation: packet}}
+
 # Probes. Those that must pass have a long timeout: while all these pods start, the default of one second is too short.
 - name: probes-pass
   spec:
