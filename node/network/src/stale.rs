@@ -24,9 +24,10 @@ pub(crate) enum PodNamespaces {
 }
 
 impl PodNamespaces {
-    async fn list(&self) -> Vec<PathBuf> {
+    fn list(&self) -> Vec<PathBuf> {
         match self {
-            PodNamespaces::Own(network) => network.attachments().await.into_iter().map(|one| one.netns).collect(),
+            // `attachments` would wait for every CNI call that is queued, as many are in a rollout.
+            PodNamespaces::Own(network) => network.subscribe().borrow().iter().map(|one| one.netns.clone()).collect(),
             PodNamespaces::In(dir) => match std::fs::read_dir(dir) {
                 Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
                 Err(error) => {
@@ -50,7 +51,7 @@ pub(crate) async fn run(datapath: Arc<Datapath>, pods: PodNamespaces, gone: Arc<
         if !udp_changed && backends.is_empty() {
             continue;
         }
-        let pods = pods.list().await;
+        let pods = pods.list();
         let datapath = Arc::clone(&datapath);
         // Runs on a new thread that then ends, because it does not return to the node's network
         // namespace.
