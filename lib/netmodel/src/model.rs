@@ -435,9 +435,10 @@ fn entries(service: &Decoded, slices: &[(String, Slice)]) -> u64 {
     total
 }
 
-/// Whether clients inside and outside the cluster have different backends.
+/// Whether the backends depend on the frontend or the client.
 fn is_split(service: &Decoded, port: &Port) -> bool {
-    port.internal != port.external && service.frontends(port).any(|frontend| !frontend.address.is_internal())
+    [port.internal, port.external].contains(&Policy::Local)
+        && service.frontends(port).any(|frontend| !frontend.address.is_internal())
 }
 
 /// Addresses of active backends on this node.
@@ -455,8 +456,8 @@ fn backends_of(port: &Port, slices: &[(String, Slice)]) -> Vec<(Backend, Localit
     best
 }
 
-/// One spec for all clients, or two if the traffic policies for clients inside and outside the
-/// cluster differ.
+/// One spec for each traffic policy in use. The internal policy applies to the cluster IP, and the
+/// external one to the other frontends. There, clients inside the cluster reach any backend.
 fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)]) -> Vec<ServiceSpec> {
     let best = backends_of(port, slices);
     let spec = |external: bool, policy: Policy, mut frontends: Vec<Frontend>| {
@@ -480,12 +481,20 @@ fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)]) -> Vec<S
     if !is_split(service, port) {
         return vec![spec(false, port.internal, service.frontends(port).collect())];
     }
-    let outside = service.frontends(port).filter(|frontend| !frontend.address.is_internal());
-    let inside = service.frontends(port).map(|frontend| match frontend.address.is_internal() {
-        true => frontend,
-        false => Frontend { scope: Scope::Internal, ..frontend },
-    });
-    vec![spec(false, port.internal, inside.collect()), spec(true, port.external, outside.collect())]
+    let policy_of = |frontend: &Frontend| match frontend.scope {
+        _ if frontend.address.is_internal() => port.internal,
+        Scope::External => port.external,
+        Scope::Internal => Policy::Cluster,
+    };
+    let scopes = |frontend: Frontend| {
+        let inside = Frontend { scope: Scope::Internal, ..frontend };
+        std::iter::once(frontend).chain((!frontend.address.is_internal()).then_some(inside))
+    };
+    let with_policy = |policy| {
+        let frontends = service.frontends(port).flat_map(scopes).filter(|frontend| policy_of(frontend) == policy);
+        spec(policy == port.external, policy, frontends.collect())
+    };
+    [Policy::Cluster, Policy::Local].map(with_policy).into()
 }
 
 /// Names in `held` that are not listed.

@@ -35,8 +35,7 @@ pub struct PortName {
     pub service: ObjectName,
     /// Name of the port; empty if it has none.
     pub port: String,
-    /// Whether the list is only for clients outside the cluster, because the traffic policies
-    /// differ.
+    /// Whether the port has two lists, and this is that of the external traffic policy.
     pub external: bool,
     /// Whether it has IPv6 addresses. Each family has its own list.
     pub v6: bool,

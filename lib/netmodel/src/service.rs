@@ -63,7 +63,7 @@ pub(crate) struct Port {
     pub(crate) reset: bool,
     /// Direct server return.
     pub(crate) dsr: bool,
-    /// Traffic policy for clients inside the cluster.
+    /// Traffic policy of the cluster IP.
     pub(crate) internal: Policy,
     /// Traffic policy for clients outside the cluster.
     pub(crate) external: Policy,

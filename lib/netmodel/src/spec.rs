@@ -112,8 +112,7 @@ impl FrontendAddress {
     }
 }
 
-/// Clients of a [`Frontend`]. There are two scopes if the internal and external traffic policies
-/// differ.
+/// Clients of a [`Frontend`]. There are two scopes if a traffic policy is `Local`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub enum Scope {
     /// Clients outside the cluster, or all clients.

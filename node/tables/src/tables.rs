@@ -359,9 +359,7 @@ const fn is_internal(flags: u32) -> bool {
 fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, u32)> + '_ {
     let proto = proto_of(spec.protocol);
     let flag = |is_set, flag| if is_set { flag } else { 0 };
-    let all = flag(spec.name.external, SVC_TWO_SCOPES)
-        | flag(spec.remote_only, SVC_REMOTE_ONLY)
-        | flag(spec.reset, SVC_RESET);
+    let all = flag(spec.remote_only, SVC_REMOTE_ONLY) | flag(spec.reset, SVC_RESET);
     let external = SVC_EXTERNAL | flag(spec.dsr, SVC_DSR);
     let closed = flag(!spec.sources.is_empty(), SVC_SOURCES);
     spec.frontends.iter().map(move |frontend| {
@@ -375,7 +373,8 @@ fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, u32)> + '_ {
             Scope::External => SCOPE_EXTERNAL,
             Scope::Internal => SCOPE_INTERNAL,
         };
-        (SvcKey { addr, port: Be16::new(frontend.port), proto, scope }, flags | all)
+        let is_split = spec.name.external && frontend.is_by_table();
+        (SvcKey { addr, port: Be16::new(frontend.port), proto, scope }, flags | all | flag(is_split, SVC_TWO_SCOPES))
     })
 }
 

@@ -229,7 +229,7 @@ proptest! {
 }
 
 #[test]
-fn traffic_policies_that_differ_make_two_lists() {
+fn a_local_traffic_policy_makes_two_lists() {
     let mut model = Model::new(node());
     model.upsert_slice(&slice(
         "web-1",
@@ -258,10 +258,19 @@ fn traffic_policies_that_differ_make_two_lists() {
     assert_eq!(
         text(&model.upsert_service(&web("Local", "Local"))),
         [
-            "remove shop/web:http (external)",
-            "set shop/web:http TCP at 10.96.0.10:80 192.0.2.9:80 node:30080 to [10.42.0.1:8080]",
+            format!("set shop/web:http TCP at 192.0.2.9:80 inside node:30080 inside to {all}"),
+            "set shop/web:http (external) TCP at 10.96.0.10:80 192.0.2.9:80 node:30080 to [10.42.0.1:8080]".to_owned(),
         ]
     );
+    let others = "192.0.2.9:80 192.0.2.9:80 inside node:30080 node:30080 inside";
+    assert_eq!(
+        text(&model.upsert_service(&web("Local", "Cluster"))),
+        [
+            "set shop/web:http TCP at 10.96.0.10:80 to [10.42.0.1:8080]".to_owned(),
+            format!("set shop/web:http (external) TCP at {others} to {all}"),
+        ]
+    );
+    assert_eq!(text(&model.upsert_service(&web("Cluster", "Cluster")))[0], "remove shop/web:http (external)");
 }
 
 #[test]
