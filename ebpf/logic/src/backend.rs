@@ -132,14 +132,20 @@ pub fn find<T: Tables>(tables: &T, key: &mut SvcKey, head: &mut Svc) -> bool {
         *head = found;
     }
     if head.flags & SVC_TWO_SCOPES != 0 && tables.is_inside() {
-        key.scope = SCOPE_INTERNAL;
-        match tables.service(key) {
-            Some(found) => *head = found,
-            // While both entries are being written, only one may exist.
-            None => key.scope = SCOPE_EXTERNAL,
-        }
+        find_internal(tables, key, head);
     }
     true
+}
+
+/// Replaces a frontend that [`find`] has found by the one for clients inside the cluster.
+#[inline(always)]
+pub fn find_internal<T: Tables>(tables: &T, key: &mut SvcKey, head: &mut Svc) {
+    key.scope = SCOPE_INTERNAL;
+    match tables.service(key) {
+        Some(found) => *head = found,
+        // While both entries are being written, only one may exist.
+        None => key.scope = SCOPE_EXTERNAL,
+    }
 }
 
 /// Whether the address is a service IP. Packets to its unknown ports are rejected.

@@ -26,8 +26,8 @@ mod watch;
 
 pub use affinity::{choose_affine, choose_for, is_certain, pick};
 pub use backend::{
-    Choice, Previous, Selected, Selection, Tables, choose, choose_sticky, find, find_previous, is_in_place, is_same,
-    is_service_address, lookup, select,
+    Choice, Previous, Selected, Selection, Tables, choose, choose_sticky, find, find_internal, find_previous,
+    is_in_place, is_same, is_service_address, lookup, select,
 };
 pub use checksum::{Checksum, decrement_ttl};
 pub use conntrack::{

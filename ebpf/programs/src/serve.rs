@@ -5,10 +5,10 @@ use aya_ebpf::{bindings::__sk_buff, btf_maps::lpm_trie::Key};
 use skep_abi::{
     Be16, CONFIG_FOREIGN, FLOW_FORWARDED, FlowEvent, Ip, Metric, NAT_ENDED, NAT_FORWARD, PROTO_ICMP, PROTO_ICMPV6,
     REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, REMOTE_TUNNEL, SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL, SVC_NODE_PORT,
-    SVC_REMOTE_ONLY, SVC_SOURCES, Source, Svc, SvcKey,
+    SVC_REMOTE_ONLY, SVC_SOURCES, SVC_TWO_SCOPES, Source, Svc, SvcKey,
 };
 use skep_logic::{
-    Frame, Malformed, Opened, Part, Previous, Selected, Selection, find, flow_hash, forget, is_certain,
+    Frame, Malformed, Opened, Part, Previous, Selected, Selection, find, find_internal, flow_hash, forget, is_certain,
     is_service_address, pick,
 };
 
@@ -20,8 +20,8 @@ use crate::nat::{Flows, create_flow, is_known, is_reply, read_translation, track
 use crate::port::mark_exposed;
 use crate::scratch::Translation;
 use crate::{
-    DropReason, Kernel, Skb, TcVerdict, config, count, endpoint, is_of_stack, is_watched, note_decision, note_refusal,
-    remote,
+    DropReason, Kernel, Skb, TcVerdict, config, count, endpoint, is_of_stack, is_pods, is_watched, note_decision,
+    note_refusal, remote,
 };
 
 /// Sentinel MTU: nothing listens on the packet's port.
@@ -30,6 +30,9 @@ const NO_PORT: u16 = 0;
 /// The TTL that marks a packet as forwarded for direct server return. No other node forwards it
 /// again, even if their tables differ (ADR 277).
 const DSR_HOPS: u8 = 255;
+
+/// The flags of a node port whose backends depend on the client.
+const SPLIT_NODE_PORT: u32 = SVC_NODE_PORT | SVC_TWO_SCOPES;
 
 /// Result of [`serve`].
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -267,6 +270,10 @@ extern "C" fn find_service(translation: *mut Translation, inside: u32) -> Lookup
         } else {
             Lookup::NotService
         };
+    }
+    // A pod of another node is inside the cluster too. Its node translates all but our node ports.
+    if !inside && translation.picked.head.flags & SPLIT_NODE_PORT == SPLIT_NODE_PORT && is_pods(&translation.key.src) {
+        find_internal(&kernel, &mut translation.service, &mut translation.picked.head);
     }
     let head = &translation.picked.head;
     if may_be_known_elsewhere && head.slots == 0 {
