@@ -117,8 +117,7 @@ fn has_socket<const WORDS: usize>(skb: *mut __sk_buff, proto: u8, mut tuple: [u3
 /// packets from a port in the NAT range can collide.
 #[inline(always)]
 pub fn avoid_host_collision(skb: &Skb, frame: &Frame) -> Result<TcVerdict, Malformed> {
-    // SAFETY: the context is valid for the whole program.
-    let is_local = unsafe { (*skb.raw()).ingress_ifindex } == 0;
+    let is_local = skb.is_from_host();
     if is_local && (frame.ip.part == Part::Later || ends(skb, &frame.ip)?.is_some_and(|ends| is_nat_port(ends.src))) {
         avoid_collision(skb, frame)
     } else {

@@ -120,6 +120,13 @@ impl Skb {
         reaches_via(self.raw(), via)
     }
 
+    /// Whether the host itself sends the packet, and does not forward it.
+    #[inline(always)]
+    pub fn is_from_host(&self) -> bool {
+        // SAFETY: the context is valid for the whole program.
+        unsafe { (*self.raw()).ingress_ifindex == 0 }
+    }
+
     /// Whether [`Skb::send_via`] has sent the packet out of this interface.
     #[inline(always)]
     pub(crate) fn is_sent_via(&self) -> bool {

@@ -90,13 +90,14 @@ pub(crate) fn detach_driver(pins: &Pins, ifindex: u32) -> Result<(), Error> {
     IN_DRIVER.iter().try_for_each(|(prefix, _, _)| detach(&pins.link(&format!("{prefix}{ifindex}"))))
 }
 
-/// Attaches the program of the tunnel's device, or detaches it if `ifindex` is `None`.
+/// Attaches the programs of the tunnel's device, or detaches them if `ifindex` is `None`.
 pub(crate) fn attach_overlay(pins: &Pins, programs: &Programs, ifindex: Option<u32>) -> Result<(), Error> {
-    const NAME: &str = "overlay_ingress";
-    match ifindex {
-        Some(ifindex) => attach(pins, NAME, programs.get(NAME).as_fd(), &Target::link(ifindex, TCX_INGRESS)),
-        None => unpin(&pins.link(NAME)),
-    }
+    [("overlay_egress", TCX_EGRESS), ("overlay_ingress", TCX_INGRESS)].into_iter().try_for_each(|(name, kind)| {
+        match ifindex {
+            Some(ifindex) => attach(pins, name, programs.get(name).as_fd(), &Target::link(ifindex, kind)),
+            None => unpin(&pins.link(name)),
+        }
+    })
 }
 
 /// Attaches the programs of a pod's veth, at its host side.

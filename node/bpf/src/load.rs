@@ -22,7 +22,7 @@ macro_rules! object {
     };
 }
 
-static OBJECTS: [Object; 8] = [
+static OBJECTS: [Object; 9] = [
     (
         "cgroup_sock",
         object!("cgroup_sock"),
@@ -46,6 +46,7 @@ static OBJECTS: [Object; 8] = [
     ("host_ingress", object!("host_ingress"), &["host_ingress"]),
     ("host_egress", object!("host_egress"), &["host_egress"]),
     ("overlay_ingress", object!("overlay_ingress"), &["overlay_ingress"]),
+    ("overlay_egress", object!("overlay_egress"), &["overlay_egress"]),
 ];
 
 /// The loaded programs.

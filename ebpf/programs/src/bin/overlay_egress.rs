@@ -1,0 +1,23 @@
+//! Egress on the tunnel device. Reverse-translates replies from host-network backends to pods of
+//! other nodes.
+
+#![no_std]
+#![no_main]
+
+use aya_ebpf::{macros::classifier, programs::TcContext};
+use skep_programs::{DropReason, Skb, TcVerdict, reverse, run_tc};
+
+#[classifier]
+pub fn overlay_egress(ctx: TcContext) -> i32 {
+    run_tc(&ctx, translate)
+}
+
+#[inline(always)]
+fn translate(skb: &Skb) -> Result<TcVerdict, DropReason> {
+    if skb.is_from_host()
+        && let Some(frame) = skb.frame()?
+    {
+        reverse(skb, frame)?;
+    }
+    Ok(TcVerdict::Next)
+}
