@@ -9,6 +9,7 @@ use skep_logic::{Cause, ETH_LEN, Frame, IpHeader, Malformed, Packet as _, REPLY_
 
 use crate::checked::{TcCode, arguments};
 use crate::maps::REPLY;
+use crate::route::reverse_tunnel;
 use crate::{Skb, TcVerdict, count};
 
 const V4_LEN: usize = 20;
@@ -72,6 +73,7 @@ impl Skb {
         }
         self.become_reply(&frame.ip, &reply.bytes, len)?;
         count(Metric::Rejected, self.len());
+        reverse_tunnel(self.raw());
         Ok(self.send_back(sender))
     }
 

@@ -67,6 +67,16 @@ extern "C" fn reaches_via(skb: *mut __sk_buff, via: *const Ip) -> bool {
     remote.flags & REMOTE_TUNNEL != 0 || Skb::of(skb).is_next_hop(via, remote.id, &mut fib)
 }
 
+/// Addresses a packet that came through the tunnel to the node that sent it. Without that, the
+/// tunnel device drops it.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn reverse_tunnel(skb: *mut __sk_buff) -> bool {
+    let skb = Skb::of(skb);
+    let Some(config) = config().filter(|config| config.overlay == skb.ifindex()) else { return false };
+    skb.tunnel_origin().is_some_and(|(_, node)| skb.set_tunnel_key(&node, config).is_ok())
+}
+
 /// Looks up the route between two addresses. `ctx` is the context of the packet.
 #[inline(always)]
 pub(crate) fn fib_lookup(ctx: *mut c_void, src: &Ip, dst: &Ip, fib: &mut bpf_fib_lookup, flags: u32) -> bool {
@@ -331,6 +341,15 @@ impl Skb {
             count(Metric::PodToStack, self.len());
             return Ok(TcVerdict::Next);
         }
+        self.set_tunnel_key(node, config)?;
+        count(Metric::PodToTunnel, self.len());
+        // SAFETY: the helper takes no pointer.
+        Ok(TcVerdict::of_redirect(unsafe { bpf_redirect(config.overlay, 0) }))
+    }
+
+    /// Sets the outer headers for the tunnel to a node.
+    #[inline(always)]
+    fn set_tunnel_key(&self, node: &Ip, config: &Config) -> Result<(), Malformed> {
         // SAFETY: the struct is made of integers, so zeros are valid.
         let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };
         key.tunnel_id = config.vni;
@@ -350,12 +369,7 @@ impl Skb {
         let len = size_of::<bpf_tunnel_key>() as u32;
         // SAFETY: buffer and key are valid for the call, and the length is correct.
         let set = unsafe { bpf_skb_set_tunnel_key(self.0.skb.skb, &raw mut key, len, u64::from(flags)) };
-        if set != 0 {
-            return Err(Malformed);
-        }
-        count(Metric::PodToTunnel, self.len());
-        // SAFETY: the helper takes no pointer.
-        Ok(TcVerdict::of_redirect(unsafe { bpf_redirect(config.overlay, 0) }))
+        if set == 0 { Ok(()) } else { Err(Malformed) }
     }
 
     /// The VXLAN network identifier that the packet came with, and its outer source address.
