@@ -12,6 +12,10 @@ use crate::{build, paths, shell};
 /// The newest CoreDNS that conda-forge has.
 const COREDNS: &str = "1.8.4";
 const GO: &str = "1.26.3";
+/// The newest kube-proxy that conda-forge has.
+const KUBERNETES: &str = "1.34.3";
+/// The CNI plugins, of which `portmap` serves host ports beside kube-proxy.
+const CNI_PLUGINS: &str = "1.3.0";
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Peer {
@@ -21,26 +25,38 @@ pub(crate) enum Peer {
     /// Run statsd, syslog, QUIC and a transparent proxy from Debian's packages through rollouts of
     /// their backends.
     Programs,
+    /// Record what clients and backends see behind kube-proxy, and compare what they see on Skep
+    /// with it. Needs root, micromamba, nftables and iptables.
+    Services,
 }
 
 pub(crate) fn run(peer: &Peer) -> Result<()> {
     match peer {
         Peer::Dns => dns(),
         Peer::Programs => programs::run(),
+        Peer::Services => services(),
     }
 }
 
 fn dns() -> Result<()> {
-    let (coredns, go) = (install("coredns", COREDNS, "coredns")?, install("go-nocgo", GO, "go")?);
+    let (coredns, go) = (install("coredns", COREDNS, "bin/coredns")?, install("go-nocgo", GO, "bin/go")?);
     build::prepare()?;
     let test = ["test", "--locked", "--package", "skep-dns", "--lib", "resolver::coredns"];
     shell::run(shell::cargo().args(test).env("SKEP_COREDNS", coredns).env("SKEP_GO", go))
 }
 
+fn services() -> Result<()> {
+    let kube_proxy = install("kubernetes-node", KUBERNETES, "bin/kube-proxy")?;
+    let portmap = install("cni-plugins", CNI_PLUGINS, "lib/cni/portmap")?;
+    build::prepare()?;
+    let test = ["test", "--locked", "--package", "skep-netns", "--test", "netns", "kube_proxy::"];
+    shell::run(shell::cargo().args(test).env("SKEP_KUBE_PROXY", kube_proxy).env("SKEP_PORTMAP", portmap))
+}
+
 /// Installs a package of conda-forge, unless it is cached. Returns the path of one of its binaries.
 fn install(package: &str, version: &str, binary: &str) -> Result<PathBuf> {
     let prefix = paths::cache().join(format!("tools/{package}-{version}"));
-    let binary = prefix.join("bin").join(binary);
+    let binary = prefix.join(binary);
     if !binary.exists() {
         let mut conda = Command::new("micromamba");
         conda.args(["create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix"]);

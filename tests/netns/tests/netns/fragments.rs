@@ -83,12 +83,14 @@ fn an_icmp_error_passes_only_to_the_sender_of_what_it_quotes() {
 
 /// A raw socket. It also works for SCTP where the kernel does not support that.
 pub(crate) fn raw(netns: &Netns, own: IpAddr, protocol: u8) -> UdpSocket {
+    netns.enter(|| raw_here(own, protocol)).unwrap()
+}
+
+/// As [`raw`], in the thread's network namespace.
+pub(crate) fn raw_here(own: IpAddr, protocol: u8) -> UdpSocket {
     let domain = if own.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    let open = || {
-        // SAFETY: the call takes no pointer; the descriptor is owned from here on.
-        unsafe { libc::socket(domain, libc::SOCK_RAW | libc::SOCK_CLOEXEC, i32::from(protocol)) }
-    };
-    let fd = netns.enter(open).unwrap();
+    // SAFETY: the call takes no pointer; the descriptor is owned from here on.
+    let fd = unsafe { libc::socket(domain, libc::SOCK_RAW | libc::SOCK_CLOEXEC, i32::from(protocol)) };
     assert!(fd >= 0, "{}", std::io::Error::last_os_error());
     // SAFETY: the descriptor is new, and nothing else owns it.
     let socket = unsafe { UdpSocket::from_raw_fd(fd) };

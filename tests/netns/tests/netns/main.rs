@@ -12,6 +12,7 @@ mod faults;
 mod fragments;
 mod fuzz;
 mod host_port;
+mod kube_proxy;
 mod layout;
 mod links;
 mod lists;

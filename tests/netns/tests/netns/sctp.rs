@@ -15,8 +15,8 @@ use crate::policy::rises;
 const TARGET_PORT: u16 = 38_412;
 const HOST_PORT: u16 = 9_899;
 const DATA: u8 = 0;
-const INIT: u8 = 1;
-const INIT_ACK: u8 = 2;
+pub(crate) const INIT: u8 = 1;
+pub(crate) const INIT_ACK: u8 = 2;
 
 /// One end of an association.
 struct Peer {
@@ -49,10 +49,17 @@ impl Peer {
     }
 }
 
-/// A packet with one chunk of `len` bytes, and its CRC32c (RFC 9260, 3.1).
+/// A packet with one chunk of `len` bytes.
 fn packet(from: u16, to: u16, chunk: u8, len: u16) -> Vec<u8> {
-    let mut bytes = [&from.to_be_bytes()[..], &to.to_be_bytes(), &[0; 8], &[chunk, 0], &len.to_be_bytes()].concat();
-    bytes.extend((4..len).map(|i| i as u8));
+    encode(from, to, chunk, &(4..len).map(|i| i as u8).collect::<Vec<_>>())
+}
+
+/// A packet with one chunk, and its CRC32c (RFC 9260, 3.1). Both ends use the value's first bytes
+/// as their tag.
+pub(crate) fn encode(from: u16, to: u16, chunk: u8, value: &[u8]) -> Vec<u8> {
+    let tag = if chunk == INIT { &[0; 4] } else { &value[..4] };
+    let len = (4 + value.len() as u16).to_be_bytes();
+    let mut bytes = [&from.to_be_bytes()[..], &to.to_be_bytes(), tag, &[0; 4], &[chunk, 0], &len, value].concat();
     let step = |crc: u32, _| if crc & 1 == 0 { crc >> 1 } else { crc >> 1 ^ 0x82f6_3b78 };
     let crc = !bytes.iter().fold(!0, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), step));
     bytes[8..12].copy_from_slice(&crc.to_le_bytes());

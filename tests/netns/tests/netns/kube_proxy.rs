@@ -1,0 +1,105 @@
+//! Compares what clients and backends of Services see with what they see behind kube-proxy.
+//!
+//! `answers.txt` has kube-proxy's answers. With the binaries in `SKEP_KUBE_PROXY` and
+//! `SKEP_PORTMAP`, the test records them anew; `./x compare services` does that. Where kube-proxy's
+//! modes disagree, either answer is right. `differences.txt` has the cells in which Skep differs.
+
+mod peer;
+mod probe;
+mod stage;
+mod table;
+
+use std::collections::BTreeMap;
+
+use serde_json::from_value;
+use skep_netmodel::{HostPort, HostPorts, Model, NodeIdentity, ObjectName};
+use skep_netns::{Cluster, Member};
+
+use self::probe::{SILENCE, observe};
+use self::stage::{BACKEND_POD, HOST_PORT, PROTOCOLS, TARGET_PORT};
+use self::table::{Cell, Table, cells, decode, encode};
+
+const ANSWERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/netns/kube_proxy/answers.txt");
+const DIFFERENCES: &str = include_str!("kube_proxy/differences.txt");
+/// Silent cells send their datagrams this many times more, after all others have answered.
+const QUIET_TICKS: u32 = 3;
+
+#[test]
+fn services_differ_from_those_of_kube_proxy_only_as_listed() {
+    if let Some(binary) = std::env::var_os("SKEP_KUBE_PROXY") {
+        std::fs::write(ANSWERS, peer::record(&binary)).unwrap();
+    }
+    let recorded = decode(&std::fs::read_to_string(ANSWERS).unwrap());
+    let expected = with_differences(recorded.clone());
+    let mut wrong = Table::new();
+    for routing in ["native", "vxlan"] {
+        let cluster = stage::cluster(routing);
+        let mut models: Vec<Model> = cluster.nodes.iter().map(model).collect();
+        sync(&cluster, &mut models, "before");
+        let is_due = |cell: &Cell| !expected[cell].contains(SILENCE);
+        for (cell, answer) in observe(&cluster, routing, || sync(&cluster, &mut models, "after"), is_due, QUIET_TICKS) {
+            if !expected[&cell].split(" | ").any(|right| right == answer) {
+                wrong.insert(cell, format!("{answer}, not {} (kube-proxy: {})", expected[&cell], recorded[&cell]));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "unexpected answers:\n{}", encode(&wrong));
+}
+
+#[test]
+fn the_documentation_has_the_same_differences() {
+    let page = include_str!("../../../../docs/moving.md");
+    let section = page.split("\n#").find(|section| section.starts_with("## Differences from kube-proxy")).unwrap();
+    let documented: Vec<_> = section.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next()).collect();
+    let listed: Vec<_> = DIFFERENCES.lines().filter_map(|line| line.strip_prefix("## ")).collect();
+    assert_eq!(documented[1..], listed);
+}
+
+/// Applies the lines of `differences.txt`. Each must change an answer.
+fn with_differences(mut table: Table) -> Table {
+    for line in DIFFERENCES.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (pattern, change) = line.split_once(": ").unwrap();
+        let (old, new) = change.split_once(" => ").unwrap();
+        let mut differs = false;
+        for cell in cells(pattern) {
+            let answer = if old == "*" { new.to_owned() } else { table[&cell].replace(old, new) };
+            differs |= table.insert(cell, answer.clone()) != Some(answer);
+        }
+        assert!(differs, "no cell has this difference: {line}");
+    }
+    table
+}
+
+fn model(node: &Member) -> Model {
+    let (name, addresses) = (node.spec.name.clone(), node.spec.addresses.clone());
+    let mut model = Model::new(NodeIdentity { name, addresses, ..NodeIdentity::default() });
+    for service in stage::service_objects() {
+        assert_eq!(model.upsert_service(&from_value(service).unwrap()).problems, []);
+    }
+    let port = |protocol: &str| HostPort {
+        host_ip: None,
+        host_port: HOST_PORT,
+        container_port: TARGET_PORT,
+        protocol: protocol.to_owned(),
+    };
+    let ports = HostPorts { pod: node.pods[BACKEND_POD].addresses.to_vec(), ports: PROTOCOLS.map(port).to_vec() };
+    model.replace_host_ports(&BTreeMap::from([(ObjectName::new("test", "backend"), ports)]));
+    model
+}
+
+/// Does what the daemons do when they get the EndpointSlices.
+fn sync(cluster: &Cluster, models: &mut [Model], time: &str) {
+    for (node, model) in cluster.nodes.iter().zip(models) {
+        for slice in stage::slice_objects(cluster, time) {
+            assert_eq!(model.upsert_slice(&from_value(slice).unwrap()).problems, []);
+        }
+        let datapath = node.datapath();
+        datapath.sync_services(model.specs().map(AsRef::as_ref)).unwrap();
+        let gone = datapath.take_removed_backends();
+        datapath.inspect().end_stale_flows(&gone).unwrap();
+        for netns in node.pods.iter().map(|pod| &pod.netns).chain([&*node.netns]) {
+            let stale = netns.enter(|| datapath.inspect().stale_udp_sockets(&gone).unwrap()).unwrap();
+            skep_bpf::reconnect_udp_sockets(&stale).unwrap();
+        }
+    }
+}
