@@ -44,6 +44,9 @@ pub(crate) static AT_POD: AtLink = [("podin_", "pod_ingress", TCX_EGRESS), ("pod
 /// At external interfaces. Replies must be translated before the first request comes in.
 pub(crate) static AT_UPLINK: AtLink =
     [("host_egress_", "host_egress", TCX_EGRESS), ("host_ingress_", "host_ingress", TCX_INGRESS)];
+/// At the tunnel's device. There is only one, so the pin names have no ifindex.
+pub(crate) static AT_OVERLAY: AtLink =
+    [("overlay_egress", "overlay_egress", TCX_EGRESS), ("overlay_ingress", "overlay_ingress", TCX_INGRESS)];
 
 /// In the drivers of these interfaces.
 const IN_DRIVER: AtLink<1> = [("xdp_", "host_xdp", XDP)];
@@ -92,11 +95,9 @@ pub(crate) fn detach_driver(pins: &Pins, ifindex: u32) -> Result<(), Error> {
 
 /// Attaches the programs of the tunnel's device, or detaches them if `ifindex` is `None`.
 pub(crate) fn attach_overlay(pins: &Pins, programs: &Programs, ifindex: Option<u32>) -> Result<(), Error> {
-    [("overlay_egress", TCX_EGRESS), ("overlay_ingress", TCX_INGRESS)].into_iter().try_for_each(|(name, kind)| {
-        match ifindex {
-            Some(ifindex) => attach(pins, name, programs.get(name).as_fd(), &Target::link(ifindex, kind)),
-            None => unpin(&pins.link(name)),
-        }
+    AT_OVERLAY.into_iter().try_for_each(|(pin, program, kind)| match ifindex {
+        Some(ifindex) => attach(pins, pin, programs.get(program).as_fd(), &Target::link(ifindex, kind)),
+        None => unpin(&pins.link(pin)),
     })
 }
 

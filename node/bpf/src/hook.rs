@@ -9,7 +9,7 @@ use std::path::Path;
 use skep_abi::CONFIG_FOREIGN;
 use skep_tables::Difference;
 
-use crate::attach::{AT_CGROUP, AT_POD, AT_UPLINK, AtLink, TCX_EGRESS, TCX_INGRESS};
+use crate::attach::{AT_CGROUP, AT_OVERLAY, AT_POD, AT_UPLINK, AtLink, TCX_EGRESS, TCX_INGRESS};
 use crate::error::Context as _;
 use crate::{Error, Inspector, sys};
 
@@ -96,10 +96,12 @@ impl Inspector {
                 found.push(difference(format!("cgroup {program}"), program, ""));
             }
         }
-        let is_shared = self.config()?.flags & CONFIG_FOREIGN != 0;
-        for (ifindex, (place, hooks)) in self.links_with_programs()? {
+        let config = self.config()?;
+        let is_shared = config.flags & CONFIG_FOREIGN != 0;
+        for (ifindex, (place, hooks)) in self.links_with_programs(config.overlay)? {
             for &(prefix, program, attach_type) in hooks {
-                let hook = match self.hook(&format!("{prefix}{ifindex}"), ifindex, attach_type) {
+                let pin = if ifindex == config.overlay { prefix.to_owned() } else { format!("{prefix}{ifindex}") };
+                let hook = match self.hook(&pin, ifindex, attach_type) {
                     Err(Error::Sys { source, .. }) if source.raw_os_error() == Some(libc::ENODEV) => Hook::default(),
                     hook => hook?,
                 };
@@ -117,10 +119,11 @@ impl Inspector {
     }
 
     /// The interfaces that should have programs, with their names and those programs.
-    fn links_with_programs(&self) -> Result<BTreeMap<u32, (String, &'static AtLink)>, Error> {
+    fn links_with_programs(&self, overlay: u32) -> Result<BTreeMap<u32, (String, &'static AtLink)>, Error> {
         let pods = self.endpoints()?.into_iter().map(|row| (row.ifindex, (row.pod, &AT_POD)));
-        let uplinks = self.maps.links.dump()?.into_iter();
-        Ok(pods.chain(uplinks.map(|(ifindex, _)| (ifindex, (link_name(ifindex), &AT_UPLINK)))).collect())
+        let uplinks = self.maps.links.dump()?.into_iter().map(|(ifindex, _)| (ifindex, &AT_UPLINK));
+        let links = uplinks.chain((overlay != 0).then_some((overlay, &AT_OVERLAY)));
+        Ok(pods.chain(links.map(|(ifindex, hooks)| (ifindex, (link_name(ifindex), hooks)))).collect())
     }
 }
 

@@ -1,11 +1,11 @@
 //! Egress on the tunnel device. Reverse-translates replies from host-network backends to pods of
-//! other nodes.
+//! other nodes, and keeps the host's own flows off the ports of translated ones.
 
 #![no_std]
 #![no_main]
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
-use skep_programs::{DropReason, Skb, TcVerdict, reverse, run_tc};
+use skep_programs::{DropReason, Skb, TcVerdict, avoid_host_collision, reverse, run_tc};
 
 #[classifier]
 pub fn overlay_egress(ctx: TcContext) -> i32 {
@@ -16,8 +16,9 @@ pub fn overlay_egress(ctx: TcContext) -> i32 {
 fn translate(skb: &Skb) -> Result<TcVerdict, DropReason> {
     if skb.is_from_host()
         && let Some(frame) = skb.frame()?
+        && reverse(skb, frame)?.is_none()
     {
-        reverse(skb, frame)?;
+        return Ok(avoid_host_collision(skb, frame)?);
     }
     Ok(TcVerdict::Next)
 }

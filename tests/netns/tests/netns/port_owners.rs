@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::RangeInclusive;
 
-use skep_netmodel::{Frontend, FrontendAddress, Protocol, Scope};
+use skep_netmodel::{Frontend, FrontendAddress, Protocol, RoutingMode, Scope};
 use skep_netns::{
     Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, backend, call, call_from, datagrams, datagrams_at, node_port,
     service, there_and_back,
@@ -100,5 +100,21 @@ fn the_host_can_use_the_port_of_a_masqueraded_flow() {
         let (_, _, mut hosts) = call_from(host, taken.port(), SocketAddr::new(to, POD_PORT)).unwrap();
         there_and_back(&mut hosts, 100_000);
         there_and_back(&mut pods, 100_000);
+    }
+}
+
+#[test]
+fn the_host_can_use_the_port_of_a_flow_that_it_forwards_through_the_tunnel() {
+    let cluster = Cluster::new(&Setup { routing: RoutingMode::Vxlan, ..Setup::default() });
+    let node = &cluster.nodes[0];
+    for (own, to) in node.spec.addresses.iter().zip(cluster.pod(1, 0).addresses) {
+        let change = service("udp", Protocol::Udp, &[host_port(*own, 53)], &[backend(to, POD_PORT)]);
+        node.datapath().apply_services(&[change]).unwrap();
+        let clients = datagrams_at(&cluster.outside, 0, SocketAddr::new(*own, 53));
+        let (_, taken) = ask(&clients).unwrap();
+        let hosts = datagrams(&node.netns, taken.port(), to);
+        let (_, moved) = ask(&hosts).unwrap();
+        assert!(moved.ip() == taken.ip() && moved.port() != taken.port(), "{moved}, {taken}");
+        assert_eq!([ask(&clients).unwrap().1, ask(&hosts).unwrap().1], [taken, moved]);
     }
 }

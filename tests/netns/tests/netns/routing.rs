@@ -223,3 +223,16 @@ fn an_address_of_no_pod_is_unreachable_at_once() {
         );
     }
 }
+
+#[test]
+fn verification_finds_a_missing_program_of_the_tunnel() {
+    let cluster = cluster(Vxlan);
+    let node = &cluster.nodes[0];
+    let missing = || {
+        let found = node.netns.enter(|| node.datapath().inspect().verify_programs().unwrap()).unwrap();
+        found.into_iter().map(|difference| difference.desired).filter(|name| !name.is_empty()).collect::<Vec<_>>()
+    };
+    assert_eq!(missing(), [""; 0]);
+    std::fs::remove_file(node.pin_dir().join("links/overlay_egress")).unwrap();
+    assert_eq!(missing(), ["overlay_egress"]);
+}
