@@ -123,8 +123,8 @@ fn a_client_is_answered_by_its_link(gateway: Option<&str>, route: impl Fn(&Netns
     let _server = Server::start_dual(&node.netns, "node", 9_000);
     for (family, flag) in FAMILIES.into_iter().enumerate() {
         let (far, own) = (FAR[family], OWN[family]);
-        let len = ["32", "128"][family];
-        links.beyond.ip(&[flag, "addr", "add", &format!("{far}/{len}"), "dev", "lo"]).unwrap();
+        let (len, options): (_, &[&str]) = [("32", &[][..]), ("128", &["nodad"])][family];
+        links.beyond.ip(&[&["addr", "add", &format!("{far}/{len}"), "dev", "lo"], options].concat()).unwrap();
         links.beyond.ip(&[flag, "route", "add", &format!("{own}/{len}"), "dev", "eth0", "src", far]).unwrap();
         let outside = [OUTSIDE, OUTSIDE_V6][family].to_string();
         node.netns.ip(&[flag, "route", "add", "default", "via", &outside, "metric", "100"]).unwrap();
