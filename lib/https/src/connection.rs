@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind, IoSlice};
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -38,6 +38,11 @@ const UNAUTHENTICATED_REQUESTS_MAX: usize = 16;
 #[doc(alias = "limit")]
 const UNTRUSTED_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long requests in progress may continue after their client certificate was revoked, so that
+/// the request that revoked it gets its response. Then the connection is closed.
+#[doc(alias = "limit")]
+const REVOKED_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The delay after a failed accept, whose cause may persist.
 const ACCEPT_WAIT: Duration = Duration::from_millis(100);
 
@@ -63,6 +68,7 @@ struct State {
     peer: SocketAddr,
     account: OnceLock<Account>,
     requests: AtomicUsize,
+    is_revoked: AtomicBool,
     closing: CancellationToken,
     closed: CancellationToken,
     draining: CancellationToken,
@@ -161,6 +167,7 @@ impl Connections {
             peer,
             account: OnceLock::new(),
             requests: AtomicUsize::new(0),
+            is_revoked: AtomicBool::new(false),
             closing: self.0.stop.child_token(),
             closed: CancellationToken::new(),
             draining: CancellationToken::new(),
@@ -263,20 +270,35 @@ impl Connection {
         tokio::spawn(self.closed().run_until_cancelled_owned(async move {
             distrust.await;
             connection.count_close("untrusted");
-            connection.state.draining.cancel();
-            tokio::time::sleep(UNTRUSTED_DRAIN_TIMEOUT).await;
-            connection.close();
+            connection.drain(UNTRUSTED_DRAIN_TIMEOUT);
+        }));
+    }
+
+    /// Refuses all further requests, and closes the connection after a short timeout. Draining is
+    /// not enough: an HTTP/2 client can open streams until it acknowledges the GOAWAY frame.
+    pub(crate) fn revoke(&self) {
+        self.state.is_revoked.store(true, Ordering::Relaxed);
+        self.drain(REVOKED_DRAIN_TIMEOUT);
+    }
+
+    pub(crate) fn is_revoked(&self) -> bool {
+        self.state.is_revoked.load(Ordering::Relaxed)
+    }
+
+    /// Tells the client to send no further requests. After `timeout`, shuts the socket down,
+    /// whoever owns it.
+    fn drain(&self, timeout: Duration) {
+        self.state.draining.cancel();
+        let state = Arc::clone(&self.state);
+        tokio::spawn(self.closed().run_until_cancelled_owned(async move {
+            tokio::time::sleep(timeout).await;
+            state.close();
         }));
     }
 
     /// Completes when the connection must take no further requests.
     pub(crate) async fn draining(&self) {
         self.state.draining.cancelled().await;
-    }
-
-    /// Shuts the socket down, whoever owns it.
-    pub(crate) fn close(&self) {
-        self.state.close();
     }
 
     /// Cancelled when the socket is dropped.

@@ -16,8 +16,8 @@ pub const REVOKED_SELECTOR: &str = "spec.revoked=true";
 /// The IDs of revoked credentials. `None` until the list has been read.
 pub type Revoked = watch::Receiver<Option<HashSet<String>>>;
 
-/// Returns whether the credential is revoked. Otherwise the connection is closed when that happens,
-/// also after an upgrade.
+/// Returns whether the credential is revoked. Otherwise the connection is revoked when that
+/// happens, also after an upgrade.
 pub(crate) fn is_revoked_or_watch(revoked: &Revoked, id: String, connection: &Connection) -> bool {
     let is_listed = move |ids: &Option<HashSet<String>>| ids.as_ref().is_some_and(|ids| ids.contains(&id));
     if is_listed(&revoked.borrow()) {
@@ -28,7 +28,7 @@ pub(crate) fn is_revoked_or_watch(revoked: &Revoked, id: String, connection: &Co
     tokio::spawn(connection.closed().run_until_cancelled_owned(async move {
         if revoked.wait_for(is_listed).await.is_ok() {
             connection.count_close("revoked");
-            connection.close();
+            connection.revoke();
         }
     }));
     false

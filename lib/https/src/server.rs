@@ -233,7 +233,7 @@ where
         request.extensions_mut().insert(own.clone());
         // hyper omits the body of a HEAD response in HTTP/1.1 only.
         let has_no_body = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
-        answer(service.as_ref().map(|service| service.call(request)), has_no_body)
+        answer(service.as_ref().filter(|_| !own.is_revoked()).map(|service| service.call(request)), has_no_body)
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(limits.header_timeout);

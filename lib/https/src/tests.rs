@@ -24,6 +24,7 @@ use super::*;
 const SOON: Duration = Duration::from_secs(60);
 
 /// Answers `hello`. The header `user` authenticates, and `upgrade` makes the connection an echo.
+/// The path `/revoke` revokes the connection.
 async fn hello(mut request: Request<Incoming>) -> Result<Response<String>, Infallible> {
     assert_ne!(request.uri().path(), "/panic", "planted");
     if let Some(user) = request.headers().get("user").map(|user| user.to_str().unwrap())
@@ -31,6 +32,10 @@ async fn hello(mut request: Request<Incoming>) -> Result<Response<String>, Infal
         && let Err(refusal) = connection.authenticate(|| Account::of(user, &[]))
     {
         return Ok(refusal.response());
+    }
+    if request.uri().path() == "/revoke" {
+        request.extensions().get::<Connection>().unwrap().revoke();
+        tokio::task::yield_now().await;
     }
     if request.headers().contains_key("upgrade") {
         let upgrade = hyper::upgrade::on(&mut request);
@@ -267,4 +272,21 @@ async fn head_responses_have_no_body() {
         assert_eq!(answer.into_body().collect().await.unwrap().to_bytes().len(), length);
     }
     connection.abort();
+}
+
+#[tokio::test]
+async fn a_request_that_revokes_its_connection_is_the_last_one_served() {
+    // The HEADERS frame of `GET https://a/revoke` (RFC 9113, 6.2, and RFC 7541, appendix A).
+    let get = |stream: u8| [&[0, 0, 14, 1, 5, 0, 0, 0, stream][..], b"\x82\x87\x01\x01a\x04\x07/revoke"].concat();
+    let server = Server::start(patient(100)).await;
+    // This client ignores the server's GOAWAY frame.
+    let mut stream = server.connect("h2").await;
+    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+    stream.write_all(&get(1)).await.unwrap();
+    let mut received = Vec::new();
+    while !String::from_utf8_lossy(&received).contains("hello") {
+        assert_ne!(tokio::time::timeout(SOON, stream.read_buf(&mut received)).await.unwrap().unwrap(), 0);
+    }
+    let _closed = stream.write_all(&get(3)).await;
+    assert!(!read(&mut stream).await.contains("hello"));
 }
