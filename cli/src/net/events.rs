@@ -12,7 +12,7 @@ use super::output::Printer;
 use super::source::Source;
 
 /// Maps that only the daemon writes. The others change with every connection.
-const MAPS: [&str; 12] = [
+const MAPS: [&str; 13] = [
     "SVC",
     "BACKENDS",
     "SOURCES",
@@ -20,6 +20,7 @@ const MAPS: [&str; 12] = [
     "IPCACHE",
     "NODE_ADDRS",
     "LINKS",
+    "ROUTE_MTU",
     "ANNOUNCED",
     "EGRESS",
     "IDENTITIES",

@@ -51,6 +51,10 @@ pub struct Config {
     pub node_v4: Ip,
     /// The same for IPv6.
     pub node_v6: Ip,
+    /// The smallest MTU in `ROUTE_MTU`; 0 if there is none. Only larger packets are looked up.
+    pub route_mtu_min: u32,
+    /// Zero.
+    pub pad: u32,
 }
 
 /// Value of `LINKS`, by interface index: the node's addresses on an external interface.

@@ -22,6 +22,7 @@ mod nat;
 mod net;
 mod origin;
 mod policy;
+mod route;
 mod service;
 
 pub use affinity::{Affinity, AffinityKey};
@@ -45,8 +46,8 @@ pub use ipcache::{OVERLAY_VNI, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNE
 pub use map::{
     ABI_VERSION, AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, CONFIG, CT, CT_CACHE, CT_SHARE, EGRESS, ENDPOINTS, F_MMAPABLE,
     F_NO_PREALLOC, FIGURES, FLOW_EVENTS, FRAGMENTS, IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV, MAPS, METRICS, MapKind,
-    MapSpec, NAMES, NAT, NODE_ADDRS, POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, SOCK_ORIGIN, SOURCES, SVC,
-    UDP_ORIGIN, WATCHES, size,
+    MapSpec, NAMES, NAT, NODE_ADDRS, POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, ROUTE_MTU, SOCK_ORIGIN, SOURCES,
+    SVC, UDP_ORIGIN, WATCHES, size,
 };
 pub use metric::{Counter, Metric};
 pub use name::{NAME_ENDPOINT, NAME_LEN_MAX, NAME_NODE, NAME_POLICY, NAME_SERVICE, Name, NameKey};
@@ -58,6 +59,7 @@ pub use policy::{
     FragmentPorts, PEER_ANY_POD, PEER_ANYONE, POLICY_ALLOW, POLICY_BITS, POLICY_BITS_PEER, POLICY_BITS_PROTO,
     POLICY_DENY, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyEpoch, PolicyKey, PolicyPrefix, PolicyRow,
 };
+pub use route::{RouteKey, RoutePrefix};
 pub use service::{
     BACKEND_TERMINATING, Backend, MaglevRow, SCOPE_EXTERNAL, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, SVC_EXTERNAL,
     SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES, SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
@@ -103,8 +105,10 @@ layout! {
     SockOrigin = 44,
     UdpOriginKey = 32,
     Origin = 24,
-    Config = 64,
+    Config = 72,
     Link = 48,
+    RouteKey = 40,
+    RoutePrefix = 44,
     Counter = 16,
     NameKey = 8,
     Name = 256,

@@ -3,14 +3,14 @@
 use crate::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Backend, BlockPrefix, CT_WAYS, Config, Counter, Ct, CtBucket,
     CtKey, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Metric, Name, NameKey,
-    NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote, RuleKey,
-    ServiceFigures, SockOrigin, SourcePrefix, Svc, SvcKey, UdpOriginKey, WATCHES_MAX,
+    NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote, RoutePrefix,
+    RuleKey, ServiceFigures, SockOrigin, SourcePrefix, Svc, SvcKey, UdpOriginKey, WATCHES_MAX,
 };
 
 /// Incremented when a map's layout or meaning changes. The daemon then repopulates its own maps
 /// (ADR 166) and copies those that programs write. Their values may only grow at the end, where 0
 /// must mean the previous behaviour. A map with a new meaning needs a new name.
-pub const ABI_VERSION: u32 = 11;
+pub const ABI_VERSION: u32 = 12;
 
 /// `BPF_F_NO_PREALLOC`.
 pub const F_NO_PREALLOC: u32 = 1;
@@ -43,6 +43,8 @@ pub mod size {
     pub const NODE_ADDRS: usize = 2_048;
     /// `LINKS`.
     pub const LINKS: usize = 256;
+    /// `ROUTE_MTU`.
+    pub const ROUTE_MTU: usize = 65_536;
     /// `ANNOUNCED`: one row per address and interface.
     pub const ANNOUNCED: usize = 16_384;
     /// `EGRESS`.
@@ -163,6 +165,8 @@ pub const NAT: MapSpec = map::<NatKey, NatFlow>("NAT", MapKind::LruHash, 0, size
 pub const NODE_ADDRS: MapSpec = map::<Ip, u32>("NODE_ADDRS", MapKind::Hash, 0, size::NODE_ADDRS);
 /// The node's external interfaces.
 pub const LINKS: MapSpec = map::<u32, Link>("LINKS", MapKind::Hash, 0, size::LINKS);
+/// IPv6 routes that have an MTU, and the more specific ones that override them.
+pub const ROUTE_MTU: MapSpec = map::<RoutePrefix, u32>("ROUTE_MTU", MapKind::LpmTrie, F_NO_PREALLOC, size::ROUTE_MTU);
 /// Addresses for which the node answers ARP and neighbour discovery.
 pub const ANNOUNCED: MapSpec =
     map::<AnnouncedKey, Announced>("ANNOUNCED", MapKind::Hash, F_NO_PREALLOC, size::ANNOUNCED);
@@ -212,7 +216,7 @@ pub const LOGS: MapSpec =
     MapSpec { name: "AYA_LOGS", kind: MapKind::RingBuf, key_size: 0, value_size: 0, flags: 0, entries: 1 << 17 };
 
 /// Every map of a node.
-pub const MAPS: [MapSpec; 31] = [
+pub const MAPS: [MapSpec; 32] = [
     SVC,
     BACKENDS,
     MAGLEV,
@@ -226,6 +230,7 @@ pub const MAPS: [MapSpec; 31] = [
     NAT,
     NODE_ADDRS,
     LINKS,
+    ROUTE_MTU,
     ANNOUNCED,
     EGRESS,
     CONFIG,

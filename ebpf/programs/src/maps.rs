@@ -8,8 +8,8 @@ use aya_ebpf::{
 use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, Backend, Config, Counter, Ct, CtBucket, CtKey, Egress, Endpoint,
     F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Metric, NatFlow,
-    NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyKey, PolicyRow, Remote, RuleKey, ServiceFigures, SockOrigin,
-    Source, Svc, SvcKey, UdpOriginKey, WATCHES_MAX, size,
+    NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyKey, PolicyRow, Remote, RouteKey, RuleKey, ServiceFigures,
+    SockOrigin, Source, Svc, SvcKey, UdpOriginKey, WATCHES_MAX, size,
 };
 use skep_logic::{CachedVerdict, Frame, Reply, VERDICT_CACHE_ROWS};
 
@@ -41,6 +41,8 @@ pub static NAT: LruHashMap<NatKey, NatFlow, { size::NAT }> = LruHashMap::new();
 pub static NODE_ADDRS: HashMap<Ip, u32, { size::NODE_ADDRS }> = HashMap::new();
 #[btf_map]
 pub static LINKS: HashMap<u32, Link, { size::LINKS }> = HashMap::new();
+#[btf_map]
+pub static ROUTE_MTU: LpmTrie<RouteKey, u32, { size::ROUTE_MTU }> = LpmTrie::new();
 #[btf_map]
 pub static ANNOUNCED: HashMap<AnnouncedKey, Announced, { size::ANNOUNCED }, { F_NO_PREALLOC as usize }> =
     HashMap::new();

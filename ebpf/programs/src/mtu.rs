@@ -1,23 +1,56 @@
-//! Translated packets that exceed the MTU of their route. The host stack cannot answer them,
+//! Packets that exceed the MTU of their route. The host stack cannot answer translated ones,
 //! because their source is not the sender's address.
 
 use aya_ebpf::{
-    bindings::{__sk_buff, BPF_F_INGRESS, bpf_fib_lookup},
+    bindings::{__sk_buff, BPF_F_INGRESS, BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup},
+    btf_maps::lpm_trie::Key,
     helpers::bpf_redirect,
 };
-use skep_abi::Mac;
+use skep_abi::{Ip, Mac, RouteKey};
 use skep_logic::{Frame, Malformed};
 
 use crate::checked::{TcCode, arguments};
 use crate::event::drop_packet;
+use crate::maps::ROUTE_MTU;
 use crate::route::fib_lookup;
-use crate::{DropReason, Skb, TcVerdict, link};
+use crate::{DropReason, Skb, TcVerdict, config, link};
+
+/// No IPv6 route has a smaller MTU.
+const IPV6_MTU_MIN: u16 = 1_280;
 
 /// An external interface.
 #[derive(Default)]
 struct Exit {
     ifindex: u32,
     mac: Mac,
+}
+
+/// Whether an IPv6 packet of `len` bytes fits the route that was found for it. If not, `fib` gets
+/// the MTU, as from the kernel, which checks only a locked one (ADR 302).
+#[inline(always)]
+pub(crate) fn fits_ipv6_route(fib: &mut bpf_fib_lookup, dst: &Ip, len: u16) -> bool {
+    len <= IPV6_MTU_MIN || check_route_mtu(fib, dst, len.into())
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn check_route_mtu(fib: *mut bpf_fib_lookup, dst: *const Ip, len: u32) -> bool {
+    arguments!(mut fib or true);
+    arguments!(dst or true);
+    if config().is_none_or(|config| config.route_mtu_min == 0 || len <= config.route_mtu_min) {
+        return true;
+    }
+    // SAFETY: the lookup has written the metric and the next hop.
+    let (metric, next) = unsafe { (fib.__bindgen_anon_2.rt_metric, Ip::from_words(fib.__bindgen_anon_4.ipv6_dst)) };
+    let gateway = if next == *dst { Ip::NONE } else { next };
+    let key = Key::new(RouteKey::BITS, RouteKey { ifindex: fib.ifindex, metric, gateway, dst: *dst });
+    match ROUTE_MTU.get(&key) {
+        Some(&mtu) if mtu != 0 && len > mtu => {
+            fib.__bindgen_anon_1.mtu_result = mtu as u16;
+            false
+        }
+        _ => true,
+    }
 }
 
 /// The MTU that a failed route lookup for a packet of `len` bytes reports; 0 if it failed for
@@ -38,7 +71,8 @@ pub(crate) extern "C" fn exceeded_route_mtu(skb: *mut __sk_buff, frame: *const F
     // SAFETY: the struct is made of integers, so zeros are valid.
     let mut fib: bpf_fib_lookup = unsafe { core::mem::zeroed() };
     (fib.ifindex, fib.__bindgen_anon_1.tot_len) = (Skb::of(skb).ifindex(), len);
-    if fib_lookup(skb.cast(), &frame.ip.src, &frame.ip.dst, &mut fib, 0) { 0 } else { exceeded_mtu(&fib, len).into() }
+    let found = fib_lookup(skb.cast(), &frame.ip.src, &frame.ip.dst, &mut fib, BPF_FIB_LOOKUP_SKIP_NEIGH);
+    if found { 0 } else { exceeded_mtu(&fib, len).into() }
 }
 
 impl Skb {

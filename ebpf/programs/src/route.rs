@@ -20,7 +20,7 @@ use skep_logic::{ETH_LEN, Frame, Malformed, Packet as _};
 
 use crate::checked::{TcCode, arguments};
 use crate::event::report_decision;
-use crate::mtu::exceeded_mtu;
+use crate::mtu::{exceeded_mtu, fits_ipv6_route};
 use crate::{Skb, TcVerdict, config, count, link, remote};
 
 const AF_INET: u8 = 2;
@@ -77,7 +77,8 @@ pub(crate) extern "C" fn reverse_tunnel(skb: *mut __sk_buff) -> bool {
     skb.tunnel_origin().is_some_and(|(_, node)| skb.set_tunnel_key(&node, config).is_ok())
 }
 
-/// Looks up the route between two addresses. `ctx` is the context of the packet.
+/// Looks up the route between two addresses. `ctx` is the context of the packet. The lookup fails
+/// if the length in `fib` exceeds the route's MTU.
 #[inline(always)]
 pub(crate) fn fib_lookup(ctx: *mut c_void, src: &Ip, dst: &Ip, fib: &mut bpf_fib_lookup, flags: u32) -> bool {
     if dst.is_v4() {
@@ -89,10 +90,12 @@ pub(crate) fn fib_lookup(ctx: *mut c_void, src: &Ip, dst: &Ip, fib: &mut bpf_fib
         fib.__bindgen_anon_3.ipv6_src = src.words();
         fib.__bindgen_anon_4.ipv6_dst = dst.words();
     }
+    // SAFETY: both members are integers. The lookup may overwrite the length.
+    let packet_len = unsafe { fib.__bindgen_anon_1.tot_len };
     let len = size_of::<bpf_fib_lookup>() as i32;
     // SAFETY: context and parameters are valid for the call, and the length is correct.
     let found = unsafe { lookup(ctx, fib, len, flags) };
-    found == i64::from(BPF_FIB_LKUP_RET_SUCCESS)
+    found == i64::from(BPF_FIB_LKUP_RET_SUCCESS) && (fib.family == AF_INET || fits_ipv6_route(fib, dst, packet_len))
 }
 
 /// Replaces an IPv6 route through another interface's router with this interface's default route,

@@ -494,6 +494,8 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
         vni: OVERLAY_VNI,
         node_v4: first(&options.addresses, true),
         node_v6: first(&options.addresses, false),
+        route_mtu_min: held.route_mtu_min,
+        pad: 0,
     };
     inspector.maps.config.put(&0, &config)?;
     Ok(config)

@@ -4,7 +4,7 @@ use aya::Pod;
 use skep_abi::{
     AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, Backend, CONFIG, CT, CT_CACHE, CT_SHARE, EGRESS, ENDPOINTS, FRAGMENTS,
     FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MaglevRow, MapSpec, NAMES, NAT,
-    NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, SOURCES, SVC, UDP_ORIGIN,
+    NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, ROUTE_MTU, SOURCES, SVC, UDP_ORIGIN,
 };
 use skep_tables::{MapEntry, Show};
 
@@ -32,6 +32,7 @@ impl Inspector {
             NAT => list(spec, &maps.nat)?,
             NODE_ADDRS => list(spec, &maps.node_addresses)?,
             LINKS => list(spec, &maps.links)?,
+            ROUTE_MTU => list(spec, &maps.route_mtus)?,
             ANNOUNCED => list(spec, &maps.announced)?,
             EGRESS => list(spec, &maps.egress)?,
             CONFIG => list(spec, &maps.config)?,

@@ -12,8 +12,9 @@ use skep_abi::{
     CT_CACHE, CT_SHARE, Config, Counter, Ct, CtBucket, CtKey, EGRESS, ENDPOINTS, Egress, Endpoint, FIGURES, FlowWatch,
     IDENTITIES, IPCACHE, Ip, LINKS, Link, MAGLEV, MAPS, METRICS, Mac, MaglevRow, MapKind, MapSpec, Metric,
     NAME_ENDPOINT, NAME_SERVICE, NAMES, NAT, NODE_ADDRS, NODE_OWN, Name, NameKey, NatFlow, NatKey, Origin, POD_NETNS,
-    POLICY, POLICY_HITS, POLICY_STATE, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote,
-    RuleKey, SOURCES, SVC, ServiceFigures, SourcePrefix, Svc, SvcKey, UDP_ORIGIN, UdpOriginKey, WATCHES,
+    POLICY, POLICY_HITS, POLICY_STATE, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, ROUTE_MTU,
+    Remote, RoutePrefix, RuleKey, SOURCES, SVC, ServiceFigures, SourcePrefix, Svc, SvcKey, UDP_ORIGIN, UdpOriginKey,
+    WATCHES,
 };
 use skep_netmodel::ServiceTranslation;
 use skep_tables::{Dump, ServiceRow, decode_services};
@@ -36,6 +37,7 @@ pub(crate) struct Maps {
     pub(crate) nat: Table<NatKey, NatFlow>,
     pub(crate) node_addresses: Table<Ip, u32>,
     pub(crate) links: Table<u32, Link>,
+    pub(crate) route_mtus: Table<RoutePrefix, u32>,
     pub(crate) announced: Table<AnnouncedKey, Announced>,
     pub(crate) egress: Table<Ip, Egress>,
     pub(crate) config: Table<u32, Config>,
@@ -152,6 +154,7 @@ impl Inspector {
             nat: Table::new(pins.require_map(&NAT)?, NAT),
             node_addresses: Table::new(pins.require_map(&NODE_ADDRS)?, NODE_ADDRS),
             links: Table::new(pins.require_map(&LINKS)?, LINKS),
+            route_mtus: Table::new(pins.require_map(&ROUTE_MTU)?, ROUTE_MTU),
             announced: Table::new(pins.require_map(&ANNOUNCED)?, ANNOUNCED),
             egress: Table::new(pins.require_map(&EGRESS)?, EGRESS),
             config: Table::new(pins.require_map(&CONFIG)?, CONFIG),
@@ -397,6 +400,7 @@ impl Inspector {
             name if name == POD_NETNS.name => Some(maps.pod_netns.dump()?.len()),
             name if name == NODE_ADDRS.name => Some(maps.node_addresses.dump()?.len()),
             name if name == LINKS.name => Some(maps.links.dump()?.len()),
+            name if name == ROUTE_MTU.name => Some(maps.route_mtus.dump()?.len()),
             name if name == ANNOUNCED.name => Some(maps.announced.dump()?.len()),
             name if name == EGRESS.name => Some(maps.egress.dump()?.len()),
             name if name == UDP_ORIGIN.name => Some(maps.udp_origin.dump()?.len()),

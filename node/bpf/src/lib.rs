@@ -39,6 +39,7 @@ mod policy;
 mod probe;
 mod reconnect;
 mod remote;
+mod route_mtu;
 mod sockets;
 mod stack;
 mod stats;

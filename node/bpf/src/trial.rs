@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use skep_abi::{
     AFFINITY, ANNOUNCED, Affinity, AffinityKey, BACKENDS, BLOCKS, CONFIG, CONFIG_DEBUG, CONFIG_FOLLOWED,
     CONFIG_WATCHED, Counter, EGRESS, ENDPOINTS, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MapKind, MapSpec,
-    Metric, NAT, NODE_ADDRS, NatFlow, NatKey, POLICY, POLICY_STATE, SOURCES, SVC,
+    Metric, NAT, NODE_ADDRS, NatFlow, NatKey, POLICY, POLICY_STATE, ROUTE_MTU, SOURCES, SVC,
 };
 
 use crate::error::Context as _;
@@ -25,7 +25,7 @@ use crate::{Error, Inspector, Sizes, sys};
 const PROGRAMS: [&str; 4] = ["pod_egress", "pod_ingress", "host_ingress", "host_egress"];
 
 /// Maps that programs only read.
-const READ: [MapSpec; 13] = [
+const READ: [MapSpec; 14] = [
     SVC,
     BACKENDS,
     MAGLEV,
@@ -33,6 +33,7 @@ const READ: [MapSpec; 13] = [
     IPCACHE,
     NODE_ADDRS,
     LINKS,
+    ROUTE_MTU,
     ANNOUNCED,
     EGRESS,
     IDENTITIES,

@@ -37,6 +37,7 @@ mod network;
 mod overlay;
 mod plugin;
 mod route;
+mod route_mtu;
 mod service;
 mod sysctl;
 mod uplink;

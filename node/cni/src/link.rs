@@ -196,6 +196,12 @@ impl Links {
         Ok(routes)
     }
 
+    /// The IPv6 routes of all tables. A host without IPv6 returns those of other families.
+    pub(crate) async fn routes_v6(&self) -> io::Result<Vec<RouteMessage>> {
+        let query = RouteMessageBuilder::<Ipv6Addr>::new().build();
+        self.handle.route().get(query).execute().try_collect().await.map_err(into_io)
+    }
+
     /// Creates a VXLAN device in external mode: each packet's metadata selects its tunnel. Learning
     /// and ARP are off.
     pub(crate) async fn add_overlay(&self, name: &str, port: u16, mtu: u32) -> io::Result<()> {

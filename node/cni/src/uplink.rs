@@ -1,4 +1,4 @@
-//! Watches the node's external interfaces.
+//! Watches the node's external interfaces, and the MTUs of its IPv6 routes.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
@@ -6,11 +6,13 @@ use std::path::Path;
 
 use futures::{FutureExt as _, StreamExt as _};
 use rtnetlink::MulticastGroup;
+use skep_netmodel::RouteMtu;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::link::Links;
 use crate::netns::Netns;
+use crate::route_mtu::{may_add_mtu, observe_route_mtus};
 
 /// Netlink groups to subscribe to: links, IPv4 and IPv6 addresses, and IPv6 routes.
 const EVENTS: [MulticastGroup; 4] =
@@ -32,10 +34,11 @@ pub struct Uplink {
 }
 
 /// Watches interfaces by name. Two tasks: one receives the kernel's events, the other reads the
-/// interfaces after an event.
+/// interfaces and routes after an event.
 #[derive(Debug)]
 pub struct Uplinks {
     seen: watch::Receiver<Vec<Uplink>>,
+    route_mtus: watch::Receiver<Vec<RouteMtu>>,
     tasks: [JoinHandle<()>; 2],
 }
 
@@ -53,27 +56,29 @@ impl Uplinks {
         let reader = tokio::spawn(connection);
         let links = Links::connect(&node).await?;
         let (sender, seen) = watch::channel(observe(&links, &names).await?);
+        let (mtu_sender, route_mtus) = watch::channel(observe_route_mtus(&links).await?);
         let observer = tokio::spawn(async move {
-            while events.next().await.is_some() {
+            // Routes can be many, so they are only read while one may have an MTU.
+            let mut may_have_mtu = !mtu_sender.borrow().is_empty();
+            while let Some((event, _)) = events.next().await {
+                may_have_mtu |= may_add_mtu(&event);
                 // One read covers all pending events, and those that the kernel dropped.
-                while let Some(Some(_)) = events.next().now_or_never() {}
-                let observed = skep_supervisor::catch_future(observe(&links, &names)).await;
-                match observed.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
-                    Ok(now) => {
-                        sender.send_if_modified(|held| {
-                            let changed = *held != now;
-                            *held = now;
-                            changed
-                        });
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, "failed to list interfaces; retrying at the next event");
+                while let Some(Some((event, _))) = events.next().now_or_never() {
+                    may_have_mtu |= may_add_mtu(&event);
+                }
+                if let Err(error) = publish(&sender, observe(&links, &names)).await {
+                    tracing::warn!(%error, "failed to list interfaces; retrying at the next event");
+                }
+                if may_have_mtu {
+                    match publish(&mtu_sender, observe_route_mtus(&links)).await {
+                        Ok(()) => may_have_mtu = !mtu_sender.borrow().is_empty(),
+                        Err(error) => tracing::warn!(%error, "failed to list routes; retrying at the next event"),
                     }
                 }
             }
             tracing::error!("netlink event stream ended; interface changes are no longer tracked");
         });
-        Ok(Uplinks { seen, tasks: [reader, observer] })
+        Ok(Uplinks { seen, route_mtus, tasks: [reader, observer] })
     }
 
     /// The existing interfaces, now and after every change, in the order of the given names.
@@ -81,12 +86,33 @@ impl Uplinks {
     pub fn subscribe(&self) -> watch::Receiver<Vec<Uplink>> {
         self.seen.clone()
     }
+
+    /// The IPv6 routes of any interface that have an MTU or override one that has, now and after
+    /// every change.
+    #[must_use]
+    pub fn route_mtus(&self) -> watch::Receiver<Vec<RouteMtu>> {
+        self.route_mtus.clone()
+    }
 }
 
 impl Drop for Uplinks {
     fn drop(&mut self) {
         self.tasks.iter().for_each(JoinHandle::abort);
     }
+}
+
+/// Sends an observation, if it differs from the last one.
+async fn publish<T: PartialEq>(
+    sender: &watch::Sender<T>,
+    observation: impl Future<Output = io::Result<T>>,
+) -> io::Result<()> {
+    let now = skep_supervisor::catch_future(observation).await.map_err(io::Error::other)??;
+    sender.send_if_modified(|held| {
+        let changed = *held != now;
+        *held = now;
+        changed
+    });
+    Ok(())
 }
 
 async fn observe(links: &Links, names: &[String]) -> io::Result<Vec<Uplink>> {

@@ -1,4 +1,5 @@
-//! Passes the node's external interfaces and addresses to the datapath, whenever they change.
+//! Passes the node's external interfaces, addresses and route MTUs to the datapath, whenever they
+//! change.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use skep_bpf::{Datapath, LinkSpec};
 use skep_cni::{Uplink, Uplinks, accept_router_advertisements};
+use skep_netmodel::RouteMtu;
 use skep_observe::{Difference, Inspector, Verify};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -71,7 +73,7 @@ impl Links {
 
     /// Applies every change until `stop`.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let mut seen = self.uplinks.subscribe();
+        let (mut seen, mut route_mtus) = (self.uplinks.subscribe(), self.uplinks.route_mtus());
         // Includes changes since the start.
         seen.mark_changed();
         let mut failed = false;
@@ -80,6 +82,7 @@ impl Links {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(RETRY_AFTER), if failed => {}
                 changed = seen.changed() => if changed.is_err() { return },
+                changed = route_mtus.changed() => if changed.is_err() { return },
             }
             let links = seen.borrow_and_update().clone();
             let written = self.write(&links).await;
@@ -87,7 +90,17 @@ impl Links {
             if let Err(error) = written {
                 tracing::warn!(error = format!("{error:#}"), "failed to open node ports on some interfaces; retrying");
             }
+            let routes = route_mtus.borrow_and_update().clone();
+            if let Err(error) = self.write_route_mtus(routes).await {
+                failed = true;
+                tracing::warn!(error = format!("{error:#}"), "failed to apply the MTUs of IPv6 routes; retrying");
+            }
         }
+    }
+
+    async fn write_route_mtus(&self, routes: Vec<RouteMtu>) -> Result<()> {
+        let datapath = Arc::clone(&self.datapath);
+        Ok(tokio::task::spawn_blocking(move || datapath.sync_route_mtus(&routes)).await??)
     }
 
     async fn write(&self, links: &[Uplink]) -> Result<()> {
@@ -134,7 +147,9 @@ impl Verify for Links {
         let addresses = self.addresses.borrow().clone();
         self.datapath.set_node_addresses(&addresses)?;
         let links = self.uplinks.subscribe().borrow().clone();
-        self.datapath.sync_links(&links.iter().map(spec).collect::<Vec<_>>())
+        self.datapath.sync_links(&links.iter().map(spec).collect::<Vec<_>>())?;
+        let routes = self.uplinks.route_mtus().borrow().clone();
+        self.datapath.sync_route_mtus(&routes)
     }
 }
 

@@ -1,13 +1,14 @@
 //! Text form of map entries, for `skep net map get` and `skep net explain`.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use serde::Serialize;
 use skep_abi::{
     Affinity, AffinityKey, Announced, AnnouncedKey, BACKEND_TERMINATING, Backend, Be16, BlockPrefix, Config, Ct, CtKey,
     Egress, Endpoint, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, NAT_ENDED, NAT_FORWARD, Name, NameKey, NatFlow,
     NatKey, Origin, POLICY_ALLOW, POLICY_INGRESS, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey,
-    Remote, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey, UdpOriginKey,
+    Remote, RouteKey, RoutePrefix, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey,
+    UdpOriginKey,
 };
 
 use crate::decode::protocol;
@@ -186,6 +187,15 @@ impl Show for Egress {
 impl Show for Link {
     fn show(&self) -> String {
         format!("{} {}", self.v4, self.v6)
+    }
+}
+
+impl Show for RoutePrefix {
+    fn show(&self) -> String {
+        let RouteKey { ifindex, metric, gateway, dst } = self.key;
+        let via = if gateway.is_none() { String::new() } else { format!(" via {gateway}") };
+        let len = self.bits.saturating_sub(RouteKey::NEXT_HOP_BITS);
+        format!("{}/{len}{via} ifindex {ifindex} metric {metric}", Ipv6Addr::from(dst.0))
     }
 }
 

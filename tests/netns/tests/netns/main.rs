@@ -30,6 +30,7 @@ mod port_owners;
 mod programs;
 mod refusals;
 mod reordering;
+mod route_mtu;
 mod routing;
 mod sctp;
 mod sizes;

@@ -17,7 +17,7 @@ use crate::policy::set_policy;
 use crate::reordering::enter_at;
 
 /// Two nodes, and a Service with the pod of the first. Its clients come by the second.
-fn stage(setup: &Setup, dsr: bool) -> Cluster {
+pub(crate) fn stage(setup: &Setup, dsr: bool) -> Cluster {
     let cluster = Cluster::new(setup);
     cluster.nodes.iter().for_each(|node| serve(node, &[cluster.pod(0, 0)], dsr));
     enter_at(&cluster, 1);
@@ -34,7 +34,7 @@ fn fragmentable(cluster: &Cluster) -> UdpSocket {
     socket
 }
 
-fn is_echoed(socket: &UdpSocket, len: usize) -> bool {
+pub(crate) fn is_echoed(socket: &UdpSocket, len: usize) -> bool {
     let (block, mut echo): (Vec<u8>, _) = ((0..len).map(|i| (i / 7) as u8).collect(), vec![0; 65_536]);
     socket.send(&block).and_then(|_| socket.recv(&mut echo)).is_ok_and(|len| echo[..len] == block)
 }

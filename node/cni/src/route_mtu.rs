@@ -1,0 +1,76 @@
+//! Reads the MTUs of the node's IPv6 routes.
+
+use std::io;
+use std::net::Ipv6Addr;
+
+use ipnet::Ipv6Net;
+use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteType};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use skep_netmodel::{NextHop, RouteMtu, plan_route_mtus};
+
+use crate::link::Links;
+
+/// A routing table, and a source prefix. Routes for different sources do not override each other.
+type Table = (u32, Ipv6Net);
+
+/// The routes that have an MTU, and those that override them.
+pub(crate) async fn observe_route_mtus(links: &Links) -> io::Result<Vec<RouteMtu>> {
+    let routes = links.routes_v6().await?;
+    Ok(plan_route_mtus(&routes.iter().filter_map(decode).flatten().collect::<Vec<_>>()))
+}
+
+/// Whether an event is about a new route with an MTU, or about lost events.
+pub(crate) fn may_add_mtu(event: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
+    match &event.payload {
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)) => mtu(route).is_some(),
+        NetlinkPayload::InnerMessage(_) => false,
+        _ => true,
+    }
+}
+
+/// One route for each next hop. `None` if the route does not forward, or is a cached path MTU,
+/// which `bpf_fib_lookup` heeds itself.
+fn decode(route: &RouteMessage) -> Option<Vec<(Table, RouteMtu)>> {
+    let header = &route.header;
+    if header.address_family != AddressFamily::Inet6
+        || header.kind != RouteType::Unicast
+        || header.flags.contains(RouteFlags::Cloned)
+    {
+        return None;
+    }
+    let (mut table, mut metric, mut hops) = (u32::from(header.table), 0, Vec::new());
+    let (mut src, mut dst) = (Ipv6Addr::UNSPECIFIED, Ipv6Addr::UNSPECIFIED);
+    for attribute in &route.attributes {
+        match attribute {
+            RouteAttribute::Table(id) => table = *id,
+            RouteAttribute::Priority(priority) => metric = *priority,
+            RouteAttribute::Source(RouteAddress::Inet6(address)) => src = *address,
+            RouteAttribute::Destination(RouteAddress::Inet6(address)) => dst = *address,
+            RouteAttribute::Oif(ifindex) => hops.push((*ifindex, gateway(&route.attributes))),
+            RouteAttribute::MultiPath(paths) => {
+                hops.extend(paths.iter().map(|path| (path.interface_index, gateway(&path.attributes))));
+            }
+            _ => {}
+        }
+    }
+    let table = (table, Ipv6Net::new(src, header.source_prefix_length).ok()?);
+    let (prefix, mtu) = (Ipv6Net::new(dst, header.destination_prefix_length).ok()?, mtu(route));
+    let by = |(ifindex, gateway)| (table, RouteMtu { hop: NextHop { ifindex, metric, gateway }, prefix, mtu });
+    Some(hops.into_iter().map(by).collect())
+}
+
+fn gateway(attributes: &[RouteAttribute]) -> Option<Ipv6Addr> {
+    attributes.iter().find_map(|one| match one {
+        RouteAttribute::Gateway(RouteAddress::Inet6(gateway)) => Some(*gateway),
+        _ => None,
+    })
+}
+
+fn mtu(route: &RouteMessage) -> Option<u32> {
+    let metrics = route
+        .attributes
+        .iter()
+        .find_map(|one| if let RouteAttribute::Metrics(all) = one { Some(all) } else { None })?;
+    metrics.iter().find_map(|one| if let RouteMetric::Mtu(mtu @ 1..) = one { Some(*mtu) } else { None })
+}
