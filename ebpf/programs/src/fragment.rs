@@ -24,7 +24,7 @@ const HELD_MAX: usize = 256;
 /// Fragments that are held of one datagram. At IPv6's minimum MTU, the largest one has 54.
 const HELD_PER_DATAGRAM_MAX: u32 = 64;
 /// Bytes of the largest fragment that is held: that of a jumbo frame.
-const HELD_LEN_MAX: usize = 9_216;
+pub(crate) const HELD_LEN_MAX: usize = 9_216;
 /// How long a fragment is held, as by the kernel's `ipfrag_time`.
 const HELD_NS: u64 = 30_000_000_000;
 
@@ -42,9 +42,9 @@ pub struct HeldKey {
 #[repr(C)]
 pub struct HeldFragment {
     arrived_ns: u64,
-    len: u64,
+    pub(crate) len: u64,
     /// The packet, from its IP header on.
-    bytes: [u8; HELD_LEN_MAX],
+    pub(crate) bytes: [u8; HELD_LEN_MAX],
 }
 
 /// Not pinned: fragments wait only briefly, so a new program starts without them.
@@ -52,7 +52,7 @@ pub struct HeldFragment {
 static HELD_FRAGMENTS: LruHashMap<HeldKey, HeldFragment, HELD_MAX> = LruHashMap::new();
 /// Scratch space for a fragment, which does not fit on the stack.
 #[btf_map]
-static FRAGMENT_COPY: PerCpuArray<HeldFragment, 1> = PerCpuArray::new();
+pub(crate) static FRAGMENT_COPY: PerCpuArray<HeldFragment, 1> = PerCpuArray::new();
 
 /// Holds or releases fragments. With [`TcVerdict::Next`], the packet may have become another
 /// fragment of its datagram, and its headers must be read again.
@@ -164,7 +164,7 @@ fn release(skb: &Skb, key: &HeldKey) -> Result<TcVerdict, Malformed> {
 impl HeldFragment {
     /// The length; 0 if it exceeds `bytes`.
     #[inline(always)]
-    fn checked_len(&self) -> u32 {
+    pub(crate) fn checked_len(&self) -> u32 {
         // SAFETY: the field is valid. The volatile read keeps the bounds check on the register
         // that the helpers get, where the verifier needs it.
         let len = unsafe { (&raw const self.len).read_volatile() };

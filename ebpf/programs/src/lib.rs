@@ -30,6 +30,7 @@ mod scratch;
 mod serve;
 mod socket;
 mod source;
+mod split;
 mod verdict;
 mod xdp;
 

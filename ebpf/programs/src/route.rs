@@ -323,14 +323,20 @@ impl Skb {
     }
 
     /// The tunnel's MTU, if the packet or one of its segments is too large for the tunnel to a
-    /// node. A packet that may be fragmented always fits into an outer IPv4 packet, because the
-    /// kernel fragments that.
+    /// node. A packet without DF fits if the kernel can fragment the outer packet, which must be
+    /// IPv4, or if `overlay_egress` can fragment the packet itself.
     #[inline(always)]
     pub(crate) fn exceeded_tunnel_mtu(&self, frame: &Frame, node: &Ip, config: &Config) -> Option<u16> {
-        if !frame.ip.unfragmented && node.is_v4() {
+        if !frame.ip.unfragmented && (node.is_v4() || self.is_splittable()) {
             return None;
         }
-        let (ifindex, mut mtu) = (config.overlay, 0);
+        self.exceeded_device_mtu(config.overlay)
+    }
+
+    /// The MTU of an interface, if the packet or one of its segments exceeds it.
+    #[inline(always)]
+    pub(crate) fn exceeded_device_mtu(&self, ifindex: u32) -> Option<u16> {
+        let mut mtu = 0;
         // SAFETY: context and result are valid for the call.
         let fits = unsafe { bpf_check_mtu(self.0.as_ptr(), ifindex, &raw mut mtu, 0, CHECK_SEGMENTS) } == 0;
         if fits { None } else { Some(mtu as u16) }

@@ -1,5 +1,6 @@
-//! Egress on the tunnel device. Reverse-translates replies from host-network backends to pods of
-//! other nodes, and keeps the host's own flows off the ports of translated ones.
+//! Egress on the tunnel device. Fragments IPv4 packets that exceed a tunnel over IPv6,
+//! reverse-translates replies from host-network backends to pods of other nodes, and keeps the
+//! host's own flows off the ports of translated ones.
 
 #![no_std]
 #![no_main]
@@ -14,6 +15,7 @@ pub fn overlay_egress(ctx: TcContext) -> i32 {
 
 #[inline(always)]
 fn translate(skb: &Skb) -> Result<TcVerdict, DropReason> {
+    skb.split_for_tunnel()?;
     if skb.is_from_host()
         && let Some(frame) = skb.frame()?
         && reverse(skb, frame)?.is_none()

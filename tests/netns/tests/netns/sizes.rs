@@ -7,7 +7,8 @@ use std::time::Duration;
 use serde_json::json;
 use skep_netmodel::RoutingMode::{Native, Vxlan};
 use skep_netns::{
-    Cluster, LINK, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, call_at, datagrams_at, there_and_back, write_sysctl,
+    Cluster, LINK, OUTSIDE, OUTSIDE_V6, Offload, POD_PORT, Setup, call_at, datagrams_at, set_offload, there_and_back,
+    write_sysctl,
 };
 use skep_testkit::{Netns, wait_until};
 
@@ -27,22 +28,19 @@ pub(crate) fn stage(setup: &Setup, dsr: bool) -> Cluster {
 /// An IPv4 client whose packets routers may fragment.
 fn fragmentable(cluster: &Cluster) -> UdpSocket {
     let socket = datagrams_at(&cluster.outside, 0, SocketAddr::new(ADDRESSES[0], 80));
-    let value = libc::IP_PMTUDISC_DONT;
+    set_option(&socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DONT);
+    socket
+}
+
+fn set_option(socket: &UdpSocket, level: i32, option: i32, value: i32) {
     let (at, len) = ((&raw const value).cast(), size_of_val(&value) as libc::socklen_t);
     // SAFETY: the value is an int that lives until the call returns.
-    assert_eq!(unsafe { libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, at, len) }, 0);
-    socket
+    assert_eq!(unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, at, len) }, 0);
 }
 
 pub(crate) fn is_echoed(socket: &UdpSocket, len: usize) -> bool {
     let (block, mut echo): (Vec<u8>, _) = ((0..len).map(|i| (i / 7) as u8).collect(), vec![0; 65_536]);
     socket.send(&block).and_then(|_| socket.recv(&mut echo)).is_ok_and(|len| echo[..len] == block)
-}
-
-/// Sends datagrams until one is echoed. The first ones are lost while their sender learns an MTU.
-fn is_eventually_echoed(socket: &UdpSocket, len: usize) {
-    socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
-    wait_until("an echo", Duration::from_secs(30), || Ok(is_echoed(socket, len))).unwrap();
 }
 
 #[test]
@@ -56,16 +54,60 @@ fn datagrams_of_any_size_pass_the_tunnel() {
     }
 }
 
-/// The kernel does not fragment an outer IPv6 packet.
-#[test]
-fn a_sender_without_df_learns_the_mtu_of_a_tunnel_over_ipv6() {
+/// As [`stage`], with a tunnel between IPv6 addresses.
+fn stage_over_ipv6(dsr: bool) -> Cluster {
     let cluster = Cluster::new(&Setup { routing: Vxlan, over_ipv6: true, ..Setup::default() });
-    serve(&cluster.nodes[1], &[cluster.pod(0, 0)], false);
+    cluster.nodes.iter().for_each(|node| serve(node, &[cluster.pod(0, 0)], dsr));
     let via = cluster.nodes[1].spec.addresses[1].to_string();
     cluster.outside.ip(&["route", "add", &ADDRESSES[0].to_string(), "via", &via]).unwrap();
+    cluster
+}
+
+/// The kernel does not fragment an outer IPv6 packet.
+#[test]
+fn datagrams_of_any_size_pass_a_tunnel_over_ipv6() {
+    const NO_OPERATIONS: i32 = 0x0101_0101;
+    for dsr in [false, true] {
+        let cluster = stage_over_ipv6(dsr);
+        for (is_partial, has_options) in [(true, false), (true, true), (false, false)] {
+            set_offload(&cluster.outside, LINK, Offload::Checksums, is_partial);
+            let socket = fragmentable(&cluster);
+            if has_options {
+                set_option(&socket, libc::IPPROTO_IP, libc::IP_OPTIONS, NO_OPERATIONS);
+            }
+            for len in [1_402, 1_403, 1_467, 1_472, 1_473, 2_900, 9_000, 60_000] {
+                assert!(is_echoed(&socket, len), "{len} bytes, dsr {dsr}, partial {is_partial}, options {has_options}");
+            }
+            assert_eq!(path_mtu(&socket), 1_500, "the client got an error");
+        }
+    }
+}
+
+#[test]
+fn jumbo_frames_pass_a_tunnel_over_ipv6() {
+    let cluster = stage_over_ipv6(false);
+    // The tunnel device keeps its MTU.
+    for (netns, port) in [(&cluster.outside, "out"), (&*cluster.nodes[1].netns, "node2")] {
+        netns.ip(&["link", "set", LINK, "mtu", "9000"]).unwrap();
+        cluster.switch.ip(&["link", "set", port, "mtu", "9000"]).unwrap();
+    }
     let socket = fragmentable(&cluster);
-    is_eventually_echoed(&socket, 9_000);
-    assert_eq!(path_mtu(&socket), 1_430);
+    for len in [2_040, 2_041, 8_972, 20_000] {
+        assert!(is_echoed(&socket, len), "{len} bytes");
+    }
+}
+
+/// A program cannot segment a GSO packet.
+#[test]
+fn a_sender_of_gso_packets_learns_the_mtu_of_a_tunnel_over_ipv6() {
+    let cluster = stage_over_ipv6(false);
+    let socket = fragmentable(&cluster);
+    set_option(&socket, libc::IPPROTO_UDP, libc::UDP_SEGMENT, 1_472);
+    wait_until("the tunnel's MTU", Duration::from_secs(30), || {
+        let _ = socket.send(&[0; 2 * 1_472]);
+        Ok(path_mtu(&socket) == 1_430)
+    })
+    .unwrap();
 }
 
 /// A client behind the host outside, which routes to it with an MTU of 1,300 bytes. The client's
