@@ -79,8 +79,8 @@ pub struct Step {
 pub struct Outcome {
     /// The verdict.
     pub verdict: Verdict,
-    /// Why it is refused or dropped: the name of a counter of `skep net drops`, `not_listening`, or
-    /// `no_route`. Empty if it is forwarded.
+    /// Why it is refused or dropped: the name of a counter of `skep net drops`, `not_listening`,
+    /// `not_exposed` or `no_route`. Empty if it is forwarded.
     pub reason: String,
     /// The policies that do not allow it, as `namespace/name`.
     pub policies: Vec<String>,
@@ -274,7 +274,17 @@ impl<'a> Explainer<'a> {
             Origin::Outside(link, address) => {
                 let source = SocketAddr::new(address, self.free_port(address, target, proto)?);
                 let mut packet = frame::make([[0; 6]; 2], source, target, proto);
-                self.run_from("host_ingress", link, &mut packet, steps)
+                let outcome = self.run_from("host_ingress", link, &mut packet, steps)?;
+                match self.service_entry(target, proto, false) {
+                    // The node's routes lead out of the cluster, where no host has the address.
+                    Some((head, entry)) if socket::is_cluster_ip(&head) && outcome.receiver == "outside" => {
+                        let name = self.service_name(&head);
+                        let decision = format!("the cluster IP of Service {name} is not served to clients outside");
+                        steps.push(step("route", &decision, vec![entry]));
+                        Ok(stopped(source, target, "not_exposed"))
+                    }
+                    _ => Ok(outcome),
+                }
             }
         }
     }

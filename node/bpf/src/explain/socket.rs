@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
     AFFINITY, Affinity, AffinityKey, BACKENDS, Backend, Config, Ip, MaglevRow, Metric, NAME_SERVICE, NODE_OWN,
-    PROTO_UDP, SCOPE_EXTERNAL, SVC, Svc, SvcKey,
+    PROTO_UDP, SCOPE_EXTERNAL, SVC, SVC_EXTERNAL, SVC_NODE_PORT, SVC_REMOTE_ONLY, Svc, SvcKey,
 };
 use skep_logic::{Previous, Selected, Selection, Tables, find, is_service_address, pick};
 use skep_tables::MapEntry;
@@ -144,10 +144,12 @@ impl Explainer<'_> {
                 failed => {
                     let reason =
                         if failed == Selection::NoBackend { Metric::DropNoBackend } else { Metric::DropBackendRace };
-                    let why = if failed == Selection::NoBackend {
-                        "has no backend"
-                    } else {
-                        "has backend rows of another Service"
+                    let why = match failed {
+                        Selection::NoBackend if head.flags & SVC_REMOTE_ONLY != 0 => {
+                            "has the traffic policy Local and no backend on this node"
+                        }
+                        Selection::NoBackend => "has no backend",
+                        _ => "has backend rows of another Service",
                     };
                     let is_parked = proto == PROTO_UDP && failed == Selection::NoBackend;
                     let what = if is_parked { "datagrams are" } else { "the call is" };
@@ -177,6 +179,8 @@ impl Explainer<'_> {
 
     pub(super) fn service_name(&self, head: &Svc) -> String {
         let name = self.name(NAME_SERVICE, head.service);
+        // A cluster IP shares the external addresses' list if both traffic policies are Local.
+        let name = if is_cluster_ip(head) { name.replace(" (external)", "") } else { name };
         if name.is_empty() { format!("id {}", head.service) } else { name }
     }
 
@@ -198,6 +202,11 @@ impl Explainer<'_> {
         };
         Ip::of_cookie(cookie)
     }
+}
+
+/// Whether a frontend serves only clients inside the cluster.
+pub(super) const fn is_cluster_ip(head: &Svc) -> bool {
+    head.flags & (SVC_NODE_PORT | SVC_EXTERNAL) == 0
 }
 
 /// The program that handles `connect` to an address.

@@ -342,3 +342,21 @@ fn an_address_without_a_pod_is_refused_by_the_node_that_has_its_range() {
         assert_eq!((answer.outcome.reason.as_str(), answer.outcome.next), ("no_route", None));
     });
 }
+
+/// The list of a Service with both traffic policies `Local`, on a node without its pods.
+#[test]
+fn a_cluster_ip_that_does_not_answer_is_explained_by_its_cause() {
+    let stage = Stage::new(Native);
+    let (node, to) = (&stage.cluster.nodes[0], SocketAddr::new(vip(1, true), 80));
+    let mut local = spec("local", Protocol::Tcp, &[cluster_ip(to.ip(), 80), node_port(30_001)], &[]);
+    (local.name.external, local.remote_only) = (true, true);
+    node.datapath().apply_services(&[Change::Set(Arc::new(local))]).unwrap();
+    node.netns.ip(&["route", "replace", "default", "via", &OUTSIDE.to_string()]).unwrap();
+    stage.with_explainers(|explainers| {
+        let inside = stage.compare(explainers, "local", Caller::Pod, to, false);
+        let decision = &inside.steps.last().unwrap().decision;
+        assert!(decision.contains("traffic policy Local") && !decision.contains("(external)"), "{decision}");
+        let outside = stage.compare(explainers, "local", Caller::Outside, to, false);
+        assert_eq!(outside.outcome.reason, "not_exposed");
+    });
+}
