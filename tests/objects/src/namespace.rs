@@ -1,6 +1,6 @@
 //! The tenant's namespaces: their setup, and the deletion of everything in them.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use http::{Method, StatusCode};
@@ -67,29 +67,38 @@ impl Namespace {
     pub(crate) async fn delete(self, admin: &Api, schemas: &Schemas) -> Result<()> {
         let path = format!("/api/v1/namespaces/{}", self.name);
         admin.expect_success(Method::DELETE, &path, JSON, Vec::new()).await?;
-        let mut left = String::new();
+        let mut left = Vec::new();
         let deleted = eventually("the deletion of the namespace", async || {
+            left.clear();
             for kind in schemas.kinds.iter().filter(|kind| kind.is_namespaced) {
                 let collection = kind.path(&self.name);
                 let list = admin.expect_success(Method::GET, &collection, METADATA_LIST, Vec::new()).await?;
                 for metadata in list["items"].as_array().into_iter().flatten().map(|item| &item["metadata"]) {
-                    left = format!("{collection}/{}", metadata["name"].as_str().unwrap_or_default());
-                    release(admin, &left, metadata).await?;
+                    let object = format!("{collection}/{}", metadata["name"].as_str().unwrap_or_default());
+                    if let Some(refusal) = release(admin, &object, metadata).await? {
+                        bail!("failed to remove the finalizers of {}: {refusal}", admin.get(&object).await?);
+                    }
+                    left.push(object);
                 }
             }
             Ok(admin.send(Method::GET, &path, JSON, Vec::new()).await?.status == StatusCode::NOT_FOUND)
         });
-        deleted.await.with_context(|| format!("delete {}; the last object in it was {left}", self.name))
+        deleted.await.with_context(|| format!("delete {}; left in it: {}", self.name, left.join(" ")))
     }
 }
 
-/// Lets a terminating object go. Failures show in the next listing.
-async fn release(admin: &Api, path: &str, metadata: &Value) -> Result<()> {
+/// Lets a terminating object go. Returns the response if validation refuses that. Other failures
+/// show in the next listing.
+async fn release(admin: &Api, path: &str, metadata: &Value) -> Result<Option<String>> {
     if metadata["finalizers"].is_array() && metadata["deletionTimestamp"].is_string() {
-        admin.send(Method::PATCH, path, MERGE_PATCH, br#"{"metadata":{"finalizers":null}}"#.into()).await?;
+        let answer =
+            admin.send(Method::PATCH, path, MERGE_PATCH, br#"{"metadata":{"finalizers":null}}"#.into()).await?;
+        if answer.status == StatusCode::UNPROCESSABLE_ENTITY {
+            return Ok(Some(answer.text()));
+        }
     }
     if metadata["deletionGracePeriodSeconds"].as_i64() > Some(0) {
         admin.send(Method::DELETE, &format!("{path}?gracePeriodSeconds=0"), JSON, Vec::new()).await?;
     }
-    Ok(())
+    Ok(None)
 }

@@ -235,12 +235,15 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Counts an object, and checks that large ones and some others can be read.
+    /// Counts an object, and checks that large ones and some others can be read and written back.
     async fn stored(&mut self, kind: &Kind, path: &str, is_large: bool) -> Result<()> {
         *self.tenant.history().stored.entry(format!("{} {}", kind.api_version, kind.name)).or_default() += 1;
         if is_large || self.generator.random.random_bool(0.05) {
             let representation = self.generator.pick(REPRESENTATIONS);
             self.tenant.send(&self.tenant.api, Method::GET, path, representation, None).await?;
+            let unchanged = format!("{path}?dryRun=All");
+            let answer = self.tenant.api.send(Method::PATCH, &unchanged, MERGE_PATCH, b"{}".into()).await?;
+            ensure!(answer.status != StatusCode::UNPROCESSABLE_ENTITY, "an empty patch of {path}: {}", answer.text());
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 //! passes it through admission, validates it and stores it. If another write interferes, the next
 //! attempt starts from the state that this write left.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use skep_registry::{Claim, FieldError, Object};
@@ -113,6 +114,9 @@ async fn mutate(
     let attributes = Attributes { prefix, ..attributes(options, target, stored.as_ref()) };
     let (uid, created) = (new.meta().uid.clone(), new.meta().creation_timestamp.clone());
     writer.admission.mutate(&attributes, Some(new)).await?;
+    // Defaults can depend on what admission sets, as pod-level requests do on a LimitRange. Set by
+    // a later update, they would look like a change of an immutable field.
+    target.served.strategy.default(&mut **new);
     // Admission can rename a new object, but not move it to another namespace.
     ensure_namespace(&mut **new, target.namespace.as_deref())?;
     if stored.is_none() {
@@ -250,7 +254,22 @@ fn validate(target: &Target, part: Part, new: &dyn Object, old: Option<&dyn Obje
     errors.extend(old.iter().flat_map(|old| skep_registry::validate_metadata_update(new.meta(), old.meta())));
     errors.extend(specific);
     errors.dedup();
+    if !errors.is_empty() && old.is_some_and(|old| only_removes_finalizers(new, old)) {
+        errors.clear();
+    }
     errors
+}
+
+/// Whether an update does nothing but remove finalizers. This is always valid, so that an object
+/// that today's rules refuse cannot block the deletion of its namespace.
+fn only_removes_finalizers(new: &dyn Object, old: &dyn Object) -> bool {
+    let [kept, held] = [new, old].map(|object| object.meta().finalizers.iter().flatten().collect::<HashSet<_>>());
+    let mut restored = new.clone_object();
+    let meta = restored.meta_mut();
+    meta.finalizers.clone_from(&old.meta().finalizers);
+    meta.managed_fields.clone_from(&old.meta().managed_fields);
+    meta.resource_version.clone_from(&old.meta().resource_version);
+    kept.len() < held.len() && kept.is_subset(&held) && restored.to_value() == old.to_value()
 }
 
 /// The object that would have been created, without a resource version. `None` if the name is in

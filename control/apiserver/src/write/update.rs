@@ -83,6 +83,8 @@ impl Change for Update<'_, '_> {
         let target = self.target;
         let cached = current.ok_or_else(|| target.not_found())?;
         let mut old = decoded(target, &cached)?;
+        // The new object gets the defaults, so one that the stored object lacks is no change.
+        target.served.strategy.default(&mut *old);
         let mut new = (self.edit)(&cached, &*old)?;
         check_preconditions(target, &cached, &*old, &*new)?;
         ensure_namespace(&mut *new, target.namespace.as_deref())?;

@@ -64,6 +64,17 @@ async fn limit_ranges_set_defaults_and_refuse() {
     server.create(PODS, &pod("small", containers(json!({"requests": {"cpu": "10m"}})))).await;
 }
 
+#[tokio::test]
+async fn defaults_follow_what_admission_sets() {
+    let server = Server::start().await;
+    let item = json!({"type": "Container", "defaultRequest": {"memory": "1Mi"}});
+    server.create(LIMITS, &json!({"metadata": {"name": "a"}, "spec": {"limits": [item]}})).await;
+    let created = server.create(PODS, &pod("a", json!({"resources": {"limits": {"cpu": "1"}}}))).await;
+    assert_eq!(created["spec"]["resources"]["requests"], json!({"cpu": "1", "memory": "1Mi"}));
+    let (code, patched) = server.patch(&format!("{PODS}/a"), MERGE, &json!({"metadata": {"labels": {"a": "b"}}})).await;
+    assert_eq!((code, &patched["spec"]), (200, &created["spec"]), "{patched}");
+}
+
 /// [sig-scheduling] LimitRange should list, patch and delete a LimitRange by collection
 #[tokio::test]
 async fn limits_are_listed_patched_and_deleted() {

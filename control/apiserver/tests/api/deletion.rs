@@ -4,7 +4,8 @@ use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use serde_json::{Value, json};
 
-use crate::harness::{Server, config_map, refusal};
+use crate::extension::put;
+use crate::harness::{Server, config_map, eventually, refusal};
 
 #[tokio::test]
 async fn finalizers_hold_an_object() {
@@ -24,6 +25,20 @@ async fn finalizers_hold_an_object() {
     let free = json!({"metadata": {"finalizers": null}});
     maps.patch("a", &PatchParams::default(), &Patch::Merge(free)).await.unwrap();
     assert_eq!(refusal(maps.get("a").await).code, 404);
+}
+
+#[tokio::test]
+async fn an_invalid_object_can_lose_its_finalizers() {
+    let server = Server::start().await;
+    let metadata = json!({"name": "a", "namespace": "default", "uid": "1", "finalizers": ["example.com/hold"]});
+    let stored = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"a b": "1"}});
+    put(&server, "core/configmaps/default/a", &stored).await;
+    let path = "/api/v1/namespaces/default/configmaps/a";
+    eventually("the object", async || server.code("GET", path).await == 200).await;
+    let patch = async |body| server.patch(path, "application/merge-patch+json", &body).await.0;
+    assert_eq!(patch(json!({"metadata": {"finalizers": null}, "data": {"a b": "2"}})).await, 422);
+    assert_eq!(patch(json!({"metadata": {"finalizers": ["example.com/other"]}})).await, 422);
+    assert_eq!(patch(json!({"metadata": {"finalizers": null}})).await, 200);
 }
 
 #[tokio::test]

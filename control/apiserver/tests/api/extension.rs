@@ -88,7 +88,7 @@ impl Extension {
     }
 }
 
-async fn put(server: &Server, key: &str, value: &Value) {
+pub(crate) async fn put(server: &Server, key: &str, value: &Value) {
     let op = Op::Put { key: format!("/registry/{key}").into(), value: value.to_string().into(), lease: 0 };
     server.store.txn(Txn { success: vec![op], ..Txn::default() }).await.unwrap();
 }
