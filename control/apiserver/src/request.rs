@@ -69,7 +69,7 @@ impl Call {
         let upgrade = skep_streaming::take_upgrade(&mut request);
         let (mut parts, body) = request.into_parts();
         let connection: Option<Connection> = parts.extensions.remove();
-        let query = Query::parse(parts.uri.query());
+        let query = Query::parse(parts.uri.query()).for_method(&parts.method);
         let info = info::parse(&parts.method, parts.uri.path(), query.flag("watch"));
         Ok(Self {
             info: Arc::new(info.ok_or_else(|| ApiError::bad_request("the path is not UTF-8"))?),

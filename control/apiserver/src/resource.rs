@@ -92,6 +92,9 @@ pub(crate) async fn handle(
     let writer = context.writer;
     match path.verb {
         Verb::Watch => watch(context, encoder, &target, call).await,
+        Verb::Get if call.query.flag("export") => {
+            Err(ApiError::bad_request("the export parameter, deprecated since v1.14, is no longer supported"))
+        }
         Verb::Get => {
             let version = call.query.get("resourceVersion").map(query::resource_version).transpose()?;
             read::get(&writer.storage, &encoder, &target, version).await
@@ -143,7 +146,7 @@ async fn collection(
     }
 }
 
-/// Watches a single object by its path.
+/// Watches a single object by its path below `/watch`.
 async fn watch(
     context: &Context<'_>,
     encoder: ResponseEncoder,
@@ -151,6 +154,9 @@ async fn watch(
     call: Call,
 ) -> Result<Response<Body>, ApiError> {
     let options = call.query.list_options()?;
+    if !options.field_selector.is_empty() && call.query.selected_name().as_ref() != Some(&target.name) {
+        return Err(ApiError::bad_request("fieldSelector metadata.name doesn't match requested name"));
+    }
     let selection = Selection::new(&encoder.served, target.namespace.as_deref(), Some(&target.name), &options)?;
     read::watch(&context.writer.storage, encoder, selection, options, call.stop).await
 }

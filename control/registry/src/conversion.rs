@@ -48,6 +48,7 @@ impl<C: Conversion> Kind for Converted<C> {
     const GENERATIONS: bool = <Stored<C> as Kind>::GENERATIONS;
     const CREATES_ON_UPDATE: bool = <Stored<C> as Kind>::CREATES_ON_UPDATE;
     const NEEDS_VERSION: bool = <Stored<C> as Kind>::NEEDS_VERSION;
+    const RETURNS_DELETED: bool = <Stored<C> as Kind>::RETURNS_DELETED;
     const STATUS_RESETS: &'static [MetadataField] = <Stored<C> as Kind>::STATUS_RESETS;
 
     fn default(object: &mut C::Object) {

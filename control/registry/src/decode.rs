@@ -7,6 +7,7 @@ use skep_protobuf::Place;
 
 use crate::strategy::DecodeError;
 
+mod bytes;
 mod tracked;
 
 use self::tracked::{Report, root};
@@ -161,6 +162,38 @@ mod tests {
         // A value of any type stays null.
         let schema = json!({"enum": [null, "a"]});
         assert_eq!(serde_json::to_value(decode::<JSONSchemaProps>(schema.clone()).unwrap().0).unwrap(), schema);
+    }
+
+    /// Matches the responses of kube-apiserver 1.34.
+    #[test]
+    fn bytes_have_gos_forms() {
+        let bytes = |given: Value| {
+            let (secret, _) = decode::<k8s_openapi::api::core::v1::Secret>(json!({"data": {"a": given}}))?;
+            Ok::<_, DecodeError>(secret.data.unwrap().remove("a").unwrap().0)
+        };
+        for given in [json!("aGk="), json!("aG\r\nk\n=\n"), json!("aGl="), json!([104, 105])] {
+            assert_eq!(bytes(given.clone()).unwrap(), b"hi", "{given}");
+        }
+        assert_eq!(bytes(Value::Null).unwrap(), b"");
+        for given in [json!("aGk"), json!("aG k="), json!("aGk=aGk="), json!([256]), json!(1)] {
+            assert_eq!(bytes(given.clone()).unwrap_err().path, "data.a", "{given}");
+        }
+    }
+
+    #[test]
+    fn claim_templates_have_any_type_meta() {
+        let claim = json!({"apiVersion": null, "kind": "Claim", "metadata": {"name": "a"}});
+        let value = json!({"spec": {"volumeClaimTemplates": [claim]}});
+        let (set, unknown) = decode::<k8s_openapi::api::apps::v1::StatefulSet>(value).unwrap();
+        assert_eq!(set.spec.unwrap().volume_claim_templates.unwrap()[0].metadata.name.as_deref(), Some("a"));
+        assert!(unknown.is_empty());
+    }
+
+    #[test]
+    fn the_last_time_of_go_is_accepted() {
+        let time = |text: &str| decode::<Pod>(json!({"status": {"startTime": text}}));
+        assert_eq!(time("9999-12-31T23:59:59Z").unwrap().0.status.unwrap().start_time.unwrap().0, Timestamp::MAX);
+        assert!(time("9999-12-32T00:00:00Z").is_err());
     }
 
     /// Matches the responses of kube-apiserver 1.36.

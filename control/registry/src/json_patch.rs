@@ -1,6 +1,6 @@
 //! JSON patches (RFC 6902) from clients, webhooks and policies, applied as upstream does.
 
-use json_patch::jsonptr::Pointer;
+use json_patch::jsonptr::{Pointer, PointerBuf};
 use json_patch::{PatchError, PatchOperation};
 use serde_json::Value;
 use skep_json::{Excess, RESERVED_KEY, measure};
@@ -32,6 +32,22 @@ pub enum JsonPatchError {
     Excess(usize, Excess),
 }
 
+/// Decodes a patch. As upstream, `null` has no operations, and a missing `value` to write is null.
+///
+/// # Errors
+/// The value is not a list of operations.
+pub fn decode_json_patch(mut patch: Value) -> serde_json::Result<json_patch::Patch> {
+    if patch.is_null() {
+        return Ok(json_patch::Patch::default());
+    }
+    for operation in patch.as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
+        if matches!(operation.get("op").and_then(Value::as_str), Some("add" | "replace")) {
+            operation.entry("value").or_insert(Value::Null);
+        }
+    }
+    serde_json::from_value(patch)
+}
+
 /// Applies a patch. No operation makes the value deeper than an object may be. After an error, a
 /// part of the patch may have been applied.
 ///
@@ -40,6 +56,8 @@ pub enum JsonPatchError {
 pub fn apply_json_patch(value: &mut Value, patch: &[PatchOperation]) -> Result<(), JsonPatchError> {
     let (mut copied, mut shifted) = (0, 0);
     for (index, operation) in patch.iter().enumerate() {
+        let resolved = resolve_indexes(value, operation);
+        let operation = resolved.as_ref().unwrap_or(operation);
         copied += check_operation(value, operation).map_err(|excess| JsonPatchError::Excess(index, excess))?;
         if copied > COPIED_BYTES_MAX {
             return Err(JsonPatchError::TooLarge);
@@ -51,6 +69,53 @@ pub fn apply_json_patch(value: &mut Value, patch: &[PatchOperation]) -> Result<(
         operate(value, operation)?;
     }
     Ok(())
+}
+
+/// The operation with array indexes as RFC 6901 has them. `None` if it has no others.
+fn resolve_indexes(value: &Value, operation: &PatchOperation) -> Option<PatchOperation> {
+    let (from, inserts) = match operation {
+        PatchOperation::Copy(copy) => (resolve(value, &copy.from, false), true),
+        PatchOperation::Move(moved) => (resolve(value, &moved.from, false), true),
+        other => (None, matches!(other, PatchOperation::Add(_))),
+    };
+    let path = resolve(value, operation.path(), inserts);
+    if path.is_none() && from.is_none() {
+        return None;
+    }
+    let mut operation = operation.clone();
+    let (own_path, own_from) = match &mut operation {
+        PatchOperation::Add(add) => (&mut add.path, None),
+        PatchOperation::Remove(remove) => (&mut remove.path, None),
+        PatchOperation::Replace(replace) => (&mut replace.path, None),
+        PatchOperation::Test(test) => (&mut test.path, None),
+        PatchOperation::Copy(copy) => (&mut copy.path, Some(&mut copy.from)),
+        PatchOperation::Move(moved) => (&mut moved.path, Some(&mut moved.from)),
+    };
+    for (own, resolved) in [Some(own_path).zip(path), own_from.zip(from)].into_iter().flatten() {
+        *own = resolved;
+    }
+    Some(operation)
+}
+
+/// Upstream also reads indexes with a sign or leading zeros. Negative ones count from the end: -1
+/// is the last element, or the place after it if the operation inserts.
+fn resolve(value: &Value, path: &Pointer, inserts: bool) -> Option<PointerBuf> {
+    let (mut at, mut resolved, count) = (Some(value), PointerBuf::new(), path.count());
+    for (depth, token) in path.tokens().enumerate() {
+        match (at?, token.encoded().parse::<isize>()) {
+            (Value::Array(items), Ok(index)) => {
+                let places = items.len() + usize::from(inserts && depth + 1 == count);
+                let index = usize::try_from(index).ok().or_else(|| places.checked_add_signed(index))?;
+                at = items.get(index);
+                resolved.push_back(index);
+            }
+            (parent, _) => {
+                at = parent.get(token.decoded().as_ref());
+                resolved.push_back(token);
+            }
+        }
+    }
+    (resolved.as_str() != path.as_str()).then_some(resolved)
 }
 
 /// Applies one operation. Like upstream, `test` treats a missing member as null, and `replace` adds
@@ -143,6 +208,22 @@ mod tests {
         let times = SHIFTED_ELEMENTS_MAX >> 14;
         applied(object.clone(), vec![rotate.clone(); times]).unwrap();
         assert!(matches!(applied(object, vec![rotate; times + 1]), Err(JsonPatchError::TooSlow)));
+    }
+
+    /// Matches kube-apiserver 1.34.
+    #[test]
+    fn negative_indexes_count_from_the_end() {
+        let patch = decode_json_patch(json!([
+            {"op": "remove", "path": "/list/-1"},
+            {"op": "add", "path": "/list/-1", "value": "c"},
+            {"op": "add", "path": "/list/01", "value": "d"},
+            {"op": "copy", "from": "/list/-3", "path": "/-1"},
+            {"op": "add", "path": "/none"},
+        ]));
+        let mut value = json!({"list": ["a", "b"]});
+        apply_json_patch(&mut value, &patch.unwrap().0).unwrap();
+        assert_eq!(value, json!({"list": ["a", "d", "c"], "-1": "a", "none": null}));
+        assert!(patched(json!({"op": "remove", "path": "/list/-2"})).is_err());
     }
 
     #[test]

@@ -101,6 +101,8 @@ pub trait Kind: Send + Sync + 'static {
     /// Set if a deletion without a propagation policy orphans the dependents: the warning for it,
     /// which may be empty.
     const ORPHANS_BY_DEFAULT: Option<&'static str> = None;
+    /// Whether the response to a deletion is the deleted object instead of a Status.
+    const RETURNS_DELETED: bool = false;
     /// The supported verbs. Without `watch`, objects are not stored.
     const VERBS: &'static [&'static str] = ALL_VERBS;
     /// The TTL of an object since its last write. Most kinds have none.

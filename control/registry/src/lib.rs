@@ -47,7 +47,7 @@ pub use disruption::{DisruptionError, can_evict_unhealthy, can_ignore_pdb, check
 pub use encode::encode_metadata;
 pub use field::{Errors, FIELD_ERRORS_MAX, Path};
 pub use indexes::Indexes;
-pub use json_patch::{JsonPatchError, apply_json_patch};
+pub use json_patch::{JsonPatchError, apply_json_patch, decode_json_patch};
 pub use kind::{ApiObject, HasScope, Kind};
 pub use kinds::{
     ContainerMetrics, NodeMetrics, PodMetrics, ResourceUsage, flow_schemas, priority_levels, resource_usage,

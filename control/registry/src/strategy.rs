@@ -378,6 +378,10 @@ pub trait Strategy: Send + Sync {
     fn orphans_by_default(&self) -> Option<&'static str> {
         None
     }
+    /// Whether the response to a deletion is the deleted object instead of a Status.
+    fn returns_deleted(&self) -> bool {
+        false
+    }
     /// Warnings for the client that creates or updates the object.
     fn warnings(&self, _new: &dyn Object, _old: Option<&dyn Object>) -> Vec<String> {
         Vec::new()

@@ -258,6 +258,10 @@ impl<K: Kind> Strategy for Typed<K> {
         K::ORPHANS_BY_DEFAULT
     }
 
+    fn returns_deleted(&self) -> bool {
+        K::RETURNS_DELETED
+    }
+
     fn time_to_live(&self) -> Option<Duration> {
         K::TIME_TO_LIVE
     }

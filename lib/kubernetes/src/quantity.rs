@@ -119,7 +119,12 @@ pub fn canonical_quantity(text: String) -> String {
     if exponent.len() < text.len() && exponent.ends_with(['e', 'E']) {
         return text;
     }
+    let unsigned = text.trim().strip_prefix(['-', '+']).unwrap_or(text.trim());
     match text.trim().parse::<Quantity>() {
+        // Upstream reads a missing number as 0: templates with an empty value produce `Mi`.
+        Err(_) if !text.trim().is_empty() && unit(unsigned.strip_prefix('.').unwrap_or(unsigned)).is_ok() => {
+            "0".to_owned()
+        }
         Err(_) => text,
         // A whole amount keeps its exact value with a binary suffix.
         Ok(amount) if text.trim_end().ends_with('i') && amount.is_whole() => amount.in_binary(),
@@ -300,6 +305,9 @@ mod tests {
             ("12e6", "12e6"),
             ("2E", "2E"),
             ("much", "much"),
+            ("Mi", "0"),
+            (".", "0"),
+            ("", ""),
         ];
         for (given, written) in cases {
             assert_eq!(canonical_quantity(given.to_owned()), written, "{given}");

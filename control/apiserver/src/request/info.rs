@@ -95,11 +95,11 @@ impl Verb {
         }
     }
 
-    /// `watch` is the parameter of that name.
+    /// `watch` is the parameter of that name, which only collections have.
     fn of(method: &Method, named: bool, watch: bool) -> Self {
         match (method.as_str(), named) {
-            ("GET" | "HEAD", _) if watch => Self::Watch,
             ("GET" | "HEAD", true) => Self::Get,
+            ("GET" | "HEAD", false) if watch => Self::Watch,
             ("GET" | "HEAD", false) => Self::List,
             ("POST", _) => Self::Create,
             ("PUT", _) => Self::Update,
@@ -128,6 +128,11 @@ pub(crate) fn parse(method: &Method, path: &str, watch: bool) -> Option<Path> {
         _ => return Some(Path::NonResource(segments)),
     };
     let mut found = RequestInfo { group: group.to_owned(), version: version.to_owned(), ..RequestInfo::default() };
+    // The deprecated form of a watch: `/watch` before the path of a collection or an object.
+    let (is_watch_path, rest) = match rest {
+        ["watch", rest @ ..] if !rest.is_empty() => (true, rest),
+        rest => (false, rest),
+    };
     let rest = match rest {
         // `namespaces/x` and its subresources, or else a resource in that namespace.
         ["namespaces", name, rest @ ..] if !matches!(rest, [] | ["status" | "finalize"]) => {
@@ -142,6 +147,7 @@ pub(crate) fn parse(method: &Method, path: &str, watch: bool) -> Option<Path> {
             found.resource = (*resource).to_owned();
             found.name = Some((*name).to_owned());
         }
+        _ if is_watch_path => return Some(Path::NonResource(segments)),
         [resource, name, subresource] if *subresource != "proxy" => {
             found.resource = (*resource).to_owned();
             found.name = Some((*name).to_owned());
@@ -155,7 +161,11 @@ pub(crate) fn parse(method: &Method, path: &str, watch: bool) -> Option<Path> {
         }
         _ => return Some(Path::NonResource(segments)),
     }
-    found.verb = Verb::of(method, found.name.is_some(), watch && found.subresource.is_none());
+    found.verb = match Verb::of(method, found.name.is_some(), watch) {
+        verb if !is_watch_path => verb,
+        verb if verb.is_read() => Verb::Watch,
+        _ => Verb::Other,
+    };
     Some(Path::Resource(found))
 }
 
@@ -226,6 +236,21 @@ mod tests {
         }
         assert_eq!(permission("/api/v1/namespaces/n/pods/a/proxy/volumes/d/v"), "proxy");
         assert_eq!(permission("/api/v1/nodes/a/status"), "status");
+    }
+
+    #[test]
+    fn watch_paths_are_watches_of_the_path_below() {
+        let info = |method, path: &str, watch| match super::parse(&method, path, watch).unwrap() {
+            Path::Resource(info) => info,
+            other => panic!("not a resource: {other:?}"),
+        };
+        for path in ["pods", "namespaces/a", "namespaces/a/pods", "namespaces/a/pods/b"] {
+            let watched = RequestInfo { verb: Verb::Watch, ..info(Method::GET, &format!("/api/v1/{path}"), false) };
+            assert_eq!(info(Method::GET, &format!("/api/v1/watch/{path}"), false), watched);
+            assert_eq!(info(Method::DELETE, &format!("/api/v1/watch/{path}"), false).verb, Verb::Other);
+        }
+        assert_eq!(info(Method::GET, "/api/v1/nodes/a", true).verb, Verb::Get);
+        assert!(matches!(parse("/api/v1/watch/nodes/a/proxy"), Some(Path::NonResource(_))));
     }
 
     #[test]

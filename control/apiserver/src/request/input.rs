@@ -2,6 +2,7 @@
 
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 
+pub(crate) mod json;
 pub(crate) mod yaml;
 
 use std::future::Future;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body_util::{BodyExt, Collected, LengthLimitError, Limited};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use skep_registry::{DecodeError, Decoded, Object, Resource, StrictErrors, decode_json};
 
@@ -70,7 +72,8 @@ pub(crate) fn parse(headers: &HeaderMap, body: &[u8]) -> Result<Parsed, ApiError
 }
 
 fn from_json(body: &[u8]) -> Result<Parsed, String> {
-    let (value, StrictErrors { duplicates, .. }) = decode_json(body).map_err(|error| error.message)?;
+    let decoded = decode_json(body).or_else(|_| decode_json(&json::well_formed(body)));
+    let (value, StrictErrors { duplicates, .. }) = decoded.map_err(|error| error.message)?;
     Ok(Parsed { value, duplicates: duplicates.iter().map(duplicate_field).collect() })
 }
 
@@ -80,7 +83,9 @@ fn duplicate_field(path: &String) -> String {
 
 /// Names the first duplicate field only: the parser stops there.
 fn from_yaml(body: &[u8]) -> Result<Parsed, String> {
-    yaml::parse(body).map(|(value, twice)| Parsed { value, duplicates: Vec::from_iter(twice) })
+    let (mut value, twice) = yaml::parse(body)?;
+    json::use_integers(&mut value);
+    Ok(Parsed { value, duplicates: Vec::from_iter(twice) })
 }
 
 /// Parses an apply configuration. YAML includes JSON, and its parser reports the lines of duplicate
@@ -88,7 +93,8 @@ fn from_yaml(body: &[u8]) -> Result<Parsed, String> {
 pub(crate) fn parse_configuration(body: &[u8]) -> Result<Parsed, ApiError> {
     let json = from_json(body).ok().filter(|parsed| parsed.duplicates.is_empty());
     let parsed = json.map_or_else(|| from_yaml(body), Ok);
-    let parsed = parsed.map_err(|why| ApiError::bad_request(format!("error decoding YAML: {why}")))?;
+    let mut parsed = parsed.map_err(|why| ApiError::bad_request(format!("error decoding YAML: {why}")))?;
+    json::use_integers(&mut parsed.value);
     if !parsed.value.is_object() && !parsed.value.is_null() {
         let found = go_name(&parsed.value);
         return Err(ApiError::bad_request(format!(
@@ -129,13 +135,25 @@ pub(crate) fn decode(
     validation: FieldValidation,
 ) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
     let Parsed { mut value, duplicates } = parsed;
-    let kind = check_type_meta(resource, &mut value)?;
+    let kind = check_type_meta(&object::api_version(resource), &resource.kind, &mut value)?;
     if kind != resource.kind {
         return Err(decode_error(resource, &kind, &format!("the kind is not {}", resource.kind)));
+    }
+    if resource.definition.is_some() {
+        json::use_integers(&mut value);
     }
     let refused = |error| decode_error(resource, &kind, &wrong_type(&resource.kind, &error));
     let decoded = resource.strategy.decode(value).map_err(refused)?;
     check_surplus(resource, decoded, duplicates, validation)
+}
+
+/// Decodes the body of a subresource that has a kind of its own, such as an Eviction.
+pub(crate) fn typed<T: k8s_openapi::Resource + DeserializeOwned>(mut value: Value) -> Result<T, ApiError> {
+    let kind = check_type_meta(T::API_VERSION, T::KIND, &mut value)?;
+    skep_registry::decode(value).map(|(object, _)| object).map_err(|error| {
+        let (version, wanted, why) = (T::VERSION, T::KIND, wrong_type(T::KIND, &error));
+        ApiError::bad_request(format!("{kind} in version \"{version}\" cannot be handled as a {wanted}: {why}"))
+    })
 }
 
 fn decode_error(resource: &Resource, kind: &str, why: &str) -> ApiError {
@@ -166,8 +184,7 @@ fn check_surplus(
 }
 
 /// Fills in a missing `apiVersion` and `kind`, and refuses a different version. Returns the kind.
-fn check_type_meta(resource: &Resource, value: &mut Value) -> Result<String, ApiError> {
-    let expected = object::api_version(resource);
+fn check_type_meta(expected: &str, default_kind: &str, value: &mut Value) -> Result<String, ApiError> {
     let Some(fields) = value.as_object_mut() else {
         return Err(ApiError::bad_request(format!(
             "couldn't get version/kind; json parse error: json: cannot unmarshal {} into Go value of type struct",
@@ -190,9 +207,12 @@ fn check_type_meta(resource: &Resource, value: &mut Value) -> Result<String, Api
             go_name(other)
         ))),
     };
-    let version = text("apiVersion", &expected)?;
-    let kind = text("kind", &resource.kind)?;
-    if version != expected {
+    let version = text("apiVersion", expected)?;
+    let kind = text("kind", default_kind)?;
+    // Clients that join group and version write `/v1` for the core group.
+    if !expected.contains('/') && version.strip_prefix('/') == Some(expected) {
+        fields.insert("apiVersion".to_owned(), expected.into());
+    } else if version != expected {
         return Err(ApiError::bad_request(format!(
             "the API version in the data ({version}) does not match the expected API version ({expected})"
         )));
@@ -266,6 +286,13 @@ mod tests {
     fn yaml_parses_like_json() {
         let parsed = from_yaml(b"a: 1\nb: [true, ~, \"1\"]\n").unwrap();
         assert_eq!(parsed.value, json!({"a": 1, "b": [true, null, "1"]}));
+    }
+
+    #[test]
+    fn yaml_has_octal_numbers_and_one_document() {
+        let parsed = from_yaml(b"a: [0644, 089, 0x1f, 3.0, yes]\n---\nb: 1\n").unwrap();
+        assert_eq!(parsed.value, json!({"a": [420, 89, 31, 3, true]}));
+        assert!(from_yaml(b"a: 1\n b: 2\n").is_err());
     }
 
     #[test]

@@ -44,11 +44,21 @@ pub(crate) struct Output {
     pub gzip: bool,
 }
 
+/// A clause of an `Accept` header.
+struct Clause {
+    form: Form,
+    encoding: Encoding,
+    pretty: bool,
+    /// The quality, and how many parts of the media type are not wildcards. The first clause with
+    /// the highest rank wins.
+    rank: (f32, u8),
+}
+
 impl Output {
     /// Whole objects in JSON.
     pub(crate) const JSON: Self = Self { form: Form::Object, encoding: Encoding::Json, pretty: false, gzip: false };
 
-    /// The first form in `Accept` that the server supports.
+    /// The preferred form in `Accept` that the server supports.
     pub(crate) fn of(headers: &HeaderMap, query: &Query) -> Result<Self, ApiError> {
         Self::among(headers, query, BUILTIN, |_, _| true)
     }
@@ -58,7 +68,7 @@ impl Output {
         Self::among(headers, query, BUILTIN, |form, _| form == Form::Object)
     }
 
-    /// The first form in `Accept` that errors can have, or JSON.
+    /// The preferred form in `Accept` that errors can have, or JSON.
     pub(crate) fn of_error(headers: &HeaderMap) -> Self {
         Self::of_answer(headers, &Query::default()).unwrap_or(Self::JSON)
     }
@@ -80,11 +90,10 @@ impl Output {
         if accept.trim().is_empty() {
             return Ok(Self { pretty, gzip, ..Self::JSON });
         }
-        accept
-            .split(',')
-            .filter_map(clause)
-            .find(|(form, encoding)| has(*form, *encoding))
-            .map(|(form, encoding)| Self { form, encoding, pretty, gzip })
+        let supported = accept.split(',').filter_map(clause).filter(|clause| has(clause.form, clause.encoding));
+        supported
+            .reduce(|best, next| if next.rank > best.rank { next } else { best })
+            .map(|best| Self { form: best.form, encoding: best.encoding, pretty: pretty || best.pretty, gzip })
             .ok_or_else(|| ApiError::not_acceptable(offered))
     }
 
@@ -115,20 +124,25 @@ pub(crate) fn takes_gzip(headers: &HeaderMap) -> bool {
 }
 
 /// Parses one clause of an `Accept` header.
-fn clause(text: &str) -> Option<(Form, Encoding)> {
+fn clause(text: &str) -> Option<Clause> {
     let mut parts = text.split(';').map(str::trim);
-    let encoding = match parts.next()? {
-        "application/json" | "*/*" | "application/*" => Encoding::Json,
-        "application/yaml" => Encoding::Yaml,
-        skep_protobuf::MEDIA_TYPE => Encoding::Protobuf,
+    let (encoding, specific) = match parts.next()? {
+        "*/*" => (Encoding::Json, 0),
+        "application/*" => (Encoding::Json, 1),
+        "application/json" => (Encoding::Json, 2),
+        "application/yaml" => (Encoding::Yaml, 2),
+        skep_protobuf::MEDIA_TYPE => (Encoding::Protobuf, 2),
         _ => return None,
     };
     let (mut kind, mut group, mut version) = ("", "", "");
+    let (mut quality, mut pretty): (f32, bool) = (1.0, false);
     for (key, value) in parts.filter_map(|p| p.split_once('=')) {
         match key.trim() {
             "as" => kind = value.trim(),
             "g" => group = value.trim(),
             "v" => version = value.trim(),
+            "q" => quality = value.trim().parse().unwrap_or(0.0),
+            "pretty" => pretty = value.trim() == "1",
             _ => {}
         }
     }
@@ -142,12 +156,13 @@ fn clause(text: &str) -> Option<(Form, Encoding)> {
     };
     // Tables and lists for discovery have no protobuf form.
     let encoded = encoding != Encoding::Protobuf || matches!(form, Form::Object | Form::Metadata);
-    encoded.then_some((form, encoding))
+    encoded.then_some(Clause { form, encoding, pretty, rank: (quality, specific) })
 }
 
 fn pretty(headers: &HeaderMap, query: &Query) -> bool {
-    if query.get("pretty").is_some() {
-        return query.flag("pretty");
+    if let Some(value) = query.get("pretty") {
+        // Unlike other booleans, upstream reads it with `strconv.ParseBool`.
+        return matches!(value, "1" | "t" | "T" | "true" | "True" | "TRUE");
     }
     let agent = headers.get(header::USER_AGENT).and_then(|v| v.to_str().ok()).unwrap_or_default();
     ["curl", "Wget", "Mozilla/5.0"].iter().any(|browser| agent.starts_with(browser))
@@ -155,7 +170,7 @@ fn pretty(headers: &HeaderMap, query: &Query) -> bool {
 
 /// The type of a body. The default is JSON.
 pub(crate) fn input(headers: &HeaderMap) -> Result<Encoding, ApiError> {
-    match media_type(headers) {
+    match media_type(headers).to_ascii_lowercase().as_str() {
         "" | "application/json" => Ok(Encoding::Json),
         "application/yaml" => Ok(Encoding::Yaml),
         skep_protobuf::MEDIA_TYPE => Ok(Encoding::Protobuf),
@@ -181,6 +196,14 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.insert(header::ACCEPT, value.parse().unwrap());
         Output::of(&headers, &Query::default())
+    }
+
+    #[test]
+    fn quality_and_then_precision_rank_the_clauses() {
+        assert_eq!(accept("application/yaml;q=0.5, application/json").unwrap().encoding, Encoding::Json);
+        assert_eq!(accept("*/*, application/yaml").unwrap().encoding, Encoding::Yaml);
+        assert_eq!(accept("text/html, *; q=.2, */*; q=.2").unwrap(), Output::JSON);
+        assert!(accept("application/json;pretty=1").unwrap().pretty);
     }
 
     #[test]

@@ -1,13 +1,15 @@
 //! Query parameters: the list, create, update, patch and delete options of `meta/v1`.
+//! Values are converted as in `k8s.io/apimachinery/pkg/runtime/conversion.go`.
 
 #![deny(clippy::indexing_slicing, clippy::string_slice)]
 
 use std::collections::HashMap;
 use std::time::Duration;
 
+use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use skep_kubernetes::duration;
-use skep_registry::{FieldError, FieldErrorKind};
+use skep_registry::{FieldError, FieldErrorKind, FieldSelector};
 
 use crate::response::status::ApiError;
 
@@ -18,10 +20,12 @@ pub(crate) struct Query {
     first: HashMap<String, String>,
     /// The parameters in [`LISTS`], in order.
     lists: Vec<(String, String)>,
+    /// The kind of the options that a write has, for errors.
+    options_kind: &'static str,
 }
 
 /// Parameters that may be repeated.
-const LISTS: [&str; 3] = ["dryRun", "command", "ports"];
+const LISTS: [&str; 4] = ["dryRun", "command", "ports", "exclude"];
 
 /// How unknown and duplicate fields are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,8 +75,26 @@ impl Query {
         parsed
     }
 
+    /// The same parameters as the options of a request with this method.
+    pub(crate) fn for_method(self, method: &Method) -> Self {
+        let options_kind = match method.as_str() {
+            "POST" => "CreateOptions",
+            "PUT" => "UpdateOptions",
+            "PATCH" => "PatchOptions",
+            "DELETE" => "DeleteOptions",
+            _ => "GetOptions",
+        };
+        Self { options_kind, ..self }
+    }
+
+    /// A parameter's value, which may be empty.
+    pub(crate) fn given(&self, key: &str) -> Option<&str> {
+        self.first.get(key).map(String::as_str)
+    }
+
+    /// A parameter's value, unless it is empty.
     pub(crate) fn get(&self, key: &str) -> Option<&str> {
-        self.first.get(key).map(String::as_str).filter(|v| !v.is_empty())
+        self.given(key).filter(|v| !v.is_empty())
     }
 
     /// The values of a list parameter.
@@ -82,14 +104,18 @@ impl Query {
 
     /// The name in a field selector that selects a single object.
     pub(crate) fn selected_name(&self) -> Option<String> {
-        let mut terms = self.get("fieldSelector")?.split(',');
-        let name = terms.find_map(|term| term.strip_prefix("metadata.name="))?;
-        let name = name.strip_prefix('=').unwrap_or(name);
-        (!name.is_empty()).then(|| name.to_owned())
+        let selector = FieldSelector::parse(self.get("fieldSelector")?).ok()?;
+        selector.exact("metadata.name").filter(|name| !name.is_empty()).map(str::to_owned)
     }
 
+    /// `0` and `false` in any case are false. All other values are true, also the empty one.
+    pub(crate) fn boolean(&self, key: &str) -> Option<bool> {
+        self.given(key).map(|value| value != "0" && !value.eq_ignore_ascii_case("false"))
+    }
+
+    /// A boolean that is false by default.
     pub(crate) fn flag(&self, key: &str) -> bool {
-        self.first.get(key).is_some_and(|v| !matches!(v.as_str(), "" | "0" | "false"))
+        self.boolean(key).unwrap_or(false)
     }
 
     /// `?verbose`, which needs no value.
@@ -98,7 +124,7 @@ impl Query {
     }
 
     pub(crate) fn integer(&self, key: &str) -> Result<Option<i64>, ApiError> {
-        let Some(text) = self.get(key) else { return Ok(None) };
+        let Some(text) = self.given(key) else { return Ok(None) };
         text.parse().map(Some).map_err(|_| {
             ApiError::bad_request(format!("strconv.ParseInt: parsing \"{text}\": invalid syntax: parameter {key}"))
         })
@@ -114,7 +140,7 @@ impl Query {
     }
 
     pub(crate) fn dry_run(&self) -> Result<bool, ApiError> {
-        dry_run(&self.all("dryRun").map(str::to_owned).collect::<Vec<_>>())
+        dry_run(self.options_kind, &self.all("dryRun").map(str::to_owned).collect::<Vec<_>>())
     }
 
     pub(crate) fn field_validation(&self) -> Result<FieldValidation, ApiError> {
@@ -122,9 +148,10 @@ impl Query {
             None | Some("Warn") => Ok(FieldValidation::Warn),
             Some("Strict") => Ok(FieldValidation::Strict),
             Some("Ignore") => Ok(FieldValidation::Ignore),
-            Some(other) => Err(ApiError::bad_request(format!(
-                "fieldValidation: Unsupported value: \"{other}\": supported values: \"Ignore\", \"Strict\", \"Warn\""
-            ))),
+            Some(other) => {
+                let why = format!("{other:?}: supported values: \"\", \"Ignore\", \"Strict\", \"Warn\"");
+                Err(unsupported(self.options_kind, "fieldValidation", &why))
+            }
         }
     }
 
@@ -132,7 +159,7 @@ impl Query {
     pub(crate) fn manager_errors(&self, patch: bool, apply: bool) -> Vec<FieldError> {
         let field_error = |kind, field: &str, message: String| FieldError { kind, field: field.to_owned(), message };
         let mut errors = Vec::new();
-        if patch && !apply && self.get("force").is_some() {
+        if patch && !apply && self.given("force").is_some() {
             let why = "Forbidden: may not be specified for non-apply patch";
             errors.push(field_error(FieldErrorKind::Forbidden, "force", why.to_owned()));
         }
@@ -173,7 +200,7 @@ impl Query {
             },
             watch: self.flag("watch"),
             bookmarks: self.flag("allowWatchBookmarks"),
-            send_initial_events: self.get("sendInitialEvents").map(|v| !matches!(v, "0" | "false")),
+            send_initial_events: self.boolean("sendInitialEvents"),
             timeout_seconds: self.integer("timeoutSeconds")?.and_then(|s| u64::try_from(s).ok()).filter(|s| *s > 0),
         };
         options.check()?;
@@ -220,13 +247,19 @@ pub(crate) fn resource_version(text: &str) -> Result<u64, ApiError> {
     })
 }
 
-pub(crate) fn dry_run(values: &[String]) -> Result<bool, ApiError> {
-    match values.iter().find(|v| !v.is_empty() && *v != "All") {
-        Some(other) => {
-            Err(ApiError::bad_request(format!("dryRun: Unsupported value: \"{other}\": supported values: \"All\"")))
-        }
-        None => Ok(values.iter().any(|v| v == "All")),
+/// Whether the `dryRun` values of options of this kind ask for a dry run.
+pub(crate) fn dry_run(options_kind: &str, values: &[String]) -> Result<bool, ApiError> {
+    if values.iter().all(|value| value == "All") {
+        return Ok(!values.is_empty());
     }
+    let why = format!("{}: supported values: \"All\"", serde_json::Value::from(values));
+    Err(unsupported(options_kind, "dryRun", &why))
+}
+
+fn unsupported(options_kind: &str, field: &str, why: &str) -> ApiError {
+    let message = format!("Unsupported value: {why}");
+    let error = FieldError { kind: FieldErrorKind::NotSupported, field: field.to_owned(), message };
+    ApiError::invalid(options_kind, "meta.k8s.io", "", &[error])
 }
 
 fn invalid_list(why: &str) -> ApiError {
@@ -255,6 +288,18 @@ mod tests {
     #[test]
     fn a_negative_timeout_is_no_limit() {
         assert!(matches!(Query::parse(Some("timeout=-5s")).timeout(), Ok(None)));
+    }
+
+    #[test]
+    fn only_zero_and_false_are_false() {
+        let watch = |query| Query::parse(Some(query)).boolean("watch");
+        for query in ["watch=0", "watch=false", "watch=False", "watch=FALSE", "watch=0&watch=1"] {
+            assert_eq!(watch(query), Some(false), "{query}");
+        }
+        for query in ["watch", "watch=", "watch=True", "watch=1", "watch=no", "watch=00"] {
+            assert_eq!(watch(query), Some(true), "{query}");
+        }
+        assert_eq!(watch("Watch=1"), None);
     }
 
     proptest! {

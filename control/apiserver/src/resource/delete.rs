@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 
-use super::encoder::{self, ListMeta, ResponseEncoder};
+use super::encoder::{self, ResponseEncoder};
 use super::read;
 use crate::admission::Options;
 use crate::request::query::{self, Query};
@@ -20,9 +20,14 @@ pub(super) async fn one(
     target: &Target,
     call: Call,
 ) -> Result<Response<Body>, ApiError> {
-    let (options, write_options) = options(call).await?;
-    match write::delete(writer, &write_options, target, &options).await? {
-        Deletion::Pending(object) => Ok(encoder.object(StatusCode::OK, &object)),
+    let (given, write_options) = options(call).await?;
+    // Only clients that use the deprecated field expect 202.
+    let pending = if given.orphan_dependents == Some(false) { StatusCode::ACCEPTED } else { StatusCode::OK };
+    match write::delete(writer, &write_options, target, &validate_options(given)?).await? {
+        Deletion::Pending(object) => Ok(encoder.object(pending, &object)),
+        Deletion::Removed(object) if target.served.strategy.returns_deleted() => {
+            Ok(encoder.object(StatusCode::OK, &object))
+        }
         Deletion::Removed(object) => {
             let uid = object.value().pointer("/metadata/uid").and_then(|uid| uid.as_str()).map(str::to_owned);
             Ok(encoder::render(StatusCode::OK, &status::success(&target.served, &target.name, uid), encoder.output))
@@ -30,7 +35,7 @@ pub(super) async fn one(
     }
 }
 
-/// Deletes the selected objects one by one, and returns them.
+/// Deletes the objects that a list with the same parameters has, one by one, and returns them.
 pub(super) async fn collection(
     writer: &Writer,
     encoder: &ResponseEncoder,
@@ -39,8 +44,9 @@ pub(super) async fn collection(
 ) -> Result<Response<Body>, ApiError> {
     let list = call.query.list_options()?;
     let selection = Selection::new(&encoder.served, namespace, None, &list)?;
-    let (options, write_options) = options(call).await?;
-    let items = read::all(&writer.storage, encoder, &selection).await?;
+    let (given, write_options) = options(call).await?;
+    let options = validate_options(given)?;
+    let (meta, items) = read::page(&writer.storage, encoder, &selection, &list).await?;
     for item in &items {
         let target = Target::of(&encoder.served, &item.key);
         match write::delete(writer, &write_options, &target, &options).await {
@@ -50,27 +56,26 @@ pub(super) async fn collection(
             Err(error) => return Err(error),
         }
     }
-    let meta = ListMeta { revision: writer.storage.cache.revision(), ..ListMeta::default() };
     Ok(encoder.list(&meta, items))
 }
 
-/// The options from the body, or from the query if there is no body.
-async fn options(mut call: Call) -> Result<(DeleteOptions, WriteOptions), ApiError> {
+/// The options from the body, or from the query if there is no body. `dryRun` counts in both
+/// (ADR 303).
+async fn options(mut call: Call) -> Result<(meta::DeleteOptions, WriteOptions), ApiError> {
     let body = input::read(std::mem::replace(&mut call.body, response::full(""))).await?;
     let options = if body.is_empty() { from_query(&call.query)? } else { from_body(&call.headers, &body)? };
-    let dry_run = query::dry_run(options.dry_run.as_deref().unwrap_or_default())? || call.query.dry_run()?;
+    let dry_run = is_dry_run(&options)? || call.query.dry_run()?;
     let mut write_options = call.write_options("", dry_run);
     write_options.request.options = Options::Delete(Box::new(options.clone()));
-    Ok((validate_options(options)?, write_options))
+    Ok((options, write_options))
+}
+
+pub(super) fn is_dry_run(options: &meta::DeleteOptions) -> Result<bool, ApiError> {
+    query::dry_run("DeleteOptions", options.dry_run.as_deref().unwrap_or_default())
 }
 
 /// Validates the options.
 pub(super) fn validate_options(options: meta::DeleteOptions) -> Result<DeleteOptions, ApiError> {
-    if let Some(seconds) = options.grace_period_seconds.filter(|seconds| *seconds < 0) {
-        return Err(invalid(&format!(
-            "gracePeriodSeconds: Invalid value: {seconds}: must be greater than or equal to 0"
-        )));
-    }
     if options.orphan_dependents.is_some() && options.propagation_policy.is_some() {
         return Err(invalid(
             "propagationPolicy: Invalid value: orphanDependents and deletionPropagation cannot be both set",
@@ -80,8 +85,8 @@ pub(super) fn validate_options(options: meta::DeleteOptions) -> Result<DeleteOpt
         (Some(policy), _) if matches!(policy.as_str(), "Orphan" | "Background" | "Foreground") => Some(policy),
         (Some(policy), _) => {
             return Err(invalid(&format!(
-                "propagationPolicy: Unsupported value: \"{policy}\": supported values: \"Background\", \"Foreground\", \
-                 \"Orphan\""
+                "propagationPolicy: Unsupported value: \"{policy}\": supported values: \"Foreground\", \"Background\", \
+                 \"Orphan\", \"nil\""
             )));
         }
         (None, Some(true)) => Some("Orphan".to_owned()),
@@ -89,31 +94,38 @@ pub(super) fn validate_options(options: meta::DeleteOptions) -> Result<DeleteOpt
         (None, None) => None,
     };
     Ok(DeleteOptions {
-        grace_period_seconds: options.grace_period_seconds,
+        grace_period_seconds: options.grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds }),
         preconditions: options.preconditions.unwrap_or_default(),
         propagation,
     })
 }
 
 fn from_query(query: &Query) -> Result<meta::DeleteOptions, ApiError> {
+    let text = |key| query.get(key).map(str::to_owned);
+    let preconditions = meta::Preconditions { uid: text("uid"), resource_version: text("resourceVersion") };
     Ok(meta::DeleteOptions {
         grace_period_seconds: query.integer("gracePeriodSeconds")?,
-        propagation_policy: query.get("propagationPolicy").map(str::to_owned),
-        orphan_dependents: query.get("orphanDependents").map(|_| query.flag("orphanDependents")),
+        propagation_policy: query.given("propagationPolicy").map(str::to_owned),
+        orphan_dependents: query.boolean("orphanDependents"),
+        preconditions: (preconditions != meta::Preconditions::default()).then_some(preconditions),
         ..meta::DeleteOptions::default()
     })
 }
 
+/// Any `apiVersion` is accepted: clients send that of the deleted object.
 fn from_body(headers: &HeaderMap, body: &Bytes) -> Result<meta::DeleteOptions, ApiError> {
-    let parsed = input::parse(headers, body)?;
-    let kind = parsed.value.get("kind").and_then(|kind| kind.as_str()).unwrap_or("DeleteOptions");
-    if kind != "DeleteOptions" {
+    let value = input::parse(headers, body)?.value;
+    if value.is_null() {
+        return Ok(meta::DeleteOptions::default());
+    }
+    let kind = value.get("kind").and_then(|kind| kind.as_str()).unwrap_or_default();
+    if !matches!(kind, "" | "DeleteOptions") {
         return Err(ApiError::bad_request(format!(
             "decoded object cannot be converted to DeleteOptions: it is a {kind}"
         )));
     }
-    serde_json::from_value(parsed.value)
-        .map_err(|error| ApiError::bad_request(format!("the body is not a DeleteOptions: {error}")))
+    let decoded = skep_registry::decode(value).map(|(options, _)| options);
+    decoded.map_err(|error| ApiError::bad_request(input::wrong_type("DeleteOptions", &error)))
 }
 
 fn invalid(why: &str) -> ApiError {

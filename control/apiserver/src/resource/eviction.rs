@@ -13,7 +13,7 @@ use super::subresource::admit_posted;
 use super::{delete, encoder};
 use crate::object::{Cached, Served};
 use crate::request::negotiate::Output;
-use crate::request::{Call, input, query};
+use crate::request::{Call, input};
 use crate::response::status::{self, ApiError};
 use crate::response::{self, Body};
 use crate::storage::Target;
@@ -29,12 +29,13 @@ pub(super) async fn evict(
     output: Output,
 ) -> Result<Response<Body>, ApiError> {
     let body = std::mem::replace(&mut call.body, response::full(""));
-    let parsed = input::parse(&call.headers, &input::read(body).await?)?;
-    let eviction: Eviction = serde_json::from_value(parsed.value).map_err(|error| {
-        ApiError::bad_request(format!("Eviction in version \"v1\" cannot be handled as a Eviction: {error}"))
-    })?;
-    let given = eviction.delete_options.as_ref().and_then(|options| options.dry_run.as_deref());
-    let dry_run = query::dry_run(given.unwrap_or_default())? || call.query.dry_run()?;
+    let mut value = input::parse(&call.headers, &input::read(body).await?)?.value;
+    // Upstream still accepts the beta version, which has the same fields.
+    if let Some(version) = value.get_mut("apiVersion").filter(|version| version.as_str() == Some("policy/v1beta1")) {
+        *version = "policy/v1".into();
+    }
+    let eviction: Eviction = input::typed(value)?;
+    let dry_run = eviction.delete_options.as_ref().map_or(Ok(false), delete::is_dry_run)? || call.query.dry_run()?;
     let mut write_options = call.write_options("eviction", dry_run);
     let eviction = admit_posted(writer, &write_options, target, eviction).await?;
     write_options.request.internal = true;

@@ -16,9 +16,11 @@ use crate::response::status::ApiError;
 use crate::response::{self, Body, BoxError};
 use crate::storage::Target;
 
-/// The `PodLogOptions` that are forwarded to the node.
-const OPTIONS: [&str; 8] =
-    ["follow", "tailLines", "sinceSeconds", "sinceTime", "timestamps", "previous", "limitBytes", "stream"];
+/// The booleans of `PodLogOptions`.
+const FLAGS: [&str; 3] = ["follow", "timestamps", "previous"];
+
+/// The other `PodLogOptions` that are forwarded to the node.
+const OPTIONS: [&str; 5] = ["tailLines", "sinceSeconds", "sinceTime", "limitBytes", "stream"];
 
 /// The timeout for a kubelet to open a log.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -99,11 +101,12 @@ fn path(target: &Target, container: &str, call: &Call) -> String {
     // Names of namespaces, pods and containers need no escaping in a path.
     let mut path = format!("/containerLogs/{namespace}/{}/{container}", target.name);
     let mut separator = '?';
-    for option in OPTIONS {
-        if let Some(value) = call.query.get(option) {
-            path.push_str(&format!("{separator}{option}={}", encode(value)));
-            separator = '&';
-        }
+    let flags = FLAGS.into_iter().filter(|flag| call.query.flag(flag)).map(|flag| (flag, "true"));
+    let options = OPTIONS.into_iter().filter_map(|option| Some((option, call.query.get(option)?)));
+    // Clients that build the query from JSON send a missing time as `null`.
+    for (option, value) in flags.chain(options).filter(|pair| *pair != ("sinceTime", "null")) {
+        path.push_str(&format!("{separator}{option}={}", encode(value)));
+        separator = '&';
     }
     path
 }

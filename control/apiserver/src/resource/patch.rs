@@ -43,9 +43,11 @@ impl Patch {
         }
         let body = input::read(body).await?;
         let bad = |error: serde_json::Error| ApiError::bad_request(format!("error decoding patch: {error}"));
-        let value = skep_json::parse(&body).map_err(bad)?;
+        let value = skep_json::parse(&body).or_else(|_| skep_json::parse(&input::json::well_formed(&body)));
+        let mut value = value.map_err(bad)?;
+        input::json::use_integers(&mut value);
         if media_type == "application/json-patch+json" {
-            let patch: json_patch::Patch = serde_json::from_value(value).map_err(bad)?;
+            let patch = skep_registry::decode_json_patch(value).map_err(bad)?;
             if patch.0.len() > OPERATIONS_MAX {
                 let message = format!(
                     "The allowed maximum operations in a JSON patch is {OPERATIONS_MAX}, got {}",
@@ -54,6 +56,9 @@ impl Patch {
                 return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge", message));
             }
             return Ok(Self::Json(patch));
+        }
+        if value.is_null() && media_type != "application/merge-patch+json" {
+            value = Value::Object(serde_json::Map::new());
         }
         if !value.is_object() {
             return Err(ApiError::bad_request("error decoding patch: the patch must be a JSON object"));
@@ -117,7 +122,7 @@ fn decode(
     validation: FieldValidation,
 ) -> Result<(Box<dyn skep_registry::Object>, Vec<String>), ApiError> {
     let given = parsed.value.get("kind").and_then(Value::as_str).unwrap_or(&target.served.kind);
-    if given != target.served.kind {
+    if !given.is_empty() && given != target.served.kind {
         return Err(ApiError::bad_request(format!("the kind of the object ({given}) cannot be changed by a patch")));
     }
     input::decode(&target.served, parsed, validation)

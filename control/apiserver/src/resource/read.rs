@@ -57,6 +57,17 @@ pub(crate) async fn list(
     selection: &Selection,
     options: &ListOptions,
 ) -> Result<Response<Body>, ApiError> {
+    let (meta, items) = page(storage, encoder, selection, options).await?;
+    Ok(encoder.list(&meta, items))
+}
+
+/// The metadata and the items of a list.
+pub(crate) async fn page(
+    storage: &Storage,
+    encoder: &ResponseEncoder,
+    selection: &Selection,
+    options: &ListOptions,
+) -> Result<(ListMeta, Vec<Arc<Cached>>), ApiError> {
     let page = if !options.continue_token.is_empty() {
         next_page(storage, encoder, selection, options).await?
     } else if let Some(revision) = exact(options) {
@@ -77,17 +88,7 @@ pub(crate) async fn list(
     };
     let continue_token = page.next.map(|start| Token { revision: page.revision, start }.encode());
     let meta = ListMeta { revision: page.revision, continue_token, remaining: page.remaining };
-    Ok(encoder.list(&meta, page.items))
-}
-
-/// The current objects of a selection.
-pub(crate) async fn all(
-    storage: &Storage,
-    encoder: &ResponseEncoder,
-    selection: &Selection,
-) -> Result<Vec<Arc<Cached>>, ApiError> {
-    storage.catch_up().await?;
-    Ok(cached(storage, encoder, selection, 0).await?.items)
+    Ok((meta, page.items))
 }
 
 /// The revision, if the list must come from exactly that one.

@@ -152,9 +152,7 @@ fn scaled_configuration(target: &Target, scale: &Value) -> Result<Value, ApiErro
 
 /// The object with the scale's replicas. The scale's resource version and UID are preconditions.
 fn scaled(target: &Target, scale: &Value, old: &dyn Object) -> Result<Box<dyn Object>, ApiError> {
-    let scale: autoscaling::Scale = serde_json::from_value(scale.clone()).map_err(|error| {
-        ApiError::bad_request(format!("Scale in version \"v1\" cannot be handled as a Scale: {error}"))
-    })?;
+    let scale: autoscaling::Scale = input::typed(scale.clone())?;
     let name = scale.metadata.name.as_deref().unwrap_or_default();
     if !name.is_empty() && name != target.name {
         let wanted = &target.name;

@@ -46,9 +46,7 @@ pub(super) async fn create(
     let dry_run = call.query.dry_run()?;
     let parsed =
         input::parse(&call.headers, &input::read(std::mem::replace(&mut call.body, response::full(""))).await?)?;
-    let request: TokenRequest = serde_json::from_value(parsed.value).map_err(|error| {
-        ApiError::bad_request(format!("TokenRequest in version \"v1\" cannot be handled as a TokenRequest: {error}"))
-    })?;
+    let request: TokenRequest = input::typed(parsed.value)?;
     let account = context.writer.storage.current(target).await?;
     let options = call.write_options("token", dry_run);
     let mut request = admit_posted(context.writer, &options, target, request).await?;

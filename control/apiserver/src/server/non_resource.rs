@@ -147,9 +147,9 @@ pub(crate) fn is_health(path: &str) -> bool {
 /// Returns `ok`, or one line for each check if `?verbose` is set or a check fails. A path below the
 /// endpoint selects a single check.
 fn health(kind: &str, rest: &[&str], checks: &Checks, call: &Call) -> Result<Response<Body>, ApiError> {
-    let excluded = call.query.get("exclude").unwrap_or_default();
+    let is_excluded = |name: &str| call.query.all("exclude").any(|excluded| excluded.trim() == name);
     let selected: Vec<(&str, bool)> = match rest {
-        [] => checks.iter().copied().filter(|(name, _)| *name != excluded).collect(),
+        [] => checks.iter().copied().filter(|(name, _)| !is_excluded(name)).collect(),
         [name] => checks.iter().copied().filter(|(known, _)| known == name).collect(),
         _ => return Err(ApiError::no_such_path()),
     };

@@ -63,7 +63,7 @@ pub(crate) async fn delete(
             Step::Nothing => return Ok(Deletion::Pending(current)),
             Step::Update if unchanged => return Ok(Deletion::Pending(current)),
             Step::Update if request.dry_run => return Ok(Deletion::Pending(written.at(current.revision))),
-            Step::Remove if request.dry_run => return Ok(Deletion::Removed(current)),
+            Step::Remove if request.dry_run => return Ok(Deletion::Removed(written.at(current.revision))),
             Step::Update => false,
             Step::Remove => true,
         };
@@ -127,8 +127,10 @@ fn before_delete(target: &Target, object: &mut dyn Object, options: &DeleteOptio
         return if held { Step::Update } else { Step::Remove };
     }
     let grace = strategy.grace_period_seconds(object, options.grace_period_seconds).max(0);
-    if grace == 0 && !held {
-        return Step::Remove;
+    let step = if grace == 0 && !held { Step::Remove } else { Step::Update };
+    // The response shows the grace period of a pod, even if it is 0.
+    if matches!(step, Step::Remove) && !(target.served.group.is_empty() && target.served.plural == "pods") {
+        return step;
     }
     let meta = object.meta_mut();
     let end = now.checked_add(SignedDuration::from_secs(grace)).unwrap_or(now);
@@ -136,7 +138,7 @@ fn before_delete(target: &Target, object: &mut dyn Object, options: &DeleteOptio
     meta.deletion_grace_period_seconds = Some(grace);
     meta.generation = meta.generation.map(|g| g.saturating_add(1));
     strategy.begin_deletion(object);
-    Step::Update
+    step
 }
 
 /// Later requests can only shorten the grace period.

@@ -28,6 +28,7 @@ mod groups;
 mod harness;
 mod issuers;
 mod kinds;
+mod leniency;
 mod limits;
 mod listening;
 mod lists;

@@ -58,7 +58,7 @@ async fn a_dry_run_stores_nothing() {
     let created = server.create(&format!("{DEPLOYMENTS}?dryRun=All"), &deployment("a")).await;
     assert!(created["metadata"].get("resourceVersion").is_none(), "{created}");
     assert_eq!(server.code("GET", &format!("{DEPLOYMENTS}/a")).await, 404);
-    assert_eq!(server.json("POST", &format!("{DEPLOYMENTS}?dryRun=Some"), &deployment("a")).await.0, 400);
+    assert_eq!(server.json("POST", &format!("{DEPLOYMENTS}?dryRun=Some"), &deployment("a")).await.0, 422);
 }
 
 #[tokio::test]

@@ -32,7 +32,7 @@ async fn unknown_and_duplicate_fields_cause_errors_or_warnings() {
     }
     assert_eq!(server.raw("POST", &format!("{DEPLOYMENTS}?fieldValidation=Ignore"), &json, body).await.0, 201);
     let (code, answer) = server.raw("POST", &format!("{DEPLOYMENTS}?fieldValidation=Other"), &json, body).await;
-    assert!(code == 422 || code == 400, "{answer}");
+    assert_eq!(code, 422, "{answer}");
 }
 
 /// `FieldValidation should detect unknown metadata fields of a typed object`.

@@ -1,5 +1,5 @@
 //! Wraps a deserializer to track the path of the current field. Paths are formatted only when there
-//! is something to report. Quantities are canonicalized along the way.
+//! is something to report. Quantities and bytes are canonicalized along the way.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -7,13 +7,15 @@ use std::collections::HashSet;
 use std::fmt;
 use std::marker::PhantomData;
 
+use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde::Deserialize;
 use serde::de::value::StrDeserializer;
-use serde::de::{DeserializeSeed, Deserializer, Error, IntoDeserializer, MapAccess, SeqAccess, Visitor};
+use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, IntoDeserializer, MapAccess, SeqAccess, Visitor};
 use skep_kubernetes::canonical_quantity;
 use skep_protobuf::Place;
 
+use super::bytes::{self, Canonical};
 use super::{StrictErrors, ZERO_TIME};
 
 /// The maximum number of reported errors of each kind.
@@ -40,8 +42,8 @@ pub(super) struct Report {
     strict_errors: RefCell<StrictErrors>,
     /// The path of the innermost field that could not be decoded.
     failed: RefCell<Option<String>>,
-    /// The required time field of the next object to be decoded.
-    time: Cell<Option<&'static str>>,
+    /// The type of the next object to be decoded, unless it is a map.
+    next_type: Cell<&'static str>,
     /// The size of the large list items so far.
     item_bytes: Cell<usize>,
     /// The kind, if its zeros are checked.
@@ -82,6 +84,14 @@ fn required_time(name: &str) -> Option<&'static str> {
         "EventSeries" => Some("lastObservedTime"),
         _ => None,
     }
+}
+
+/// Go's times end a day later than jiff's, and clients use the very last one for "never".
+fn representable(time: Cow<'_, str>) -> Cow<'_, str> {
+    let is_beyond = time.starts_with("9999-12-3")
+        && time.parse::<Timestamp>().is_err()
+        && time.replacen("9999", "9998", 1).parse::<Timestamp>().is_ok();
+    if is_beyond { Timestamp::MAX.to_string().into() } else { time }
 }
 
 fn add(paths: &mut Vec<String>, path: Option<&FieldPath<'_>>) {
@@ -147,7 +157,7 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Tracked<'_, S> {
 macro_rules! or_zero {
     ($($method:ident($($name:ident: $argument:ty),*) $zero:literal $(of $type:ident)?;)+) => {
         $(fn $method<V: Visitor<'de>>(self, $($name: $argument,)* visitor: V) -> Result<V::Value, D::Error> {
-            $(self.report.time.set(required_time($type));)?
+            $(self.report.next_type.set($type);)?
             struct OrZero<V> {
                 visitor: V,
                 $($name: $argument,)*
@@ -215,7 +225,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Tracked<'_, D> {
             }
             "Time" | "MicroTime" => {
                 let given = Option::<Text<'_>>::deserialize(self.inner)?;
-                let given = given.map_or_else(|| ZERO_TIME.to_string().into(), |Text(given)| given);
+                let given = given.map_or_else(|| ZERO_TIME.to_string().into(), |Text(given)| representable(given));
                 visitor.visit_newtype_struct(StrDeserializer::new(&given))
             }
             _ => self
@@ -224,12 +234,18 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Tracked<'_, D> {
         }
     }
 
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        if !bytes::is_bytes::<V::Value>() {
+            return self.deserialize_string(visitor);
+        }
+        self.inner.deserialize_any(Canonical(Tracked { inner: visitor, path: self.path, report: self.report }))
+    }
+
     or_zero! {
         deserialize_bool() b"false";
         deserialize_i32() b"0";
         deserialize_i64() b"0";
         deserialize_f64() b"0";
-        deserialize_str() b"\"\"";
         deserialize_string() b"\"\"";
         deserialize_seq() b"[]";
         deserialize_map() b"{}";
@@ -309,8 +325,11 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Tracked<'_, V> {
 
     fn visit_map<A: MapAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
         let Self { inner: visitor, path, report } = self;
-        let (key, keys, time) = (Cow::Borrowed(""), Keys::default(), report.time.take());
-        visitor.visit_map(Fields { at: Tracked { inner, path, report }, key, keys, time, is_lacked: false })
+        let (key, keys, of) = (Cow::Borrowed(""), Keys::default(), report.next_type.take());
+        let (time, skips_type_meta) =
+            (required_time(of), matches!(of, "PersistentVolumeClaim" | "Status") && path.is_some());
+        let at = Tracked { inner, path, report };
+        visitor.visit_map(Fields { at, key, keys, time, is_lacked: false, skips_type_meta })
     }
 }
 
@@ -376,6 +395,8 @@ struct Fields<'a, 'de, A> {
     time: Option<&'static str>,
     /// Whether the current value stands in for that missing field.
     is_lacked: bool,
+    /// Whether `apiVersion` and `kind` are ignored, as upstream does in an embedded object.
+    skips_type_meta: bool,
 }
 
 impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<'_, 'de, A> {
@@ -383,7 +404,12 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<'_, 'de, A> {
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
         let Tracked { inner, path, report } = &mut self.at;
-        let Some(Text(key)) = inner.next_key()? else {
+        let mut next = inner.next_key::<Text<'de>>()?;
+        while self.skips_type_meta && next.as_ref().is_some_and(|Text(key)| key == "apiVersion" || key == "kind") {
+            inner.next_value::<IgnoredAny>()?;
+            next = inner.next_key()?;
+        }
+        let Some(Text(key)) = next else {
             if self.keys.few.is_empty() {
                 report.note_zero(*path);
             }

@@ -16,6 +16,7 @@ pub(crate) struct CsiDrivers;
 impl Kind for CsiDrivers {
     type Object = CSIDriver;
 
+    const RETURNS_DELETED: bool = true;
     const NEEDS_VERSION: bool = true;
     const COLUMNS: &'static [Column] = &[
         table::NAME,

@@ -19,6 +19,7 @@ pub(crate) struct CsiNodes;
 impl Kind for CsiNodes {
     type Object = CSINode;
 
+    const RETURNS_DELETED: bool = true;
     const NEEDS_VERSION: bool = true;
     const COLUMNS: &'static [Column] =
         &[table::NAME, table::number("Drivers", "Number of CSI drivers on the node."), table::AGE];

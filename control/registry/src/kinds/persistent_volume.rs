@@ -31,6 +31,7 @@ pub(crate) struct PersistentVolumes;
 impl Kind for PersistentVolumes {
     type Object = PersistentVolume;
 
+    const RETURNS_DELETED: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["pv"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = &[

@@ -19,6 +19,7 @@ pub(crate) struct PersistentVolumeClaims;
 impl Kind for PersistentVolumeClaims {
     type Object = PersistentVolumeClaim;
 
+    const RETURNS_DELETED: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["pvc"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = &[

@@ -19,6 +19,7 @@ pub(crate) struct Pods;
 impl Kind for Pods {
     type Object = Pod;
 
+    const RETURNS_DELETED: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["po"];
     const CATEGORIES: &'static [&'static str] = &["all"];
     const SUBRESOURCES: &'static [Subresource] = &[

@@ -14,6 +14,7 @@ pub(crate) struct PodTemplates;
 impl Kind for PodTemplates {
     type Object = PodTemplate;
 
+    const RETURNS_DELETED: bool = true;
     const GENERATIONS: bool = true;
     const COLUMNS: &'static [Column] = &[
         table::NAME,

@@ -33,6 +33,7 @@ const COMPUTE: [&str; 6] = ["cpu", "memory", "limits.cpu", "limits.memory", "req
 impl Kind for ResourceQuotas {
     type Object = ResourceQuota;
 
+    const RETURNS_DELETED: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["quota"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = &[

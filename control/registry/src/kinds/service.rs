@@ -20,6 +20,7 @@ pub(crate) struct Services;
 impl Kind for Services {
     type Object = Service;
 
+    const RETURNS_DELETED: bool = true;
     const CREATES_ON_UPDATE: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["svc"];
     const CATEGORIES: &'static [&'static str] = &["all"];

@@ -12,6 +12,7 @@ pub(crate) struct ServiceAccounts;
 impl Kind for ServiceAccounts {
     type Object = ServiceAccount;
 
+    const RETURNS_DELETED: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["sa"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Token];
     const COLUMNS: &'static [Column] =

@@ -22,6 +22,7 @@ const DEFAULT_ANNOTATIONS: [&str; 2] =
 impl Kind for StorageClasses {
     type Object = StorageClass;
 
+    const RETURNS_DELETED: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["sc"];
     const FIELDS: &'static [&'static str] = &["metadata.name"];
     const COLUMNS: &'static [Column] = &[

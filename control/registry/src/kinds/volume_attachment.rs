@@ -17,6 +17,7 @@ pub(crate) struct VolumeAttachments;
 impl Kind for VolumeAttachments {
     type Object = VolumeAttachment;
 
+    const RETURNS_DELETED: bool = true;
     const NEEDS_VERSION: bool = true;
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;

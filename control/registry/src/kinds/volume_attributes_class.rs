@@ -17,6 +17,7 @@ pub(crate) struct VolumeAttributesClasses;
 impl Kind for VolumeAttributesClasses {
     type Object = VolumeAttributesClass;
 
+    const RETURNS_DELETED: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["vac"];
     const COLUMNS: &'static [Column] = &[table::NAME, table::text("DriverName", "Name of the CSI driver."), table::AGE];
 

@@ -33,7 +33,7 @@ async fn open(
     query: &HashMap<String, String>,
 ) -> Result<Response, Rejection> {
     let request = decode(query, Timestamp::now()).map_err(bad)?;
-    let previous = flag(query, "previous").map_err(bad)?;
+    let previous = flag(query, "previous");
     let pod = server.pods.find(namespace, name);
     let pod = pod.ok_or_else(|| (StatusCode::NOT_FOUND, format!("pod \"{namespace}/{name}\" does not exist")))?;
     if crate::pod::container(&pod, container).is_none() {
@@ -82,11 +82,11 @@ fn waiting_reason(pod: &Pod, container: &str) -> String {
     reason.unwrap_or_else(|| "ContainerCreating".to_owned())
 }
 
-pub(super) fn flag(query: &HashMap<String, String>, name: &str) -> Result<bool, String> {
+/// A boolean as upstream reads it: true unless it is missing, `0`, or `false` in any case.
+pub(super) fn flag(query: &HashMap<String, String>, name: &str) -> bool {
     match query.get(name).map(String::as_str) {
-        None | Some("false" | "0") => Ok(false),
-        Some("true" | "1" | "") => Ok(true),
-        Some(other) => Err(format!("{name}: invalid value {other:?}: must be true or false")),
+        None | Some("0") => false,
+        Some(other) => !other.eq_ignore_ascii_case("false"),
     }
 }
 
@@ -123,8 +123,8 @@ fn decode(query: &HashMap<String, String>, now: Timestamp) -> Result<log::LogOpt
         Some(other) => return Err(format!("stream: invalid value {other:?}: must be All, Stdout or Stderr")),
     };
     Ok(log::LogOptions {
-        follow: flag(query, "follow")?,
-        timestamps: flag(query, "timestamps")?,
+        follow: flag(query, "follow"),
+        timestamps: flag(query, "timestamps"),
         tail_lines: size("tailLines")?,
         since: since_time.or(since_seconds),
         limit_bytes: size("limitBytes")?,
@@ -143,10 +143,14 @@ mod tests {
     #[test]
     fn reads_options_and_names_bad_ones() {
         let now = Timestamp::from_second(1000).unwrap();
-        let request = decode(&query(&[("follow", "true"), ("tailLines", "5"), ("sinceSeconds", "10")]), now).unwrap();
-        assert!(request.follow && request.tail_lines == Some(5));
+        let request = decode(
+            &query(&[("follow", "True"), ("timestamps", "False"), ("tailLines", "5"), ("sinceSeconds", "10")]),
+            now,
+        )
+        .unwrap();
+        assert!(request.follow && !request.timestamps && request.tail_lines == Some(5));
         assert_eq!(request.since, Some(Timestamp::from_second(990).unwrap()));
-        for (name, value) in [("tailLines", "-1"), ("limitBytes", "x"), ("sinceTime", "now"), ("follow", "maybe")] {
+        for (name, value) in [("tailLines", "-1"), ("limitBytes", "x"), ("sinceTime", "now")] {
             assert!(decode(&query(&[(name, value)]), now).unwrap_err().starts_with(name), "{name}");
         }
     }

@@ -53,6 +53,6 @@ fn filter(query: &HashMap<String, String>) -> Result<Filter, String> {
         labels: Box::new(labels),
         since: text("sinceTime").map(|at| at.parse()).transpose().map_err(|error| invalid("sinceTime", &error))?,
         pattern: text("grep").map(|re| Regex::new(re)).transpose().map_err(|error| invalid("grep", &error))?,
-        follow: logs::flag(query, "follow")?,
+        follow: logs::flag(query, "follow"),
     })
 }

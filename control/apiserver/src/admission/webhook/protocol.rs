@@ -96,8 +96,11 @@ pub(super) async fn post(
     let Document { request, object, old_object } = document;
     let request = ReviewRequest { uid: &uid, fields: request, object, old_object };
     let review = Review { kind: "AdmissionReview", api_version: &api_version, request };
-    let answer = clients.post::<Answer>(&hook.server, &review, hook.timeout).await;
+    let answer = clients.post::<Value>(&hook.server, &review, hook.timeout).await;
     let answer = answer.map_err(|error| Failure(format!("failed to call webhook: {error}")))?;
+    // As leniently as a request: the base64 encoders of Ruby and coreutils break lines.
+    let (answer, _) =
+        skep_registry::decode(answer).map_err(|error| Failure(format!("failed to call webhook: {error}")))?;
     verify(answer, version, &uid, mutating).map_err(|why| Failure(format!("received invalid webhook response: {why}")))
 }
 
@@ -110,7 +113,7 @@ impl Verdict {
         if self.patch_type != "JSONPatch" {
             return Err(Failure(format!("unsupported patch type {:?}", self.patch_type)));
         }
-        let patch = skep_json::parse(&self.patch).and_then(serde_json::from_value);
+        let patch = skep_json::parse(&self.patch).and_then(skep_registry::decode_json_patch);
         patch.map_err(|error| Failure(format!("received undecodable patch in webhook response: {error}")))
     }
 }

@@ -207,7 +207,10 @@ impl OperationBuilder<'_> {
             "post" => ("create", WRITE, Some((WRITTEN, own())), Some(own()), &[200, 201, 202, 401]),
             "put" => ("replace", WRITE, Some((WRITTEN, own())), Some(own()), &[200, 201, 401]),
             "patch" => ("patch", PATCH_OPTIONS, Some((patches, PATCH.to_owned())), Some(own()), &[200, 201, 401]),
-            "delete" => ("delete", DELETE, Some((WRITTEN, options())), status(), &[200, 202, 401]),
+            "delete" => {
+                let answer = if resource.strategy.returns_deleted() { Some(own()) } else { status() };
+                ("delete", DELETE, Some((WRITTEN, options())), answer, &[200, 202, 401])
+            }
             "deletecollection" => ("deleteCollection", DELETE_MANY, Some((WRITTEN, options())), status(), &[200, 401]),
             _ => ("read", &[][..], None, Some(own()), &[200, 401]),
         };

@@ -19,6 +19,7 @@ pub(crate) struct ResourceClaimTemplates;
 impl Kind for ResourceClaims {
     type Object = ResourceClaim;
 
+    const RETURNS_DELETED: bool = true;
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;
     const COLUMNS: &'static [Column] =
@@ -73,6 +74,8 @@ fn state(claim: &ResourceClaim) -> String {
 
 impl Kind for ResourceClaimTemplates {
     type Object = ResourceClaimTemplate;
+
+    const RETURNS_DELETED: bool = true;
 
     fn default(object: &mut ResourceClaimTemplate) {
         let template = object.spec.get_or_insert_default();

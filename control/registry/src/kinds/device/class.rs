@@ -12,6 +12,8 @@ pub(crate) struct DeviceClasses;
 impl Kind for DeviceClasses {
     type Object = DeviceClass;
 
+    const RETURNS_DELETED: bool = true;
+
     with_generations!(DeviceClass);
 
     fn validate(errors: &mut Errors, object: &DeviceClass) {

@@ -30,6 +30,7 @@ pub(crate) struct ResourceSlices;
 impl Kind for ResourceSlices {
     type Object = ResourceSlice;
 
+    const RETURNS_DELETED: bool = true;
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::text("Node", "The only node that can use the devices."),
