@@ -1,5 +1,6 @@
 //! Compares Skep with the software that it replaces.
 
+mod clients;
 mod programs;
 
 use std::path::PathBuf;
@@ -22,6 +23,9 @@ pub(crate) enum Peer {
     /// Record CoreDNS's answers for every record type at every form of name, and compare Skep's
     /// with them, also through glibc, musl and Go. Needs root and micromamba.
     Dns,
+    /// Run the client libraries of Python, Ansible, Ruby, JavaScript and Java against a cluster.
+    /// Needs root, micromamba and a JDK.
+    Clients(clients::Args),
     /// Run statsd, syslog, QUIC and a transparent proxy from Debian's packages through rollouts of
     /// their backends.
     Programs,
@@ -33,6 +37,7 @@ pub(crate) enum Peer {
 pub(crate) fn run(peer: &Peer) -> Result<()> {
     match peer {
         Peer::Dns => dns(),
+        Peer::Clients(args) => clients::run(args),
         Peer::Programs => programs::run(),
         Peer::Services => services(),
     }

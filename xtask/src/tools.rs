@@ -18,7 +18,8 @@ const VARIABLES: &[(&str, &Tool, &str)] =
 const HELM: Tool =
     Tool { name: "helm-4.1.4", requirements: include_str!("../../tests/e2e/tools/helm.txt"), unpack: unpack_layer };
 
-const PYTHON: Tool = Tool {
+/// The newest Python client.
+pub(crate) const PYTHON: Tool = Tool {
     name: "python-kubernetes-37.0.2",
     requirements: include_str!("../../tests/e2e/tools/python.txt"),
     unpack: install_packages,
