@@ -8,18 +8,27 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
-use crate::{build, paths, shell};
+use crate::build::Profile;
+use crate::{build, debian, paths, shell};
 
 /// The newest CoreDNS that conda-forge has.
 const COREDNS: &str = "1.8.4";
 const GO: &str = "1.26.3";
-/// The newest kube-proxy that conda-forge has.
+/// The newest Kubernetes that conda-forge has.
 const KUBERNETES: &str = "1.34.3";
 /// The CNI plugins, of which `portmap` serves host ports beside kube-proxy.
 const CNI_PLUGINS: &str = "1.3.0";
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Peer {
+    /// Send the same requests to Skep and to kube-apiserver, and compare the responses and the
+    /// stored objects. Needs micromamba.
+    #[command(disable_help_flag = true)]
+    Api {
+        /// The comparison's own options.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        rest: Vec<String>,
+    },
     /// Record CoreDNS's answers for every record type at every form of name, and compare Skep's
     /// with them, also through glibc, musl and Go. Needs root and micromamba.
     Dns,
@@ -36,11 +45,21 @@ pub(crate) enum Peer {
 
 pub(crate) fn run(peer: &Peer) -> Result<()> {
     match peer {
+        Peer::Api { rest } => api(rest),
         Peer::Dns => dns(),
         Peer::Clients(args) => clients::run(args),
         Peer::Programs => programs::run(),
         Peer::Services => services(),
     }
+}
+
+fn api(rest: &[String]) -> Result<()> {
+    const BINARY: &str = "skep-compare-api";
+    let apiserver = install("kubernetes-server", KUBERNETES, "bin/kube-apiserver")?;
+    build::binaries(Profile::Dev, &[BINARY, "skep"])?;
+    let mut command = Command::new(build::binary(BINARY, Profile::Dev));
+    command.arg("--skep").arg(build::skep(Profile::Dev)).arg("--apiserver").arg(apiserver);
+    shell::run(command.arg("--etcd").arg(debian::etcd()?).args(rest))
 }
 
 fn dns() -> Result<()> {

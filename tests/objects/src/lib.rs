@@ -7,10 +7,13 @@
 //! A run fails if the daemon exits, panics, returns a server error or exceeds its memory; if the
 //! pods, logs or Service of another namespace stop working; or if something cannot be deleted. The
 //! seed fixes the generators, but not how their requests interleave.
+//!
+//! [`compare`] sends objects of the same generator to Skep and to kube-apiserver.
 
 #![forbid(unsafe_code)]
 
 mod api;
+pub mod compare;
 mod daemon;
 mod flood;
 mod generate;
