@@ -97,7 +97,7 @@ variants:
   # Every operation.
   - of: "* (get|list|watch|watchlist|post|put|delete|deletecollection|connect)"
   - {of: "* put", body: [{metadata: {labels: {a: b}, annotations: {a: b}, resourceVersion: null}}]}
-  - {of: "* put", request: [PUT $PATH0], body: [{metadata: {name: $NAME0, uid: null, resourceVersion: null}}]}
+  - {of: "* put", request: [PUT $PATHf], body: [{metadata: {name: $NAMEf, uid: null, resourceVersion: null}}]}
   - {of: "* patch", header: [&merge "Content-Type: application/merge-patch+json"], body: [&label {metadata: {labels: {a: b}}}]}
   - {of: "* patch", header: [&strategic "Content-Type: application/strategic-merge-patch+json"], body: [*label]}
   - of: "* patch"
@@ -113,11 +113,11 @@ variants:
   # Paths and methods.
   - of: (configmaps|widgets.*) get
     request:
-      [GET $PATH/, GET $PATH0, GET $PATH/a, GET $PATH/a/b, GET $PATH/status/a, HEAD $PATH, OPTIONS $PATH, POST $PATH, DELETE $PATH0,
+      [GET $PATH/, GET $PATHf, GET $PATH/a, GET $PATH/a/b, GET $PATH/status/a, HEAD $PATH, OPTIONS $PATH, POST $PATH, DELETE $PATHf,
        GET $PATH%2Fa, GET $PATH%25]
   - {of: (configmaps|widgets.*) list, request: [GET $PATH/, PUT $PATH, PATCH $PATH, HEAD $PATH]}
   - {of: (configmaps|widgets.*) post, request: [POST $PATH/]}
-  - {of: configmaps watch, request: [GET $PATH0, DELETE $PATH, GET $PATH/status]}
+  - {of: configmaps watch, request: [GET $PATHf, DELETE $PATH, GET $PATH/status]}
   - of: paths/version/ get
     request:
       [GET /version, GET /api, GET /apis/apps/v2, GET /apis/missing/v1/things, GET /api/v1/watch, GET /healthz, GET /healthz/ping,

@@ -77,7 +77,7 @@ impl Resource {
                 parameters.flatten().try_for_each(|parameter| requests.require(&document, parameter))?;
                 let action = operation["x-kubernetes-action"].as_str();
                 let (name, rest) = if action.is_some() { split(path) } else { ("paths".to_owned(), path.clone()) };
-                let namespace = name.replace('.', "-").chars().take(55).collect::<String>();
+                let namespace = format!("{:.50}", name.replace('.', "-"));
                 let path = path.replace("{namespace}", &namespace).replace("{path}", "a");
                 let new = Self { name: name.clone(), namespace, collection: String::new(), operations: Vec::new() };
                 let resource = resources.entry(name).or_insert(new);
