@@ -8,10 +8,10 @@ use skep_registry::{Errors, Object, Path as FieldPath, Scope, Subresource};
 use self::encoder::{Include, ResponseEncoder};
 use crate::admission::{Attributes, Operation, Request, Untyped};
 use crate::authn::TokenAuthenticator;
-use crate::authz::Authorizers;
+use crate::authz::{Action, Authorizers, Decision, refusal};
 use crate::object::{Cached, Served};
 use crate::request::info::{RequestInfo, Verb};
-use crate::request::{Call, Selection, input, query};
+use crate::request::{Call, Selection, UserInfo, input, query};
 use crate::response::Body;
 use crate::response::status::{ApiError, reject_invalid};
 use crate::storage::Target;
@@ -99,7 +99,7 @@ pub(crate) async fn handle(
             let version = call.query.get("resourceVersion").map(query::resource_version).transpose()?;
             read::get(&writer.storage, &encoder, &target, version).await
         }
-        Verb::Update => replace(writer, &encoder, &target, Part::Main, call).await,
+        Verb::Update => replace(context, &encoder, &target, Part::Main, call).await,
         Verb::Patch => patch::patch(context, &encoder, &target, Part::Main, call).await,
         Verb::Delete => delete::one(writer, &encoder, &target, call).await,
         Verb::Create | Verb::List | Verb::DeleteCollection | Verb::Other => Err(ApiError::method_not_allowed()),
@@ -189,7 +189,7 @@ async fn create(
 
 /// PUT of an object or its status.
 async fn replace(
-    writer: &Writer,
+    context: &Context<'_>,
     encoder: &ResponseEncoder,
     target: &Target,
     part: Part,
@@ -197,7 +197,7 @@ async fn replace(
 ) -> Result<Response<Body>, ApiError> {
     let dry_run = call.query.dry_run()?;
     let validation = call.query.field_validation()?;
-    let options = call.write_options(part.subresource(), dry_run);
+    let (writer, options) = (context.writer, call.write_options(part.subresource(), dry_run));
     let (object, warnings) = input::object(&encoder.served, &call.headers, call.body, validation).await?;
     options.request.warnings.extend(warnings);
     let mut change = |_: &_, _: &_| {
@@ -206,6 +206,7 @@ async fn replace(
     };
     let (code, written) = match write::update(writer, &options, target, part, &mut change).await {
         Err(error) if error.code() == StatusCode::NOT_FOUND && creates_on_update(target, part) => {
+            authorize_creation(context, &call.user, target).await?;
             (StatusCode::CREATED, create_missing(writer, &options, target, object).await?)
         }
         updated => (StatusCode::OK, updated?),
@@ -227,6 +228,17 @@ fn require_version(target: &Target, object: &dyn Object) -> Result<(), ApiError>
 /// Whether an update of a missing object creates it.
 fn creates_on_update(target: &Target, part: Part) -> bool {
     part == Part::Main && target.served.strategy.creates_on_update()
+}
+
+/// The permission to update is not enough for an update that creates the object.
+async fn authorize_creation(context: &Context<'_>, user: &UserInfo, target: &Target) -> Result<(), ApiError> {
+    let (group, resource, name) = (&*target.served.group, &*target.served.plural, target.name.as_str());
+    let namespace = target.namespace.as_deref();
+    let action = Action::Resource { verb: "create", group, resource, subresource: "", namespace, name: Some(name) };
+    match context.authorizers.authorize(&context.writer.storage, user, &action).await? {
+        Decision::Allowed(_) => Ok(()),
+        Decision::NoOpinion(why) => Err(ApiError::forbidden(resource, group, name, &refusal(user, &action, &why))),
+    }
 }
 
 /// Creates an object that an update did not find. Drops the resource version, which belonged to a

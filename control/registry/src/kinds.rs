@@ -47,6 +47,8 @@ mod service_account;
 mod service_cidr;
 mod stateful_set;
 mod storage_class;
+#[cfg(test)]
+mod tests;
 mod volume_attachment;
 mod volume_attributes_class;
 

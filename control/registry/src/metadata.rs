@@ -114,11 +114,6 @@ pub fn validate_metadata_update(new: &ObjectMeta, old: &ObjectMeta) -> Vec<Field
     errors.into_vec()
 }
 
-/// Validates labels, annotations, owners and finalizers, which templates have, too.
-pub(crate) fn validate_shared(errors: &mut Errors, path: &Path<'_>, meta: &ObjectMeta) {
-    validate_parts(errors, path, meta, false);
-}
-
 fn validate_parts(errors: &mut Errors, path: &Path<'_>, meta: &ObjectMeta, any_finalizer: bool) {
     if let Some(labels) = &meta.labels {
         validate_labels(errors, &path.child("labels"), labels);

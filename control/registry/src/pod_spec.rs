@@ -1,5 +1,6 @@
 //! The pod spec, which pods and the templates of workloads share.
 
+mod annotations;
 mod effective;
 mod label_keys;
 mod pod_level;
@@ -7,6 +8,7 @@ mod qos;
 mod validate;
 mod warn;
 
+pub(crate) use annotations::{copy_app_armor, validate_annotations};
 pub use effective::effective_spec;
 pub(crate) use label_keys::merge_label_keys;
 pub(crate) use pod_level::default_pod_level;
@@ -14,6 +16,7 @@ pub use qos::qos_class;
 pub(crate) use skep_kubernetes::poddefaults::{default_pod, default_spec};
 pub use validate::validate_node_affinity;
 pub(crate) use validate::{
-    validate_host_path, validate_nfs, validate_node_selector, validate_quantity, validate_spec, validate_tolerations,
+    validate_host_path, validate_nfs, validate_node_selector, validate_overhead, validate_quantity, validate_spec,
+    validate_tolerations,
 };
 pub(crate) use warn::{template_warnings, warnings};

@@ -230,6 +230,33 @@ variants:
       - "metadata: {name: $NAME}\ndata: {a: on}"
       - "metadata: {name: $NAME, labels: &a {a: b}}\ndata: {<<: *a, c: !!str 1}"
 
+  # Rules that the generator rarely reaches.
+  - of: pods post
+    body:
+      - {spec: {imagePullSecrets: [{name: ""}], schedulerName: a b, dnsConfig: {searches: [_a.b., .]}}}
+      - {spec: {dnsConfig: {searches: [a b]}}}
+      - {spec: {volumes: [{name: data, projected: {sources: [{}]}}]}}
+      - {metadata: {annotations: {container.apparmor.security.beta.kubernetes.io/n0: localhost/a}}}
+      - {metadata: {annotations: {container.apparmor.security.beta.kubernetes.io/a: unconfined}}}
+      - {metadata: {annotations: {controller.kubernetes.io/pod-deletion-cost: "+1"}}}
+      - {spec: {containers: [{name: a, image: " "}]}}
+      - {spec: {containers: [{name: a, image: a, volumeMounts: [{name: data, mountPath: /a, mountPropagation: Bidirectional}]}]}}
+      - {spec: {containers: [{name: a, image: a, securityContext: {procMount: Unmasked}}]}}
+      - {spec: {containers: [{name: a, image: a, volumeDevices: [{name: data, devicePath: /a}]}]}}
+      - {spec: {containers: [{name: a, image: a, lifecycle: {preStop: {sleep: {seconds: 2}}}}]}}
+      - {spec: {containers: [{name: a, image: a, resources: {claims: [{name: a}]}}]}}
+      - {spec: {containers: [{name: a, image: a, resources: {requests: {a.test/gpu: 1}}}]}}
+      - {spec: {containers: [{name: a, image: a, env: [{name: a, valueFrom: {resourceFieldRef: {resource: limits.cpu, divisor: 1Ki}}}]}]}}
+  - of: statefulsets.* post
+    body:
+      - {spec: {revisionHistoryLimit: -1, template: {metadata: {finalizers: [a]}, spec: {containers: [{name: a, image: " "}]}}}}
+      - {metadata: {name: a.$NAME}}
+  - {of: services post, body: [{spec: {type: LoadBalancer, ports: [{port: 10250}]}}, {spec: {clusterIP: None, externalName: a}}]}
+  - of: ingresses.* post
+    body: [{metadata: {annotations: {kubernetes.io/ingress.class: skep}}}, {metadata: {annotations: {kubernetes.io/ingress.class: a}}}]
+  - {of: events* post, body: [{metadata: {name: "A:$NAME"}}]}
+  - {of: jobs.v1.batch put, body: [{spec: {completions: 2, parallelism: 2}}]}
+
   # Patches.
   - of: (configmaps|widgets.*) patch
     header: [*merge, *strategic, *json, "Content-Type: application/json", "Content-Type: application/merge-patch+json; charset=utf-8"]

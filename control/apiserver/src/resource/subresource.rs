@@ -36,11 +36,11 @@ pub(super) async fn handle(
     let writer = context.writer;
     match (subresource, verb) {
         (Subresource::Status, Verb::Get) => read::get(&writer.storage, encoder, target, None).await,
-        (Subresource::Status, Verb::Update) => replace(writer, encoder, target, Part::Status, call).await,
+        (Subresource::Status, Verb::Update) => replace(context, encoder, target, Part::Status, call).await,
         (Subresource::Status, Verb::Patch) => patch::patch(context, encoder, target, Part::Status, call).await,
         (Subresource::Approval | Subresource::EphemeralContainers | Subresource::Resize, verb) => match verb {
             Verb::Get => read::get(&writer.storage, encoder, target, None).await,
-            Verb::Update => replace(writer, encoder, target, Part::Other(subresource), call).await,
+            Verb::Update => replace(context, encoder, target, Part::Other(subresource), call).await,
             Verb::Patch => patch::patch(context, encoder, target, Part::Other(subresource), call).await,
             _ => Err(ApiError::method_not_allowed()),
         },

@@ -30,6 +30,20 @@ async fn grant(server: &Server, name: &str, user: &str, rules: Value) {
 }
 
 #[tokio::test]
+async fn an_update_creates_only_with_the_permission_to_create() {
+    let server = Server::start().await;
+    let roles: Api<Role> = Api::default_namespaced(server.api.client("jane", &[]));
+    let rule =
+        |verb: &str| json!([{"apiGroups": ["rbac.authorization.k8s.io"], "resources": ["roles"], "verbs": [verb]}]);
+    let role: Role = from_value(json!({"metadata": {"name": "new"}})).unwrap();
+    grant(&server, "update", "jane", rule("update")).await;
+    let (code, message) = refused(roles.replace("new", &PostParams::default(), &role).await);
+    assert_eq!((code, message.contains("cannot create resource")), (403, true), "{message}");
+    grant(&server, "create", "jane", rule("create")).await;
+    roles.replace("new", &PostParams::default(), &role).await.unwrap();
+}
+
+#[tokio::test]
 async fn roles_grant_access_while_they_are_bound() {
     let server = Server::start().await;
     let jane = server.api.client("jane", &["people"]);

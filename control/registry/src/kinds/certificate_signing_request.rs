@@ -69,7 +69,7 @@ impl Kind for CertificateSigningRequests {
     }
 
     fn set_status(object: &mut CertificateSigningRequest, from: Option<&CertificateSigningRequest>) {
-        object.status = from.and_then(|from| from.status.clone());
+        object.status = Some(from.and_then(|from| from.status.clone()).unwrap_or_default());
     }
 
     fn set_requester(object: &mut CertificateSigningRequest, requester: &Requester<'_>) {

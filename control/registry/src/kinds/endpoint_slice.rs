@@ -13,7 +13,6 @@ use crate::table;
 const ENDPOINTS_MAX: usize = 1000;
 const ADDRESSES_MAX: usize = 100;
 const PORTS_MAX: usize = 20_000;
-const TOPOLOGY_LABELS_MAX: usize = 16;
 const HINTS_MAX: usize = 8;
 
 pub(crate) struct EndpointSlices;
@@ -32,6 +31,8 @@ impl Kind for EndpointSlices {
     fn default(object: &mut EndpointSlice) {
         for endpoint in object.endpoints.iter_mut().flatten() {
             endpoint.conditions.get_or_insert_default();
+            // Only v1beta1 could write it.
+            endpoint.deprecated_topology = None;
         }
         for port in object.ports.iter_mut().flatten() {
             port.name.get_or_insert_default();
@@ -65,7 +66,7 @@ impl Kind for EndpointSlices {
     const GENERATIONS: bool = true;
 
     fn spec_changed(new: &EndpointSlice, old: &EndpointSlice) -> bool {
-        new.ports != old.ports || new.endpoints != old.endpoints || new.address_type != old.address_type
+        new.ports != old.ports || new.endpoints != old.endpoints || new.metadata.labels != old.metadata.labels
     }
 
     fn row(object: &EndpointSlice, now: Timestamp) -> Vec<Cell> {
@@ -102,18 +103,6 @@ fn validate_endpoint(errors: &mut Errors, path: &Path<'_>, endpoint: &Endpoint, 
     }
     if let Some(node) = &endpoint.node_name {
         errors.invalid_each(&path.child("nodeName"), node, names::dns1123_subdomain(node));
-    }
-    if let Some(topology) = &endpoint.deprecated_topology {
-        let path = path.child("deprecatedTopology");
-        errors.max_items(&path, topology.len(), TOPOLOGY_LABELS_MAX);
-        crate::metadata::validate_labels(errors, &path, topology);
-        if topology.contains_key("kubernetes.io/hostname") {
-            errors.invalid(
-                &path.key("kubernetes.io/hostname"),
-                topology.get("kubernetes.io/hostname").cloned(),
-                "kubernetes.io/hostname is not allowed in deprecatedTopology",
-            );
-        }
     }
     let hints = endpoint.hints.clone().unwrap_or_default();
     let zones: Vec<String> = hints.for_zones.into_iter().flatten().map(|zone| zone.name).collect();
@@ -217,6 +206,6 @@ mod tests {
     fn address_type_is_immutable_and_content_changes_generation() {
         let (a, b) = (slice(json!({"addressType": "IPv4"})), slice(json!({"addressType": "IPv6"})));
         assert_eq!(EndpointSlices::update_errors(&a, &b)[0].message, "Invalid value: \"IPv4\": field is immutable");
-        assert!(EndpointSlices::spec_changed(&a, &b));
+        assert!(EndpointSlices::spec_changed(&a, &slice(json!({"addressType": "IPv4", "ports": [{"port": 1}]}))));
     }
 }

@@ -64,11 +64,26 @@ impl Kind for Events {
         "type",
     ];
 
+    fn default(object: &mut Event) {
+        object.source.get_or_insert_default();
+        object.reporting_component.get_or_insert_default();
+        object.reporting_instance.get_or_insert_default();
+    }
+
+    /// Recorders name an event after its object, whose name may have colons or capitals.
+    fn validate_name(name: &str, _prefix: bool) -> Vec<String> {
+        names::path_segment(name)
+    }
+
     fn validate(errors: &mut Errors, object: &Event) {
         let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
         let about = object.involved_object.namespace.as_deref().unwrap_or_default();
         // Events about cluster-scoped objects are in the namespace `default`.
-        let fits = if about.is_empty() { matches!(namespace, "" | "default") } else { namespace == about };
+        let fits = match (about, object.event_time.is_some()) {
+            ("", false) => matches!(namespace, "" | "default"),
+            ("", true) => matches!(namespace, "default" | "kube-system"),
+            (about, is_new_form) => is_new_form || namespace == about,
+        };
         if !fits {
             errors.invalid(&Path::root("involvedObject.namespace"), about, "does not match event.namespace");
         }

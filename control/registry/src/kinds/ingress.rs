@@ -7,7 +7,7 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressSpec};
 
 use crate::endpoint::abridged;
 use crate::field::{Errors, Path};
-use crate::kind::{Kind, with_generations, with_status};
+use crate::kind::{Kind, with_generations};
 use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 
@@ -30,23 +30,35 @@ impl Kind for Ingresses {
         table::AGE,
     ];
 
-    with_status!(Ingress);
+    fn set_status(object: &mut Ingress, from: Option<&Ingress>) {
+        object.status = from.and_then(|from| from.status.clone());
+        object.status.get_or_insert_default().load_balancer.get_or_insert_default();
+    }
+
     with_generations!(Ingress);
 
     fn validate(errors: &mut Errors, object: &Ingress) {
         let spec = object.spec.clone().unwrap_or_default();
         let annotations = object.metadata.annotations.as_ref();
         if let Some(class) = annotations.and_then(|annotations| annotations.get(CLASS_ANNOTATION))
-            && spec.ingress_class_name.is_some()
+            && spec.ingress_class_name.as_ref().is_some_and(|name| name != class)
         {
             let path = Path::root("annotations");
             errors.invalid(
                 &path.key(CLASS_ANNOTATION),
                 class.as_str(),
-                "can not be set when the class field is also set",
+                "must match `ingressClassName` when both are specified",
             );
         }
         validate::spec(errors, &Path::root("spec"), &spec);
+    }
+
+    fn warnings(new: &Ingress, old: Option<&Ingress>) -> Vec<String> {
+        let is_annotated = new.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(CLASS_ANNOTATION));
+        let has_field = new.spec.as_ref().is_some_and(|spec| spec.ingress_class_name.is_some());
+        let text =
+            || format!("annotation {CLASS_ANNOTATION:?} is deprecated, please use 'spec.ingressClassName' instead");
+        Vec::from_iter((old.is_none() && is_annotated && !has_field).then(text))
     }
 
     fn validate_update(errors: &mut Errors, new: &Ingress, _old: &Ingress) {

@@ -5,6 +5,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
+use crate::names::qualified_name;
 use crate::strategy::{Cell, Column};
 use crate::table;
 use crate::workload::not_negative;
@@ -19,6 +20,10 @@ impl Kind for Leases {
     const COLUMNS: &'static [Column] =
         &[table::NAME, table::text("Holder", "Identity of the lease holder."), table::AGE];
 
+    fn default(object: &mut Lease) {
+        object.spec.get_or_insert_default();
+    }
+
     fn validate(errors: &mut Errors, object: &Lease) {
         let Some(lease) = &object.spec else { return };
         let path = Path::root("spec");
@@ -26,6 +31,12 @@ impl Kind for Leases {
             errors.invalid(&path.child("leaseDurationSeconds"), seconds, "must be greater than 0");
         }
         not_negative(errors, &path.child("leaseTransitions"), lease.lease_transitions.map(i64::from));
+        match lease.strategy.as_deref() {
+            Some(name) if name.contains('/') => {
+                errors.invalid_each(&path.child("strategy"), name, qualified_name(name))
+            }
+            other => errors.one_of(&path.child("strategy"), other, &["OldestEmulationVersion"]),
+        }
         if lease.strategy.is_none() && lease.preferred_holder.as_deref().is_some_and(|holder| !holder.is_empty()) {
             let detail = "may only be specified when `strategy` is defined";
             errors.forbidden(&path.child("preferredHolder"), detail);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceSpec, NamespaceStatus};
 
-use crate::field::{Errors, Path};
+use crate::field::{Errors, Path, default_text};
 use crate::kind::Kind;
 use crate::metadata;
 use crate::names;
@@ -33,6 +33,7 @@ impl Kind for Namespaces {
             object.metadata.labels.get_or_insert_with(BTreeMap::new).insert(NAME_LABEL.to_owned(), name);
         }
         object.spec.get_or_insert_default();
+        default_text(&mut object.status.get_or_insert_default().phase, "Active");
     }
 
     fn set_status(object: &mut Namespace, from: Option<&Namespace>) {

@@ -25,7 +25,7 @@ impl Kind for NetworkPolicies {
         &[table::NAME, table::text("Pod-Selector", "Pods that the policy applies to."), table::AGE];
 
     fn default(object: &mut NetworkPolicy) {
-        let Some(spec) = &mut object.spec else { return };
+        let spec = object.spec.get_or_insert_default();
         spec.pod_selector.get_or_insert_default();
         let ingress = spec.ingress.iter_mut().flatten().filter_map(|rule| rule.ports.as_mut());
         let egress = spec.egress.iter_mut().flatten().filter_map(|rule| rule.ports.as_mut());

@@ -37,13 +37,16 @@ impl Kind for Nodes {
     fn default(object: &mut Node) {
         let spec = object.spec.get_or_insert_default();
         match (&spec.pod_cidr, spec.pod_cidrs.as_deref().unwrap_or_default()) {
-            (Some(cidr), []) if !cidr.is_empty() => spec.pod_cidrs = Some(vec![cidr.clone()]),
+            (Some(cidr), all) if !cidr.is_empty() && all.first() != Some(cidr) => {
+                spec.pod_cidrs = Some(vec![cidr.clone()])
+            }
             (None, [first, ..]) => spec.pod_cidr = Some(first.clone()),
             _ => {}
         }
-        if let Some(status) = &mut object.status
-            && status.allocatable.is_none()
-        {
+        let status = object.status.get_or_insert_default();
+        status.node_info.get_or_insert_default();
+        status.daemon_endpoints.get_or_insert_default().kubelet_endpoint.get_or_insert_default();
+        if status.allocatable.is_none() {
             status.allocatable.clone_from(&status.capacity);
         }
     }

@@ -72,6 +72,9 @@ impl Kind for Pods {
         if let Some(labels) = &object.metadata.labels {
             pod_spec::merge_label_keys(spec, labels);
         }
+        if let Some(annotations) = &object.metadata.annotations {
+            pod_spec::copy_app_armor(spec, annotations);
+        }
         let gated = spec.scheduling_gates.iter().flatten().next().map(|_| PodCondition {
             type_: "PodScheduled".to_owned(),
             status: "False".to_owned(),
@@ -96,8 +99,11 @@ impl Kind for Pods {
             retain_observed_generations(&mut status, old);
         }
         match (&status.pod_ip, status.pod_ips.as_deref().unwrap_or_default()) {
-            (Some(ip), []) if !ip.is_empty() => status.pod_ips = Some(vec![PodIP { ip: ip.clone() }]),
-            (None, [first, ..]) => status.pod_ip = Some(first.ip.clone()),
+            // Clients that know only the older field win.
+            (Some(ip), all) if !ip.is_empty() && all.first().is_none_or(|first| first.ip != *ip) => {
+                status.pod_ips = Some(vec![PodIP { ip: ip.clone() }]);
+            }
+            (_, [first, ..]) => status.pod_ip = Some(first.ip.clone()),
             _ => {}
         }
         new.spec.clone_from(&old.spec);
@@ -178,6 +184,7 @@ impl Kind for Pods {
 
     fn validate(errors: &mut Errors, object: &Pod) {
         validate::create(errors, object);
+        validate_images(errors, object);
     }
 
     fn warnings(new: &Pod, old: Option<&Pod>) -> Vec<String> {
@@ -189,6 +196,7 @@ impl Kind for Pods {
 
     fn validate_update(errors: &mut Errors, new: &Pod, old: &Pod) {
         validate::update(errors, new, old);
+        validate_images(errors, new);
         validate::mirror_update(errors, new, old);
     }
 
@@ -211,6 +219,20 @@ fn retain_observed_generations(new: &mut PodStatus, old: &PodStatus) {
         let old = held.remove(i);
         if !is_set(&condition.observed_generation) {
             condition.observed_generation = old.observed_generation;
+        }
+    }
+}
+
+/// Templates may have whitespace for an image, which an admission webhook or a trigger replaces.
+fn validate_images(errors: &mut Errors, pod: &Pod) {
+    let Some(spec) = &pod.spec else { return };
+    let init = spec.init_containers.as_deref().unwrap_or_default();
+    for (field, containers) in [("spec.containers", spec.containers.as_slice()), ("spec.initContainers", init)] {
+        for (i, container) in containers.iter().enumerate() {
+            if let Some(image) = container.image.as_deref().filter(|image| image.trim() != *image) {
+                let detail = "must not have leading or trailing whitespace";
+                errors.invalid(&Path::root(field).index(i).child("image"), image, detail);
+            }
         }
     }
 }

@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1::PodTemplate;
 
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
+use crate::pod_spec;
 use crate::strategy::{Cell, Column};
 use crate::table;
 use crate::workload;
@@ -30,6 +31,11 @@ impl Kind for PodTemplates {
     fn validate(errors: &mut Errors, object: &PodTemplate) {
         let template = object.template.clone().unwrap_or_default();
         workload::validate_template(errors, &Path::root("template"), &template);
+    }
+
+    fn warnings(new: &PodTemplate, old: Option<&PodTemplate>) -> Vec<String> {
+        let changed = new.template.iter().filter(|_| old.is_none_or(|old| Self::spec_changed(new, old)));
+        changed.flat_map(|template| pod_spec::template_warnings(&Path::root("template"), template)).collect()
     }
 
     fn spec_changed(new: &PodTemplate, old: &PodTemplate) -> bool {

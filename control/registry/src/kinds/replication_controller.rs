@@ -62,6 +62,11 @@ impl Kind for ReplicationControllers {
         workload::validate_restarts_always(errors, &path.child("spec"), &template, KIND_NAMES);
     }
 
+    fn warnings(new: &ReplicationController, old: Option<&ReplicationController>) -> Vec<String> {
+        let template = new.spec.as_ref().and_then(|spec| spec.template.as_ref());
+        workload::template_warnings(&new.spec, old.map(|old| &old.spec), template)
+    }
+
     fn validate_status_update(errors: &mut Errors, new: &ReplicationController, _old: &ReplicationController) {
         let status = new.status.clone().unwrap_or_default();
         validate_status(

@@ -7,7 +7,7 @@ use crate::field::{Errors, Path};
 use crate::kind::Kind;
 use crate::metadata::validate_labels;
 use crate::names;
-use crate::pod_spec::{validate_quantity, validate_tolerations};
+use crate::pod_spec::{validate_overhead, validate_tolerations};
 use crate::strategy::{Cell, Column};
 use crate::table;
 
@@ -22,9 +22,7 @@ impl Kind for RuntimeClasses {
     fn validate(errors: &mut Errors, object: &RuntimeClass) {
         errors.invalid_each(&Path::root("handler"), &object.handler, names::dns1123_label(&object.handler));
         let overhead = object.overhead.as_ref().and_then(|overhead| overhead.pod_fixed.as_ref());
-        for (name, quantity) in overhead.into_iter().flatten() {
-            validate_quantity(errors, &Path::root("overhead.podFixed").key(name), quantity);
-        }
+        validate_overhead(errors, &Path::root("overhead"), overhead);
         let path = Path::root("scheduling");
         let scheduling = object.scheduling.clone().unwrap_or_default();
         validate_labels(errors, &path.child("nodeSelector"), &scheduling.node_selector.unwrap_or_default());

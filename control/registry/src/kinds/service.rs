@@ -5,7 +5,7 @@ mod table;
 mod validate;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ClientIPConfig, Service, ServiceSpec, ServiceStatus, SessionAffinityConfig};
+use k8s_openapi::api::core::v1::{ClientIPConfig, Service, ServiceSpec, SessionAffinityConfig};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::field::{Errors, default_text};
@@ -41,10 +41,8 @@ impl Kind for Services {
     }
 
     fn set_status(object: &mut Service, from: Option<&Service>) {
-        let status = from.and_then(|from| from.status.clone());
-        object.status = Some(
-            status.unwrap_or_else(|| ServiceStatus { load_balancer: Some(Default::default()), ..Default::default() }),
-        );
+        object.status = from.and_then(|from| from.status.clone());
+        object.status.get_or_insert_default().load_balancer.get_or_insert_default();
     }
 
     fn prepare_for_update(new: &mut Service, old: &Service) {
@@ -70,6 +68,24 @@ impl Kind for Services {
 
     fn validate(errors: &mut Errors, object: &Service) {
         validate::service(errors, object);
+    }
+
+    fn warnings(new: &Service, _old: Option<&Service>) -> Vec<String> {
+        let Some(spec) = &new.spec else { return Vec::new() };
+        let (headless, is_name, has_ips) =
+            (is_headless(spec), kind(spec) == "ExternalName", spec.external_ips.is_some());
+        let has_affinity = spec.session_affinity.as_deref() != Some("None");
+        let ignored = [
+            (headless && spec.load_balancer_ip.is_some(), "spec.loadBalancerIP is ignored for headless services"),
+            (headless && has_ips, "spec.externalIPs is ignored for headless services"),
+            (headless && has_affinity, "spec.SessionAffinity is ignored for headless services"),
+            (is_name && has_ips, "spec.externalIPs is ignored when spec.type is \"ExternalName\""),
+            (
+                !is_name && spec.external_name.is_some(),
+                "spec.externalName is ignored when spec.type is not \"ExternalName\"",
+            ),
+        ];
+        ignored.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned()).collect()
     }
 
     fn validate_update(errors: &mut Errors, new: &Service, old: &Service) {

@@ -5,7 +5,7 @@ use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetUpdate
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, PodTemplateSpec, Volume};
 
 use crate::field::{self, Errors, Path};
-use crate::kind::{Kind, with_generations, with_status};
+use crate::kind::{Kind, with_generations};
 use crate::selector::LabelSelector;
 use crate::strategy::{Cell, Column, Scale, Subresource};
 use crate::table;
@@ -32,7 +32,11 @@ impl Kind for StatefulSets {
         workload::IMAGES,
     ];
 
-    with_status!(StatefulSet);
+    fn set_status(object: &mut StatefulSet, from: Option<&StatefulSet>) {
+        object.status = from.and_then(|from| from.status.clone());
+        object.status.get_or_insert_default().available_replicas.get_or_insert(0);
+    }
+
     with_generations!(StatefulSet);
 
     fn default(object: &mut StatefulSet) {
@@ -61,14 +65,23 @@ impl Kind for StatefulSets {
 
     fn validate(errors: &mut Errors, object: &StatefulSet) {
         validate_spec(errors, &Path::root("spec"), &object.spec);
+        let path = Path::root("spec.volumeClaimTemplates");
+        for (i, claim) in object.spec.volume_claim_templates.iter().flatten().enumerate() {
+            volume_claim::validate_spec(errors, &path.index(i).child("spec"), &claim.spec.clone().unwrap_or_default());
+        }
     }
 
     fn warnings(new: &StatefulSet, old: Option<&StatefulSet>) -> Vec<String> {
-        workload::template_warnings(&new.spec, old.map(|old| &old.spec), Some(&new.spec.template))
+        let mut found = workload::template_warnings(&new.spec, old.map(|old| &old.spec), Some(&new.spec.template));
+        if new.spec.revision_history_limit.is_some_and(i32::is_negative) {
+            let why = "a negative value retains all historical revisions; a value >= 0 is recommended";
+            found.push(format!("spec.revisionHistoryLimit: {why}"));
+        }
+        found
     }
 
     fn validate_update(errors: &mut Errors, new: &StatefulSet, old: &StatefulSet) {
-        Self::validate(errors, new);
+        validate_spec(errors, &Path::root("spec"), &new.spec);
         let (spec, was) = (new.spec.clone(), &old.spec);
         let kept = StatefulSetSpec {
             replicas: was.replicas,
@@ -83,6 +96,10 @@ impl Kind for StatefulSets {
         if kept != *was {
             errors.forbidden(&Path::root("spec"), UPDATABLE);
         }
+    }
+
+    fn validate_name(name: &str, prefix: bool) -> Vec<String> {
+        super::Services::validate_name(name, prefix)
     }
 
     fn validate_status_update(errors: &mut Errors, new: &StatefulSet, old: &StatefulSet) {
@@ -142,7 +159,6 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &StatefulSetSpec) {
     not_negative(errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));
     let start = spec.ordinals.as_ref().and_then(|ordinals| ordinals.start);
     not_negative(errors, &path.child("ordinals.start"), start.map(i64::from));
-    not_negative(errors, &path.child("revisionHistoryLimit"), spec.revision_history_limit.map(i64::from));
     let service = spec.service_name.as_deref().unwrap_or_default();
     if !service.is_empty() {
         errors.invalid_each(&path.child("serviceName"), service, super::Services::validate_name(service, false));
@@ -157,7 +173,10 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &StatefulSetSpec) {
 /// The template with the volumes of the claim templates.
 fn with_claims(spec: &StatefulSetSpec) -> PodTemplateSpec {
     let mut template = spec.template.clone();
-    let volumes = template.spec.get_or_insert_default().volumes.get_or_insert_default();
+    let pod = template.spec.get_or_insert_default();
+    // The controller replaces both.
+    (pod.hostname, pod.subdomain) = (None, None);
+    let volumes = pod.volumes.get_or_insert_default();
     for claim in spec.volume_claim_templates.iter().flatten() {
         let name = claim.metadata.name.clone().unwrap_or_default();
         volumes.retain(|volume| volume.name != name);

@@ -4,6 +4,7 @@ mod container;
 mod env;
 mod ephemeral;
 mod probe;
+mod relations;
 mod resources;
 mod scheduling;
 mod volume;
@@ -12,7 +13,7 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Container, PodSecurityContext, PodSpec};
 
-pub(crate) use resources::validate_quantity;
+pub(crate) use resources::{validate_overhead, validate_quantity};
 pub(crate) use scheduling::{validate_node_selector, validate_tolerations};
 pub(crate) use volume::{validate_host_path, validate_nfs};
 
@@ -48,9 +49,7 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec
         let detail = "ShareProcessNamespace and HostPID cannot both be enabled";
         errors.invalid(&path.child("shareProcessNamespace"), true, detail);
     }
-    for (i, secret) in spec.image_pull_secrets.iter().flatten().enumerate() {
-        errors.not_empty(&path.child("imagePullSecrets").index(i).child("name"), &secret.name);
-    }
+    relations::validate_os(errors, &path.child("securityContext"), spec, spec.security_context.as_ref());
     validate_names(errors, path, spec);
     scheduling::validate_scheduling(errors, path, spec);
     validate_platform(errors, path, spec);
@@ -72,7 +71,11 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec
 
 fn validate_containers(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec, volumes: &BTreeSet<&str>) {
     let mut seen = BTreeSet::new();
-    let context = container::Context { volumes, host_network: spec.host_network == Some(true) };
+    let context = container::Context {
+        volumes,
+        host_network: spec.host_network == Some(true),
+        relations: relations::Relations::of(spec),
+    };
     if spec.containers.is_empty() {
         errors.required(&path.child("containers"), "");
     }
@@ -147,13 +150,25 @@ fn validate_dns(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
         }
     }
     let searches = config.searches.unwrap_or_default();
-    if searches.len() > 32 {
-        errors.invalid(&path.child("dnsConfig.searches"), searches, "must not have more than 32 search paths");
-    }
+    validate_searches(errors, &path.child("dnsConfig.searches"), &searches);
     for (i, option) in config.options.iter().flatten().enumerate() {
         if option.name.as_deref().unwrap_or_default().is_empty() {
             errors.required(&path.child("dnsConfig.options").index(i), "must not be empty");
         }
+    }
+}
+
+/// The node writes the search paths into `resolv.conf`. They may have underscores (KEP-4427).
+fn validate_searches(errors: &mut Errors, path: &Path<'_>, searches: &[String]) {
+    if searches.len() > 32 {
+        errors.invalid(path, searches, "must not have more than 32 search paths");
+    } else if searches.join(" ").len() > 2048 {
+        let detail = "must not have more than 2048 characters (including spaces) in the search list";
+        errors.invalid(path, searches, detail);
+    }
+    for (i, search) in searches.iter().enumerate().filter(|(_, search)| *search != ".") {
+        let name = search.strip_suffix('.').unwrap_or(search).replace('_', "a");
+        errors.invalid_each(&path.index(i), search, names::dns1123_subdomain(&name));
     }
 }
 
@@ -180,6 +195,8 @@ fn validate_security_context(errors: &mut Errors, path: &Path<'_>, context: &Pod
     }
     container::validate_seccomp(errors, &path.child("seccompProfile"), context.seccomp_profile.as_ref());
     container::validate_app_armor(errors, &path.child("appArmorProfile"), context.app_armor_profile.as_ref());
+    let policies = ["MountOption", "Recursive"];
+    errors.one_of(&path.child("seLinuxChangePolicy"), context.se_linux_change_policy.as_deref(), &policies);
     let policies = ["Merge", "Strict"];
     errors.one_of(&path.child("supplementalGroupsPolicy"), context.supplemental_groups_policy.as_deref(), &policies);
 }
@@ -203,9 +220,7 @@ fn validate_platform(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
         Some("") => errors.required(&path.child("os.name"), "cannot be empty"),
         Some(other) => errors.not_supported(&path.child("os.name"), other, &["linux", "windows"]),
     }
-    for (name, quantity) in spec.overhead.iter().flatten() {
-        validate_quantity(errors, &path.child("overhead").key(name), quantity);
-    }
+    validate_overhead(errors, &path.child("overhead"), spec.overhead.as_ref());
     let policies = ["Never", "PreemptLowerPriority"];
     errors.one_of(&path.child("preemptionPolicy"), spec.preemption_policy.as_deref(), &policies);
     let mut seen = BTreeSet::new();
@@ -217,6 +232,9 @@ fn validate_platform(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
             errors.duplicate(&path.child("name"), claim.name.as_str());
         }
         let sources = [&claim.resource_claim_name, &claim.resource_claim_template_name];
+        for (field, name) in ["resourceClaimName", "resourceClaimTemplateName"].into_iter().zip(sources) {
+            name.iter().for_each(|name| errors.invalid_each(&path.child(field), name, names::dns1123_subdomain(name)));
+        }
         match sources.iter().filter(|source| source.is_some()).count() {
             0 => errors.invalid(
                 &path,
@@ -241,14 +259,13 @@ fn validate_id(errors: &mut Errors, path: &Path<'_>, id: Option<i64>) {
 }
 
 fn validate_names(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
-    let rules: [(&str, &Option<String>, fn(&str) -> Vec<String>); 7] = [
+    let rules: [(&str, &Option<String>, fn(&str) -> Vec<String>); 6] = [
         ("serviceAccountName", &spec.service_account_name, names::dns1123_subdomain),
         ("nodeName", &spec.node_name, names::dns1123_subdomain),
         ("priorityClassName", &spec.priority_class_name, names::dns1123_subdomain),
         ("runtimeClassName", &spec.runtime_class_name, names::dns1123_subdomain),
         ("hostname", &spec.hostname, names::dns1123_label),
         ("subdomain", &spec.subdomain, names::dns1123_label),
-        ("schedulerName", &spec.scheduler_name, names::qualified_name),
     ];
     for (field, value, rule) in rules {
         errors.optional_name(&path.child(field), value.as_deref(), rule);

@@ -9,7 +9,8 @@ use skep_kubernetes::Quantity;
 use crate::field::Path;
 
 /// Deprecated node labels with their replacements.
-const LABELS: [(&str, &str); 5] = [
+const LABELS: [(&str, &str); 6] = [
+    ("node-role.kubernetes.io/master", "use \"node-role.kubernetes.io/control-plane\" instead"),
     ("beta.kubernetes.io/arch", "deprecated since v1.14; use \"kubernetes.io/arch\" instead"),
     ("beta.kubernetes.io/os", "deprecated since v1.14; use \"kubernetes.io/os\" instead"),
     (
@@ -39,12 +40,15 @@ const ANNOTATIONS: [(&str, &str); 6] = [
     ),
 ];
 
+const NO_SELECTOR: &str = "labelSelector: a null labelSelector results in matching no pod";
+
 /// The warnings for a pod with its metadata and spec at these paths.
 pub(crate) fn warnings(meta: (&Path<'_>, Option<&ObjectMeta>), spec: (&Path<'_>, &PodSpec)) -> Vec<String> {
     let mut found = Vec::new();
     of_annotations(&mut found, meta.0, meta.1);
     let (path, spec) = spec;
     of_labels(&mut found, path, spec);
+    of_pod_affinity(&mut found, path, spec);
     if spec.termination_grace_period_seconds.is_some_and(|seconds| seconds < 0) {
         let at = path.child("terminationGracePeriodSeconds");
         found.push(format!("{at}: must be >= 0; negative values are invalid and will be treated as 1"));
@@ -101,6 +105,7 @@ fn of_labels(found: &mut Vec<String>, path: &Path<'_>, spec: &PodSpec) {
         let key = &constraint.topology_key;
         let at = constraints.index(index);
         found.extend(deprecated(key).map(|why| format!("{}: {key} is {why}", at.child("topologyKey"))));
+        found.extend(constraint.label_selector.is_none().then(|| format!("{at}.{NO_SELECTOR}")));
     }
     let Some(affinity) = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref()) else { return };
     let at = path.child("affinity.nodeAffinity");
@@ -114,6 +119,28 @@ fn of_labels(found: &mut Vec<String>, path: &Path<'_>, spec: &PodSpec) {
     let preferred = affinity.preferred_during_scheduling_ignored_during_execution.iter().flatten();
     for (index, term) in preferred.enumerate() {
         of_term(found, &terms.index(index).child("preference"), &term.preference);
+    }
+}
+
+fn of_pod_affinity(found: &mut Vec<String>, path: &Path<'_>, spec: &PodSpec) {
+    let Some(affinity) = &spec.affinity else { return };
+    let near = affinity.pod_affinity.iter().map(|near| {
+        let required = &near.required_during_scheduling_ignored_during_execution;
+        ("podAffinity", required, &near.preferred_during_scheduling_ignored_during_execution)
+    });
+    let apart = affinity.pod_anti_affinity.iter().map(|apart| {
+        let required = &apart.required_during_scheduling_ignored_during_execution;
+        ("podAntiAffinity", required, &apart.preferred_during_scheduling_ignored_during_execution)
+    });
+    for (field, required, preferred) in near.chain(apart) {
+        let at = |kind, i| format!("{path}.affinity.{field}.{kind}DuringSchedulingIgnoredDuringExecution[{i}]");
+        for (i, term) in required.iter().flatten().enumerate() {
+            found.extend(term.label_selector.is_none().then(|| format!("{}.{NO_SELECTOR}", at("required", i))));
+        }
+        for (i, term) in preferred.iter().flatten().enumerate() {
+            let text = || format!("{}.podAffinityTerm.{NO_SELECTOR}", at("preferred", i));
+            found.extend(term.pod_affinity_term.label_selector.is_none().then(text));
+        }
     }
 }
 
@@ -142,7 +169,12 @@ fn of_container(found: &mut Vec<String>, path: &Path<'_>, container: &Container)
     let env = path.child("env");
     let mut named = HashMap::new();
     for (index, variable) in container.env.iter().flatten().enumerate() {
-        if named.insert(&variable.name, index).is_some() {
+        // `PATH=$(PATH):/bin` uses the previous definition.
+        let extends = |value: &str| {
+            let reference = format!("$({})", variable.name);
+            value != reference && value.contains(&reference)
+        };
+        if named.insert(&variable.name, index).is_some() && !variable.value.as_deref().is_some_and(extends) {
             let (at, name) = (env.index(index), &variable.name);
             found.push(format!("{at}: hides previous definition of {name:?}, which may be dropped when using apply"));
         }

@@ -8,6 +8,7 @@ use super::Events;
 use crate::decode::ZERO_TIME;
 use crate::field::{Errors, Path};
 use crate::kind::{Conversion, Kind};
+use crate::names;
 use crate::strategy::{Cell, Column};
 
 const NOTE_BYTES_MAX: usize = 1024;
@@ -48,6 +49,7 @@ impl Kind for EventsV1 {
     ];
 
     fn validate(errors: &mut Errors, object: &events::v1::Event) {
+        errors.optional_name(&Path::root("metadata.name"), object.metadata.name.as_deref(), names::dns1123_subdomain);
         if object.event_time.is_none() {
             errors.required(&Path::root("eventTime"), "");
         }
@@ -84,7 +86,11 @@ impl Kind for EventsV1 {
             errors.immutable(&Path::root(field), new, old);
         }
         errors.immutable(&Path::root("eventTime"), &new.event_time, &old.event_time);
-        validate_series(errors, new);
+        errors.immutable(&Path::root("related"), &new.related, &old.related);
+        errors.immutable(&Path::root("count"), &new.deprecated_count, &old.deprecated_count);
+        if new.series != old.series {
+            validate_series(errors, new);
+        }
     }
 
     fn row(object: &events::v1::Event, now: Timestamp) -> Vec<Cell> {
@@ -148,8 +154,8 @@ impl Conversion for EventsV1 {
             reason: stored.reason,
             regarding: (about != Default::default()).then_some(about),
             related: stored.related,
-            reporting_controller: stored.reporting_component,
-            reporting_instance: stored.reporting_instance,
+            reporting_controller: stored.reporting_component.filter(|name| !name.is_empty()),
+            reporting_instance: stored.reporting_instance.filter(|name| !name.is_empty()),
             series: stored.series.map(|series| events::v1::EventSeries {
                 count: series.count.unwrap_or(0),
                 last_observed_time: series.last_observed_time.unwrap_or(MicroTime(ZERO_TIME)),

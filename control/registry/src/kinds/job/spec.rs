@@ -156,7 +156,7 @@ pub(super) fn validate_update(errors: &mut Errors, new: &Job, old: &Job) {
         let at = path.child("completions");
         if !indexed {
             errors.immutable(&at, &spec.completions, &was.completions);
-        } else if spec.completions != spec.parallelism || was.completions != was.parallelism {
+        } else if spec.completions != spec.parallelism {
             let detail = "can only be modified in tandem with spec.parallelism";
             errors.invalid(&at, serde_json::to_value(spec.completions).unwrap_or_default(), detail);
         }

@@ -25,6 +25,13 @@ pub(super) fn create(errors: &mut Errors, pod: &Pod) {
     if bound && spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()) {
         errors.forbidden(&path.child("nodeName"), "cannot be set until all schedulingGates have been cleared");
     }
+    if let Some(annotations) = &pod.metadata.annotations {
+        let path = Path::root("metadata.annotations");
+        pod_spec::validate_annotations(errors, &path, annotations, &spec);
+        if let Some(hash) = annotations.get(MIRROR).filter(|_| !bound) {
+            errors.invalid(&path.key(MIRROR), hash.as_str(), "must set spec.nodeName if mirror pod annotation is set");
+        }
+    }
 }
 
 /// The mirror annotation is immutable, since it decides what the pod's node may read.

@@ -55,6 +55,7 @@ pub(crate) struct ClusterRoleBindings;
 impl Kind for RoleBindings {
     type Object = RoleBinding;
 
+    const CREATES_ON_UPDATE: bool = true;
     const COLUMNS: &'static [Column] = COLUMNS;
 
     with_role_ref!(RoleBinding, true);
@@ -63,6 +64,7 @@ impl Kind for RoleBindings {
 impl Kind for ClusterRoleBindings {
     type Object = ClusterRoleBinding;
 
+    const CREATES_ON_UPDATE: bool = true;
     const COLUMNS: &'static [Column] = COLUMNS;
     const FIELDS: &'static [&'static str] = &["metadata.name"];
 

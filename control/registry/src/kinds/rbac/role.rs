@@ -19,6 +19,7 @@ pub(crate) struct ClusterRoles;
 impl Kind for Roles {
     type Object = Role;
 
+    const CREATES_ON_UPDATE: bool = true;
     const COLUMNS: &'static [Column] = COLUMNS;
 
     fn validate(errors: &mut Errors, object: &Role) {
@@ -37,6 +38,7 @@ impl Kind for Roles {
 impl Kind for ClusterRoles {
     type Object = ClusterRole;
 
+    const CREATES_ON_UPDATE: bool = true;
     const COLUMNS: &'static [Column] = COLUMNS;
     const FIELDS: &'static [&'static str] = &["metadata.name"];
 

@@ -92,9 +92,9 @@ fn patch_allocated_ports(new: &mut ServiceSpec, old: &ServiceSpec) {
     if gets_node_ports(new) && may_have_node_ports(old) {
         let taken = node_ports(new);
         let had: BTreeMap<_, _> =
-            old.ports.iter().flatten().rev().map(|was| ((was.port, was.protocol.as_deref()), was.node_port)).collect();
+            old.ports.iter().flatten().rev().map(|was| (was.name.as_deref(), was.node_port)).collect();
         for port in new.ports.iter_mut().flatten().filter(|port| port.node_port.unwrap_or(0) == 0) {
-            let given = had.get(&(port.port, port.protocol.as_deref())).copied().flatten();
+            let given = had.get(&port.name.as_deref()).copied().flatten();
             port.node_port = given.filter(|given| !taken.contains(given)).or(port.node_port);
         }
     } else if !may_have_node_ports(new) && may_have_node_ports(old) && node_ports(new).is_subset(&node_ports(old)) {

@@ -11,7 +11,6 @@ use crate::field::{Errors, Path, repeats};
 use crate::metadata::validate_labels;
 use crate::names;
 
-const KUBELET_PORT: i32 = 10_250;
 const AFFINITY_SECONDS_MAX: i32 = 86_400;
 const BALANCER_ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
 
@@ -82,10 +81,6 @@ fn validate_ports(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
             }
         }
         errors.port_number(&path.child("port"), port.port);
-        if kind(spec) == "LoadBalancer" && port.port == KUBELET_PORT {
-            let detail = format!("may not expose port {KUBELET_PORT} externally since it is used by kubelet");
-            errors.invalid(&path.child("port"), port.port, &detail);
-        }
         endpoint::validate_protocol(errors, &path.child("protocol"), port.protocol.as_deref());
         if let Some(target) = &port.target_port {
             endpoint::validate_target_port(errors, &path.child("targetPort"), target);
@@ -250,7 +245,13 @@ pub(super) fn update(errors: &mut Errors, new: &Service, old: &Service) {
         && kind(&was) == "LoadBalancer"
         && spec.load_balancer_class != was.load_balancer_class
     {
-        errors.invalid(&Path::root("spec.loadBalancerClass"), spec.load_balancer_class, once);
+        errors.invalid(&Path::root("spec.loadBalancerClass"), spec.load_balancer_class.as_deref(), once);
+    }
+    if has_health_check_port(&spec)
+        && has_health_check_port(&was)
+        && spec.health_check_node_port != was.health_check_node_port
+    {
+        errors.forbidden(&Path::root("spec.healthCheckNodePort"), "field is immutable");
     }
     service(errors, new);
 }
@@ -274,7 +275,13 @@ pub(super) fn status(errors: &mut Errors, service: &Service) {
                 Some(other) => errors.not_supported(&path.child("ipMode"), other, &["Proxy", "VIP"]),
             }
         }
+        if ingress.ip_mode.is_some() && ingress.ip.as_deref().unwrap_or_default().is_empty() {
+            errors.forbidden(&path.child("ipMode"), "may not be specified when `ip` is not set");
+        }
         errors.optional_name(&path.child("hostname"), ingress.hostname.as_deref(), names::dns1123_subdomain);
+        if let Some(name) = ingress.hostname.as_deref().filter(|name| names::ip(name).is_ok()) {
+            errors.invalid(&path.child("hostname"), name, "must be a DNS name, not an IP address");
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{
     AppArmorProfile, Container, ContainerPort, SeccompProfile, SecurityContext, VolumeMount,
 };
 
+use super::relations::Relations;
 use super::{env, probe, resources, validate_id};
 use crate::endpoint::validate_protocol;
 use crate::field::{Errors, Path};
@@ -15,16 +16,13 @@ use crate::names;
 pub(super) struct Context<'a> {
     pub(super) volumes: &'a BTreeSet<&'a str>,
     pub(super) host_network: bool,
+    pub(super) relations: Relations<'a>,
 }
 
 pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, container: &Container, context: &Context<'_>) {
     errors.required_name(&path.child("name"), &container.name, names::dns1123_label);
-    let image = container.image.as_deref().unwrap_or_default();
-    if image.is_empty() {
-        errors.required(&path.child("image"), "");
-    } else if image.trim() != image {
-        errors.invalid(&path.child("image"), image, "must not have leading or trailing whitespace");
-    }
+    errors.not_empty(&path.child("image"), container.image.as_deref().unwrap_or_default());
+    context.relations.validate(errors, path, container);
     validate_policies(errors, path, container);
     validate_restart_rules(errors, path, container);
     validate_ports(errors, &path.child("ports"), container.ports.as_deref().unwrap_or_default(), context.host_network);
@@ -117,8 +115,8 @@ fn validate_ports(errors: &mut Errors, path: &Path<'_>, ports: &[ContainerPort],
             errors.invalid(&path.child("hostPort"), host_port, detail);
         }
         if host_network && host_port != 0 && host_port != port.container_port {
-            let detail = "must match `hostPort` when `hostNetwork` is true";
-            errors.invalid(&path.child("containerPort"), port.container_port, detail);
+            let detail = "must match `containerPort` when `hostNetwork` is true";
+            errors.invalid(&path.child("hostPort"), host_port, detail);
         }
         if let Some(ip) = port.host_ip.as_deref().filter(|ip| !ip.is_empty())
             && let Err(detail) = names::ip(ip)

@@ -69,7 +69,7 @@ fn validate_source(errors: &mut Errors, path: &Path<'_>, source: &EnvVarSource) 
 }
 
 fn validate_key_ref(errors: &mut Errors, path: &Path<'_>, name: &str, key: &str) {
-    errors.not_empty(&path.child("name"), name);
+    errors.invalid_each(&path.child("name"), name, names::dns1123_subdomain(name));
     errors.required_name(&path.child("key"), key, names::config_map_key);
 }
 
@@ -103,8 +103,13 @@ pub(super) fn validate_resource_ref(errors: &mut Errors, path: &Path<'_>, refere
     } else if !RESOURCES.contains(&resource) && !huge {
         errors.not_supported(&path.child("resource"), resource, &RESOURCES);
     }
-    if let Some(divisor) = &reference.divisor {
-        super::validate_quantity(errors, &path.child("divisor"), divisor);
+    let divisors: &[&str] = match resource.ends_with(".cpu") {
+        true => &["1m", "1"],
+        false => &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"],
+    };
+    if reference.divisor.as_ref().is_some_and(|given| given.0 != "0" && !divisors.contains(&given.0.as_str())) {
+        let detail = format!("only divisor's values {} are supported with this resource", divisors.join(", "));
+        errors.invalid(&path.child("divisor"), resource, &detail);
     }
 }
 

@@ -34,6 +34,7 @@ pub(super) fn validate_all<'a>(
             ("readinessProbe", added.readiness_probe.is_some()),
             ("startupProbe", added.startup_probe.is_some()),
             ("lifecycle", added.lifecycle.is_some()),
+            ("resizePolicy", added.resize_policy.is_some()),
             ("resources", added.resources.as_ref().is_some_and(|resources| *resources != Default::default())),
         ] {
             if is_set {

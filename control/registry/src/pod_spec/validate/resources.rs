@@ -1,12 +1,14 @@
 //! Validation of requests and limits.
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::api::core::v1::{PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use skep_kubernetes::Quantity;
 
 use crate::field::{Errors, Path};
-use crate::names;
 use crate::pod_spec::pod_level;
+use crate::resource_name;
 
 /// Validates a quantity, which may not be negative.
 pub(crate) fn validate_quantity(errors: &mut Errors, path: &Path<'_>, quantity: &ApiQuantity) {
@@ -23,28 +25,44 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, resources: &Resourc
     for (field, list) in [("limits", &resources.limits), ("requests", &resources.requests)] {
         let path = path.child(field);
         for (name, quantity) in list.iter().flatten() {
-            validate_resource_name(errors, &path, name);
+            resource_name::validate_in_container(errors, &path.key(name), name);
             validate_quantity(errors, &path.key(name), quantity);
             // Devices are counted in whole numbers. Amounts of memory may have a fraction.
-            let countable = name.contains('/');
-            if countable && Quantity::try_from(quantity).is_ok_and(|amount| !amount.is_whole()) {
+            let amount = Quantity::try_from(quantity).unwrap_or_default();
+            if resource_name::is_extended(name) && !amount.is_whole() {
                 errors.invalid(&path.key(name), quantity.0.as_str(), "must be an integer");
+            }
+            if let Some(size) = name.strip_prefix("hugepages-")
+                && !size.parse::<Quantity>().is_ok_and(|size| size.value() > 0 && amount.value() % size.value() == 0)
+            {
+                let detail = format!("{} is not positive integer multiple of {name}", quantity.0);
+                errors.invalid(&path.key(name), quantity.0.as_str(), &detail);
             }
         }
     }
     validate_huge_pages(errors, path, resources);
     for (name, request) in resources.requests.iter().flatten() {
-        let Some(limit) = resources.limits.as_ref().and_then(|limits| limits.get(name)) else { continue };
+        let Some(limit) = resources.limits.as_ref().and_then(|limits| limits.get(name)) else {
+            if !resource_name::may_overcommit(name) {
+                errors.required(&path.child("limits"), "Limit must be set for non overcommitable resources");
+            }
+            continue;
+        };
         let (Ok(wanted), Ok(most)) = (Quantity::try_from(request), Quantity::try_from(limit)) else { continue };
         let path = path.child("requests");
         if wanted > most {
             let detail = format!("must be less than or equal to {name} limit of {}", limit.0);
             errors.invalid(&path, request.0.as_str(), &detail);
-        } else if name.contains('/') && wanted != most {
+        } else if !resource_name::may_overcommit(name) && wanted != most {
             let detail = format!("must be equal to {name} limit of {}", limit.0);
             errors.invalid(&path, request.0.as_str(), &detail);
         }
     }
+}
+
+/// Validates the overhead of a pod or a RuntimeClass, which has the rules of a container's limits.
+pub(crate) fn validate_overhead(errors: &mut Errors, path: &Path<'_>, list: Option<&BTreeMap<String, ApiQuantity>>) {
+    validate(errors, path, &ResourceRequirements { limits: list.cloned(), ..Default::default() });
 }
 
 /// Validates the pod-level `resources` at `spec_path`, which must cover the containers'.
@@ -85,17 +103,5 @@ fn validate_huge_pages(errors: &mut Errors, path: &Path<'_>, resources: &Resourc
     let names = || lists.iter().flat_map(|list| list.iter().flatten()).map(|(name, _)| name.as_str());
     if names().any(|name| name.starts_with("hugepages-")) && !names().any(|name| matches!(name, "cpu" | "memory")) {
         errors.forbidden(path, "HugePages require cpu or memory");
-    }
-}
-
-fn validate_resource_name(errors: &mut Errors, path: &Path<'_>, name: &str) {
-    let problems = names::qualified_name(name);
-    if !problems.is_empty() {
-        errors.invalid_each(&path.key(name), name, problems);
-    } else if !name.contains('/')
-        && !matches!(name, "cpu" | "memory" | "ephemeral-storage")
-        && !name.starts_with("hugepages-")
-    {
-        errors.invalid(&path.key(name), name, "must be a standard resource for containers");
     }
 }

@@ -128,7 +128,14 @@ pub(crate) fn validate_node_selector(errors: &mut Errors, path: &Path<'_>, selec
         errors.required(&path, "must have at least one node selector term");
     }
     for (i, term) in selector.node_selector_terms.iter().enumerate() {
-        validate_node_term(errors, &path.index(i), term);
+        let path = path.index(i);
+        validate_node_term(errors, &path, term);
+        let path = path.child("matchExpressions");
+        for (i, expression) in term.match_expressions.iter().flatten().enumerate() {
+            for (j, value) in expression.values.iter().flatten().enumerate() {
+                errors.invalid_each(&path.index(i).child("values").index(j), value, names::label_value(value));
+            }
+        }
     }
 }
 

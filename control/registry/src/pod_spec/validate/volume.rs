@@ -119,7 +119,11 @@ fn validate_files(errors: &mut Errors, path: &Path<'_>, files: &[DownwardAPIVolu
         validate_file_path(errors, &path.child("path"), &file.path);
         match (&file.field_ref, &file.resource_field_ref) {
             (Some(field), None) => validate_field_ref(errors, &path.child("fieldRef"), field, &DOWNWARD_FIELDS),
-            (None, Some(resource)) => validate_resource_ref(errors, &path.child("resourceFieldRef"), resource),
+            (None, Some(resource)) => {
+                let path = path.child("resourceFieldRef");
+                errors.not_empty(&path.child("containerName"), resource.container_name.as_deref().unwrap_or_default());
+                validate_resource_ref(errors, &path, resource);
+            }
             (Some(_), Some(_)) => {
                 errors.invalid(&path, Value::Null, "fieldRef and resourceFieldRef can not be specified simultaneously");
             }
@@ -141,9 +145,7 @@ fn validate_file_path(errors: &mut Errors, path: &Path<'_>, text: &str) {
 fn validate_projection(errors: &mut Errors, path: &Path<'_>, projection: &VolumeProjection) {
     let value = serde_json::to_value(projection).unwrap_or_default();
     let fields: Vec<&String> = value.as_object().into_iter().flatten().map(|(field, _)| field).collect();
-    if fields.is_empty() {
-        errors.required(path, "must specify one projection source type");
-    }
+
     for field in fields.iter().skip(1) {
         errors.forbidden(&path.child(field), "may not specify more than 1 volume type per source");
     }
