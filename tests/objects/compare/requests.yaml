@@ -108,15 +108,16 @@ variants:
     header: [&apply "Content-Type: application/apply-patch+yaml"]
     body: [&applied {apiVersion: $VERSION, kind: $KIND, metadata: {name: $NAME, labels: {a: b}}}]
   - {of: "* list", header: [&table "Accept: application/json;as=Table;v=v1;g=meta.k8s.io"], query: [includeObject=None]}
+  - {of: "* list", query: [fieldSelector=metadata.namespace!%3Da]}
   - {of: "* delete", query: [propagationPolicy=Foreground]}
 
   # Paths and methods.
-  - of: (configmaps|widgets.*) get
+  - of: (configmaps|widgets*test) get
     request:
       [GET $PATH/, GET $PATHf, GET $PATH/a, GET $PATH/a/b, GET $PATH/status/a, HEAD $PATH, OPTIONS $PATH, POST $PATH, DELETE $PATHf,
        GET $PATH%2Fa, GET $PATH%25]
-  - {of: (configmaps|widgets.*) list, request: [GET $PATH/, PUT $PATH, PATCH $PATH, HEAD $PATH]}
-  - {of: (configmaps|widgets.*) post, request: [POST $PATH/]}
+  - {of: (configmaps|widgets*test) list, request: [GET $PATH/, PUT $PATH, PATCH $PATH, HEAD $PATH]}
+  - {of: (configmaps|widgets*test) post, request: [POST $PATH/]}
   - {of: configmaps watch, request: [GET $PATHf, DELETE $PATH, GET $PATH/status]}
   - of: paths/version/ get
     request:
@@ -125,11 +126,11 @@ variants:
        GET /healthz/missing, HEAD /healthz, POST /healthz, POST /api, GET /api/v1/componentstatuses/scheduler]
 
   # Reading.
-  - of: (configmaps|widgets.*|deployments.*/scale) get
+  - of: (configmaps|widgets*test|deployments.*/scale) get
     query:
       [pretty=true, pretty=True, pretty=x, resourceVersion=0, resourceVersion=$RV, resourceVersion=x, resourceVersion=,
        watch=true&timeoutSeconds=1, export=true, exact=true, timeout=10s, timeout=x, unknown=1]
-  - of: (configmaps|widgets.*|deployments.*/scale) (get|list)
+  - of: (configmaps|widgets*test|deployments.*/scale) (get|list)
     header:
       - "Accept: application/yaml"
       - "Accept: application/vnd.kubernetes.protobuf"
@@ -147,7 +148,7 @@ variants:
       - "Accept: application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io"
       - "Accept: application/json;as=PartialObjectMetadata;v=v1beta1;g=meta.k8s.io"
   - {of: configmaps list, header: [*table], query: [includeObject=Object, includeObject=Metadata, includeObject=x]}
-  - of: (configmaps|widgets.*) list
+  - of: (configmaps|widgets*test) list
     query:
       [limit=1, limit=0, limit=-1, limit=x, limit=, continue=x, continue=, resourceVersion=x, resourceVersion=$RV,
        resourceVersion=$RV&resourceVersionMatch=Exact, resourceVersion=$RV&resourceVersionMatch=NotOlderThan,
@@ -157,7 +158,7 @@ variants:
        fieldSelector=metadata.name%3D$NAME%2C, fieldSelector=metadata.name+%3D+$NAME, fieldSelector=a%3Db, fieldSelector=a,
        fieldSelector=, labelSelector=case+in+($CASE), labelSelector=case+%3D%3D+$CASE%2C!a, labelSelector=case%3D$CASE%2C,
        labelSelector=a%3D, labelSelector=a+in+(), labelSelector=a%3E1, labelSelector=a%3Ex, labelSelector=-, labelSelector=a%3Db%3Bc]
-  - of: (configmaps|widgets.*) (watch|watchlist)
+  - of: (configmaps|widgets*test) (watch|watchlist)
     query:
       [watch=false, resourceVersion=$RV, resourceVersion=x, allowWatchBookmarks=True, limit=1, fieldSelector=metadata.name%3Da,
        sendInitialEvents=true]
@@ -170,21 +171,21 @@ variants:
     query: [command=a&stdout=True&stderr=1&stdin=False&tty=0&container=n0&ports=80&path=a]
 
   # Writing.
-  - of: (configmaps|widgets.*|deployments.*/scale|pods/binding|pods/eviction|serviceaccounts/token) (post|put)
+  - of: (configmaps|widgets*test|deployments.*/scale|pods/binding|pods/eviction|serviceaccounts/token) (post|put)
     query: &options
       [dryRun=All, dryRun=all, dryRun=, dryRun=All&dryRun=All, fieldManager=a, fieldManager=, fieldManager=%01, fieldValidation=strict,
        fieldValidation=, force=true, force=False]
-  - {of: (configmaps|widgets.*) patch, query: *options, header: [*merge], body: [*label]}
-  - of: (configmaps|widgets.*|deployments.*/scale|pods/binding|pods/eviction|serviceaccounts/token) (post|put)
+  - {of: (configmaps|widgets*test) patch, query: *options, header: [*merge], body: [*label]}
+  - of: (configmaps|widgets*test|deployments.*/scale|pods/binding|pods/eviction|serviceaccounts/token) (post|put)
     query: &validation ["", fieldValidation=Strict, fieldValidation=Ignore]
     body: [&unknown {unknown: 1, metadata: {unknown: 1}}]
-  - {of: (configmaps|widgets.*|deployments.*/scale) patch, query: *validation, header: [*merge, *strategic], body: [*unknown]}
-  - of: (configmaps|widgets.*) (post|put)
+  - {of: (configmaps|widgets*test|deployments.*/scale) patch, query: *validation, header: [*merge, *strategic], body: [*unknown]}
+  - of: (configmaps|widgets*test) (post|put)
     header:
       ["Content-Type:", "Content-Type: application/yaml", "Content-Type: application/json; charset=UTF-8", "Content-Type: Application/JSON",
        "Content-Type: */*", "Content-Type: text/plain", "Content-Type: application/x-www-form-urlencoded", "User-Agent:",
        "User-Agent: a b/1", *table]
-  - of: (configmaps|widgets.*|deployments.*/scale) (post|put)
+  - of: (configmaps|widgets*test|deployments.*/scale) (post|put)
     body:
       - ""
       - "null"
@@ -258,11 +259,11 @@ variants:
   - {of: jobs.v1.batch put, body: [{spec: {completions: 2, parallelism: 2}}]}
 
   # Patches.
-  - of: (configmaps|widgets.*) patch
+  - of: (configmaps|widgets*test) patch
     header: [*merge, *strategic, *json, "Content-Type: application/json", "Content-Type: application/merge-patch+json; charset=utf-8"]
     body: ["", "null", "{}", "[]", "a: b", {metadata: {name: other}}, {metadata: {uid: other}}, {metadata: {resourceVersion: "1"}},
            {metadata: {labels: {a: 1}}}, {metadata: {labels: null}}, {kind: Secret}, {apiVersion: v2}, {metadata: null}]
-  - of: (configmaps|widgets.*) patch
+  - of: (configmaps|widgets*test) patch
     header: [*json]
     body:
       - [{op: replace, path: /metadata/labels/a, value: b}]
@@ -302,11 +303,11 @@ variants:
       - {spec: {template: {spec: {containers: [{name: n0, $setElementOrder/env: [{name: n1}, {name: n0}]}]}}}}
       - {spec: {template: {spec: {containers: [{name: n0, env: []}]}}}}
       - {spec: {template: {spec: {volumes: [{name: data, $retainKeys: [name, secret], secret: {secretName: a}}]}}}}
-  - of: (configmaps|widgets.*) patch
+  - of: (configmaps|widgets*test) patch
     query: [fieldManager=a, fieldManager=a&force=True, fieldManager=a&force=False, fieldManager=a&dryRun=All, ""]
     header: [*apply]
     body: [{apiVersion: $VERSION, kind: $KIND, metadata: {name: $NAME, labels: {case: other}}}]
-  - of: (configmaps|widgets.*) patch
+  - of: (configmaps|widgets*test) patch
     query: [fieldManager=a]
     header: [*apply]
     body:
@@ -323,12 +324,12 @@ variants:
     body: [{apiVersion: autoscaling/v1, kind: Scale, metadata: {name: $NAME}, spec: {replicas: 2}}]
 
   # Deleting.
-  - of: (configmaps|pods|widgets.*) (delete|deletecollection)
+  - of: (configmaps|pods|widgets*test) (delete|deletecollection)
     query:
       [dryRun=All, dryRun=x, gracePeriodSeconds=0, gracePeriodSeconds=-1, gracePeriodSeconds=x, orphanDependents=True,
        orphanDependents=False, propagationPolicy=Orphan, propagationPolicy=background, propagationPolicy=,
        orphanDependents=true&propagationPolicy=Orphan, ignoreStoreReadErrorWithClusterBreakingPotential=true, limit=1, uid=other]
-  - of: (configmaps|widgets.*) delete
+  - of: (configmaps|widgets*test) delete
     query: ["", propagationPolicy=Orphan&dryRun=All]
     body:
       ["{}", "null", '""', " ", {kind: DeleteOptions, apiVersion: v1}, {kind: DeleteOptions, apiVersion: meta.k8s.io/v1},

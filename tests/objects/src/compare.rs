@@ -95,13 +95,13 @@ async fn compare(options: &Options, requests: &Requests) -> Result<(usize, Vec<S
     let (schemas, selected) = (Schemas::discover(servers.upstream()).await?, globs(&options.resources)?);
     resources.retain(|resource| selected.is_empty() || selected.is_match(&resource.name));
     ensure!(!resources.is_empty(), "no resource matches {:?}", options.resources);
-    let one = async |resource: &Resource| {
-        let mut lines = resource.compare(&servers, requests, &schemas).await?;
-        lines.extend(generated::compare(&servers, resource, requests, &schemas, options).await?);
+    let (servers, schemas) = (&servers, &schemas);
+    let lines = futures::stream::iter(&resources).map(|resource| async move {
+        let mut lines = resource.compare(servers, requests, schemas).await?;
+        lines.extend(generated::compare(servers, resource, requests, schemas, options).await?);
         anyhow::Ok(lines)
-    };
-    let lines = futures::stream::iter(&resources).map(|resource| one(resource)).buffer_unordered(CONCURRENCY);
-    let lines: Vec<Vec<String>> = lines.try_collect().await?;
+    });
+    let lines: Vec<Vec<String>> = lines.buffer_unordered(CONCURRENCY).try_collect().await?;
     Ok((servers.sent.get(), lines.concat()))
 }
 

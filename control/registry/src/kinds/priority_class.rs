@@ -20,7 +20,6 @@ impl Kind for PriorityClasses {
     type Object = PriorityClass;
 
     const SHORT_NAMES: &'static [&'static str] = &["pc"];
-    const FIELDS: &'static [&'static str] = &["metadata.name"];
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::number("Value", "Priority of pods in this class."),

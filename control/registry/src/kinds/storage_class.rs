@@ -24,7 +24,6 @@ impl Kind for StorageClasses {
 
     const RETURNS_DELETED: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["sc"];
-    const FIELDS: &'static [&'static str] = &["metadata.name"];
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::text("Provisioner", "Provisioner of the volumes."),

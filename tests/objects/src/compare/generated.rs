@@ -31,7 +31,8 @@ pub(super) async fn compare(
         let Some(old) = accepted.choose(&mut generator.random) else { break };
         let mut new = old.clone();
         generator.mutate(&kind.schema, "", &mut new);
-        if let Some(change) = difference::between("", [Some(old), Some(&new)]).pop().as_ref().map(describe) {
+        let change = difference::between("", [Some(old), Some(&new)]).first().map(describe);
+        if let Some(change) = change {
             let responses = servers.send(Request::post(&collection, &new)).await?;
             accepted.extend(responses.iter().all(|response| response["code"] == 201).then_some(new));
             lines.extend(judge(&format!("{} generated post {change}", resource.name), responses, options));

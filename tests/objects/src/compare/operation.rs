@@ -105,7 +105,7 @@ impl Resource {
         let kind = self.kind(schemas);
         let own = requests.object(&self.name).map(|object| vec![object.clone()]);
         let seeds = own.or_else(|| kind.map(|kind| kind.seeds.clone())).filter(|seeds| !seeds.is_empty());
-        let complete = |seed: &Value| {
+        let complete = |seed: &Value| -> Result<Value> {
             let mut object = json!({"metadata": {"name": name, "labels": {"case": "$NAMESPACE.$NAME"}}});
             if let Some(kind) = kind {
                 json_patch::merge(&mut object, &json!({"apiVersion": kind.api_version, "kind": kind.name}));

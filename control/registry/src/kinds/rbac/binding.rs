@@ -66,7 +66,6 @@ impl Kind for ClusterRoleBindings {
 
     const CREATES_ON_UPDATE: bool = true;
     const COLUMNS: &'static [Column] = COLUMNS;
-    const FIELDS: &'static [&'static str] = &["metadata.name"];
 
     with_role_ref!(ClusterRoleBinding, false);
 }

@@ -40,7 +40,6 @@ impl Kind for ClusterRoles {
 
     const CREATES_ON_UPDATE: bool = true;
     const COLUMNS: &'static [Column] = COLUMNS;
-    const FIELDS: &'static [&'static str] = &["metadata.name"];
 
     fn validate(errors: &mut Errors, object: &ClusterRole) {
         validate_rules(errors, object.rules.as_deref(), false);
