@@ -121,6 +121,7 @@ const MUTATING: &[(&str, Mutate)] = &[
     ("Priority", priority::fill),
     ("DefaultTolerationSeconds", tolerations::fill),
     ("DefaultStorageClass", storage::fill_class),
+    ("DroppedDataSource", storage::warn_of_data_source),
     ("StorageObjectInUseProtection", storage::protect),
     ("RuntimeClass", runtime::fill),
     ("DefaultIngressClass", ingress::fill_class),

@@ -93,6 +93,8 @@ controllers! {
     ClaimProtection, "persistentvolumeclaim-protection-controller", |context, _| task(protection::run_claims(context));
     StatefulSet, "statefulset-controller", |context, _| task(statefulset::run(context));
     VolumeProtection, "persistentvolume-protection-controller", |context, _| task(protection::run_volumes(context));
+    AttributesClassProtection, "volumeattributesclass-protection-controller",
+        |context, _| task(protection::run_classes(context));
     ResourceClaim, "resourceclaim-controller", |context, _| task(resourceclaim::run(context));
     DeviceTaintEviction, "device-taint-eviction-controller", |context, _| task(devicetaint::run(context));
     ServiceCidr, "service-cidr-controller", |context, _| task(servicecidr::run(context));

@@ -1,13 +1,15 @@
-//! Protection of PersistentVolumeClaims and PersistentVolumes: a finalizer delays their deletion
-//! while they are in use.
+//! Protection of PersistentVolumeClaims, PersistentVolumes and VolumeAttributesClasses: a finalizer
+//! delays their deletion while they are in use.
 
 use std::fmt::Debug;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use serde_json::{Value, json};
-use skep_reconcile::Reconciler;
-use skep_registry::pod_claims;
+use skep_informer::Index;
+use skep_reconcile::{Reconciler, WorkQueue};
+use skep_registry::{attributes_classes, pod_claims};
 
 use crate::context::Context;
 use crate::error::Error;
@@ -18,30 +20,32 @@ use crate::pod;
 pub(crate) trait Protected: Writable + Debug {
     const LOOP: &'static str;
     const FINALIZER: &'static str;
-
-    /// Whether it is in use. `pods` are the pods of its namespace.
-    fn is_in_use(&self, pods: &[Arc<Pod>]) -> bool;
 }
 
 impl Protected for PersistentVolumeClaim {
     const LOOP: &'static str = "pvcprotection";
     const FINALIZER: &'static str = "kubernetes.io/pvc-protection";
-
-    // Pods without a node do not count: they are not started with a claim that is being deleted.
-    fn is_in_use(&self, pods: &[Arc<Pod>]) -> bool {
-        pods.iter()
-            .filter(|pod| pod::node_name(pod).is_some() && !is_removed(pod))
-            .any(|pod| pod_claims(pod).any(|claim| claim.name == name(self)))
-    }
 }
 
 impl Protected for PersistentVolume {
     const LOOP: &'static str = "pvprotection";
     const FINALIZER: &'static str = "kubernetes.io/pv-protection";
+}
 
-    fn is_in_use(&self, _: &[Arc<Pod>]) -> bool {
-        self.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound")
-    }
+impl Protected for VolumeAttributesClass {
+    const LOOP: &'static str = "vacprotection";
+    const FINALIZER: &'static str = "kubernetes.io/vac-protection";
+}
+
+/// Pods without a node do not count: they are not started with a claim that is being deleted.
+fn is_used_by(claim: &PersistentVolumeClaim, pods: &[Arc<Pod>]) -> bool {
+    pods.iter()
+        .filter(|pod| pod::node_name(pod).is_some() && !is_removed(pod))
+        .any(|pod| pod_claims(pod).any(|used| used.name == name(claim)))
+}
+
+fn is_bound(volume: &PersistentVolume) -> bool {
+    volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound")
 }
 
 /// Whether the node has removed all of the pod. Only finalizers keep the object. One of them may
@@ -66,7 +70,8 @@ pub(crate) async fn run_claims(context: Context) {
     });
     let objects = Objects::<PersistentVolumeClaim>::namespaced(&context.informers);
     objects.enqueue_on_change(&queue, "PersistentVolumeClaim");
-    context.run(Controller { objects, pods: Some(pods) }, queue).await;
+    let is_in_use = move |claim: &PersistentVolumeClaim| is_used_by(claim, &pods.list(namespace(claim)));
+    context.run(Controller { objects, is_in_use: Box::new(is_in_use) }, queue).await;
 }
 
 /// Runs the controller for volumes until it is stopped.
@@ -74,17 +79,49 @@ pub(crate) async fn run_volumes(context: Context) {
     let queue = context.queue::<Controller<PersistentVolume>>(PersistentVolume::LOOP);
     let objects = Objects::<PersistentVolume>::cluster(&context.informers);
     objects.enqueue_on_change(&queue, "PersistentVolume");
-    context.run(Controller { objects, pods: None }, queue).await;
+    context.run(Controller { objects, is_in_use: Box::new(is_bound) }, queue).await;
+}
+
+/// Runs the controller for VolumeAttributesClasses until it is stopped.
+pub(crate) async fn run_classes(context: Context) {
+    let queue = context.queue::<Controller<VolumeAttributesClass>>(VolumeAttributesClass::LOOP);
+    let claims = class_users(&Objects::<PersistentVolumeClaim>::namespaced(&context.informers), &queue, |claim| {
+        attributes_classes(claim).map(str::to_owned).collect()
+    });
+    let volumes = class_users(&Objects::<PersistentVolume>::cluster(&context.informers), &queue, |volume| {
+        volume.spec.iter().filter_map(|spec| spec.volume_attributes_class_name.clone()).collect()
+    });
+    let objects = Objects::<VolumeAttributesClass>::cluster(&context.informers);
+    objects.enqueue_on_change(&queue, "VolumeAttributesClass");
+    let is_in_use = move |class: &VolumeAttributesClass| claims.len(name(class)) + volumes.len(name(class)) > 0;
+    context.run(Controller { objects, is_in_use: Box::new(is_in_use) }, queue).await;
+}
+
+/// Indexes objects by the classes that they use, and enqueues a class when one stops using it.
+fn class_users<K: Writable>(
+    users: &Objects<K>,
+    queue: &WorkQueue<ObjectKey>,
+    classes: fn(&K) -> Vec<String>,
+) -> Index<K> {
+    let queue = queue.clone();
+    users.informer().on_change(move |change| {
+        let used = change.new.as_deref().map(classes).unwrap_or_default();
+        for class in change.old.as_deref().into_iter().flat_map(classes).filter(|class| !used.contains(class)) {
+            queue.add(ObjectKey::new("", &class), "claim or volume");
+        }
+    });
+    users.informer().index("attributesclass", classes)
 }
 
 struct Controller<K> {
     objects: Objects<K>,
-    pods: Option<Objects<Pod>>,
+    is_in_use: Box<dyn Fn(&K) -> bool + Send + Sync>,
 }
 
 struct Observed<K> {
     object: Arc<K>,
-    pods: Vec<Arc<Pod>>,
+    /// Only known while the object is being deleted.
+    is_in_use: bool,
 }
 
 /// The new finalizers; `None` if they do not change.
@@ -94,7 +131,7 @@ fn plan<K: Protected>(observed: &Observed<K>) -> Option<Vec<String>> {
     let held = finalizers.iter().any(|finalizer| finalizer == K::FINALIZER);
     match meta.deletion_timestamp.is_some() {
         false if !held => finalizers.push(K::FINALIZER.to_owned()),
-        true if held && !observed.object.is_in_use(&observed.pods) => finalizers.retain(|own| own != K::FINALIZER),
+        true if held && !observed.is_in_use => finalizers.retain(|own| own != K::FINALIZER),
         _ => return None,
     }
     Some(finalizers)
@@ -115,9 +152,8 @@ impl<K: Protected> Reconciler for Controller<K> {
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed<K>>, Error> {
         let Some(object) = self.objects.get(key) else { return Ok(None) };
-        let goes = object.meta().deletion_timestamp.is_some();
-        let pods = self.pods.as_ref().filter(|_| goes).map(|pods| pods.list(&key.namespace)).unwrap_or_default();
-        Ok(Some(Observed { object, pods }))
+        let is_in_use = object.meta().deletion_timestamp.is_some() && (self.is_in_use)(object.as_ref());
+        Ok(Some(Observed { object, is_in_use }))
     }
 
     fn plan(observed: &Observed<K>) -> Option<Vec<String>> {
@@ -154,7 +190,7 @@ mod tests {
     #[test]
     fn a_claim_is_protected_while_in_use() {
         let planned = |object: &Arc<PersistentVolumeClaim>, pods: Vec<Arc<Pod>>| {
-            plan(&Observed { object: Arc::clone(object), pods })
+            plan(&Observed { object: Arc::clone(object), is_in_use: is_used_by(object, &pods) })
         };
         let own = "kubernetes.io/pvc-protection".to_owned();
         assert_eq!(planned(&claim(json!({})), Vec::new()), Some(vec![own.clone()]));
@@ -184,7 +220,8 @@ mod tests {
             });
             Arc::new(from_value(json!({"metadata": meta, "status": {"phase": phase}})).unwrap())
         };
-        assert_eq!(plan(&Observed { object: volume("Bound"), pods: Vec::new() }), None);
-        assert_eq!(plan(&Observed { object: volume("Released"), pods: Vec::new() }), Some(Vec::new()));
+        let planned = |object: Arc<PersistentVolume>| plan(&Observed { is_in_use: is_bound(&object), object });
+        assert_eq!(planned(volume("Bound")), None);
+        assert_eq!(planned(volume("Released")), Some(Vec::new()));
     }
 }

@@ -68,7 +68,9 @@ pub use strategy::{
 pub use table::{NAME as NAME_COLUMN, SCALE as SCALE_COLUMNS, human_duration, scale_row, text as text_column};
 pub use typed::{Typed, TypedObject, typed_mut, typed_ref};
 pub use volume_binding::{
-    BIND_COMPLETED, BOUND_BY_CONTROLLER, NO_PROVISIONER, PodClaim, SELECTED_NODE, annotation, available_volumes,
-    bound_to, capacity, check_owner, check_volume, claim_class, claim_ref, default_class, ephemeral_claim, is_bound_to,
-    is_fully_bound, pod_claims, request, reserved_volume, volume_class, volume_name,
+    BIND_COMPLETED, BOUND_BY_CONTROLLER, LOCAL_VOLUME_DRIVER, NO_PROVISIONER, PodClaim, SELECTED_NODE, annotation,
+    attributes_classes, available_volumes, bound_to, capacity, check_owner, check_volume, claim_class, claim_ref,
+    default_class, ephemeral_claim, is_bound_to, is_fully_bound, pod_claims, request, reserved_volume, volume_class,
+    volume_name,
 };
+pub use volume_claim::data_source_warnings;

@@ -21,7 +21,10 @@ pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// The provisioner of classes whose volumes are provisioned statically.
 pub const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
-const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+/// The CSI driver of the default StorageClass, also in `node/localvolume/src/driver.rs`.
+pub const LOCAL_VOLUME_DRIVER: &str = "local.csi.skep.io";
+/// The annotation that came before `spec.storageClassName`.
+pub(crate) const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 const IS_DEFAULT: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 
@@ -43,6 +46,17 @@ pub fn claim_class(claim: &PersistentVolumeClaim) -> Option<&str> {
 pub fn volume_class(volume: &PersistentVolume) -> &str {
     let annotated = annotation(volume.metadata.annotations.as_ref(), CLASS);
     annotated.or_else(|| volume.spec.as_ref()?.storage_class_name.as_deref()).unwrap_or_default()
+}
+
+/// The VolumeAttributesClasses that a claim requests, has, or is being changed to.
+pub fn attributes_classes(claim: &PersistentVolumeClaim) -> impl Iterator<Item = &str> {
+    let status = claim.status.as_ref();
+    let names = [
+        claim.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.as_deref()),
+        status.and_then(|status| status.current_volume_attributes_class_name.as_deref()),
+        status.and_then(|status| status.modify_volume_status.as_ref()?.target_volume_attributes_class_name.as_deref()),
+    ];
+    names.into_iter().flatten().filter(|name| !name.is_empty())
 }
 
 /// The class for claims that specify none: the newest one that is marked as the default.
@@ -118,13 +132,6 @@ pub fn check_volume(volume: &PersistentVolume, claim: &PersistentVolumeClaim) ->
     if volume_class(volume) != claim_class(claim).unwrap_or_default() {
         return Err("storageClassName does not match".to_owned());
     }
-    let attributes = |class: Option<&String>| class.cloned().unwrap_or_default();
-    let (spec, wanted) = (volume.spec.as_ref(), claim.spec.as_ref());
-    if attributes(spec.and_then(|spec| spec.volume_attributes_class_name.as_ref()))
-        != attributes(wanted.and_then(|spec| spec.volume_attributes_class_name.as_ref()))
-    {
-        return Err("volumeAttributesClassName does not match".to_owned());
-    }
     Ok(())
 }
 
@@ -137,6 +144,12 @@ fn check_substance(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> 
     }
     if capacity(volume) < request(claim) {
         return Err("requested PV is too small".to_owned());
+    }
+    let attributes = |class: Option<&String>| class.cloned().unwrap_or_default();
+    if attributes(spec.and_then(|spec| spec.volume_attributes_class_name.as_ref()))
+        != attributes(wanted.and_then(|spec| spec.volume_attributes_class_name.as_ref()))
+    {
+        return Err("volumeAttributesClassName does not match".to_owned());
     }
     let mode = |mode: Option<&String>| mode.map_or("Filesystem", String::as_str).to_owned();
     if mode(spec.and_then(|spec| spec.volume_mode.as_ref())) != mode(wanted.and_then(|spec| spec.volume_mode.as_ref()))

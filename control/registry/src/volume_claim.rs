@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimSpec, TypedObjectReference};
+use k8s_openapi::api::core::v1::{
+    PersistentVolumeClaim, PersistentVolumeClaimSpec, TypedLocalObjectReference, TypedObjectReference,
+};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use skep_kubernetes::Quantity;
 
@@ -24,6 +26,57 @@ pub(crate) fn default_spec(spec: &mut PersistentVolumeClaimSpec) {
     default_text(&mut spec.volume_mode, "Filesystem");
 }
 
+/// Removes the data sources that upstream drops: those in another namespace, and unknown kinds in
+/// the older field.
+pub(crate) fn drop_data_sources(spec: &mut PersistentVolumeClaimSpec) {
+    if is_unknown_source(spec) {
+        spec.data_source = None;
+    }
+    if is_cross_namespace(spec) {
+        spec.data_source_ref = None;
+    }
+}
+
+/// Warnings for the data sources that are dropped from a claim. `path` is that of the spec.
+#[must_use]
+pub fn data_source_warnings(path: &str, spec: &PersistentVolumeClaimSpec) -> Vec<String> {
+    let unknown = "dataSource: dropped, so the volume starts empty; must be a PersistentVolumeClaim, or a \
+                   VolumeSnapshot with apiGroup \"snapshot.storage.k8s.io\"; use dataSourceRef for other kinds";
+    let foreign = "dataSourceRef: dropped, so the volume starts empty; remove its namespace";
+    let found = [(is_unknown_source(spec), unknown), (is_cross_namespace(spec), foreign)];
+    found.into_iter().filter(|(is_dropped, _)| *is_dropped).map(|(_, text)| format!("{path}.{text}")).collect()
+}
+
+/// Copies `dataSource` to `dataSourceRef` or back (KEP-1495). Provisioners read the first, and
+/// volume populators the second.
+pub(crate) fn mirror_data_source(spec: &mut PersistentVolumeClaimSpec) {
+    if spec.data_source_ref.is_none() {
+        spec.data_source_ref = spec.data_source.as_ref().map(reference);
+    } else if spec.data_source.is_none() && !is_cross_namespace(spec) {
+        spec.data_source =
+            spec.data_source_ref.clone().map(|TypedObjectReference { api_group, kind, name, .. }| {
+                TypedLocalObjectReference { api_group, kind, name }
+            });
+    }
+}
+
+fn reference(source: &TypedLocalObjectReference) -> TypedObjectReference {
+    let TypedLocalObjectReference { api_group, kind, name } = source.clone();
+    TypedObjectReference { api_group, kind, name, namespace: None }
+}
+
+fn is_cross_namespace(spec: &PersistentVolumeClaimSpec) -> bool {
+    spec.data_source_ref.as_ref().and_then(|source| source.namespace.as_ref()).is_some_and(|name| !name.is_empty())
+}
+
+fn is_unknown_source(spec: &PersistentVolumeClaimSpec) -> bool {
+    let is_unknown = |source: &TypedLocalObjectReference| {
+        let kind = (source.api_group.as_deref().unwrap_or_default(), source.kind.as_str());
+        !matches!(kind, ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot"))
+    };
+    (spec.data_source_ref.is_none() || is_cross_namespace(spec)) && spec.data_source.as_ref().is_some_and(is_unknown)
+}
+
 /// Validates a claim's spec.
 pub(crate) fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &PersistentVolumeClaimSpec) {
     let modes = spec.access_modes.as_deref().unwrap_or_default();
@@ -41,21 +94,21 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &Persist
     }
     validate_class(errors, &path.child("storageClassName"), spec.storage_class_name.as_deref());
     validate_mode(errors, &path.child("volumeMode"), spec.volume_mode.as_deref());
-    let source = spec.data_source.as_ref().map(|source| TypedObjectReference {
-        api_group: source.api_group.clone(),
-        kind: source.kind.clone(),
-        name: source.name.clone(),
-        namespace: None,
-    });
+    let source = spec.data_source.as_ref().map(reference);
     for (field, source) in [("dataSource", source.as_ref()), ("dataSourceRef", spec.data_source_ref.as_ref())] {
         if let Some(source) = source {
             validate_source(errors, &path.child(field), source);
         }
     }
-    if let (Some(source), Some(reference)) = (&source, &spec.data_source_ref)
-        && source != reference
-    {
-        errors.invalid(path, path.child("dataSource").to_string(), "must match dataSourceRef");
+    if let (Some(source), Some(reference)) = (&source, &spec.data_source_ref) {
+        let at = path.child("dataSource").to_string();
+        if is_cross_namespace(spec) {
+            errors.invalid(path, at, "may not be specified when dataSourceRef.namespace is specified");
+        } else if (&source.api_group, &source.kind, &source.name)
+            != (&reference.api_group, &reference.kind, &reference.name)
+        {
+            errors.invalid(path, at, "must match dataSourceRef");
+        }
     }
     let class = spec.volume_attributes_class_name.as_deref();
     validate_class(errors, &path.child("volumeAttributesClassName"), class);

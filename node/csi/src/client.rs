@@ -203,6 +203,16 @@ impl Driver {
         Ok(created.volume.unwrap_or_default())
     }
 
+    /// Grows a volume, with the driver's controller service.
+    ///
+    /// # Errors
+    /// The call failed.
+    pub async fn grow(&self, volume_id: String, required_bytes: i64) -> Result<(), Error> {
+        let capacity_range = Some(v1::CapacityRange { required_bytes, limit_bytes: 0 });
+        let request = v1::ControllerExpandVolumeRequest { volume_id, capacity_range };
+        answer(self.controller.clone().controller_expand_volume(request).await).map(drop)
+    }
+
     /// Deletes a volume with its data. A missing volume is not an error.
     ///
     /// # Errors

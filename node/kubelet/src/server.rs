@@ -125,6 +125,7 @@ fn router(server: Server) -> Router {
         .route("/run/{namespace}/{pod}/{container}", post(stream::run))
         .route("/run/{namespace}/{pod}/{uid}/{container}", post(stream::run))
         .route("/volumes/{driver}/{name}", put(volumes::create).delete(volumes::delete))
+        .route("/volumes/{driver}/{name}/size", put(volumes::expand))
         .with_state(server.clone())
         .merge(server.context.options.routes.clone())
         .layer(from_fn(trace))

@@ -1,4 +1,4 @@
-//! Creates and deletes volumes: directories, and files for volumes of the mode `Block`.
+//! Creates, expands and deletes volumes: directories, and files for volumes of the mode `Block`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -42,6 +42,24 @@ impl Controller for Driver {
         Ok(Response::new(v1::CreateVolumeResponse { volume: Some(volume) }))
     }
 
+    async fn controller_expand_volume(
+        &self,
+        request: Request<v1::ControllerExpandVolumeRequest>,
+    ) -> Result<Response<v1::ControllerExpandVolumeResponse>, Status> {
+        let request = request.into_inner();
+        let volume = self.existing(&request.volume_id)?;
+        let capacity_bytes = request.capacity_range.unwrap_or_default().required_bytes;
+        let size_bytes = u64::try_from(capacity_bytes).ok().filter(|size_bytes| *size_bytes > 0);
+        let size_bytes = size_bytes.ok_or_else(|| Status::invalid_argument("the size must be greater than zero"))?;
+        let one_by_one = Arc::clone(&self.creating);
+        let expanded = blocking(move || {
+            let _alone = one_by_one.lock().unwrap_or_else(PoisonError::into_inner);
+            expand(&volume, size_bytes)
+        });
+        expanded.await?;
+        Ok(Response::new(v1::ControllerExpandVolumeResponse { capacity_bytes }))
+    }
+
     async fn delete_volume(
         &self,
         request: Request<v1::DeleteVolumeRequest>,
@@ -71,15 +89,15 @@ fn create(dir: &Path, size_bytes: u64, is_block: bool) -> Result<bool, Status> {
         return Ok(dir.is_file() || quota::is_enforced(dir, size_bytes));
     }
     let parent = dir.parent().unwrap_or(dir);
-    let system = statvfs(parent).map_err(|error| failed(parent, error))?;
-    let free_bytes = system.blocks_available().saturating_mul(system.fragment_size());
-    if free_bytes < size_bytes {
-        return Err(Status::resource_exhausted(format!("{free_bytes} bytes are free, {size_bytes} are requested")));
-    }
+    check_room(dir, size_bytes)?;
     // The volume appears when it is complete.
     let staged = parent.join(format!(".new-{}", dir.file_name().unwrap_or_default().display()));
     if is_block {
         let made = device::reserve(&staged, size_bytes).and_then(|()| fs::rename(&staged, dir));
+        if made.is_err() {
+            // A failed reservation can hold the rest of the disk.
+            let _ = fs::remove_file(&staged);
+        }
         return made.map(|()| true).map_err(|error| failed(dir, error));
     }
     // World-writable, like an emptyDir.
@@ -93,6 +111,34 @@ fn create(dir: &Path, size_bytes: u64, is_block: bool) -> Result<bool, Status> {
     };
     made().map_err(|error| failed(dir, error))?;
     Ok(quota::is_enforced(dir, size_bytes))
+}
+
+fn expand(volume: &Path, size_bytes: u64) -> Result<(), Status> {
+    check_room(volume, size_bytes)?;
+    let grown = match volume.is_file() {
+        true => device::grow(volume, size_bytes),
+        false => quota::change_limit(volume, size_bytes),
+    };
+    grown.map_err(|error| failed(volume, error))
+}
+
+/// Checks that a volume could be filled up to this size now. What it already holds counts as room.
+fn check_room(volume: &Path, size_bytes: u64) -> Result<(), Status> {
+    let parent = volume.parent().unwrap_or(volume);
+    let system = statvfs(parent).map_err(|error| failed(parent, error))?;
+    let free_bytes = system.blocks_available().saturating_mul(system.fragment_size());
+    let disk_bytes = system.blocks().saturating_mul(system.fragment_size());
+    // Measuring a directory is slow, so it is done only if it decides.
+    let is_open = free_bytes < size_bytes && size_bytes <= disk_bytes;
+    let held_bytes = match fs::metadata(volume) {
+        Ok(held) if held.is_file() => held.len(),
+        Ok(_) if is_open => skep_cri::tree_usage(volume).map_err(|error| failed(volume, error))?.bytes,
+        _ => 0,
+    };
+    if free_bytes.saturating_add(held_bytes) < size_bytes {
+        return Err(Status::resource_exhausted(format!("{free_bytes} bytes are free, {size_bytes} are requested")));
+    }
+    Ok(())
 }
 
 fn delete(dir: &Path) -> Result<(), Status> {
@@ -189,7 +235,26 @@ mod tests {
         };
         assert!(fits(&one, 3) && fits(&other, 3));
         assert!(!fits(&one, 5));
-        quota::change_limit(&one, 8 << 20).unwrap();
+        expand(&one, 8 << 20).unwrap();
         assert!(fits(&one, 5) && !fits(&other, 5));
+    }
+
+    #[test]
+    fn a_volume_grows_into_the_free_space_and_no_further() {
+        let disk = Disk::new();
+        for (name, is_block) in [("directory", false), ("device", true)] {
+            let volume = disk.0.path().join("disk").join(name);
+            create(&volume, 32 << 20, is_block).unwrap();
+            if !is_block {
+                device::reserve(&volume.join("data"), 30 << 20).unwrap();
+            }
+            // Less than this is free, but the volume has most of it already.
+            expand(&volume, 40 << 20).unwrap();
+            for size_bytes in [63 << 20, 500 << 40] {
+                assert_eq!(expand(&volume, size_bytes).unwrap_err().code(), tonic::Code::ResourceExhausted, "{name}");
+            }
+            assert!(!is_block || fs::metadata(&volume).unwrap().len() == 40 << 20);
+            delete(&volume).unwrap();
+        }
     }
 }

@@ -15,8 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Server;
 
-/// The driver's name. The controller of the same volumes has it too
-/// (`control/controllers/src/localvolume.rs`).
+/// The driver's name. The control plane has it too (`control/registry/src/volume_binding.rs`).
 pub const NAME: &str = "local.csi.skep.io";
 
 /// Settings of the driver.
@@ -51,7 +50,7 @@ pub enum Error {
 pub(crate) struct Driver {
     pub(crate) options: Arc<Options>,
     pub(crate) socket: Arc<PathBuf>,
-    /// Held while a volume is created.
+    /// Held while a volume is created or expanded.
     pub(crate) creating: Arc<Mutex<()>>,
 }
 

@@ -2,12 +2,12 @@
 //! The default StorageClass uses it.
 //!
 //! [`serve`] runs it. It registers with the kubelet like any other driver, through a socket in
-//! `plugins_registry`. The controllers create and delete volumes through the kubelet.
+//! `plugins_registry`. The controllers create, expand and delete volumes through the kubelet.
 //!
 //! Invariants: only [`Options::volumes_dir`] holds data, and only a deletion removes any. A volume
-//! that is mounted is not deleted. A volume is refused if the file system has less free space. The
-//! size of a directory is enforced by a project quota, if the file system has them. Else it can use
-//! all space later.
+//! that is mounted is not deleted. A size is refused if the file system has too little free space.
+//! The size of a directory is enforced by a project quota, if the file system has them. Else it can
+//! use all space later.
 //!
 //! Tasks: one for each of the two sockets. They end with [`serve`].
 

@@ -14,8 +14,8 @@ use skep_csi::v1::node_service_capability::{Rpc, Type};
 use skep_csi::v1::volume_usage::Unit;
 use tonic::{Request, Response, Status};
 
+use crate::device;
 use crate::driver::{Driver, NAME, blocking};
-use crate::{device, quota};
 
 #[tonic::async_trait]
 impl Node for Driver {
@@ -68,28 +68,16 @@ impl Node for Driver {
 
     async fn node_expand_volume(
         &self,
-        request: Request<v1::NodeExpandVolumeRequest>,
+        _: Request<v1::NodeExpandVolumeRequest>,
     ) -> Result<Response<v1::NodeExpandVolumeResponse>, Status> {
-        let request = request.into_inner();
-        let volume = self.existing(&request.volume_id)?;
-        let capacity_bytes = request.capacity_range.unwrap_or_default().required_bytes;
-        let size_bytes = u64::try_from(capacity_bytes).unwrap_or(0);
-        blocking(move || {
-            let grown = match volume.is_file() {
-                true => device::grow(&volume, size_bytes),
-                false => quota::change_limit(&volume, size_bytes),
-            };
-            grown.map_err(internal)
-        })
-        .await?;
-        Ok(Response::new(v1::NodeExpandVolumeResponse { capacity_bytes }))
+        Err(Status::unimplemented("ControllerExpandVolume does all of an expansion"))
     }
 
     async fn node_get_capabilities(
         &self,
         _: Request<v1::NodeGetCapabilitiesRequest>,
     ) -> Result<Response<v1::NodeGetCapabilitiesResponse>, Status> {
-        let capabilities = [Capability::StageUnstageVolume, Capability::GetVolumeStats, Capability::ExpandVolume]
+        let capabilities = [Capability::StageUnstageVolume, Capability::GetVolumeStats]
             .map(|capability| v1::NodeServiceCapability { r#type: Some(Type::Rpc(Rpc { r#type: capability.into() })) });
         Ok(Response::new(v1::NodeGetCapabilitiesResponse { capabilities: capabilities.to_vec() }))
     }
@@ -109,7 +97,7 @@ impl Node for Driver {
 
 impl Driver {
     /// The directory or the file of a volume.
-    fn existing(&self, id: &str) -> Result<PathBuf, Status> {
+    pub(crate) fn existing(&self, id: &str) -> Result<PathBuf, Status> {
         let path = self.dir(id)?;
         if path.exists() { Ok(path) } else { Err(Status::not_found(format!("volume {id} is not on this node"))) }
     }

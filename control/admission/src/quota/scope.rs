@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, Pod, PodAffinityTerm, PodSpec, ResourceQuota, ScopedResourceSelectorRequirement,
 };
 use skep_kubernetes::selector::Operator;
-use skep_registry::{Object, qos_class, typed_ref};
+use skep_registry::{Object, attributes_classes, qos_class, typed_ref};
 
 /// Whether a quota's scopes include an object. A quota without scopes includes every object. One
 /// with scopes includes only pods and claims.
@@ -66,13 +66,7 @@ fn has_claim(term: &ScopedResourceSelectorRequirement, claim: &PersistentVolumeC
     if term.scope_name != "VolumeAttributesClass" {
         return false;
     }
-    let wanted = claim.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.as_deref());
-    let status = claim.status.as_ref();
-    let current = status.and_then(|status| status.current_volume_attributes_class_name.as_deref());
-    let changing = status
-        .and_then(|status| status.modify_volume_status.as_ref())
-        .and_then(|change| change.target_volume_attributes_class_name.as_deref());
-    let mut names = [wanted, current, changing].into_iter().flatten().filter(|name| !name.is_empty()).peekable();
+    let mut names = attributes_classes(claim).peekable();
     if names.peek().is_none() {
         return has_value(term, None);
     }

@@ -1,10 +1,10 @@
 //! DefaultStorageClass, StorageObjectInUseProtection and PersistentVolumeClaimResize: the default
-//! class of claims, the finalizers that protect claims and volumes in use, and claim expansion.
+//! class of claims, the finalizers that protect storage objects in use, and claim expansion.
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::api::storage::v1::StorageClass;
 use skep_kubernetes::Quantity;
-use skep_registry::{Object, claim_class, default_class, typed_mut, typed_ref};
+use skep_registry::{Object, claim_class, data_source_warnings, default_class, typed_mut, typed_ref};
 
 use super::{Admission, Attributes, Operation};
 use crate::response::status::ApiError;
@@ -28,16 +28,31 @@ pub(super) fn fill_class(
     Ok(())
 }
 
+/// Warns about data sources that the registry is about to drop. Upstream drops them in silence.
+pub(super) fn warn_of_data_source(
+    _: &Admission,
+    attributes: &Attributes<'_>,
+    object: &mut dyn Object,
+) -> Result<(), ApiError> {
+    if attributes.is_for("", "persistentvolumeclaims")
+        && let Some(spec) = typed_ref::<PersistentVolumeClaim>(object).and_then(|claim| claim.spec.as_ref())
+    {
+        attributes.request.warnings.extend(data_source_warnings("spec", spec));
+    }
+    Ok(())
+}
+
 /// Adds the finalizers that protect objects in use. Controllers remove them.
 pub(super) fn protect(_: &Admission, attributes: &Attributes<'_>, object: &mut dyn Object) -> Result<(), ApiError> {
     if attributes.operation != Operation::Create {
         return Ok(());
     }
-    for (plural, finalizer) in [
-        ("persistentvolumeclaims", "kubernetes.io/pvc-protection"),
-        ("persistentvolumes", "kubernetes.io/pv-protection"),
+    for (group, plural, finalizer) in [
+        ("", "persistentvolumeclaims", "kubernetes.io/pvc-protection"),
+        ("", "persistentvolumes", "kubernetes.io/pv-protection"),
+        ("storage.k8s.io", "volumeattributesclasses", "kubernetes.io/vac-protection"),
     ] {
-        if attributes.is_for("", plural) {
+        if attributes.is_for(group, plural) {
             let finalizers = object.meta_mut().finalizers.get_or_insert_default();
             if finalizers.iter().all(|held| held != finalizer) {
                 finalizers.push(finalizer.to_owned());

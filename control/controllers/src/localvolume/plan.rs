@@ -1,29 +1,25 @@
-//! Decides which volumes to create and delete. Pure.
+//! Decides which volumes to create, change and delete. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     CSIPersistentVolumeSource, Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PersistentVolume,
-    PersistentVolumeClaim, PersistentVolumeClaimCondition, PersistentVolumeClaimStatus, PersistentVolumeSpec,
-    TopologySelectorTerm, VolumeNodeAffinity,
+    PersistentVolumeClaim, PersistentVolumeSpec, TopologySelectorTerm, VolumeNodeAffinity,
 };
 use k8s_openapi::api::storage::v1::StorageClass;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_registry::{SELECTED_NODE, annotation, bound_to, capacity, request, volume_name};
+use skep_registry::{SELECTED_NODE, annotation, bound_to, request, volume_name};
 
 use super::LOCAL_VOLUME_DRIVER;
+use super::resize::{self, NO_ATTRIBUTES, Step, requested};
 use crate::objects::{name, uid};
 
 /// The driver's data must be deleted before the volume.
 pub(super) const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// A condition of claims.
-const PENDING: &str = "FileSystemResizePending";
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 
 /// The object behind a key.
@@ -50,17 +46,14 @@ pub(super) enum Plan {
         nodes: Vec<String>,
         wanted: Value,
     },
-    /// The claim has a data source that the driver cannot copy.
+    /// The claim asks for something that the driver lacks, such as the copy of a data source.
     Refuse {
         why: &'static str,
     },
     /// A volume populator creates and fills the volume (KEP-1495).
     LeaveToPopulator,
-    /// The volume gets a new capacity. The node enforces it with the next pod, or with a running
-    /// one.
-    Expand {
-        capacity: Quantity,
-    },
+    /// The bound claim has changed.
+    Resize(Step),
     /// The node deletes the data, and then the volume is removed.
     Delete {
         node: Option<String>,
@@ -78,7 +71,7 @@ pub(super) struct Created {
 
 pub(super) fn plan(observed: &Observed) -> Plan {
     match observed {
-        Observed::Claim { claim, volume: Some(volume), .. } => plan_expansion(claim, volume),
+        Observed::Claim { claim, volume: Some(volume), .. } => plan_bound(claim, volume),
         Observed::Claim { claim, class: Some(class), volume: None, nodes } => plan_claim(claim, class, nodes),
         Observed::Claim { .. } => Plan::Nothing,
         Observed::Volume { volume, has_node } => plan_volume(volume, *has_node),
@@ -107,6 +100,12 @@ fn plan_claim(claim: &PersistentVolumeClaim, class: &StorageClass, nodes: &[Arc<
         Some("PersistentVolumeClaim") => return Plan::Refuse { why: "CSI driver does not support clone operations" },
         Some(_) => return Plan::LeaveToPopulator,
     }
+    if spec.selector.is_some() {
+        return Plan::Refuse { why: "claim Selector is not supported" };
+    }
+    if spec.volume_attributes_class_name.is_some_and(|class| !class.is_empty()) {
+        return Plan::Refuse { why: NO_ATTRIBUTES };
+    }
     let wanted = json!({
         "sizeBytes": request(claim).value(),
         "accessModes": spec.access_modes.unwrap_or_default(),
@@ -130,55 +129,9 @@ fn is_allowed(node: &Node, class: &StorageClass) -> bool {
         && (terms.is_empty() || terms.iter().any(fits))
 }
 
-/// Does part of an external-resizer's work. Admission has checked that the class allows expansion.
-fn plan_expansion(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
-    let status = claim.status.as_ref();
-    let held = status.and_then(|status| status.capacity.as_ref()?.get("storage"));
-    let held = held.and_then(|held| skep_kubernetes::Quantity::try_from(held).ok());
-    let is_known = status
-        .and_then(|status| status.conditions.as_ref())
-        .into_iter()
-        .flatten()
-        .any(|condition| condition.type_ == PENDING);
-    let wanted = request(claim);
-    let is_bound = volume_name(claim) == Some(name(volume)) && held.is_some();
-    if !is_ours(volume) || !is_bound || held >= Some(wanted) || (is_known && capacity(volume) >= wanted) {
-        return Plan::Nothing;
-    }
-    Plan::Expand { capacity: requested(claim) }
-}
-
-/// The requested size, as written in the claim.
-fn requested(claim: &PersistentVolumeClaim) -> Quantity {
-    let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
-    let requests = resources.and_then(|resources| resources.requests.as_ref());
-    requests.and_then(|requests| requests.get("storage").cloned()).unwrap_or_default()
-}
-
-/// The claim while the node has not enforced its new size yet.
-pub(super) fn expanding(
-    claim: &PersistentVolumeClaim,
-    capacity: &Quantity,
-    now: Timestamp,
-) -> PersistentVolumeClaimStatus {
-    let mut status = claim.status.clone().unwrap_or_default();
-    status.allocated_resources.get_or_insert_default().insert("storage".to_owned(), capacity.clone());
-    status
-        .allocated_resource_statuses
-        .get_or_insert_default()
-        .insert("storage".to_owned(), "NodeResizePending".to_owned());
-    let conditions = status.conditions.get_or_insert_default();
-    if !conditions.iter().any(|condition| condition.type_ == PENDING) {
-        let message = "Waiting for user to (re-)start a pod to finish file system resize of volume on node.";
-        conditions.push(PersistentVolumeClaimCondition {
-            type_: PENDING.to_owned(),
-            status: "True".to_owned(),
-            last_transition_time: Some(Time(now)),
-            message: Some(message.to_owned()),
-            ..PersistentVolumeClaimCondition::default()
-        });
-    }
-    status
+fn plan_bound(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
+    let is_bound = is_ours(volume) && volume_name(claim) == Some(name(volume));
+    resize::plan(claim, volume).filter(|_| is_bound).map_or(Plan::Nothing, Plan::Resize)
 }
 
 /// Volumes of other drivers have names like these, too.
@@ -204,7 +157,6 @@ fn reclaim_policy(volume: &PersistentVolume) -> Option<&str> {
     volume.spec.as_ref()?.persistent_volume_reclaim_policy.as_deref()
 }
 
-/// The key of the label with which the driver names its node.
 impl Created {
     /// Does not trust the volume name or location that a node reports.
     pub(super) fn confined(self, volume: &str, node: &str) -> Self {
@@ -212,6 +164,7 @@ impl Created {
     }
 }
 
+/// The key of the label with which the driver names its node.
 fn topology_key() -> String {
     format!("{LOCAL_VOLUME_DRIVER}/node")
 }
@@ -312,13 +265,20 @@ mod tests {
         let Plan::Create { nodes, wanted } = planned(claim(), None) else { panic!() };
         assert_eq!((nodes, &wanted["sizeBytes"]), (vec!["a".to_owned()], &json!(1 << 30)));
         assert_eq!(planned(claim(), Some(volume())), Plan::Nothing);
-        let with_source = |kind: &str| {
-            let mut claim = claim();
-            claim.spec.as_mut().unwrap().data_source_ref = from_value(json!({"kind": kind, "name": "s"})).unwrap();
-            planned(claim, None)
+        let with = |field: &str, value: Value| {
+            let mut claim = serde_json::to_value(claim()).unwrap();
+            claim["spec"][field] = value;
+            planned(from_value(claim).unwrap(), None)
         };
-        assert!(matches!(with_source("VolumeSnapshot"), Plan::Refuse { .. }));
-        assert_eq!(with_source("Hello"), Plan::LeaveToPopulator);
+        for (field, value) in [
+            ("dataSourceRef", json!({"kind": "VolumeSnapshot", "name": "s"})),
+            ("dataSource", json!({"kind": "PersistentVolumeClaim", "name": "s"})),
+            ("selector", json!({})),
+            ("volumeAttributesClassName", json!("fast")),
+        ] {
+            assert!(matches!(with(field, value), Plan::Refuse { .. }), "{field}");
+        }
+        assert_eq!(with("dataSourceRef", json!({"kind": "Hello", "name": "s"})), Plan::LeaveToPopulator);
         let mut other = claim();
         other.metadata.annotations.as_mut().unwrap().remove(SELECTED_NODE);
         assert_eq!(planned(other, None), Plan::Nothing);
@@ -363,17 +323,7 @@ mod tests {
         let mut other = volume();
         other.metadata.annotations = from_value(json!({PROVISIONED_BY: "other.example.com"})).unwrap();
         assert_eq!(planned(&claim, other), Plan::Nothing, "another driver's");
-        let Plan::Expand { capacity } = planned(&claim, volume()) else { panic!() };
-        assert_eq!(capacity, Quantity("2Gi".to_owned()));
-        // The status is written last, so an interrupted expansion resumes.
-        let mut grown = volume();
-        grown.spec.as_mut().unwrap().capacity = Some([("storage".to_owned(), capacity.clone())].into());
-        assert!(matches!(planned(&claim, grown.clone()), Plan::Expand { .. }));
-        claim.status = Some(expanding(&claim, &capacity, Timestamp::UNIX_EPOCH));
-        assert_eq!(planned(&claim, grown.clone()), Plan::Nothing);
-        assert!(matches!(planned(&claim, volume()), Plan::Expand { .. }));
-        claim.status = from_value(json!({"capacity": {"storage": "2Gi"}})).unwrap();
-        assert_eq!(planned(&claim, grown), Plan::Nothing);
+        assert_eq!(planned(&claim, volume()), Plan::Resize(Step::Begin(requested(&claim))));
     }
 
     #[test]

@@ -16,6 +16,7 @@ use skep_registry::{SELECTED_NODE, claim_class, volume_name};
 
 use super::LOCAL_VOLUME_DRIVER;
 use super::plan::{self, Created, FINALIZER, Observed, Plan, new_volume, node_of, volume_name_for};
+use super::resize::{self, NO_ATTRIBUTES, Step};
 use crate::context::{Context, normal, now, warning};
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, name};
@@ -121,16 +122,45 @@ impl Controller {
         nodes
     }
 
+    async fn resize(&self, claim: &PersistentVolumeClaim, volume: &PersistentVolume, step: &Step) -> Result<(), Error> {
+        match step {
+            Step::Begin(size) => {
+                self.claims.update_status(claim, |claim| resize::mark_in_progress(claim, size, now())).await?;
+                normal(&self.recorder, reference(claim), "Resizing", format!("Resizing volume {}", name(volume)));
+                Ok(())
+            }
+            Step::Expand(size) => self.expand(claim, volume, size).await,
+            Step::Modify(new) => {
+                self.claims.update_status(claim, |claim| resize::mark_modification(claim, new.as_ref(), now())).await?;
+                if new.is_some() {
+                    warning(&self.recorder, reference(claim), "VolumeModifyFailed", NO_ATTRIBUTES.to_owned());
+                }
+                Ok(())
+            }
+        }
+    }
+
     async fn expand(
         &self,
         claim: &PersistentVolumeClaim,
         volume: &PersistentVolume,
-        capacity: &Quantity,
+        size: &Quantity,
     ) -> Result<(), Error> {
-        self.volumes.merge(volume, &json!({"spec": {"capacity": {"storage": capacity}}})).await?;
-        let message = "Require file system resize of volume on node".to_owned();
-        normal(&self.recorder, reference(claim), "FileSystemResizeRequired", message);
-        self.claims.update_status(claim, |claim| claim.status = Some(plan::expanding(claim, capacity, now()))).await
+        let size_bytes = json!(skep_kubernetes::Quantity::try_from(size).unwrap_or_default().value());
+        let (node, path) = (node_of(volume).unwrap_or_default(), format!("{}/size", name(volume)));
+        if let Err(error) = self.ask(&node, Method::PUT, &path, Some(&size_bytes)).await {
+            let why = error.answer();
+            let message = format!("resize volume {:?} failed: {why}", name(volume));
+            warning(&self.recorder, reference(claim), "VolumeResizeFailed", message);
+            if error.is_out_of_storage() {
+                self.claims.update_status(claim, |claim| resize::mark_infeasible(claim, &why, now())).await?;
+            }
+            return Err(error);
+        }
+        self.volumes.merge(volume, &json!({"spec": {"capacity": {"storage": size}}})).await?;
+        self.claims.update_status(claim, |claim| resize::mark_finished(claim, size)).await?;
+        normal(&self.recorder, reference(claim), "VolumeResizeSuccessful", "Resize volume succeeded".to_owned());
+        Ok(())
     }
 
     async fn delete(&self, volume: &PersistentVolume, node: Option<&str>) -> Result<(), Error> {
@@ -202,8 +232,8 @@ impl Reconciler for Controller {
                 normal(&self.recorder, reference(claim.as_ref()), "Provisioning", message);
                 Ok(())
             }
-            (Plan::Expand { capacity }, Observed::Claim { claim, volume: Some(volume), .. }) => {
-                self.expand(claim, volume, capacity).await
+            (Plan::Resize(step), Observed::Claim { claim, volume: Some(volume), .. }) => {
+                self.resize(claim, volume, step).await
             }
             (Plan::Delete { node }, Observed::Volume { volume, .. }) => self.delete(volume, node.as_deref()).await,
             _ => Ok(()),

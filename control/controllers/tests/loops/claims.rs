@@ -1,7 +1,7 @@
 //! Claims get volumes, and pods get nodes where their volumes are.
 
 use k8s_openapi::api::core::v1::{Event, Node, PersistentVolume, PersistentVolumeClaim, Pod};
-use k8s_openapi::api::storage::v1::{CSINode, StorageClass, VolumeAttachment};
+use k8s_openapi::api::storage::v1::{CSINode, StorageClass, VolumeAttachment, VolumeAttributesClass};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
 use serde_json::{Value, from_value, json};
@@ -225,5 +225,44 @@ async fn a_volume_is_attached_until_no_node_has_mounted_it() {
     assert_eq!(held().await.len(), 1);
     report(Value::Null).await;
     eventually("the volume is detached", async || held().await.is_empty()).await;
+    cluster.stop().await;
+}
+
+/// The test acts as the driver's external-resizer.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_attributes_class_is_kept_while_it_is_in_use() {
+    let cluster = Cluster::start().await;
+    let storage = Storage::new(cluster.client());
+    let classes: Api<VolumeAttributesClass> = Api::all(cluster.client());
+    for name in ["slow", "fast"] {
+        let class = json!({"metadata": {"name": name}, "driverName": "example.com", "parameters": {"iops": name}});
+        classes.create(&PostParams::default(), &from_value(class).unwrap()).await.unwrap();
+    }
+    let csi = json!({"local": null, "csi": {"driver": "example.com", "volumeHandle": "h"}});
+    storage.add_volume("disk", "manual", "ReadWriteOnce", "small", csi).await;
+    storage.add_claim("data", "manual", "ReadWriteOnce").await;
+    storage.claim_is("data", "Bound").await;
+    let params = PatchParams::default();
+    let modify = async |class: &str| {
+        let spec = Patch::Merge(json!({"spec": {"volumeAttributesClassName": class}}));
+        storage.claims.patch("data", &params, &spec).await.unwrap();
+        storage.volumes.patch("disk", &params, &spec).await.unwrap();
+        let status = Patch::Merge(json!({"status": {"currentVolumeAttributesClassName": class}}));
+        storage.claims.patch_status("data", &params, &status).await.unwrap();
+    };
+    let is_gone = async |name: &str| classes.get_opt(name).await.unwrap().is_none();
+    modify("slow").await;
+    modify("fast").await;
+    classes.delete("slow", &DeleteParams::default()).await.unwrap();
+    eventually("the unused class is gone", async || is_gone("slow").await).await;
+
+    storage.claims.delete("data", &DeleteParams::default()).await.unwrap();
+    storage.volume_is("disk", "Released").await;
+    let kept = classes.delete("fast", &DeleteParams::default()).await.unwrap().left().unwrap();
+    assert_eq!(kept.metadata.finalizers.unwrap(), ["kubernetes.io/vac-protection"]);
+    storage.volumes.patch("disk", &params, &Patch::Merge(json!({"metadata": {"labels": {"a": "b"}}}))).await.unwrap();
+    assert!(!is_gone("fast").await);
+    storage.volumes.delete("disk", &DeleteParams::default()).await.unwrap();
+    eventually("the volume's class is gone", async || is_gone("fast").await).await;
     cluster.stop().await;
 }

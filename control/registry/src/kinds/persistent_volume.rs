@@ -87,7 +87,17 @@ impl Kind for PersistentVolumes {
 
     fn validate_update(errors: &mut Errors, new: &PersistentVolume, old: &PersistentVolume) {
         Self::validate(errors, new);
-        let (spec, was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
+        let (spec, mut was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
+        // A volume that was created before its class allowed expansion may get the secret for it.
+        if let (Some(csi), Some(old)) = (&spec.csi, &mut was.csi)
+            && old.controller_expand_secret_ref.is_none()
+        {
+            old.controller_expand_secret_ref.clone_from(&csi.controller_expand_secret_ref);
+        }
+        if was.volume_attributes_class_name.is_some() && spec.volume_attributes_class_name.is_none() {
+            let path = Path::root("spec.volumeAttributesClassName");
+            errors.forbidden(&path, "update from non-nil value to nil is forbidden");
+        }
         if sources(&spec) != sources(&was) {
             let path = Path::root("spec.persistentvolumesource");
             errors.forbidden(&path, "spec.persistentvolumesource is immutable after creation");
@@ -160,6 +170,9 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &PersistentVolumeSp
     volume_claim::validate_mode(errors, &path.child("volumeMode"), spec.volume_mode.as_deref());
     let class = spec.volume_attributes_class_name.as_deref();
     volume_claim::validate_class(errors, &path.child("volumeAttributesClassName"), class);
+    if class == Some("") {
+        errors.required(&path.child("volumeAttributesClassName"), "an empty string is disallowed");
+    }
     if class.is_some() && spec.csi.is_none() {
         errors.required(&path.child("csi"), "has to be specified when using volumeAttributesClassName");
     }

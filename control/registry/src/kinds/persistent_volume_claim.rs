@@ -6,13 +6,23 @@ use skep_kubernetes::Quantity;
 
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
+use crate::names;
 use crate::pod_spec::validate_quantity;
 use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
+use crate::volume_binding::{self, annotation};
 use crate::volume_claim;
 
 const IMMUTABLE: &str = "spec is immutable after creation except resources.requests and volumeAttributesClassName for \
     bound claims";
+
+const RESIZE_STATUSES: [&str; 5] = [
+    "ControllerResizeInProgress",
+    "ControllerResizeInfeasible",
+    "NodeResizeInProgress",
+    "NodeResizeInfeasible",
+    "NodeResizePending",
+];
 
 pub(crate) struct PersistentVolumeClaims;
 
@@ -45,6 +55,18 @@ impl Kind for PersistentVolumeClaims {
     fn prepare_for_create(object: &mut PersistentVolumeClaim) {
         let phase = Some("Pending".to_owned());
         object.status = Some(PersistentVolumeClaimStatus { phase, ..Default::default() });
+        let spec = object.spec.get_or_insert_default();
+        volume_claim::drop_data_sources(spec);
+        volume_claim::mirror_data_source(spec);
+    }
+
+    fn prepare_for_update(new: &mut PersistentVolumeClaim, old: &PersistentVolumeClaim) {
+        Self::set_status(new, Some(old));
+        let spec = new.spec.get_or_insert_default();
+        if old.spec.as_ref().is_none_or(|was| was.data_source.is_none() && was.data_source_ref.is_none()) {
+            volume_claim::drop_data_sources(spec);
+        }
+        volume_claim::mirror_data_source(spec);
     }
 
     fn validate(errors: &mut Errors, object: &PersistentVolumeClaim) {
@@ -53,12 +75,15 @@ impl Kind for PersistentVolumeClaims {
 
     fn validate_update(errors: &mut Errors, new: &PersistentVolumeClaim, old: &PersistentVolumeClaim) {
         Self::validate(errors, new);
-        let (spec, was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
+        let (mut spec, mut was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
+        volume_claim::mirror_data_source(&mut spec);
+        volume_claim::mirror_data_source(&mut was);
         let bound = old.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
         if with_updatable_of(&spec, &was, bound) != was {
             errors.forbidden(&Path::root("spec"), IMMUTABLE);
         }
         validate_growth(errors, new, &spec, &was);
+        validate_classes(errors, new, old);
     }
 
     fn validate_status_update(errors: &mut Errors, new: &PersistentVolumeClaim, _old: &PersistentVolumeClaim) {
@@ -66,6 +91,16 @@ impl Kind for PersistentVolumeClaims {
         let path = Path::root("status");
         let modes = status.access_modes.unwrap_or_default();
         volume_claim::validate_modes(errors, &path.child("accessModes"), &modes);
+        let at = path.child("allocatedResourceStatuses");
+        for (name, state) in status.allocated_resource_statuses.iter().flatten() {
+            validate_resource_name(errors, &at, name);
+            if !RESIZE_STATUSES.contains(&state.as_str()) {
+                errors.not_supported(&at, name.as_str(), &RESIZE_STATUSES);
+            }
+        }
+        for name in status.allocated_resources.iter().flat_map(|allocated| allocated.keys()) {
+            validate_resource_name(errors, &path.child("allocatedResources"), name);
+        }
         for (field, list) in [("capacity", status.capacity), ("allocatedResources", status.allocated_resources)] {
             let path = path.child(field);
             for (name, quantity) in list.iter().flatten() {
@@ -86,7 +121,6 @@ impl Kind for PersistentVolumeClaims {
             capacity = volume_claim::storage(status.capacity.as_ref()).map_or_else(String::new, |size| size.0.clone());
             modes = volume_claim::short_modes(status.access_modes.as_deref());
         }
-        let attributes = status.current_volume_attributes_class_name.or(spec.volume_attributes_class_name);
         vec![
             table::name(&object.metadata),
             Cell::from(phase),
@@ -94,7 +128,7 @@ impl Kind for PersistentVolumeClaims {
             Cell::from(capacity),
             Cell::from(modes),
             Cell::from(spec.storage_class_name.unwrap_or_default()),
-            table::or_unset(attributes.as_deref()),
+            table::or_unset(spec.volume_attributes_class_name.as_deref()),
             table::age(&object.metadata, now),
             table::or_unset(spec.volume_mode.as_deref()),
         ]
@@ -115,8 +149,8 @@ fn with_updatable_of(
     if was.storage_class_name.is_none() {
         spec.storage_class_name = None;
     }
-    spec.volume_attributes_class_name.clone_from(&was.volume_attributes_class_name);
     if bound {
+        spec.volume_attributes_class_name.clone_from(&was.volume_attributes_class_name);
         let requests = was.resources.as_ref().and_then(|resources| resources.requests.clone());
         spec.resources.get_or_insert_default().requests = requests;
         if was.resources.is_none() {
@@ -145,11 +179,42 @@ fn validate_growth(
     let held = new.status.as_ref().and_then(|status| volume_claim::storage(status.capacity.as_ref()));
     let held = held.and_then(|held| Quantity::try_from(held).ok()).unwrap_or_default();
     let at = Path::root("spec.resources.requests.storage");
-    if held.is_zero() {
-        errors.forbidden(&at, "field can not be less than previous value");
-    } else if wanted <= held {
+    if wanted <= held {
         errors.forbidden(&at, "field can not be less than status.capacity");
     }
+}
+
+/// The StorageClass stays the same, also if it moves from the annotation to the field. A
+/// VolumeAttributesClass can be withdrawn only until one has been applied.
+fn validate_classes(errors: &mut Errors, new: &PersistentVolumeClaim, old: &PersistentVolumeClaim) {
+    let key = volume_binding::CLASS;
+    let [annotated, was_annotated] = [new, old].map(|claim| annotation(claim.metadata.annotations.as_ref(), key));
+    let [named, was_named] = [new, old].map(|claim| claim.spec.as_ref()?.storage_class_name.as_deref());
+    let is_named_now = was_named.is_none() && named.is_some();
+    if is_named_now && was_annotated.is_some() && named != was_annotated {
+        errors.forbidden(&Path::root("spec"), IMMUTABLE);
+    }
+    let has_moved = is_named_now && annotated.is_none() && named == was_annotated;
+    let annotated = annotated.unwrap_or_default();
+    if !has_moved && annotated != was_annotated.unwrap_or_default() {
+        errors.invalid(&Path::root("metadata.annotations").child(key), annotated, "field is immutable");
+    }
+    let [class, was] = [new, old].map(|claim| claim.spec.as_ref()?.volume_attributes_class_name.as_deref());
+    let is_applied = old.status.as_ref().is_some_and(|status| status.current_volume_attributes_class_name.is_some());
+    if is_applied && class != was && class.unwrap_or_default().is_empty() {
+        let value = if class.is_none() { "nil" } else { "empty string" };
+        let detail = format!("update to {value} is forbidden when status.currentVolumeAttributesClassName is not nil");
+        errors.forbidden(&Path::root("spec.volumeAttributesClassName"), &detail);
+    }
+}
+
+/// The only resource of a claim without a domain of its own is `storage`.
+fn validate_resource_name(errors: &mut Errors, path: &Path<'_>, name: &str) {
+    let problems = names::qualified_name(name);
+    if problems.is_empty() && name != "storage" && (!name.contains('/') || name.contains("kubernetes.io/")) {
+        errors.not_supported(path, name, &["storage"]);
+    }
+    errors.invalid_each(path, name, problems);
 }
 
 #[cfg(test)]
@@ -214,6 +279,61 @@ mod tests {
         );
         let pending = claim(|v| v["status"] = json!({"phase": "Pending"}));
         assert_eq!(texts(&PersistentVolumeClaims::update_errors(&grown, &pending)).len(), 1);
+    }
+
+    #[test]
+    fn data_sources_are_mirrored_or_dropped() {
+        let snapshot = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "s"});
+        let populator = json!({"apiGroup": "example.com", "kind": "Hello", "name": "s"});
+        let foreign = json!({"kind": "PersistentVolumeClaim", "name": "s", "namespace": "other"});
+        for (field, source, is_kept) in [
+            ("dataSource", &snapshot, true),
+            ("dataSourceRef", &snapshot, true),
+            ("dataSourceRef", &populator, true),
+            ("dataSource", &populator, false),
+            ("dataSourceRef", &foreign, false),
+        ] {
+            let sent = claim(|v| v["spec"][field] = source.clone());
+            let warnings = volume_claim::data_source_warnings("spec", sent.spec.as_ref().unwrap());
+            assert_eq!(warnings.is_empty(), is_kept, "{field} {source}");
+            let mut stored = sent.clone();
+            PersistentVolumeClaims::prepare_for_create(&mut stored);
+            let spec = serde_json::to_value(&stored.spec).unwrap();
+            let expected = if is_kept { source } else { &Value::Null };
+            assert_eq!((&spec["dataSource"], &spec["dataSourceRef"]), (expected, expected));
+            // The same manifest can be applied again.
+            let mut again = sent;
+            PersistentVolumeClaims::prepare_for_update(&mut again, &stored);
+            assert_eq!(texts(&PersistentVolumeClaims::update_errors(&again, &stored)), Vec::<String>::new());
+        }
+    }
+
+    #[test]
+    fn classes_change_as_in_upstream() {
+        let fields = |new: &PersistentVolumeClaim, old: &PersistentVolumeClaim| -> Vec<String> {
+            PersistentVolumeClaims::update_errors(new, old).into_iter().map(|error| error.field).collect()
+        };
+        let (plain, fast) = (claim(|_| {}), claim(|v| v["spec"]["volumeAttributesClassName"] = json!("fast")));
+        assert!(fields(&fast, &plain).is_empty() && fields(&plain, &fast).is_empty());
+        assert_eq!(fields(&fast, &claim(|v| v["status"] = json!({"phase": "Pending"}))), ["spec"]);
+        let mut applied = fast;
+        applied.status.as_mut().unwrap().current_volume_attributes_class_name = Some("fast".to_owned());
+        assert_eq!(fields(&plain, &applied), ["spec.volumeAttributesClassName"]);
+
+        let annotated = claim(|v| v["metadata"]["annotations"] = json!({volume_binding::CLASS: "a"}));
+        assert_eq!(fields(&annotated, &plain), ["metadata.annotations.volume.beta.kubernetes.io/storage-class"]);
+        assert!(fields(&claim(|v| v["spec"]["storageClassName"] = json!("a")), &annotated).is_empty());
+        assert_eq!(fields(&claim(|v| v["spec"]["storageClassName"] = json!("b")), &annotated).len(), 2);
+    }
+
+    #[test]
+    fn the_status_has_known_resources_and_states() {
+        let count = |states: Value| {
+            let new = claim(|v| v["status"]["allocatedResourceStatuses"] = states);
+            PersistentVolumeClaims::status_update_errors(&new, &claim(|_| {})).len()
+        };
+        assert_eq!(count(json!({"storage": "NodeResizePending", "example.com/iops": "NodeResizeInfeasible"})), 0);
+        assert_eq!(count(json!({"storage": "Done", "cpu": "NodeResizePending"})), 2);
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! Creates and deletes volumes through a CSI driver on this node. Controllers call this through the
-//! Node's `proxy` subresource. Upstream has no such endpoint: there, each driver runs a sidecar
-//! with controller permissions on every node.
+//! Creates, expands and deletes volumes through a CSI driver on this node. Controllers call this
+//! through the Node's `proxy` subresource. Upstream has no such endpoint: there, each driver runs a
+//! sidecar with controller permissions on every node.
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -51,6 +51,15 @@ pub(super) async fn create(
         "attributes": volume.volume_context,
         "topology": topology.collect::<Vec<_>>(),
     })))
+}
+
+/// Grows a volume to a number of bytes.
+pub(super) async fn expand(
+    State(server): State<Server>,
+    Path((driver, handle)): Path<(String, String)>,
+    Json(size_bytes): Json<i64>,
+) -> Result<(), Rejection> {
+    find(&server, &driver)?.driver.grow(handle, size_bytes).await.map_err(refused)
 }
 
 /// Deletes a volume with its data.

@@ -62,9 +62,17 @@ fn a_claim_needs_no_set_up() -> Result<()> {
     let dir = state_dir("e2e-claim").join("volumes").join(&volume);
     assert_eq!(std::fs::read_to_string(dir.join("app/file"))?, "kept\n");
 
-    kubectl(&["patch", "pvc", "data", "--patch", r#"{"spec": {"resources": {"requests": {"storage": "2Gi"}}}}"#])?;
-    run(&test, "grower", "true")?;
-    test.wait_for(&["pvc", "data", "-o", "jsonpath={.status.capacity.storage}"], |size| size == "2Gi")?;
+    let request = |size: &str| {
+        let patch = json!({"spec": {"resources": {"requests": {"storage": size}}}});
+        kubectl(&["patch", "pvc", "data", "--patch", &patch.to_string()])
+    };
+    let sizes = "jsonpath={.status.capacity.storage} {.status.allocatedResources.storage} \
+                 {.status.allocatedResourceStatuses.storage}";
+    request("1Pi")?;
+    test.wait_for(&["pvc", "data", "-o", sizes], |sizes| sizes == "1Gi 1Pi ControllerResizeInfeasible")?;
+    assert_eq!(kubectl(&["get", "pv", &volume, "-o", "jsonpath={.spec.capacity.storage}"])?, "1Gi");
+    request("2Gi")?;
+    test.wait_for(&["pvc", "data", "-o", sizes], |sizes| sizes.trim_end() == "2Gi 2Gi")?;
 
     // More than the disk has.
     let claim = CLAIM.replace("name: data", "name: large").replace("1Gi", "1Pi");
