@@ -21,6 +21,4 @@ mod triggers;
 mod write;
 
 pub(crate) use run::run;
-
-/// The controller name with which a GatewayClass or an IngressClass selects Skep.
-pub const GATEWAY_CONTROLLER: &str = "skep.io/gateway-controller";
+pub use skep_registry::GATEWAY_CONTROLLER;

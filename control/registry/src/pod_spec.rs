@@ -6,9 +6,8 @@ mod label_keys;
 mod pod_level;
 mod qos;
 mod validate;
-mod warn;
 
-pub(crate) use annotations::{copy_app_armor, validate_annotations};
+pub(crate) use annotations::{APP_ARMOR as APP_ARMOR_ANNOTATION, copy_app_armor, validate_annotations};
 pub use effective::effective_spec;
 pub(crate) use label_keys::merge_label_keys;
 pub(crate) use pod_level::default_pod_level;
@@ -19,4 +18,3 @@ pub(crate) use validate::{
     validate_host_path, validate_nfs, validate_node_selector, validate_overhead, validate_quantity, validate_spec,
     validate_tolerations,
 };
-pub(crate) use warn::{template_warnings, warnings};

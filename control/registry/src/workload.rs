@@ -14,6 +14,7 @@ use crate::pod_spec;
 use crate::selector::LabelSelector;
 use crate::strategy::{Cell, Column};
 use crate::table;
+use crate::warning;
 
 pub(crate) const NOT_NEGATIVE: &str = "must be greater than or equal to 0";
 
@@ -154,7 +155,7 @@ pub(crate) fn template_warnings<S: PartialEq>(
     template: Option<&PodTemplateSpec>,
 ) -> Vec<String> {
     let changed = template.filter(|_| old != Some(new));
-    changed.map(|template| pod_spec::template_warnings(&Path::root("spec.template"), template)).unwrap_or_default()
+    changed.map(|template| warning::template("spec.template", template)).unwrap_or_default()
 }
 
 /// Validates a number of pods or a percentage.

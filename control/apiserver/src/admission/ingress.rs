@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
-use skep_registry::{Object, typed_mut};
+use skep_registry::{GATEWAY_CONTROLLER, Object, annotation, typed_mut, typed_ref};
 
 use super::{Admission, Attributes, Operation};
 use crate::response::status::ApiError;
@@ -32,4 +32,18 @@ pub(super) fn fill_class(
     let newest = defaults.min_by_key(|class| (Reverse(&class.creation_timestamp), &class.name));
     spec.ingress_class_name = newest.and_then(|class| class.name.clone());
     Ok(())
+}
+
+impl Admission {
+    /// Whether the object is an Ingress whose class belongs to another controller, which may well
+    /// act on its annotations.
+    pub(crate) fn is_foreign_ingress(&self, object: &dyn Object) -> bool {
+        let class = typed_ref::<Ingress>(object).and_then(|ingress| {
+            let named = ingress.spec.as_ref().and_then(|spec| spec.ingress_class_name.as_deref());
+            let name = annotation(ingress.metadata.annotations.as_ref(), CLASS).or(named)?;
+            self.storage.cache.get(self.ingress_classes.as_ref()?, name)
+        });
+        let spec = class.as_ref().and_then(|class| class.typed::<IngressClass>()?.spec.as_ref());
+        spec.is_some_and(|spec| spec.controller.as_deref() != Some(GATEWAY_CONTROLLER))
+    }
 }

@@ -8,6 +8,8 @@ use crate::response::Body;
 
 /// The total size of the warnings in a response. Upstream drops the rest too.
 const BYTES_MAX: usize = 4 * 1024;
+/// More warnings would not fit. This bounds the search for repeated ones.
+const COUNT_MAX: usize = 256;
 
 /// The warnings of a request. Clones share them. Each text is sent once, even if a write is
 /// retried.
@@ -17,7 +19,7 @@ pub(crate) struct Warnings(Arc<Mutex<Vec<String>>>);
 impl Warnings {
     pub(crate) fn add(&self, text: impl Into<String>) {
         let (text, mut texts) = (text.into(), self.texts());
-        if !text.is_empty() && !texts.contains(&text) {
+        if !text.is_empty() && texts.len() < COUNT_MAX && !texts.contains(&text) {
             texts.push(text);
         }
     }

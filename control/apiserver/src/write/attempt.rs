@@ -5,7 +5,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use skep_registry::{Claim, FieldError, Object};
+use skep_registry::{Claim, FieldError, Object, ignored_fields};
 use skep_supervisor::catch_future;
 
 use super::create::ensure_namespace;
@@ -143,6 +143,10 @@ async fn store(
     let current = stored.as_ref().map(|stored| &*stored.cached);
     let encoded = check(storage, &attributes, part, current, &mut **new, refused)?;
     let new = &**new;
+    if part == Part::Main && !writer.admission.is_foreign_ingress(new) {
+        let (served, old) = (&target.served, current.map(Cached::bytes));
+        options.request.warnings.extend(ignored_fields(&served.group, &served.plural, &encoded.encoded, old));
+    }
     writer.admission.validate(&attributes, Some(new)).await?;
 
     let mut held = attributes.old.map(|old| strategy.claims(old)).unwrap_or_default();

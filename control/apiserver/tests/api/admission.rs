@@ -421,6 +421,34 @@ async fn claims_get_the_default_class_and_grow_if_it_allows() {
 }
 
 #[tokio::test]
+async fn ignored_fields_cause_warnings() {
+    let server = Server::start().await;
+    let class = json!({"metadata": {"name": "nginx"}, "spec": {"controller": "k8s.io/ingress-nginx"}});
+    assert_eq!(server.json("POST", "/apis/networking.k8s.io/v1/ingressclasses", &class).await.0, 201);
+    let (ingresses, key) =
+        ("/apis/networking.k8s.io/v1/namespaces/default/ingresses", "nginx.ingress.kubernetes.io/auth-url");
+    let ignored = format!("metadata.annotations[{key}]: ignored by Skep's ingress proxy");
+    for (class, expected) in [("skep", vec![ignored]), ("nginx", Vec::new())] {
+        let spec =
+            json!({"ingressClassName": class, "defaultBackend": {"service": {"name": "s", "port": {"number": 80}}}});
+        let ingress = json!({"metadata": {"name": class, "annotations": {key: "http://auth"}}, "spec": spec});
+        assert_eq!(server.warnings("POST", ingresses, JSON, &ingress).await, (201, expected));
+    }
+    let label = json!({"metadata": {"labels": {"a": "b"}}});
+    assert_eq!(server.warnings("PATCH", &format!("{ingresses}/skep"), MERGE, &label).await, (200, Vec::new()));
+
+    let spec = json!({
+        "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}},
+        "dataSource": {"kind": "VolumeSnapshot", "name": "without-group"},
+    });
+    let claim = json!({"metadata": {"name": "a"}, "spec": spec});
+    let (code, warnings) =
+        server.warnings("POST", "/api/v1/namespaces/default/persistentvolumeclaims", JSON, &claim).await;
+    assert_eq!((code, warnings.len()), (201, 1));
+    assert!(warnings[0].starts_with("spec.dataSource: dropped, so the volume starts empty"), "{warnings:?}");
+}
+
+#[tokio::test]
 async fn deprecated_fields_cause_warnings() {
     let server = Server::start().await;
     let old = pod("a", json!({"nodeSelector": {"beta.kubernetes.io/os": "linux"}}));

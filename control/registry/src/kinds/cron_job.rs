@@ -6,10 +6,10 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec};
 use super::job;
 use crate::field::{self, Errors, Path};
 use crate::kind::{Kind, with_generations, with_status};
-use crate::pod_spec;
 use crate::schedule::{Schedule, time_zone};
 use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
+use crate::warning;
 use crate::workload::{self, not_negative};
 
 /// A Job's name is eleven characters longer, and must fit into a label's value.
@@ -60,13 +60,10 @@ impl Kind for CronJobs {
     }
 
     fn warnings(new: &CronJob, old: Option<&CronJob>) -> Vec<String> {
-        // An update that does not change the spec has no warnings.
-        if old.is_some_and(|old| old.spec == new.spec) {
-            return Vec::new();
-        }
-        let spec = new.spec.job_template.spec.iter();
-        let path = Path::root("spec.jobTemplate.spec.template");
-        spec.flat_map(|spec| pod_spec::template_warnings(&path, &spec.template)).collect()
+        let mut found = warning::workload_name(&new.metadata, old);
+        let changed = new.spec.job_template.spec.iter().filter(|_| old.is_none_or(|old| old.spec != new.spec));
+        found.extend(changed.flat_map(|spec| warning::job("spec.jobTemplate.spec", spec)));
+        found
     }
 
     fn validate_update(errors: &mut Errors, new: &CronJob, _old: &CronJob) {

@@ -10,6 +10,7 @@ use crate::kind::{Kind, with_generations};
 use crate::names;
 use crate::strategy::{Cell, Column};
 use crate::table;
+use crate::warning;
 
 pub(crate) struct CsiDrivers;
 
@@ -86,6 +87,10 @@ impl Kind for CsiDrivers {
 
     fn validate_name(name: &str, prefix: bool) -> Vec<String> {
         names::dns1123_subdomain(&names::without_suffix_dash(name, prefix).to_lowercase())
+    }
+
+    fn warnings(new: &CSIDriver, old: Option<&CSIDriver>) -> Vec<String> {
+        warning::csi_driver(new, old)
     }
 
     fn row(object: &CSIDriver, now: Timestamp) -> Vec<Cell> {

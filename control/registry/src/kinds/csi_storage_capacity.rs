@@ -10,6 +10,7 @@ use crate::names;
 use crate::pod_spec::validate_quantity;
 use crate::strategy::{Cell, Column};
 use crate::table;
+use crate::warning;
 
 pub(crate) struct CsiStorageCapacities;
 
@@ -40,6 +41,10 @@ impl Kind for CsiStorageCapacities {
         Self::validate(errors, new);
         errors.immutable(&Path::root("nodeTopology"), &new.node_topology, &old.node_topology);
         errors.immutable(&Path::root("storageClassName"), &new.storage_class_name, &old.storage_class_name);
+    }
+
+    fn warnings(new: &CSIStorageCapacity, old: Option<&CSIStorageCapacity>) -> Vec<String> {
+        warning::storage_capacity(new, old)
     }
 
     fn row(object: &CSIStorageCapacity, _now: Timestamp) -> Vec<Cell> {

@@ -9,6 +9,7 @@ use crate::kind::{Kind, with_status};
 use crate::metadata::MetadataField;
 use crate::strategy::{Cell, Column, Scale, Subresource};
 use crate::table;
+use crate::warning;
 use crate::workload::{self, REPLICAS, not_negative};
 
 pub(crate) struct Deployments;
@@ -69,7 +70,8 @@ impl Kind for Deployments {
     }
 
     fn warnings(new: &Deployment, old: Option<&Deployment>) -> Vec<String> {
-        workload::template_warnings(&new.spec, old.map(|old| &old.spec), Some(&new.spec.template))
+        let of_template = workload::template_warnings(&new.spec, old.map(|old| &old.spec), Some(&new.spec.template));
+        [warning::workload_name(&new.metadata, old), of_template].concat()
     }
 
     fn validate_update(errors: &mut Errors, new: &Deployment, old: &Deployment) {

@@ -9,6 +9,7 @@ use crate::kind::Kind;
 use crate::names;
 use crate::strategy::{Cell, Column};
 use crate::table;
+use crate::warning;
 
 const ENDPOINTS_MAX: usize = 1000;
 const ADDRESSES_MAX: usize = 100;
@@ -67,6 +68,10 @@ impl Kind for EndpointSlices {
 
     fn spec_changed(new: &EndpointSlice, old: &EndpointSlice) -> bool {
         new.ports != old.ports || new.endpoints != old.endpoints || new.metadata.labels != old.metadata.labels
+    }
+
+    fn warnings(new: &EndpointSlice, old: Option<&EndpointSlice>) -> Vec<String> {
+        warning::endpoint_slice(new, old)
     }
 
     fn row(object: &EndpointSlice, now: Timestamp) -> Vec<Cell> {

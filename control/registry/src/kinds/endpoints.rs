@@ -9,6 +9,7 @@ use crate::kind::Kind;
 use crate::names;
 use crate::strategy::{Cell, Column};
 use crate::table;
+use crate::warning;
 
 /// Endpoints objects.
 pub(crate) struct EndpointsKind;
@@ -48,6 +49,10 @@ impl Kind for EndpointsKind {
                 validate_port(errors, &path.child("ports").index(i), port, ports.len() > 1);
             }
         }
+    }
+
+    fn warnings(new: &Endpoints, old: Option<&Endpoints>) -> Vec<String> {
+        warning::endpoints(new, old)
     }
 
     fn row(object: &Endpoints, now: Timestamp) -> Vec<Cell> {

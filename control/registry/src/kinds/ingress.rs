@@ -10,6 +10,7 @@ use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations};
 use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
+use crate::warning;
 
 /// The predecessor of `spec.ingressClassName`.
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
@@ -53,20 +54,16 @@ impl Kind for Ingresses {
         validate::spec(errors, &Path::root("spec"), &spec);
     }
 
-    fn warnings(new: &Ingress, old: Option<&Ingress>) -> Vec<String> {
-        let is_annotated = new.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(CLASS_ANNOTATION));
-        let has_field = new.spec.as_ref().is_some_and(|spec| spec.ingress_class_name.is_some());
-        let text =
-            || format!("annotation {CLASS_ANNOTATION:?} is deprecated, please use 'spec.ingressClassName' instead");
-        Vec::from_iter((old.is_none() && is_annotated && !has_field).then(text))
-    }
-
     fn validate_update(errors: &mut Errors, new: &Ingress, _old: &Ingress) {
         validate::spec(errors, &Path::root("spec"), &new.spec.clone().unwrap_or_default());
     }
 
     fn validate_status_update(errors: &mut Errors, new: &Ingress, _old: &Ingress) {
         validate::status(errors, &Path::root("status"), &new.status.clone().unwrap_or_default());
+    }
+
+    fn warnings(new: &Ingress, old: Option<&Ingress>) -> Vec<String> {
+        warning::ingress(new, old)
     }
 
     fn row(object: &Ingress, now: Timestamp) -> Vec<Cell> {

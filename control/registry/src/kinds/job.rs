@@ -16,6 +16,7 @@ use crate::kind::{Kind, with_generations, with_status};
 use crate::metadata::validate_label_selector;
 use crate::selector::LabelSelector;
 use crate::strategy::{Cell, Column, Subresource};
+use crate::warning;
 use crate::workload;
 
 pub(super) use spec::{default_template, validate_spec};
@@ -76,8 +77,10 @@ impl Kind for Jobs {
     }
 
     fn warnings(new: &Job, old: Option<&Job>) -> Vec<String> {
-        let template = new.spec.as_ref().map(|spec| &spec.template);
-        workload::template_warnings(&new.spec, old.map(|old| &old.spec), template)
+        let mut found = warning::workload_name(&new.metadata, old);
+        let changed = new.spec.iter().filter(|_| old.is_none_or(|old| old.spec != new.spec));
+        found.extend(changed.flat_map(|spec| warning::job("spec", spec)));
+        found
     }
 
     fn validate_update(errors: &mut Errors, new: &Job, old: &Job) {

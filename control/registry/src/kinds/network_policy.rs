@@ -11,6 +11,7 @@ use crate::metadata::validate_label_selector;
 use crate::names;
 use crate::strategy::{Cell, Column};
 use crate::table;
+use crate::warning;
 use crate::workload::selector_text;
 
 const TYPES: &[&str] = &["Egress", "Ingress"];
@@ -61,6 +62,10 @@ impl Kind for NetworkPolicies {
     }
 
     with_generations!(NetworkPolicy);
+
+    fn warnings(new: &NetworkPolicy, old: Option<&NetworkPolicy>) -> Vec<String> {
+        warning::network_policy(new, old)
+    }
 
     fn row(object: &NetworkPolicy, now: Timestamp) -> Vec<Cell> {
         let selector = object.spec.as_ref().and_then(|spec| spec.pod_selector.clone()).unwrap_or_default();

@@ -9,6 +9,7 @@ use crate::names;
 use crate::pod_spec::validate_quantity;
 use crate::strategy::{Allocated, Cell, Claim, Column, Pools, Subresource};
 use crate::table::{self, or_none};
+use crate::warning;
 
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 const ROLE: &str = "kubernetes.io/role";
@@ -125,6 +126,10 @@ impl Kind for Nodes {
                 errors.duplicate(&path.index(i), serde_json::to_value(address).unwrap_or_default());
             }
         }
+    }
+
+    fn warnings(new: &Node, old: Option<&Node>) -> Vec<String> {
+        warning::node(new, old)
     }
 
     fn row(object: &Node, now: Timestamp) -> Vec<Cell> {

@@ -12,6 +12,7 @@ use crate::pod_spec::{validate_host_path, validate_nfs, validate_node_selector};
 use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 use crate::volume_claim;
+use crate::warning;
 
 /// Spec fields that are not volume sources.
 const NOT_SOURCES: [&str; 9] = [
@@ -106,6 +107,10 @@ impl Kind for PersistentVolumes {
         if was.node_affinity.is_some() {
             errors.immutable(&Path::root("nodeAffinity"), &spec.node_affinity, &was.node_affinity);
         }
+    }
+
+    fn warnings(new: &PersistentVolume, old: Option<&PersistentVolume>) -> Vec<String> {
+        warning::volume(new, old)
     }
 
     fn row(object: &PersistentVolume, now: Timestamp) -> Vec<Cell> {

@@ -12,6 +12,7 @@ use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
 use crate::volume_binding::{self, annotation};
 use crate::volume_claim;
+use crate::warning;
 
 const IMMUTABLE: &str = "spec is immutable after creation except resources.requests and volumeAttributesClassName for \
     bound claims";
@@ -107,6 +108,10 @@ impl Kind for PersistentVolumeClaims {
                 validate_quantity(errors, &path.key(name), quantity);
             }
         }
+    }
+
+    fn warnings(new: &PersistentVolumeClaim, old: Option<&PersistentVolumeClaim>) -> Vec<String> {
+        warning::claim(new, old)
     }
 
     fn row(object: &PersistentVolumeClaim, now: Timestamp) -> Vec<Cell> {

@@ -8,11 +8,12 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodIP, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::field::{Errors, Path, default_text};
+use crate::field::{Errors, default_text};
 use crate::kind::{Kind, with_generations};
 use crate::metadata::MetadataField;
 use crate::pod_spec;
 use crate::strategy::{Cell, Column, Subresource};
+use crate::warning;
 
 pub(crate) struct Pods;
 
@@ -188,10 +189,7 @@ impl Kind for Pods {
     }
 
     fn warnings(new: &Pod, old: Option<&Pod>) -> Vec<String> {
-        // Only the creation of a pod has warnings: controllers would ignore them on updates.
-        let spec = new.spec.iter().filter(|_| old.is_none());
-        let (meta, path) = (Path::root("metadata"), Path::root("spec"));
-        spec.flat_map(|spec| pod_spec::warnings((&meta, Some(&new.metadata)), (&path, spec))).collect()
+        warning::pod(new, old)
     }
 
     fn validate_update(errors: &mut Errors, new: &Pod, old: &Pod) {

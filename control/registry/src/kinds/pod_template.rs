@@ -5,9 +5,9 @@ use k8s_openapi::api::core::v1::PodTemplate;
 
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
-use crate::pod_spec;
 use crate::strategy::{Cell, Column};
 use crate::table;
+use crate::warning;
 use crate::workload;
 
 pub(crate) struct PodTemplates;
@@ -33,13 +33,13 @@ impl Kind for PodTemplates {
         workload::validate_template(errors, &Path::root("template"), &template);
     }
 
-    fn warnings(new: &PodTemplate, old: Option<&PodTemplate>) -> Vec<String> {
-        let changed = new.template.iter().filter(|_| old.is_none_or(|old| Self::spec_changed(new, old)));
-        changed.flat_map(|template| pod_spec::template_warnings(&Path::root("template"), template)).collect()
-    }
-
     fn spec_changed(new: &PodTemplate, old: &PodTemplate) -> bool {
         new.template != old.template
+    }
+
+    fn warnings(new: &PodTemplate, old: Option<&PodTemplate>) -> Vec<String> {
+        let changed = new.template.iter().filter(|_| old.is_none_or(|old| old.template != new.template));
+        changed.flat_map(|template| warning::template("template", template)).collect()
     }
 
     fn row(object: &PodTemplate, _now: Timestamp) -> Vec<Cell> {

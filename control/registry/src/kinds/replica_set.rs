@@ -7,6 +7,7 @@ use crate::field::{Errors, Path};
 use crate::kind::{Kind, with_generations, with_status};
 use crate::strategy::{Cell, Column, Scale, Subresource};
 use crate::table;
+use crate::warning;
 use crate::workload::{self, REPLICAS, not_negative};
 
 /// The columns of ReplicaSets and ReplicationControllers.
@@ -48,7 +49,8 @@ impl Kind for ReplicaSets {
     }
 
     fn warnings(new: &ReplicaSet, old: Option<&ReplicaSet>) -> Vec<String> {
-        workload::template_warnings(&new.spec, old.map(|old| &old.spec), new.spec.template.as_ref())
+        let of_template = workload::template_warnings(&new.spec, old.map(|old| &old.spec), new.spec.template.as_ref());
+        [warning::workload_name(&new.metadata, old), of_template].concat()
     }
 
     fn validate_update(errors: &mut Errors, new: &ReplicaSet, old: &ReplicaSet) {

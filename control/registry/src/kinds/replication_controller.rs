@@ -12,6 +12,7 @@ use crate::kind::{Kind, with_generations, with_status};
 use crate::selector::LabelSelector;
 use crate::strategy::{Cell, Column, Scale, Subresource};
 use crate::table;
+use crate::warning;
 use crate::workload::{self, KindNames, not_negative};
 
 const KIND_NAMES: KindNames = KindNames { selector: "replicationcontroller", template: "ReplicationController" };
@@ -62,11 +63,6 @@ impl Kind for ReplicationControllers {
         workload::validate_restarts_always(errors, &path.child("spec"), &template, KIND_NAMES);
     }
 
-    fn warnings(new: &ReplicationController, old: Option<&ReplicationController>) -> Vec<String> {
-        let template = new.spec.as_ref().and_then(|spec| spec.template.as_ref());
-        workload::template_warnings(&new.spec, old.map(|old| &old.spec), template)
-    }
-
     fn validate_status_update(errors: &mut Errors, new: &ReplicationController, _old: &ReplicationController) {
         let status = new.status.clone().unwrap_or_default();
         validate_status(
@@ -92,6 +88,12 @@ impl Kind for ReplicationControllers {
 
     fn set_replicas(object: &mut ReplicationController, replicas: i32) {
         object.spec.get_or_insert_default().replicas = Some(replicas);
+    }
+
+    fn warnings(new: &ReplicationController, old: Option<&ReplicationController>) -> Vec<String> {
+        let template = new.spec.as_ref().and_then(|spec| spec.template.as_ref());
+        let of_template = workload::template_warnings(&new.spec, old.map(|old| &old.spec), template);
+        [warning::workload_name(&new.metadata, old), of_template].concat()
     }
 
     fn row(object: &ReplicationController, now: Timestamp) -> Vec<Cell> {

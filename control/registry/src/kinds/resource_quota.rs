@@ -14,6 +14,7 @@ use crate::pod_spec::validate_quantity;
 use crate::resource_name;
 use crate::strategy::{Cell, Column, Subresource};
 use crate::table;
+use crate::warning;
 
 pub(crate) struct ResourceQuotas;
 
@@ -70,6 +71,10 @@ impl Kind for ResourceQuotas {
         let status = new.status.as_ref();
         validate_amounts(errors, &Path::root("status.hard"), status.and_then(|status| status.hard.as_ref()));
         validate_amounts(errors, &Path::root("status.used"), status.and_then(|status| status.used.as_ref()));
+    }
+
+    fn warnings(new: &ResourceQuota, old: Option<&ResourceQuota>) -> Vec<String> {
+        warning::quota(new, old)
     }
 
     fn row(object: &ResourceQuota, now: Timestamp) -> Vec<Cell> {

@@ -10,6 +10,7 @@ use crate::names;
 use crate::pod_spec::{validate_overhead, validate_tolerations};
 use crate::strategy::{Cell, Column};
 use crate::table;
+use crate::warning;
 
 pub(crate) struct RuntimeClasses;
 
@@ -32,6 +33,10 @@ impl Kind for RuntimeClasses {
     fn validate_update(errors: &mut Errors, new: &RuntimeClass, old: &RuntimeClass) {
         Self::validate(errors, new);
         errors.immutable(&Path::root("handler"), &new.handler, &old.handler);
+    }
+
+    fn warnings(new: &RuntimeClass, old: Option<&RuntimeClass>) -> Vec<String> {
+        warning::runtime_class(new, old)
     }
 
     fn row(object: &RuntimeClass, now: Timestamp) -> Vec<Cell> {

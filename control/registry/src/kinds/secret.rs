@@ -10,6 +10,7 @@ use crate::kind::Kind;
 use crate::names;
 use crate::strategy::{Cell, Column};
 use crate::table;
+use crate::warning;
 
 const SERVICE_ACCOUNT: &str = "kubernetes.io/service-account.name";
 
@@ -68,6 +69,10 @@ impl Kind for Secrets {
             }
         }
         Self::validate(errors, new);
+    }
+
+    fn warnings(new: &Secret, old: Option<&Secret>) -> Vec<String> {
+        warning::secret(new, old)
     }
 
     fn row(object: &Secret, now: Timestamp) -> Vec<Cell> {

@@ -12,6 +12,7 @@ use crate::field::{Errors, default_text};
 use crate::kind::Kind;
 use crate::names;
 use crate::strategy::{Allocated, Cell, Claim, Column, Pools, Subresource};
+use crate::warning;
 
 const AFFINITY_SECONDS: i32 = 10_800;
 
@@ -70,24 +71,6 @@ impl Kind for Services {
         validate::service(errors, object);
     }
 
-    fn warnings(new: &Service, _old: Option<&Service>) -> Vec<String> {
-        let Some(spec) = &new.spec else { return Vec::new() };
-        let (headless, is_name, has_ips) =
-            (is_headless(spec), kind(spec) == "ExternalName", spec.external_ips.is_some());
-        let has_affinity = spec.session_affinity.as_deref() != Some("None");
-        let ignored = [
-            (headless && spec.load_balancer_ip.is_some(), "spec.loadBalancerIP is ignored for headless services"),
-            (headless && has_ips, "spec.externalIPs is ignored for headless services"),
-            (headless && has_affinity, "spec.SessionAffinity is ignored for headless services"),
-            (is_name && has_ips, "spec.externalIPs is ignored when spec.type is \"ExternalName\""),
-            (
-                !is_name && spec.external_name.is_some(),
-                "spec.externalName is ignored when spec.type is not \"ExternalName\"",
-            ),
-        ];
-        ignored.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned()).collect()
-    }
-
     fn validate_update(errors: &mut Errors, new: &Service, old: &Service) {
         validate::update(errors, new, old);
     }
@@ -99,6 +82,10 @@ impl Kind for Services {
     /// Names may begin with a digit since Kubernetes 1.36 (KEP-5311).
     fn validate_name(name: &str, prefix: bool) -> Vec<String> {
         names::dns1123_label(names::without_suffix_dash(name, prefix))
+    }
+
+    fn warnings(new: &Service, old: Option<&Service>) -> Vec<String> {
+        warning::service(new, old)
     }
 
     fn row(object: &Service, now: Timestamp) -> Vec<Cell> {

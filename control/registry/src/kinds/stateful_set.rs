@@ -10,6 +10,7 @@ use crate::selector::LabelSelector;
 use crate::strategy::{Cell, Column, Scale, Subresource};
 use crate::table;
 use crate::volume_claim;
+use crate::warning;
 use crate::workload::{self, KindNames, not_negative};
 
 const KIND_NAMES: KindNames = KindNames { selector: "statefulset", template: "StatefulSet" };
@@ -73,7 +74,11 @@ impl Kind for StatefulSets {
 
     fn warnings(new: &StatefulSet, old: Option<&StatefulSet>) -> Vec<String> {
         let mut found = workload::template_warnings(&new.spec, old.map(|old| &old.spec), Some(&new.spec.template));
-        if new.spec.revision_history_limit.is_some_and(i32::is_negative) {
+        for (index, claim) in new.spec.volume_claim_templates.iter().flatten().enumerate() {
+            let path = format!("spec.volumeClaimTemplates[{index}]");
+            found.extend(claim.spec.iter().flat_map(|spec| warning::claim_spec(&path, spec)));
+        }
+        if new.spec.revision_history_limit.is_some_and(|limit| limit < 0) {
             let why = "a negative value retains all historical revisions; a value >= 0 is recommended";
             found.push(format!("spec.revisionHistoryLimit: {why}"));
         }

@@ -11,6 +11,7 @@ use crate::kind::Kind;
 use crate::names;
 use crate::strategy::{Cell, Column};
 use crate::table;
+use crate::warning;
 
 pub(crate) struct StorageClasses;
 
@@ -71,6 +72,10 @@ impl Kind for StorageClasses {
             let now = new.volume_binding_mode.as_deref().unwrap_or_default();
             errors.invalid(&Path::root("volumeBindingMode"), now, "field is immutable");
         }
+    }
+
+    fn warnings(new: &StorageClass, old: Option<&StorageClass>) -> Vec<String> {
+        warning::storage_class(new, old)
     }
 
     fn row(object: &StorageClass, now: Timestamp) -> Vec<Cell> {

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{AppArmorProfile, PodSpec};
 
 use crate::field::{Errors, Path};
 
-const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
+pub(crate) const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// Validates the annotations at `path`.
