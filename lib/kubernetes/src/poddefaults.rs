@@ -110,6 +110,9 @@ fn default_env(env: &mut EnvVar) {
         if let Some(resource) = &mut source.resource_field_ref {
             default_resource_ref(resource);
         }
+        if let Some(file) = &mut source.file_key_ref {
+            file.optional.get_or_insert(false);
+        }
     }
 }
 

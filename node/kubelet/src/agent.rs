@@ -230,7 +230,7 @@ fn context(
         pressures: Pressures::default(),
         node_uid,
         mirrors: Mirrors::default(),
-        node: env::NodeInfo { ip: options.node_ip, allocatable: allocatable(&options, machine) },
+        node: env::NodeInfo { ips: options.node_ips(), allocatable: allocatable(&options, machine) },
         probe_counts: ProbeCounts::default(),
         pulls: Pulls::open(&options.root_dir).context("read image pull records")?,
         providers: match &options.credential_providers {
@@ -250,6 +250,7 @@ fn memory_policy(options: &Options, cgroups: &Cgroups, machine: &MachineInfo) ->
     ensure!(!wanted.has_memory_qos || has("memory.high"), "memory QoS needs the memory controller in cgroup2");
     Ok(MemoryPolicy {
         swap_bytes: has("memory.swap.max").then_some(if wanted.has_swap { machine.swap_bytes } else { 0 }),
+        has_oom_group: has("memory.oom.group"),
         throttled_below: wanted.has_memory_qos.then(|| unreserved(options, machine).memory),
     })
 }

@@ -18,4 +18,4 @@ pub(crate) use resources::{
     set_resources,
 };
 pub(crate) use sandbox::{omitted_metadata, sandbox_config};
-pub(crate) use security::{forbidden_sysctl, fs_group, run_as_user};
+pub(crate) use security::{forbidden_sysctl, fs_group, fs_user};

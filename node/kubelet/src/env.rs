@@ -2,16 +2,18 @@
 
 mod expand;
 mod fields;
+mod file;
 mod services;
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVarSource, Pod, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVarSource, FileKeySelector, Pod, Secret};
 
 use crate::budget::{Budget, Exceeded};
 
 pub(crate) use expand::{by_name, expand};
 pub(crate) use fields::{NodeInfo, field, resource};
+pub(crate) use file::{EnvFile, EnvFiles};
 pub(crate) use services::Services;
 
 /// The names and values of a container's environment variables after expansion, including those
@@ -27,6 +29,8 @@ const VARIABLE_BYTES: usize = 10;
 pub(crate) struct Sources {
     pub(crate) config_maps: BTreeMap<String, Option<ConfigMap>>,
     pub(crate) secrets: BTreeMap<String, Option<Secret>>,
+    /// The files of a container's `fileKeyRef`s.
+    pub(crate) env_files: EnvFiles,
 }
 
 /// Why a container cannot be configured. The pod's status shows the text.
@@ -38,6 +42,10 @@ pub(crate) enum Error {
     MissingKey { kind: &'static str, key: String, namespace: String, name: String },
     #[error("env {name}: {kind} {object} key {key} is not UTF-8")]
     NotText { kind: &'static str, name: String, object: String, key: String },
+    #[error("environment variable key {key:?} not found in file {path:?}")]
+    MissingFileKey { key: String, path: String },
+    #[error("couldn't parse env file {path:?}: {why}")]
+    File { path: String, why: String },
     #[error("unsupported fieldPath: {0}")]
     Field(String),
     #[error("unsupported container resource : {0}")]
@@ -63,6 +71,16 @@ impl Sources {
             secrets.extend(source.secret_key_ref.iter().map(|held| held.name.clone()));
         }
         (config_maps, secrets)
+    }
+
+    fn file_key(&self, selector: &FileKeySelector) -> Result<Option<String>, Error> {
+        let (key, path) = (selector.key.clone(), selector.path.clone());
+        let file = self.env_files.get(&(selector.volume_name.clone(), path.clone()));
+        match file.map_or(Ok(None), |file| file.get(&key)) {
+            Err(why) => Err(Error::File { path, why: why.to_owned() }),
+            Ok(None) if selector.optional != Some(true) => Err(Error::MissingFileKey { key, path }),
+            Ok(value) => Ok(value.map(str::to_owned)),
+        }
     }
 
     fn config_map(&self, name: &str) -> Option<&ConfigMap> {
@@ -173,6 +191,9 @@ fn value_from(
     }
     if let Some(reference) = &source.resource_field_ref {
         return resource(pod, container, node, reference).map(Some);
+    }
+    if let Some(selector) = &source.file_key_ref {
+        return sources.file_key(selector);
     }
     let missing_key = |kind, key: &str, name: &str| Error::MissingKey {
         kind,

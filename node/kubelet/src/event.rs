@@ -67,7 +67,12 @@ fn pod_reference(pod: &Pod, container: Option<&str>) -> ObjectReference {
         pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten()).any(|init| init.name == name)
     };
     let field_path = container.map(|name| {
-        let list = if is_init(name) { "initContainers" } else { "containers" };
+        let mut added = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+        let list = match added.any(|added| added.name == name) {
+            true => "ephemeralContainers",
+            false if is_init(name) => "initContainers",
+            false => "containers",
+        };
         format!("spec.{list}{{{name}}}")
     });
     ObjectReference { field_path, ..reference(pod) }

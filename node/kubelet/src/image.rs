@@ -68,6 +68,7 @@ pub(crate) async fn ensure(
         let is_kept = context.options.eviction.kept_images.contains(&reference);
         is_kept || context.pulls.allows(&reference, &image.id, &fingerprints)
     };
+    let is_present = format!("Container image \"{named}\" already present on machine and can be accessed by the pod");
     match (policy(container, &reference), held) {
         (Policy::Never, Some(image)) if !is_allowed(&image) => {
             let message = format!("image \"{named}\" was pulled with a credential that the pod does not have");
@@ -76,11 +77,11 @@ pub(crate) async fn ensure(
             Err(missing("ErrImageNeverPull", message))
         }
         (Policy::Never, Some(image)) => {
-            events.normal(pod, at, "Pulled", format!("Container image \"{named}\" already present on machine"));
+            events.normal(pod, at, "Pulled", is_present);
             Ok(image)
         }
         (Policy::IfNotPresent, Some(image)) if is_allowed(&image) => {
-            events.normal(pod, at, "Pulled", format!("Container image \"{named}\" already present on machine"));
+            events.normal(pod, at, "Pulled", is_present);
             Ok(image)
         }
         (Policy::Never, None) => {

@@ -6,6 +6,7 @@ mod claim;
 mod csi;
 mod device;
 mod empty_dir;
+mod env_file;
 mod generated;
 mod host_path;
 mod image;
@@ -13,6 +14,7 @@ mod link;
 mod local;
 mod mount;
 mod mounts;
+mod nested;
 mod nfs;
 mod ownership;
 mod payload;
@@ -30,6 +32,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
 pub(crate) use csi::{release_volumes, volumes_in_use};
+pub(crate) use env_file::read_env_files;
 pub(crate) use mounts::{MountInput, container_devices, container_mounts, message_file};
 pub(crate) use source::{fetch, has_stale_token};
 pub(crate) use usage::{
@@ -40,6 +43,8 @@ pub(crate) use usage::{
 use crate::context::SharedContext;
 use crate::pod::PodKey;
 use plugin::{MountRequest, PLUGINS, records};
+
+const SETGID: u32 = 0o2000;
 
 /// Why a volume cannot be set up. The pod's event shows the text.
 #[derive(Debug, thiserror::Error)]
@@ -153,6 +158,22 @@ fn make_dir(path: &Path, mode: u32) -> Result<(), Error> {
     if !path.is_dir() {
         fs::create_dir_all(path).map_err(file("cannot create directory", path))?;
         set_mode(path, mode)?;
+    }
+    Ok(())
+}
+
+/// Creates the missing directories of `relative` in a volume that only the kubelet writes. They get
+/// the mode 0755 whatever the umask is, and inherit the setgid bit.
+fn make_dirs_in(dir: &Path, relative: &Path) -> io::Result<()> {
+    let mut path = dir.to_owned();
+    for part in relative.components() {
+        path.push(part);
+        match fs::create_dir(&path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
+            made => made?,
+        }
+        let inherited = fs::metadata(&path)?.permissions().mode() & SETGID;
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755 | inherited))?;
     }
     Ok(())
 }

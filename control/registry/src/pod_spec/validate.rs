@@ -32,6 +32,7 @@ const HOSTNAME_LEN_MAX: usize = 64;
 pub(crate) fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
     let volumes = volume::validate_volumes(errors, &path.child("volumes"), spec.volumes.as_deref().unwrap_or_default());
     validate_containers(errors, path, spec, &volumes);
+    env::validate_file_volumes(errors, path, spec);
     resources::validate_pod_level(errors, path, spec);
     validate_host_users(errors, path, spec);
     errors.required_one_of(

@@ -65,8 +65,10 @@ pub(crate) fn container_config(
         (ANNOTATION.grace.to_owned(), grace_s(pod).to_string()),
         (ANNOTATION.round.to_owned(), input.round.to_string()),
     ]);
-    let mut security = security::container_security(spec, container, input.image_user, input.options)
-        .map_err(|error| error.to_string())?;
+    let mut security =
+        security::container_security(spec, container, input.image_user, input.options).map_err(|error| {
+            format!("{error} (pod: \"{}_{}({})\", container: {})", key.name, key.namespace, key.uid, container.name)
+        })?;
     if let (Some(target), Some(namespaces)) = (input.target, &mut security.namespace_options) {
         namespaces.pid = v1::NamespaceMode::Target as i32;
         namespaces.target_id = target;

@@ -31,8 +31,12 @@ impl HostDns {
             let (key, rest) = (words.next().unwrap_or_default(), words.map(str::to_owned).collect::<Vec<_>>());
             match key {
                 "nameserver" => dns.servers.extend(rest.into_iter().take(1)),
-                "search" => dns.searches = rest,
-                "options" => dns.options = rest,
+                "search" => {
+                    // systemd-resolved writes `search .` for an empty list.
+                    let domains = rest.iter().map(|domain| domain.trim_end_matches('.'));
+                    dns.searches = domains.filter(|domain| !domain.is_empty()).map(str::to_owned).collect();
+                }
+                "options" => dns.options.extend(rest),
                 _ => {}
             }
         }
@@ -140,7 +144,7 @@ pub(crate) fn hosts_file(pod: &Pod, ips: &[IpAddr], host: &str, full: Option<&st
     };
     if base.is_none() {
         for ip in ips {
-            match full.filter(|full| *full != host) {
+            match full {
                 Some(full) => text.push_str(&format!("{ip}\t{full}\t{host}\n")),
                 None => text.push_str(&format!("{ip}\t{host}\n")),
             }
@@ -166,7 +170,7 @@ mod tests {
     fn settings(spec: &Value, cluster_dns: &[&str]) -> PodDns {
         let mut options = Options::new("n", [192, 0, 2, 1].into(), "/".into(), "/s".into());
         options.cluster_dns = cluster_dns.iter().map(|ip| ip.parse().unwrap()).collect();
-        let host = HostDns::parse("nameserver 192.0.2.53\nsearch corp.example\noptions rotate timeout:1\n");
+        let host = HostDns::parse("nameserver 192.0.2.53\nsearch corp.example. .\noptions rotate\noptions timeout:1\n");
         let mut pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}, "spec": spec});
         pod["spec"]["containers"] = json!([]);
         pod_dns(&serde_json::from_value(pod).unwrap(), &options, &host)

@@ -1,5 +1,5 @@
-//! A container's swap (KEP-2400) and its throttling below the memory limit (KEP-2570). Both exist
-//! only in cgroup2.
+//! A container's swap (KEP-2400) and its throttling below the memory limit (KEP-2570), and what
+//! the OOM killer ends. These settings exist only in cgroup2.
 
 use std::collections::HashMap;
 
@@ -14,6 +14,8 @@ pub(crate) struct MemoryPolicy {
     pub(crate) swap_bytes: Option<i64>,
     /// With memory QoS: the most that a container without a limit could get.
     pub(crate) throttled_below: Option<i64>,
+    /// Whether the kernel can kill all processes of a container when one runs out of memory.
+    pub(crate) has_oom_group: bool,
 }
 
 impl MemoryPolicy {
@@ -29,7 +31,8 @@ impl MemoryPolicy {
             let high = (request + room / 10 * THROTTLED_AT) / PAGE_BYTES * PAGE_BYTES;
             ("memory.high", if room > 0 { high.to_string() } else { "max".to_owned() })
         });
-        swap.into_iter().chain(high).map(|(file, value)| (file.to_owned(), value)).collect()
+        let oom_group = self.has_oom_group.then(|| ("memory.oom.group", "1".to_owned()));
+        swap.into_iter().chain(high).chain(oom_group).map(|(file, value)| (file.to_owned(), value)).collect()
     }
 }
 
@@ -40,7 +43,9 @@ mod tests {
     #[test]
     fn swap_and_throttling_follow_the_request() {
         const UNIT: i64 = 10 * PAGE_BYTES;
-        let policy = MemoryPolicy { swap_bytes: Some(50 * UNIT), throttled_below: Some(90 * UNIT) };
+        let policy =
+            MemoryPolicy { swap_bytes: Some(50 * UNIT), throttled_below: Some(90 * UNIT), has_oom_group: true };
+        assert_eq!(policy.files(100, 1, 2, true)["memory.oom.group"], "1");
         let files = |request, limit, may_swap| {
             let files = policy.files(100 * UNIT, request * UNIT, limit * UNIT, may_swap);
             ["memory.swap.max", "memory.high"].map(|file| files[file].parse::<i64>().ok().map(|bytes| bytes / UNIT))

@@ -52,10 +52,7 @@ pub(crate) fn hostname(pod: &Pod, cluster_domain: &str) -> (String, Option<Strin
     let host = host.trim_end_matches(['-', '.']).to_owned();
     let subdomain = spec.subdomain.as_deref().filter(|subdomain| !subdomain.is_empty() && overridden.is_none());
     let full = subdomain.map(|subdomain| format!("{host}.{subdomain}.{namespace}.svc.{cluster_domain}"));
-    match full {
-        Some(full) if spec.set_hostname_as_fqdn == Some(true) => (full.clone(), Some(full)),
-        full => (host, full),
-    }
+    (host, full)
 }
 
 #[cfg(test)]
@@ -74,7 +71,7 @@ mod tests {
         };
         let full = |host: &str| Some(format!("{host}.db.ns.svc.c.local"));
         assert_eq!(names(json!({})), ("p".to_owned(), full("p")));
-        assert_eq!(names(json!({"hostname": "h", "setHostnameAsFQDN": true})), (full("h").unwrap(), full("h")));
+        assert_eq!(names(json!({"hostname": "h", "setHostnameAsFQDN": true})), ("h".to_owned(), full("h")));
         assert_eq!(names(json!({"hostname": "h", "hostnameOverride": "o"})), ("o".to_owned(), None));
     }
 }

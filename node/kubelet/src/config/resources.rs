@@ -181,13 +181,20 @@ fn huge_page_limit(own: &ResourceRequirements, size: u64) -> v1::HugepageLimit {
 /// The container's `oom_score_adj`. When memory runs out, the kernel kills the highest first.
 fn oom_score_adj(spec: &PodSpec, container: &Container, host: Host) -> i64 {
     let wanted = match qos_class(spec) {
+        _ if spec.priority_class_name.as_deref() == Some("system-node-critical") => -997,
         "Guaranteed" => -997,
         "BestEffort" => 1000,
         _ => {
             // Pod-level requests beyond those of the containers are shared equally.
             let shared = total_request(spec, "memory").saturating_sub(containers_request(spec, "memory"));
-            let own = container.resources.as_ref().and_then(|own| request(own, "memory")).unwrap_or(0);
-            let asked = own.saturating_add(shared / i64::try_from(spec.containers.len().max(1)).unwrap_or(1));
+            let inits = spec.init_containers.as_deref().unwrap_or_default();
+            let of = |one: &Container| one.resources.as_ref().and_then(|own| request(own, "memory")).unwrap_or(0);
+            // A sidecar is not killed before the containers that it serves.
+            let is_sidecar = container.restart_policy.as_deref() == Some("Always")
+                && inits.iter().any(|init| init.name == container.name);
+            let least = spec.containers.iter().map(of).min().filter(|_| is_sidecar).unwrap_or(0);
+            let count = i64::try_from((spec.containers.len() + inits.len()).max(1)).unwrap_or(1);
+            let asked = of(container).max(least).saturating_add(shared / count);
             let share = asked.saturating_mul(1000).checked_div(host.memory_bytes).unwrap_or(0);
             (1000 - share).clamp(3, 999)
         }
@@ -271,7 +278,7 @@ mod tests {
         memory_bytes: 1000,
         oom_score_adj_min: -1000,
         huge_page_sizes: 2 << 20 | 1 << 30,
-        memory: MemoryPolicy { swap_bytes: None, throttled_below: None },
+        memory: MemoryPolicy { swap_bytes: None, throttled_below: None, has_oom_group: false },
     };
 
     fn spec(resources: &[serde_json::Value]) -> PodSpec {
@@ -355,5 +362,18 @@ mod tests {
         assert_eq!(pod_requests(&spec), Requests { cpu: i64::MAX, memory: i64::MAX });
         let settings = pod_resources(&spec);
         assert_eq!((settings.cpu_shares, settings.cpu_quota), (CPU_SHARES_MAX, i64::MAX / 1000));
+    }
+
+    #[test]
+    fn sidecars_and_node_critical_pods_are_killed_late() {
+        let mut spec = spec(&[json!({"requests": {"memory": "100"}}), json!({"requests": {"memory": "300"}})]);
+        let inits = json!([{"name": "init"}, {"name": "sidecar", "restartPolicy": "Always"}]);
+        spec.init_containers = serde_json::from_value(inits).unwrap();
+        let scores = |spec: &PodSpec| -> Vec<i64> {
+            spec.init_containers.iter().flatten().map(|init| oom_score_adj(spec, init, HOST)).collect()
+        };
+        assert_eq!(scores(&spec), [999, 900]);
+        spec.priority_class_name = Some("system-node-critical".to_owned());
+        assert_eq!(scores(&spec), [-997, -997]);
     }
 }

@@ -38,6 +38,8 @@ pub(crate) fn sandbox_config(
             container.security_context.as_ref().is_some_and(|context| context.privileged == Some(true))
         });
     let sysctls = context.sysctls.iter().flatten().map(|sysctl| (sysctl.name.clone(), sysctl.value.clone())).collect();
+    let (short, full) = hostname(pod, &options.cluster_domain);
+    let hostname = full.filter(|_| spec.set_hostname_as_fqdn == Some(true)).unwrap_or(short);
     v1::PodSandboxConfig {
         metadata: Some(v1::PodSandboxMetadata {
             name: key.name.clone(),
@@ -45,7 +47,7 @@ pub(crate) fn sandbox_config(
             namespace: key.namespace.clone(),
             attempt,
         }),
-        hostname: if host_network { String::new() } else { hostname(pod, &options.cluster_domain).0 },
+        hostname: if host_network { String::new() } else { hostname },
         log_directory: options.log_dir(&key.namespace, &key.name, &key.uid).display().to_string(),
         dns_config: Some(pod_dns(pod, options, host).config),
         port_mappings: if host_network { Vec::new() } else { port_mappings(pod) },
@@ -59,7 +61,7 @@ pub(crate) fn sandbox_config(
                 run_as_group: context.run_as_group.map(|value| v1::Int64Value { value }),
                 supplemental_groups: security::supplemental_groups(spec),
                 privileged,
-                seccomp: Some(security::seccomp(context.seccomp_profile.as_ref(), options)),
+                seccomp: Some(security::sandbox_seccomp(spec, options)),
                 selinux_options: context.se_linux_options.map(security::selinux),
                 supplemental_groups_policy: security::groups_policy(spec).into(),
                 ..v1::LinuxSandboxSecurityContext::default()

@@ -95,8 +95,16 @@ fn container_or_pod<T>(
 }
 
 /// The user that the spec sets.
-pub(crate) fn run_as_user(spec: &PodSpec, container: &Container) -> Option<i64> {
+fn run_as_user(spec: &PodSpec, container: &Container) -> Option<i64> {
     container_or_pod(spec, container, |context| context.run_as_user, |context| context.run_as_user)
+}
+
+/// The user that all containers of the pod run as, if the spec sets one.
+pub(crate) fn fs_user(spec: &PodSpec) -> Option<i64> {
+    let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let mut users = containers.map(|container| run_as_user(spec, container));
+    let first = users.next()??;
+    users.all(|user| user == Some(first)).then_some(first)
 }
 
 /// The group that owns the pod's volumes.
@@ -129,10 +137,18 @@ fn profile(kind: &str, localhost: impl FnOnce() -> String) -> v1::SecurityProfil
 }
 
 /// The seccomp profile. The node's own ones are in its directory `seccomp`.
-pub(crate) fn seccomp(own: Option<&SeccompProfile>, options: &Options) -> v1::SecurityProfile {
+fn seccomp(own: Option<&SeccompProfile>, options: &Options) -> v1::SecurityProfile {
     let usual = if options.security.seccomp_default { "RuntimeDefault" } else { "Unconfined" };
     let file = own.and_then(|own| own.localhost_profile.as_deref()).unwrap_or_default();
     profile(own.map_or(usual, |own| &own.type_), || format!("{}/seccomp/{file}", options.root_dir.display()))
+}
+
+/// The seccomp profile of the pause container. A pod's own profile may not let it run. A profile
+/// makes each start slower, so there is none unless the pod has one or can trace that process.
+pub(crate) fn sandbox_seccomp(spec: &PodSpec, options: &Options) -> v1::SecurityProfile {
+    let has_own = spec.security_context.as_ref().is_some_and(|context| context.seccomp_profile.is_some());
+    let is_confined = has_own || options.security.seccomp_default || spec.share_process_namespace == Some(true);
+    profile(if is_confined { "RuntimeDefault" } else { "Unconfined" }, String::new)
 }
 
 /// Without a profile, the runtime applies its own if the node has AppArmor.
@@ -155,7 +171,7 @@ pub(crate) fn groups_policy(spec: &PodSpec) -> v1::SupplementalGroupsPolicy {
 
 pub(crate) fn supplemental_groups(spec: &PodSpec) -> Vec<i64> {
     let Some(context) = &spec.security_context else { return Vec::new() };
-    context.supplemental_groups.iter().flatten().copied().chain(context.fs_group).collect()
+    context.fs_group.into_iter().chain(context.supplemental_groups.iter().flatten().copied()).collect()
 }
 
 /// The security context of one container. `image_user` is the user of the image: a number or a

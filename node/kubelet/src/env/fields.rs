@@ -7,12 +7,14 @@ use k8s_openapi::api::core::v1::{Container, Pod, ResourceFieldSelector, Resource
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::Error;
+use crate::config::HUGE_PAGES;
 use crate::quantity;
 
 /// The properties of the node that pods can read.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeInfo {
-    pub(crate) ip: IpAddr,
+    /// The primary address first.
+    pub(crate) ips: Vec<IpAddr>,
     /// Used in place of limits that a container does not set.
     pub(crate) allocatable: BTreeMap<String, Quantity>,
 }
@@ -42,7 +44,8 @@ pub(crate) fn field(pod: &Pod, node: &NodeInfo, path: &str) -> Result<String, Er
         "metadata.annotations" => format_map(meta.annotations.as_ref()),
         "spec.nodeName" => spec.and_then(|spec| spec.node_name.clone()).unwrap_or_default(),
         "spec.serviceAccountName" => spec.and_then(|spec| spec.service_account_name.clone()).unwrap_or_default(),
-        "status.hostIP" | "status.hostIPs" => node.ip.to_string(),
+        "status.hostIP" => node.ips.first().map(ToString::to_string).unwrap_or_default(),
+        "status.hostIPs" => node.ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
         "status.podIP" => ips().into_iter().next().unwrap_or_default(),
         "status.podIPs" => ips().join(","),
         _ => return Err(Error::Field(path.to_owned())),
@@ -51,8 +54,30 @@ pub(crate) fn field(pod: &Pod, node: &NodeInfo, path: &str) -> Result<String, Er
 
 /// Formats labels or annotations as lines of `key="value"`.
 fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
-    let lines: Vec<String> = map.into_iter().flatten().map(|(key, value)| format!("{key}={value:?}")).collect();
+    let lines: Vec<String> = map.into_iter().flatten().map(|(key, value)| format!("{key}={}", quote(value))).collect();
     lines.join("\n")
+}
+
+/// Quotes text as Go's `strconv.Quote`, whose escapes readers of these files expect.
+fn quote(text: &str) -> String {
+    // Rust and Go agree on what is printable. Rust also escapes a combining mark at the start.
+    let is_printable = |c: char| String::from_iter(['a', c]).escape_debug().count() == 2;
+    let mut quoted = String::from('"');
+    for c in text.chars() {
+        match c {
+            '"' | '\\' | '\n' | '\r' | '\t' => quoted.extend(c.escape_default()),
+            '\x07' => quoted.push_str("\\a"),
+            '\x08' => quoted.push_str("\\b"),
+            '\x0b' => quoted.push_str("\\v"),
+            '\x0c' => quoted.push_str("\\f"),
+            _ if c.is_ascii_control() => quoted.push_str(&format!("\\x{:02x}", u32::from(c))),
+            _ if c.is_ascii() || is_printable(c) => quoted.push(c),
+            ..='\u{ffff}' => quoted.push_str(&format!("\\u{:04x}", u32::from(c))),
+            _ => quoted.push_str(&format!("\\U{:08x}", u32::from(c))),
+        }
+    }
+    quoted.push('"');
+    quoted
 }
 
 /// The value of a `resourceFieldRef`, divided by its divisor and rounded up.
@@ -86,7 +111,10 @@ pub(crate) fn resource(
     let resources = crate::config::inherit(of_pod.as_ref(), own.as_ref());
     let value = match kind {
         "limits" => {
-            resources.limits.and_then(|map| map.get(name).cloned()).or_else(|| node.allocatable.get(name).cloned())
+            let own = resources.limits.and_then(|map| map.get(name).cloned());
+            // Without a limit, a container gets no huge pages.
+            let of_node = || node.allocatable.get(name).filter(|_| !name.starts_with(HUGE_PAGES)).cloned();
+            own.filter(|limit| quantity::milli(limit) != Some(0)).or_else(of_node)
         }
         "requests" => resources.requests.and_then(|map| map.get(name).cloned()),
         _ => return Err(unsupported()),

@@ -13,7 +13,8 @@ fn pod() -> Pod {
 }
 
 fn node() -> NodeInfo {
-    NodeInfo { ip: "192.0.2.1".parse().unwrap(), allocatable: BTreeMap::new() }
+    let ips = ["192.0.2.1", "2001:db8::1"].map(|ip| ip.parse().unwrap()).into();
+    NodeInfo { ips, allocatable: serde_json::from_value(json!({"cpu": "4", "hugepages-2Mi": "1Gi"})).unwrap() }
 }
 
 fn build_env(container: serde_json::Value, links: &BTreeMap<String, String>) -> Result<Vec<(String, String)>, Error> {
@@ -50,6 +51,20 @@ fn later_sources_win_and_keep_their_place() {
 }
 
 #[test]
+fn the_downward_api_has_upstreams_values() {
+    let mut pod = pod();
+    pod.metadata.annotations = Some([("a".to_owned(), "'\"\n\0\x1b\u{a0}e\u{301}\u{e0001}".to_owned())].into());
+    let of = |path| field(&pod, &node(), path).unwrap();
+    assert_eq!([of("status.hostIP"), of("status.hostIPs")], ["192.0.2.1", "192.0.2.1,2001:db8::1"]);
+    assert_eq!(of("metadata.annotations"), concat!(r#"a="'\"\n\x00\x1b\u00a0e"#, "\u{301}", r#"\U000e0001""#));
+    let unlimited = serde_json::from_value(json!({"name": "c", "resources": {"limits": {"cpu": "0"}}})).unwrap();
+    for (name, expected) in [("limits.cpu", "4"), ("limits.hugepages-2Mi", "0")] {
+        let reference = serde_json::from_value(json!({"resource": name})).unwrap();
+        assert_eq!(resource(&pod, &unlimited, &node(), &reference).unwrap(), expected);
+    }
+}
+
+#[test]
 fn errors_name_the_missing_source() {
     let none = BTreeMap::new();
     for (source, expected) in [
@@ -57,6 +72,10 @@ fn errors_name_the_missing_source() {
         (json!({"configMapKeyRef": {"name": "m", "key": "k"}}), "couldn't find key k in ConfigMap ns/m"),
         (json!({"secretKeyRef": {"name": "s", "key": "k"}}), "secret \"s\" not found"),
         (json!({"fieldRef": {"fieldPath": "spec.nope"}}), "unsupported fieldPath: spec.nope"),
+        (
+            json!({"fileKeyRef": {"volumeName": "v", "path": "p", "key": "k"}}),
+            "environment variable key \"k\" not found in file \"p\"",
+        ),
         (json!({}), "unsupported source of env A"),
     ] {
         let container = json!({"name": "c", "env": [{"name": "A", "valueFrom": source}]});

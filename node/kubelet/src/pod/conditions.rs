@@ -18,7 +18,7 @@ pub(crate) const OWNED: [&str; 7] = [
 ];
 const RESTARTING: &str = "AllContainersRestarting";
 
-/// Set by the scheduler. The node keeps its generation current.
+/// Set by the scheduler, or by the node for a pod that was created with its name.
 pub(super) const SCHEDULED: &str = "PodScheduled";
 /// Tells controllers that the pod did not fail by itself. Never removed.
 const DISRUPTED: &str = "DisruptionTarget";
@@ -67,16 +67,21 @@ pub(crate) fn build(
         conditions.push(condition(input, held, RESTARTING, Verdict { status, reason, message: None }));
     }
     conditions.extend(resize_conditions(input, held));
-    conditions.extend(held.iter().filter(|other| !OWNED.contains(&other.type_.as_str())).cloned());
-    if let Some(scheduled) = conditions.iter_mut().find(|held| held.type_ == SCHEDULED) {
-        scheduled.observed_generation = input.pod.metadata.generation;
-    }
+    conditions.push(condition(input, held, SCHEDULED, Verdict::yes()));
+    conditions.extend(of_others(old).into_iter().flatten());
     if input.is_evicted && !held.iter().any(|other| other.type_ == DISRUPTED) {
         let message = input.failed.map(|(_, message)| message.clone());
         let verdict = Verdict { status: true, reason: Some(TERMINATED.to_owned()), message };
         conditions.push(condition(input, held, DISRUPTED, verdict));
     }
     conditions
+}
+
+/// The conditions that the kubelet does not write.
+pub(super) fn of_others(old: &PodStatus) -> Option<Vec<PodCondition>> {
+    let is_other = |held: &&PodCondition| held.type_ != SCHEDULED && !OWNED.contains(&held.type_.as_str());
+    let others: Vec<_> = old.conditions.iter().flatten().filter(is_other).cloned().collect();
+    (!others.is_empty()).then_some(others)
 }
 
 fn condition(input: &StatusInput<'_>, held: &[PodCondition], type_: &str, verdict: Verdict) -> PodCondition {

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::IpAddr;
 use std::path::Path;
 
 use jiff::Timestamp;
@@ -15,7 +16,7 @@ use crate::config::{ANNOTATION, LABEL};
 use crate::context::Context;
 use crate::volume::message_file;
 
-/// The termination message of a container. The rest is cut off.
+/// The termination message of a container. Only the end of a longer one is kept.
 #[doc(alias = "limit")]
 const TERMINATION_MESSAGE_BYTES_MAX: usize = 4096;
 /// The termination messages of a pod. Each container gets an equal part, as upstream.
@@ -96,14 +97,12 @@ impl Observer {
             Err(error) if error.is_not_found() => return Ok(None),
             Err(error) => return Err(error),
         };
-        let network = status.and_then(|status| status.network).unwrap_or_default();
-        let ips = std::iter::once(network.ip).chain(network.additional_ips.into_iter().map(|ip| ip.ip));
         Ok(Some(Sandbox {
             id: item.id.clone(),
             attempt: item.metadata.as_ref().map_or(0, |metadata| metadata.attempt),
             ready,
             created: timestamp(item.created_at),
-            ips: ips.filter_map(|ip| ip.parse().ok()).collect(),
+            ips: sandbox_ips(context, status),
         }))
     }
 
@@ -166,6 +165,15 @@ impl Observer {
     }
 }
 
+/// A sandbox's addresses. The family of the node's primary address comes first.
+pub(super) fn sandbox_ips(context: &Context, status: Option<v1::PodSandboxStatus>) -> Vec<IpAddr> {
+    let network = status.and_then(|status| status.network).unwrap_or_default();
+    let all = std::iter::once(network.ip).chain(network.additional_ips.into_iter().map(|ip| ip.ip));
+    let mut ips: Vec<IpAddr> = all.filter_map(|ip| ip.parse().ok()).collect();
+    ips.sort_by_key(|ip| ip.is_ipv4() != context.options.node_ip.is_ipv4());
+    ips
+}
+
 fn reason(status: &v1::ContainerStatus) -> String {
     match status.reason.as_str() {
         "" if status.exit_code == 0 => "Completed".to_owned(),
@@ -184,7 +192,7 @@ async fn termination_message(
     status: &v1::ContainerStatus,
 ) -> String {
     let path = message_file(&context.options.pod_dir(&key.uid), name, attempt);
-    let written = tokio::task::spawn_blocking(move || read_start(&path)).await.unwrap_or_default();
+    let written = tokio::task::spawn_blocking(move || read_end(&path)).await.unwrap_or_default();
     if !written.is_empty() {
         return written;
     }
@@ -199,11 +207,15 @@ async fn termination_message(
     status.message.clone()
 }
 
-fn read_start(path: &Path) -> String {
-    use std::io::Read;
+fn read_end(path: &Path) -> String {
+    use std::io::{Read as _, Seek as _, SeekFrom};
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path);
-    let read = file.and_then(|file| file.take(TERMINATION_MESSAGE_BYTES_MAX as u64).read_to_end(&mut bytes));
+    let read = file.and_then(|mut file| {
+        let most = TERMINATION_MESSAGE_BYTES_MAX as u64;
+        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(most)))?;
+        file.take(most).read_to_end(&mut bytes)
+    });
     if read.is_err() {
         return String::new();
     }

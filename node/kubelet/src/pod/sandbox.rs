@@ -1,6 +1,7 @@
 //! Creates a pod's sandbox and its prerequisites.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -63,8 +64,8 @@ pub(crate) async fn create(context: SharedContext, pod: Arc<Pod>, key: PodKey, a
     let answer = context.cri.run_pod_sandbox(request).await.map_err(|error| failed(error.to_string()))?;
     let request = v1::PodSandboxStatusRequest { pod_sandbox_id: answer.pod_sandbox_id, verbose: false };
     let status = context.cri.pod_sandbox_status(request).await.map_err(|error| failed(error.to_string()))?;
-    let ip = status.status.and_then(|status| status.network).and_then(|network| network.ip.parse().ok());
-    write_hosts(&context, &pod, &key, ip).map_err(|error| failed(format!("hosts file: {error}")))
+    let ips = super::observe::sandbox_ips(&context, status.status);
+    write_hosts(&context, &pod, &key, &ips).map_err(|error| failed(format!("hosts file: {error}")))
 }
 
 /// The sandbox configuration, which is also sent with each container.
@@ -86,12 +87,13 @@ pub(super) async fn handler(context: &Context, spec: &PodSpec) -> Result<String,
     Ok(class.handler)
 }
 
-fn write_hosts(context: &SharedContext, pod: &Pod, key: &PodKey, ip: Option<std::net::IpAddr>) -> std::io::Result<()> {
+fn write_hosts(context: &SharedContext, pod: &Pod, key: &PodKey, ips: &[std::net::IpAddr]) -> std::io::Result<()> {
     let (host, full) = hostname(pod, &context.options.cluster_domain);
     let base = if host_network(pod) { Some(fs::read_to_string("/etc/hosts").unwrap_or_default()) } else { None };
-    let ips: Vec<_> = ip.into_iter().collect();
-    let text = hosts_file(pod, &ips, &host, full.as_deref(), base.as_deref());
-    fs::write(context.options.pod_dir(&key.uid).join("etc-hosts"), text)
+    let text = hosts_file(pod, ips, &host, full.as_deref(), base.as_deref());
+    let path = context.options.pod_dir(&key.uid).join("etc-hosts");
+    fs::write(&path, text)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o644))
 }
 
 /// Mounts or updates the pod's volumes. Reports a failure as an event.

@@ -85,22 +85,22 @@ pub(crate) async fn start(
         let _removed = super::cleanup::remove_container(&context, &id).await;
         return Err(refused("CreateContainerError", format!("CDI device injection failed: {}", error.message())));
     }
-    context.recorder.normal(&pod, at, "Created", format!("Created container: {}", container.name));
+    context.recorder.normal(&pod, at, "Created", "Container created");
     let started = context.cri.start_container(v1::StartContainerRequest { container_id: id.clone() }).await;
     started.map_err(|error| refused("RunContainerError", error.message()))?;
-    context.recorder.normal(&pod, at, "Started", format!("Started container {}", container.name));
+    context.recorder.normal(&pod, at, "Started", "Container started");
     let post_start = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.clone());
     if let Some(hook) = post_start {
         let run = hook::run(&context, &pod, &container, &id, placement.ips.first().copied(), &hook);
         if let Some(Err(error)) = ending.run_until_cancelled(run).await {
-            let text = format!("PostStartHook failed: {error}");
-            context.recorder.warning(&pod, at, "FailedPostStartHook", text.clone());
+            // The hook's output may hold secrets, and Events have more readers than the pod.
+            context.recorder.warning(&pod, at, "FailedPostStartHook", "PostStartHook failed");
             context.recorder.normal(&pod, at, "Killing", "FailedPostStartHook");
             let request = v1::StopContainerRequest { container_id: id, timeout: super::grace_s(&pod) };
             if let Some(Err(error)) = ending.run_until_cancelled(context.cri.stop_container(request)).await {
                 tracing::warn!(pod = %key, container = container.name, %error, "failed to stop container");
             }
-            return Err(failed("PostStartHookError", text));
+            return Err(failed("PostStartHookError", format!("PostStartHook failed: {error}")));
         }
     }
     Ok(())
@@ -116,6 +116,18 @@ pub(super) fn set_pod_ips(pod: &mut Arc<Pod>, placement: &Placement, context: &S
     }
 }
 
+/// Reads the objects and files that a container's environment refers to.
+async fn env_sources(context: &SharedContext, key: &PodKey, container: &Container) -> Result<Sources, String> {
+    let mut sources = volume::fetch(&context.client, &key.namespace, Sources::of(container)).await?;
+    if container.env.iter().flatten().filter_map(|var| var.value_from.as_ref()).any(|from| from.file_key_ref.is_some())
+    {
+        let (pod_dir, container) = (context.options.pod_dir(&key.uid), container.clone());
+        let read = tokio::task::spawn_blocking(move || volume::read_env_files(&pod_dir, &container));
+        sources.env_files = read.await.map_err(|error| error.to_string())??;
+    }
+    Ok(sources)
+}
+
 async fn config(
     context: &SharedContext,
     pod: &Arc<Pod>,
@@ -124,7 +136,7 @@ async fn config(
     placement: &Placement,
     image: image::Image,
 ) -> Result<v1::ContainerConfig, String> {
-    let sources = volume::fetch(&context.client, &key.namespace, Sources::of(container)).await?;
+    let sources = env_sources(context, key, container).await?;
     let enabled = pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);
     let links = context.services.links(&key.namespace, enabled);
     if links.omitted {

@@ -59,12 +59,29 @@ pub(crate) struct Failure {
     pub(crate) retry_at: Timestamp,
 }
 
+/// The beginning of the message of a pod that the node has not admitted.
+pub(super) const REJECTED: &str = "Pod was rejected: ";
+
 /// Builds the status.
 pub(crate) fn build(input: &StatusInput<'_>) -> PodStatus {
     let Some(spec) = &input.pod.spec else { return PodStatus::default() };
     let old = input.pod.status.clone().unwrap_or_default();
+    let outline = PodStatus {
+        start_time: old.start_time.clone().or(Some(Time(input.now))),
+        qos_class: old.qos_class.clone().or_else(|| Some(crate::config::qos_class(spec).to_owned())),
+        observed_generation: input.pod.metadata.generation,
+        reason: input.failed.map(|(reason, _)| reason.clone()).or_else(|| old.reason.clone()),
+        message: input.failed.map(|(_, message)| message.clone()).or_else(|| old.message.clone()),
+        ..PodStatus::default()
+    };
+    let is_rejected = outline.message.as_deref().is_some_and(|message| message.starts_with(REJECTED));
+    if is_rejected && input.runtime.sandboxes.is_empty() {
+        // Without container statuses, kubectl shows the pod's reason.
+        return PodStatus { phase: Some("Failed".to_owned()), conditions: conditions::of_others(&old), ..outline };
+    }
     let inits = spec.init_containers.as_deref().unwrap_or_default();
-    let init_statuses: Vec<_> = inits.iter().map(|container| container_status(input, spec, &old, container)).collect();
+    let mut init_statuses: Vec<_> =
+        inits.iter().map(|container| container_status(input, spec, &old, container)).collect();
     let mut statuses: Vec<_> =
         spec.containers.iter().map(|container| container_status(input, spec, &old, container)).collect();
     statuses.sort_by(|a, b| a.name.cmp(&b.name));
@@ -72,6 +89,9 @@ pub(crate) fn build(input: &StatusInput<'_>) -> PodStatus {
         super::ephemeral(spec).iter().map(|container| container_status(input, spec, &old, container)).collect();
     let phase = phase::phase(input, spec, &old, &init_statuses, &statuses);
     let conditions = conditions::build(input, spec, &old, &phase, &init_statuses, &statuses);
+    if phase == "Failed" && input.runtime.stopped() {
+        end_waiting(&mut init_statuses, &mut statuses);
+    }
     let pod_ips = pod_ips(input, &old);
     let applied = input.applied.pod.as_ref().map_or(old.resources.as_ref(), |applied| applied.get(POD_LEVEL));
     PodStatus {
@@ -85,20 +105,37 @@ pub(crate) fn build(input: &StatusInput<'_>) -> PodStatus {
         host_ips: Some(input.node_ips.iter().map(|ip| HostIP { ip: ip.to_string() }).collect()),
         pod_ip: pod_ips.first().map(ToString::to_string),
         pod_ips: (!pod_ips.is_empty()).then(|| pod_ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect()),
-        start_time: old.start_time.or(Some(Time(input.now))),
-        qos_class: old.qos_class.or_else(|| Some(crate::config::qos_class(spec).to_owned())),
-        observed_generation: input.pod.metadata.generation,
-        reason: input.failed.map(|(reason, _)| reason.clone()).or(old.reason),
-        message: input.failed.map(|(_, message)| message.clone()).or(old.message),
         phase: Some(phase),
-        ..PodStatus::default()
+        ..outline
+    }
+}
+
+/// Ends the containers of a failed pod that were next to start. Later ones keep waiting.
+fn end_waiting(inits: &mut [ContainerStatus], mains: &mut [ContainerStatus]) {
+    let has_run = |status: &ContainerStatus| status.container_id.is_some();
+    let is_initialized = mains.iter().any(has_run) || inits.last().is_none_or(|last| last.ready);
+    let reached = inits.iter().rposition(has_run).unwrap_or(0) + 1;
+    for status in inits.iter_mut().take(reached).chain(mains.iter_mut().filter(|_| is_initialized)) {
+        if status.state.as_ref().is_none_or(|state| state.terminated.is_none()) {
+            status.state = Some(ContainerState { terminated: Some(lost(None)), ..ContainerState::default() });
+        }
+    }
+}
+
+/// The end of a container that the runtime does not know.
+fn lost(container_id: Option<String>) -> ContainerStateTerminated {
+    ContainerStateTerminated {
+        exit_code: 137,
+        reason: Some("ContainerStatusUnknown".to_owned()),
+        message: Some("The container could not be located when the pod was terminated".to_owned()),
+        container_id,
+        ..ContainerStateTerminated::default()
     }
 }
 
 fn pod_ips(input: &StatusInput<'_>, old: &PodStatus) -> Vec<String> {
     if input.host_network {
-        let there = if input.runtime.sandboxes.is_empty() { &[][..] } else { input.node_ips };
-        return there.iter().map(ToString::to_string).collect();
+        return input.node_ips.iter().map(ToString::to_string).collect();
     }
     match input.runtime.ready_sandbox() {
         Some(sandbox) if !sandbox.ips.is_empty() => sandbox.ips.iter().map(ToString::to_string).collect(),
@@ -133,6 +170,9 @@ fn container_status(
     let instances: Vec<&Container> = input.runtime.instances(name).collect();
     // An instance that never ran says nothing about the container.
     let ran = instances.iter().position(|held| !matches!(held.state, State::Created));
+    let recursive = ran.map_or(&[][..], |index| &instances[index].recursive_mounts);
+    let mounts = container.volume_mounts.as_ref();
+    status.volume_mounts = mounts.map(|all| all.iter().map(|one| mount(one, recursive)).collect());
     let Some(held) = ran.map(|index| instances[index]) else {
         keep_known_status(input, known, &mut status);
         return status;
@@ -144,7 +184,6 @@ fn container_status(
     status.image.clone_from(&held.image);
     status.image_id.clone_from(&held.image_id);
     status.user = held.user.clone().map(|user| v1::ContainerUser { linux: Some(user) });
-    status.volume_mounts = container.volume_mounts.as_ref().map(|all| all.iter().map(|one| mount(one, held)).collect());
     let allocated = container.resources.clone().unwrap_or_default();
     status.allocated_resources.clone_from(&allocated.requests);
     let other = held.running() && input.applied.resize_of(spec, container).is_some();
@@ -177,8 +216,8 @@ fn container_status(
     status
 }
 
-fn mount(mount: &v1::VolumeMount, held: &Container) -> v1::VolumeMountStatus {
-    let recursive = if held.recursive_mounts.contains(&mount.mount_path) { "Enabled" } else { "Disabled" };
+fn mount(mount: &v1::VolumeMount, recursive_mounts: &[String]) -> v1::VolumeMountStatus {
+    let recursive = if recursive_mounts.contains(&mount.mount_path) { "Enabled" } else { "Disabled" };
     let read_only = mount.read_only.filter(|is| *is);
     v1::VolumeMountStatus {
         name: mount.name.clone(),
@@ -196,14 +235,8 @@ fn keep_known_status(input: &StatusInput<'_>, known: Option<&ContainerStatus>, s
     status.last_state = Some(known.last_state.clone().unwrap_or_default());
     let ended = known.state.as_ref().is_some_and(|state| state.terminated.is_some());
     if known.container_id.is_some() && (ended || input.stop) {
-        let lost = || ContainerStateTerminated {
-            exit_code: 137,
-            reason: Some("ContainerStatusUnknown".to_owned()),
-            message: Some("The container could not be located when the pod was terminated".to_owned()),
-            container_id: known.container_id.clone(),
-            ..ContainerStateTerminated::default()
-        };
-        let terminated = known.state.as_ref().and_then(|state| state.terminated.clone()).unwrap_or_else(lost);
+        let terminated = known.state.as_ref().and_then(|state| state.terminated.clone());
+        let terminated = terminated.unwrap_or_else(|| lost(known.container_id.clone()));
         *status = ContainerStatus {
             state: Some(ContainerState { terminated: Some(terminated), ..ContainerState::default() }),
             ready: ended && known.ready,

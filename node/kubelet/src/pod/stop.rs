@@ -46,14 +46,10 @@ pub(crate) async fn stop(
     if let (Some(container), Some(hook)) = (&container, pre_stop.filter(|_| target.grace_s > 0)) {
         let bound = skep_clock::seconds(target.grace_s);
         let run = hook::run(&context, &pod, container, &target.id, target.ip, &hook);
-        let failure = match tokio::time::timeout(bound, run).await {
-            Ok(Ok(())) => None,
-            Ok(Err(error)) => Some(error),
-            Err(_) => Some("PreStopHook not completed in grace period".to_owned()),
-        };
-        if let Some(error) = failure {
-            let text = format!("PreStopHook failed: {error}");
-            context.recorder.warning(&pod, Some(name), "FailedPreStopHook", text);
+        if let Ok(Err(error)) = tokio::time::timeout(bound, run).await {
+            // The hook's output may hold secrets, and Events have more readers than the pod.
+            tracing::info!(pod = %super::PodKey::of(&pod), container = name, error, "preStop hook failed");
+            context.recorder.warning(&pod, Some(name), "FailedPreStopHook", "PreStopHook failed");
         }
     }
     let spent_s = i64::try_from(began.elapsed().as_secs()).unwrap_or(i64::MAX);

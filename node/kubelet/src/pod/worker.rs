@@ -92,6 +92,8 @@ struct Worker {
     backoffs: Backoffs,
     /// Reason and message, if the kubelet has failed the pod.
     failed: Option<(String, String)>,
+    /// The pod's node affinity has been compared with the Node.
+    is_affinity_checked: bool,
     /// The ended pod's volumes and cgroup have been removed.
     released: bool,
     volumes: VolumeRefresh,
@@ -134,6 +136,7 @@ impl Worker {
             tasks: Tasks::default(),
             backoffs: Backoffs::default(),
             failed: None,
+            is_affinity_checked: false,
             released: false,
             volumes: VolumeRefresh::default(),
             reported_backoffs: BTreeSet::new(),
@@ -204,6 +207,7 @@ impl Worker {
         self.check_eviction();
         if !self.ignores_spec {
             self.admit(&runtime);
+            self.check_node_affinity(&runtime).await;
         }
         let deleting = self.gone || self.pod.metadata.deletion_timestamp.is_some();
         if deleting || self.failed.is_some() {

@@ -1,3 +1,4 @@
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -6,11 +7,17 @@ use skep_cri::v1;
 use tokio::net::TcpStream;
 
 use super::http::{Answer, HttpTarget, dial_error, port_of};
+use crate::budget::Budget;
 use crate::context::Context;
+use crate::env::expand;
 
 /// The output kept from a probe or a lifecycle hook, as upstream.
 #[doc(alias = "limit")]
 pub(super) const PROBE_OUTPUT_BYTES_MAX: usize = 10 * 1024;
+
+/// The command of a probe after expansion. Beyond the limit, the probe fails.
+#[doc(alias = "limit")]
+const PROBE_COMMAND_BYTES_MAX: usize = 2 << 20;
 
 /// The beginning of a command's output.
 pub(crate) fn output(answer: &v1::ExecSyncResponse) -> String {
@@ -28,7 +35,7 @@ pub(super) async fn run(
     timeout: Duration,
 ) -> Result<Option<String>, String> {
     if let Some(exec) = &probe.exec {
-        let cmd = exec.command.clone().unwrap_or_default();
+        let cmd = expand_command(exec.command.as_deref().unwrap_or_default(), container)?;
         return run_exec(context, container_id, cmd, timeout).await.map(|()| None);
     }
     if let Some(get) = &probe.http_get {
@@ -61,6 +68,15 @@ pub(super) async fn run(
     Err("missing probe handler".to_owned())
 }
 
+/// Replaces `$(VAR)` by the `value` in the container's `env`. As upstream, it ignores `valueFrom`.
+fn expand_command(command: &[String], container: &Container) -> Result<Vec<String>, String> {
+    let vars = container.env.iter().flatten();
+    let env: HashMap<&str, &str> = vars.map(|var| (&*var.name, var.value.as_deref().unwrap_or_default())).collect();
+    let mut budget = Budget::new(PROBE_COMMAND_BYTES_MAX, "a probe's command");
+    let words = command.iter().map(|word| expand(word, |name| env.get(name).copied(), &mut budget));
+    words.collect::<Result<_, _>>().map_err(|exceeded| format!("exec.command: {exceeded}"))
+}
+
 async fn run_exec(context: &Context, id: &str, cmd: Vec<String>, timeout: Duration) -> Result<(), String> {
     let seconds = i64::try_from(timeout.as_secs()).unwrap_or(i64::MAX);
     let request = v1::ExecSyncRequest { container_id: id.to_owned(), cmd: cmd.clone(), timeout: seconds };
@@ -69,5 +85,19 @@ async fn run_exec(context: &Context, id: &str, cmd: Vec<String>, timeout: Durati
         Ok(answer) => Err(output(&answer)),
         Err(error) if error.is_timeout() => Err(format!("command timed out: {cmd:?} timed out after {seconds}s")),
         Err(error) => Err(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_command_gets_the_variables_of_the_spec() {
+        let container = serde_json::from_value(json!({"name": "c", "env": [{"name": "PORT", "value": "80"}]})).unwrap();
+        let command = ["localhost:$(PORT)", "$(hostname)"].map(str::to_owned);
+        assert_eq!(expand_command(&command, &container).unwrap(), ["localhost:80", "$(hostname)"]);
     }
 }

@@ -10,11 +10,13 @@ use std::path::{Component, Path, PathBuf};
 
 use skep_cri::{remove_tree, walk_tree};
 
+use super::make_dirs_in;
 use super::payload::Payload;
 
 const DATA: &str = "..data";
 
-/// Makes `dir` hold exactly `payload`. Changes nothing if it already does.
+/// Makes `dir` hold exactly `payload`. Changes nothing if it already does. With a `group`, `dir`
+/// must have it and the setgid bit, so that directories and links inherit it.
 pub(crate) fn write(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Result<()> {
     let current = fs::read_link(dir.join(DATA)).ok();
     if current.as_ref().is_some_and(|current| holds(&dir.join(current), payload)) {
@@ -39,12 +41,13 @@ pub(crate) fn write(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Re
 
 fn write_files(version: &Path, payload: &Payload, group: Option<u32>) -> io::Result<()> {
     for (path, entry) in payload {
-        let path = version.join(relative(path)?);
+        let path = relative(path)?;
         if let Some(parent) = path.parent() {
-            fs::create_dir_all(parent)?;
+            make_dirs_in(version, parent)?;
         }
+        let path = version.join(path);
         fs::write(&path, &entry.bytes)?;
-        let mode = if group.is_some() { entry.mode | 0o040 } else { entry.mode };
+        let mode = if group.is_some() { entry.mode | 0o440 } else { entry.mode };
         fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
         if entry.user.is_some() || group.is_some() {
             std::os::unix::fs::chown(&path, entry.user, group)?;
@@ -67,8 +70,7 @@ fn relative(path: &str) -> io::Result<&Path> {
 fn fresh_version(dir: &Path) -> io::Result<PathBuf> {
     let stamp = jiff::Timestamp::now().strftime("%Y_%m_%d_%H_%M_%S.%9f").to_string();
     let version = PathBuf::from(format!("..{stamp}"));
-    fs::create_dir(dir.join(&version))?;
-    fs::set_permissions(dir.join(&version), fs::Permissions::from_mode(0o755))?;
+    make_dirs_in(dir, &version)?;
     Ok(version)
 }
 
@@ -85,7 +87,7 @@ fn holds(version: &Path, payload: &Payload) -> bool {
 }
 
 /// Creates a link for the first component of each path, and removes links that are no longer
-/// needed.
+/// needed. Directories stay: they are mount points.
 fn link_names(dir: &Path, payload: &Payload) -> io::Result<()> {
     let firsts: BTreeSet<&str> = payload.keys().map(|path| path.split('/').next().unwrap_or(path)).collect();
     for first in &firsts {
@@ -97,7 +99,7 @@ fn link_names(dir: &Path, payload: &Payload) -> io::Result<()> {
     for entry in fs::read_dir(dir)?.flatten() {
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        if !name.starts_with("..") && !firsts.contains(name.as_ref()) {
+        if !name.starts_with("..") && !firsts.contains(name.as_ref()) && entry.file_type()?.is_symlink() {
             remove_file(&entry.path())?;
         }
     }
@@ -129,7 +131,9 @@ mod tests {
         let first = fs::read_link(dir.path().join(DATA)).unwrap();
         write(dir.path(), &payload(&[("a", "1"), ("deep/b", "2")]), None).unwrap();
         assert_eq!(fs::read_link(dir.path().join(DATA)).unwrap(), first, "nothing changed");
+        fs::create_dir(dir.path().join("mount-point")).unwrap();
         write(dir.path(), &payload(&[("a", "3")]), None).unwrap();
+        assert!(dir.path().join("mount-point").is_dir());
         assert_eq!(fs::read_to_string(dir.path().join("a")).unwrap(), "3");
         assert!(fs::symlink_metadata(dir.path().join("deep")).is_err());
         assert!(!dir.path().join(first).exists());

@@ -1,6 +1,8 @@
 //! `emptyDir`: a directory that lives as long as the pod, on disk, in memory or in huge pages.
 
 use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use futures::FutureExt as _;
@@ -11,8 +13,8 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use super::claim::Source;
 use super::plugin::{MountRequest, VolumePlugin};
 use super::usage::{Usage, of_directory};
-use super::{Error, blocking, file, make_dir, mount, set_mode};
-use crate::config::{HUGE_PAGES, resources_of};
+use super::{Error, SETGID, blocking, file, make_dir, mount, set_mode};
+use crate::config::{HUGE_PAGES, pod_resources, resources_of};
 use crate::context::SharedContext;
 use crate::quantity;
 
@@ -32,7 +34,8 @@ impl VolumePlugin for EmptyDir {
         let source = volume.empty_dir.clone().unwrap_or_default();
         let (name, path, group) = (volume.name.clone(), request.record.clone(), request.fs_group());
         let page_bytes = page_bytes(request.pod, source.medium.as_deref().unwrap_or_default());
-        blocking(move || ensure(&source, &name, &path, group, page_bytes)).boxed()
+        let size_bytes = memory_bytes(request, source.size_limit.as_ref());
+        blocking(move || ensure(&source, &name, &path, group, size_bytes, page_bytes)).boxed()
     }
 
     fn usage<'a>(&'a self, _: &'a SharedContext, record: &'a Path) -> BoxFuture<'a, Option<Usage>> {
@@ -42,6 +45,25 @@ impl VolumePlugin for EmptyDir {
     fn unmount<'a>(&'a self, _: &'a SharedContext, record: &'a Path) -> BoxFuture<'a, Result<(), Error>> {
         mount::remove(record).boxed()
     }
+}
+
+/// The size of a volume in memory: the least of its own limit, the pod's memory limit and the node's
+/// allocatable memory.
+pub(super) fn memory_bytes(request: &MountRequest<'_>, size_limit: Option<&Quantity>) -> i64 {
+    let of_pod = request.pod.spec.as_ref().map(|spec| pod_resources(spec).memory_limit_in_bytes);
+    let of_node = request.context.node.allocatable.get("memory").and_then(quantity::whole);
+    let limits = [size_limit.and_then(quantity::whole), of_pod, of_node].into_iter().flatten();
+    limits.filter(|bytes| *bytes > 0).min().unwrap_or(request.context.host.memory_bytes)
+}
+
+/// Gives a new volume to the pod's `fsGroup`. Files in it inherit the group.
+pub(super) fn set_group(path: &Path, group: Option<u32>) -> Result<(), Error> {
+    if group.is_none() {
+        return Ok(());
+    }
+    std::os::unix::fs::chown(path, None, group).map_err(file("cannot change the group of", path))?;
+    let mode = fs::metadata(path).map_err(file("cannot read the mode of", path))?.permissions().mode();
+    set_mode(path, mode | SETGID | 0o770)
 }
 
 /// The size of the huge pages of a medium: the one that it names, or the only one that the pod has.
@@ -59,6 +81,7 @@ fn ensure(
     name: &str,
     path: &Path,
     group: Option<u32>,
+    size_bytes: i64,
     page_bytes: Option<i64>,
 ) -> Result<(), Error> {
     let medium = source.medium.as_deref().unwrap_or_default();
@@ -68,10 +91,7 @@ fn ensure(
     make_dir(path, 0o777)?;
     let is_new = match (medium, page_bytes) {
         ("", _) => true,
-        ("Memory", _) => {
-            let size = source.size_limit.as_ref().and_then(quantity::whole).filter(|size| *size > 0);
-            mount::ensure_tmpfs(path, size).map_err(file("cannot mount a tmpfs at", path))?
-        }
+        ("Memory", _) => mount::ensure_tmpfs(path, size_bytes).map_err(file("cannot mount a tmpfs at", path))?,
         (_, Some(bytes)) => mount::ensure_huge_pages(path, bytes).map_err(file("cannot mount a hugetlbfs at", path))?,
         _ if medium.starts_with("HugePages") => {
             return Err(Error::set_up(name, format!("medium {medium} needs a limit for huge pages of just one size")));
@@ -81,10 +101,9 @@ fn ensure(
     if !is_new {
         return Ok(());
     }
-    set_mode(path, 0o777)?;
-    if let Some(group) = group {
-        std::os::unix::fs::chown(path, None, Some(group)).map_err(file("cannot change the group of", path))?;
-        set_mode(path, 0o2777)?;
+    // A tmpfs keeps its sticky bit.
+    if medium != "Memory" {
+        set_mode(path, 0o777)?;
     }
-    Ok(())
+    set_group(path, group)
 }

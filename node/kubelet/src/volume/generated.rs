@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, Semaphore};
 use super::claim::Source;
 use super::plugin::{MountRequest, PLUGINS, VolumePlugin, records};
 use super::usage::{Usage, of_directory};
-use super::{Error, atomic_writer, blocking, file, make_dir, mount, payload, source};
+use super::{Error, atomic_writer, blocking, empty_dir, file, make_dir, mount, nested, payload, source};
 use crate::budget::Budget;
 use crate::context::SharedContext;
 
@@ -76,8 +76,8 @@ impl VolumePlugin for Generated {
 
 impl Generated {
     /// Whether the files must not be written to a disk.
-    fn is_secret(&self) -> bool {
-        matches!(self, Self::Secret | Self::Projected)
+    fn is_in_memory(&self) -> bool {
+        !matches!(self, Self::ConfigMap)
     }
 
     async fn write(&self, request: &MountRequest<'_>) -> Result<(), Error> {
@@ -98,13 +98,22 @@ impl Generated {
         let _permit = PAYLOADS.acquire().await;
         let payload = payload::payload(request.pod, volume, &sources, &tokens, &context.node, &mut budget);
         let payload = payload.map_err(failed)?;
+        let points = nested::mount_points(request.pod, &volume.name);
+        let taken = budget.take(points.iter().map(|point| point.iter().count() * payload::INODE_BYTES).sum());
+        taken.map_err(|exceeded| failed(format!("volumeMounts: {exceeded}")))?;
         sizes.insert(request.record.clone(), budget.used() - others);
-        let (path, group, is_secret) = (request.record.clone(), request.fs_group(), self.is_secret());
+        let (path, group) = (request.record.clone(), request.fs_group());
+        let is_new = !request.is_mounted;
+        let size_bytes = self.is_in_memory().then(|| empty_dir::memory_bytes(request, None));
         blocking(move || {
-            make_dir(&path, 0o755)?;
-            if is_secret {
-                mount::ensure_tmpfs(&path, None).map_err(file("cannot mount a tmpfs at", &path))?;
+            if is_new {
+                make_dir(&path, 0o777)?;
+                if let Some(size_bytes) = size_bytes {
+                    mount::ensure_tmpfs(&path, size_bytes).map_err(file("cannot mount a tmpfs at", &path))?;
+                }
+                empty_dir::set_group(&path, group)?;
             }
+            nested::ensure(&path, &points).map_err(file("cannot create mount points in", &path))?;
             atomic_writer::write(&path, &payload, group).map_err(file("cannot write volume", &path))
         })
         .await

@@ -56,15 +56,17 @@ fn ensure(source: &HostPathVolumeSource, path: &Path) -> Result<(), String> {
     };
     made.map_err(|error| format!("hostPath {}: {error}", source.path))?;
     let found = fs::metadata(path).map(|meta| meta.file_type());
-    let fits = match (kind, &found) {
-        ("", _) => true,
-        (_, Err(_)) => false,
-        ("Directory" | "DirectoryOrCreate", Ok(found)) => found.is_dir(),
-        ("File" | "FileOrCreate", Ok(found)) => found.is_file(),
-        ("Socket", Ok(found)) => found.is_socket(),
-        ("CharDevice", Ok(found)) => found.is_char_device(),
-        ("BlockDevice", Ok(found)) => found.is_block_device(),
-        _ => false,
+    let (is, what): (fn(&fs::FileType) -> bool, _) = match kind {
+        "" => return Ok(()),
+        "Directory" | "DirectoryOrCreate" => (fs::FileType::is_dir, "directory"),
+        "File" | "FileOrCreate" => (fs::FileType::is_file, "file"),
+        "Socket" => (FileTypeExt::is_socket, "socket file"),
+        "CharDevice" => (FileTypeExt::is_char_device, "character device"),
+        "BlockDevice" => (FileTypeExt::is_block_device, "block device"),
+        _ => return Err(format!("{kind} is an invalid volume type")),
     };
-    if fits { Ok(()) } else { Err(format!("hostPath type check failed: {} is not a {kind}", source.path)) }
+    match found {
+        Ok(found) if is(&found) => Ok(()),
+        _ => Err(format!("hostPath type check failed: {} is not a {what}", source.path)),
+    }
 }

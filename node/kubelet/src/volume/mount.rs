@@ -4,6 +4,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use skep_cri::{mounts_below, remove_tree};
 
@@ -16,13 +17,17 @@ pub(super) fn is_mounted(path: &Path) -> io::Result<bool> {
     Ok(mounts_below(&real)?.contains(&real))
 }
 
-/// Mounts a tmpfs at `path` unless something is mounted there. Returns whether it did.
-pub(super) fn ensure_tmpfs(path: &Path, size_bytes: Option<i64>) -> io::Result<bool> {
+/// Mounts a tmpfs at `path` unless something is mounted there. Returns whether it did. Its files
+/// are never swapped out, if the kernel has the option (Linux 6.4).
+pub(super) fn ensure_tmpfs(path: &Path, size_bytes: i64) -> io::Result<bool> {
     if is_mounted(path)? {
         return Ok(false);
     }
-    let options = size_bytes.map(|size| format!("size={size}"));
-    mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, options.as_deref())?;
+    let with = |options: String| mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()));
+    match with(format!("size={size_bytes},noswap")) {
+        Err(Errno::EINVAL) => with(format!("size={size_bytes}"))?,
+        mounted => mounted?,
+    }
     Ok(true)
 }
 
@@ -66,8 +71,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = fs::canonicalize(dir.path()).unwrap().join("pod/with blank");
         fs::create_dir_all(&path).unwrap();
-        assert!(ensure_tmpfs(&path, Some(1 << 20)).unwrap());
-        assert!(!ensure_tmpfs(&path, None).unwrap());
+        assert!(ensure_tmpfs(&path, 1 << 20).unwrap());
+        assert!(!ensure_tmpfs(&path, 1).unwrap());
         fs::write(path.join("file"), "x").unwrap();
         remove_tree(&dir.path().join("pod")).unwrap();
         assert!(!dir.path().join("pod").exists());

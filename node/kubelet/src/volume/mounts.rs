@@ -1,5 +1,7 @@
 //! The mounts of one container.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -53,7 +55,7 @@ pub(crate) fn container_mounts(input: &MountInput<'_>) -> Result<Vec<v1::Mount>,
     super::set_mode(&message, 0o666)?;
     let path = message_path(input.container);
     if !has(path) {
-        mounts.push(plain(path, &message));
+        mounts.push(plain(&absolute(path), &message));
     }
     Ok(mounts)
 }
@@ -102,11 +104,7 @@ fn volume_mount(input: &MountInput<'_>, index: usize, mount: &VolumeMount) -> Re
     let mut host_path = plugin.host_path(&record);
     let sub_path = match (&mount.sub_path, &mount.sub_path_expr) {
         (Some(path), _) if !path.is_empty() => Some(path.clone()),
-        (_, Some(text)) if !text.is_empty() => {
-            let (env, mut budget) = (by_name(input.env), Budget::new(SUB_PATH_BYTES_MAX, "a path"));
-            let path = expand(text, |name| env.get(name).copied(), &mut budget);
-            Some(path.map_err(|exceeded| refuse(format!("subPathExpr: {exceeded}")))?)
-        }
+        (_, Some(text)) if !text.is_empty() => Some(expand_sub_path(text, input.env).map_err(refuse)?),
         _ => None,
     };
     if let Some(sub_path) = sub_path {
@@ -127,12 +125,8 @@ fn volume_mount(input: &MountInput<'_>, index: usize, mount: &VolumeMount) -> Re
         Some("Bidirectional") => v1::MountPropagation::PropagationBidirectional,
         _ => v1::MountPropagation::PropagationPrivate,
     };
-    let container_path = match mount.mount_path.strip_prefix('/') {
-        Some(_) => mount.mount_path.clone(),
-        None => format!("/{}", mount.mount_path),
-    };
     Ok(v1::Mount {
-        container_path,
+        container_path: absolute(&mount.mount_path),
         host_path: host_path.display().to_string(),
         readonly: plugin.is_generated() || mount.read_only == Some(true) || is_read_only(input.pod, &mount.name),
         recursive_read_only: input.recursive_read_only
@@ -141,4 +135,37 @@ fn volume_mount(input: &MountInput<'_>, index: usize, mount: &VolumeMount) -> Re
         propagation: propagation as i32,
         ..v1::Mount::default()
     })
+}
+
+fn absolute(path: &str) -> String {
+    if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
+}
+
+/// Expands a `subPathExpr`. An empty variable is an error, since pods would share a directory that
+/// is meant for one.
+fn expand_sub_path(text: &str, env: &[(String, String)]) -> Result<String, String> {
+    let (env, missing) = (by_name(env), RefCell::new(BTreeSet::new()));
+    let lookup = |name: &str| {
+        let value = env.get(name).copied().filter(|value| !value.is_empty());
+        if value.is_none() {
+            missing.borrow_mut().insert(name.to_owned());
+        }
+        value
+    };
+    let path = expand(text, lookup, &mut Budget::new(SUB_PATH_BYTES_MAX, "a path"));
+    let path = path.map_err(|exceeded| format!("subPathExpr: {exceeded}"))?;
+    let missing = Vec::from_iter(missing.into_inner());
+    if missing.is_empty() { Ok(path) } else { Err(format!("missing value for {}", missing.join(", "))) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sub_path_needs_all_its_variables() {
+        let env = [("POD", "p"), ("EMPTY", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+        assert_eq!(expand_sub_path("logs/$(POD)", &env).unwrap(), "logs/p");
+        assert_eq!(expand_sub_path("$(NONE)/$(EMPTY)", &env).unwrap_err(), "missing value for EMPTY, NONE");
+    }
 }

@@ -23,15 +23,27 @@ pub(super) enum Policy {
     OnRootMismatch,
 }
 
-/// Lets the group read and write everything in a volume.
+/// Lets the group read and write everything in a volume. Files that refuse the change are skipped, as
+/// upstream does: some file systems have no owners, and NFS servers may squash root.
 pub(super) fn ensure(root: &Path, group: u32, policy: Policy) -> Result<(), Error> {
-    let change = || {
+    let mut refusal = None;
+    let mut change = || {
         let found = fs::metadata(root)?;
         let is_right = found.gid() == group && found.mode() & DIRECTORY == DIRECTORY;
+        if policy == Policy::OnRootMismatch && is_right {
+            return Ok(());
+        }
         // The root comes last, so an interrupted change is repeated.
-        if policy == Policy::OnRootMismatch && is_right { Ok(()) } else { walk_tree(root, |entry| give(entry, group)) }
+        walk_tree(root, |entry| {
+            refusal = give(entry, group).err().or(refusal.take());
+            Ok(())
+        })
     };
-    change().map_err(file("cannot change the group of", root))
+    change().map_err(file("cannot change the group of", root))?;
+    if let Some(error) = refusal {
+        tracing::warn!(volume = %root.display(), %error, "failed to apply fsGroup to some files");
+    }
+    Ok(())
 }
 
 fn give(entry: &TreeEntry<'_>, group: u32) -> io::Result<()> {

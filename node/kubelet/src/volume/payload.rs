@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use crate::budget::Budget;
+use crate::config::{fs_group, fs_user};
 use crate::env::{NodeInfo, Sources, field, resource};
 
 const MODE_DEFAULT: i32 = 0o644;
@@ -79,7 +80,16 @@ impl PayloadBuilder<'_> {
         let taken = self.budget.take(bytes.len() + path.len() + path.split('/').count() * INODE_BYTES);
         taken.map_err(|exceeded| format!("file {path:?} {exceeded}"))?;
         let mode = u32::try_from(mode.or(self.mode).unwrap_or(MODE_DEFAULT)).unwrap_or(0) & 0o777;
-        self.files.insert(path.to_owned(), FileProjection { bytes: bytes.to_vec(), mode, user: None });
+        self.files.insert(clean(path), FileProjection { bytes: bytes.to_vec(), mode, user: None });
+        Ok(())
+    }
+
+    /// Adds a credential. If the pod has one user or an `fsGroup`, only these can read it.
+    fn add_credential(&mut self, pod: &Pod, path: &str, bytes: &[u8]) -> Result<(), String> {
+        let user = pod.spec.as_ref().and_then(fs_user).and_then(|user| u32::try_from(user).ok());
+        let is_owned = user.is_some() || pod.spec.as_ref().and_then(fs_group).is_some();
+        self.add(path, bytes, is_owned.then_some(0o600))?;
+        self.files.entry(clean(path)).and_modify(|file| file.user = user);
         Ok(())
     }
 
@@ -109,6 +119,7 @@ impl PayloadBuilder<'_> {
             match data.get(item.key.as_str()) {
                 Some(bytes) => self.add(&item.path, bytes, item.mode)?,
                 None if optional => {}
+                None if kind == "secret" => return Err(format!("references non-existent secret key: {}", item.key)),
                 None => return Err(format!("{kind} references non-existent config key: {}", item.key)),
             }
         }
@@ -148,18 +159,16 @@ impl PayloadBuilder<'_> {
         } else if let Some(source) = &projection.service_account_token {
             let held = tokens.iter().find(|token| token.path == source.path);
             let token = held.ok_or_else(|| format!("no token for {}", source.path))?;
-            self.add(&source.path, token.token.as_bytes(), None)?;
-            if let Some(entry) = self.files.get_mut(&source.path) {
-                let spec = pod.spec.as_ref();
-                let user = spec.and_then(|spec| crate::config::run_as_user(spec, spec.containers.first()?));
-                entry.user = user.and_then(|user| u32::try_from(user).ok());
-                entry.mode = 0o600;
-            }
-            Ok(())
+            self.add_credential(pod, &source.path, token.token.as_bytes())
         } else {
             Err("this kind of projection is not supported".to_owned())
         }
     }
+}
+
+/// A path without `.` and empty components.
+fn clean(path: &str) -> String {
+    path.split('/').filter(|part| !matches!(*part, "" | ".")).collect::<Vec<_>>().join("/")
 }
 
 fn config_map_data(object: &ConfigMap) -> BTreeMap<&str, &[u8]> {
@@ -184,10 +193,30 @@ mod tests {
         sources.config_maps.insert("m".to_owned(), from_value(json!({"data": {"k": "x".repeat(100)}})).unwrap());
         let source = json!({"configMap": {"name": "m"}});
         let volume = from_value(json!({"name": "v", "projected": {"sources": [source, source, source]}})).unwrap();
-        let node = NodeInfo { ip: [192, 0, 2, 1].into(), allocatable: BTreeMap::new() };
+        let node = NodeInfo { ips: Vec::new(), allocatable: BTreeMap::new() };
         let within = |bytes| payload(&Pod::default(), &volume, &sources, &[], &node, &mut Budget::new(bytes, "a test"));
         let needed = 3 * (100 + 1 + INODE_BYTES);
         assert!(within(needed).is_ok());
         assert!(within(needed - 1).unwrap_err().starts_with("file \"k\" exceeds the limit"));
+    }
+
+    #[test]
+    fn a_token_is_private_only_if_all_containers_can_still_read_it() {
+        let source = json!({"serviceAccountToken": {"path": "./token"}});
+        let volume = from_value(json!({"name": "v", "projected": {"sources": [source]}})).unwrap();
+        let tokens = [Token { path: "./token".to_owned(), token: "t".to_owned() }];
+        let node = NodeInfo { ips: Vec::new(), allocatable: BTreeMap::new() };
+        for (context, init_user, expected) in [
+            (json!({}), None, (0o644, None)),
+            (json!({"runAsUser": 7}), None, (0o600, Some(7))),
+            (json!({"runAsUser": 7}), Some(8), (0o644, None)),
+            (json!({"runAsUser": 7, "fsGroup": 9}), Some(8), (0o600, None)),
+        ] {
+            let init = json!({"name": "i", "securityContext": {"runAsUser": init_user}});
+            let spec = json!({"securityContext": context, "containers": [{"name": "c"}], "initContainers": [init]});
+            let (pod, mut budget) = (from_value(json!({"spec": spec})).unwrap(), Budget::new(1 << 20, "a test"));
+            let files = payload(&pod, &volume, &Sources::default(), &tokens, &node, &mut budget).unwrap();
+            assert_eq!((files["token"].mode, files["token"].user), expected, "{context} {init_user:?}");
+        }
     }
 }

@@ -66,6 +66,7 @@ pub(crate) async fn fetch(
         config_maps: read(Api::namespaced(client.clone(), namespace), config_maps, config_map_bytes, &mut budget)
             .await?,
         secrets: read(Api::namespaced(client.clone(), namespace), secrets, secret_bytes, &mut budget).await?,
+        ..Sources::default()
     })
 }
 

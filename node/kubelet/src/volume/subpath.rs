@@ -4,13 +4,16 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Component, Path};
 
+use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, mkdirat};
 
-/// Bind-mounts `volume/sub_path` at `target`. Creates missing directories inside the volume.
+/// Bind-mounts `volume/sub_path` at `target`. Missing directories are created with the mode of the
+/// volume.
 pub(crate) fn bind(volume: &Path, sub_path: &str, target: &Path) -> io::Result<()> {
     let relative = Path::new(sub_path);
     if relative.components().any(|part| !matches!(part, Component::Normal(_) | Component::CurDir)) {
@@ -50,8 +53,8 @@ fn open_below(root: &File, relative: &Path) -> io::Result<File> {
         let Component::Normal(name) = part else { continue };
         below.push(name);
         let next = match openat2(root, &below, how) {
-            Err(nix::errno::Errno::ENOENT) => {
-                mkdirat(&opened, name, Mode::from_bits_truncate(0o755))?;
+            Err(Errno::ENOENT) => {
+                make_dir(&opened, Path::new(name), root.metadata()?.permissions())?;
                 openat2(root, &below, how)?
             }
             other => other?,
@@ -59,6 +62,18 @@ fn open_below(root: &File, relative: &Path) -> io::Result<File> {
         opened = File::from(next);
     }
     Ok(opened)
+}
+
+/// Creates a directory with exactly this mode: `mkdir(2)` applies the umask and ignores setgid.
+fn make_dir(parent: &File, name: &Path, mode: fs::Permissions) -> io::Result<()> {
+    match mkdirat(parent, name, Mode::from_bits_truncate(mode.mode())) {
+        // Another pod uses the same volume.
+        Err(Errno::EEXIST) => return Ok(()),
+        made => made?,
+    }
+    let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+    let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_NO_SYMLINKS);
+    File::from(openat2(parent, name, how)?).set_permissions(mode)
 }
 
 #[cfg(test)]
@@ -75,8 +90,10 @@ mod tests {
         std::os::unix::fs::symlink("/etc", volume.join("out")).unwrap();
         bind(&volume, "key", &dir.path().join("sub/0")).unwrap();
         assert_eq!(fs::read_to_string(dir.path().join("sub/0")).unwrap(), "value");
+        fs::set_permissions(&volume, fs::Permissions::from_mode(0o3777)).unwrap();
         bind(&volume, "new/dir", &dir.path().join("sub/1")).unwrap();
-        assert!(volume.join("new/dir").is_dir());
+        let mode = |path: &str| fs::metadata(volume.join(path)).unwrap().permissions().mode();
+        assert_eq!([mode("new"), mode("new/dir")], [0o43_777; 2], "directories with the mode of the volume");
         for path in ["out", "out/passwd", "../x", "/etc"] {
             assert!(bind(&volume, path, &dir.path().join("sub/2")).is_err(), "{path}");
         }

@@ -33,7 +33,7 @@ fn objects_beyond_the_limits_get_events_and_others_are_served() -> Result<()> {
         ("containers", "129 entries exceed the limit of 128"),
         ("frontends", "spec.externalIPs and status.loadBalancer.ingress: 129 entries times 128 ports exceed"),
         ("backends", "the limit for the namespace is 2097152"),
-        ("hook", "Started container"),
+        ("hook", "Container started"),
         ("rows", "the limit for the namespace is 524288"),
     ] {
         wait_for_event(&test, object, text)?;

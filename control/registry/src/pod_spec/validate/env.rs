@@ -1,6 +1,10 @@
 //! Validation of environment variables.
 
-use k8s_openapi::api::core::v1::{EnvFromSource, EnvVar, EnvVarSource, ObjectFieldSelector, ResourceFieldSelector};
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{
+    EnvFromSource, EnvVar, EnvVarSource, FileKeySelector, ObjectFieldSelector, PodSpec, ResourceFieldSelector,
+};
 
 use crate::field::{Errors, Path};
 use crate::names;
@@ -56,15 +60,57 @@ fn validate_source(errors: &mut Errors, path: &Path<'_>, source: &EnvVarSource) 
         sources += 1;
         validate_key_ref(errors, &path.child("secretKeyRef"), &reference.name, &reference.key);
     }
-    sources += usize::from(source.file_key_ref.is_some());
+    if let Some(selector) = &source.file_key_ref {
+        sources += 1;
+        validate_file_key(errors, &path.child("fileKeyRef"), selector);
+    }
     match sources {
         0 => errors.invalid(
             path,
             "",
-            "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef` or `secretKeyRef`",
+            "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`",
         ),
         1 => {}
         _ => errors.invalid(path, "", "may not have more than one field specified at a time"),
+    }
+}
+
+fn validate_file_key(errors: &mut Errors, path: &Path<'_>, selector: &FileKeySelector) {
+    errors.required_name(&path.child("key"), &selector.key, names::env_var_name);
+    errors.required_name(&path.child("volumeName"), &selector.volume_name, names::dns1123_label);
+    errors.not_empty(&path.child("path"), &selector.path);
+    if selector.path.split('/').any(|part| part == "..") {
+        errors.invalid(&path.child("path"), selector.path.as_str(), "must not contain '..'");
+    }
+}
+
+/// Each `fileKeyRef` must name an `emptyDir` of the pod (KEP-3721).
+pub(super) fn validate_file_volumes(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
+    let volumes: BTreeMap<&str, bool> =
+        spec.volumes.iter().flatten().map(|volume| (volume.name.as_str(), volume.empty_dir.is_some())).collect();
+    let lists: [(&str, Vec<&Option<Vec<EnvVar>>>); 3] = [
+        ("initContainers", spec.init_containers.iter().flatten().map(|one| &one.env).collect()),
+        ("containers", spec.containers.iter().map(|one| &one.env).collect()),
+        ("ephemeralContainers", spec.ephemeral_containers.iter().flatten().map(|one| &one.env).collect()),
+    ];
+    for (field, list) in lists {
+        let path = path.child(field);
+        for (i, env) in list.into_iter().enumerate() {
+            let path = path.index(i);
+            let path = path.child("env");
+            for (j, variable) in env.iter().flatten().enumerate() {
+                let Some(selector) = variable.value_from.as_ref().and_then(|from| from.file_key_ref.as_ref()) else {
+                    continue;
+                };
+                let (path, name) = (path.index(j), selector.volume_name.as_str());
+                let path = path.child("valueFrom.fileKeyRef.volumeName");
+                match volumes.get(name) {
+                    None => errors.not_found(&path, name),
+                    Some(false) => errors.invalid(&path, name, "referenced volume must be of type emptyDir"),
+                    Some(true) => {}
+                }
+            }
+        }
     }
 }
 

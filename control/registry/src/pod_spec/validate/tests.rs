@@ -43,6 +43,21 @@ fn a_pod_has_room_for_its_containers() {
 }
 
 #[test]
+fn an_env_file_is_inside_an_empty_dir() {
+    let with = |volume: &str, path: &str| {
+        let source = json!({"fileKeyRef": {"volumeName": volume, "path": path, "key": "K"}});
+        let container = json!({"name": "c", "image": "i", "env": [{"name": "A", "valueFrom": source}]});
+        let volumes = json!([{"name": "empty", "emptyDir": {}}, {"name": "host", "hostPath": {"path": "/"}}]);
+        spec(json!({"containers": [container], "volumes": volumes})).concat()
+    };
+    let field = "spec.containers[0].env[0].valueFrom.fileKeyRef";
+    assert_eq!(with("empty", "a/b"), "");
+    assert_eq!(with("empty", "../b"), format!("{field}.path: Invalid value: \"../b\": must not contain '..'"));
+    assert_eq!(with("none", "b"), format!("{field}.volumeName: Not found: \"none\""));
+    assert!(with("host", "b").ends_with("referenced volume must be of type emptyDir"));
+}
+
+#[test]
 fn restart_rules_need_a_policy_and_codes() {
     assert_eq!(
         container(json!({"restartPolicyRules": [{"action": "Restart"}]})),

@@ -92,10 +92,11 @@ impl World {
         })
     }
 
-    /// The phase, and each condition as `Type=Status`.
+    /// The phase, and each condition but `PodScheduled` as `Type=Status`.
     fn summary(&self) -> String {
         let status = self.build();
-        let conditions = status.conditions.unwrap();
+        let mut conditions = status.conditions.unwrap();
+        assert_eq!(conditions.extract_if(.., |held| held.type_ == "PodScheduled" && held.status == "True").count(), 1);
         let conditions: Vec<String> =
             conditions.iter().map(|condition| format!("{}={}", condition.type_, &condition.status[..1])).collect();
         format!("{} {}", status.phase.unwrap(), conditions.join(" "))
@@ -208,6 +209,36 @@ fn phases_at_the_end() {
 }
 
 #[test]
+fn a_rejected_pod_has_no_container_statuses() {
+    let mut rejected = world(one());
+    (rejected.stop, rejected.failed) = (true, Some(("OutOfcpu".to_owned(), format!("{REJECTED}full"))));
+    let status = rejected.build();
+    assert_eq!((status.phase.as_deref(), status.reason.as_deref()), (Some("Failed"), Some("OutOfcpu")));
+    assert_eq!((&status.container_statuses, &status.conditions, &status.host_ip), (&None, &None, &None));
+    (rejected.pod.status, rejected.failed) = (Some(status.clone()), None);
+    assert_eq!(rejected.build(), status, "a restarted kubelet changes nothing");
+}
+
+#[test]
+fn a_failed_pod_does_not_wait_for_its_next_container() {
+    let reasons = |spec: Value| -> Vec<String> {
+        let mut world = world(spec);
+        (world.stop, world.failed) = (true, Some(("DeadlineExceeded".to_owned(), "too long".to_owned())));
+        let status = world.build();
+        world.pod.status = Some(status.clone());
+        assert_eq!(world.build(), status);
+        let all = status.init_container_statuses.into_iter().chain(status.container_statuses).flatten();
+        let states = all.filter_map(|status| status.state);
+        states
+            .filter_map(|state| state.terminated.map_or_else(|| state.waiting?.reason, |ended| ended.reason))
+            .collect()
+    };
+    assert_eq!(reasons(one()), ["ContainerStatusUnknown"]);
+    let spec = json!({"initContainers": [{"name": "i"}, {"name": "j"}], "containers": [{"name": "a"}]});
+    assert_eq!(reasons(spec), ["ContainerStatusUnknown", "PodInitializing", "PodInitializing"]);
+}
+
+#[test]
 fn an_eviction_sets_disruption_target_once() {
     let mut evicted = world(json!({"containers": [{"name": "a"}]})).sandbox(false).has("a", 0, exited(137));
     (evicted.stop, evicted.is_evicted) = (true, true);
@@ -273,7 +304,7 @@ fn a_resize_is_reported_until_it_is_complete() {
     let status = serde_json::to_value(world.build()).unwrap();
     let container = &status["containerStatuses"][0];
     assert_eq!((&container["allocatedResources"], &container["resources"]), (&json!({"cpu": "2"}), &of("1")));
-    let told: Vec<_> = status["conditions"].as_array().unwrap()[4..].iter().collect();
+    let told: Vec<_> = status["conditions"].as_array().unwrap()[4..6].iter().collect();
     let told: Vec<_> = told.iter().map(|held| (&held["type"], &held["reason"], &held["observedGeneration"])).collect();
     assert_eq!(
         told,
@@ -286,7 +317,7 @@ fn a_resize_is_reported_until_it_is_complete() {
     (world.deferred, world.resizing) = (None, None);
     let status = serde_json::to_value(world.build()).unwrap();
     assert_eq!(status["containerStatuses"][0]["resources"], of("2"));
-    assert_eq!(status["conditions"].as_array().unwrap().len(), 4);
+    assert_eq!(status["conditions"].as_array().unwrap().len(), 5);
 }
 
 /// `[sig-node] [NodeConformance] [FeatureGate:SidecarContainers] Probing restartable init container

@@ -4,12 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use kube::api::ObjectMeta;
+use k8s_openapi::api::core::v1::Node;
+use kube::ResourceExt as _;
+use kube::api::{Api, ObjectMeta};
 use skep_clock::TimestampExt as _;
+use skep_kubernetes::nodeaffinity::{required_node_affinity, selects_node};
 
 use super::super::runtime::Runtime;
+use super::super::status::REJECTED;
 use super::super::{containers, limits, plan, sandbox};
-use super::{Eviction, RESYNC, VOLUMES, Worker, log_failure, terminal, until};
+use super::{Eviction, RESYNC, VOLUMES, Worker, is_new, log_failure, terminal, until};
 use crate::clock::is_within;
 use crate::config::forbidden_sysctl;
 use crate::eviction::refusal;
@@ -17,6 +21,9 @@ use crate::volume::Occasion;
 
 /// How long the status shows `ErrImagePull` before `ImagePullBackOff`.
 const PULL_ERROR_SHOWN: Duration = Duration::from_secs(2);
+
+/// How long admission waits for the Node. After that, the pod is admitted.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The last update of the pod's volumes.
 #[derive(Default)]
@@ -107,8 +114,11 @@ impl Worker {
         let has_run = !runtime.sandboxes.is_empty();
         if !has_run && !self.is_static && self.context.options.shutdown.begin.is_cancelled() {
             self.reject("NodeShutdown", "the node is shutting down");
+        } else if !has_run && self.pod.labels().get("kubernetes.io/os").is_some_and(|os| os != "linux") {
+            let text = "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
+            self.reject("PodOSSelectorNodeLabelDoesNotMatch", text);
         } else if self.pod.spec.as_ref().and_then(|spec| spec.os.as_ref()).is_some_and(|os| os.name != "linux") {
-            self.reject("PodOSNotSupported", "the OS field doesn't match the node's OS");
+            self.reject("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS");
         } else if !has_run && let Some(why) = self.pod.spec.as_ref().and_then(limits::excess) {
             self.reject("LimitExceeded", &why);
         } else if let Err(shortage) = self.context.allocations.admit(&self.key.uid, has_run) {
@@ -125,13 +135,35 @@ impl Worker {
         }
     }
 
+    /// Rejects a new pod whose selector or required affinity excludes this node. Reads the Node from
+    /// the API, since a watch may not yet have the label that the scheduler has seen.
+    pub(super) async fn check_node_affinity(&mut self, runtime: &Runtime) {
+        let is_first = !std::mem::replace(&mut self.is_affinity_checked, true);
+        let is_due = is_first && !self.is_static && !self.gone && self.failed.is_none();
+        let pod = self.pod.clone();
+        let Some(spec) = pod.spec.as_ref().filter(|_| is_due && is_new(&pod) && runtime.sandboxes.is_empty()) else {
+            return;
+        };
+        if spec.node_selector.is_none() && required_node_affinity(spec).is_none() {
+            return;
+        }
+        let nodes = Api::<Node>::all(self.context.client.clone());
+        let node = tokio::time::timeout(NODE_TIMEOUT, nodes.get(&self.context.options.node_name)).await;
+        if matches!(node, Ok(Ok(node)) if !selects_node(spec, &node)) {
+            self.reject(
+                "NodeAffinity",
+                "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector",
+            );
+        }
+    }
+
     fn forbidden_sysctl(&self) -> Option<String> {
         forbidden_sysctl(self.pod.spec.as_ref()?, &self.context.options.security.unsafe_sysctls)
     }
 
     fn reject(&mut self, reason: &'static str, text: &str) {
         self.context.recorder.warning(&self.pod, None, reason, text);
-        self.failed = Some((reason.to_owned(), format!("Pod was rejected: {text}")));
+        self.failed = Some((reason.to_owned(), format!("{REJECTED}{text}")));
     }
 
     pub(super) fn refresh_volumes(&mut self, runtime: &Runtime, stop: bool, now: Timestamp) {
