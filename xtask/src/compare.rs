@@ -1,6 +1,7 @@
 //! Compares Skep with the software that it replaces.
 
 mod clients;
+mod node;
 mod programs;
 
 use std::path::PathBuf;
@@ -35,6 +36,9 @@ pub(crate) enum Peer {
     /// Run the client libraries of Python, Ansible, Ruby, JavaScript and Java against a cluster.
     /// Needs root, micromamba and a JDK.
     Clients(clients::Args),
+    /// Run the same pods under Skep and a kubelet, and compare their OCI specs, what their
+    /// containers see, their status and their events. Needs root and micromamba.
+    Node,
     /// Run statsd, syslog, QUIC and a transparent proxy from Debian's packages through rollouts of
     /// their backends.
     Programs,
@@ -48,6 +52,7 @@ pub(crate) fn run(peer: &Peer) -> Result<()> {
         Peer::Api { rest } => api(rest),
         Peer::Dns => dns(),
         Peer::Clients(args) => clients::run(args),
+        Peer::Node => node::run(&install("kubernetes-node", KUBERNETES, "bin/kubelet")?),
         Peer::Programs => programs::run(),
         Peer::Services => services(),
     }

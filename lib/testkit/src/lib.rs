@@ -6,7 +6,7 @@
 //! * [`scheduling::RandomObjects`]: random nodes and pods.
 //! * [`Etcd`]: an etcd with an empty database.
 //! * [`cluster::Cluster`]: a real cluster with one node on this machine. [`fleet::Fleet`]: one with
-//!   several nodes.
+//!   several nodes. [`kubelet::Kubelet`]: an upstream kubelet in such a cluster.
 //!
 //! Invariant: a guard only kills and removes what it created itself, by pid or name.
 
@@ -16,6 +16,7 @@ pub mod cluster;
 mod disk;
 mod etcd;
 pub mod fleet;
+pub mod kubelet;
 mod leaks;
 pub mod packet;
 pub mod scheduling;

@@ -224,6 +224,7 @@ fn context(
         devices: Devices::open(&options).context("read device allocations")?,
         id_ranges: IdRanges::open(&options.root_dir).context("read user ID allocations")?,
         creating: Locks::default(),
+        mounting: Locks::default(),
         measurements: Measurements::default(),
         allocations: Allocations::new(&allocatable(&options, machine), options.resources.has_static_cpus),
         host_ports: HostPorts::default(),

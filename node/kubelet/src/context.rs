@@ -43,6 +43,8 @@ pub(crate) struct Context {
     pub(crate) id_ranges: IdRanges,
     /// By pod uid: held while the configuration of a container is built and sent.
     pub(crate) creating: Locks,
+    /// By pod uid: held while the pod's volumes are mounted or updated.
+    pub(crate) mounting: Locks,
     pub(crate) measurements: Measurements,
     pub(crate) probe_counts: ProbeCounts,
     pub(crate) pulls: Pulls,

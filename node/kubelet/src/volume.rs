@@ -23,13 +23,14 @@ mod source;
 mod subpath;
 mod usage;
 
+use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::{Pod, Volume};
+use k8s_openapi::api::core::v1::{Pod, Volume, VolumeMount};
 
 pub(crate) use csi::{release_volumes, volumes_in_use};
 pub(crate) use env_file::read_env_files;
@@ -83,7 +84,8 @@ pub(crate) enum Occasion {
     Update,
 }
 
-/// Mounts or updates all volumes of a pod.
+/// Mounts or updates the volumes that a pod's containers use. Charts often list others, whose
+/// sources need not exist.
 pub(crate) async fn mount_all(
     context: &SharedContext,
     pod: &Pod,
@@ -91,11 +93,30 @@ pub(crate) async fn mount_all(
     occasion: Occasion,
 ) -> Result<(), Error> {
     make_dir(&context.options.pod_dir(&key.uid), 0o755)?;
+    // An ephemeral container may start during an update.
+    let _alone = context.mounting.lock(&key.uid).await;
+    let used = used_volumes(pod);
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let volumes = volumes.filter(|volume| used.contains(volume.name.as_str()));
     let space = generated::Space::default();
     let mounts = volumes.map(|volume| mount_volume(context, pod, key, volume, occasion, &space));
     // Wait for all mounts, so that none is still running at the next attempt.
     join_all(mounts).await.into_iter().collect()
+}
+
+/// The `volumeMounts` of each container, including the ephemeral ones.
+fn mount_lists(pod: &Pod) -> impl Iterator<Item = &Vec<VolumeMount>> {
+    let added = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+    let lists = crate::pod::containers(pod).map(|container| &container.volume_mounts);
+    lists.chain(added.map(|container| &container.volume_mounts)).flatten()
+}
+
+fn used_volumes(pod: &Pod) -> HashSet<&str> {
+    let added = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+    let devices = crate::pod::containers(pod).map(|container| &container.volume_devices);
+    let devices = devices.chain(added.map(|container| &container.volume_devices)).flatten().flatten();
+    let mounted = mount_lists(pod).flatten().map(|mount| mount.name.as_str());
+    mounted.chain(devices.map(|device| device.name.as_str())).collect()
 }
 
 async fn mount_volume(
@@ -180,4 +201,22 @@ fn make_dirs_in(dir: &Path, relative: &Path) -> io::Result<()> {
 
 fn set_mode(path: &Path, mode: u32) -> Result<(), Error> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(file("cannot set the mode of", path))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_volume_is_used_if_any_container_has_it() {
+        let mounts = |name: &str| json!([{"name": "c", "volumeMounts": [{"name": name, "mountPath": "/v"}]}]);
+        let spec = json!({
+            "volumes": [{"name": "unused"}], "initContainers": mounts("init"), "ephemeralContainers": mounts("debug"),
+            "containers": [{"name": "c", "volumeDevices": [{"name": "raw", "devicePath": "/dev/raw"}]}],
+        });
+        let pod = serde_json::from_value(json!({"spec": spec})).unwrap();
+        assert_eq!(used_volumes(&pod), ["init", "debug", "raw"].into());
+    }
 }

@@ -1,8 +1,6 @@
 //! Compares Skep's kubelet with direct runtime calls and with upstream's kubelet. `docs/nodes.md`
 //! describes the metrics.
 
-mod kubelet;
-
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -19,8 +17,8 @@ use skep_benchmark::{Row, Turns, Unit};
 use skep_cri::v1;
 use skep_testkit::cluster::Artifacts;
 use skep_testkit::fleet::{self, Fleet, SERVER};
+use skep_testkit::kubelet::{self, Kubelet};
 
-use self::kubelet::Kubelet;
 use crate::server::{cpu_of, memory};
 
 const CLUSTER: &str = "bench-node";
@@ -55,7 +53,7 @@ pub(crate) async fn run(skep: &Path, args: &Args) -> Result<()> {
     let cri = skep_cri::Client::connect(&fleet.node_dir(NODE).join("run/containerd.sock"))?;
     let mut kubelet = None;
     if let Some(program) = &args.peer {
-        kubelet = Some(Kubelet::start(&fleet, program, &args.images).await?);
+        kubelet = Some(Kubelet::start(&fleet, program, &args.images)?);
     }
     let subjects = &SUBJECTS[..2 + usize::from(kubelet.is_some())];
     for (count, rounds) in STARTS {

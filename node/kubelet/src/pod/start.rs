@@ -136,6 +136,10 @@ async fn config(
     placement: &Placement,
     image: image::Image,
 ) -> Result<v1::ContainerConfig, String> {
+    if super::containers(pod).all(|own| own.name != container.name) {
+        // An ephemeral container may be the first to use a volume.
+        super::sandbox::ensure_volumes(context.clone(), pod.clone(), key.clone(), volume::Occasion::Update).await?;
+    }
     let sources = env_sources(context, key, container).await?;
     let enabled = pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);
     let links = context.services.links(&key.namespace, enabled);

@@ -7,13 +7,12 @@ use std::path::{Component, Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Pod;
 
-use super::make_dirs_in;
+use super::{make_dirs_in, mount_lists};
 
 /// The mount points that the pod's containers need in a volume, relative to its root.
 pub(super) fn mount_points(pod: &Pod, volume: &str) -> BTreeSet<PathBuf> {
     let mut points = BTreeSet::new();
-    let lists = crate::pod::containers(pod).filter_map(|container| container.volume_mounts.as_ref());
-    for mounts in lists.filter(|mounts| mounts.iter().any(|mount| mount.name == volume)) {
+    for mounts in mount_lists(pod).filter(|mounts| mounts.iter().any(|mount| mount.name == volume)) {
         let mut sorted: Vec<_> = mounts.iter().map(|mount| (clean(&mount.mount_path), mount)).collect();
         sorted.sort_by(|a, b| a.0.cmp(&b.0));
         // The mounts that contain the current one, and whether each is the whole volume.

@@ -198,6 +198,24 @@
     volumeMounts: [{name: v, mountPath: /whole}, {name: v, mountPath: /sub, subPathExpr: $(NAME)}]
   spec: &empty {volumes: [{name: v, emptyDir: {}}]}
   prints: written
+- name: path-of-a-user
+  script: touch /sub/file; stat -c '%a %g' /sub
+  container: {volumeMounts: [{name: v, mountPath: /sub, subPath: new}]}
+  spec: {securityContext: {runAsUser: 1001, fsGroup: 1002}, volumes: [{name: v, emptyDir: {}}]}
+  prints: 2777 1002
+- name: mount-in-a-mount
+  script: cat /outer/one /outer/in/ner/two
+  container: {volumeMounts: [{name: v, mountPath: /outer}, {name: v, mountPath: /outer/in/ner}]}
+  spec: {volumes: [{name: v, configMap: {name: things}}, {name: unused, secret: {secretName: none}}]}
+  prints: "12"
+- name: variable-of-a-file
+  script: echo $A
+  container: {env: [{name: A, valueFrom: {fileKeyRef: {volumeName: v, path: env, key: K}}}]}
+  spec:
+    volumes: [{name: v, emptyDir: {}}]
+    initContainers:
+    - {name: i, image: "busybox:1", command: [sh, -c, "echo \"K='v'\" > /v/env"], volumeMounts: [{name: v, mountPath: /v}]}
+  prints: v
 - name: path-from-the-root
   script: echo never
   container: {env: [{name: WHERE, value: /tmp}], volumeMounts: [{name: v, mountPath: /v, subPathExpr: $(WHERE)}]}

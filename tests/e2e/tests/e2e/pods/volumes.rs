@@ -163,7 +163,7 @@ fn of_nothing(user: i64) -> Case {
     let script = "for v in disk memory; do stat -c %a /$v; for m in 644 666 777; do echo $m > /$v/$m; chmod $m /$v/$m; \
                   stat -c '%a %u' /$v/$m; cat /$v/$m; done; done; stat -f -c %T /memory";
     let files: String = ["644", "666", "777"].iter().map(|mode| format!("{mode} {user}\n{mode}\n")).collect();
-    let prints = format!("777\n{files}777\n{files}tmpfs");
+    let prints = format!("777\n{files}1777\n{files}tmpfs");
     let container = json!({"volumeMounts": mounts(&["disk", "memory"]), "securityContext": {"runAsUser": user}});
     case(format!("empty-{user}"), script, &prints, container, json!({"volumes": volumes}))
 }
