@@ -23,7 +23,7 @@ const CNI_PLUGINS: &str = "1.3.0";
 #[derive(clap::Subcommand)]
 pub(crate) enum Peer {
     /// Send the same requests to Skep and to kube-apiserver, and compare the responses and the
-    /// stored objects. Needs micromamba.
+    /// stored objects. Needs root and micromamba.
     #[command(disable_help_flag = true)]
     Api {
         /// The comparison's own options.

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT, WARNING};
 use http::{HeaderName, HeaderValue, Method};
 use serde_json::{Map, Value, json};
-use skep_testkit::{Etcd, Process, free_ports};
+use skep_testkit::{Etcd, Netns, Process, free_ports};
 use tempfile::TempDir;
 
 use super::Options;
@@ -28,8 +28,7 @@ pub(super) struct Servers {
     /// The number of requests to each.
     pub(super) sent: Cell<usize>,
     _processes: [Process; 2],
-    _etcd: Etcd,
-    _dir: TempDir,
+    _guards: (Etcd, Netns, TempDir),
 }
 
 #[derive(Clone, Default)]
@@ -55,11 +54,14 @@ impl Servers {
     pub(super) async fn start(options: &Options) -> Result<Self> {
         let (dir, etcd) = (tempfile::tempdir()?, Etcd::start(&options.etcd)?);
         let file = |name: &str| dir.path().join(name).display().to_string();
-        let [ours, theirs] = free_ports()?.map(|port: u16| port.to_string());
+        let [port] = free_ports()?.map(|port: u16| port.to_string());
+        // Skep also listens on the address that it advertises to nodes.
+        let netns = Netns::create(&format!("skep-compare-{}", std::process::id()))?;
+        netns.ip(&["address", "add", "192.0.2.1", "dev", "lo"])?;
         let mut skep = Command::new(&options.skep);
         skep.args(["server", "--listen=127.0.0.1:0", "--peer-port=0", "--ingress=false", "--log=warn"]);
         skep.args(["--without=scheduler,controllers,dns", "--state-dir", &file("skep")]);
-        skep.args(["--advertise", &format!("127.0.0.1:{ours}"), "--kubeconfig", &file("skep.json")]);
+        skep.args(["--advertise=192.0.2.1:6443", "--kubeconfig", &file("skep.json"), "--netns"]).arg(netns.path());
 
         let rcgen::CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
         fs::write(file("cert"), cert.pem())?;
@@ -69,12 +71,12 @@ impl Servers {
             "current-context": "a",
             "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
             "clusters": [{"name": "a", "cluster":
-                {"server": format!("https://localhost:{theirs}"), "certificate-authority": file("cert")}}],
+                {"server": format!("https://localhost:{port}"), "certificate-authority": file("cert")}}],
             "users": [{"name": "a", "user": {"token": "token"}}],
         });
         fs::write(file("upstream.json"), kubeconfig.to_string())?;
         let mut upstream = Command::new(&options.apiserver);
-        upstream.args(["--etcd-servers", &etcd.endpoint(), "--secure-port", &theirs, "--bind-address=127.0.0.1"]);
+        upstream.args(["--etcd-servers", &etcd.endpoint(), "--secure-port", &port, "--bind-address=127.0.0.1"]);
         upstream.args(["--tls-cert-file", &file("cert"), "--tls-private-key-file", &file("key")]);
         upstream.args(["--token-auth-file", &file("tokens"), "--authorization-mode=Node,RBAC", "--allow-privileged"]);
         upstream.args(["--service-cluster-ip-range=10.96.0.0/16", "--advertise-address=192.0.2.1"]);
@@ -84,7 +86,7 @@ impl Servers {
 
         let ((skep, ours), (upstream, theirs)) =
             tokio::try_join!(serve(skep, dir.path(), "skep"), serve(upstream, dir.path(), "upstream"))?;
-        Ok(Self { apis: [ours, theirs], sent: Cell::new(0), _processes: [skep, upstream], _etcd: etcd, _dir: dir })
+        Ok(Self { apis: [ours, theirs], sent: Cell::new(0), _processes: [skep, upstream], _guards: (etcd, netns, dir) })
     }
 
     pub(super) fn upstream(&self) -> &Api {
