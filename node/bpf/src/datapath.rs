@@ -237,6 +237,15 @@ impl Datapath {
         if state.migration.is_some() && attach::has_pod(&self.pins, ifindex)? {
             return Ok(());
         }
+        // A new attachment waits for an RCU grace period, which must not delay all other updates.
+        let programs = Arc::clone(&state.programs);
+        drop(state);
+        attach::attach_pod(&self.pins, &programs, ifindex)?;
+        let state = self.state();
+        if Arc::ptr_eq(&programs, &state.programs) {
+            return Ok(());
+        }
+        // A map was resized meanwhile.
         attach::attach_pod(&self.pins, &state.programs, ifindex)
     }
 

@@ -37,10 +37,13 @@ impl Cni for CniService {
             config: call.config,
         };
         let network = Arc::clone(&self.network);
-        // On its own task: if the plugin is killed while it waits, the pod must not stay half
-        // attached.
-        let answer = tokio::spawn(async move {
-            let answer = cni::handle(&network, &request).await;
+        // On its own thread and runtime: netlink requests and program attachments block for RCU
+        // grace periods, and would stall the kubelet. Also, if the plugin is killed while it waits,
+        // the pod must not stay half attached.
+        let answer = tokio::task::spawn_blocking(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let runtime = runtime.map_err(|error| cni::Error::io("runtime of the call", &error));
+            let answer = runtime.and_then(|runtime| runtime.block_on(cni::handle(&network, &request)));
             if let Err(error) = &answer {
                 tracing::warn!(command = request.command, container_id = request.container_id, %error, "CNI call failed");
             }
