@@ -1,5 +1,5 @@
-//! The `skep` command. When invoked as `skep-cni` or `loopback`, it acts as the CNI plugin, and as
-//! `skep-dns`, as the node's DNS server.
+//! The `skep` command. When invoked as `skep-cni`, it acts as the CNI plugin, and as `skep-dns`,
+//! as the node's DNS server.
 
 mod admin;
 mod bench;

@@ -328,6 +328,11 @@ pub(crate) struct Node {
     /// one node; `skep install` enables it.
     #[arg(long, default_value_t = false, action = clap::ArgAction::Set, value_name = "BOOL")]
     serve_host: bool,
+    /// Use the machine's /var/log/pods, /etc/cni/net.d, /opt/cni/bin and the like, instead of
+    /// directories in STATE_DIR. Only for a machine with one node; `skep install` enables it. Drain
+    /// the node before changing it.
+    #[arg(long, default_value_t = false, action = clap::ArgAction::Set, value_name = "BOOL")]
+    host_paths: bool,
     /// Directory of static pod manifests [default: STATE_DIR/manifests].
     #[arg(long, value_name = "DIR")]
     pod_manifest_path: Option<PathBuf>,
@@ -495,6 +500,7 @@ impl Node {
             images: self.images.clone(),
             sandbox_image: self.sandbox_image.clone(),
             serve_host: self.serve_host,
+            host_paths: self.host_paths,
             routing: self.routing,
             xdp: self.xdp,
             service_translation: self.service_translation,

@@ -9,7 +9,7 @@ pipeline:
   inputs:
     - name: tail
       tag: pods
-      path: ${SKEP_STATE_DIR}/logs/pods/*/*/*.log
+      path: ${SKEP_POD_LOGS}/*/*/*.log
       path_key: file
       db: ${SKEP_STATE_DIR}/fluent-bit.db
       read_from_head: true

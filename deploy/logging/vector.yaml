@@ -4,7 +4,7 @@ data_dir: ${SKEP_STATE_DIR}/vector
 sources:
   files:
     type: file
-    include: ["${SKEP_STATE_DIR}/logs/pods/*/*/*.log"]
+    include: ["${SKEP_POD_LOGS}/*/*/*.log"]
     max_line_bytes: 1048576
 
 transforms:

@@ -214,6 +214,7 @@ impl Args {
         let host = crate::node::host_name()?;
         set_default(&mut config, "name", &[host.split('.').next().unwrap_or_default().to_owned()])?;
         set_default(&mut config, "serve-host", &[true.to_string()])?;
+        set_default(&mut config, "host-paths", &[true.to_string()])?;
         match &self.role {
             Role::Node { servers } if servers.is_empty() => {}
             Role::Node { servers } => config.set("node", "server", servers)?,
@@ -319,6 +320,10 @@ fn check_host(machine: &Machine) -> Result<()> {
             problems.push(
                 "containerd cannot start pods without /etc/hosts: echo 127.0.0.1 localhost >/etc/hosts".to_owned(),
             );
+        }
+        // Later, an add-on such as Multus may put its configuration first on purpose.
+        if let Some(other) = options.cni().preceding_config().filter(|_| !Path::new(RECORD).exists()) {
+            problems.push(format!("pods would get the network of {}: move that file away", other.display()));
         }
         if Daemon::Node.process()?.is_none() {
             addresses.extend([NODE_HEALTH, SocketAddr::from((Ipv4Addr::UNSPECIFIED, options.kubelet_port))]);

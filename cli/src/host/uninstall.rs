@@ -53,7 +53,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         _ => {}
     }
     if let Some(node) = &machine.node {
-        let what = "stop all pods, remove eBPF programs, routes and addresses, and restore IP forwarding";
+        let what = "stop all pods, remove their logs, eBPF programs, routes and addresses, and restore IP forwarding";
         plan.add_async(what, clean(node, &record));
         if node.options.outside_runtime.is_some() {
             afterwards
@@ -105,10 +105,8 @@ async fn clean(node: &Node, record: &Record) -> Result<()> {
     for address in options.cluster_dns.iter().filter(|_| options.serve_dns) {
         skep_cni::remove_loopback_address(*address).await.with_context(|| format!("remove the address {address}"))?;
     }
-    if let Some(runtime) = options.outside_runtime.clone() {
-        remove(runtime.cni_bin_dir.join(skep_cni::PLUGIN))?;
-        let (bin_dir, conf_dir) = (runtime.cni_bin_dir, runtime.cni_conf_dir);
-        skep_cni::Install { bin_dir, conf_dir, socket: runtime.socket }.withdraw()?;
+    if options.outside_runtime.is_some() {
+        options.cni().uninstall().context("remove the CNI plugin")?;
     }
     for (path, value) in &record.sysctls {
         if fs::read_to_string(path).is_ok_and(|held| held != *value) {

@@ -6,12 +6,17 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use crate::lease::replace;
+use serde_json::{Value, json};
+
 use crate::plugin::{LOOPBACK, PLUGIN};
 
-/// The name of the network. The file name sorts before those of other networks.
+/// The name of the network.
 const NETWORK: &str = "skep";
+/// Runtimes use the first file by name. Multus puts its own before this one, and delegates to it.
 const CONF_FILE: &str = "10-skep.conflist";
+const CONF_EXTENSIONS: [&str; 3] = ["conf", "conflist", "json"];
+/// A script and not a link to the binary, because installers copy the standard plugin over it.
+const LOOPBACK_SCRIPT: &str = "#!/bin/sh\nexec \"${0%/*}/skep-cni\"\n";
 
 /// The directories in which the runtime looks.
 #[derive(Debug, Clone)]
@@ -31,44 +36,101 @@ impl Install {
     /// The directory is not writable.
     pub fn install_plugins(&self, program: &Path) -> io::Result<()> {
         fs::create_dir_all(&self.bin_dir)?;
-        let [plugin, loopback] = [PLUGIN, LOOPBACK].map(|name| self.bin_dir.join(name));
-        // In a shared directory, the host may have the standard plugin of this name.
-        let [ours, held] = [&plugin, &loopback].map(|path| fs::metadata(path).ok().map(|file| file.len()));
-        install(program, &plugin)?;
-        // If the binary is on another file system, one copy is enough.
-        if held.is_none() || held == ours { install(&plugin, &loopback) } else { Ok(()) }
+        let has_other_loopback = self.has_other_loopback();
+        install(program, &self.bin_dir.join(PLUGIN))?;
+        if has_other_loopback {
+            return Ok(());
+        }
+        skep_durable::write(&self.bin_dir.join(LOOPBACK), LOOPBACK_SCRIPT.as_bytes(), 0o755)
     }
 
-    /// Writes the network configuration. From then on the runtime reports that its network is
-    /// ready, so the socket must already answer.
+    /// Writes the network configuration, and keeps the plugins that others have chained to it. From
+    /// then on the runtime reports that its network is ready, so the socket must already answer.
+    ///
+    /// With `offers_gc`, a runtime may choose CNI 1.1, and then also calls GC and STATUS. It uses
+    /// that version for all plugins, whether they support it or not.
     ///
     /// # Errors
     /// The directory is not writable.
-    pub fn publish(&self) -> io::Result<()> {
-        let conflist = serde_json::json!({
-            "cniVersion": "1.0.0",
-            // Runtimes that support 1.1 then also call GC and STATUS.
-            "cniVersions": ["0.4.0", "1.0.0", "1.1.0"],
-            "name": NETWORK,
-            "plugins": [{
-                "type": PLUGIN,
-                "socket": self.socket,
-                "capabilities": { "portMappings": true, "dns": true, "io.kubernetes.cri.pod-annotations": true },
-            }],
+    pub fn publish(&self, offers_gc: bool) -> io::Result<()> {
+        let conf_file = self.conf_dir.join(CONF_FILE);
+        let own = json!({
+            "type": PLUGIN,
+            "socket": self.socket,
+            "confFile": conf_file,
+            "capabilities": {
+                "portMappings": true, "dns": true, "bandwidth": true, "io.kubernetes.cri.pod-annotations": true,
+            },
         });
-        let text = serde_json::to_vec_pretty(&conflist).map_err(io::Error::other)?;
-        replace(&self.conf_dir.join(CONF_FILE), &text)
+        let plugins = [vec![own], self.chained()].concat();
+        let mut list = json!({"cniVersion": "1.0.0", "name": NETWORK, "plugins": plugins});
+        if offers_gc {
+            list["cniVersions"] = json!(["0.4.0", "1.0.0", "1.1.0"]);
+        }
+        // Installers that chain a plugin format the file in their own way, and watch it.
+        if self.held() == list {
+            return Ok(());
+        }
+        fs::create_dir_all(&self.conf_dir)?;
+        skep_durable::write(&conf_file, &serde_json::to_vec_pretty(&list)?, 0o644)
     }
 
-    /// Removes the network configuration. The runtime then reports that its network is not ready.
+    /// Removes the network configuration, so that the runtime reports that its network is not
+    /// ready. A configuration with chained plugins stays, for the node's next start.
     ///
     /// # Errors
     /// The directory is not writable.
     pub fn withdraw(&self) -> io::Result<()> {
-        match fs::remove_file(self.conf_dir.join(CONF_FILE)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
+        if self.chained().is_empty() { remove(&self.conf_dir.join(CONF_FILE)) } else { Ok(()) }
+    }
+
+    /// Removes the network configuration and the plugins.
+    ///
+    /// # Errors
+    /// A directory is not writable.
+    pub fn uninstall(&self) -> io::Result<()> {
+        remove(&self.conf_dir.join(CONF_FILE))?;
+        if !self.has_other_loopback() {
+            remove(&self.bin_dir.join(LOOPBACK))?;
         }
+        remove(&self.bin_dir.join(PLUGIN))
+    }
+
+    /// A network configuration that the runtime would use instead of ours, because it sorts first.
+    #[must_use]
+    pub fn preceding_config(&self) -> Option<PathBuf> {
+        let is_config =
+            |path: &PathBuf| path.extension().is_some_and(|end| CONF_EXTENSIONS.iter().any(|one| end == *one));
+        let files = fs::read_dir(&self.conf_dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        files.filter(is_config).min().filter(|first| *first < self.conf_dir.join(CONF_FILE))
+    }
+
+    /// The configuration in the file. Null if it is missing or malformed.
+    fn held(&self) -> Value {
+        let text = fs::read(self.conf_dir.join(CONF_FILE)).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or_default()
+    }
+
+    /// The plugins that others have added to the configuration.
+    fn chained(&self) -> Vec<Value> {
+        let held = self.held();
+        held["plugins"].as_array().into_iter().flatten().filter(|plugin| plugin["type"] != PLUGIN).cloned().collect()
+    }
+
+    /// Whether the directory has the standard plugin of this name. Ours is the script, or in
+    /// earlier versions the same file as the main plugin.
+    fn has_other_loopback(&self) -> bool {
+        let [plugin, loopback] = [PLUGIN, LOOPBACK].map(|name| self.bin_dir.join(name));
+        let len = |path: &Path| fs::metadata(path).ok().map(|file| file.len());
+        let is_script = || fs::read(&loopback).is_ok_and(|held| held == LOOPBACK_SCRIPT.as_bytes());
+        loopback.exists() && len(&loopback) != len(&plugin) && !is_script()
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
     }
 }
 
@@ -116,13 +178,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_plugins_are_one_file() {
+    fn loopback_runs_the_main_plugin_and_can_be_overwritten() {
         let dir = tempfile::tempdir().unwrap();
-        let install = Install { bin_dir: dir.path().into(), conf_dir: "".into(), socket: "".into() };
-        // No directory can have a link to this file.
-        install.install_plugins(Path::new("/proc/version")).unwrap();
-        let [plugin, loopback] = [PLUGIN, LOOPBACK].map(|name| fs::metadata(dir.path().join(name)).unwrap().ino());
-        assert_eq!(plugin, loopback);
+        let install = Install { bin_dir: dir.path().into(), conf_dir: dir.path().into(), socket: "".into() };
+        let [plugin, loopback] = [PLUGIN, LOOPBACK].map(|name| dir.path().join(name));
+        install.install_plugins(Path::new("/bin/false")).unwrap();
+        assert_eq!(std::process::Command::new("sh").arg(&loopback).status().unwrap().code(), Some(1));
+        assert_ne!(plugin.metadata().unwrap().ino(), loopback.metadata().unwrap().ino());
+        fs::write(&loopback, "standard").unwrap();
+        install.install_plugins(Path::new("/bin/false")).unwrap();
+        install.uninstall().unwrap();
+        assert_eq!((plugin.exists(), fs::read_to_string(loopback).unwrap().as_str()), (false, "standard"));
+    }
+
+    #[test]
+    fn chained_plugins_survive_restarts() {
+        let dir = tempfile::tempdir().unwrap();
+        let install = Install { bin_dir: dir.path().into(), conf_dir: dir.path().into(), socket: "/new".into() };
+        let chained = json!({"type": "istio-cni", "log_level": "info"});
+        let earlier = json!({"plugins": [{"type": PLUGIN, "socket": "/old"}, chained]});
+        fs::write(dir.path().join(CONF_FILE), earlier.to_string()).unwrap();
+        install.withdraw().unwrap();
+        install.publish(false).unwrap();
+        assert_eq!((&install.held()["plugins"][0]["socket"], install.chained()), (&json!("/new"), vec![chained]));
+    }
+
+    #[test]
+    fn only_a_configuration_that_sorts_first_takes_precedence() {
+        let dir = tempfile::tempdir().unwrap();
+        let install = Install { bin_dir: dir.path().into(), conf_dir: dir.path().into(), socket: "".into() };
+        for (name, precedes) in [("87-podman.conflist", false), ("05-a.conf.old", false), ("10-a.conflist", true)] {
+            fs::write(dir.path().join(name), "").unwrap();
+            assert_eq!(install.preceding_config(), precedes.then(|| dir.path().join(name)));
+        }
     }
 
     #[test]
@@ -132,7 +220,7 @@ mod tests {
         let install = Install { bin_dir: at("bin"), conf_dir: at("net.d"), socket: at("skep.sock") };
         for _ in 0..2 {
             install.install_plugins(Path::new("/bin/true")).unwrap();
-            install.publish().unwrap();
+            install.publish(true).unwrap();
             let names: Vec<_> = fs::read_dir(at("net.d")).unwrap().map(|entry| entry.unwrap().file_name()).collect();
             assert_eq!(names, [CONF_FILE]);
             let text = fs::read_to_string(at("net.d").join(CONF_FILE)).unwrap();

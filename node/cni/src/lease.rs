@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use skep_netmodel::ServiceTranslation;
@@ -125,7 +125,8 @@ fn one_or_many<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<IpAddr>, D::Err
     })
 }
 
-/// The leases in memory. Every change is written to disk first.
+/// The leases in memory. Every change is written to the file first. The file is not synced, because
+/// a power failure also ends the interfaces that it describes.
 #[derive(Debug)]
 pub(crate) struct Leases {
     path: PathBuf,
@@ -140,10 +141,14 @@ struct Stored {
 }
 
 impl Leases {
-    /// The leases and the last allocated addresses in the file. Empty if there is no file.
-    pub(crate) fn load(path: PathBuf) -> io::Result<(Self, Vec<IpAddr>)> {
+    /// The leases and the last allocated addresses in the file. Empty if there is no file, or if a
+    /// power failure has damaged it: the node then has no interfaces of pods (`has_pods`).
+    pub(crate) fn load(path: PathBuf, has_pods: bool) -> io::Result<(Self, Vec<IpAddr>)> {
         let stored = match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::other)?,
+            Ok(bytes) => match serde_json::from_slice(&bytes) {
+                Err(_) if !has_pods => Stored::default(),
+                decoded => decoded.map_err(io::Error::other)?,
+            },
             Err(error) if error.kind() == io::ErrorKind::NotFound => Stored::default(),
             Err(error) => return Err(error),
         };
@@ -184,16 +189,14 @@ impl Leases {
     fn commit(&mut self, next: BTreeMap<AttachmentKey, Attachment>, last: Vec<IpAddr>) -> io::Result<()> {
         let stored = Stored { last, leases: next.values().cloned().collect() };
         let bytes = serde_json::to_vec_pretty(&stored).map_err(io::Error::other)?;
-        replace(&self.path, &bytes)?;
+        let fresh = self.path.with_added_extension("new");
+        self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        // A partial file would occupy the rest of the disk.
+        fs::write(&fresh, bytes).inspect_err(|_| drop(fs::remove_file(&fresh)))?;
+        fs::rename(fresh, &self.path)?;
         self.held = next;
         Ok(())
     }
-}
-
-/// Writes a file atomically and durably, and creates its directory.
-pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    skep_durable::write(path, content, 0o644)
 }
 
 #[cfg(test)]
@@ -207,14 +210,21 @@ mod tests {
         let lease = r#"{"containerId":"c","ifname":"eth0","netns":"/run/netns/x","address":"10.42.0.5","hostIfname":"skp1",
             "hostIfindex":7,"hostMac":"0a:68:0a:2a:00:05","podMac":"0a:70:0a:2a:00:05","mtu":1500}"#;
         fs::write(&path, format!(r#"{{"last":"10.42.0.5","leases":[{lease}]}}"#)).unwrap();
-        let (mut leases, last) = Leases::load(path.clone()).unwrap();
+        let (mut leases, last) = Leases::load(path.clone(), true).unwrap();
         assert_eq!(last, ["10.42.0.5".parse::<IpAddr>().unwrap()]);
         let mut held = leases.iter().next().unwrap().clone();
         held.addresses.push("fd00::5".parse().unwrap());
         leases.put(held.clone(), held.addresses.clone()).unwrap();
-        let (again, last) = Leases::load(path.clone()).unwrap();
+        let (again, last) = Leases::load(path.clone(), true).unwrap();
         assert_eq!((again.get(&held.key()), last), (Some(&held), held.addresses.clone()));
         fs::write(&path, r#"{"last":null,"leases":[]}"#).unwrap();
-        assert_eq!(Leases::load(path).unwrap().1, [] as [IpAddr; 0]);
+        assert_eq!(Leases::load(path, true).unwrap().1, [] as [IpAddr; 0]);
+    }
+
+    #[test]
+    fn a_damaged_file_is_ignored_only_if_no_pod_could_lose_its_address() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        assert_eq!(Leases::load(file.path().into(), false).unwrap().0.iter().count(), 0);
+        Leases::load(file.path().into(), true).unwrap_err();
     }
 }

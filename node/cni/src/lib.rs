@@ -16,15 +16,17 @@
 //! ports and their DNS queries. [`Uplinks`] publishes the node's external interfaces and their
 //! addresses.
 //!
-//! Invariants: a lease is on disk before the runtime learns its address; a released address is
+//! Invariants: a lease is in its file before the runtime learns its address; a released address is
 //! reused only after all others; a thread of the tokio runtime never changes its network namespace;
 //! the datapath knows a pod before the pod knows its address.
 //!
 //! Tasks: one for each netlink socket, and one that watches the external interfaces. They end with
-//! the values that own them. No other crate uses rtnetlink.
+//! the values that own them. Each CNI call runs on a blocking thread, because the kernel makes it
+//! wait. No other crate uses rtnetlink.
 
 #![forbid(unsafe_code)]
 
+mod bandwidth;
 mod cni;
 mod install;
 mod ipam;

@@ -3,13 +3,16 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
+use rtnetlink::packet_core::{DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
 use rtnetlink::packet_route::link::{
     InfoData, InfoKind, InfoVeth, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage,
 };
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteScope};
-use rtnetlink::{Handle, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder};
+use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
+use rtnetlink::{Handle, LinkIfb, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder};
 use tokio::task::JoinHandle;
 
 use crate::mac::Mac;
@@ -207,6 +210,54 @@ impl Links {
     pub(crate) async fn add_overlay(&self, name: &str, port: u16, mtu: u32) -> io::Result<()> {
         let link = LinkVxlan::new(name, 0).collect_metadata(true).learning(false).port(port).mtu(mtu).arp(false);
         self.handle.link().add(link.build()).execute().await.map_err(into_io)
+    }
+
+    /// Creates an IFB device that is up, in place of any with this name. Returns its index.
+    pub(crate) async fn replace_ifb(&self, name: &str) -> io::Result<u32> {
+        if let Some(earlier) = self.get(name).await? {
+            self.delete(earlier.index).await?;
+        }
+        self.handle.link().add(LinkIfb::new(name).up().build()).execute().await.map_err(into_io)?;
+        Ok(self.get(name).await?.ok_or(io::ErrorKind::NotFound)?.index)
+    }
+
+    /// Passes all packets that an interface receives through the queue of an IFB device.
+    pub(crate) async fn redirect_ingress(&self, index: u32, ifb: u32) -> io::Result<()> {
+        const INGRESS_QDISC: u32 = 0xffff_0000;
+        const ETH_P_ALL: u16 = 3;
+        self.handle.qdisc().add(index.cast_signed()).ingress().execute().await.map_err(into_io)?;
+        let filter = self.handle.traffic_filter(index.cast_signed()).add();
+        let filter = filter.parent(INGRESS_QDISC).protocol(ETH_P_ALL.to_be()).redirect(ifb).map_err(into_io)?;
+        filter.execute().await.map_err(into_io)
+    }
+
+    /// Adds a root qdisc of the kind `tbf`, see tc-tbf(8). Its queue holds two bursts.
+    pub(crate) async fn add_token_bucket(&self, index: u32, bytes_per_s: u64, burst_bytes: u32) -> io::Result<()> {
+        const TCA_TBF_PARMS: u16 = 1;
+        const TCA_TBF_RATE64: u16 = 4;
+        const TCA_TBF_BURST: u16 = 6;
+        const TC_LINKLAYER_ETHERNET: u8 = 1;
+        // `struct tc_tbf_qopt`: two `tc_ratespec` of 12 bytes, then `limit`, `buffer` and `mtu`.
+        let mut parameters = vec![0; 36];
+        parameters[1] = TC_LINKLAYER_ETHERNET;
+        parameters[8..12].copy_from_slice(&u32::try_from(bytes_per_s).unwrap_or(u32::MAX).to_ne_bytes());
+        parameters[24..28].copy_from_slice(&burst_bytes.saturating_mul(2).to_ne_bytes());
+        let options = [
+            (TCA_TBF_PARMS, parameters),
+            (TCA_TBF_RATE64, bytes_per_s.to_ne_bytes().to_vec()),
+            (TCA_TBF_BURST, burst_bytes.to_ne_bytes().to_vec()),
+        ];
+        let options = options.map(|(kind, value)| TcOption::Other(DefaultNla::new(kind, value)));
+        let mut qdisc = TcMessage::with_index(index.cast_signed());
+        qdisc.header.parent = TcHandle::ROOT;
+        qdisc.attributes = vec![TcAttribute::Kind("tbf".to_owned()), TcAttribute::Options(options.into())];
+        let mut request = NetlinkMessage::from(RouteNetlinkMessage::NewQueueDiscipline(qdisc));
+        request.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE;
+        let mut replies = self.handle.clone().request(request).map_err(into_io)?;
+        match replies.next().await.map(|reply| reply.payload) {
+            Some(NetlinkPayload::Error(error)) if error.code.is_some() => Err(error.to_io()),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) async fn set_mtu(&self, index: u32, mtu: u32) -> io::Result<()> {

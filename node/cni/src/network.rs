@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use skep_netmodel::ServiceTranslation;
 use tokio::sync::{Mutex, watch};
 
+use crate::bandwidth::Bandwidth;
 use crate::cni;
 use crate::ipam::Pools;
 use crate::lease::{Attachment, AttachmentKey, Leases, PortMapping};
@@ -82,6 +83,7 @@ pub(crate) struct Pod {
     pub(crate) port_mappings: Vec<PortMapping>,
     pub(crate) search: Vec<String>,
     pub(crate) translation: Option<ServiceTranslation>,
+    pub(crate) bandwidth: Bandwidth,
 }
 
 /// The node's side of the pod network. It handles one call at a time, as the kernel handles such
@@ -130,8 +132,10 @@ impl Network {
             }
         };
         let lease_path = options.lease_file.clone();
+        let all_links = links.list().await.map_err(at("interfaces"))?;
+        let has_pods = all_links.iter().any(|link| link.name.starts_with(HOST_PREFIX));
         let (leases, last) =
-            Leases::load(options.lease_file).map_err(at(&format!("lease file {}", lease_path.display())))?;
+            Leases::load(options.lease_file, has_pods).map_err(at(&format!("lease file {}", lease_path.display())))?;
         let taken = leases.iter().flat_map(|lease| lease.addresses.iter().copied());
         let pools = Pools::new(&options.pod_cidrs, taken, &last);
         let (sender, published) = watch::channel(Vec::new());
@@ -205,12 +209,13 @@ impl Network {
 
     /// Attaches a pod to the network. Idempotent: a repeated call returns the same attachment.
     pub(crate) async fn add(&self, pod: Pod) -> Result<Attachment, cni::Error> {
+        let links = self.connect().await?;
         let mut state = self.state.lock().await;
         if let Some(lease) = state.leases.get(&pod.key).cloned() {
             if lease.netns == pod.netns && self.verify_attachment(&lease).await.is_ok() {
                 return Ok(lease);
             }
-            self.detach(&mut state, &lease).await?;
+            self.detach(&links, &mut state, &lease).await?;
         }
         let netns = Netns::open(&pod.netns)
             .map_err(|error| cni::Error::io(format!("network namespace {}", pod.netns.display()), &error))?;
@@ -218,8 +223,9 @@ impl Network {
             let details = format!("every address of {range} is in use");
             cni::Error::new(cni::Error::POOL_EXHAUSTED, "no address for the pod", details)
         })?;
+        let bandwidth = pod.bandwidth;
         let mut attachment = self.new_attachment(pod, addresses);
-        let made = match self.attach(&mut attachment, &netns).await {
+        let made = match self.attach(&links, &mut attachment, &netns, bandwidth).await {
             Ok(()) => state.record_lease(&attachment).map_err(|error| cni::Error::io("lease file", &error)),
             Err(error) => Err(error),
         };
@@ -234,9 +240,10 @@ impl Network {
 
     /// Removes an attachment. A missing attachment is not an error.
     pub(crate) async fn delete(&self, key: &AttachmentKey) -> Result<(), cni::Error> {
+        let links = self.connect().await?;
         let mut state = self.state.lock().await;
         match state.leases.get(key).cloned() {
-            Some(lease) => self.detach(&mut state, &lease).await,
+            Some(lease) => self.detach(&links, &mut state, &lease).await,
             None => Ok(()),
         }
     }
@@ -263,10 +270,16 @@ impl Network {
             state.leases.iter().filter(|lease| !valid.contains(&lease.key())).cloned().collect();
         let mut outcome = Ok(());
         for lease in stale {
-            let removed = self.detach(&mut state, &lease).await;
+            let removed = self.detach(&self.links, &mut state, &lease).await;
             outcome = outcome.and(removed);
         }
         outcome
+    }
+
+    /// A netlink socket on the caller's runtime. The kernel executes a request while it is sent, so
+    /// slow ones on the shared socket would block a thread of the daemon's runtime.
+    async fn connect(&self) -> Result<Links, cni::Error> {
+        Links::connect(&self.node).await.map_err(|error| cni::Error::io("netlink socket", &error))
     }
 
     fn new_attachment(&self, pod: Pod, addresses: Vec<IpAddr>) -> Attachment {
@@ -290,15 +303,21 @@ impl Network {
         }
     }
 
-    async fn attach(&self, attachment: &mut Attachment, netns: &Netns) -> Result<(), cni::Error> {
+    async fn attach(
+        &self,
+        links: &Links,
+        attachment: &mut Attachment,
+        netns: &Netns,
+        bandwidth: Bandwidth,
+    ) -> Result<(), cni::Error> {
         let failed = |what: &str| {
             let msg = format!("{what} for {}", attachment.container_id);
             move |error: io::Error| cni::Error::io(msg, &error)
         };
         let host_ifname = attachment.host_ifname.clone();
         // Left by an ADD that was killed halfway.
-        if let Some(link) = self.links.get(&host_ifname).await.map_err(failed("link"))? {
-            self.links.delete(link.index).await.map_err(failed("stale interface"))?;
+        if let Some(link) = links.get(&host_ifname).await.map_err(failed("link"))? {
+            links.delete(link.index).await.map_err(failed("stale interface"))?;
         }
         let pair = VethPair {
             host_ifname: &host_ifname,
@@ -308,25 +327,25 @@ impl Network {
             pod_netns: netns,
             mtu: attachment.mtu,
         };
-        self.links.add_veth_pair(&pair).await.map_err(failed("veth pair"))?;
-        let link = self.links.get(&host_ifname).await.map_err(failed("link"))?;
+        links.add_veth_pair(&pair).await.map_err(failed("veth pair"))?;
+        let link = links.get(&host_ifname).await.map_err(failed("link"))?;
         let index = link.ok_or_else(|| failed("link")(io::ErrorKind::NotFound.into()))?.index;
-        self.attach_host_end(attachment, index).await.map_err(failed("interface on the node"))?;
-        attach_pod_end(attachment, netns).await.map_err(failed("interface in the pod"))?;
+        self.attach_host_end(links, attachment, index).await.map_err(failed("interface on the node"))?;
+        attach_pod_end(attachment, netns, bandwidth).await.map_err(failed("interface in the pod"))?;
         attachment.host_ifindex = index;
         self.endpoints.attached(attachment).map_err(|error| {
             cni::Error::new(cni::Error::IO, format!("datapath for {}", attachment.container_id), format!("{error:#}"))
         })
     }
 
-    async fn attach_host_end(&self, attachment: &Attachment, index: u32) -> io::Result<()> {
+    async fn attach_host_end(&self, links: &Links, attachment: &Attachment, index: u32) -> io::Result<()> {
         let name = attachment.host_ifname.clone();
         let v6 = attachment.addresses.iter().any(IpAddr::is_ipv6);
         self.node.run(move || sysctl::prepare_host_link(&name, v6)).await?;
-        self.links.set_up(index).await?;
+        links.set_up(index).await?;
         for &address in &attachment.addresses {
-            self.links.add_host_route(address, index, self.node_ip(address)).await?;
-            self.links.add_neighbour(index, address, attachment.pod_mac).await?;
+            links.add_host_route(address, index, self.node_ip(address)).await?;
+            links.add_neighbour(index, address, attachment.pod_mac).await?;
         }
         Ok(())
     }
@@ -336,13 +355,13 @@ impl Network {
         self.node_ips.iter().find(|own| own.is_ipv4() == towards.is_ipv4()).copied()
     }
 
-    async fn detach(&self, state: &mut State, lease: &Attachment) -> Result<(), cni::Error> {
+    async fn detach(&self, links: &Links, state: &mut State, lease: &Attachment) -> Result<(), cni::Error> {
         if let Err(error) = self.endpoints.detached(lease) {
             tracing::error!(addresses = ?lease.addresses, error = format!("{error:#}"), "failed to remove endpoint from the datapath");
         }
         let failed = |error: io::Error| cni::Error::io(format!("removal of {}", lease.host_ifname), &error);
-        if let Some(link) = self.links.get(&lease.host_ifname).await.map_err(failed)? {
-            self.links.delete(link.index).await.map_err(failed)?;
+        if let Some(link) = links.get(&lease.host_ifname).await.map_err(failed)? {
+            links.delete(link.index).await.map_err(failed)?;
         }
         state.release_lease(lease).map_err(|error| cni::Error::io("lease file", &error))
     }
@@ -427,8 +446,8 @@ async fn uplink_mtu(links: &Links, link: Option<&str>) -> io::Result<u32> {
     Ok(links.uplink_mtu().await?.unwrap_or(MTU_DEFAULT))
 }
 
-/// Sets up loopback, addresses, neighbours and default routes inside the pod.
-async fn attach_pod_end(attachment: &Attachment, netns: &Netns) -> io::Result<()> {
+/// Sets up loopback, addresses, neighbours, default routes and bandwidth limits inside the pod.
+async fn attach_pod_end(attachment: &Attachment, netns: &Netns, bandwidth: Bandwidth) -> io::Result<()> {
     let name = attachment.ifname.clone();
     let v6 = attachment.addresses.iter().any(IpAddr::is_ipv6);
     netns.run(move || sysctl::prepare_pod_link(&name, v6)).await?;
@@ -445,7 +464,8 @@ async fn attach_pod_end(attachment: &Attachment, netns: &Netns) -> io::Result<()
         inside.add_host_route(gateway, link.index, None).await?;
         inside.add_default_route(gateway, link.index).await?;
     }
-    Ok(())
+    let limited = bandwidth.apply(&inside, link.index).await;
+    limited.map_err(|error| io::Error::new(error.kind(), format!("bandwidth limit: {error}")))
 }
 
 /// A name of 14 bytes for an attachment: a prefix and the upper 44 bits of a 64-bit FNV-1a hash of

@@ -26,10 +26,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
-/// Whether the binary was invoked under a plugin name, according to `argv0`.
+/// Whether the binary was invoked under the plugin's name, according to `argv0`.
 #[must_use]
 pub fn is_plugin(argv0: &OsStr) -> bool {
-    Path::new(argv0).file_name().is_some_and(|name| name == PLUGIN || name == LOOPBACK)
+    Path::new(argv0).file_name().is_some_and(|name| name == PLUGIN)
 }
 
 /// Runs the plugin and returns its exit code.

@@ -41,6 +41,9 @@ pub struct Options {
     pub cni_bin_dir: PathBuf,
     /// The directory of the CNI configuration.
     pub cni_conf_dir: PathBuf,
+    /// Whether the pods' network namespaces are mounted in `/var/run/netns`, where CNI add-ons look
+    /// for them. Otherwise they are in the state directory.
+    pub has_host_netns_dir: bool,
     /// The image of the pause container, which holds a pod's namespaces.
     pub sandbox_image: String,
     /// The snapshotter, normally `overlayfs`.
@@ -60,6 +63,7 @@ impl Options {
             cgroup: cgroup.to_owned(),
             cni_bin_dir: state_dir.join("cni/bin"),
             cni_conf_dir: state_dir.join("cni/net.d"),
+            has_host_netns_dir: false,
             sandbox_image: sandbox_image.to_owned(),
             snapshotter: "overlayfs".to_owned(),
             handlers: BTreeMap::new(),

@@ -2,6 +2,7 @@
 //!
 //! [`plugin`] is the protocol of device plugins, and [`dra`] that of DRA drivers. Both may name
 //! devices of the Container Device Interface, which [`CdiEdits`] adds to a container.
+//! [`pod_resources`] tells monitoring agents which container has which.
 //!
 //! Tasks: one for each connection of [`incoming`].
 
@@ -34,8 +35,19 @@ pub mod health {
     tonic::include_proto!("v1alpha1");
 }
 
-// The generated code of the older service finds the messages under this name.
-use dra as v1;
+/// The pod resources API, generated from `proto/pod_resources.proto`.
+#[allow(missing_docs, unreachable_pub, clippy::all)]
+pub mod pod_resources {
+    tonic::include_proto!("v1");
+}
+
+// The generated code of the older services finds the messages under this name.
+mod v1 {
+    pub(crate) use crate::dra::{Claims, PrepareResponse, UnprepareResponse};
+    pub(crate) use crate::pod_resources::{ListPodResourcesRequest, ListPodResourcesResponse, TopologyInfo};
+}
 
 pub use cdi::{CdiEdits, CdiError};
+// Both protocols have the same package name, and so share a generated file.
+pub use health::pod_resources_lister_server as pod_resources_v1alpha1;
 pub use socket::incoming;

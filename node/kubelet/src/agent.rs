@@ -57,8 +57,9 @@ pub async fn run_with(
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
     ensure!(options.root_dir.is_absolute(), "root_dir {} is not absolute", options.root_dir.display());
-    for dir in ["pods", "logs/pods", "plugins", "plugins_registry"] {
-        let dir = options.root_dir.join(dir);
+    let own = ["pods", "plugins", "plugins_registry", "device-plugins", "pod-resources"];
+    let own = own.map(|dir| options.root_dir.join(dir));
+    for dir in own.into_iter().chain([options.pod_logs_dir(), options.log_links_dir()]) {
         // Pod Secrets and logs are stored below, with file modes meant for users inside containers.
         let created =
             std::fs::create_dir_all(&dir).and_then(|()| std::fs::set_permissions(&dir, Permissions::from_mode(0o750)));
@@ -173,6 +174,8 @@ impl Tasks {
             workers.clone().run(feed.events(), ready, stop)
         });
         self.spawn("device-plugins", devices::plugin::serve);
+        let listed = pods.clone();
+        self.spawn("pod-resources", move |context, stop| devices::pod_resources::serve(context, listed.clone(), stop));
         let pods = pods.clone();
         self.spawn("shutdown", move |context, stop| shutdown::run(context, pods.clone(), stop));
     }

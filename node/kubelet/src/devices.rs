@@ -7,6 +7,7 @@ pub(crate) mod cpus;
 pub(crate) mod dra;
 mod health;
 pub(crate) mod plugin;
+pub(crate) mod pod_resources;
 
 use std::collections::HashMap;
 use std::io;

@@ -47,7 +47,8 @@ pub(crate) fn to_pod(root_dir: &Path, path: &Path) -> PathBuf {
     replace(path, root_dir, Path::new(KUBELET_DIR))
 }
 
-fn replace(path: &Path, from: &Path, to: &Path) -> PathBuf {
+/// The path with its prefix `from` replaced. Unchanged if it has another.
+pub(crate) fn replace(path: &Path, from: &Path, to: &Path) -> PathBuf {
     match path.strip_prefix(from) {
         // Joining an empty path would add a slash.
         Ok(rest) if rest.as_os_str().is_empty() => to.to_owned(),

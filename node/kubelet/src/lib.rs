@@ -16,9 +16,10 @@
 //! Tasks: one for all pods (watch and relist), with a worker per pod; each worker has tasks for its
 //! containers and probes. One each for node status, the Lease, eviction, the Service watch, events,
 //! log rotation, driver registration, device plugin registration, each device plugin, each DRA
-//! driver's device health, the shared CPU pool, unused CSI volumes, CA rotation, node shutdown, and
-//! the HTTPS server. Channels: a bounded event queue, which drops on overflow; a watch channel with
-//! the desired state of each pod; a [`tokio::sync::Notify`] that wakes each worker.
+//! driver's device health, the pod resources API, the shared CPU pool, unused CSI volumes, CA
+//! rotation, node shutdown, and the HTTPS server. Channels: a bounded event queue, which drops on
+//! overflow; a watch channel with the desired state of each pod; a [`tokio::sync::Notify`] that
+//! wakes each worker.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
@@ -52,6 +53,7 @@ mod shutdown;
 mod state_file;
 mod stats;
 mod userns;
+mod usual_paths;
 mod volume;
 mod watches;
 

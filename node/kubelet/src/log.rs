@@ -2,6 +2,7 @@
 
 mod follow;
 mod kept;
+mod links;
 mod merged;
 mod record;
 mod rotate;
@@ -12,6 +13,7 @@ use std::path::PathBuf;
 
 pub(crate) use follow::{Follow, LogOptions, stream};
 pub(crate) use kept::{GonePod, keep};
+pub(crate) use links::LogLinks;
 pub(crate) use merged::{Filter, Labels, send as send_merged};
 pub(crate) use rotate::run as rotate;
 

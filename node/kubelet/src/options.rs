@@ -97,8 +97,13 @@ pub struct Options {
     pub second_node_ip: Option<IpAddr>,
     /// Written to `spec.podCIDRs` if the Node has none. If empty, the control plane allocates them.
     pub pod_cidrs: Vec<String>,
-    /// The directory of `pods/` (volumes) and `logs/`. Must be an absolute path.
+    /// The directory of `pods/` (volumes) and the plugins' sockets. Must be an absolute path.
     pub root_dir: PathBuf,
+    /// The directory of `pods/` (logs) and `containers/` (links to them). Pods that mount
+    /// `/var/log` get this one.
+    pub logs_dir: PathBuf,
+    /// Host paths that manifests name, each with the path that pods get instead.
+    pub redirects: BTreeMap<PathBuf, PathBuf>,
     /// The directory with the manifests of static pods. It may be missing.
     pub manifests_dir: PathBuf,
     /// Validates static pod manifests.
@@ -168,6 +173,8 @@ impl Options {
             pod_cidrs: Vec::new(),
             manifests_dir: root_dir.join("manifests"),
             check_pod: |_| Ok(Vec::new()),
+            logs_dir: root_dir.join("logs"),
+            redirects: BTreeMap::new(),
             root_dir,
             kept_logs_bytes: 0,
             cri_socket,
@@ -201,9 +208,19 @@ impl Options {
         self.root_dir.join("pods").join(uid)
     }
 
+    /// The parent of all pods' log directories.
+    pub(crate) fn pod_logs_dir(&self) -> PathBuf {
+        self.logs_dir.join("pods")
+    }
+
+    /// The directory with a link to each container's log.
+    pub(crate) fn log_links_dir(&self) -> PathBuf {
+        self.logs_dir.join("containers")
+    }
+
     /// The directory of a pod's container logs.
     pub(crate) fn log_dir(&self, namespace: &str, name: &str, uid: &str) -> PathBuf {
-        self.root_dir.join("logs/pods").join(format!("{namespace}_{name}_{uid}"))
+        self.pod_logs_dir().join(format!("{namespace}_{name}_{uid}"))
     }
 
     /// The pod's cgroup, relative to the hierarchies' mount points.

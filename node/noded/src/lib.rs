@@ -14,6 +14,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
+mod host_paths;
 mod inhibitor;
 mod kube_proxy;
 mod lock;
@@ -191,6 +192,8 @@ fn agent_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Option
         second_node_ip: options.node_ips.get(1).copied(),
         cgroup_parent: options.cgroup(),
         labels: options.labels.clone(),
+        logs_dir: options.logs_dir(),
+        redirects: options.redirects(),
         kept_logs_bytes: options.kept_logs_bytes,
         pods_max: options.pods_max,
         version: concat!("v1.37.0+skep.", env!("CARGO_PKG_VERSION")).to_owned(),
@@ -230,7 +233,9 @@ pub fn clean(state_dir: &Path, name: &str) -> Result<()> {
     skep_cri::clean(state_dir, &CgroupDriver::Cgroupfs.node_cgroup(name)).context("stop what the node left running")?;
     skep_bpf::detach_all(&skep_bpf::pin_dir(name)).context("detach the datapath")?;
     skep_localvolume::remove_devices(&volumes_dir(state_dir)).context("remove the volumes' loop devices")?;
-    for part in ["run", "cni", "dns", "pods", "logs", "plugins", "plugins_registry", "device-plugins"] {
+    host_paths::release(state_dir, Path::new("/"))?;
+    for part in ["run", "cni", "dns", "pods", "logs", "plugins", "plugins_registry", "device-plugins", "pod-resources"]
+    {
         let path = state_dir.join(part);
         skep_cri::remove_tree(&path).with_context(|| format!("remove {}", path.display()))?;
     }

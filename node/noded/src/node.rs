@@ -5,12 +5,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use skep_cni::Install;
 use skep_cri::{CgroupDriver, Cgroups, Client, Containerd, v1};
-use skep_network::{NodeNetwork, socket_path};
+use skep_network::NodeNetwork;
 use skep_observe::InspectService;
 
-use crate::Options;
+use crate::{Options, host_paths};
 
 /// The time between SIGTERM and SIGKILL for containers when the whole node stops.
 const CONTAINER_GRACE_S: i64 = 2;
@@ -58,6 +57,11 @@ impl Node {
         let cgroup = if self.options.serve_host { String::new() } else { self.options.cgroup() };
         let cgroup = self.cgroups.unified().dir(&cgroup);
         self.inspect = Some(self.network.open(&cgroup).await?);
+        if self.options.host_paths {
+            host_paths::claim(&self.options, Path::new("/"))?;
+        } else {
+            host_paths::release(&self.options.state_dir, Path::new("/"))?;
+        }
         self.start_runtime().await?;
         tracing::info!(ms = began.elapsed().as_millis(), node = self.options.name, "node is up");
         Ok(())
@@ -66,7 +70,7 @@ impl Node {
     /// The runtime's socket.
     pub(crate) fn cri_socket(&self) -> PathBuf {
         let outside = self.options.outside_runtime.as_ref();
-        outside.map_or_else(|| self.containerd_options().socket(), |runtime| runtime.socket.clone())
+        outside.map_or_else(|| self.options.containerd().socket(), |runtime| runtime.socket.clone())
     }
 
     fn enter_cgroup(&mut self) -> Result<()> {
@@ -83,14 +87,8 @@ impl Node {
         Ok(())
     }
 
-    fn containerd_options(&self) -> skep_cri::Options {
-        let Options { state_dir, sandbox_image, runtime_handlers, registry_mirrors, .. } = &self.options;
-        let usual = skep_cri::Options::new(state_dir, &self.options.cgroup(), sandbox_image);
-        skep_cri::Options { handlers: runtime_handlers.clone(), mirrors: registry_mirrors.clone(), ..usual }
-    }
-
     async fn start_runtime(&mut self) -> Result<()> {
-        let (options, install, socket) = (self.containerd_options(), self.install(), self.cri_socket());
+        let (options, install, socket) = (self.options.containerd(), self.options.cni(), self.cri_socket());
         let snapshotter = options.snapshotter.clone();
         let binary = std::env::current_exe().context("find the path of this binary")?;
         // An upgrade may have replaced the binary since this process started.
@@ -106,16 +104,7 @@ impl Node {
             self.kept_images.extend(names);
         }
         self.kept_images.push(self.options.sandbox_image.clone());
-        install.publish().context("write the CNI configuration")
-    }
-
-    fn install(&self) -> Install {
-        let own = self.containerd_options();
-        let (bin_dir, conf_dir) = match self.options.outside_runtime.clone() {
-            Some(outside) => (outside.cni_bin_dir, outside.cni_conf_dir),
-            None => (own.cni_bin_dir, own.cni_conf_dir),
-        };
-        Install { bin_dir, conf_dir, socket: socket_path(&self.options.state_dir) }
+        install.publish(self.options.outside_runtime.is_some()).context("write the CNI configuration")
     }
 
     /// Stops the daemon's components. Pods, their network, the DNS server and containerd keep
@@ -144,7 +133,7 @@ impl Node {
             keep_first_error(&mut outcome, containerd.stop().await.context("stop containerd"));
         }
         // Closed after the pods end, because containerd needs it to release their network.
-        keep_first_error(&mut outcome, self.install().withdraw().context("remove the CNI configuration"));
+        keep_first_error(&mut outcome, self.options.cni().withdraw().context("remove the CNI configuration"));
         self.network.tear_down(|next| keep_first_error(&mut outcome, next)).await;
         let former_cgroup = std::mem::take(&mut self.former_cgroup);
         keep_first_error(&mut outcome, self.cgroups.join_unified(&former_cgroup, 0).context("leave the node's cgroup"));

@@ -56,6 +56,9 @@ pub struct Options {
     pub sandbox_image: String,
     /// Whether all processes of the machine reach Services, and not only pods and the daemon.
     pub serve_host: bool,
+    /// Whether the node uses the machine's `/var/log/pods`, `/etc/cni/net.d` and the like.
+    /// Otherwise it has its own in the state directory. At most one node of a machine may.
+    pub host_paths: bool,
     /// The port of the kubelet's API on the first of `node_ips`. 0 selects a free port.
     pub kubelet_port: u16,
     /// Labels for the Node object, in addition to the well-known ones.
@@ -138,6 +141,7 @@ impl Default for Options {
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
             stub_domains: Vec::new(),
             serve_host: false,
+            host_paths: false,
             routing: RoutingMode::Native,
             xdp: Xdp::default(),
             service_translation: ServiceTranslation::default(),
@@ -210,6 +214,19 @@ impl Options {
     /// The node's directory in every cgroup hierarchy.
     pub(crate) fn cgroup(&self) -> String {
         self.cgroup_driver.node_cgroup(&self.name)
+    }
+
+    /// The options of the node's own containerd.
+    pub(crate) fn containerd(&self) -> skep_cri::Options {
+        let cni = self.cni();
+        skep_cri::Options {
+            handlers: self.runtime_handlers.clone(),
+            mirrors: self.registry_mirrors.clone(),
+            cni_bin_dir: cni.bin_dir,
+            cni_conf_dir: cni.conf_dir,
+            has_host_netns_dir: self.host_paths,
+            ..skep_cri::Options::new(&self.state_dir, &self.cgroup(), &self.sandbox_image)
+        }
     }
 
     /// The network options.

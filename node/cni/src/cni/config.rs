@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Deserializer};
 
 use super::{Error, VERSIONS};
+use crate::bandwidth::Bandwidth;
 use crate::lease::{AttachmentKey, PortMapping};
 
 /// The fields that we read. Runtimes add fields of their own.
@@ -21,6 +22,9 @@ pub(crate) struct Config {
     /// The daemon's socket.
     #[serde(default)]
     pub(crate) socket: PathBuf,
+    /// The configuration list that the plugin is part of.
+    #[serde(default)]
+    pub(crate) conf_file: PathBuf,
     /// The result of ADD, for CHECK and DEL.
     #[serde(default)]
     pub(crate) prev_result: Option<serde_json::Value>,
@@ -44,6 +48,9 @@ pub(crate) struct RuntimeConfig {
     /// `portMappings`: the pod's host ports.
     #[serde(default)]
     pub(crate) port_mappings: Vec<PortMapping>,
+    /// `bandwidth`: the limits in the pod's annotations.
+    #[serde(default)]
+    pub(crate) bandwidth: Option<Bandwidth>,
     /// `dns`: the pod's resolver settings.
     #[serde(default)]
     pub(crate) dns: Dns,

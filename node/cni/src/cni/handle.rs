@@ -8,6 +8,7 @@ use serde_json::Value;
 use skep_netmodel::ServiceTranslation;
 
 use super::{AddResult, Address, Config, Error, Interface, Request, Route};
+use crate::bandwidth::Bandwidth;
 use crate::lease::{Attachment, AttachmentKey};
 use crate::link::host_prefix_len;
 use crate::network::{Network, Pod, gateway};
@@ -50,6 +51,7 @@ async fn dispatch(network: &Network, request: &Request, config: &Config) -> Resu
                 port_mappings: mappings.iter().filter(|mapping| mapping.host_port != 0).cloned().collect(),
                 search: config.runtime_config.dns.searches.clone(),
                 translation: config.runtime_config.annotations.as_ref().and_then(ServiceTranslation::of_pod),
+                bandwidth: Bandwidth::chained(&config.conf_file, config.runtime_config.bandwidth.unwrap_or_default()),
             };
             let attachment = network.add(pod).await?;
             Ok(add_result(&attachment).to_json(&config.cni_version).to_string())

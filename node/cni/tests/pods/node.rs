@@ -93,7 +93,7 @@ impl Daemon {
         let server = tokio::spawn(async move {
             tonic::transport::Server::builder().add_service(service).serve_with_incoming(listener).await.unwrap();
         });
-        install.publish().unwrap();
+        install.publish(true).unwrap();
         Daemon { network, recorder, server }
     }
 }

@@ -43,7 +43,7 @@ pub(super) fn render(options: &Options, host: Host) -> String {
     put(&mut out, "path", &path(&base.join("opt")));
     section(&mut out, cri);
     put(&mut out, "sandbox_image", &text(&options.sandbox_image));
-    put(&mut out, "netns_mounts_under_state_dir", "true");
+    put(&mut out, "netns_mounts_under_state_dir", flag(!options.has_host_netns_dir));
     put(&mut out, "disable_apparmor", flag(!host.apparmor));
     put(&mut out, "restrict_oom_score_adj", flag(!host.sys_resource));
     put(&mut out, "tolerate_missing_hugetlb_controller", "true");

@@ -28,6 +28,8 @@ const TAIL_LINES: usize = 4;
 const TTRPC_SUFFIX: &str = ".ttrpc";
 /// The directory with a bundle for each task, below containerd's own.
 const BUNDLES: &str = "state/io.containerd.runtime.v2.task/k8s.io";
+/// The start of the paths of network namespaces outside the state directory.
+const HOST_NETNS_PREFIX: &str = "/var/run/netns/cni-";
 /// Directories searched for binaries in addition to PATH.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -237,9 +239,10 @@ pub(super) fn recorded(state_dir: &Path) -> Result<Option<Process>, ContainerdEr
     Process::open(&identity).map_err(ContainerdError::Process)
 }
 
-/// Removes the shims' sockets and the mounts below `state_dir`.
+/// Removes the shims' sockets, the sandboxes' network namespaces and the mounts below `state_dir`.
 pub(super) fn unmount_and_remove_sockets(state_dir: &Path) -> Result<(), ContainerdError> {
     remove_shim_sockets(&state_dir.join("containerd"));
+    remove_host_netns(&state_dir.join("containerd"));
     unmount_below(state_dir)
 }
 
@@ -256,6 +259,20 @@ fn remove_shim_sockets(dir: &Path) {
         let Ok(address) = fs::read_to_string(bundle.path().join("address")) else { continue };
         if let Some(socket) = address.trim().strip_prefix("unix://") {
             let _ = fs::remove_file(socket);
+        }
+    }
+}
+
+/// A sandbox's network namespace may be mounted outside our directory. The OCI spec in its bundle
+/// holds the path.
+fn remove_host_netns(dir: &Path) {
+    for bundle in fs::read_dir(dir.join(BUNDLES)).into_iter().flatten().flatten() {
+        let spec = fs::read(bundle.path().join("config.json")).unwrap_or_default();
+        let spec: serde_json::Value = serde_json::from_slice(&spec).unwrap_or_default();
+        let paths = spec["linux"]["namespaces"].as_array().into_iter().flatten().filter_map(|one| one["path"].as_str());
+        for path in paths.filter(|path| path.starts_with(HOST_NETNS_PREFIX)) {
+            let _ = umount2(path, MntFlags::MNT_DETACH);
+            let _ = fs::remove_file(path);
         }
     }
 }

@@ -57,7 +57,13 @@ impl Cpus {
         self.topology.values().flatten().copied().filter(|cpu| !taken.contains(cpu)).collect()
     }
 
-    fn own(&self, uid: &str, container: &str) -> Option<Set> {
+    /// The CPUs that containers can get exclusively, whether they are free or not.
+    pub(super) fn allocatable(&self) -> Set {
+        self.topology.values().flatten().copied().filter(|cpu| !self.reserved.contains(cpu)).collect()
+    }
+
+    /// A container's exclusive CPUs.
+    pub(super) fn own(&self, uid: &str, container: &str) -> Option<Set> {
         self.assignments.of(uid).into_iter().find(|held| held.container == container).map(|held| held.cpus)
     }
 

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use skep_devices::dra::dra_plugin_client::DraPluginClient;
 use skep_devices::dra::{self, Device};
 use skep_devices::dra_v1beta1::dra_plugin_client::DraPluginClient as BetaClient;
+use skep_devices::pod_resources::{CdiDevice, ClaimResource, DynamicResource};
 use skep_kubernetes::resourceclaim::{
     allocation, check_owner, claim_name, extended_claim, is_reserved_for, pod_claims, results,
 };
@@ -73,12 +74,27 @@ pub(super) struct Use {
     drivers: BTreeSet<String>,
     /// Empty until all drivers have responded.
     devices: Vec<Device>,
+    /// The driver of each device, in the same order.
+    #[serde(default)]
+    device_drivers: Vec<String>,
 }
 
 impl Use {
     fn request(&self) -> dra::Claims {
         let Self { namespace, name, uid, .. } = self.clone();
         dra::Claims { claims: vec![dra::Claim { namespace, uid, name }] }
+    }
+
+    fn describe(&self) -> DynamicResource {
+        let resource = |(index, device): (usize, &Device)| ClaimResource {
+            cdi_devices: device.cdi_device_ids.iter().map(|name| CdiDevice { name: name.clone() }).collect(),
+            driver_name: self.device_drivers.get(index).or(self.drivers.first()).cloned().unwrap_or_default(),
+            pool_name: device.pool_name.clone(),
+            device_name: device.device_name.clone(),
+            share_id: device.share_id.clone(),
+        };
+        let claim_resources = self.devices.iter().enumerate().map(resource).collect();
+        DynamicResource { claim_name: self.name.clone(), claim_namespace: self.namespace.clone(), claim_resources }
     }
 }
 
@@ -155,6 +171,16 @@ impl Claims {
         wanted.flat_map(|wanted| devices_of(&uses, wanted)).flat_map(|(_, one)| one.cdi_device_ids.clone()).collect()
     }
 
+    /// The claims that a container uses, each with all its devices, for the pod resources API.
+    pub(super) fn dynamic_resources(&self, pod: &Pod, uid: &str, container: &Container) -> Vec<DynamicResource> {
+        let mut mappings = extended_claim(pod).into_iter().flat_map(|made| &made.request_mappings);
+        let has_extended = mappings.any(|mapping| mapping.container_name == container.name);
+        let is_used = |held: &&Use| {
+            (has_extended && held.entry == EXTENDED) || named_claims(container).any(|(entry, _)| entry == held.entry)
+        };
+        self.uses.of(uid).iter().filter(is_used).map(Use::describe).collect()
+    }
+
     /// The health of the devices of the claims that a container names.
     pub(super) fn statuses(&self, uid: &str, container: &Container) -> Vec<ResourceStatus> {
         let (uses, reports) = (self.uses.of(uid), self.health.borrow());
@@ -228,7 +254,7 @@ pub(super) async fn prepare(context: &SharedContext, pod: &Pod, key: &PodKey) ->
         };
         // A failed or interrupted call may have partly succeeded.
         record(&own)?;
-        for driver in drivers {
+        for (name, driver) in own.drivers.clone().into_iter().zip(drivers) {
             let answer = driver.prepare(own.request()).await;
             let prepared = answer.map_err(|error| format!("NodePrepareResources: {error}"))?.claims.remove(&own.uid);
             let prepared =
@@ -237,6 +263,7 @@ pub(super) async fn prepare(context: &SharedContext, pod: &Pod, key: &PodKey) ->
                 return Err(format!("NodePrepareResources failed for ResourceClaim {}: {}", own.name, prepared.error));
             }
             own.devices.extend(prepared.devices);
+            own.device_drivers.resize(own.devices.len(), name);
         }
         record(&own)?;
     }
@@ -265,6 +292,7 @@ async fn observe(
         uid,
         drivers: results(allocation).iter().map(|result| result.driver.clone()).collect(),
         devices: Vec::new(),
+        device_drivers: Vec::new(),
     }))
 }
 

@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skep_devices::plugin::DevicePluginOptions;
 use skep_devices::plugin::device_plugin_client::DevicePluginClient;
+use skep_devices::pod_resources::{ContainerDevices, TopologyInfo};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
@@ -50,6 +51,8 @@ pub(crate) struct Plugins {
 struct Resource {
     /// Whether each device is healthy, by its id.
     devices: BTreeMap<String, bool>,
+    /// The NUMA nodes of the devices that have any, by id.
+    topology: BTreeMap<String, TopologyInfo>,
     /// The plugin, or the time at which it disconnected.
     plugin: Result<Plugin, Instant>,
 }
@@ -72,8 +75,9 @@ impl Plugins {
     pub(super) fn open(root_dir: &Path) -> io::Result<Self> {
         let file = root_dir.join("device-plugins.json");
         let known: BTreeMap<String, BTreeMap<String, bool>> = state_file::read(&file)?;
-        let resources =
-            known.into_iter().map(|(name, devices)| (name, Resource { devices, plugin: Err(Instant::now()) }));
+        let resources = known.into_iter().map(|(name, devices)| {
+            (name, Resource { devices, topology: BTreeMap::new(), plugin: Err(Instant::now()) })
+        });
         Ok(Self {
             file,
             resources: Mutex::new(resources.collect()),
@@ -116,6 +120,13 @@ impl Plugins {
         })
     }
 
+    /// All healthy devices, for the pod resources API.
+    pub(super) fn allocatable_devices(&self) -> Vec<ContainerDevices> {
+        let resources = self.resources();
+        let all = resources.iter().flat_map(|(name, held)| held.healthy().map(move |id| (name, held, id)));
+        all.flat_map(|(name, held, id)| describe(name, Some(held), id)).collect()
+    }
+
     /// Admits a pod if there are enough healthy devices for it and the other pods. A running pod is
     /// always admitted, and a pod whose plugin is disconnected waits for it.
     ///
@@ -151,6 +162,16 @@ impl Plugins {
     pub(super) fn release(&self, uid: &str) -> Result<(), String> {
         self.dismiss(uid);
         self.assignments.change(uid, Vec::clear)
+    }
+}
+
+/// A device in the pod resources API: one entry for each of its NUMA nodes, as upstream.
+fn describe(name: &str, resource: Option<&Resource>, id: &str) -> Vec<ContainerDevices> {
+    let entry =
+        |topology| ContainerDevices { resource_name: name.to_owned(), device_ids: vec![id.to_owned()], topology };
+    match resource.and_then(|held| held.topology.get(id)).filter(|topology| !topology.nodes.is_empty()) {
+        Some(topology) => topology.nodes.iter().map(|node| entry(Some(TopologyInfo { nodes: vec![*node] }))).collect(),
+        None => vec![entry(None)],
     }
 }
 

@@ -13,14 +13,16 @@ use crate::pod::PodWorkers;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// Rotates logs of running containers until `stop`.
+/// Rotates logs of running containers until `stop`. First removes orphaned links to logs.
 pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: CancellationToken) {
     let mut tick = tokio::time::interval(INTERVAL);
+    let mut is_swept = false;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
             _ = tick.tick() => {}
         }
+        is_swept = is_swept || super::links::remove_orphans(&context).await.is_ok();
         let dir = |pod: &Pod| {
             context.options.log_dir(
                 &pod.namespace().unwrap_or_default(),

@@ -15,7 +15,7 @@ use super::{PodKey, hook};
 use crate::config::{ContainerInput, container_config};
 use crate::context::SharedContext;
 use crate::env::{self, Sources};
-use crate::{devices, image, volume};
+use crate::{devices, image, usual_paths, volume};
 
 /// The message of the event for missing service links.
 const SERVICE_LINKS_OMITTED: &str = "This namespace has too many Services to announce them in environment variables: \
@@ -182,6 +182,7 @@ async fn config(
         host,
     };
     let mut config = container_config(pod, container, input)?;
+    usual_paths::add_runtime_mounts(&context.options, &mut config.mounts);
     let security = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
     context.id_ranges.map(&key.uid, security.and_then(|held| held.namespace_options.as_mut()), &mut config.mounts);
     Ok(config)

@@ -33,6 +33,7 @@ use super::workers::Eviction;
 use super::{PodKey, cleanup, container, grace_s, host_network, report, sandbox, target_of};
 use crate::config::{effective, resources_of};
 use crate::context::SharedContext;
+use crate::log::LogLinks;
 use crate::probe::Probes;
 use crate::{devices, stats};
 
@@ -97,6 +98,7 @@ struct Worker {
     /// The ended pod's volumes and cgroup have been removed.
     released: bool,
     volumes: VolumeRefresh,
+    log_links: LogLinks,
     /// Ids of ended containers whose back-off has been reported as an event.
     reported_backoffs: BTreeSet<String>,
 }
@@ -139,6 +141,7 @@ impl Worker {
             is_affinity_checked: false,
             released: false,
             volumes: VolumeRefresh::default(),
+            log_links: LogLinks::default(),
             reported_backoffs: BTreeSet::new(),
             context,
             pod,
@@ -246,6 +249,7 @@ impl Worker {
         self.apply(plan.actions, &runtime, now);
         self.refresh_volumes(&runtime, stop, now);
         self.report_backoffs(&runtime, stop, now);
+        self.log_links.sync(&self.context.options, &self.key, &runtime).await;
         if let Err(retry) = self.report(&runtime, &applied, (&started, &ready), stop, now).await {
             return retry;
         }
@@ -454,6 +458,7 @@ impl Worker {
         self.context.allocations.remove(&self.key.uid);
         self.context.host_ports.release(&self.key.uid);
         let done = if deleting {
+            self.log_links.sync(&self.context.options, &self.key, &Runtime::default()).await;
             cleanup::remove_pod(&self.context, &self.key, self.pod.metadata.labels.as_ref(), runtime).await
         } else if !self.released {
             cleanup::disconnect(&self.context, &runtime.sandboxes).await;

@@ -2,6 +2,7 @@
 //! runtime wake them.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -235,18 +236,18 @@ impl PodWorkers {
 
     /// Starts workers for pods that have only directories left, to remove these.
     fn remove_orphaned_dirs(&self, workers: &mut JoinSet<String>) {
-        let root = &self.context.options.root_dir;
-        let names = |dir: &str| -> Vec<String> {
-            let entries = std::fs::read_dir(root.join(dir)).into_iter().flatten().flatten();
+        let (pods_dir, logs_dir) = (self.context.options.root_dir.join("pods"), self.context.options.pod_logs_dir());
+        let names = |dir: &Path| -> Vec<String> {
+            let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
             entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
         };
-        let kept = |name: &String| GonePod::read(&root.join("logs/pods").join(name)).is_some();
-        let logs = names("logs/pods").into_iter().filter(|name| !kept(name)).filter_map(|name| {
+        let kept = |name: &String| GonePod::read(&logs_dir.join(name)).is_some();
+        let logs = names(&logs_dir).into_iter().filter(|name| !kept(name)).filter_map(|name| {
             let mut parts = name.splitn(3, '_').map(str::to_owned);
             Some(PodKey { namespace: parts.next()?, name: parts.next()?, uid: parts.next()? })
         });
         let nameless = |uid| PodKey { namespace: String::new(), name: String::new(), uid };
-        for key in logs.chain(names("pods").into_iter().map(nameless)) {
+        for key in logs.chain(names(&pods_dir).into_iter().map(nameless)) {
             if !self.lock().contains_key(&key.uid) {
                 self.update(workers, Desired::Gone(Arc::new(orphan(&key))), false);
             }

@@ -25,7 +25,7 @@ pub(super) async fn get(
 ) -> Result<impl IntoResponse, Rejection> {
     let filter = filter(&query).map_err(bad)?;
     let (out, mut chunks) = mpsc::channel(CHUNKS_MAX);
-    let root = server.context.options.root_dir.join("logs/pods");
+    let root = server.context.options.pod_logs_dir();
     let pods = server.pods;
     // A thread of its own, since it may live for hours.
     std::thread::spawn(move || {

@@ -13,7 +13,7 @@ use super::claim::Source;
 use super::plugin::{MountRequest, VolumePlugin};
 use super::{Error, blocking, link};
 use crate::context::SharedContext;
-use crate::kubelet_dir;
+use crate::usual_paths;
 
 pub(super) struct HostPath;
 
@@ -28,7 +28,7 @@ impl VolumePlugin for HostPath {
 
     fn mount<'a>(&'a self, request: &'a MountRequest<'_>) -> BoxFuture<'a, Result<(), Error>> {
         let source = request.source.host_path().cloned().unwrap_or_default();
-        let path = kubelet_dir::to_node(&request.context.options.root_dir, Path::new(&source.path));
+        let path = usual_paths::to_node(&request.context.options, Path::new(&source.path));
         let (name, record) = (request.source.volume.name.clone(), request.record.clone());
         blocking(move || {
             ensure(&source, &path).map_err(|reason| Error::set_up(&name, reason))?;

@@ -4,6 +4,8 @@ mod driver;
 
 use anyhow::Result;
 use serde_json::{Value, json};
+use skep_devices::pod_resources::pod_resources_lister_client::PodResourcesListerClient;
+use skep_devices::pod_resources::{AllocatableResourcesRequest, GetPodResourcesRequest, ListPodResourcesRequest};
 use skep_e2e::{TestCluster, WITHIN};
 use skep_testkit::cluster::{kubeconfig, state_dir};
 use skep_testkit::wait_until;
@@ -84,6 +86,24 @@ metadata: {name: shared}
 spec: {devices: {requests: [{name: any, exactly: {deviceClassName: file}}]}}
 "#;
 
+async fn agents_learn_who_has_which_device() -> Result<()> {
+    let mut client =
+        PodResourcesListerClient::new(skep_csi::channel(&state_dir(NODE).join("pod-resources/kubelet.sock"))?);
+    let named = |name: &str| GetPodResourcesRequest { pod_name: name.to_owned(), pod_namespace: "default".to_owned() };
+    let plugged = client.get(named("plugged")).await?.into_inner().pod_resources.unwrap();
+    let [main] = plugged.containers.as_slice() else { panic!("init containers are left out: {plugged:?}") };
+    let devices =
+        main.devices.iter().map(|one| (one.device_ids.concat(), one.topology.as_ref().map(|numa| numa.nodes[0].id)));
+    assert_eq!(Vec::from_iter(devices), [("b".to_owned(), Some(1)), ("c".to_owned(), None)]);
+    let all = client.list(ListPodResourcesRequest {}).await?.into_inner().pod_resources;
+    let claim = &all.iter().find(|pod| pod.name == "first").unwrap().containers[0].dynamic_resources[0];
+    let devices = claim.claim_resources.iter().map(|one| (one.driver_name.as_str(), one.device_name.as_str()));
+    assert_eq!(Vec::from_iter(devices), [(NAME, "dra2"), (NAME, "dra1")]);
+    assert_eq!(client.get_allocatable_resources(AllocatableResourcesRequest {}).await?.into_inner().devices.len(), 3);
+    assert_eq!(client.get(named("none")).await.unwrap_err().message(), "pod none in namespace default not found");
+    Ok(())
+}
+
 #[test]
 fn containers_get_devices_and_keep_them_when_the_daemon_restarts() -> Result<()> {
     let mut test = TestCluster::start(NODE)?;
@@ -109,6 +129,8 @@ fn containers_get_devices_and_keep_them_when_the_daemon_restarts() -> Result<()>
     assert_eq!(shown(&test, "plugged", "main")?, "FILES=bc BC /dev/files");
     assert_eq!(shown(&test, "first", "large")?, "FILE_dra2=/files/dra2 dra2 own hooked /dev/dra2");
     assert_eq!(shown(&test, "first", "any")?, "FILE_dra1=/files/dra1 dra1 own hooked /dev/dra1");
+
+    runtime.block_on(agents_learn_who_has_which_device())?;
 
     apply_pod(&test, "second", claiming)?;
     let why = ["pod", "second", "-o", "jsonpath={.status.conditions[0].message}"];

@@ -42,6 +42,7 @@ mod storage;
 mod streams;
 mod systemd;
 mod upgrade;
+mod usual_paths;
 mod webhooks;
 mod workloads;
 

@@ -10,9 +10,10 @@ use skep_devices::plugin::{
     AllocateRequest, ContainerAllocateResponse, ContainerPreferredAllocationRequest, DeviceIds,
     PreStartContainerRequest, PreferredAllocationRequest,
 };
+use skep_devices::pod_resources::ContainerDevices;
 
 use super::super::Additions;
-use super::{Plugin, Plugins, shortage};
+use super::{Plugin, Plugins, describe, shortage};
 use crate::context::SharedContext;
 use crate::pod::PodKey;
 use crate::{kubelet_dir, quantity};
@@ -91,6 +92,14 @@ impl Plugins {
             ResourceStatus { resources: Some(ids.into_iter().map(health).collect()), name: resource }
         };
         assignments.into_iter().filter(|held| held.container == container).map(status).collect()
+    }
+
+    /// A container's devices, for the pod resources API.
+    pub(in crate::devices) fn container_devices(&self, uid: &str, container: &str) -> Vec<ContainerDevices> {
+        let (assignments, resources) = (self.assignments.of(uid), self.resources());
+        let own = assignments.iter().filter(|held| held.container == container);
+        let ids = own.flat_map(|held| held.ids.iter().map(move |id| (&held.resource, id)));
+        ids.flat_map(|(name, id)| describe(name, resources.get(name), id)).collect()
     }
 
     /// The plugin of a resource and its healthy devices. `None` if no plugin has offered it.

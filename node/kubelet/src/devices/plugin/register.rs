@@ -105,9 +105,12 @@ async fn follow(context: SharedContext, name: String, plugin: Plugin) {
     let lists = async {
         let mut lists = plugin.client.clone().list_and_watch(Empty {}).await?.into_inner();
         while let Some(list) = lists.message().await? {
+            let topology: BTreeMap<_, _> =
+                list.devices.iter().filter_map(|one| Some((one.id.clone(), one.topology.clone()?))).collect();
             let devices: BTreeMap<_, _> =
                 list.devices.into_iter().map(|one| (one.id, one.health == "Healthy")).collect();
-            if is_current && plugins.resources().get(&name).is_some_and(|held| held.devices == devices) {
+            let is_same = |held: &Resource| held.devices == devices && held.topology == topology;
+            if is_current && plugins.resources().get(&name).is_some_and(is_same) {
                 continue;
             }
             tracing::info!(resource = name, devices = devices.len(), "a device plugin listed its devices");
@@ -115,7 +118,7 @@ async fn follow(context: SharedContext, name: String, plugin: Plugin) {
                 if plugin.replaced.is_cancelled() {
                     return;
                 }
-                let before = resources.insert(name.clone(), Resource { devices, plugin: Ok(plugin.clone()) });
+                let before = resources.insert(name.clone(), Resource { devices, topology, plugin: Ok(plugin.clone()) });
                 if let Some(Resource { plugin: Ok(earlier), .. }) = before.filter(|_| !is_current) {
                     earlier.replaced.cancel();
                 }

@@ -17,6 +17,7 @@ use skep_devices::dra::dra_plugin_server::{DraPlugin, DraPluginServer};
 use skep_devices::plugin::device_plugin_server::{DevicePlugin, DevicePluginServer};
 use skep_devices::plugin::registration_client::RegistrationClient;
 use skep_devices::plugin::{self, DeviceIds, Empty};
+use skep_devices::pod_resources::{NumaNode, TopologyInfo};
 use skep_devices::{dra, incoming};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
@@ -94,7 +95,13 @@ impl Driver {
             }}));
             let cdi_device_ids = vec![format!("{RESOURCE}={name}")];
             let (pool_name, device_name) = (result.pool, result.device);
-            devices.push(dra::Device { request_names: vec![result.request], pool_name, device_name, cdi_device_ids });
+            devices.push(dra::Device {
+                request_names: vec![result.request],
+                pool_name,
+                device_name,
+                cdi_device_ids,
+                share_id: None,
+            });
         }
         let spec = json!({"cdiVersion": "0.6.0", "kind": RESOURCE, "devices": described});
         // The node may read the file for another pod meanwhile.
@@ -159,7 +166,12 @@ impl DevicePlugin for Driver {
     async fn list_and_watch(&self, _: Request<Empty>) -> Answer<Self::ListAndWatchStream> {
         let list = |broken: &str| {
             let health = |id| if broken.contains(id) { "Unhealthy" } else { "Healthy" };
-            let devices = ["a", "b", "c"].map(|id| plugin::Device { id: id.to_owned(), health: health(id).to_owned() });
+            let topology = |id| (id == "b").then(|| TopologyInfo { nodes: vec![NumaNode { id: 1 }] });
+            let devices = ["a", "b", "c"].map(|id| plugin::Device {
+                id: id.to_owned(),
+                health: health(id).to_owned(),
+                topology: topology(id),
+            });
             plugin::ListAndWatchResponse { devices: devices.to_vec() }
         };
         Ok(Response::new(WatchStream::new(self.broken.subscribe()).map(list).map(Ok).boxed()))
