@@ -96,9 +96,8 @@ impl Pins {
 
     /// Creates the directories and locks them for this process. Mounts a bpffs if there is none.
     pub(crate) fn ensure(&self) -> Result<Flock<File>, Error> {
-        if self.dir.starts_with(BPFFS) && !is_bpffs(Path::new(BPFFS)) {
-            mount(Some("bpf"), BPFFS, Some("bpf"), MsFlags::empty(), Some("mode=0700"))
-                .context(|| format!("mount a bpf file system at {BPFFS}"))?;
+        if self.dir.starts_with(BPFFS) {
+            ensure_bpffs(Path::new(BPFFS)).context(|| format!("mount a bpf file system at {BPFFS}"))?;
         }
         for sub in [MAPS, "links"] {
             let dir = self.dir.join(sub);
@@ -201,4 +200,44 @@ pub fn detach_all(pin_dir: &Path) -> Result<(), Error> {
         let _ = fs::remove_dir(common);
     }
     Ok(())
+}
+
+/// Mounts a bpffs unless there is one. Nodes that start together take turns, because a second mount
+/// would hide the pins in the first.
+fn ensure_bpffs(path: &Path) -> io::Result<()> {
+    if is_bpffs(path) {
+        return Ok(());
+    }
+    let parent = File::open(path.parent().unwrap_or(path))?;
+    let _turn = Flock::lock(parent, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
+    if !is_bpffs(path) {
+        mount(Some("bpf"), path, Some("bpf"), MsFlags::empty(), Some("mode=0700"))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use super::*;
+
+    #[test]
+    fn nodes_that_start_together_mount_one_bpffs() {
+        let parent = tempfile::tempdir().unwrap();
+        let (path, start) = (parent.path().join("bpf"), Barrier::new(8));
+        fs::create_dir(&path).unwrap();
+        for _ in 0..50 {
+            std::thread::scope(|scope| {
+                for _ in 0..8 {
+                    scope.spawn(|| {
+                        start.wait();
+                        ensure_bpffs(&path).unwrap();
+                    });
+                }
+            });
+            let unmount = || nix::mount::umount2(&path, nix::mount::MntFlags::MNT_DETACH).ok();
+            assert_eq!(std::iter::from_fn(unmount).count(), 1);
+        }
+    }
 }
