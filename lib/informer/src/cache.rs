@@ -10,7 +10,7 @@ use crate::index::{Entries, IndexFunc};
 use crate::informer::Watchable;
 use crate::list_watch::RawObject;
 
-/// A change of one object. At least one of the two fields is set.
+/// A change of one object. At least one of the two fields is set. If both are, their UIDs are equal.
 pub struct Change<K> {
     /// The object before the change.
     pub old: Option<Arc<K>>,
@@ -27,6 +27,15 @@ impl<K> Change<K> {
     /// The object after the change, or its last state if it was deleted.
     pub fn latest(&self) -> Option<&Arc<K>> {
         self.new.as_ref().or(self.old.as_ref())
+    }
+}
+
+impl<K: Watchable> Change<K> {
+    /// Turns the replacement of an object by another with its name into a deletion and a creation.
+    /// A new list, or a write that overtakes the watch, hides the deletion between them.
+    pub(crate) fn split(mut self) -> impl Iterator<Item = Self> {
+        let old = self.old.take_if(|old| self.new.as_ref().is_some_and(|new| new.meta().uid != old.meta().uid));
+        old.map(|old| Self { old: Some(old), new: None }).into_iter().chain([self])
     }
 }
 

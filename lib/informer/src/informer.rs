@@ -142,8 +142,7 @@ impl<K: Watchable> Informer<K> {
     /// Calls the handlers for each change. Only one change is decoded at a time.
     fn notify(&self, changes: impl IntoIterator<Item = EntryChange<K>>) {
         let handlers = self.handlers().clone().unwrap_or_default();
-        for change in changes {
-            let change = self.read(|cache| cache.decode_change(&change));
+        for change in changes.into_iter().flat_map(|change| self.read(|cache| cache.decode_change(&change)).split()) {
             for handler in handlers.iter() {
                 if let (Err(error), Some(object)) = (catch(|| handler(&change)), change.latest()) {
                     let ObjectMeta { namespace, name, .. } = object.meta();
@@ -218,5 +217,24 @@ mod tests {
         assert_eq!(*seen.lock().unwrap(), ["planted", "other"]);
         assert_eq!(index.keys(), ["other"]);
         assert_eq!(informer.names().len(), 2);
+    }
+
+    #[test]
+    fn an_object_with_a_new_uid_is_a_deletion_and_a_creation() {
+        let (informer, seen) = (Informer::<ConfigMap>::new(), Arc::new(Mutex::new(Vec::new())));
+        let changes = Arc::clone(&seen);
+        informer.on_change(move |change| {
+            let [old, new] =
+                [&change.old, &change.new].map(|it| it.as_ref().and_then(|it| it.uid()).unwrap_or_default());
+            changes.lock().unwrap().push(format!("{old}>{new}"));
+        });
+        for (version, uid) in [(1, "a"), (2, "a"), (3, "b")] {
+            let (name, uid, resource_version) = (Some("x".into()), Some(uid.into()), Some(version.to_string()));
+            let metadata = ObjectMeta { name, uid, resource_version, ..Default::default() };
+            informer.write(Cache::begin_list);
+            informer.write(|cache| cache.on_apply(raw(&ConfigMap { metadata, ..ConfigMap::default() })));
+            informer.notify(informer.write(|cache| cache.end_list(version)));
+        }
+        assert_eq!(*seen.lock().unwrap(), [">a", "a>a", "a>", ">b"]);
     }
 }

@@ -16,6 +16,7 @@
 //!   can be compared as numbers;
 //! * an index always matches its cache;
 //! * handlers run after the cache has changed, see every change once, and must not block;
+//! * handlers see the deletion of an object even if another one has taken its name;
 //! * a handler or an index function that panics misses one object, and affects nothing else.
 //!
 //! Tasks: one per informer, one per recorder. Channels: the recorder's queue is bounded; when it is
