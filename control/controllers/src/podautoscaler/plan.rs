@@ -23,6 +23,7 @@ const TOLERANCE: f64 = 0.1;
 const ABLE: &str = "AbleToScale";
 const ACTIVE: &str = "ScalingActive";
 const LIMITED: &str = "ScalingLimited";
+const ZERO: &str = "ScaledToZero";
 
 /// An autoscaler and its scale target.
 pub(super) struct Observed {
@@ -60,11 +61,16 @@ pub(super) struct Plan {
     pub(super) events: Vec<(EventType, &'static str, String)>,
 }
 
-/// Whether the replica count depends on metrics: a target scaled to zero stays there, and a count
-/// out of bounds is corrected first.
+/// Whether the replica count depends on metrics: a count out of bounds is corrected first, and a
+/// target stays at zero unless the autoscaler has put it there (KEP-2021).
 pub(super) fn needs_metrics(autoscaler: &HorizontalPodAutoscaler, current: i32) -> bool {
     let least = autoscaler.spec.min_replicas.unwrap_or(1);
-    (current != 0 || least == 0) && (least..=autoscaler.spec.max_replicas).contains(&current)
+    (current != 0 || is_scaled_to_zero(autoscaler)) && (least..=autoscaler.spec.max_replicas).contains(&current)
+}
+
+fn is_scaled_to_zero(autoscaler: &HorizontalPodAutoscaler) -> bool {
+    let mut conditions = autoscaler.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == ZERO && condition.status == "True")
 }
 
 pub(super) fn plan(observed: &Observed) -> Plan {
@@ -120,7 +126,7 @@ pub(super) fn plan(observed: &Observed) -> Plan {
                 }
             }
         }
-        None if current == 0 && least != 0 => {
+        None if current == 0 && !is_scaled_to_zero(autoscaler) => {
             let message = "scaling is disabled since the replica count of the target is zero";
             set(&mut plan.status, ACTIVE, false, ("ScalingDisabled", message.to_owned()), now);
             (0, String::new())
@@ -128,6 +134,10 @@ pub(super) fn plan(observed: &Observed) -> Plan {
         None if current > most => (most, "Current number of replicas above Spec.MaxReplicas".to_owned()),
         None => (least, "Current number of replicas below Spec.MinReplicas".to_owned()),
     };
+    // A user who scaled the target up from zero may pause it again.
+    if current > 0 && is_scaled_to_zero(autoscaler) {
+        set_scaled_to_zero(&mut plan.status, false, now);
+    }
     plan.status.current_replicas = Some(current);
     plan.status.desired_replicas = desired;
     plan.rescale = (desired != current).then_some((desired, reason));
@@ -144,6 +154,7 @@ impl Plan {
             Ok(()) => {
                 let message = format!("the HPA controller was able to update the target scale to {replicas}");
                 set(&mut plan.status, ABLE, true, ("SucceededRescale", message), now);
+                set_scaled_to_zero(&mut plan.status, *replicas == 0, now);
                 plan.events.push((
                     EventType::Normal,
                     "SuccessfulRescale",
@@ -309,8 +320,8 @@ impl Metric<'_> {
     fn of_value(&self, reading: &Reading, wanted: &MetricTarget) -> Result<(Proposal, MetricValueStatus), String> {
         let Reading::Value(value) = reading else { return Err("unexpected per-pod metric".to_owned()) };
         if let Some(target) = target(wanted.average_value.as_ref()) {
-            let replicas = self.scale.status.as_ref().map_or(0, |status| status.replicas);
-            let proposal = by_share(*value, target, replicas, self.tolerance());
+            let pods = self.scale.status.as_ref().map_or(0, |status| status.replicas);
+            let proposal = by_share(*value, target, self.limits.current, pods, self.tolerance());
             return Ok((proposal, average(proposal)));
         }
         let target = of(target(wanted.value.as_ref()))?;
@@ -342,6 +353,14 @@ fn average(proposal: Proposal) -> MetricValueStatus {
     }
 }
 
+fn set_scaled_to_zero(status: &mut HorizontalPodAutoscalerStatus, holds: bool, now: Timestamp) {
+    let (reason, message) = match holds {
+        true => (ZERO, "the HPA controller scaled the workload to zero"),
+        false => ("NotScaledToZero", "the HPA controller did not scale the workload to zero"),
+    };
+    set(status, ZERO, holds, (reason, message.to_owned()), now);
+}
+
 /// Sets a condition. Its time changes with its status.
 fn set(
     status: &mut HorizontalPodAutoscalerStatus,
@@ -361,7 +380,7 @@ fn set(
         reason: Some(reason.to_owned()),
         message: Some(message),
         last_transition_time: Some(since.unwrap_or(Time(now))),
-        ..HorizontalPodAutoscalerCondition::default()
+        observed_generation: status.observed_generation,
     };
     match position.and_then(|at| conditions.get_mut(at)) {
         Some(held) => *held = condition,

@@ -100,8 +100,7 @@ pub(super) fn by_pods(input: &PodInput<'_>, target: &Target) -> Result<Proposal,
     let proposal = |replicas| Proposal { replicas, value: measured.average, utilization: measured.utilization };
     let starts = !groups.unready.is_empty() && measured.ratio > 1.0;
     if !starts && groups.missing.is_empty() {
-        let stays = input.tolerance.covers(measured.ratio);
-        return Ok(proposal(if stays { input.replicas } else { ceil(measured.ratio * groups.counted.len() as f64) }));
+        return Ok(proposal(scaled(input.replicas, measured.ratio, groups.counted.len(), input.tolerance)));
     }
     for name in &groups.missing {
         if measured.ratio < 1.0 {
@@ -115,28 +114,32 @@ pub(super) fn by_pods(input: &PodInput<'_>, target: &Target) -> Result<Proposal,
     }
     let ratio = target.measure(&values)?.ratio;
     let turned = (measured.ratio < 1.0 && ratio > 1.0) || (measured.ratio > 1.0 && ratio < 1.0);
-    let replicas = ceil(ratio * values.len() as f64);
-    let contrary = (ratio < 1.0 && replicas > input.replicas) || (ratio > 1.0 && replicas < input.replicas);
-    let stays = input.tolerance.covers(ratio) || turned || contrary;
-    Ok(proposal(if stays { input.replicas } else { replicas }))
+    Ok(proposal(if turned { input.replicas } else { scaled(input.replicas, ratio, values.len(), input.tolerance) }))
+}
+
+/// The replica count at which the load of `pods` meets the target. A rollout has more or fewer pods
+/// than replicas, which must not move the count against the metric (ADR 308).
+fn scaled(replicas: i32, ratio: f64, pods: usize, tolerance: Tolerance) -> i32 {
+    match ceil(ratio * pods as f64) {
+        _ if tolerance.covers(ratio) => replicas,
+        wanted if ratio < 1.0 => wanted.min(replicas),
+        wanted => wanted.max(replicas),
+    }
 }
 
 /// The replica count for a total value, in proportion to the ready pods.
 pub(super) fn by_value(value: i64, target: i64, replicas: i32, ready: usize, tolerance: Tolerance) -> Proposal {
     let ratio = value as f64 / target as f64;
-    let wanted = match replicas {
-        0 => ceil(ratio),
-        _ if tolerance.covers(ratio) => replicas,
-        _ => ceil(ratio * ready as f64),
-    };
+    let wanted = if replicas == 0 { ceil(ratio) } else { scaled(replicas, ratio, ready, tolerance) };
     Proposal { replicas: wanted, value, utilization: None }
 }
 
-/// The replica count at which each replica has this share of a total value.
-pub(super) fn by_share(value: i64, target: i64, replicas: i32, tolerance: Tolerance) -> Proposal {
+/// The replica count at which each replica has this share of a total value. `pods` includes the
+/// surge of a rollout, and only affects the reported average.
+pub(super) fn by_share(value: i64, target: i64, replicas: i32, pods: i32, tolerance: Tolerance) -> Proposal {
     let ratio = value as f64 / (target as f64 * f64::from(replicas));
     let wanted = if tolerance.covers(ratio) { replicas } else { ceil(value as f64 / target as f64) };
-    let average = value as f64 / f64::from(replicas.max(1));
+    let average = value as f64 / f64::from(pods.max(1));
     Proposal { replicas: wanted, value: average.ceil() as i64, utilization: None }
 }
 
@@ -312,12 +315,21 @@ mod tests {
         let replicas = |proposal: Proposal| (proposal.replicas, proposal.value);
         assert_eq!(replicas(by_value(200, 100, 3, 3, TOLERANCE)), (6, 200));
         assert_eq!(replicas(by_value(200, 100, 0, 0, TOLERANCE)), (2, 200), "from nothing");
-        assert_eq!(replicas(by_share(900, 100, 3, TOLERANCE)), (9, 300));
-        assert_eq!(replicas(by_share(310, 100, 3, TOLERANCE)), (3, 104));
+        assert_eq!(replicas(by_share(900, 100, 3, 3, TOLERANCE)), (9, 300));
+        assert_eq!(replicas(by_share(310, 100, 3, 3, TOLERANCE)), (3, 104));
     }
 
     #[test]
     fn whole_numbers_stay() {
         assert_eq!((ceil(1.1 * 10.0), ceil(1.2 * 5.0), ceil(2.000_1)), (11, 6, 3));
+    }
+
+    #[test]
+    fn a_rollout_does_not_move_the_replicas() {
+        for pods in 3..=8 {
+            assert_eq!(by_share(520, 100, 5, pods, TOLERANCE).replicas, 5, "{pods} pods");
+        }
+        assert_eq!(by_value(85, 100, 5, 7, TOLERANCE).replicas, 5, "below the target, with a surge");
+        assert_eq!(by_value(120, 100, 5, 0, TOLERANCE).replicas, 5, "above the target, and no pod is ready");
     }
 }

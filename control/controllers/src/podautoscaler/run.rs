@@ -62,6 +62,8 @@ struct Controller {
 
 #[derive(Default)]
 struct Memory {
+    /// A new autoscaler with the same name inherits nothing.
+    uid: Option<String>,
     history: History,
     /// The selector of its pods.
     selector: Option<LabelSelector>,
@@ -81,6 +83,9 @@ impl Reconciler for Controller {
             self.memory().remove(key);
             return Ok(None);
         };
+        if self.memory().get(key).is_none_or(|memory| memory.uid != autoscaler.metadata.uid) {
+            self.memory().insert(key.clone(), Memory { uid: autoscaler.metadata.uid.clone(), ..Memory::default() });
+        }
         let scale = self.scale(&autoscaler).await;
         let current = scale.as_ref().ok().and_then(|scale| scale.spec.as_ref()?.replicas).unwrap_or(0);
         let measured = match &scale {

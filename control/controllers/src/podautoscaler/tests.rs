@@ -10,7 +10,7 @@ use serde_json::{Value, from_value, json};
 use skep_registry::LabelSelector;
 
 use super::metrics::Metrics;
-use super::plan::{Measured, Observed, plan};
+use super::plan::{Measured, Observed, Reading, needs_metrics, plan};
 use crate::scale::Resources;
 
 const NOW: &str = "2026-01-01T01:00:00Z";
@@ -95,4 +95,38 @@ async fn requests_for_each_source_match_upstream() {
     let policies = json!([{"type": "Pods", "value": 4, "periodSeconds": 15}]);
     let keen = json!({"scaleUp": {"tolerance": "0.01", "selectPolicy": "Max", "policies": policies}});
     assert_eq!(replicas("pods", of_pods, keen).await, 3);
+}
+
+#[test]
+fn only_the_autoscaler_that_scaled_to_zero_scales_from_it() {
+    let metric = json!({"metric": {"name": "queue"}, "target": {"type": "AverageValue", "averageValue": "1"}});
+    let spec = json!({
+        "scaleTargetRef": {"kind": "Deployment", "name": "web"}, "minReplicas": 0, "maxReplicas": 9,
+        "metrics": [{"type": "External", "external": metric}], "behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}},
+    });
+    let mut autoscaler: HorizontalPodAutoscaler =
+        from_value(json!({"metadata": {"generation": 7}, "spec": spec})).unwrap();
+    for (least, current, queued, expected, why) in [
+        (0, 0, 3, 0, "paused by a user"),
+        (0, 2, 0, 0, "idle"),
+        (0, 0, 0, 0, "still idle"),
+        (0, 0, 3, 3, "work arrives"),
+        (0, 0, 3, 0, "paused again"),
+        (0, 1, 0, 0, "idle again"),
+        (2, 0, 0, 2, "the minimum was raised"),
+    ] {
+        autoscaler.spec.min_replicas = Some(least);
+        let measured = Measured { pods: Vec::new(), metrics: vec![Ok(Reading::Value(queued * 1000))] };
+        let observed = Observed {
+            autoscaler: Arc::new(autoscaler.clone()),
+            scale: Ok(from_value(json!({"spec": {"replicas": current}, "status": {"replicas": current}})).unwrap()),
+            measured: needs_metrics(&autoscaler, current).then_some(Ok(measured)),
+            history: Default::default(),
+            now: NOW.parse().unwrap(),
+        };
+        let status = plan(&observed).concluded(Ok(()), observed.now).status;
+        assert_eq!(status.desired_replicas, expected, "{why}");
+        assert!(status.conditions.iter().flatten().all(|condition| condition.observed_generation == Some(7)));
+        autoscaler.status = Some(status);
+    }
 }

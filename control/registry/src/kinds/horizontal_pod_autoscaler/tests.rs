@@ -133,3 +133,15 @@ fn table_row_matches_kubectl() {
     let view = HorizontalPodAutoscalersV1::from_stored(rich());
     assert_eq!(Value::from(HorizontalPodAutoscalersV1::row(&view, Timestamp::UNIX_EPOCH)), expected);
 }
+
+#[test]
+fn zero_replicas_need_a_metric_that_needs_no_pods() {
+    let why = "must specify at least one Object or External metric to support scaling to zero replicas";
+    assert_eq!(problems(|v| v["spec"]["minReplicas"] = json!(0)), [format!("spec.metrics: Forbidden: {why}")]);
+    let external = json!({"metric": {"name": "queue"}, "target": {"type": "Value", "value": "1"}});
+    let accepted = problems(|v| {
+        v["spec"]["minReplicas"] = json!(0);
+        v["spec"]["metrics"] = json!([{"type": "External", "external": external}]);
+    });
+    assert_eq!(accepted, Vec::<String>::new());
+}

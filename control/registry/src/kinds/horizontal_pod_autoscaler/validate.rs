@@ -16,8 +16,8 @@ const STABILIZATION_SECONDS_MAX: i32 = 3600;
 const PERIOD_SECONDS_MAX: i32 = 1800;
 
 pub(super) fn spec(errors: &mut Errors, path: &Path<'_>, spec: &HorizontalPodAutoscalerSpec) {
-    if let Some(least) = spec.min_replicas.filter(|least| *least < 1) {
-        errors.invalid(&path.child("minReplicas"), least, "must be greater than or equal to 1");
+    if let Some(least) = spec.min_replicas.filter(|least| *least < 0) {
+        errors.invalid(&path.child("minReplicas"), least, "must be greater than or equal to 0");
     }
     let at = path.child("maxReplicas");
     if spec.max_replicas < 1 {
@@ -34,6 +34,12 @@ pub(super) fn spec(errors: &mut Errors, path: &Path<'_>, spec: &HorizontalPodAut
     let at = path.child("metrics");
     for (i, metric) in spec.metrics.iter().flatten().enumerate() {
         validate_metric(errors, &at.index(i), metric);
+    }
+    // No pod is left to measure at zero.
+    let needs_no_pods = |metric: &MetricSpec| matches!(metric.type_.as_str(), "Object" | "External");
+    if spec.min_replicas == Some(0) && !spec.metrics.iter().flatten().any(needs_no_pods) {
+        errors
+            .forbidden(&at, "must specify at least one Object or External metric to support scaling to zero replicas");
     }
     let behavior = spec.behavior.clone().unwrap_or_default();
     for (field, rules) in [("behavior.scaleUp", behavior.scale_up), ("behavior.scaleDown", behavior.scale_down)] {
