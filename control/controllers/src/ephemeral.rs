@@ -12,8 +12,9 @@ use skep_registry::{check_owner, ephemeral_claim, pod_claims};
 
 use crate::context::{Context, warning};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, namespace, with_keys_of};
-use crate::owner::{controller_of, controller_reference};
+use crate::objects::{ObjectKey, Objects, with_keys_of};
+use crate::owner::controller_reference;
+use crate::pod;
 
 pub(crate) async fn run(context: Context) {
     let controller = Controller {
@@ -31,12 +32,12 @@ pub(crate) async fn run(context: Context) {
             keys.add(ObjectKey::of(pod.as_ref()), "Pod");
         }
     });
-    let keys = queue.clone();
+    let (keys, pods) = (queue.clone(), pod::by_claim(&controller.pods));
     controller.claims.informer().on_change(move |change| {
-        if let (Some(claim), None) = (&change.old, &change.new)
-            && let Some(owner) = controller_of(&claim.metadata).filter(|owner| owner.kind == "Pod")
-        {
-            keys.add(ObjectKey::new(namespace(claim.as_ref()), &owner.name), "PersistentVolumeClaim");
+        // The claim may have been the pod's own, or another that had the name.
+        let (Some(claim), None) = (&change.old, &change.new) else { return };
+        for pod in pods.get(&ObjectKey::of(claim.as_ref()).to_string()) {
+            keys.add(ObjectKey::of(pod.as_ref()), "PersistentVolumeClaim");
         }
     });
     context.run(controller, queue).await;

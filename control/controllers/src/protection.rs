@@ -1,6 +1,8 @@
 //! Protection of PersistentVolumeClaims, PersistentVolumes and VolumeAttributesClasses: a finalizer
 //! delays their deletion while they are in use.
 
+mod unused;
+
 use std::fmt::Debug;
 use std::sync::Arc;
 
@@ -71,7 +73,8 @@ pub(crate) async fn run_claims(context: Context) {
     let objects = Objects::<PersistentVolumeClaim>::namespaced(&context.informers);
     objects.enqueue_on_change(&queue, "PersistentVolumeClaim");
     let is_in_use = move |claim: &PersistentVolumeClaim| is_used_by(claim, &pods.list(namespace(claim)));
-    context.run(Controller { objects, is_in_use: Box::new(is_in_use) }, queue).await;
+    let protect = context.run(Controller { objects, is_in_use: Box::new(is_in_use) }, queue);
+    tokio::join!(protect, unused::run(&context));
 }
 
 /// Runs the controller for volumes until it is stopped.

@@ -65,11 +65,16 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
         expected_pods: Some(expected),
         observed_generation: generation,
     };
-    let needs_controllers = observed.budget.spec.as_ref().is_some_and(|spec| {
-        spec.max_unavailable.is_some() || matches!(spec.min_available, Some(IntOrString::String(_)))
-    });
-    let has_unmanaged = needs_controllers && observed.pods.iter().any(|pod| controller_of(&pod.metadata).is_none());
+    let has_unmanaged =
+        needs_controllers(&observed.budget) && observed.pods.iter().any(|pod| controller_of(&pod.metadata).is_none());
     Plan { status, forget_in, has_unmanaged }
+}
+
+/// Whether the budget depends on the replicas of its pods' controllers.
+pub(super) fn needs_controllers(budget: &PodDisruptionBudget) -> bool {
+    budget.spec.as_ref().is_some_and(|spec| {
+        spec.max_unavailable.is_some() || matches!(spec.min_available, Some(IntOrString::String(_)))
+    })
 }
 
 /// `expectedPods` and `desiredHealthy`.

@@ -8,13 +8,13 @@ use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use skep_informer::{Recorder, reference};
-use skep_reconcile::{Reconciler, Requeue};
+use skep_reconcile::{Reconciler, Requeue, WorkQueue};
 use skep_registry::covers_pod;
 
 use super::plan::{self, Observed, Plan};
 use crate::context::{Context, normal, now, wait, warning};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, name, namespace, with_keys_of};
+use crate::objects::{ObjectKey, Objects, Writable, name, namespace, with_keys_of};
 use crate::owner::controller_of;
 use crate::scale::Resources;
 use crate::selection::PodsByLabel;
@@ -40,6 +40,10 @@ pub(crate) async fn run(context: Context) {
             }
         }
     });
+    controller.watch_workloads(&controller.deployments, &queue);
+    controller.watch_workloads(&controller.replica_sets, &queue);
+    controller.watch_workloads(&controller.replication_controllers, &queue);
+    controller.watch_workloads(&controller.stateful_sets, &queue);
     context.run(controller, queue).await;
 }
 
@@ -95,11 +99,29 @@ impl Reconciler for Controller {
             normal(&self.recorder, budget(), "NoPods", "No matching pods found".to_owned());
         }
         self.budgets.update_status(&observed.budget, |budget| budget.status = Some(plan.status.clone())).await?;
+        // Custom resources are not watched.
+        if observed.wanted.is_err() && plan::needs_controllers(&observed.budget) {
+            return Ok(Requeue::RateLimited("the controller of a pod is unknown"));
+        }
         Ok(plan.forget_in.map_or(Requeue::No, |left| Requeue::After(wait(left))))
     }
 }
 
 impl Controller {
+    /// Enqueues the budgets of a namespace when a workload is created, deleted or scaled. No pod
+    /// changes if, for example, a quota refuses the new ones.
+    fn watch_workloads<K: Writable>(&self, workloads: &Objects<K>, queue: &WorkQueue<ObjectKey>) {
+        let (budgets, keys) = (self.budgets.clone(), queue.clone());
+        workloads.informer().on_change(move |change| {
+            let [old, new] =
+                [&change.old, &change.new].map(|workload| workload.as_ref().map(|it| it.meta().generation));
+            let Some(workload) = change.latest().filter(|_| old != new) else { return };
+            for budget in budgets.list(namespace(workload.as_ref())).iter().filter(|it| plan::needs_controllers(it)) {
+                keys.add(ObjectKey::of(budget.as_ref()), "workload");
+            }
+        });
+    }
+
     /// The sum of the replicas of the pods' controllers. Pods without a controller do not count.
     async fn wanted(&self, pods: &[Arc<Pod>]) -> Result<i32, String> {
         let mut sizes = HashMap::new();

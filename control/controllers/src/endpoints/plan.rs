@@ -29,6 +29,8 @@ pub(crate) struct Observed {
     /// The pods that it selects.
     pub(crate) pods: Vec<Arc<Pod>>,
     pub(crate) endpoints: Option<Arc<Endpoints>>,
+    /// Whether the Endpoints had a Service. Those of a user are then deleted too.
+    pub(crate) is_abandoned: bool,
     pub(crate) now: Timestamp,
 }
 
@@ -44,7 +46,7 @@ pub(crate) enum Plan {
 pub(crate) fn plan(observed: &Observed) -> Plan {
     let Some(service) = &observed.service else {
         return match &observed.endpoints {
-            Some(endpoints) if is_own(endpoints) => Plan::Delete(Arc::clone(endpoints)),
+            Some(endpoints) if is_own(endpoints) || observed.is_abandoned => Plan::Delete(Arc::clone(endpoints)),
             _ => Plan::Nothing,
         };
     };
@@ -175,6 +177,7 @@ mod tests {
             service: Some(Arc::new(from_value(service).unwrap())),
             pods: (0..pods).map(|n| Arc::new(from_value(pod(n)).unwrap())).collect(),
             endpoints: None,
+            is_abandoned: false,
             now: Timestamp::UNIX_EPOCH,
         }
     }

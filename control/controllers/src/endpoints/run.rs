@@ -1,5 +1,8 @@
 //! The controller. Its keys are Services.
 
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
 use k8s_openapi::api::core::v1::{Endpoints, ObjectReference};
 use kube::api::DeleteParams;
 use skep_reconcile::Reconciler;
@@ -14,8 +17,17 @@ pub(crate) async fn run(context: Context) {
     let controller = Controller {
         selection: Selection::new(&context.informers),
         endpoints: Objects::namespaced(&context.informers),
+        abandoned: Arc::default(),
     };
     let queue = context.queue::<Controller>("endpoints");
+    let (endpoints, abandoned) = (controller.endpoints.clone(), Arc::clone(&controller.abandoned));
+    controller.selection.services.informer().on_change(move |change| {
+        let (Some(service), None) = (&change.old, &change.new) else { return };
+        let key = ObjectKey::of(service.as_ref());
+        if let Some(endpoints) = endpoints.get(&key) {
+            abandoned.lock().unwrap_or_else(PoisonError::into_inner).insert(key, endpoints.metadata.uid.clone());
+        }
+    });
     controller.selection.enqueue_on_change(&queue);
     controller.endpoints.enqueue_on_change(&queue, "Endpoints");
     context.run(controller, queue).await;
@@ -24,6 +36,8 @@ pub(crate) async fn run(context: Context) {
 struct Controller {
     selection: Selection,
     endpoints: Objects<Endpoints>,
+    /// The UIDs of the Endpoints that existed when their Service was deleted.
+    abandoned: Arc<Mutex<HashMap<ObjectKey, Option<String>>>>,
 }
 
 impl Reconciler for Controller {
@@ -50,7 +64,14 @@ impl Reconciler for Controller {
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let service = self.selection.services.get(key);
         let pods = service.as_ref().map(|service| self.selection.pods_of(service)).unwrap_or_default();
-        Ok(Some(Observed { service, pods, endpoints: self.endpoints.get(key), now: now() }))
+        let endpoints = self.endpoints.get(key);
+        let mut abandoned = self.abandoned.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_abandoned =
+            service.is_none() && endpoints.as_ref().is_some_and(|it| abandoned.get(key) == Some(&it.metadata.uid));
+        if !is_abandoned {
+            abandoned.remove(key);
+        }
+        Ok(Some(Observed { service, pods, endpoints, is_abandoned, now: now() }))
     }
 
     fn plan(observed: &Observed) -> Plan {

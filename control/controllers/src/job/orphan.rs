@@ -1,46 +1,75 @@
-//! Removes the tracking finalizer from pods whose Job is finished or gone, so that they can be
-//! deleted.
+//! Removes the tracking finalizer from pods whose Job is finished or gone, or whose namespace is
+//! being deleted, so that they can be deleted.
 
 use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use k8s_openapi::api::core::v1::{Namespace, ObjectReference, Pod};
+use serde_json::Value;
 use skep_informer::Index;
-use skep_reconcile::Reconciler;
+use skep_reconcile::{Reconciler, WorkQueue};
 
 use super::condition::finished;
 use super::tally::is_managed_elsewhere;
 use super::template::{is_tracked, tracking_patch};
 use crate::context::Context;
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, namespace, uid};
+use crate::objects::{ObjectKey, Objects, name, namespace, uid};
+use crate::owned::Owned;
 use crate::owner::controller_of;
-
-/// The only key of the index.
-const TRACKED: &str = "tracked";
 
 pub(super) async fn run(context: Context) {
     let pods: Objects<Pod> = Objects::namespaced(&context.informers);
     let tracked =
-        pods.informer().index("job-tracking", |pod| is_tracked(pod).then(|| TRACKED.to_owned()).into_iter().collect());
-    let controller = Controller { jobs: Objects::namespaced(&context.informers), pods, tracked };
+        pods.informer().index("job-tracking", |pod| Vec::from_iter(is_tracked(pod).then(|| namespace(pod).to_owned())));
+    let (jobs, namespaces) = (Objects::namespaced(&context.informers), Objects::cluster(&context.informers));
+    let controller = Controller { jobs, namespaces, pods, tracked };
     let queue = context.queue::<Controller>("job-orphan");
-    let jobs = controller.jobs.clone();
-    controller.pods.enqueue_if(&queue, "Pod", move |pod| is_orphan(pod, job_of(&jobs, pod).as_deref()));
+    controller.watch(Owned::new(&context.informers), &queue);
     context.run(controller, queue).await;
 }
 
+#[derive(Clone)]
 struct Controller {
     jobs: Objects<Job>,
+    namespaces: Objects<Namespace>,
     pods: Objects<Pod>,
-    /// Pods with the finalizer.
+    /// Pods with the finalizer, by namespace.
     tracked: Index<Pod>,
 }
 
-/// The Job that controls the pod, if it exists.
-fn job_of(jobs: &Objects<Job>, pod: &Pod) -> Option<Arc<Job>> {
-    let owner = controller_of(&pod.metadata)?;
-    jobs.get(&ObjectKey::new(namespace(pod), &owner.name)).filter(|job| uid(job.as_ref()) == owner.uid)
+impl Controller {
+    fn watch(&self, owned: Owned<Pod>, queue: &WorkQueue<ObjectKey>) {
+        let controller = self.clone();
+        self.pods.enqueue_if(queue, "Pod", move |pod| is_tracked(pod) && controller.is_orphan(pod));
+        let keys = queue.clone();
+        self.jobs.informer().on_change(move |change| {
+            let Some(job) = change.latest().filter(|job| change.new.is_none() || finished(job).is_some()) else {
+                return;
+            };
+            for pod in owned.of(uid(job.as_ref())).iter().filter(|pod| is_tracked(pod)) {
+                keys.add(ObjectKey::of(pod.as_ref()), "Job");
+            }
+        });
+        let (keys, tracked) = (queue.clone(), self.tracked.clone());
+        self.namespaces.informer().on_change(move |change| {
+            let ending = change.new.iter().filter(|namespace| namespace.metadata.deletion_timestamp.is_some());
+            for pod in ending.flat_map(|namespace| tracked.get(name(namespace.as_ref()))) {
+                keys.add(ObjectKey::of(pod.as_ref()), "Namespace");
+            }
+        });
+    }
+
+    fn is_orphan(&self, pod: &Pod) -> bool {
+        let job = controller_of(&pod.metadata).and_then(|owner| {
+            self.jobs.get(&ObjectKey::new(namespace(pod), &owner.name)).filter(|job| uid(job.as_ref()) == owner.uid)
+        });
+        // A Job keeps the last failed pod of an index until it has created the next one. That
+        // cannot happen in a terminating namespace, which deletes the Job only after its pods.
+        let namespace = self.namespaces.get(&ObjectKey::new("", namespace(pod)));
+        let is_ending = namespace.is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some());
+        is_orphan(pod, job.as_deref().filter(|_| !is_ending))
+    }
 }
 
 /// Whether the pod has the finalizer and no Job counts it.
@@ -57,14 +86,16 @@ fn is_orphan(pod: &Pod, job: Option<&Job>) -> bool {
 
 impl Reconciler for Controller {
     type Key = ObjectKey;
-    type Observed = (Arc<Pod>, Option<Arc<Job>>);
-    /// Whether the pod loses its finalizer.
-    type Plan = bool;
+    /// An orphan.
+    type Observed = Arc<Pod>;
+    /// The merge patch that removes its finalizer.
+    type Plan = Value;
     type Applied = ();
     type Error = Error;
 
     fn keys(&self) -> Vec<ObjectKey> {
-        self.tracked.get(TRACKED).iter().map(|pod| ObjectKey::of(pod.as_ref())).collect()
+        let pods = self.tracked.keys().into_iter().flat_map(|namespace| self.tracked.get(&namespace));
+        pods.map(|pod| ObjectKey::of(pod.as_ref())).collect()
     }
 
     fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
@@ -72,20 +103,15 @@ impl Reconciler for Controller {
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Self::Observed>, Error> {
-        let Some(pod) = self.pods.get(key) else { return Ok(None) };
-        let job = job_of(&self.jobs, &pod);
-        Ok(Some((pod, job)))
+        Ok(self.pods.get(key).filter(|pod| self.is_orphan(pod)))
     }
 
-    fn plan((pod, job): &Self::Observed) -> bool {
-        is_orphan(pod, job.as_deref())
+    fn plan(pod: &Arc<Pod>) -> Value {
+        tracking_patch(&pod.metadata, false)
     }
 
-    async fn apply(&self, _: &ObjectKey, (pod, _): &Self::Observed, loses: &bool) -> Result<(), Error> {
-        if *loses {
-            self.pods.merge(pod, &tracking_patch(&pod.metadata, false)).await?;
-        }
-        Ok(())
+    async fn apply(&self, _: &ObjectKey, pod: &Arc<Pod>, patch: &Value) -> Result<(), Error> {
+        self.pods.merge(pod, patch).await.map(drop)
     }
 }
 
@@ -97,7 +123,7 @@ mod tests {
 
     #[test]
     fn only_pods_that_nobody_counts_are_orphans() {
-        let job = |status: serde_json::Value, manager: Option<&str>| -> Job {
+        let job = |status: Value, manager: Option<&str>| -> Job {
             from_value(json!({"spec": {"managedBy": manager, "template": {}}, "status": status})).unwrap()
         };
         let complete = json!({"conditions": [{"type": "Complete", "status": "True"}]});

@@ -44,6 +44,15 @@ pub(crate) async fn run(context: Context) {
             keys.add(Key::Volume(name(volume.as_ref()).to_owned()), "PersistentVolume");
         }
     });
+    // The deletion of a volume waits for its node to answer, or to be deleted.
+    let by_node = controller.volumes.informer().index("local-node", |volume| Vec::from_iter(node_of(volume)));
+    let keys = queue.clone();
+    controller.nodes.informer().on_change(move |change| {
+        let (Some(node), None) = (&change.old, &change.new) else { return };
+        for volume in by_node.get(name(node.as_ref())) {
+            keys.add(Key::Volume(name(volume.as_ref()).to_owned()), "Node");
+        }
+    });
     context.run(controller, queue).await;
 }
 

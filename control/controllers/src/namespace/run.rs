@@ -146,7 +146,11 @@ impl Controller {
     /// Deletes all objects of a resource, and returns those that stay for now.
     async fn delete(&self, namespace: &str, resource: &ApiResource) -> kube::Result<Option<Content>> {
         let api: Api<DynamicObject> = Api::namespaced_with(self.client.clone(), namespace, resource);
-        api.delete_collection(&DeleteParams::background(), &ListParams::default()).await?;
+        match api.delete_collection(&DeleteParams::background(), &ListParams::default()).await {
+            // An aggregated API need not have the verb.
+            Err(kube::Error::Api(status)) if status.is_not_found() || status.code == 405 => delete_each(&api).await?,
+            deleted => drop(deleted?),
+        }
         self.content(namespace, resource).await
     }
 
@@ -183,6 +187,16 @@ impl Controller {
     }
 }
 
+async fn delete_each(api: &Api<DynamicObject>) -> kube::Result<()> {
+    for object in api.list_metadata(&ListParams::default()).await? {
+        match api.delete(object.metadata.name.as_deref().unwrap_or_default(), &DeleteParams::background()).await {
+            Err(kube::Error::Api(status)) if status.is_not_found() => {}
+            deleted => drop(deleted?),
+        }
+    }
+    Ok(())
+}
+
 /// The API versions whose server is unavailable, in upstream's words. They may have objects in the
 /// namespace.
 fn unknown_resources(groups: &APIGroupDiscoveryList) -> Option<String> {
@@ -209,5 +223,44 @@ fn answer(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => status.message.clone(),
         other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::sync::{Arc, Mutex};
+
+    use http::Method;
+    use kube::client::Body;
+    use serde_json::json;
+    use skep_informer::Informers;
+    use skep_reconcile::CancellationToken;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn objects_without_deletecollection_are_deleted_one_by_one() {
+        let left = Arc::new(Mutex::new(vec!["a", "b"]));
+        let api = tower::service_fn(move |request: http::Request<Body>| {
+            let (last, mut left) = (request.uri().path().rsplit('/').next().unwrap(), left.lock().unwrap());
+            let (code, body) = match (request.method() == Method::DELETE, last) {
+                (true, "pods") => (405, json!({"kind": "Status", "status": "Failure", "code": 405})),
+                (true, _) => {
+                    left.retain(|name| *name != last);
+                    (200, json!({"kind": "Status", "status": "Success"}))
+                }
+                (false, _) => {
+                    let items: Vec<_> = left.iter().map(|name| json!({"metadata": {"name": name}})).collect();
+                    (200, json!({"metadata": {}, "items": items}))
+                }
+            };
+            let response = http::Response::builder().status(code).body(Body::from(body.to_string().into_bytes()));
+            std::future::ready(Ok::<_, Infallible>(response.unwrap()))
+        });
+        let (client, stop) = (Client::new(api, "n"), CancellationToken::new());
+        stop.cancel();
+        let controller = Controller { namespaces: Objects::cluster(&Informers::new(client.clone(), stop)), client };
+        assert!(controller.delete("n", &ApiResource::erase::<Pod>(&())).await.unwrap().is_none());
     }
 }

@@ -23,6 +23,17 @@ pub(crate) async fn run(context: Context, ranges: Vec<PodRange>) {
     };
     let queue = context.queue::<Controller>("nodeipam");
     controller.nodes.enqueue_on_change(&queue, "Node");
+    let waiting = controller
+        .nodes
+        .informer()
+        .index("without-pod-cidr", |node| Vec::from_iter(pod_cidrs(node).is_empty().then(String::new)));
+    let keys = queue.clone();
+    controller.nodes.informer().on_change(move |change| {
+        // A deleted node frees its blocks.
+        if change.new.is_none() {
+            waiting.get("").iter().for_each(|node| keys.add(ObjectKey::of(node.as_ref()), "Node"));
+        }
+    });
     // One worker: each reconcile must see the CIDRs that the previous one assigned.
     let options = skep_reconcile::Options { workers: 1, ..context.reconcile.clone() };
     context.run_with(controller, queue, options).await;

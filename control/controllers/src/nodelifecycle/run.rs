@@ -76,7 +76,15 @@ impl Reconciler for Controller {
             self.health_data.lock().unwrap_or_else(PoisonError::into_inner).remove(&key.name);
             return Ok(None);
         };
-        let silent = self.silence(&node, &key.name);
+        let mut silent = self.silence(&node, &key.name);
+        // A stalled watch of Leases must not make a healthy node unreachable.
+        if silent > self.settings.grace
+            && !plan::has_failed(&node)
+            && let Some(lease) = self.leases.read(&ObjectKey::new(LEASES, &key.name)).await?
+        {
+            self.leases.informer().record(Arc::unwrap_or_clone(lease));
+            silent = self.silence(&node, &key.name);
+        }
         let pods = self.of_node.get(&key.name);
         let is_evicting = self.is_evicting(&node, &key.name);
         Ok(Some(Observed { node, silent, pods, is_evicting, settings: self.settings, now: now() }))

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaim, PodResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::json;
 use skep_informer::{Index, Recorder, reference};
 use skep_kubernetes::resourceclaim::{
@@ -28,8 +28,8 @@ const NAMES_LEN_MAX: usize = 56;
 pub(super) async fn run(context: &Context) {
     let (pods, claims): (Objects<Pod>, Objects<ResourceClaim>) =
         (Objects::namespaced(&context.informers), Objects::namespaced(&context.informers));
-    let by_template = pods.informer().index("missing-claim-template", |pod| {
-        let templates = missing(pod).filter_map(|entry| entry.resource_claim_template_name.as_deref());
+    let by_template = pods.informer().index("claim-template", |pod| {
+        let templates = pod_claims(pod).filter_map(|entry| entry.resource_claim_template_name.as_deref());
         templates.map(|template| ObjectKey::new(namespace(pod), template).to_string()).collect()
     });
     let by_claim = super::release::pods_by_claim(&pods);
@@ -53,8 +53,12 @@ pub(super) async fn run(context: &Context) {
     let keys = queue.clone();
     controller.claims.informer().on_change(move |change| {
         let is_allocated = |claim: &Option<Arc<ResourceClaim>>| claim.as_deref().and_then(allocation).is_some();
-        let allocated = change.new.iter().filter(|_| is_allocated(&change.new) && !is_allocated(&change.old));
-        let users = allocated.flat_map(|claim| by_claim.get(&ObjectKey::of(claim.as_ref()).to_string()));
+        let matters = change.new.is_none() || (is_allocated(&change.new) && !is_allocated(&change.old));
+        let users = change
+            .latest()
+            .filter(|_| matters)
+            .into_iter()
+            .flat_map(|claim| by_claim.get(&ObjectKey::of(claim.as_ref()).to_string()));
         users.for_each(|pod| keys.add(ObjectKey::of(pod.as_ref()), "ResourceClaim"));
     });
     context.run(controller, queue).await;
@@ -76,7 +80,7 @@ struct Observed {
 }
 
 struct Plan {
-    /// For each entry that the pod's status lacks: its name, and where its claim comes from.
+    /// For each entry without a claim: its name, and where its claim comes from.
     entries: Vec<(String, Source)>,
     reserve: Vec<Arc<ResourceClaim>>,
 }
@@ -88,9 +92,14 @@ enum Source {
     MissingTemplate(String),
 }
 
-/// The entries whose claims are not created yet.
-fn missing(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
-    pod_claims(pod).filter(|entry| claim_name(pod, entry).is_err())
+/// The entries whose claims are to be created from templates: for the first time, or because they
+/// were deleted.
+fn missing(Observed { pod, claims, .. }: &Observed) -> impl Iterator<Item = &PodResourceClaim> {
+    let is_missing = |entry: &&PodResourceClaim| match claim_name(pod, entry) {
+        Ok(name) => entry.resource_claim_name.is_none() && name.is_some_and(|name| !claims.contains_key(name)),
+        Err(_) => true,
+    };
+    pod_claims(pod).filter(is_missing)
 }
 
 fn plan(observed: &Observed) -> Plan {
@@ -113,7 +122,7 @@ fn plan(observed: &Observed) -> Plan {
         (is_usable && check_owner(pod, entry, claim).is_ok() && !is_reserved_for(claim, pod)).then(|| Arc::clone(claim))
     };
     Plan {
-        entries: missing(pod).map(|entry| (entry.name.clone(), source(entry))).collect(),
+        entries: missing(observed).map(|entry| (entry.name.clone(), source(entry))).collect(),
         reserve: pod_claims(pod).filter(|_| pod::node_name(pod).is_some()).filter_map(unreserved).collect(),
     }
 }
@@ -132,7 +141,7 @@ fn from_template(pod: &Pod, entry: &str, template: &ResourceClaimTemplate) -> Re
         generate_name: Some(prefix.trim_start_matches('-').to_owned()),
         labels: meta.labels,
         annotations: Some(annotations),
-        owner_references: Some(vec![controller_reference(pod)]),
+        owner_references: Some(vec![OwnerReference { block_owner_deletion: None, ..controller_reference(pod) }]),
         ..ObjectMeta::default()
     };
     ResourceClaim { metadata, spec: template.spec, status: None }
@@ -156,7 +165,7 @@ impl Reconciler for Controller {
             .chain(self.of_owner.get(uid(pod.as_ref())))
             .filter(|claim| namespace(claim.as_ref()) == key.namespace);
         let claims = claims.map(|claim| (name(claim.as_ref()).to_owned(), claim)).collect();
-        let templates = missing(&pod).filter_map(|entry| entry.resource_claim_template_name.as_ref());
+        let templates = pod_claims(&pod).filter_map(|entry| entry.resource_claim_template_name.as_ref());
         let templates = templates.filter_map(|name| Some((name.clone(), self.templates.get(&beside(name))?))).collect();
         Ok(Some(Observed { pod, claims, templates }))
     }
@@ -169,7 +178,7 @@ impl Reconciler for Controller {
         let pod = observed.pod.as_ref();
         let mut statuses =
             pod.status.as_ref().and_then(|status| status.resource_claim_statuses.clone()).unwrap_or_default();
-        let known = statuses.len();
+        let known = statuses.clone();
         for (entry, source) in &plan.entries {
             let failed = |why: String| {
                 warning(
@@ -191,9 +200,10 @@ impl Reconciler for Controller {
                     continue;
                 }
             };
+            statuses.retain(|status| status.name != *entry);
             statuses.push(PodResourceClaimStatus { name: entry.clone(), resource_claim_name: Some(claim) });
         }
-        if statuses.len() > known {
+        if statuses != known {
             let meta = json!({"uid": uid(pod), "resourceVersion": pod.metadata.resource_version});
             self.pods
                 .merge_status(pod, &json!({"metadata": meta, "status": {"resourceClaimStatuses": statuses}}))

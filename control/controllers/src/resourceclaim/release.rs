@@ -23,9 +23,7 @@ pub(super) async fn run(context: &Context) {
     controller.claims.enqueue_on_change(&queue, "ResourceClaim");
     let keys = queue.clone();
     controller.pods.informer().on_change(move |change| {
-        let is_replaced = |old: &Pod| change.new.as_ref().is_none_or(|new| uid(new.as_ref()) != uid(old));
-        let gone = change.old.iter().filter(|old| is_replaced(old));
-        for pod in gone.chain(change.new.iter().filter(|new| is_done(new))) {
+        if let Some(pod) = change.latest().filter(|pod| change.new.is_none() || is_done(pod)) {
             claim_keys(pod).for_each(|key| keys.add(key, "Pod"));
         }
     });

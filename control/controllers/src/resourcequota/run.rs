@@ -1,6 +1,7 @@
 //! The controller. Its keys are quotas.
 
 use std::fmt::Debug;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, Service};
@@ -10,7 +11,7 @@ use kube::core::NamespaceResourceScope;
 use kube::{Api, Client};
 use skep_admission::Amounts;
 use skep_admission::quota::GroupResource;
-use skep_reconcile::{Reconciler, WorkQueue};
+use skep_reconcile::{Options, Reconciler, WorkQueue};
 use skep_registry::{ApiObject, TypedObject};
 
 use super::monitor::QuotaMonitor;
@@ -18,6 +19,10 @@ use super::plan::{self, CLAIMS, DEVICE_CLAIMS, PODS, SERVICES};
 use crate::context::Context;
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, Writable, namespace, with_keys_of};
+
+/// A terminating pod stops counting when its grace period ends, and no watch reports that.
+/// Upstream: `--resource-quota-sync-period`.
+const RESYNC: Duration = Duration::from_mins(5);
 
 pub(crate) async fn run(context: Context) {
     let queue = context.queue::<Controller>("resourcequota");
@@ -38,7 +43,8 @@ pub(crate) async fn run(context: Context) {
     // A cancelled expansion releases storage.
     enqueue_on_release(&Objects::<PersistentVolumeClaim>::namespaced(&context.informers), CLAIMS, &quotas, &queue);
     let controller = Controller { client: context.client.clone(), quotas, monitor: monitor.clone() };
-    tokio::join!(monitor.run(context.stop.clone()), context.run(controller, queue));
+    let options = Options { resync: RESYNC, ..context.reconcile.clone() };
+    tokio::join!(monitor.run(context.stop.clone()), context.run_with(controller, queue, options));
 }
 
 /// Enqueues the quotas of a namespace when one of its objects is deleted, changes its usage, or

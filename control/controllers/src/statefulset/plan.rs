@@ -135,13 +135,13 @@ fn plan_parallel(replicas: &Replicas<'_>, changes: &mut Changes) {
     let burst = burst(replicas.set);
     for ordinal in replicas.wanted.clone() {
         if changes.create.len() == burst {
-            return;
+            break;
         }
         replicas.plan_wanted(ordinal, changes);
     }
     replicas.own_surplus_claims(changes);
     replicas.surplus().filter(|pod| !is_terminating(pod)).for_each(|pod| changes.delete.push(Arc::clone(pod)));
-    if changes.delete.is_empty() {
+    if changes.delete.is_empty() && changes.create.len() < burst {
         replicas.plan_update(changes);
     }
 }

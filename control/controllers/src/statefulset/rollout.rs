@@ -16,7 +16,7 @@ use crate::objects::name;
 pub(super) struct Rollout<'a> {
     set: &'a StatefulSet,
     /// Pods are updated only when a user deletes them.
-    pub(super) on_delete: bool,
+    on_delete: bool,
     /// Pods below this ordinal keep the current revision.
     first: i32,
     /// How many pods may be unavailable during an update.

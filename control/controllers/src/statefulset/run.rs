@@ -30,6 +30,16 @@ pub(crate) async fn run(context: Context) {
     sets.enqueue_on_change(&queue, "StatefulSet");
     controller.pods.enqueue_controllers(sets, history::selector, &queue, "Pod");
     controller.revisions.enqueue_controllers(sets, history::selector, &queue, "ControllerRevision");
+    // A pod of another owner may have had the name of one of the set's.
+    let (named, keys) = (sets.clone(), queue.clone());
+    controller.pods.objects.informer().on_change(move |change| {
+        let (Some(pod), None) = (&change.old, &change.new) else { return };
+        let Some((set, _)) = name(pod.as_ref()).rsplit_once('-') else { return };
+        let key = ObjectKey::new(namespace(pod.as_ref()), set);
+        if named.get(&key).is_some() {
+            keys.add(key, "Pod");
+        }
+    });
     // A pod may wait until an old claim is gone, or need a new one.
     let (sets, keys) = (sets.clone(), queue.clone());
     controller.claims.informer().on_change(move |change| {
@@ -78,6 +88,14 @@ impl Reconciler for Controller {
         self.pods.adopt_and_release(set, &plan.adopt, &plan.release).await?;
         self.revisions.apply(set, &plan.history).await?;
         let changes = &plan.changes;
+        // Creations come last, so that a quota that refuses them cannot block a scale-down.
+        for (claim, owners) in &changes.own_claims {
+            self.claims.merge(claim, &owners_patch(&claim.metadata, owners)).await?;
+        }
+        for (pod, labels) in &changes.label {
+            self.pods.objects.merge(pod, &json!({"metadata": {"uid": pod.metadata.uid, "labels": labels}})).await?;
+        }
+        self.control.delete(set, &changes.delete).await?;
         let created = |claim: &PersistentVolumeClaim| {
             let message = format!("Create Claim {} in StatefulSet {} success", name(claim), name(set));
             normal(&self.control.recorder, reference(set), "SuccessfulCreate", message);
@@ -88,13 +106,6 @@ impl Reconciler for Controller {
             warning(&self.control.recorder, reference(set), "FailedCreate", message);
         }
         outcome?;
-        for (claim, owners) in &changes.own_claims {
-            self.claims.merge(claim, &owners_patch(&claim.metadata, owners)).await?;
-        }
-        for (pod, labels) in &changes.label {
-            self.pods.objects.merge(pod, &json!({"metadata": {"uid": pod.metadata.uid, "labels": labels}})).await?;
-        }
-        self.control.delete(set, &changes.delete).await?;
         self.control.create(set, &changes.create.iter().collect::<Vec<_>>()).await
     }
 

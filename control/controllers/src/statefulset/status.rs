@@ -20,7 +20,7 @@ pub(super) fn plan(replicas: &Replicas<'_>) -> (StatefulSetStatus, Option<Signed
     let ready = count(&|pod| pod::phase(pod) == "Running" && pod::is_ready(pod));
     let updated = of_revision(update);
     // The update is complete.
-    if !replicas.rollout.on_delete && [total, ready, updated] == [set.spec.replicas.unwrap_or(1); 3] {
+    if [total, ready, updated] == [set.spec.replicas.unwrap_or(1); 3] {
         current = update;
     }
     let known = set.status.clone().unwrap_or_default();

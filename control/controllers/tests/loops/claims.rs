@@ -266,3 +266,28 @@ async fn an_attributes_class_is_kept_while_it_is_in_use() {
     eventually("the volume's class is gone", async || is_gone("fast").await).await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiting_pod_is_nominated_and_its_claim_says_when_it_is_unused() {
+    let cluster = Cluster::start().await;
+    let storage = Storage::new(cluster.client());
+    storage.label("small").await;
+    storage.add_class("slow", "example.com/slow").await;
+    storage.add_claim("data", "slow", "ReadWriteOnce").await;
+    storage.add_pod("p", json!({"persistentVolumeClaim": {"claimName": "data"}})).await;
+    eventually("the pod is nominated", async || {
+        json!(storage.pods.get("p").await.unwrap().status)["nominatedNodeName"] == "small"
+    })
+    .await;
+    let reserved = json!({"claimRef": {"namespace": "default", "name": "data"}});
+    storage.add_volume("v", "slow", "ReadWriteOnce", "small", reserved).await;
+    storage.runs_on("p", "small").await;
+    let is_unused = async |status: &str| {
+        let condition = &json!(storage.claims.get("data").await.unwrap().status)["conditions"][0];
+        condition["type"] == "Unused" && condition["status"] == status
+    };
+    eventually("the claim is used", async || is_unused("False").await).await;
+    storage.pods.delete("p", &DeleteParams::default()).await.unwrap();
+    eventually("the claim is unused", async || is_unused("True").await).await;
+    cluster.stop().await;
+}

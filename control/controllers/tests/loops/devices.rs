@@ -209,3 +209,16 @@ async fn a_pod_waits_for_binding_conditions_and_moves_on_after_a_failure() {
     assert_eq!(site.node_of("p").await, "small");
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_claim_is_created_again_from_its_template() {
+    let cluster = Cluster::start().await;
+    let site = Site::new(&cluster).await;
+    site.template(one_gpu()).await;
+    site.pod("p", None, json!({})).await;
+    site.waits("p", "cannot allocate").await;
+    site.claims.delete_collection(&DeleteParams::default(), &ListParams::default()).await.unwrap();
+    site.publish("small", gpus(&["a"])).await;
+    assert_eq!(site.node_of("p").await, "small");
+    cluster.stop().await;
+}

@@ -10,6 +10,7 @@ mod claims;
 mod cluster;
 mod crashes;
 mod daemons;
+mod deletions;
 mod devices;
 mod jobs;
 mod namespaces;

@@ -156,3 +156,20 @@ async fn a_pod_with_the_right_name_is_adopted_and_labelled() {
     assert_eq!((owners("db-0").await, owners("db-x").await), (1, 0));
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_update_on_delete_completes() {
+    let cluster = Cluster::start().await;
+    let client = cluster.client();
+    create(&client, json!({"replicas": 1, "updateStrategy": {"type": "OnDelete"}})).await;
+    has(&client, &[("db-0", "one")]).await;
+    patch(&client, image("two")).await;
+    let is_complete = async || {
+        let status = sets(&client).get("db").await.unwrap().status.unwrap_or_default();
+        status.current_revision == status.update_revision
+    };
+    eventually("the update has begun", async || !is_complete().await).await;
+    Api::<Pod>::default_namespaced(client.clone()).delete("db-0", &DeleteParams::default()).await.unwrap();
+    eventually("the update is complete", is_complete).await;
+    cluster.stop().await;
+}

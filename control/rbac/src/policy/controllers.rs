@@ -3,8 +3,9 @@
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule};
 
 use super::{
-    APPS, AUTHORIZATION, AUTOSCALING, BATCH, CERTIFICATES, CONTROLLER_MANAGER, CORE, DISCOVERY, EXTENSIONS, NETWORKING,
-    POLICY, RBAC, READ, RESOURCE, STORAGE, binding, events, named, role, rule, service_account, user,
+    APPS, AUTHORIZATION, AUTOSCALING, BATCH, CERTIFICATES, CONTROLLER_MANAGER, COORDINATION, CORE, DISCOVERY,
+    EXTENSIONS, NETWORKING, POLICY, RBAC, READ, RESOURCE, STORAGE, binding, events, named, role, rule, service_account,
+    user,
 };
 
 const PREFIX: &str = "system:controller:";
@@ -374,6 +375,7 @@ fn cluster() -> Vec<(&'static str, Vec<PolicyRule>)> {
                 rule(&["patch", "update"], &[CORE], &["nodes/status"]),
                 rule(&["patch", "update"], &[CORE], &["pods/status"]),
                 rule(&["delete", "get", "list", "watch"], &[CORE], &["pods"]),
+                rule(&["get"], &[COORDINATION], &["leases"]),
                 events(),
             ],
         ),
