@@ -37,9 +37,14 @@ fn rounded(capacity: &DeviceCapacity, requested: Option<Quantity>) -> Option<Qua
     if let Some(range) = &policy.valid_range {
         let min = amount(&range.min);
         let mut taken = requested.max(min);
-        if let Some(step) = range.step.as_ref().map(|step| amount(step).value()).filter(|step| *step > 0) {
-            let rest = (taken - min).value() % step;
-            taken = min + Quantity::from_value((taken - min).value()) + Quantity::from_value((step - rest) % step);
+        if let Some(step) = range.step.as_ref().map(amount).filter(|step| *step > Quantity::ZERO) {
+            // Thousandths would overflow for the largest whole amounts.
+            let (count, of): (fn(Quantity) -> i64, fn(i64) -> Quantity) = match step.is_whole() {
+                true => (Quantity::value, Quantity::from_value),
+                false => (Quantity::millis, Quantity::from_millis),
+            };
+            let (above, step) = (count(taken - min), count(step));
+            taken = min + of(above) + of((step - above % step) % step);
         }
         return range.max.as_ref().is_none_or(|max| taken <= amount(max)).then_some(taken);
     }
@@ -74,5 +79,12 @@ mod tests {
             let taken = rounded(&capacity, requested.map(Quantity::from_value)).map(Quantity::value);
             assert_eq!(taken, expected, "{policy} {requested:?}");
         }
+    }
+
+    #[test]
+    fn a_step_can_be_a_fraction() {
+        let policy = json!({"default": "100m", "validRange": {"min": "100m", "step": "250m"}});
+        let capacity = from_value(json!({"value": "1", "requestPolicy": policy})).unwrap();
+        assert_eq!(rounded(&capacity, Some(Quantity::from_millis(400))), Some(Quantity::from_millis(600)));
     }
 }

@@ -70,6 +70,18 @@ impl CsiDrivers {
         Some(CsiVolume { driver: class.provisioner.clone(), handle: claim.to_owned() })
     }
 
+    /// A driver of these volumes that sets `preventPodSchedulingIfMissing` and is not installed on
+    /// the node (KEP-5030).
+    pub(crate) fn missing_on<'a>(&self, node: &str, wanted: &'a BTreeSet<CsiVolume>) -> Option<&'a str> {
+        let is_required = |name: &str| {
+            self.drivers.get("", name).is_some_and(|driver| driver.spec.prevent_pod_scheduling_if_missing == Some(true))
+        };
+        let is_installed = |name: &str| {
+            self.nodes.get("", node).is_some_and(|node| node.spec.drivers.iter().any(|driver| driver.name == name))
+        };
+        wanted.iter().map(|volume| volume.driver.as_str()).find(|driver| is_required(driver) && !is_installed(driver))
+    }
+
     /// Whether these volumes would exceed a driver's attach limit on the node.
     pub(crate) fn is_full(&self, node: &NodeInfo, wanted: &BTreeSet<CsiVolume>) -> bool {
         let Some(held) = Some(node.name()).filter(|_| !wanted.is_empty()).and_then(|name| self.nodes.get("", name))
@@ -252,5 +264,15 @@ mod tests {
         let expression = json!({"key": "host", "operator": "In", "values": ["a"]});
         capacity("expression", json!({"matchExpressions": [expression]}), json!({"capacity": "2Gi"}));
         assert!(has_room());
+    }
+
+    #[test]
+    fn a_driver_can_keep_pods_from_nodes_that_lack_it() {
+        let (cluster, csi) = Cluster::new();
+        cluster.add_claim("one", None);
+        let wanted = csi.volumes_of(&pod("new", &["one"]));
+        assert_eq!(csi.missing_on("b", &wanted), None);
+        add(&cluster.drivers, json!({"metadata": {"name": DRIVER}, "spec": {"preventPodSchedulingIfMissing": true}}));
+        assert_eq!(["a", "b"].map(|node| csi.missing_on(node, &wanted)), [None, Some(DRIVER)]);
     }
 }

@@ -151,7 +151,7 @@ impl PodInfo {
     }
 
     /// Its init containers and its containers.
-    pub(crate) fn containers(&self) -> impl Iterator<Item = &Container> {
+    pub(crate) fn containers(&self) -> impl Iterator<Item = &Container> + Clone {
         self.spec().into_iter().flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers))
     }
 }

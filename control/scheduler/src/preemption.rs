@@ -78,13 +78,12 @@ impl Budgets {
 }
 
 impl Budget {
-    /// `None` if it covers no pods. As upstream, that includes an empty selector.
+    /// `None` if it has no selector, and so covers no pods. An empty selector covers all.
     fn new(budget: &PodDisruptionBudget) -> Option<Self> {
         let status = budget.status.as_ref();
         let disrupted = status.and_then(|status| status.disrupted_pods.as_ref());
-        let selector = LabelSelector::from_api(budget.spec.as_ref()?.selector.as_ref()?).ok();
         Some(Self {
-            selector: selector.filter(|selector| !selector.is_everything())?,
+            selector: LabelSelector::from_api(budget.spec.as_ref()?.selector.as_ref()?).ok()?,
             allowed: status.and_then(|status| status.disruptions_allowed).unwrap_or_default(),
             disrupted: disrupted.into_iter().flat_map(|pods| pods.keys().cloned()).collect(),
         })

@@ -44,10 +44,6 @@ impl Selector {
         Some(Self { parsed: LabelSelector::from_api(selector).ok()?, anchors })
     }
 
-    pub(crate) fn is_everything(&self) -> bool {
-        self.parsed.is_everything()
-    }
-
     pub(crate) fn matches(&self, labels: Option<&BTreeMap<String, String>>) -> bool {
         self.parsed.matches(labels)
     }

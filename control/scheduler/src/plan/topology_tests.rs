@@ -102,6 +102,8 @@ fn pods_are_spread_over_domains() {
     let strict = spread("DoNotSchedule", json!({}));
     assert_eq!(choices(&snapshot, &db(&strict)), "c");
     assert_eq!(choices(&snapshot, &db(&spread("ScheduleAnyway", json!({})))), "c");
+    assert_eq!(choices(&snapshot, &db(&spread("DoNotSchedule", json!({"labelSelector": {}})))), "c", "all pods count");
+    assert_eq!(choices(&snapshot, &db(&spread("DoNotSchedule", json!({"labelSelector": null})))), "a b c", "none does");
     // With the third zone missing, the global minimum is zero.
     let three_zones = spread("DoNotSchedule", json!({"minDomains": 3}));
     assert_eq!(choices(&snapshot, &db(&three_zones)), "c");

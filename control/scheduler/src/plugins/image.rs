@@ -6,7 +6,7 @@ use crate::node_info::NodeInfo;
 const MIB: i64 = 1024 * 1024;
 /// Smaller images do not count.
 const BYTES_MIN: i64 = 23 * MIB;
-/// Upper bound per container.
+/// Upper bound per container or image volume.
 const BYTES_MAX: i64 = 1000 * MIB;
 
 /// Prefers nodes that already have the pod's images.
@@ -17,6 +17,7 @@ impl Plugin for ImageLocality {
         let volumes =
             pod.spec()?.volumes.iter().flatten().filter_map(|volume| volume.image.as_ref()?.reference.as_ref());
         let names = pod.containers().filter_map(|container| container.image.as_ref()).chain(volumes);
+        let most = BYTES_MAX * names.clone().count().max(1) as i64;
         let images = names.filter_map(|name| snapshot.image(&normalized(name)));
         // An image that only few nodes have counts less, so that not all pods go to these nodes.
         let share = |nodes: u32| f64::from(nodes) / snapshot.nodes().len() as f64;
@@ -25,7 +26,7 @@ impl Plugin for ImageLocality {
         if images.is_empty() {
             return None;
         }
-        let most = BYTES_MAX * pod.containers().count().max(1) as i64;
+
         Some(Box::new(move |node| {
             let held = images.iter().filter(|(image, _)| image.is_on(node.id));
             let held_bytes = held.fold(0, |sum: i64, (_, bytes)| sum.saturating_add(*bytes));

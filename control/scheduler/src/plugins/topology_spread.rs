@@ -224,8 +224,7 @@ impl PodTopologySpread {
             let selector = default.or(constraint.label_selector.as_ref()).and_then(Selector::new);
             let selects_pod = selector.as_ref().is_some_and(|selector| selector.matches(own_labels));
             let pods = PodQuery::Staying(PodSelector {
-                // As upstream, an empty selector counts no other pod.
-                labels: selector.filter(|selector| !selector.is_everything()),
+                labels: selector,
                 namespaces: [pod.namespace().to_owned()].into(),
                 namespace_selector: None,
             });

@@ -132,11 +132,15 @@ pub(super) fn restrictions(args: &Args, handle: &Handle) -> Made {
     }))
 }
 
-/// Filters out nodes whose CSI drivers cannot take the pod's volumes as well.
+/// Filters out nodes whose CSI drivers are missing, or cannot take the pod's volumes as well.
 pub(super) fn limits(args: &Args, handle: &Handle) -> Made {
     args.none(VolumePlugin::new(handle, |cycle| {
         let Some(PodVolumes { csi: Some(csi), csi_volumes, .. }) = cycle.state.read() else { return Ok(None) };
-        filter_by(Refusal::unschedulable("node(s) exceed max volume count"), |node| !csi.is_full(node, csi_volumes))
+        Ok(Some(Box::new(|node| match csi.missing_on(node.name(), csi_volumes) {
+            Some(driver) => Err(Refusal::unschedulable(format!("{driver} CSI driver is not installed on the node"))),
+            None if csi.is_full(node, csi_volumes) => Err(Refusal::unschedulable("node(s) exceed max volume count")),
+            None => Ok(()),
+        })))
     }))
 }
 

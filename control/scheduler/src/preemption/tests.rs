@@ -109,3 +109,13 @@ fn the_message_says_why_preemption_helps_on_no_node() {
          1 Preemption is not helpful for scheduling."
     );
 }
+
+#[test]
+fn an_empty_selector_protects_the_whole_namespace_and_a_missing_one_nothing() {
+    let elsewhere = pod("a", 3, 4, json!({"metadata": {"namespace": "other"}}));
+    let snapshot = cluster(&[&[elsewhere], &[pod("b", 2, 4, Value::Null)]]);
+    for (selector, expected) in [(json!({}), some("n0", &["a"])), (Value::Null, some("n1", &["b"]))] {
+        let budget = from_value(json!({"spec": {"selector": selector}, "status": {"disruptionsAllowed": 0}})).unwrap();
+        assert_eq!(decide(&snapshot, &pod("p", 9, 2, Value::Null), &[budget]), expected);
+    }
+}

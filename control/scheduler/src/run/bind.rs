@@ -5,14 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use k8s_openapi::api::core::v1::Pod;
+use kube::Api;
+use kube::api::{Patch, PatchParams};
+use serde_json::json;
 use skep_informer::{EventType, reference};
 use skep_supervisor::catch_future;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
-use tracing::info;
+use tracing::{debug, info};
 
-use super::Turn;
 use super::metrics::{self, Outcome};
+use super::{Turn, nominated_to};
 use crate::plan::ScheduleResult;
 use crate::profile::{Enabled, Point};
 
@@ -65,16 +69,32 @@ impl Turn {
         if let Some(prepared) = steps.as_mut().now_or_never() {
             return prepared;
         }
-        *slot = None;
         let (uid, deleted) = (&self.pod.resources.uid, CancellationToken::new());
         self.shared.with(|state| match state.queue.contains(uid) {
             true => drop(state.waiting.insert(Arc::clone(uid), deleted.clone())),
             false => deleted.cancel(),
         });
+        self.announce(node).await;
+        *slot = None;
         let prepared = deleted.run_until_cancelled(steps).await;
-        self.shared.with(|state| state.waiting.remove(uid));
+        let is_wanted = self.shared.with(|state| state.waiting.remove(uid)).is_some();
         *slot = Arc::clone(&self.shared.slots).acquire_owned().await.ok();
-        prepared.unwrap_or_else(|| Err("pod does not exist any more".to_owned()))
+        prepared.filter(|_| is_wanted).unwrap_or_else(|| Err("pod was deleted or preempted".to_owned()))
+    }
+
+    /// Sets `status.nominatedNodeName`, so that a cluster autoscaler keeps the node while the pod
+    /// waits, and the next scheduler chooses it again (KEP-5278).
+    async fn announce(&self, node: &str) {
+        let (shared, pod) = (&self.shared, &self.pod);
+        if shared.pods.get(pod.namespace(), pod.name()).is_none_or(|current| nominated_to(&current) == Some(node)) {
+            return;
+        }
+        let api: Api<Pod> = Api::namespaced(shared.client.clone(), pod.namespace());
+        let patch = Patch::Merge(json!({"metadata": {"uid": pod.uid()}, "status": {"nominatedNodeName": node}}));
+        match api.patch_status(pod.name(), &PatchParams::default(), &patch).await {
+            Ok(written) => shared.pods.record(written),
+            Err(error) => debug!(%error, "failed to write the nominated node"),
+        }
     }
 
     async fn run_binders(&self, node: &str) -> Result<(), String> {

@@ -91,8 +91,7 @@ fn on_pod(shared: &Shared, state: &mut State, old: Option<&Arc<Pod>>, new: Optio
     fn uid(pod: &Pod) -> &str {
         pod.metadata.uid.as_deref().unwrap_or_default()
     }
-    // The pod is gone, or another pod has its name and the watch missed the deletion.
-    if let Some(old) = old.filter(|old| new.is_none_or(|new| uid(new) != uid(old))) {
+    if let (Some(old), None) = (old, new) {
         state.remove_pod(uid(old));
     }
     let Some(pod) = new else { return };

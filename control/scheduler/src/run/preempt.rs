@@ -62,7 +62,13 @@ impl Turn {
         let mut chosen = None;
         if !is_helped && self.profile.preemption.is_some() {
             match self.choose_victims(error, hints).await {
-                Ok(candidate) => (remarks, chosen) = (Vec::new(), Some(candidate)),
+                Ok(candidate) => {
+                    let (node, victims) = (&candidate.node, candidate.victims.len());
+                    let found = format!(
+                        "preemption: found a potential placement for pod on node {node}, preempting {victims} victims"
+                    );
+                    (remarks, chosen) = (vec![found], Some(candidate));
+                }
                 Err(remark) => remarks.push(remark),
             }
         }
@@ -112,6 +118,11 @@ impl Turn {
 
     /// Records the preemption in a victim's status, and deletes the victim.
     async fn evict(&self, victim: &PodResources, node: &str) -> kube::Result<()> {
+        // A pod that waits in Permit or PreBind runs nothing yet, and only returns to the queue.
+        if let Some(waiting) = self.shared.with(|state| state.waiting.remove(&victim.uid)) {
+            waiting.cancel();
+            return Ok(());
+        }
         let (namespace, name) = (&victim.class.namespace, &victim.name);
         let is_victim = |pod: &Arc<Pod>| pod.metadata.uid.as_deref() == Some(&victim.uid);
         let Some(pod) = self.shared.pods.get(namespace, name).filter(is_victim) else { return Ok(()) };

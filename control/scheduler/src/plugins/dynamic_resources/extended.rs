@@ -72,7 +72,7 @@ pub(super) fn plan_claim(pod: &Pod, provided: &Provided) -> (ResourceClaim, Vec<
             requests.push(DeviceRequest { name, exactly, first_available: None });
         }
     }
-    let owner = pod.controller_owner_ref(&()).map(|owner| OwnerReference { block_owner_deletion: Some(true), ..owner });
+    let owner = pod.controller_owner_ref(&()).map(|owner| OwnerReference { block_owner_deletion: None, ..owner });
     let metadata = ObjectMeta {
         namespace: pod.namespace(),
         generate_name: Some(format!("{}-extended-resources-", pod.name_any())),
