@@ -226,6 +226,11 @@ fn actions_and_annotations_are_those_of_the_binding() {
         "validationActions": ["Warn", "Audit"]}]);
     assert_eq!(failure, expected);
     assert_eq!(verdict.annotations.len(), 2);
+    let two = json!({"validations": [{"expression": "false"}, {"expression": "true"}, {"expression": "false"}]});
+    let verdict = validated(two, json!({"validationActions": ["Audit"]}));
+    let failures: Vec<Value> =
+        serde_json::from_str(&verdict.annotations["validation.policy.admission.k8s.io/validation_failure"]).unwrap();
+    assert_eq!(failures.iter().map(|failure| &failure["expressionIndex"]).collect::<Vec<_>>(), [0, 2]);
     let conditional = json!({"matchConditions": [{"name": "c", "expression": "request.name != 'web'"}],
         "validations": [{"expression": "false"}]});
     assert_eq!(refusal(conditional, json!({})), None);

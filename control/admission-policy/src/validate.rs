@@ -116,9 +116,15 @@ impl Verdict {
                     violation.message
                 )),
                 "Audit" => {
-                    let failure = json!([{"message": violation.message, "policy": policy, "binding": name,
-                        "expressionIndex": violation.index, "validationActions": binding.actions}]);
-                    self.annotations.entry(FAILURE_ANNOTATION.to_owned()).or_insert_with(|| failure.to_string());
+                    let failure = json!({"message": violation.message, "policy": policy, "binding": name,
+                        "expressionIndex": violation.index, "validationActions": binding.actions});
+                    // The annotation is one JSON list of all failures.
+                    let list = self.annotations.entry(FAILURE_ANNOTATION.to_owned()).or_default();
+                    match list.strip_suffix(']') {
+                        None => *list = format!("[{failure}]"),
+                        Some(known) if known.len() < ANNOTATION_BYTES_MAX => *list = format!("{known},{failure}]"),
+                        Some(_) => {}
+                    }
                 }
                 _ => {}
             }

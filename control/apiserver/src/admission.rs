@@ -27,6 +27,7 @@ mod runtime;
 mod service_account;
 mod storage;
 mod tolerations;
+mod topology;
 mod untyped;
 mod webhook;
 
@@ -91,6 +92,13 @@ impl Attributes<'_> {
         self.request.subresource.is_empty() && served.group == group && served.plural == plural
     }
 
+    /// Whether this is a review of a token or of access. No webhook or policy sees these, since a
+    /// broken one would lock everybody out.
+    fn is_review(&self) -> bool {
+        let group = &self.target.served.group;
+        *group == "authentication.k8s.io" || *group == "authorization.k8s.io"
+    }
+
     /// The object's name in errors. As upstream, the mutating phase gives only the prefix of a
     /// generated name, so that events for repeated rejections are aggregated.
     fn name(&self) -> &str {
@@ -125,6 +133,7 @@ const MUTATING: &[(&str, Mutate)] = &[
     ("StorageObjectInUseProtection", storage::protect),
     ("RuntimeClass", runtime::fill),
     ("DefaultIngressClass", ingress::fill_class),
+    (topology::NAME, topology::fill),
 ];
 
 /// Validating plugins by upstream's names.

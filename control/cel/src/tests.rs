@@ -122,6 +122,7 @@ fn schema_determines_types_and_names() {
         "self.long == duration('60m')",
         "type(self.number) == double",
         "self.a__dash__b == 'x' && self.__namespace__ == 'n'",
+        "self.set == ['a', 'b'] && self.set != ['a', 'a']",
     ] {
         assert_eq!(run_with(rule, &schema, &value), Outcome::Value(ResultValue::Bool(true)), "{rule}");
     }

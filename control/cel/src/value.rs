@@ -302,6 +302,11 @@ impl<'a> Val<'a> {
             };
             return Some(raw_a.iter().zip(&a).all(is_in_b));
         }
+        if unordered(self) {
+            // The other list may have duplicates.
+            let has_all = a.iter().all(|item| b.iter().any(|other| item.equals(other)));
+            return Some(has_all && b.iter().all(|other| a.iter().any(|item| item.equals(other))));
+        }
         Some(a.iter().zip(&b).all(|(a, b)| a.equals(b)))
     }
 

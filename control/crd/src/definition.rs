@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as api;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::Value;
-use skep_registry::{Cell, Column, Errors, Kind, Subresource};
+use skep_registry::{Cell, Column, ColumnType, Errors, Kind, Subresource, column, text_column};
 
 mod names;
 mod schema;
@@ -31,8 +31,16 @@ impl Kind for Definitions {
     const CATEGORIES: &'static [&'static str] = &["api-extensions"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const GENERATIONS: bool = true;
-    const COLUMNS: &'static [Column] =
-        &[skep_registry::NAME_COLUMN, skep_registry::text_column("Created At", "Creation time of the object.")];
+    const COLUMNS: &'static [Column] = &[
+        skep_registry::NAME_COLUMN,
+        text_column("Scope", "Cluster or Namespaced."),
+        text_column("Versions", "The served versions."),
+        text_column("Created At", "Creation time of the object."),
+        column("Group", ColumnType::String, "The API group.", 1),
+        column("Kind", ColumnType::String, "The kind of the custom resources.", 1),
+        column("ShortNames", ColumnType::String, "The short names.", 1),
+        column("Established", ColumnType::Boolean, "Whether the resources are served.", 1),
+    ];
 
     fn default(object: &mut Self::Object) {
         let names = &mut object.spec.names;
@@ -124,7 +132,21 @@ impl Kind for Definitions {
     fn row(object: &Self::Object, _: Timestamp) -> Vec<Cell> {
         let name = object.metadata.name.as_deref().unwrap_or_default();
         let created = object.metadata.creation_timestamp.as_ref().map(|time| time.0.strftime("%Y-%m-%dT%H:%M:%SZ"));
-        vec![Value::from(name), Value::from(created.map(|time| time.to_string()).unwrap_or_default())]
+        let spec = &object.spec;
+        let served = spec.versions.iter().filter(|version| version.served);
+        let mut versions: Vec<_> =
+            served.map(|it| format!("{}{}", it.name, if it.storage { "(storage)" } else { "" })).collect();
+        versions.sort();
+        vec![
+            Value::from(name),
+            Value::from(spec.scope.as_str()),
+            Value::from(versions.join(",")),
+            Value::from(created.map(|time| time.to_string()).unwrap_or_default()),
+            Value::from(spec.group.as_str()),
+            Value::from(spec.names.kind.as_str()),
+            Value::from(spec.names.short_names.as_deref().unwrap_or_default().join(",")),
+            Value::from(crate::is_established(object)),
+        ]
     }
 }
 

@@ -10,8 +10,7 @@ use crate::names;
 /// Validates an address that traffic can be sent to.
 pub(crate) fn validate_ip(errors: &mut Errors, path: &Path<'_>, ip: &str) {
     let address = match names::ip(ip) {
-        // Sockets treat an IPv4-mapped address as the IPv4 address.
-        Ok(address) => address.to_canonical(),
+        Ok(address) => address,
         Err(detail) => {
             errors.invalid(path, ip, detail);
             return;

@@ -68,7 +68,7 @@ pub use strategy::{
     ALL_VERBS, Allocated, CLUSTER_IPS, Cell, Claim, Column, ColumnType, DecodeError, Decoded, FieldError,
     FieldErrorKind, Object, Pools, Requester, Resource, Scale, Scope, Strategy, Subresource,
 };
-pub use table::{NAME as NAME_COLUMN, SCALE as SCALE_COLUMNS, human_duration, scale_row, text as text_column};
+pub use table::{NAME as NAME_COLUMN, SCALE as SCALE_COLUMNS, column, human_duration, scale_row, text as text_column};
 pub use typed::{Typed, TypedObject, typed_mut, typed_ref};
 pub use volume_binding::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, LOCAL_VOLUME_DRIVER, NO_PROVISIONER, PodClaim, SELECTED_NODE, annotation,

@@ -274,7 +274,10 @@ pub(crate) fn http_header_name(value: &str) -> Vec<String> {
 /// # Errors
 /// Upstream's message if the address is malformed.
 pub(crate) fn ip(value: &str) -> Result<std::net::IpAddr, &'static str> {
-    value.parse().map_err(|_| "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)")
+    match value.parse::<std::net::IpAddr>() {
+        Ok(ip) if ip != ip.to_canonical() => Err("must not be an IPv4-mapped IPv6 address"),
+        parsed => parsed.map_err(|_| "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"),
+    }
 }
 
 /// A network in CIDR form.
@@ -283,6 +286,23 @@ pub(crate) fn ip(value: &str) -> Result<std::net::IpAddr, &'static str> {
 /// Upstream's message if the CIDR is malformed.
 pub(crate) fn cidr(value: &str) -> Result<ipnet::IpNet, &'static str> {
     value.parse().map_err(|_| "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)")
+}
+
+/// A network in CIDR form that all parsers read alike (KEP-4858).
+///
+/// # Errors
+/// Upstream's message if the CIDR is malformed or ambiguous.
+pub(crate) fn subnet(value: &str) -> Result<ipnet::IpNet, &'static str> {
+    let net = cidr(value)?;
+    if value.split(['.', '/']).any(|part| part.len() > 1 && part.starts_with('0') && !part.contains(':')) {
+        Err("must not have leading 0s in IP or prefix length")
+    } else if net.addr() != net.addr().to_canonical() {
+        Err("must not have an IPv4-mapped IPv6 address")
+    } else if net != net.trunc() {
+        Err("must not have bits set beyond the prefix length")
+    } else {
+        Ok(net)
+    }
 }
 
 /// The number in a string such as `10%`.
@@ -384,5 +404,14 @@ mod tests {
         assert!(!env_var_name("a=b").is_empty());
         assert_eq!(percent("25%"), Some(25));
         assert_eq!(percent("%"), None);
+    }
+
+    #[test]
+    fn ambiguous_addresses_are_refused() {
+        assert!(subnet("10.0.0.0/8").is_ok() && subnet("0.0.0.0/0").is_ok() && subnet("0::/0").is_ok());
+        for text in ["010.0.0.0/8", "10.0.0.0/08", "192.168.0.5/24", "::ffff:10.0.0.0/104"] {
+            assert!(subnet(text).is_err(), "{text}");
+        }
+        assert!(ip("::1").is_ok() && ip("::ffff:10.0.0.1").is_err() && ip("010.0.0.1").is_err());
     }
 }

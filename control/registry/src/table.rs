@@ -48,7 +48,9 @@ pub(crate) const fn number(name: &'static str, description: &'static str) -> Col
     column(name, ColumnType::Integer, description, 0)
 }
 
-pub(crate) const fn column(name: &'static str, kind: ColumnType, description: &'static str, priority: i32) -> Column {
+/// A column of any type. Only `-o wide` shows one with a priority above 0.
+#[must_use]
+pub const fn column(name: &'static str, kind: ColumnType, description: &'static str, priority: i32) -> Column {
     let (name, description) = (Cow::Borrowed(name), Cow::Borrowed(description));
     Column { name, kind, format: Cow::Borrowed(""), description, priority }
 }

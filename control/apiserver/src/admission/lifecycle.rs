@@ -26,18 +26,19 @@ pub(super) fn condition(
     admission: &Admission,
     attributes: &Attributes<'_>,
 ) -> Result<Option<(Bytes, Revision)>, ApiError> {
-    if attributes.operation != Operation::Create {
-        return Ok(None);
-    }
     let found = find(admission, attributes)?;
     Ok(found.map(|(served, found)| (Target::of(served, &found.key).store_key(), found.revision)))
 }
 
-/// The object's namespace, if the write is allowed in it.
+/// The namespace of a new object, if it may be created there. An object that has outlived its
+/// namespace can still be updated, so that its finalizers can be removed.
 fn find<'a>(
     admission: &'a Admission,
     attributes: &Attributes<'_>,
 ) -> Result<Option<(&'a Served, Arc<Cached>)>, ApiError> {
+    if attributes.operation != Operation::Create {
+        return Ok(None);
+    }
     let target = attributes.target;
     let (Some(namespaces), Some(namespace)) = (&admission.namespaces, target.namespace.as_deref()) else {
         return Ok(None);
@@ -45,8 +46,7 @@ fn find<'a>(
     let Some(found) = admission.storage.cache.get(namespaces, namespace) else {
         return Err(ApiError::not_found("namespaces", "", namespace));
     };
-    let terminating = found.field("status.phase") == Some("Terminating");
-    if terminating && attributes.operation == Operation::Create {
+    if found.field("status.phase") == Some("Terminating") {
         return Err(ApiError::namespace_terminating(&target.served, attributes.name(), namespace));
     }
     Ok(Some((namespaces, found)))

@@ -1,7 +1,7 @@
 //! LimitRanger (`plugin/pkg/admission/limitranger`): resource defaults for pods, and bounds for
 //! pods and claims.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use k8s_openapi::api::core::v1::{LimitRange, PersistentVolumeClaim, Pod};
 use skep_admission::limits;
@@ -45,17 +45,29 @@ pub(super) fn check(
     let ranges = ranges(admission, attributes);
     pod.map_or(Ok(()), |pod| limits::check_size(&ranges, pod)).map_err(|why| attributes.forbidden(&why))?;
     for range in ranges {
-        let mut violations = pod.map(|pod| limits::check_pod(&range, pod)).unwrap_or_default();
-        violations.extend(claim.map(|claim| limits::check_claim(&range, claim)).unwrap_or_default());
+        let mut found = violations(&range, object);
+        // An update need not mend what it leaves unchanged: the range may be newer than the object.
+        let mut known: HashMap<String, usize> = HashMap::new();
+        for violation in attributes.old.iter().flat_map(|old| violations(&range, *old)) {
+            *known.entry(violation).or_default() += 1;
+        }
+        found.retain(|violation| known.get_mut(violation).filter(|left| **left > 0).map(|left| *left -= 1).is_none());
         let mut seen = HashSet::new();
-        violations.retain(|violation| seen.len() < VIOLATIONS_MAX && seen.insert(violation.clone()));
-        match violations.as_slice() {
+        found.retain(|violation| seen.insert(violation.clone()));
+        found.truncate(VIOLATIONS_MAX);
+        match found.as_slice() {
             [] => {}
             [one] => return Err(attributes.forbidden(one)),
             many => return Err(attributes.forbidden(&format!("[{}]", many.join(", ")))),
         }
     }
     Ok(())
+}
+
+fn violations(range: &LimitRange, object: &dyn Object) -> Vec<String> {
+    let of_pod = typed_ref::<Pod>(object).map(|pod| limits::check_pod(range, pod));
+    let of_claim = || typed_ref::<PersistentVolumeClaim>(object).map(|claim| limits::check_claim(range, claim));
+    of_pod.or_else(of_claim).unwrap_or_default()
 }
 
 /// The ranges in the request's namespace.

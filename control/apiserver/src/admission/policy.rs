@@ -162,7 +162,7 @@ impl Policies {
 fn bound<P: AsRef<Policy>>(set: &RwLock<Set<P>>, attributes: &Attributes<'_>) -> Vec<Bound<P>> {
     let served = &attributes.target.served;
     let is_policy = served.group == GROUP && served.plural.contains("admissionpolic");
-    if attributes.request.internal || is_policy {
+    if attributes.request.internal || attributes.is_review() || is_policy {
         return Vec::new();
     }
     set.read().unwrap_or_else(PoisonError::into_inner).of_resource(&served.plural)

@@ -178,5 +178,9 @@ impl Webhooks {
 /// The webhooks that have rules for the request's resource.
 fn hooks_for<'a>(index: &'a Index, attributes: &Attributes<'_>) -> &'a [(usize, Arc<Hook>)] {
     let served = &attributes.target.served;
-    if attributes.request.internal || served.group == GROUP { &[] } else { index.of(&served.plural) }
+    if attributes.request.internal || attributes.is_review() || served.group == GROUP {
+        &[]
+    } else {
+        index.of(&served.plural)
+    }
 }

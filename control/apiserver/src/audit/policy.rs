@@ -133,9 +133,13 @@ impl PolicyRule {
         if self.resources.iter().any(|group| group.resources.is_empty() && !group.resource_names.is_empty()) {
             return Err(("resources", "using resourceNames requires at least one resource"));
         }
-        let mut groups = self.resources.iter().map(|group| &group.group).filter(|group| !group.is_empty());
+        let mut groups =
+            self.resources.iter().map(|group| &group.group).filter(|group| !matches!(group.as_str(), "" | "*"));
         if groups.any(|group| !skep_registry::dns1123_subdomain(group).is_empty()) {
-            return Err(("resources", "group must be a valid DNS subdomain, or empty for the core group"));
+            return Err((
+                "resources",
+                "group must be a valid DNS subdomain, empty for the core group, or * for all groups",
+            ));
         }
         Ok(())
     }
@@ -181,7 +185,8 @@ impl GroupResources {
         };
         let named =
             self.resource_names.is_empty() || holds(&self.resource_names, info.name.as_deref().unwrap_or_default());
-        self.group == info.group && (self.resources.is_empty() || (named && self.resources.iter().any(fits)))
+        (self.group == info.group || self.group == "*")
+            && (self.resources.is_empty() || (named && self.resources.iter().any(fits)))
     }
 }
 
@@ -200,7 +205,7 @@ omitManagedFields: true
 rules:
 - {level: None, users: ["system:kube-proxy"], verbs: [watch]}
 - {level: None, userGroups: ["system:nodes"], nonResourceURLs: ["/healthz*", "/version"]}
-- {level: Request, resources: [{group: "", resources: [configmaps], resourceNames: [leader]}], namespaces: [kube-system]}
+- {level: Request, resources: [{group: "*", resources: [configmaps], resourceNames: [leader]}], namespaces: [kube-system]}
 - {level: Metadata, resources: [{resources: [secrets, "pods/log", "*/scale", "nodes/*"]}], omitManagedFields: false}
 - {level: RequestResponse, resources: [{group: apps}], omitStages: [ResponseStarted]}
 "#;
@@ -247,7 +252,7 @@ rules:
             ("{level: None, nonResourceURLs: ['/a*b']}", "rules[0].nonResourceURLs: "),
             ("{level: None}, {level: None, namespaces: [a], nonResourceURLs: ['/']}", "rules[1].nonResourceURLs: "),
             ("{level: None, resources: [{resourceNames: [a]}]}", "rules[0].resources: "),
-            ("{level: None, resources: [{group: '*'}]}", "rules[0].resources: group must be"),
+            ("{level: None, resources: [{group: '*.io'}]}", "rules[0].resources: group must be"),
         ] {
             let refusal = parse(rule).err().unwrap();
             assert!(refusal.contains(expected), "{refusal}");

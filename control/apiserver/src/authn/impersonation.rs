@@ -1,5 +1,7 @@
 //! Impersonation: `Impersonate-User` and related headers. The caller needs the permission
-//! `impersonate` for each part of the other user.
+//! `impersonate` for each part of the other user. Constrained impersonation (KEP-5284) needs
+//! `impersonate:MODE` instead, and `impersonate-on:MODE:VERB` for the request itself. Upstream:
+//! `k8s.io/apiserver/pkg/endpoints/filters/impersonation`.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +16,13 @@ const GROUP: &str = "impersonate-group";
 const UID: &str = "impersonate-uid";
 const EXTRA: &str = "impersonate-extra-";
 const ACCOUNT: &str = "system:serviceaccount:";
+const NODE: &str = "system:node:";
+const AUTHENTICATION: &str = "authentication.k8s.io";
+/// The extra field that names the node of a service account token's pod.
+const OWN_NODE: &str = "authentication.kubernetes.io/node-name";
+const ASSOCIATED_NODE: &str = "impersonate:associated-node";
+/// The verb of unconstrained impersonation.
+pub(crate) const LEGACY: &str = "impersonate";
 
 /// The user that a request's headers ask to impersonate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,33 +66,53 @@ impl Impersonation {
         }
     }
 
-    /// The permissions that the caller needs.
-    pub(crate) fn actions(&self) -> Vec<Action<'_>> {
+    /// The verbs `impersonate:MODE` of the constrained modes that apply, the narrowest first.
+    pub(crate) fn modes(&self, caller: &UserInfo) -> &'static [&'static str] {
+        let is_name_only = self.groups.is_empty() && self.uid.is_empty() && self.extra.is_empty();
+        let is_own = |node: &str| {
+            caller.name.starts_with(ACCOUNT) && caller.extra.get(OWN_NODE).is_some_and(|names| *names == [node])
+        };
+        let has_bad_group = self.groups.iter().any(|group| group.is_empty() || group == "system:masters");
+        let has_bad_extra =
+            self.extra.iter().any(|(key, values)| !key.contains('/') || values.iter().any(String::is_empty));
+        match (self.node(), self.account()) {
+            (Some(node), _) if is_name_only && is_own(node) => &[ASSOCIATED_NODE, "impersonate:arbitrary-node"],
+            (Some(_), _) if is_name_only => &["impersonate:arbitrary-node"],
+            (_, Some(_)) if is_name_only => &["impersonate:serviceaccount"],
+            (None, None) if !has_bad_group && !has_bad_extra => &["impersonate:user-info"],
+            _ => &[],
+        }
+    }
+
+    /// The permissions that the caller needs for the other user. `verb` is [`LEGACY`] or a mode's.
+    pub(crate) fn actions(&self, verb: &'static str) -> Vec<Action<'_>> {
         let action = |group, resource, subresource, name| Action::Resource {
-            verb: "impersonate",
+            verb,
             group,
             resource,
             subresource,
             namespace: None,
             name: Some(name),
         };
-        let mut actions = vec![match self.account() {
-            Some((namespace, name)) => Action::Resource {
-                verb: "impersonate",
-                group: "",
+        let group = if verb == LEGACY { "" } else { AUTHENTICATION };
+        let mut actions = vec![match (self.account(), self.node().filter(|_| verb != LEGACY)) {
+            (Some((namespace, name)), _) => Action::Resource {
+                verb,
+                group,
                 resource: "serviceaccounts",
                 subresource: "",
                 namespace: Some(namespace),
                 name: Some(name),
             },
-            None => action("", "users", "", &self.user),
+            (_, Some(node)) => action(group, "nodes", "", if verb == ASSOCIATED_NODE { "*" } else { node }),
+            (None, None) => action(group, "users", "", &self.user),
         }];
-        actions.extend(self.groups.iter().map(|group| action("", "groups", "", group)));
+        actions.extend(self.groups.iter().map(|name| action(group, "groups", "", name)));
         for (key, values) in &self.extra {
-            actions.extend(values.iter().map(|value| action("authentication.k8s.io", "userextras", key, value)));
+            actions.extend(values.iter().map(|value| action(AUTHENTICATION, "userextras", key, value)));
         }
         if !self.uid.is_empty() {
-            actions.push(action("authentication.k8s.io", "uids", "", &self.uid));
+            actions.push(action(AUTHENTICATION, "uids", "", &self.uid));
         }
         actions
     }
@@ -92,13 +121,21 @@ impl Impersonation {
         self.user.strip_prefix(ACCOUNT)?.split_once(':')
     }
 
-    /// The impersonated user, including the groups that follow from the name.
-    pub(crate) fn into_user_info(self) -> UserInfo {
+    fn node(&self) -> Option<&str> {
+        self.user.strip_prefix(NODE).filter(|name| !name.is_empty())
+    }
+
+    /// The impersonated user, including the groups that follow from the name. `verb` is the one
+    /// that allowed it.
+    pub(crate) fn into_user_info(self, verb: &str) -> UserInfo {
         let mut groups = self.groups.clone();
         if groups.is_empty()
             && let Some((namespace, _)) = self.account()
         {
             groups = vec!["system:serviceaccounts".to_owned(), format!("system:serviceaccounts:{namespace}")];
+        }
+        if verb != LEGACY && self.node().is_some() {
+            groups.push("system:nodes".to_owned());
         }
         let (known, unknown) = ("system:authenticated", "system:unauthenticated");
         let all = if self.user == "system:anonymous" { unknown } else { known };
@@ -127,7 +164,7 @@ mod tests {
         all.append(GROUP, HeaderValue::from_static("y"));
         let impersonation = Impersonation::of(&all).unwrap().unwrap();
         let actions: Vec<String> = impersonation
-            .actions()
+            .actions(LEGACY)
             .iter()
             .map(|action| match action {
                 Action::Resource { group, resource, subresource, name, .. } => {
@@ -146,7 +183,7 @@ mod tests {
                 "authentication.k8s.io/uids/=7",
             ]
         );
-        let user = impersonation.into_user_info();
+        let user = impersonation.into_user_info(LEGACY);
         assert_eq!(user.groups, ["x", "y", "system:authenticated"]);
         assert!(Impersonation::of(&headers(&[(GROUP, "x")])).is_err());
     }
@@ -156,9 +193,24 @@ mod tests {
         let of = |user: &'static str| Impersonation::of(&headers(&[(USER, user)])).unwrap().unwrap();
         let bot = of("system:serviceaccount:a:bot");
         let account = |action: &Action<'_>| matches!(action, Action::Resource { resource: "serviceaccounts", .. });
-        assert!(bot.actions().iter().all(account));
+        assert!(bot.actions(LEGACY).iter().all(account));
         let groups = ["system:serviceaccounts", "system:serviceaccounts:a", "system:authenticated"];
-        assert_eq!(bot.into_user_info().groups, groups);
-        assert_eq!(of("system:anonymous").into_user_info().groups, ["system:unauthenticated"]);
+        assert_eq!(bot.into_user_info(LEGACY).groups, groups);
+        assert_eq!(of("system:anonymous").into_user_info(LEGACY).groups, ["system:unauthenticated"]);
+    }
+
+    #[test]
+    fn a_constrained_mode_applies_only_to_its_kind_of_user() {
+        let mut agent = UserInfo::authenticated("system:serviceaccount:a:agent", &[]);
+        agent.extra.insert(OWN_NODE.to_owned(), vec!["n1".to_owned()]);
+        let modes = |pairs: &[(&'static str, &'static str)]| {
+            Impersonation::of(&headers(pairs)).unwrap().unwrap().modes(&agent).join(" ").replace("impersonate:", "")
+        };
+        assert_eq!(modes(&[(USER, "system:node:n1")]), "associated-node arbitrary-node");
+        assert_eq!(modes(&[(USER, "system:node:n2")]), "arbitrary-node");
+        assert_eq!(modes(&[(USER, "system:node:n1"), (GROUP, "x")]), "");
+        assert_eq!(modes(&[(USER, "system:serviceaccount:a:bot")]), "serviceaccount");
+        assert_eq!(modes(&[(USER, "jane"), (GROUP, "x")]), "user-info");
+        assert_eq!(modes(&[(USER, "jane"), (GROUP, "system:masters")]), "");
     }
 }

@@ -111,7 +111,7 @@ fn refused(budget: &str, refusal: DisruptionError) -> ApiError {
     match refusal {
         DisruptionError::Processing(why) => ApiError::disruption(why, Some(RETRY_SECONDS)),
         DisruptionError::Exhausted(why) => ApiError::disruption(why, None),
-        DisruptionError::Broken(why) => ApiError::forbidden("poddisruptionbudget", "policy", budget, &why),
+        DisruptionError::Broken(why) => ApiError::broken_budget(budget, &why),
     }
 }
 

@@ -240,6 +240,10 @@ pub(crate) async fn bind(
         if let Some(annotations) = &binding.metadata.annotations {
             new.meta_mut().annotations.get_or_insert_default().extend(annotations.clone());
         }
+        if let Some(labels) = &binding.metadata.labels {
+            new.meta_mut().labels.get_or_insert_default().extend(labels.clone());
+        }
+        writer.admission.copy_topology(node, new.meta_mut());
         Ok(new)
     };
     write::update(writer, &options, target, Part::Server, &mut change).await?;

@@ -251,6 +251,16 @@ impl ApiError {
         }
     }
 
+    /// An eviction that fails because the status of its budget is invalid.
+    pub(crate) fn broken_budget(budget: &str, why: &str) -> Self {
+        let message = format!("The disruption budget {budget} does not allow evicting pods currently: {why}");
+        Self::forbidden("poddisruptionbudget", "policy", budget, why).causes(vec![cause(
+            "DisruptionBudget",
+            message,
+            None,
+        )])
+    }
+
     pub(crate) fn internal(error: &dyn std::fmt::Display) -> Self {
         let message = format!("Internal error occurred: {error}");
         let causes = vec![StatusCause { message: Some(error.to_string()), ..StatusCause::default() }];

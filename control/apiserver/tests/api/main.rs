@@ -42,6 +42,7 @@ mod pki;
 mod pods;
 mod policies;
 mod protobuf;
+mod releases;
 mod requests;
 mod resource_metrics;
 mod secure;

@@ -4,6 +4,8 @@ use k8s_openapi::api::core::v1::Binding;
 
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
+use crate::metadata::{validate_annotations, validate_labels};
+use crate::names;
 
 pub(crate) struct Bindings;
 
@@ -18,7 +20,19 @@ impl Kind for Bindings {
         if !matches!(kind, "" | "Node") {
             errors.not_supported(&path.child("kind"), kind, &["Node", "<empty>"]);
         }
-        errors.not_empty(&path.child("name"), object.target.name.as_deref().unwrap_or_default());
+        errors.required_name(
+            &path.child("name"),
+            object.target.name.as_deref().unwrap_or_default(),
+            names::dns1123_subdomain,
+        );
+        // These are copied to the pod.
+        let meta = Path::root("metadata");
+        if let Some(labels) = &object.metadata.labels {
+            validate_labels(errors, &meta.child("labels"), labels);
+        }
+        if let Some(annotations) = &object.metadata.annotations {
+            validate_annotations(errors, &meta.child("annotations"), annotations);
+        }
     }
 }
 

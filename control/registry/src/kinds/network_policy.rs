@@ -149,7 +149,7 @@ fn validate_block(errors: &mut Errors, path: &Path<'_>, block: &IPBlock) {
 }
 
 fn validate_cidr(errors: &mut Errors, path: &Path<'_>, text: &str) -> Option<IpNet> {
-    match names::cidr(text) {
+    match names::subnet(text) {
         Ok(net) => Some(net),
         Err(detail) => {
             errors.invalid(path, text, detail);

@@ -83,7 +83,7 @@ impl Kind for Nodes {
         let path = Path::root("spec.podCIDRs");
         let cidrs = spec.pod_cidrs.as_deref().unwrap_or_default();
         for (i, cidr) in cidrs.iter().enumerate() {
-            if let Err(detail) = names::cidr(cidr) {
+            if let Err(detail) = names::subnet(cidr) {
                 errors.invalid(&path.index(i), cidr.as_str(), detail);
             }
         }

@@ -56,7 +56,6 @@ impl Kind for Pods {
         let spec = object.spec.get_or_insert_default();
         pod_spec::default_spec(spec);
         pod_spec::default_pod(spec);
-        pod_spec::default_pod_level(spec);
         // A negative grace period means the shortest one.
         if spec.termination_grace_period_seconds.is_some_and(|seconds| seconds < 0) {
             spec.termination_grace_period_seconds = Some(1);
@@ -70,6 +69,7 @@ impl Kind for Pods {
     fn prepare_for_create(object: &mut Pod) {
         let spec = object.spec.get_or_insert_default();
         admit(spec);
+        pod_spec::default_pod_level(spec);
         if let Some(labels) = &object.metadata.labels {
             pod_spec::merge_label_keys(spec, labels);
         }
@@ -91,6 +91,15 @@ impl Kind for Pods {
         });
     }
 
+    fn prepare_for_update(new: &mut Pod, old: &Pod) {
+        Self::set_status(new, Some(old));
+        // The client may not know pod-level resources.
+        if let Some((spec, was)) = new.spec.as_mut().zip(old.spec.as_ref()).filter(|(spec, _)| spec.resources.is_none())
+        {
+            spec.resources.clone_from(&was.resources);
+        }
+    }
+
     fn prepare_for_status_update(new: &mut Pod, old: &Pod) {
         let mut status = new.status.take().unwrap_or_default();
         if let Some(old) = &old.status {
@@ -98,6 +107,13 @@ impl Kind for Pods {
                 status.qos_class.clone_from(&old.qos_class);
             }
             retain_observed_generations(&mut status, old);
+            // A client that does not know DRA must not detach the pod from its claims.
+            if status.resource_claim_statuses.is_none() {
+                status.resource_claim_statuses.clone_from(&old.resource_claim_statuses);
+            }
+            if status.extended_resource_claim_status.is_none() {
+                status.extended_resource_claim_status.clone_from(&old.extended_resource_claim_status);
+            }
         }
         match (&status.pod_ip, status.pod_ips.as_deref().unwrap_or_default()) {
             // Clients that know only the older field win.
@@ -262,5 +278,14 @@ mod tests {
         assert_eq!((status.observed_generation, status.qos_class.as_deref()), (Some(3), Some("Burstable")));
         let seen: Vec<_> = status.conditions.iter().flatten().map(|held| held.observed_generation).collect();
         assert_eq!(seen, [Some(1), Some(5), Some(0)]);
+    }
+
+    #[test]
+    fn a_status_update_keeps_the_names_of_claims() {
+        let claims = json!([{"name": "gpu", "resourceClaimName": "p-gpu-x"}]);
+        let old: Pod = serde_json::from_value(json!({"status": {"resourceClaimStatuses": claims}})).unwrap();
+        let mut new = Pod::default();
+        Pods::prepare_for_status_update(&mut new, &old);
+        assert_eq!(new.status, old.status);
     }
 }

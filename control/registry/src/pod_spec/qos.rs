@@ -13,7 +13,7 @@ pub fn qos_class(spec: &PodSpec) -> &'static str {
     let mut requests = BTreeMap::new();
     let mut limits = BTreeMap::new();
     let mut guaranteed = true;
-    let of_pod = spec.resources.as_ref().filter(|r| r.requests.is_some() || r.limits.is_some());
+    let of_pod = spec.resources.as_ref().filter(|resources| super::pod_level::is_set(resources));
     let all: Vec<Option<&ResourceRequirements>> = match of_pod {
         Some(resources) => vec![Some(resources)],
         None => {
@@ -75,5 +75,12 @@ mod tests {
         assert_eq!(class(json!({"requests": {"cpu": "500m", "memory": "1Gi"}, "limits": both})), "Burstable");
         assert_eq!(class(json!({"requests": {"cpu": "1000m", "memory": "1024Mi"}, "limits": both})), "Guaranteed");
         assert_eq!(class(json!({"limits": {"cpu": "0"}})), "BestEffort");
+    }
+
+    #[test]
+    fn empty_pod_level_resources_do_not_count() {
+        let containers = json!([{"name": "a", "resources": {"requests": {"cpu": "1"}}}]);
+        let spec = serde_json::from_value(json!({"containers": containers, "resources": {"limits": {}}})).unwrap();
+        assert_eq!(qos_class(&spec), "Burstable");
     }
 }

@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use super::authorize::authorize;
 use super::{Answer, Next};
-use crate::authn::Impersonation;
-use crate::request::Call;
+use crate::authn::{Impersonation, LEGACY};
+use crate::authz::Action;
+use crate::request::info::Path;
+use crate::request::{Call, UserInfo};
 use crate::response::status::ApiError;
 use crate::server::Inner;
 
@@ -14,13 +16,38 @@ pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
         if let Some(other) =
             Impersonation::of(&call.headers).map_err(|error| ApiError::bad_request(error.to_string()))?
         {
-            for action in other.actions() {
-                authorize(server, &call.user, &action).await?;
-            }
+            let verb = allowing_verb(server, &mut call, &other).await?;
             tracing::debug!(user = call.user.name, headers = ?other, "request impersonates another user");
-            call.user = Arc::new(other.into_user_info());
+            call.user = Arc::new(other.into_user_info(verb));
             call.annotations.impersonate(&call.user);
         }
         next.run(server, call).await
     })
+}
+
+/// The verb of the first mode that allows the request. The error is that of the unconstrained one.
+async fn allowing_verb(server: &Inner, call: &mut Call, other: &Impersonation) -> Result<&'static str, ApiError> {
+    let (info, user, method) = (&*call.info, &*call.user, call.method.as_str().to_lowercase());
+    let selected =
+        matches!(info, Path::Resource(info) if info.verb.is_read()).then(|| call.query.selected_name()).flatten();
+    let (request, verb) = match info {
+        Path::Resource(info) => (info.action(selected.as_deref()), info.verb.name()),
+        Path::NonResource(_) => (Action::Path { verb: &method, path: &call.path }, method.as_str()),
+    };
+    for &mode in other.modes(user) {
+        let on = format!("{}:{verb}", mode.replacen(LEGACY, "impersonate-on", 1));
+        let mut actions = vec![request.with_verb(&on)];
+        actions.extend(other.actions(mode));
+        if authorize_all(server, user, actions).await.is_ok() {
+            return Ok(mode);
+        }
+    }
+    authorize_all(server, user, other.actions(LEGACY)).await.map(|()| LEGACY)
+}
+
+async fn authorize_all(server: &Inner, user: &UserInfo, actions: Vec<Action<'_>>) -> Result<(), ApiError> {
+    for action in actions {
+        authorize(server, user, &action).await?;
+    }
+    Ok(())
 }

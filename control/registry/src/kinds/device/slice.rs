@@ -38,7 +38,7 @@ impl Kind for ResourceSlices {
         table::text("Pool", "The pool that the devices belong to."),
         table::AGE,
     ];
-    const FIELDS: &'static [&'static str] = &["metadata.name", "spec.driver", "spec.nodeName"];
+    const FIELDS: &'static [&'static str] = &["metadata.name", "spec.driver", "spec.nodeName", "spec.pool.name"];
 
     with_generations!(ResourceSlice);
 
@@ -89,7 +89,11 @@ impl Kind for ResourceSlices {
 
     fn fields(object: &ResourceSlice) -> Vec<(&'static str, String)> {
         let node = object.spec.node_name.clone().unwrap_or_default();
-        vec![("spec.driver", object.spec.driver.clone()), ("spec.nodeName", node)]
+        vec![
+            ("spec.driver", object.spec.driver.clone()),
+            ("spec.nodeName", node),
+            ("spec.pool.name", object.spec.pool.name.clone()),
+        ]
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::{Pod, PodSpec, Toleration};
+use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec, Toleration};
+use skep_kubernetes::nodeaffinity::required_node_affinity;
 
 use super::part::MIRROR;
 use crate::field::{Errors, Path};
@@ -46,6 +47,9 @@ pub(super) fn mirror_update(errors: &mut Errors, new: &Pod, old: &Pod) {
 
 /// Validates an update. Few fields of the spec may change.
 pub(super) fn update(errors: &mut Errors, new: &Pod, old: &Pod) {
+    if new.spec == old.spec {
+        return;
+    }
     let path = Path::root("spec");
     let (spec, was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
     let added_or_removed = "pod updates may not add or remove containers";
@@ -94,8 +98,30 @@ fn without_updatable(spec: &PodSpec, was: &PodSpec) -> PodSpec {
         if had.iter().all(|(key, value)| has.get(key) == Some(value)) {
             spec.node_selector.clone_from(&was.node_selector);
         }
+        if only_narrows(&spec, was) {
+            let mut affinity = spec.affinity.take().unwrap_or_default();
+            affinity.node_affinity = was.affinity.as_ref().and_then(|affinity| affinity.node_affinity.clone());
+            spec.affinity = Some(affinity).filter(|affinity| was.affinity.is_some() || *affinity != Default::default());
+        }
     }
     spec
+}
+
+/// Whether each term of the required node affinity has at most gained requirements.
+fn only_narrows(spec: &PodSpec, was: &PodSpec) -> bool {
+    let [new, old] =
+        [spec, was].map(|spec| required_node_affinity(spec).map_or(&[][..], |required| &required.node_selector_terms));
+    let extends = |new: &Option<Vec<NodeSelectorRequirement>>, old: &Option<Vec<NodeSelectorRequirement>>| {
+        new.as_deref().unwrap_or_default().starts_with(old.as_deref().unwrap_or_default())
+    };
+    // An empty term matches no node, so a requirement would widen it.
+    let is_empty = |term: &NodeSelectorTerm| term.match_expressions.iter().chain(&term.match_fields).all(Vec::is_empty);
+    let narrows = |(new, old): (&NodeSelectorTerm, &NodeSelectorTerm)| {
+        is_empty(new) == is_empty(old)
+            && extends(&new.match_expressions, &old.match_expressions)
+            && extends(&new.match_fields, &old.match_fields)
+    };
+    old.is_empty() || (new.len() == old.len() && new.iter().zip(old).all(narrows))
 }
 
 fn validate_deadline(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec, was: &PodSpec) {
@@ -206,5 +232,23 @@ mod tests {
         assert_eq!(Pods::grace_period_seconds(&pod, Some(-1)), 1);
         let condition = &pod.status.unwrap().conditions.unwrap()[0];
         assert_eq!((condition.type_.as_str(), condition.status.as_str()), ("PodScheduled", "True"));
+    }
+
+    #[test]
+    fn the_node_affinity_of_a_gated_pod_can_only_narrow() {
+        let gated = |keys: &[&str]| {
+            pod(|v| {
+                v["spec"]["schedulingGates"] = json!([{"name": "example.com/wait"}]);
+                let all: Vec<_> = keys.iter().map(|key| json!({"key": key, "operator": "Exists"})).collect();
+                let required = json!({"nodeSelectorTerms": [{"matchExpressions": all}]});
+                if !keys.is_empty() {
+                    v["spec"]["affinity"] =
+                        json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}});
+                }
+            })
+        };
+        let is_allowed = |old: &[&str], new: &[&str]| Pods::update_errors(&gated(new), &gated(old)).is_empty();
+        assert!(is_allowed(&[], &["a"]) && is_allowed(&["a"], &["a", "b"]));
+        assert!(!is_allowed(&["a"], &[]) && !is_allowed(&["a"], &["b"]));
     }
 }

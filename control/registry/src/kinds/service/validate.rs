@@ -180,7 +180,7 @@ fn validate_balancer(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
         errors.forbidden(&ranges, BALANCER_ONLY);
     }
     for (i, range) in list.iter().enumerate() {
-        if let Err(detail) = names::cidr(range.trim()) {
+        if let Err(detail) = names::subnet(range.trim()) {
             errors.invalid(&ranges.index(i), range.as_str(), detail);
         }
     }

@@ -31,6 +31,7 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, volume: &Volume) {
     if let Some(source) = &volume.image {
         let path = path.child("image");
         let reference = source.reference.as_deref().unwrap_or_default();
+        errors.not_empty(&path.child("reference"), reference);
         if reference.trim() != reference {
             errors.invalid(&path.child("reference"), reference, "must not have leading or trailing whitespace");
         }
