@@ -11,6 +11,8 @@ use super::record::Record;
 use super::suite::Test;
 use crate::paths;
 
+const TABLE: &str = "\n## Tests\n";
+
 /// Whether a test is part of conformance.
 pub(super) fn lists(test: &str) -> bool {
     test.contains("[Conformance]")
@@ -29,10 +31,13 @@ pub(super) fn write(version: &str, tests: &[Test], record: &Record, missing: &Mi
     fs::write(&path, page(version, &names, result, &former)).with_context(|| format!("write {}", path.display()))
 }
 
-/// `result` returns a test's result in this run; `former` is the previous page.
+/// `result` returns a test's result in this run. `former` is the previous page, whose sections
+/// before the table are written by hand.
 fn page(version: &str, names: &[&str], result: impl Fn(&str) -> Option<String>, former: &str) -> String {
+    let (head, table) = former.split_once(TABLE).unwrap_or(("", former));
+    let sections = head.find("\n## ").and_then(|start| head.get(start..)).unwrap_or_default();
     let former: BTreeMap<&str, &str> =
-        former.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit_once(" | ")).collect();
+        table.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit_once(" | ")).collect();
     let ran = |row: &str| former.get(row).filter(|result| matches!(**result, "pass" | "fail" | "skip"));
     let (mut rows, mut counts) = (String::new(), BTreeMap::<String, usize>::new());
     for name in names {
@@ -54,7 +59,7 @@ fn page(version: &str, names: &[&str], result: impl Fn(&str) -> Option<String>, 
     let count = |(word, text)| counts.get(word).map(|count| format!("{count} {text}"));
     format!(
         "# Conformance\n\nResults of the Kubernetes conformance tests ({version}) on a two-node cluster. \
-         Written by `./x conformance`.\n\n{}.\n\n| area | test | result |\n| --- | --- | --- |\n{rows}",
+         Written by `./x conformance`.\n\n{}.\n{sections}{TABLE}\n| area | test | result |\n| --- | --- | --- |\n{rows}",
         kinds.into_iter().filter_map(count).collect::<Vec<_>>().join(", "),
     )
 }
@@ -71,8 +76,10 @@ mod tests {
             first.contains("| sig-a | x | fail |\n| sig-a | y | not run |\n| sig-b | z\\|1 | not run |\n"),
             "{first}"
         );
+        let first = first.replace("\n## Tests", "\n## By hand\n\nText.\n\n## Tests");
         let second = page("v1", &names, |name| name.contains('z').then(|| "needs more".to_owned()), &first);
         assert!(second.contains("| sig-a | x | fail |\n| sig-a | y | not run |\n| sig-b | z\\|1 | needs more |\n"));
         assert!(second.contains("\n1 fail, 1 need a feature that Skep lacks, 1 have not run.\n"), "{second}");
+        assert!(second.contains("run.\n\n## By hand\n\nText.\n\n## Tests\n\n| area |"), "{second}");
     }
 }
