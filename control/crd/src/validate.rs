@@ -309,6 +309,7 @@ impl Walk<'_> {
         let fits = match checks.format.as_str() {
             "int32" => value.as_i64().is_some_and(|v| i32::try_from(v).is_ok()) || value.is_f64(),
             "int64" => value.is_i64() || value.is_f64(),
+            "float" => number.abs() <= f64::from(f32::MAX),
             _ => true,
         };
         if !fits {
@@ -461,5 +462,16 @@ mod tests {
         assert!(validate_change(&new, Some(&old), &schema, "").is_empty());
         let worse = json!({"a": "longer", "list": [{"k": "x", "v": 6}]});
         assert_eq!(validate_change(&worse, Some(&old), &schema, "").len(), 2);
+    }
+
+    #[test]
+    fn numbers_must_fit_their_format() {
+        let errors =
+            |kind: &str, format: &str, value: Value| of_x(json!({"type": kind, "format": format}), value).len();
+        assert_eq!([errors("number", "float", json!(3e38)), errors("number", "float", json!(-4e38))], [0, 1]);
+        assert_eq!(
+            [errors("integer", "int32", json!(2_147_483_647)), errors("integer", "int32", json!(2_147_483_648_u32))],
+            [0, 1]
+        );
     }
 }
