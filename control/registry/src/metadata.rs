@@ -114,6 +114,12 @@ pub fn validate_metadata_update(new: &ObjectMeta, old: &ObjectMeta) -> Vec<Field
     errors.into_vec()
 }
 
+/// Validates the labels and annotations of a template.
+pub(crate) fn validate_shared(errors: &mut Errors, path: &Path<'_>, meta: &ObjectMeta) {
+    meta.labels.iter().for_each(|labels| validate_labels(errors, &path.child("labels"), labels));
+    meta.annotations.iter().for_each(|all| validate_annotations(errors, &path.child("annotations"), all));
+}
+
 fn validate_parts(errors: &mut Errors, path: &Path<'_>, meta: &ObjectMeta, any_finalizer: bool) {
     if let Some(labels) = &meta.labels {
         validate_labels(errors, &path.child("labels"), labels);

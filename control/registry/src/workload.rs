@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 
 use crate::field::{Errors, Path};
-use crate::metadata::{validate_annotations, validate_label_selector, validate_labels};
+use crate::metadata::{validate_label_selector, validate_shared};
 use crate::names;
 use crate::pod_spec;
 use crate::selector::LabelSelector;
@@ -135,11 +135,8 @@ pub(crate) fn validate_restarts_always(
 /// Validates a pod template.
 pub(crate) fn validate_template(errors: &mut Errors, path: &Path<'_>, template: &PodTemplateSpec) {
     let (meta, spec) = (template.metadata.as_ref(), template.spec.clone().unwrap_or_default());
-    if let Some(labels) = meta.and_then(|meta| meta.labels.as_ref()) {
-        validate_labels(errors, &path.child("labels"), labels);
-    }
+    meta.into_iter().for_each(|meta| validate_shared(errors, path, meta));
     if let Some(annotations) = meta.and_then(|meta| meta.annotations.as_ref()) {
-        validate_annotations(errors, &path.child("annotations"), annotations);
         pod_spec::validate_annotations(errors, &path.child("annotations"), annotations, &spec);
     }
     pod_spec::validate_spec(errors, &path.child("spec"), &spec);

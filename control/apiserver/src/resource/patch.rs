@@ -5,7 +5,7 @@
 
 use http::{HeaderMap, Response, StatusCode};
 use serde_json::Value;
-use skep_registry::JsonPatchError;
+use skep_registry::{FieldError, FieldErrorKind, JsonPatchError};
 use skep_schema::ObjectShape;
 
 use super::encoder::ResponseEncoder;
@@ -108,12 +108,18 @@ pub(super) async fn patch(
     let mut change = |current: &Cached, _: &dyn skep_registry::Object| {
         let value = patch.apply(current.value(), merged.as_ref())?;
         let parsed = Parsed { value, duplicates: Vec::new() };
-        let (object, unknown) = decode(target, parsed, validation)?;
+        let (object, unknown) = decode(target, parsed, validation).map_err(|error| invalid_result(&error))?;
         options.request.warnings.extend(unknown);
         Ok(object)
     };
     let updated = write::update(context.writer, &options, target, part, &mut change).await?;
     Ok(encoder.object(StatusCode::OK, &updated))
+}
+
+/// The patched object cannot be decoded. Upstream blames the patch, and names no kind.
+fn invalid_result(error: &ApiError) -> ApiError {
+    let message = format!("Invalid value: {error}");
+    ApiError::invalid("", "", "", &[FieldError { kind: FieldErrorKind::Invalid, field: "patch".to_owned(), message }])
 }
 
 fn decode(

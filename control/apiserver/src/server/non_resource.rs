@@ -150,6 +150,8 @@ fn health(kind: &str, rest: &[&str], checks: &Checks, call: &Call) -> Result<Res
     let is_excluded = |name: &str| call.query.all("exclude").any(|excluded| excluded.trim() == name);
     let selected: Vec<(&str, bool)> = match rest {
         [] => checks.iter().copied().filter(|(name, _)| !is_excluded(name)).collect(),
+        // Monitors ask for the store by upstream's name.
+        ["etcd" | "etcd-readiness"] => checks.iter().copied().filter(|(known, _)| *known == "store").collect(),
         [name] => checks.iter().copied().filter(|(known, _)| known == name).collect(),
         _ => return Err(ApiError::no_such_path()),
     };

@@ -52,7 +52,7 @@ async fn unknown_fields_are_reported() {
     let merge = "application/merge-patch+json";
     let path = format!("{FOOS}/a?fieldValidation=Strict");
     let (code, status) = server.patch(&path, merge, &json!({"spec": {"extra": 2}})).await;
-    assert_eq!(code, 400, "{status}");
+    assert_eq!(code, 422, "{status}");
 }
 
 /// `[sig-api-machinery] FieldValidation should detect duplicates in a CR when preserving unknown

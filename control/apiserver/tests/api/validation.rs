@@ -47,5 +47,5 @@ async fn unknown_metadata_is_refused() {
     body["data"] = json!({"k": "v"});
     let (code, status) =
         server.patch(&format!("{MAPS}/a?fieldValidation=Strict"), "application/merge-patch+json", &body).await;
-    assert_eq!(code, 400, "{status}");
+    assert_eq!(code, 422, "{status}");
 }

@@ -44,12 +44,7 @@ impl Kind for Jobs {
     with_generations!(Job);
 
     fn default(object: &mut Job) {
-        let spec = object.spec.get_or_insert_default();
-        spec::default(spec);
-        let labels = spec.template.metadata.as_ref().and_then(|meta| meta.labels.clone()).unwrap_or_default();
-        if object.metadata.labels.as_ref().is_none_or(BTreeMap::is_empty) && !labels.is_empty() {
-            object.metadata.labels = Some(labels);
-        }
+        spec::default(object.spec.get_or_insert_default());
     }
 
     fn prepare_for_create(object: &mut Job) {
@@ -59,6 +54,12 @@ impl Kind for Jobs {
         if spec.manual_selector != Some(true) {
             generate_selector(spec, &uid.unwrap_or_default(), &name.unwrap_or_default());
         }
+        inherit_labels(object);
+    }
+
+    fn prepare_for_update(new: &mut Job, old: &Job) {
+        Self::set_status(new, Some(old));
+        inherit_labels(new);
     }
 
     fn validate(errors: &mut Errors, object: &Job) {
@@ -138,6 +139,13 @@ fn validate_own_selection(errors: &mut Errors, job: &Job, spec: &JobSpec) {
     if LabelSelector::from_api(selector).is_ok_and(|selector| !selector.matches(Some(&expected))) {
         let json = |selector: &ApiSelector| serde_json::to_value(selector).unwrap_or_default();
         errors.invalid(&Path::root("spec.selector"), json(selector), "`selector` not auto-generated");
+    }
+}
+
+/// A Job without labels gets those of its template, including the generated `job-name`.
+fn inherit_labels(job: &mut Job) {
+    if job.metadata.labels.as_ref().is_none_or(BTreeMap::is_empty) {
+        job.metadata.labels = job.spec.as_ref().and_then(|spec| spec.template.metadata.as_ref()?.labels.clone());
     }
 }
 

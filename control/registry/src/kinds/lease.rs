@@ -5,7 +5,6 @@ use k8s_openapi::api::coordination::v1::Lease;
 
 use crate::field::{Errors, Path};
 use crate::kind::Kind;
-use crate::names::qualified_name;
 use crate::strategy::{Cell, Column};
 use crate::table;
 use crate::workload::not_negative;
@@ -31,12 +30,6 @@ impl Kind for Leases {
             errors.invalid(&path.child("leaseDurationSeconds"), seconds, "must be greater than 0");
         }
         not_negative(errors, &path.child("leaseTransitions"), lease.lease_transitions.map(i64::from));
-        match lease.strategy.as_deref() {
-            Some(name) if name.contains('/') => {
-                errors.invalid_each(&path.child("strategy"), name, qualified_name(name))
-            }
-            other => errors.one_of(&path.child("strategy"), other, &["OldestEmulationVersion"]),
-        }
         if lease.strategy.is_none() && lease.preferred_holder.as_deref().is_some_and(|holder| !holder.is_empty()) {
             let detail = "may only be specified when `strategy` is defined";
             errors.forbidden(&path.child("preferredHolder"), detail);

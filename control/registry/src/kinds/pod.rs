@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodIP, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::field::{Errors, default_text};
+use crate::field::{Errors, Path, default_text};
 use crate::kind::{Kind, with_generations};
 use crate::metadata::MetadataField;
 use crate::pod_spec;

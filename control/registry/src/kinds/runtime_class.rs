@@ -17,6 +17,7 @@ pub(crate) struct RuntimeClasses;
 impl Kind for RuntimeClasses {
     type Object = RuntimeClass;
 
+    const CREATES_ON_UPDATE: bool = true;
     const NEEDS_VERSION: bool = true;
     const COLUMNS: &'static [Column] = &[table::NAME, table::text("Handler", "CRI runtime handler."), table::AGE];
 

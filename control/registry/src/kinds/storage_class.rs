@@ -47,7 +47,8 @@ impl Kind for StorageClasses {
             errors.invalid_each(&path, &object.provisioner, names::qualified_name(&object.provisioner.to_lowercase()));
         }
         validate_parameters(errors, object.parameters.as_ref());
-        errors.one_of(&Path::root("reclaimPolicy"), object.reclaim_policy.as_deref(), &["Delete", "Retain"]);
+        let policy = object.reclaim_policy.as_deref().filter(|policy| !policy.is_empty());
+        errors.one_of(&Path::root("reclaimPolicy"), policy, &["Delete", "Retain"]);
         let path = Path::root("volumeBindingMode");
         match object.volume_binding_mode.as_deref() {
             Some("Immediate" | "WaitForFirstConsumer") => {}

@@ -86,6 +86,17 @@ fn a_node_port_follows_the_name_of_its_port() {
 }
 
 #[test]
+fn a_job_without_labels_can_be_selected_by_its_name() {
+    let name_label = |labels: Value| {
+        let spec = json!({"template": pod(&json!({}), &json!({}))});
+        let mut job = Jobs::defaulted(json!({"metadata": {"name": "j", "labels": labels}, "spec": spec}));
+        Jobs::prepare_for_create(&mut job);
+        job.metadata.labels.unwrap().remove("job-name")
+    };
+    assert_eq!((name_label(json!({})), name_label(json!({"a": "b"}))), (Some("j".to_owned()), None));
+}
+
+#[test]
 fn an_indexed_job_becomes_elastic() {
     let job = |completions: i32, parallelism: i32| {
         let template = pod(&json!({"restartPolicy": "Never"}), &json!({}));

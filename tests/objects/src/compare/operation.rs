@@ -124,7 +124,9 @@ impl Resource {
                 stored = servers.send(Request::get(&self.path_of(object))).await?.map(|mut got| got["body"].take());
                 let is_final = |condition: &Value| condition["type"] != "Established" || condition["status"] == "True";
                 let is_done = |all: &Vec<Value>| !all.is_empty() && all.iter().all(is_final);
-                Ok(stored.iter().all(|object| object["status"]["conditions"].as_array().is_some_and(is_done)))
+                // Skep gives a FlowSchema no status.
+                let mut objects = stored.iter().skip(usize::from(self.name.starts_with("flowschemas.")));
+                Ok(objects.all(|object| object["status"]["conditions"].as_array().is_some_and(is_done)))
             };
             eventually(&format!("the status of {object}"), has_status).await?;
         }

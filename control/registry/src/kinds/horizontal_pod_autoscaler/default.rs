@@ -7,7 +7,7 @@ use k8s_openapi::api::autoscaling::v2::{
 use crate::field::default_text;
 
 /// The target utilization in percent, if there is no metric.
-const CPU_PERCENT: i32 = 80;
+pub(super) const CPU_PERCENT: i32 = 80;
 const PERIOD_SECONDS: i32 = 15;
 
 pub(super) fn spec(spec: &mut HorizontalPodAutoscalerSpec) {

@@ -33,6 +33,9 @@ impl Kind for HorizontalPodAutoscalersV1 {
 
     fn default(object: &mut v1::HorizontalPodAutoscaler) {
         object.spec.min_replicas.get_or_insert(1);
+        if object.metadata.annotations.as_ref().is_none_or(|all| !all.contains_key(METRICS)) {
+            object.spec.target_cpu_utilization_percentage.get_or_insert(default::CPU_PERCENT);
+        }
     }
 
     fn row(object: &v1::HorizontalPodAutoscaler, now: Timestamp) -> Vec<Cell> {
