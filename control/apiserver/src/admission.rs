@@ -16,6 +16,7 @@ mod lifecycle;
 mod limits;
 mod node;
 mod node_restriction;
+mod pod_certificates;
 mod podsecurity;
 mod policy;
 mod priority;
@@ -147,11 +148,13 @@ const VALIDATING: &[(&str, Validate)] = &[
     ("RuntimeClass", runtime::check),
     ("CertificateApproval", certificates::check_approval),
     ("CertificateSigning", certificates::check_signing),
+    ("ClusterTrustBundleAttest", certificates::check_attest),
     ("CertificateSubjectRestriction", certificates::check_subject),
     ("PodResizeValidator", resize::check),
     (addresses::DENY_EXTERNAL_IPS, addresses::deny_external_ips),
     (addresses::NAME, addresses::check),
     (grants::NAME, grants::check),
+    (pod_certificates::NAME, pod_certificates::check_signing),
     (devices::NAME, devices::check),
     (policy::expressions::NAME, policy::expressions::check),
 ];

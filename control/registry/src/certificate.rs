@@ -1,7 +1,8 @@
-//! Parses certificate signing requests (PKCS#10).
+//! Parses certificate signing requests (PKCS#10) and certificates.
 
 use std::net::IpAddr;
 
+use x509_parser::certificate::X509Certificate;
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::pem::{Pem, parse_x509_pem};
@@ -111,6 +112,12 @@ fn texts<'a>(
 fn address(bytes: &[u8]) -> Result<IpAddr, CertificateRequestError> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).or(Err(CertificateRequestError::Malformed))
+}
+
+/// A certificate in DER, with nothing after it.
+pub(crate) fn parse_certificate(der: &[u8]) -> Option<X509Certificate<'_>> {
+    let (trailing, certificate) = X509Certificate::from_der(der).ok()?;
+    trailing.is_empty().then_some(certificate)
 }
 
 /// Upstream's error for a CA bundle (PEM) without a usable certificate. `None` if it has one.

@@ -34,6 +34,7 @@ mod resource_name;
 mod round_trip;
 mod schedule;
 mod selector;
+mod signer;
 mod static_pod;
 mod strategy;
 mod table;

@@ -9,7 +9,7 @@ use crate::names;
 use crate::strategy::{FieldError, Scope, Strategy};
 
 /// The limit for all annotations of an object, keys and values together.
-const ANNOTATION_BYTES_MAX: usize = 256 * 1024;
+pub(crate) const ANNOTATION_BYTES_MAX: usize = 256 * 1024;
 
 /// Metadata that clients can change through the object itself. For subresources it depends on the
 /// kind.

@@ -208,7 +208,8 @@ proptest! {
             kinds::PriorityClasses, kinds::StorageClasses, kinds::CsiDrivers, kinds::CsiNodes,
             kinds::CsiStorageCapacities, kinds::VolumeAttachments, kinds::VolumeAttributesClasses, kinds::ApiServices,
             kinds::ComponentStatuses, kinds::FlowSchemas, kinds::PriorityLevelConfigurations, kinds::DeviceClasses,
-            kinds::ResourceClaims, kinds::ResourceClaimTemplates, kinds::ResourceSlices,
+            kinds::ResourceClaims, kinds::ResourceClaimTemplates, kinds::ResourceSlices, kinds::DeviceTaintRules,
+            kinds::ClusterTrustBundles, kinds::PodCertificateRequests, kinds::StorageVersionMigrations,
         );
     }
 }

@@ -1,8 +1,9 @@
 //! CertificateApproval and CertificateSigning: users who approve or sign a request need the
-//! permission for its signer. CertificateSubjectRestriction: a request cannot ask for a client
-//! certificate in `system:masters`.
+//! permission for its signer. ClusterTrustBundleAttest: so do users who write a signer's bundle.
+//! CertificateSubjectRestriction: a request cannot ask for a client certificate in
+//! `system:masters`.
 
-use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, ClusterTrustBundle};
 use skep_registry::{CertificateRequest, Object, typed_ref};
 
 use super::{Admission, Attributes, Operation};
@@ -67,6 +68,33 @@ fn check_signer(
         return Ok(());
     }
     let signer: &str = &old.spec.signer_name;
+    if may_use_signer(admission, attributes, verb, signer) {
+        return Ok(());
+    }
+    Err(attributes.forbidden(&format!("user not permitted to {verb} requests with signerName {signer:?}")))
+}
+
+pub(super) fn check_attest(
+    admission: &Admission,
+    attributes: &Attributes<'_>,
+    object: Option<&dyn Object>,
+) -> Result<(), ApiError> {
+    let Some(new) = object.and_then(typed_ref::<ClusterTrustBundle>) else { return Ok(()) };
+    let Some(signer) = new.spec.signer_name.as_deref() else { return Ok(()) };
+    // The garbage collector and the storage version migrator attest nothing. Pods select bundles
+    // by their labels.
+    let is_same = attributes.old.and_then(typed_ref::<ClusterTrustBundle>).is_some_and(|old| {
+        let (meta, was) = (&new.metadata, &old.metadata);
+        new.spec == old.spec && meta.labels == was.labels && meta.annotations == was.annotations
+    });
+    if is_same || may_use_signer(admission, attributes, "attest", signer) {
+        return Ok(());
+    }
+    Err(attributes.forbidden(&format!("user not permitted to attest for signerName {signer:?}")))
+}
+
+/// Whether the user has a verb for a signer, or for all signers of its domain.
+pub(super) fn may_use_signer(admission: &Admission, attributes: &Attributes<'_>, verb: &str, signer: &str) -> bool {
     let domain = signer.split('/').next().unwrap_or_default();
     let may = |name: &str| {
         let action = Action::Resource {
@@ -79,8 +107,5 @@ fn check_signer(
         };
         admission.authorizers.allows(&attributes.request.user, &action)
     };
-    if may(signer) || may(&format!("{domain}/*")) {
-        return Ok(());
-    }
-    Err(attributes.forbidden(&format!("user not permitted to {verb} requests with signerName {signer:?}")))
+    may(signer) || may(&format!("{domain}/*"))
 }

@@ -9,9 +9,9 @@ use k8s_openapi::api::resource::v1::ResourceSlice;
 use skep_https::Credential;
 use skep_registry::{CertificateRequest, Object, typed_ref};
 
-use super::{Admission, Attributes, Operation, address_lease};
+use super::{Admission, Attributes, Operation, address_lease, pod_certificates};
 use crate::object::Served;
-use crate::object::pod_references::{MIRROR, is_mirror, references};
+use crate::object::pod_references::{MIRROR, is_mirror, projections, references};
 use crate::response::status::ApiError;
 
 /// The namespace of the nodes' Leases.
@@ -39,6 +39,7 @@ pub(super) fn admit(
     object: &mut dyn Object,
 ) -> Result<(), ApiError> {
     check(attributes, Some(object))?;
+    pod_certificates::check_node(admission, attributes, object)?;
     let registers = attributes.operation == Operation::Create && attributes.is_for("", "nodes");
     let why = registers.then(|| deleted_node(admission, attributes)).flatten();
     let why = why.or_else(|| {
@@ -184,7 +185,9 @@ fn mirror_pod(node: &str, pod: &Pod) -> Option<String> {
     if owners.any(|owner| (&*owner.api_version, &*owner.kind, &*owner.name) != ("v1", "Node", node)) {
         return Some(format!("node \"{node}\" can only create pods with an owner reference set to itself"));
     }
-    let (resource, _) = references(pod).into_iter().next()?;
+    let bundles = projections(pod).find_map(|source| source.cluster_trust_bundle.as_ref()).map(|_| "clustertrustbundles");
+    let certificates = projections(pod).find_map(|source| source.pod_certificate.as_ref()).map(|_| "podcertificates");
+    let resource = references(pod).first().map(|(resource, _)| *resource).or(bundles).or(certificates)?;
     Some(format!("node \"{node}\" can not create pods that reference {resource}"))
 }
 

@@ -30,6 +30,8 @@ struct Graph {
     claims: HashMap<String, String>,
     /// Claims by key, with the volumes that name them and the Secrets that nodes need for these.
     volumes: HashMap<String, HashMap<String, Vec<String>>>,
+    /// PodCertificateRequests by key, with their node.
+    requests: HashMap<String, String>,
 }
 
 impl Graph {
@@ -79,6 +81,9 @@ impl Graph {
     }
 
     fn refers(&self, node: &str, kind: &str, key: &str) -> bool {
+        if kind == REQUESTS {
+            return self.requests.get(key).is_some_and(|own| own == node);
+        }
         let Some(held) = self.nodes.get(node) else { return false };
         if kind == "persistentvolumes" {
             return self.claims.get(key).is_some_and(|claim| held.contains_key(&(CLAIMS, claim.clone())));
@@ -96,6 +101,7 @@ impl Graph {
 }
 
 const CLAIMS: &str = "persistentvolumeclaims";
+const REQUESTS: &str = "podcertificaterequests";
 const KINDS: [&str; 5] = ["secrets", "configmaps", CLAIMS, "resourceclaims", "serviceaccounts"];
 
 /// The references of each node's pods. The watch cache keeps them up to date.
@@ -144,6 +150,8 @@ impl Nodes {
                     check(verb == "create" && subresource == "token", why)?;
                     return related();
                 }
+                // The request chain checks the field selector of a list or watch.
+                ("certificates.k8s.io", REQUESTS, "") if verb == "get" => return related(),
                 ("coordination.k8s.io", "leases", _) => return own_lease(node, verb, namespace, name),
                 ("storage.k8s.io", "csinodes", _) => return own_csi_node(node, verb, subresource, name),
                 _ => {}
@@ -220,6 +228,21 @@ impl EventHandler for Volumes {
     }
 }
 
+struct Requests(Arc<Nodes>);
+
+impl EventHandler for Requests {
+    fn reset(&self) {
+        self.0.write(|graph| graph.requests.clear());
+    }
+
+    fn changed(&self, key: &str, now: Option<&Cached>) {
+        self.0.write(|graph| match now.and_then(|now| now.field("spec.nodeName")) {
+            Some(node) => graph.requests.insert(key.to_owned(), node.to_owned()),
+            None => graph.requests.remove(key),
+        });
+    }
+}
+
 /// The Secrets with which a node stages, mounts and expands a volume.
 fn volume_secrets(volume: &PersistentVolume) -> Vec<String> {
     let Some(csi) = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()) else { return Vec::new() };
@@ -232,6 +255,7 @@ pub(super) fn event_handlers(nodes: &Arc<Nodes>) -> Vec<(&'static str, &'static 
     vec![
         ("", "pods", Arc::new(Pods(Arc::clone(nodes)))),
         ("", "persistentvolumes", Arc::new(Volumes(Arc::clone(nodes)))),
+        ("certificates.k8s.io", REQUESTS, Arc::new(Requests(Arc::clone(nodes)))),
     ]
 }
 

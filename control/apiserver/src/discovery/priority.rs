@@ -4,7 +4,7 @@
 const CUSTOM: (i32, i32) = (1000, 100);
 
 /// Group, priority of the group, and priority of its first version.
-const GROUPS: [(&str, i32, i32); 22] = [
+const GROUPS: [(&str, i32, i32); 23] = [
     ("apiregistration.k8s.io", 20_000, 15),
     ("", 18_000, 1),
     ("apps", 17_800, 15),
@@ -26,6 +26,7 @@ const GROUPS: [(&str, i32, i32); 22] = [
     ("discovery.k8s.io", 16_200, 15),
     ("resource.k8s.io", 16_200, 21),
     ("flowcontrol.apiserver.k8s.io", 16_100, 21),
+    ("storagemigration.k8s.io", 15_800, 15),
     ("metrics.k8s.io", 100, 100),
 ];
 

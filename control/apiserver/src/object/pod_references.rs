@@ -1,7 +1,7 @@
 //! The objects that a pod refers to. The node authorizer, the admission of mirror pods and token
 //! requests all use this module, so that they cannot disagree.
 
-use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
+use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume, VolumeProjection};
 
 /// Marks a pod that its node has created.
 pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
@@ -91,9 +91,14 @@ fn of_containers(names: &mut Vec<(&'static str, String)>, spec: &PodSpec) {
     }
 }
 
+/// The sources of all projected volumes.
+pub(crate) fn projections(pod: &Pod) -> impl Iterator<Item = &VolumeProjection> {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    volumes.flat_map(|volume| &volume.projected).flat_map(|projected| projected.sources.iter().flatten())
+}
+
 /// The audiences of the pod's projected tokens. An empty one stands for the API server's.
 pub(crate) fn token_audiences(pod: &Pod) -> impl Iterator<Item = &str> {
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let sources = volumes.flat_map(|volume| &volume.projected).flat_map(|projected| projected.sources.iter().flatten());
-    sources.flat_map(|source| &source.service_account_token).map(|token| token.audience.as_deref().unwrap_or_default())
+    let tokens = projections(pod).flat_map(|source| &source.service_account_token);
+    tokens.map(|token| token.audience.as_deref().unwrap_or_default())
 }

@@ -8,6 +8,8 @@ use super::{
     rule, service_account, user,
 };
 
+const TRUST_BUNDLE_DISCOVERY: &str = "system:cluster-trust-bundle-discovery";
+
 /// The rules that all nodes share. The node authorizer limits reading to objects that the node's
 /// pods refer to. The admission plugin NodeRestriction limits writing.
 pub(super) fn node_rules() -> Vec<PolicyRule> {
@@ -37,6 +39,8 @@ pub(super) fn node_rules() -> Vec<PolicyRule> {
         rule(&["get"], &[RESOURCE], &["resourceclaims"]),
         rule(&["deletecollection"], &[RESOURCE], &["resourceslices"]),
         rule(&["get"], &[CORE], &["serviceaccounts"]),
+        rule(READ, &[CERTIFICATES], &["clustertrustbundles"]),
+        rule(&["create", "get", "list", "watch"], &[CERTIFICATES], &["podcertificaterequests"]),
         rule(READ, &["skep.io"], &["bgppeers", "egressaddresses", "issuedcertificates", "l2announcements"]),
     ]
 }
@@ -89,6 +93,7 @@ fn processes() -> Vec<ClusterRole> {
         rule(READ_UPDATE, &[RESOURCE], &["resourceclaims/status"]),
         rule(READ_UPDATE, &[CORE], &["pods/finalizers"]),
         rule(READ, &[RESOURCE], &["resourceslices"]),
+        rule(READ, &[RESOURCE], &["devicetaintrules"]),
         rule(&["patch", "update"], &[RESOURCE], &["resourceclaims/binding"]),
     ]);
     vec![
@@ -158,7 +163,7 @@ fn signing() -> Vec<ClusterRole> {
         approver("kubelet-serving-approver", "kubelet-serving"),
         approver("kube-apiserver-client-approver", "kube-apiserver-client"),
         approver("kube-apiserver-client-kubelet-approver", "kube-apiserver-client-kubelet"),
-        role("system:cluster-trust-bundle-discovery", [rule(READ, &[CERTIFICATES], &["clustertrustbundles"])]),
+        role(TRUST_BUNDLE_DISCOVERY, [rule(READ, &[CERTIFICATES], &["clustertrustbundles"])]),
     ]
 }
 
@@ -198,6 +203,7 @@ pub(super) fn bindings() -> Vec<ClusterRoleBinding> {
         binding("system:kube-dns", "system:kube-dns", [service_account("kube-system", "kube-dns")]),
         binding(SCHEDULER, SCHEDULER, [user(SCHEDULER)]),
         binding("system:volume-scheduler", "system:volume-scheduler", [user(SCHEDULER)]),
+        binding(TRUST_BUNDLE_DISCOVERY, TRUST_BUNDLE_DISCOVERY, [group("system:serviceaccounts")]),
         // Nodes get this role from the node authorizer, which limits it to their own objects.
         binding("system:node", "system:node", []),
         binding("skep:node-network", "skep:node-network", [group("system:nodes")]),

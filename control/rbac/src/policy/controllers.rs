@@ -74,6 +74,7 @@ fn each() -> Vec<(&'static str, Vec<PolicyRule>)> {
     all.extend(network());
     all.extend(storage());
     all.extend(cluster());
+    all.extend(certificates_and_migrations());
     all
 }
 
@@ -340,6 +341,8 @@ fn storage() -> Vec<(&'static str, Vec<PolicyRule>)> {
                 rule(READ, &[RESOURCE], &["resourceslices"]),
                 rule(READ, &[RESOURCE], &["deviceclasses"]),
                 events(),
+                rule(&["patch", "update"], &[RESOURCE], &["devicetaintrules/status"]),
+                rule(READ, &[RESOURCE], &["devicetaintrules"]),
             ],
         ),
     ]
@@ -440,6 +443,33 @@ fn cluster() -> Vec<(&'static str, Vec<PolicyRule>)> {
                 rule(READ, &[CORE], &["persistentvolumeclaims"]),
                 rule(READ, &[CORE], &["pods"]),
                 rule(READ, &[STORAGE], &["csidrivers"]),
+            ],
+        ),
+    ]
+}
+
+fn certificates_and_migrations() -> Vec<(&'static str, Vec<PolicyRule>)> {
+    vec![
+        (
+            "podcertificaterequestcleaner",
+            vec![rule(&["delete", "get", "list", "watch"], &[CERTIFICATES], &["podcertificaterequests"])],
+        ),
+        (
+            "kube-apiserver-serving-clustertrustbundle-publisher",
+            vec![
+                named(&["attest"], CERTIFICATES, "signers", &["kubernetes.io/kube-apiserver-serving"]),
+                rule(&["create", "delete", "list", "update", "watch"], &[CERTIFICATES], &["clustertrustbundles"]),
+                events(),
+            ],
+        ),
+        (
+            "storage-version-migrator-controller",
+            vec![
+                // Upstream also needs `create`, because it rewrites objects with server-side apply.
+                rule(&["list", "patch"], &["*"], &["*"]),
+                rule(&["get"], &["apiextensions.k8s.io"], &["customresourcedefinitions"]),
+                rule(&["patch"], &["apiextensions.k8s.io"], &["customresourcedefinitions/status"]),
+                rule(&["update"], &["storagemigration.k8s.io"], &["storageversionmigrations/status"]),
             ],
         ),
     ]

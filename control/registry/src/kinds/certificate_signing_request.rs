@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use crate::certificate::CertificateRequest;
 use crate::field::{Errors, Path, repeats};
 use crate::kind::Kind;
-use crate::names;
+use crate::signer::validate_signer_name;
 use crate::strategy::{Cell, Column, Requester, Subresource};
 use crate::table;
 
@@ -202,31 +202,14 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &CertificateSigning
             errors.duplicate(&field.index(i), usage.as_str());
         }
     }
-    validate_signer(errors, &path.child("signerName"), &spec.signer_name);
+    let (field, signer) = (path.child("signerName"), spec.signer_name.as_str());
+    if signer == "kubernetes.io/legacy-unknown" {
+        errors.invalid(&field, signer, "the legacy signerName is not allowed via this API version");
+    }
+    validate_signer_name(errors, &field, signer);
     if spec.expiration_seconds.is_some_and(|seconds| seconds < EXPIRATION_SECONDS_MIN) {
         let detail = "may not specify a duration less than 600 seconds (10 minutes)";
         errors.invalid(&path.child("expirationSeconds"), spec.expiration_seconds.unwrap_or_default(), detail);
-    }
-}
-
-fn validate_signer(errors: &mut Errors, path: &Path<'_>, name: &str) {
-    if name.is_empty() {
-        return errors.required(path, "");
-    }
-    if name == "kubernetes.io/legacy-unknown" {
-        return errors.invalid(path, name, "the legacy signerName is not allowed via this API version");
-    }
-    match name.split_once('/') {
-        Some((domain, rest)) if !rest.is_empty() => {
-            errors.invalid_each(path, domain, names::dns1123_subdomain(domain));
-            for part in rest.split('.') {
-                errors.invalid_each(path, part, names::dns1123_label(part));
-            }
-        }
-        _ => {
-            let detail = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
-            errors.invalid(path, name, detail);
-        }
     }
 }
 

@@ -3,10 +3,11 @@
 mod claim;
 mod class;
 mod slice;
+mod taint_rule;
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::resource::v1::{DeviceSelector, OpaqueDeviceConfiguration};
+use k8s_openapi::api::resource::v1::{DeviceSelector, DeviceTaint, OpaqueDeviceConfiguration};
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use serde_json::Value;
 
@@ -16,6 +17,7 @@ use crate::names;
 pub(crate) use claim::{ResourceClaimTemplates, ResourceClaims};
 pub(crate) use class::DeviceClasses;
 pub(crate) use slice::ResourceSlices;
+pub(crate) use taint_rule::DeviceTaintRules;
 
 /// The maximum number of selectors, requests, constraints or configurations in a list.
 const LIST_MAX: usize = 32;
@@ -161,4 +163,11 @@ fn validate_binding_conditions(
     if failures.is_empty() && !conditions.is_empty() {
         errors.invalid(&failures_at, Value::Null, "bindingFailureConditions are required to use bindingConditions");
     }
+}
+
+fn validate_taint(errors: &mut Errors, path: &Path<'_>, taint: &DeviceTaint) {
+    errors.invalid_each(&path.child("key"), &taint.key, names::qualified_name(&taint.key));
+    let value = taint.value.as_deref().unwrap_or_default();
+    errors.invalid_each(&path.child("value"), value, names::label_value(value));
+    errors.required_one_of(&path.child("effect"), &taint.effect, &EFFECTS);
 }

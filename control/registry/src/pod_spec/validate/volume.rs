@@ -1,5 +1,6 @@
 //! Validation of volumes.
 
+mod certificate;
 mod source;
 
 use std::collections::BTreeSet;
@@ -77,6 +78,7 @@ fn validate_source(errors: &mut Errors, path: &Path<'_>, volume: &Volume) {
         for (i, projection) in source.sources.iter().flatten().enumerate() {
             validate_projection(errors, &path.child("sources").index(i), projection);
         }
+        certificate::validate(errors, &path, source.sources.as_deref().unwrap_or_default());
     }
     source::validate(errors, path, volume);
     if volume.persistent_volume_claim.as_ref().is_some_and(|source| source.claim_name.is_empty()) {

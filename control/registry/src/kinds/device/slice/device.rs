@@ -1,8 +1,8 @@
 //! A device in a slice.
 
-use k8s_openapi::api::resource::v1::{Device, DeviceAttribute, DeviceTaint, ResourceSliceSpec};
+use k8s_openapi::api::resource::v1::{Device, DeviceAttribute, ResourceSliceSpec};
 
-use super::super::{EFFECTS, validate_binding_conditions, validate_items, validate_qualified_name, validate_set};
+use super::super::{validate_binding_conditions, validate_items, validate_qualified_name, validate_set, validate_taint};
 use super::{Nodes, capacity, validate_counters};
 use crate::field::{Errors, Path};
 use crate::names;
@@ -105,11 +105,4 @@ fn is_semantic_version(text: &str) -> bool {
         && numbers.iter().all(|part| is_number(part) && plain(part))
         && pre_release.is_none_or(|rest| rest.split('.').all(|part| word(part) && plain(part)))
         && build.is_none_or(|rest| rest.split('.').all(word))
-}
-
-fn validate_taint(errors: &mut Errors, path: &Path<'_>, taint: &DeviceTaint) {
-    errors.invalid_each(&path.child("key"), &taint.key, names::qualified_name(&taint.key));
-    let value = taint.value.as_deref().unwrap_or_default();
-    errors.invalid_each(&path.child("value"), value, names::label_value(value));
-    errors.required_one_of(&path.child("effect"), &taint.effect, &EFFECTS);
 }
