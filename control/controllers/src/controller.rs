@@ -14,8 +14,9 @@ use crate::options::Options;
 use crate::{
     admissionpolicy, attachdetach, bootstrap, clusterrole, credential, cronjob, csr, daemonset, deployment,
     devicetaint, disruption, endpoints, endpointslice, ephemeral, garbagecollector, gateway, job, legacytoken,
-    loadbalancer, localvolume, namespace, nodeipam, nodelifecycle, persistentvolume, podautoscaler, podgc, protection,
-    replicaset, resourceclaim, resourcequota, rootca, serviceaccount, servicecidr, statefulset, ttlafterfinished,
+    loadbalancer, localvolume, namespace, nodeipam, nodelifecycle, persistentvolume, podautoscaler, podcertificate,
+    podgc, protection, replicaset, resourceclaim, resourcequota, rootca, serviceaccount, servicecidr, statefulset,
+    storagemigration, trustbundle, ttlafterfinished,
 };
 
 /// A controller's task, which runs until it is stopped.
@@ -105,6 +106,11 @@ controllers! {
     CsrSigning, "certificatesigningrequest-signing-controller",
         |context, options| task(csr::run(context, Stage::Sign(options.signer.clone()?)));
     CsrCleaner, "certificatesigningrequest-cleaner-controller", |context, _| task(csr::run(context, Stage::Clean));
+    PodCertificateRequestCleaner, "podcertificaterequest-cleaner-controller",
+        |context, _| task(podcertificate::run(context));
+    TrustBundlePublisher, "kube-apiserver-serving-clustertrustbundle-publisher-controller",
+        |context, options| task(trustbundle::run(context, options.trust.clone()?));
+    StorageVersionMigrator, "storage-version-migrator-controller", |context, _| task(storagemigration::run(context));
     IssuedCertificate, "issued-certificate-controller", |context, _| task(credential::run(context));
     AdmissionPolicyStatus, "validatingadmissionpolicy-status-controller", |context, _| task(admissionpolicy::run(context));
 }

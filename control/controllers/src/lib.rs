@@ -53,6 +53,7 @@ mod persistentvolume;
 mod pod;
 mod pod_control;
 mod podautoscaler;
+mod podcertificate;
 mod podgc;
 mod protection;
 mod replicaset;
@@ -65,6 +66,8 @@ mod service;
 mod serviceaccount;
 mod servicecidr;
 mod statefulset;
+mod storagemigration;
+mod trustbundle;
 mod ttlafterfinished;
 mod watches;
 

@@ -3,12 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, DeviceRequestAllocationResult, ResourceSlice};
+use k8s_openapi::api::resource::v1::{
+    AllocationResult, DeviceClass, DeviceRequestAllocationResult, DeviceTaintRule, ResourceSlice,
+};
 use skep_kubernetes::Quantity;
 use skep_kubernetes::resourceclaim::results;
 
 use crate::capacity::amount;
 use crate::pool::{Pool, PoolId};
+use crate::taint::Rules;
 
 /// The classes and devices from which an [`Allocator`](crate::Allocator) chooses.
 #[derive(Clone, Debug, Default)]
@@ -23,6 +26,7 @@ pub struct Inventory {
     allocations: HashMap<String, Vec<DeviceRequestAllocationResult>>,
     /// By pool and device. A device is here as long as a claim has it, even if no slice does.
     usage: HashMap<PoolId, HashMap<String, Usage>>,
+    pub(crate) rules: Rules,
 }
 
 /// The allocations of one device.
@@ -42,6 +46,11 @@ impl Inventory {
             Some(class) => self.classes.insert(name.to_owned(), class),
             None => self.classes.remove(name),
         };
+    }
+
+    /// Adds, replaces or removes a DeviceTaintRule.
+    pub fn set_rule(&mut self, name: &str, rule: Option<Arc<DeviceTaintRule>>) {
+        self.rules.set(name, rule);
     }
 
     /// Adds, replaces or removes a slice.

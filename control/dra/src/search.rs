@@ -15,7 +15,7 @@ use crate::capacity::{Amounts, amount, consumption};
 use crate::inventory::{Inventory, Usage};
 use crate::pool::{CounterId, PoolState, Reach, consumed_counters};
 use crate::request::Alternative;
-use crate::taint;
+use crate::taint::Rules;
 
 /// Steps of the device search for a pod's ResourceClaims on one node. Beyond the limit, the node
 /// does not fit.
@@ -52,6 +52,7 @@ pub(crate) struct Choice<'a> {
 
 pub(crate) struct Search<'a> {
     allocator: &'a Allocator,
+    rules: &'a Rules,
     offers: Vec<Offer<'a>>,
     /// The remaining counters of each pool.
     counters: Vec<HashMap<CounterId<'a>, Quantity>>,
@@ -104,7 +105,9 @@ impl<'a> Search<'a> {
         // A pod has to wait for devices with binding conditions, so others come first.
         offers.sort_by_key(|offer| offer.device.binding_conditions.as_ref().is_some_and(|list| !list.is_empty()));
         let (candidates, chosen, alternatives) = (HashMap::new(), Vec::new(), Vec::new());
-        let mut search = Self { allocator, offers, counters, left_out, candidates, chosen, alternatives, steps: 0 };
+        let rules = &inventory.rules;
+        let mut search =
+            Self { allocator, rules, offers, counters, left_out, candidates, chosen, alternatives, steps: 0 };
         match search.satisfy(0)? {
             true => Ok(search),
             false if search.left_out.contains(&PoolState::Invalid) => Err(Error::InvalidPool),
@@ -219,7 +222,7 @@ impl<'a> Search<'a> {
     fn fits(&self, claim: usize, alternative: &Alternative, candidate: &Candidate<'_>) -> bool {
         let offer = &self.offers[candidate.offer];
         let is_own = |choice: &Choice<'_>| (choice.claim, choice.index) == (claim, candidate.offer);
-        taint::allows(offer.device, &alternative.tolerations)
+        self.rules.allows(offer.slice, offer.device, &alternative.tolerations)
             && (offer.is_shared() || !self.chosen.iter().any(is_own))
             && (alternative.is_admin || self.has_room(candidate))
             && self.meets_constraints(claim, alternative, offer)

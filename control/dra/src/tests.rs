@@ -183,6 +183,26 @@ fn tainted_devices_need_a_toleration() {
 }
 
 #[test]
+fn a_rule_taints_the_devices_that_it_selects() {
+    let free = |selector: Value, effect: &str, request: Value| {
+        let mut site = Site::new(&json!([gpu("x", 0), gpu("y", 0)]));
+        // The second version of the rule replaces the first.
+        for (selector, effect) in [(json!({"pool": "a"}), "NoSchedule"), (selector, effect)] {
+            let rule = json!({"spec": {"deviceSelector": selector, "taint": {"key": "hot", "effect": effect}}});
+            site.inventory.set_rule("r", Some(Arc::new(from_value(rule).unwrap())));
+        }
+        site.take(&request)
+    };
+    assert_eq!(free(json!({}), "NoExecute", json!({})), NONE);
+    assert_eq!(free(json!({}), "None", json!({})), "x");
+    assert_eq!(free(Value::Null, "NoSchedule", json!({})), "x");
+    assert_eq!(free(json!({"driver": "gpu.io", "pool": "a", "device": "x"}), "NoSchedule", json!({})), "y");
+    assert_eq!(free(json!({"driver": "nic.io"}), "NoSchedule", json!({})), "x");
+    assert_eq!(free(json!({"pool": "b"}), "NoSchedule", json!({})), "x");
+    assert_eq!(free(json!({}), "NoSchedule", json!({"tolerations": [{"key": "hot", "operator": "Exists"}]})), "x");
+}
+
+#[test]
 fn partitions_share_the_counters_of_their_pool() {
     let mut site = Site::new(&json!([]));
     let part = |name: &str, slices: &str| json!({"name": name, "consumesCounters": [{"counterSet": "card", "counters": {"slices": {"value": slices}}}]});

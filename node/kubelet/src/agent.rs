@@ -31,7 +31,7 @@ use crate::options::{CredentialProviders, Options};
 use crate::pod::{Backoffs, Mirrors, PodWorkers, RUNTIME_NAME, ensure_cgroup};
 use crate::probe::ProbeCounts;
 use crate::userns::IdRanges;
-use crate::volume::Measurements;
+use crate::volume::{Measurements, PodCertificates, TrustBundles};
 use crate::watches::Watches;
 use crate::{log, plugins, rotation, server, shutdown, volume};
 
@@ -216,6 +216,8 @@ fn context(
     let memory = memory_policy(&options, &cgroups, machine)?;
     Ok(Arc::new(Context {
         cri,
+        trust_bundles: TrustBundles::new(client.clone()),
+        pod_certificates: PodCertificates::default(),
         client,
         recorder,
         services,

@@ -18,7 +18,7 @@ use crate::locks::Locks;
 use crate::pod::{Backoffs, Mirrors};
 use crate::probe::ProbeCounts;
 use crate::userns::IdRanges;
-use crate::volume::Measurements;
+use crate::volume::{Measurements, PodCertificates, TrustBundles};
 
 /// State shared by all kubelet components.
 pub(crate) struct Context {
@@ -38,6 +38,8 @@ pub(crate) struct Context {
     pub(crate) host_ports: HostPorts,
     pub(crate) pressures: Pressures,
     pub(crate) drivers: Drivers,
+    pub(crate) trust_bundles: TrustBundles,
+    pub(crate) pod_certificates: PodCertificates,
     pub(crate) sockets: Sockets,
     pub(crate) devices: Devices,
     pub(crate) id_ranges: IdRanges,

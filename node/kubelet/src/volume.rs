@@ -19,8 +19,10 @@ mod nfs;
 mod ownership;
 mod payload;
 mod plugin;
+mod pod_certificate;
 mod source;
 mod subpath;
+mod trust_bundle;
 mod usage;
 
 use std::collections::HashSet;
@@ -35,7 +37,9 @@ use k8s_openapi::api::core::v1::{Pod, Volume, VolumeMount};
 pub(crate) use csi::{release_volumes, volumes_in_use};
 pub(crate) use env_file::read_env_files;
 pub(crate) use mounts::{MountInput, container_devices, container_mounts, message_file};
+pub(crate) use pod_certificate::PodCertificates;
 pub(crate) use source::{fetch, has_stale_token};
+pub(crate) use trust_bundle::TrustBundles;
 pub(crate) use usage::{
     Amounts, Measurements, Usage, VolumeUsage, bytes_of_mounted_files, of_file_system, usage, usage_of_files,
     usage_of_logs,

@@ -185,7 +185,8 @@ fn mirror_pod(node: &str, pod: &Pod) -> Option<String> {
     if owners.any(|owner| (&*owner.api_version, &*owner.kind, &*owner.name) != ("v1", "Node", node)) {
         return Some(format!("node \"{node}\" can only create pods with an owner reference set to itself"));
     }
-    let bundles = projections(pod).find_map(|source| source.cluster_trust_bundle.as_ref()).map(|_| "clustertrustbundles");
+    let bundles =
+        projections(pod).find_map(|source| source.cluster_trust_bundle.as_ref()).map(|_| "clustertrustbundles");
     let certificates = projections(pod).find_map(|source| source.pod_certificate.as_ref()).map(|_| "podcertificates");
     let resource = references(pod).first().map(|(resource, _)| *resource).or(bundles).or(certificates)?;
     Some(format!("node \"{node}\" can not create pods that reference {resource}"))

@@ -95,7 +95,9 @@ fn check_identities(
         namespace: Some(namespace),
         name: Some(account),
     };
-    if mounted.any(|source| source.signer_name == signer) || admission.authorizers.allows(&attributes.request.user, &any_pod) {
+    if mounted.any(|source| source.signer_name == signer)
+        || admission.authorizers.allows(&attributes.request.user, &any_pod)
+    {
         return Ok(());
     }
     Err(format!("pod {key:?} has no podCertificate projection with signerName {signer:?}"))

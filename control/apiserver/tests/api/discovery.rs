@@ -1,5 +1,9 @@
 //! Legacy and aggregated discovery.
 
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
 use serde_json::Value;
 use skep_registry::Registry;
 
@@ -107,6 +111,49 @@ async fn all_stable_resources_of_upstream_are_served_and_no_others() {
     let missing: Vec<_> = wanted.iter().filter(|line| !served.iter().any(|other| other == *line)).collect();
     assert_eq!(missing, Vec::<&&str>::new(), "missing or different");
     assert_eq!(served, wanted, "more, or in another order");
+}
+
+/// The source directory of `k8s-openapi`, which has no list of its types.
+fn k8s_openapi_source() -> PathBuf {
+    let mut cargo = Command::new(env!("CARGO"));
+    let output = cargo.args(["metadata", "--format-version=1", "--filter-platform=host-tuple"]).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let package = metadata["packages"].as_array().unwrap().iter().find(|package| package["name"] == "k8s-openapi");
+    Path::new(package.unwrap()["manifest_path"].as_str().unwrap()).with_file_name("src")
+}
+
+/// A newer `k8s-openapi` fails this test until the kinds that have become stable are served.
+#[tokio::test]
+async fn every_stable_kind_of_k8s_openapi_is_served() {
+    let server = Server::start().await;
+    let (_, version) = server.json("GET", "/version", &Value::Null).await;
+    let mut pending = vec![k8s_openapi_source().join(format!("v1_{}", version["minor"].as_str().unwrap()))];
+    let mut stable = BTreeSet::new();
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            pending.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+            continue;
+        }
+        let text = std::fs::read_to_string(&path).unwrap();
+        let constant = |name: &str| text.split_once(&format!("const {name}: &'static str = \""))?.1.split('"').next();
+        let Some([version, kind]) = constant("API_VERSION").zip(constant("KIND")).map(<[&str; 2]>::from) else {
+            continue;
+        };
+        let has_object_meta = text.contains("type Ty = crate::apimachinery::pkg::apis::meta::v1::ObjectMeta;");
+        if has_object_meta && !version.contains("alpha") && !version.contains("beta") {
+            stable.insert((version.to_owned(), kind.to_owned()));
+        }
+    }
+    assert!(stable.len() > 70, "{stable:?}");
+    // These are the bodies of other resources' subresources.
+    stable.retain(|(_, kind)| !["Eviction", "Scale", "TokenRequest"].contains(&kind.as_str()));
+    for (version, kind) in stable {
+        let root = if version == "v1" { "api" } else { "apis" };
+        let (_, list) = server.json("GET", &format!("/{root}/{version}"), &Value::Null).await;
+        let mut resources = list["resources"].as_array().into_iter().flatten();
+        assert!(resources.any(|resource| resource["kind"] == kind), "{version} {kind} is not served");
+    }
 }
 
 #[tokio::test]

@@ -35,8 +35,13 @@ const AUTHENTICATED: &[&str] = &[
     "POST /apis/authorization.k8s.io/v1/selfsubjectrulesreviews/x",
 ];
 
-/// Further paths that service accounts may read: the keys of their tokens.
-const SERVICE_ACCOUNTS: &[&str] = &["GET /.well-known/openid-configuration", "GET /openid/v1/jwks"];
+/// Further paths that service accounts may read: the keys of their tokens, and trust bundles.
+const SERVICE_ACCOUNTS: &[&str] = &[
+    "GET /.well-known/openid-configuration",
+    "GET /openid/v1/jwks",
+    "GET /apis/certificates.k8s.io/v1/clustertrustbundles",
+    "GET /apis/certificates.k8s.io/v1/clustertrustbundles/x",
+];
 
 /// Paths that are not resources, and one that does not exist.
 const OTHERS: &[&str] = &[

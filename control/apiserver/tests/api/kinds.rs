@@ -103,6 +103,16 @@ pub(crate) fn samples() -> Vec<(&'static str, &'static str, Value)> {
             json!({"spec": {"driver": "a.b", "allNodes": true, "devices": [{"name": "d"}],
                 "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1}}}),
         ),
+        (
+            "/apis/resource.k8s.io/v1/devicetaintrules",
+            "DeviceTaintRule",
+            json!({"spec": {"deviceSelector": {"driver": "a.b"}, "taint": {"key": "k", "effect": "NoSchedule"}}}),
+        ),
+        (
+            "/apis/storagemigration.k8s.io/v1/storageversionmigrations",
+            "StorageVersionMigration",
+            json!({"spec": {"resource": {"group": "", "resource": "secrets"}}}),
+        ),
         ("/apis/storage.k8s.io/v1/csidrivers", "CSIDriver", json!({"spec": {}})),
         ("/apis/storage.k8s.io/v1/csinodes", "CSINode", json!({"spec": {"drivers": []}})),
         (

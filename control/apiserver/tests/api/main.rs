@@ -47,6 +47,7 @@ mod requests;
 mod resource_metrics;
 mod secure;
 mod servers;
+mod signers;
 mod streams;
 mod tokens;
 mod traces;

@@ -1,6 +1,6 @@
 //! An in-process control plane with a simulated kubelet. A pod's image selects its behavior.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -114,6 +114,13 @@ impl Cluster {
     }
 }
 
+/// The certificate of the cluster's CA, in PEM.
+pub(crate) static CA: LazyLock<String> = LazyLock::new(|| {
+    let mut params = rcgen::CertificateParams::default();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem()
+});
+
 impl Control {
     fn start(server: &ApiServer, writes: Writes, scheduler: skep_scheduler::Options) -> Self {
         let stop = CancellationToken::new();
@@ -121,11 +128,7 @@ impl Control {
         let range = skep_controllers::PodRange::new("10.42.0.0/22".parse().unwrap(), 24).unwrap();
         let options = skep_controllers::Options {
             trust: Some(
-                tokio::sync::watch::channel(skep_https::ClusterTrust {
-                    ca_bundle: "a certificate".to_owned(),
-                    ..Default::default()
-                })
-                .1,
+                tokio::sync::watch::channel(skep_https::ClusterTrust { ca_bundle: CA.clone(), ..Default::default() }).1,
             ),
             pod_ranges: vec![range],
             // These nodes send no heartbeats. Within a test, only one node per zone is evicted.

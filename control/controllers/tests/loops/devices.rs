@@ -1,7 +1,9 @@
 //! ResourceClaims, from their templates to their release.
 
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice};
+use k8s_openapi::api::resource::v1::{
+    DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice,
+};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
 use serde_json::{Value, from_value, json};
@@ -220,5 +222,36 @@ async fn a_deleted_claim_is_created_again_from_its_template() {
     site.claims.delete_collection(&DeleteParams::default(), &ListParams::default()).await.unwrap();
     site.publish("small", gpus(&["a"])).await;
     assert_eq!(site.node_of("p").await, "small");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rule_previews_its_effect_then_evicts_and_blocks_the_device_until_it_is_deleted() {
+    let cluster = Cluster::start().await;
+    let site = Site::new(&cluster).await;
+    site.publish("small", gpus(&["x"])).await;
+    site.claim("shared", one_gpu()).await;
+    site.pod("a", Some("shared"), json!({})).await;
+    site.node_of("a").await;
+    site.has(&["x:1"]).await;
+
+    let rules: Api<DeviceTaintRule> = Api::all(cluster.client());
+    let spec =
+        json!({"deviceSelector": {"driver": "gpu.io", "device": "x"}, "taint": {"key": "hot", "effect": "None"}});
+    let rule = from_value(json!({"metadata": {"name": "r"}, "spec": spec})).unwrap();
+    rules.create(&PostParams::default(), &rule).await.unwrap();
+    let reports = async |part: &str| {
+        eventually(part, async || json!(rules.get("r").await.unwrap().status).to_string().contains(part)).await;
+    };
+    reports("1 published device selected. 1 allocated device selected. 1 pod would be evicted in 1 namespace").await;
+    let evict = Patch::Merge(json!({"spec": {"taint": {"effect": "NoExecute"}}}));
+    rules.patch("r", &PatchParams::default(), &evict).await.unwrap();
+    site.has(&["none:0"]).await;
+    reports("1 pod evicted since starting the controller").await;
+
+    site.pod("b", Some("shared"), json!({})).await;
+    site.waits("b", "cannot allocate all claims").await;
+    rules.delete("r", &DeleteParams::default()).await.unwrap();
+    assert_eq!(site.node_of("b").await, "small");
     cluster.stop().await;
 }

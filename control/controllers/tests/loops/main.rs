@@ -13,6 +13,7 @@ mod daemons;
 mod deletions;
 mod devices;
 mod jobs;
+mod migrations;
 mod namespaces;
 mod nodes;
 mod owners;
@@ -136,7 +137,7 @@ async fn a_namespace_is_populated_and_emptied() {
     let intact = async |what: &str| {
         eventually(what, async || {
             let map = config_maps.get_opt("kube-root-ca.crt").await.unwrap().and_then(|map| map.data);
-            map.is_some_and(|data| data["ca.crt"] == "a certificate")
+            map.is_some_and(|data| data["ca.crt"] == *cluster::CA)
         })
         .await;
     };

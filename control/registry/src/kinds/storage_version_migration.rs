@@ -98,10 +98,11 @@ mod tests {
     #[test]
     fn the_checkpoint_and_the_outcome_are_final() {
         let with = |version: &str, types: &[&str]| {
-            let condition =
-                |type_| json!({"type": type_, "status": "True", "reason": "R", "lastTransitionTime": "2026-01-01T00:00:00Z"});
+            let condition = |type_| json!({"type": type_, "status": "True", "reason": "R", "lastTransitionTime": "2026-01-01T00:00:00Z"});
             let conditions: Value = types.iter().map(condition).collect();
-            StorageVersionMigrations::defaulted(json!({"status": {"resourceVersion": version, "conditions": conditions}}))
+            StorageVersionMigrations::defaulted(
+                json!({"status": {"resourceVersion": version, "conditions": conditions}}),
+            )
         };
         let errors = |new, old| texts(&StorageVersionMigrations::status_update_errors(&new, &old)).join("\n");
         assert_eq!(errors(with("7", &["Running", "Succeeded"]), with("", &["Running"])), "");

@@ -184,7 +184,7 @@ impl Plugin for DynamicResources {
     fn events_to_register(&self) -> &'static [EventKind] {
         use EventKind::{Node, Object, PodRemoved};
         // Devices that were chosen for a pod are free again if its binding fails.
-        &[Node, PodRemoved, Object(CLAIM), Object("DeviceClass"), Object("ResourceSlice")]
+        &[Node, PodRemoved, Object(CLAIM), Object("DeviceClass"), Object("DeviceTaintRule"), Object("ResourceSlice")]
     }
 
     fn is_helped_by(&self, pod: &PodInfo, event: ClusterEvent<'_>, _: &Snapshot) -> bool {

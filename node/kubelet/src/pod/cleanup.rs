@@ -14,6 +14,7 @@ use crate::{devices, log, volume};
 pub(crate) async fn release_resources(context: &SharedContext, key: &PodKey) -> Result<(), String> {
     devices::release(context, &key.uid).await?;
     context.id_ranges.release(&key.uid)?;
+    context.pod_certificates.release(&key.uid);
     volume::unmount_all(context, &context.options.pod_dir(&key.uid)).await.map_err(crate::chain)?;
     let (cgroups, cgroup) = (context.cgroups.clone(), context.options.pod_cgroup(&key.uid));
     blocking(move || {

@@ -17,7 +17,7 @@ use super::mirror::{HASH, Name, SEEN, SOURCE, name_of};
 use crate::CheckPod;
 
 /// Fields by which a pod refers to objects of the API.
-const REFERENCES: [&str; 13] = [
+const REFERENCES: [&str; 14] = [
     "clusterTrustBundle",
     "configMap",
     "configMapKeyRef",
@@ -25,6 +25,7 @@ const REFERENCES: [&str; 13] = [
     "ephemeral",
     "imagePullSecrets",
     "persistentVolumeClaim",
+    "podCertificate",
     "resourceClaims",
     "secret",
     "secretKeyRef",

@@ -83,6 +83,8 @@ impl Generated {
     async fn write(&self, request: &MountRequest<'_>) -> Result<(), Error> {
         let (context, volume) = (request.context, request.source.volume);
         let failed = |reason: String| Error::set_up(&volume.name, reason);
+        // This may wait for a signer, so it precedes the volume's turn.
+        let certificates = super::pod_certificate::files(request).await.map_err(failed)?;
         let mut space = request.space.0.lock().await;
         if space.is_none() {
             let pod_dir = context.options.pod_dir(&request.key.uid);
@@ -94,7 +96,9 @@ impl Generated {
         budget.take(others).map_err(|exceeded| failed(exceeded.to_string()))?;
         let sources = source::fetch(&context.client, &request.key.namespace, source::sources_of(volume)).await;
         let sources = sources.map_err(failed)?;
-        let tokens = source::tokens(request).await?;
+        let mut tokens = source::tokens(request).await?;
+        tokens.extend(certificates);
+        tokens.extend(context.trust_bundles.files(volume).await.map_err(failed)?);
         let _permit = PAYLOADS.acquire().await;
         let payload = payload::payload(request.pod, volume, &sources, &tokens, &context.node, &mut budget);
         let payload = payload.map_err(failed)?;

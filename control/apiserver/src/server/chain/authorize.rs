@@ -50,7 +50,13 @@ async fn resource(server: &Inner, info: &RequestInfo, call: &mut Call) -> Result
 /// Whether a node lists or watches PodCertificateRequests without selecting its own. Authorizers do
 /// not see selectors.
 fn lists_requests_of_other_nodes(call: &Call, action: &Action<'_>) -> bool {
-    let Action::Resource { verb: "list" | "watch", group: "certificates.k8s.io", resource: "podcertificaterequests", .. } = action else {
+    let Action::Resource {
+        verb: "list" | "watch",
+        group: "certificates.k8s.io",
+        resource: "podcertificaterequests",
+        ..
+    } = action
+    else {
         return false;
     };
     let selector = call.query.get("fieldSelector").and_then(|text| FieldSelector::parse(text).ok());

@@ -48,7 +48,9 @@ pub(super) fn validate(
         (None, None) => "status is immutable unless transitioning to \"Issued\", \"Denied\", or \"Failed\"",
         (None, Some("Issued")) => return validate_issued(errors, spec, new),
         (None, Some(_)) if *new == bare => return,
-        (None, Some(_)) => "non-condition status fields must be empty when denying or failing the PodCertificateRequest",
+        (None, Some(_)) => {
+            "non-condition status fields must be empty when denying or failing the PodCertificateRequest"
+        }
     };
     errors.inconsistent(&Path::root("status"), detail);
 }
@@ -110,9 +112,10 @@ fn validate_times(
     leaf: &X509Certificate<'_>,
 ) {
     let (start, end) = (leaf.validity().not_before.timestamp(), leaf.validity().not_after.timestamp());
-    for (field, name, time, wanted) in
-        [("status.notBefore", "NotBefore", &status.not_before, start), ("status.notAfter", "NotAfter", &status.not_after, end)]
-    {
+    for (field, name, time, wanted) in [
+        ("status.notBefore", "NotBefore", &status.not_before, start),
+        ("status.notAfter", "NotAfter", &status.not_after, end),
+    ] {
         let path = Path::root(field);
         match time {
             None => errors.required(&path, "must be present and consistent with the issued certificate"),

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Once, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use k8s_openapi::api::core::v1::Node;
-use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceClaim, ResourceSlice};
+use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use kube::ResourceExt as _;
 use skep_dra::{Allocator, Error, Inventory};
 use skep_informer::{Informer, Watchable};
@@ -18,6 +18,7 @@ pub(super) struct Ledger {
     pub(super) claims: Informer<ResourceClaim>,
     classes: Informer<DeviceClass>,
     slices: Informer<ResourceSlice>,
+    rules: Informer<DeviceTaintRule>,
     books: RwLock<Books>,
     /// Handlers miss objects that predate them, and get the initial list only after it counts as
     /// synced. The first reader therefore adds all objects.
@@ -46,6 +47,7 @@ impl Ledger {
                 claims: handle.informer(),
                 classes: handle.informer(),
                 slices: handle.informer(),
+                rules: handle.informer(),
                 books: RwLock::default(),
                 is_filled: Once::new(),
                 changes: watch::Sender::new(()),
@@ -53,6 +55,7 @@ impl Ledger {
             ledger.follow(handle, Self::enter_claim);
             ledger.follow(handle, Self::enter_class);
             ledger.follow(handle, Self::enter_slice);
+            ledger.follow(handle, Self::enter_rule);
             ledger
         });
         Arc::clone(&*shared)
@@ -82,6 +85,7 @@ impl Ledger {
             self.claims.all().iter().for_each(|claim| self.enter_claim(claim));
             self.classes.all().iter().for_each(|class| self.enter_class(class));
             self.slices.all().iter().for_each(|slice| self.enter_slice(slice));
+            self.rules.all().iter().for_each(|rule| self.enter_rule(rule));
         });
         self.books.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -94,6 +98,11 @@ impl Ledger {
     fn enter_slice(&self, slice: &ResourceSlice) {
         let (name, mut books) = (slice.name_any(), self.write());
         books.inventory.set_slice(&name, self.slices.get("", &name));
+    }
+
+    fn enter_rule(&self, rule: &DeviceTaintRule) {
+        let (name, mut books) = (rule.name_any(), self.write());
+        books.inventory.set_rule(&name, self.rules.get("", &name));
     }
 
     fn enter_claim(&self, claim: &ResourceClaim) {

@@ -2,7 +2,9 @@
 
 use k8s_openapi::api::resource::v1::{Device, DeviceAttribute, ResourceSliceSpec};
 
-use super::super::{validate_binding_conditions, validate_items, validate_qualified_name, validate_set, validate_taint};
+use super::super::{
+    validate_binding_conditions, validate_items, validate_qualified_name, validate_set, validate_taint,
+};
 use super::{Nodes, capacity, validate_counters};
 use crate::field::{Errors, Path};
 use crate::names;

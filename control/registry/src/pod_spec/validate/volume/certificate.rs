@@ -78,7 +78,11 @@ fn validate_pod_certificate(errors: &mut Errors, path: &Path<'_>, source: &PodCe
     let (at, max) = (path.child("maxExpirationSeconds"), signer::lifetime_seconds_max(&source.signer_name));
     match source.max_expiration_seconds {
         Some(seconds) if seconds < LIFETIME_SECONDS_MIN => {
-            errors.invalid(&at, seconds, &format!("if provided, maxExpirationSeconds must be >= {LIFETIME_SECONDS_MIN}"));
+            errors.invalid(
+                &at,
+                seconds,
+                &format!("if provided, maxExpirationSeconds must be >= {LIFETIME_SECONDS_MIN}"),
+            );
         }
         Some(seconds) if seconds > max => {
             errors.invalid(&at, seconds, &format!("if provided, maxExpirationSeconds must be <= {max}"));
@@ -111,8 +115,9 @@ mod tests {
             json!({kind: source})
         };
         let bundle = |more| with("clusterTrustBundle", json!({"name": "a.io:s:b", "path": "ca"}), more);
-        let certificate =
-            |more| with("podCertificate", json!({"signerName": "a.io/s", "keyType": "ED25519", "keyPath": "key"}), more);
+        let certificate = |more| {
+            with("podCertificate", json!({"signerName": "a.io/s", "keyType": "ED25519", "keyPath": "key"}), more)
+        };
         assert_eq!(errors(&json!([bundle(json!({})), certificate(json!({}))])), [""; 0]);
         for (sources, part) in [
             (json!([bundle(json!({"signerName": "a.io/s"}))]), "only one of name and signerName"),
@@ -123,7 +128,10 @@ mod tests {
             (json!([certificate(json!({"keyPath": ""}))]), "specify at least one of"),
             (json!([certificate(json!({"keyType": "RSA2048"}))]), "keyType: Unsupported value"),
             (json!([certificate(json!({"userAnnotations": {"a": "b"}}))]), "domain-prefixed"),
-            (json!([certificate(json!({"signerName": "kubernetes.io/s", "maxExpirationSeconds": 86_401}))]), "<= 86400"),
+            (
+                json!([certificate(json!({"signerName": "kubernetes.io/s", "maxExpirationSeconds": 86_401}))]),
+                "<= 86400",
+            ),
             (json!([bundle(json!({})), certificate(json!({"keyPath": "ca"}))]), "conflicting duplicate paths"),
         ] {
             assert!(matches!(&errors(&sources)[..], [error] if error.contains(part)), "{:?}", errors(&sources));

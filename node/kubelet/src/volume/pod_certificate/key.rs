@@ -1,0 +1,36 @@
+//! Generates the private keys of pod certificates.
+
+use anyhow::{Result, anyhow, bail};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384};
+use ring::rand::SystemRandom;
+
+/// An Ed25519 key in version 1 of PKCS#8, up to its seed (RFC 8410, 7). ring writes version 2, which
+/// OpenSSL 3.0 cannot read.
+const ED25519_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+
+/// A private key and an empty PKCS#10 request that it has signed, both in DER.
+pub(super) struct Key {
+    pub(super) pkcs8: Vec<u8>,
+    pub(super) request: Vec<u8>,
+}
+
+pub(super) async fn generate(key_type: &str) -> Result<Key> {
+    let key_type = key_type.to_owned();
+    tokio::task::spawn_blocking(move || generate_blocking(&key_type)).await?
+}
+
+fn generate_blocking(key_type: &str) -> Result<Key> {
+    let pkcs8 = match key_type {
+        "ECDSAP256" => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?.serialize_der(),
+        "ECDSAP384" => KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?.serialize_der(),
+        "ED25519" => {
+            let seed = ring::rand::generate::<[u8; 32]>(&SystemRandom::new());
+            [ED25519_PREFIX, &seed.map_err(|_| anyhow!("the system has no random numbers"))?.expose()].concat()
+        }
+        other => bail!("keyType {other} is not supported; use ECDSAP256, ECDSAP384 or ED25519"),
+    };
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    let request = params.serialize_request(&KeyPair::try_from(pkcs8.as_slice())?)?.der().to_vec();
+    Ok(Key { pkcs8, request })
+}
