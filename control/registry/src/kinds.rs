@@ -49,9 +49,9 @@ mod service_account;
 mod service_cidr;
 mod stateful_set;
 mod storage_class;
+mod storage_version_migration;
 #[cfg(test)]
 mod tests;
-mod storage_version_migration;
 mod volume_attachment;
 mod volume_attributes_class;
 

@@ -96,11 +96,11 @@ impl Generated {
         budget.take(others).map_err(|exceeded| failed(exceeded.to_string()))?;
         let sources = source::fetch(&context.client, &request.key.namespace, source::sources_of(volume)).await;
         let sources = sources.map_err(failed)?;
-        let mut tokens = source::tokens(request).await?;
-        tokens.extend(certificates);
-        tokens.extend(context.trust_bundles.files(volume).await.map_err(failed)?);
+        let mut credentials = source::tokens(request).await?;
+        credentials.extend(certificates);
+        credentials.extend(context.trust_bundles.files(volume).await.map_err(failed)?);
         let _permit = PAYLOADS.acquire().await;
-        let payload = payload::payload(request.pod, volume, &sources, &tokens, &context.node, &mut budget);
+        let payload = payload::payload(request.pod, volume, &sources, &credentials, &context.node, &mut budget);
         let payload = payload.map_err(failed)?;
         let points = nested::mount_points(request.pod, &volume.name);
         let taken = budget.take(points.iter().map(|point| point.iter().count() * payload::INODE_BYTES).sum());

@@ -24,11 +24,11 @@ pub(crate) struct FileProjection {
     pub(crate) user: Option<u32>,
 }
 
-/// A service account token for a file in the volume.
+/// A file with a service account token, a trust bundle, or a pod's key or certificate.
 #[derive(Debug, Clone)]
-pub(crate) struct Token {
+pub(crate) struct Credential {
     pub(crate) path: String,
-    pub(crate) token: String,
+    pub(crate) text: String,
 }
 
 /// Collects the files of a volume. The error says what is missing or exceeds the budget.
@@ -36,7 +36,7 @@ pub(crate) fn payload(
     pod: &Pod,
     volume: &Volume,
     sources: &Sources,
-    tokens: &[Token],
+    credentials: &[Credential],
     node: &NodeInfo,
     budget: &mut Budget,
 ) -> Result<Payload, String> {
@@ -56,7 +56,7 @@ pub(crate) fn payload(
     } else if let Some(source) = &volume.projected {
         for projection in source.sources.iter().flatten() {
             let builder = PayloadBuilder { files: &mut files, budget, mode: source.default_mode };
-            builder.projection(pod, sources, tokens, node, projection)?;
+            builder.projection(pod, sources, credentials, node, projection)?;
         }
     }
     Ok(files)
@@ -144,7 +144,7 @@ impl PayloadBuilder<'_> {
         mut self,
         pod: &Pod,
         sources: &Sources,
-        tokens: &[Token],
+        credentials: &[Credential],
         node: &NodeInfo,
         projection: &VolumeProjection,
     ) -> Result<(), String> {
@@ -156,14 +156,23 @@ impl PayloadBuilder<'_> {
             self.secret(sources, &Source { name: &source.name, items, optional })
         } else if let Some(source) = &projection.downward_api {
             self.downward(pod, node, source.items.as_deref().unwrap_or_default())
-        } else if let Some(source) = &projection.service_account_token {
-            let held = tokens.iter().find(|token| token.path == source.path);
-            let token = held.ok_or_else(|| format!("no token for {}", source.path))?;
-            self.add_credential(pod, &source.path, token.token.as_bytes())
         } else {
-            Err("this kind of projection is not supported".to_owned())
+            credential_paths(projection).try_for_each(|path| {
+                let held = credentials.iter().find(|credential| credential.path == *path);
+                self.add_credential(pod, path, held.ok_or_else(|| format!("no content for {path}"))?.text.as_bytes())
+            })
         }
     }
+}
+
+/// The paths of a source's [`Credential`]s.
+fn credential_paths(projection: &VolumeProjection) -> impl Iterator<Item = &String> {
+    let token = projection.service_account_token.iter().map(|source| &source.path);
+    let bundle = projection.cluster_trust_bundle.iter().map(|source| &source.path);
+    let certificate = projection.pod_certificate.iter();
+    let certificate = certificate
+        .flat_map(|source| [&source.credential_bundle_path, &source.key_path, &source.certificate_chain_path]);
+    token.chain(bundle).chain(certificate.flatten().filter(|path| !path.is_empty()))
 }
 
 /// A path without `.` and empty components.
@@ -204,7 +213,7 @@ mod tests {
     fn a_token_is_private_only_if_all_containers_can_still_read_it() {
         let source = json!({"serviceAccountToken": {"path": "./token"}});
         let volume = from_value(json!({"name": "v", "projected": {"sources": [source]}})).unwrap();
-        let tokens = [Token { path: "./token".to_owned(), token: "t".to_owned() }];
+        let tokens = [Credential { path: "./token".to_owned(), text: "t".to_owned() }];
         let node = NodeInfo { ips: Vec::new(), allocatable: BTreeMap::new() };
         for (context, init_user, expected) in [
             (json!({}), None, (0o644, None)),

@@ -21,7 +21,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{Api, ObjectMeta, PostParams};
 use kube::runtime::watcher::{Config, Event};
 
-use super::payload::Token;
+use super::payload::Credential;
 use super::plugin::MountRequest;
 use super::trust_bundle::{decode, encode};
 
@@ -107,7 +107,7 @@ fn sources(volume: &Volume) -> impl Iterator<Item = &PodCertificateProjection> {
 }
 
 /// The files of a volume's `podCertificate` sources.
-pub(super) async fn files(request: &MountRequest<'_>) -> Result<Vec<Token>, String> {
+pub(super) async fn files(request: &MountRequest<'_>) -> Result<Vec<Credential>, String> {
     let own: Vec<_> = sources(request.source.volume).collect();
     if own.is_empty() {
         return Ok(Vec::new());
@@ -120,7 +120,7 @@ pub(super) async fn files(request: &MountRequest<'_>) -> Result<Vec<Token>, Stri
     for (position, source) in own.into_iter().enumerate() {
         steps.push(source_files(request, position, source));
     }
-    let files: Result<Vec<Vec<Token>>, String> = join_all(steps).await.into_iter().collect();
+    let files: Result<Vec<Vec<Credential>>, String> = join_all(steps).await.into_iter().collect();
     Ok(files?.into_iter().flatten().collect())
 }
 
@@ -128,7 +128,7 @@ async fn source_files(
     request: &MountRequest<'_>,
     position: usize,
     source: &PodCertificateProjection,
-) -> Result<Vec<Token>, String> {
+) -> Result<Vec<Credential>, String> {
     let slot = request.context.pod_certificates.slot(&request.key.uid, &request.source.volume.name, position);
     let mut state = slot.lock().await;
     let advanced = advance(request, source, &mut state).await;
@@ -147,7 +147,7 @@ async fn source_files(
         (&source.key_path, key.clone()),
         (&source.certificate_chain_path, chain.clone()),
     ];
-    Ok(files.into_iter().filter_map(|(path, token)| Some(Token { path: path.clone()?, token })).collect())
+    Ok(files.into_iter().filter_map(|(path, text)| Some(Credential { path: path.clone()?, text })).collect())
 }
 
 fn warn_if_late(request: &MountRequest<'_>, issued: &Issued, now: Timestamp) {

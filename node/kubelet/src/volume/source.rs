@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use skep_https::ClusterTrust;
 
 use super::Error;
-use super::payload::Token;
+use super::payload::Credential;
 use super::plugin::{self, MountRequest};
 use crate::budget::Budget;
 use crate::env::Sources;
@@ -89,7 +89,7 @@ async fn read<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned>(
 }
 
 /// The tokens of a projected volume: those on disk while they are fresh, else new ones.
-pub(super) async fn tokens(request: &MountRequest<'_>) -> Result<Vec<Token>, Error> {
+pub(super) async fn tokens(request: &MountRequest<'_>) -> Result<Vec<Credential>, Error> {
     let mut tokens = Vec::new();
     let projections = request.source.volume.projected.iter().flat_map(|source| source.sources.iter().flatten());
     let wanted: Vec<_> = projections.filter_map(|projection| projection.service_account_token.as_ref()).collect();
@@ -109,7 +109,7 @@ pub(super) async fn tokens(request: &MountRequest<'_>) -> Result<Vec<Token>, Err
                 created.map_err(failed)?.token.unwrap_or_default()
             }
         };
-        tokens.push(Token { path: wanted.path.clone(), token });
+        tokens.push(Credential { path: wanted.path.clone(), text: token });
     }
     Ok(tokens)
 }

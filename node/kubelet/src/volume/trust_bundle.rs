@@ -11,7 +11,7 @@ use skep_informer::{Informer, Informers};
 use skep_kubernetes::selector::matches;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::payload::Token;
+use super::payload::Credential;
 use crate::budget::Budget;
 
 /// The ClusterTrustBundles that the sources of a projected volume select. Each source counts 16 KiB
@@ -36,7 +36,7 @@ impl TrustBundles {
     }
 
     /// The files of a volume's `clusterTrustBundle` sources.
-    pub(super) async fn files(&self, volume: &Volume) -> Result<Vec<Token>, String> {
+    pub(super) async fn files(&self, volume: &Volume) -> Result<Vec<Credential>, String> {
         let projections = volume.projected.iter().flat_map(|source| source.sources.iter().flatten());
         let sources: Vec<_> = projections.filter_map(|projection| projection.cluster_trust_bundle.as_ref()).collect();
         if sources.is_empty() {
@@ -52,7 +52,7 @@ impl TrustBundles {
 fn files(
     bundles: &Informer<ClusterTrustBundle>,
     sources: &[&ClusterTrustBundleProjection],
-) -> Result<Vec<Token>, String> {
+) -> Result<Vec<Credential>, String> {
     let index = bundles.index("signer", |bundle| Vec::from_iter(bundle.spec.signer_name.clone()));
     let mut by_signer: HashMap<&str, Vec<Arc<ClusterTrustBundle>>> = HashMap::new();
     let mut budget = Budget::new(VOLUME_TRUST_BUNDLES_BYTES_MAX, "the ClusterTrustBundles of a volume");
@@ -80,7 +80,7 @@ fn files(
         take(SOURCE_BYTES + selected.iter().map(|bundle| bundle.spec.trust_bundle.len()).sum::<usize>())?;
         let anchors: BTreeSet<_> = selected.iter().flat_map(|bundle| decode(&bundle.spec.trust_bundle)).collect();
         let text = anchors.into_iter().map(|der| encode("CERTIFICATE", der)).collect();
-        files.push(Token { path: source.path.clone(), token: text });
+        files.push(Credential { path: source.path.clone(), text });
     }
     Ok(files)
 }
@@ -115,7 +115,7 @@ mod tests {
             let spec = json!({"signerName": signer, "trustBundle": format!("comment\n{}", text(&anchors))});
             bundles.record(from_value(json!({"metadata": meta, "spec": spec})).unwrap());
         }
-        let file = |source: Value| files(&bundles, &[&from_value(source).unwrap()]).map(|mut all| all.remove(0).token);
+        let file = |source: Value| files(&bundles, &[&from_value(source).unwrap()]).map(|mut all| all.remove(0).text);
         let of_signer = |selector: Value| file(json!({"signerName": "a.io/s", "labelSelector": selector}));
         assert_eq!(file(json!({"name": "a"})), Ok(text(&[1, 2])));
         assert_eq!(of_signer(json!({"matchLabels": {"live": "yes"}})), Ok(text(&[1, 2, 3])));
