@@ -16,7 +16,7 @@ use std::sync::{Arc, LazyLock};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use skep_telemetry::{Counter, Family, Labels, Registry};
+use skep_telemetry::{Component, Counter, Family, Labels};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -38,9 +38,10 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 const BATCH_LEN_MAX: usize = 400;
 
 static EVENTS: LazyLock<Family<Labels, Counter>> =
-    LazyLock::new(|| Registry::global().counters("apiserver_audit_event", "Audit events written"));
-static ERRORS: LazyLock<Family<Labels, Counter>> =
-    LazyLock::new(|| Registry::global().counters("apiserver_audit_error", "Audit events dropped, by backend"));
+    LazyLock::new(|| Component::ApiServer.registry().counters("apiserver_audit_event", "Audit events written"));
+static ERRORS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
+    Component::ApiServer.registry().counters("apiserver_audit_error", "Audit events dropped, by backend")
+});
 
 /// Counts dropped events.
 fn dropped(plugin: &str, count: usize) {

@@ -8,7 +8,7 @@
 //! * handlers: `discovery`, `aggregation`, `resource`;
 //! * `write`, `admission`, `audit`, `options`, `authn`, `authz`;
 //! * `storage`, `extension` (connections to webhooks and aggregated servers), the watch `cache`;
-//! * `metrics`, `request`, `limits`, `response`, `object`, `task`.
+//! * `component`, `metrics`, `request`, `limits`, `response`, `object`, `task`.
 //!
 //! A request passes the steps of `server::chain` (ADR 202). The last one forwards it to an
 //! aggregated server, or hands it to `resource`. Gets, lists and watches read the cache (ADR 2,
@@ -49,6 +49,7 @@ mod audit;
 mod authn;
 mod authz;
 mod cache;
+mod component;
 mod controller;
 mod discovery;
 mod extension;
@@ -66,6 +67,7 @@ mod write;
 
 pub use authn::jwt::KeyError;
 pub use authz::{Action, Authorizer, Decision, Reason};
+pub use component::ComponentPort;
 pub use controller::bootstrap::{dns_address, own_address};
 pub use options::{AccessOptions, AuditLogFile, AuditOptions, Error, Options};
 pub use request::UserInfo;

@@ -1,57 +1,123 @@
 //! Request metrics with upstream's names.
 
+use std::cell::Cell;
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use http::StatusCode;
 use skep_fairness::Flow;
 use skep_registry::Resource;
-use skep_telemetry::{Counter, Family, Gauge, Histogram, Labels, Registry};
+use skep_telemetry::{Buckets, Component, Counter, Family, Gauge, Histogram, Histograms, Labels};
 
 use crate::request::info::{RequestInfo, Verb};
 
-static REQUESTS: LazyLock<Family<Labels, Counter>> =
-    LazyLock::new(|| Registry::global().counters("apiserver_request", "Requests by verb, resource and response code"));
-static DURATION: LazyLock<Family<Labels, Histogram>> =
-    LazyLock::new(|| Registry::global().durations("apiserver_request_duration", "Request latency, excluding streams"));
-static OPEN: LazyLock<Family<Labels, Gauge>> =
-    LazyLock::new(|| Registry::global().gauges("apiserver_longrunning_requests", "Open watches"));
-static INFLIGHT: LazyLock<Family<Labels, Gauge>> =
-    LazyLock::new(|| Registry::global().gauges("apiserver_current_inflight_requests", "Requests in flight"));
-static SEATS: LazyLock<Family<Labels, Gauge>> = LazyLock::new(|| {
-    Registry::global().gauges("apiserver_flowcontrol_nominal_limit_seats", "Nominal seats of each priority level")
+/// Upstream's buckets for latencies, in seconds.
+const LATENCY_BOUNDS: [f64; 23] = [
+    0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0, 20.0, 30.0,
+    45.0, 60.0,
+];
+
+static REQUESTS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
+    Component::ApiServer.registry().counters("apiserver_request", "Requests by verb, resource and response code")
 });
-static WAITED: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
-    Registry::global().durations("apiserver_flowcontrol_request_wait_duration", "Time that requests spent queued")
+static DURATION: LazyLock<Histograms> = LazyLock::new(|| {
+    histograms("apiserver_request_duration_seconds", "Request latency, excluding streams", &LATENCY_BOUNDS)
+});
+static SLI_DURATION: LazyLock<Histograms> = LazyLock::new(|| {
+    let help = "Request latency, excluding the time in queues and webhooks";
+    histograms("apiserver_request_sli_duration_seconds", help, &LATENCY_BOUNDS[2..])
+});
+static TERMINATIONS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
+    let help = "Requests that timed out, or that priority and fairness rejected";
+    Component::ApiServer.registry().counters("apiserver_request_terminations", help)
+});
+static CERTIFICATES: LazyLock<Histogram> = LazyLock::new(|| {
+    let half_hours = [0_u32, 1, 2, 4, 12, 24, 48, 96, 192, 336, 1440, 4320, 8640, 17280];
+    let buckets = Buckets::of(half_hours.map(|count| f64::from(count * 1800)));
+    let help = "Remaining lifetime of the client certificates of requests";
+    Component::ApiServer.registry().histogram("apiserver_client_certificate_expiration_seconds", help, &buckets)
+});
+static UNAVAILABLE: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
+    let help = "How often an APIService became unavailable";
+    Component::ApiServer.registry().counters("aggregator_unavailable_apiservice", help)
+});
+static OPEN: LazyLock<Family<Labels, Gauge>> =
+    LazyLock::new(|| Component::ApiServer.registry().gauges("apiserver_longrunning_requests", "Open watches"));
+static INFLIGHT: LazyLock<Family<Labels, Gauge>> = LazyLock::new(|| {
+    Component::ApiServer.registry().gauges("apiserver_current_inflight_requests", "Requests in flight")
+});
+static SEATS: LazyLock<Family<Labels, Gauge>> = LazyLock::new(|| {
+    Component::ApiServer
+        .registry()
+        .gauges("apiserver_flowcontrol_nominal_limit_seats", "Nominal seats of each priority level")
+});
+static WAITED: LazyLock<Histograms> = LazyLock::new(|| {
+    let bounds = [0.0, 0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 15.0, 30.0];
+    histograms("apiserver_flowcontrol_request_wait_duration_seconds", "Time that requests spent queued", &bounds)
 });
 static REFUSED: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
-    Registry::global().counters("apiserver_flowcontrol_rejected_requests", "Requests rejected by priority and fairness")
+    Component::ApiServer
+        .registry()
+        .counters("apiserver_flowcontrol_rejected_requests", "Requests rejected by priority and fairness")
 });
 static EVENTS: LazyLock<Family<Labels, Counter>> =
-    LazyLock::new(|| Registry::global().counters("apiserver_watch_events", "Events sent to watches"));
-static STORED: LazyLock<Family<Labels, Histogram>> =
-    LazyLock::new(|| Registry::global().durations("etcd_request_duration", "Store write latency"));
-static WEBHOOKS: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
-    Registry::global().durations("apiserver_admission_webhook_admission_duration", "Admission webhook latency")
+    LazyLock::new(|| Component::ApiServer.registry().counters("apiserver_watch_events", "Events sent to watches"));
+static STORED: LazyLock<Histograms> =
+    LazyLock::new(|| histograms("etcd_request_duration_seconds", "Store write latency", &LATENCY_BOUNDS));
+static WEBHOOKS: LazyLock<Histograms> = LazyLock::new(|| {
+    let bounds = [0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0];
+    histograms("apiserver_admission_webhook_admission_duration_seconds", "Admission webhook latency", &bounds)
 });
+
+tokio::task_local! {
+    /// How long the current request has waited for admission webhooks.
+    static WEBHOOK_WAIT: Cell<Duration>;
+}
+
+fn histograms(name: &str, help: &str, bounds: &[f64]) -> Histograms {
+    Component::ApiServer.registry().histograms(name, help, Buckets::of(bounds.iter().copied()))
+}
+
+/// Handles a request, and returns how long it has waited for admission webhooks.
+pub(crate) async fn with_webhook_wait<T>(handle: impl Future<Output = T>) -> (T, Duration) {
+    WEBHOOK_WAIT.scope(Cell::default(), async { (handle.await, WEBHOOK_WAIT.with(Cell::get)) }).await
+}
+
+/// Adds to the current request's wait for webhooks.
+pub(crate) fn add_webhook_wait(waited: Duration) {
+    // The server's own writes belong to no request.
+    let _ = WEBHOOK_WAIT.try_with(|sum| sum.set(sum.get().saturating_add(waited)));
+}
+
+/// Records the expiry of a request's client certificate, in seconds since the Unix epoch.
+pub(crate) fn observe_certificate(not_after_s: i64) {
+    CERTIFICATES.observe(not_after_s.saturating_sub(jiff::Timestamp::now().as_second()) as f64);
+}
+
+/// Counts an APIService that was available until now.
+pub(crate) fn count_unavailable(name: &str, reason: &str) {
+    UNAVAILABLE.get_or_create(&vec![("name", name.to_owned()), ("reason", reason.to_owned())]).inc();
+}
 
 /// Metrics of a request to a served resource.
 pub(crate) struct RequestMetrics {
+    /// The labels that all metrics of a request have.
     labels: Labels,
+    dry_run: bool,
 }
 
 impl RequestMetrics {
     pub(crate) fn new(path: &RequestInfo, apply: bool, dry_run: bool) -> Self {
         let method = match path.verb {
+            Verb::Watch => "WATCH",
+            _ if path.is_long_running() => "CONNECT",
             Verb::Create => "POST",
             Verb::Update => "PUT",
             Verb::Patch if apply => "APPLY",
             Verb::Patch => "PATCH",
             Verb::Get => "GET",
             Verb::List => "LIST",
-            Verb::Watch => "WATCH",
-            Verb::Delete => "DELETE",
-            Verb::DeleteCollection => "DELETECOLLECTION",
+            Verb::Delete | Verb::DeleteCollection => "DELETE",
             Verb::Other => "OTHER",
         };
         let scope = match (&path.name, &path.namespace) {
@@ -62,7 +128,6 @@ impl RequestMetrics {
         };
         let labels = vec![
             ("verb", method.to_owned()),
-            ("dry_run", if dry_run { "All" } else { "" }.to_owned()),
             ("group", path.group.clone()),
             ("version", path.version.clone()),
             ("resource", path.resource.clone()),
@@ -70,11 +135,22 @@ impl RequestMetrics {
             ("scope", scope.to_owned()),
             ("component", "apiserver".to_owned()),
         ];
-        Self { labels }
+        Self { labels, dry_run }
     }
 
-    /// Records the response. Streams have no duration.
-    pub(crate) fn observe(mut self, code: StatusCode, took: Option<Duration>) {
+    /// Counts a request that the server ended to protect itself.
+    pub(crate) fn terminate(&self, code: StatusCode) {
+        let labels = [self.labels.clone(), vec![("code", code.as_u16().to_string())]].concat();
+        TERMINATIONS.get_or_create(&labels).inc();
+    }
+
+    /// Records the response. Streams have no duration. `waited` is the part of the duration that
+    /// the request spent in queues and webhooks.
+    pub(crate) fn observe(mut self, code: StatusCode, took: Option<Duration>, waited: Duration) {
+        if let Some(took) = took.filter(|_| !self.dry_run) {
+            SLI_DURATION.get_or_create(&self.labels).observe(took.saturating_sub(waited).as_secs_f64());
+        }
+        self.labels.insert(1, ("dry_run", if self.dry_run { "All" } else { "" }.to_owned()));
         if let Some(took) = took {
             DURATION.get_or_create(&self.labels).observe(took.as_secs_f64());
         }

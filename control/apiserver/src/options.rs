@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
+use crate::component::ComponentPort;
+
 /// Settings of an [`ApiServer`](crate::ApiServer).
 #[derive(Clone)]
 pub struct Options {
@@ -30,6 +32,9 @@ pub struct Options {
     /// Identifies this server among those of the cluster, also after a restart. Defaults to its
     /// address.
     pub identity: Option<String>,
+    /// The ports of other components that this server listens on, at its advertised address. Each
+    /// has a Service, of which the server is an endpoint.
+    pub component_ports: Vec<ComponentPort>,
     /// The cluster IP at which the nodes answer DNS queries: that of the Service `kube-dns`. `None`
     /// leaves out that Service.
     pub dns_address: Option<IpAddr>,
@@ -128,6 +133,7 @@ impl Options {
             node_ports: 30_000..=32_767,
             advertise: None,
             identity: None,
+            component_ports: Vec::new(),
             dns_address: None,
             kubelet_client: None,
             proxy_identity: None,

@@ -10,12 +10,14 @@ mod user;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, header};
 use hyper::upgrade::OnUpgrade;
 use skep_https::Connection;
 use skep_registry::Resource;
+use skep_telemetry::Component;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::annotations::Annotations;
@@ -56,6 +58,11 @@ pub(crate) struct Call {
     pub create_refusal: Option<ApiError>,
     /// Ends streams when the server or its listener stops.
     pub stop: CancellationToken,
+    /// The component whose port has received the request.
+    pub component: Component,
+    pub received: Instant,
+    /// How long the request has waited for its turn.
+    pub queued: Duration,
 }
 
 impl Call {
@@ -88,6 +95,9 @@ impl Call {
             upgrade,
             create_refusal: None,
             stop,
+            component: parts.extensions.remove().unwrap_or_default(),
+            received: Instant::now(),
+            queued: Duration::ZERO,
         })
     }
 
@@ -110,6 +120,9 @@ impl Call {
             upgrade: None,
             create_refusal: self.create_refusal.clone(),
             stop: self.stop.clone(),
+            component: self.component,
+            received: self.received,
+            queued: self.queued,
         }
     }
 

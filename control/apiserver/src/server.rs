@@ -12,6 +12,7 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use http::{Request, Response};
@@ -42,8 +43,8 @@ use crate::resource::resource_metrics::Sampler;
 use crate::response::{self, Body};
 use crate::storage::pools::Ranges;
 use crate::storage::{Converter, Storage};
-use crate::task;
 use crate::write::Writer;
+use crate::{component, task};
 
 /// The Kubernetes API. Clones share one server.
 #[derive(Clone)]
@@ -335,11 +336,14 @@ impl tower::Service<Request<kube::client::Body>> for InProcess {
             agent.insert(program);
         }
         skep_telemetry::send_span(&tracing::Span::current(), request.headers_mut());
-        let (server, user) = (self.server.clone(), Arc::clone(&self.user));
+        let (server, user, began) = (self.server.clone(), Arc::clone(&self.user), Instant::now());
         // A separate task, so that one caller's requests can use all CPUs.
         let answer = AbortOnDropHandle::new(tokio::spawn(async move {
-            let stop = server.stop_token();
-            server.answer(request.map(response::boxed), user, stop).await
+            let (stop, method, client) =
+                (server.stop_token(), request.method().clone(), component::of_user(&user.name));
+            let response = server.answer(request.map(response::boxed), user, stop).await;
+            client.observe_request(&method, "in-process", Some(response.status()), began.elapsed());
+            response
         }));
         Box::pin(async move {
             match answer.await {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::storage::RaftLogStorage;
 use skep_clock::fraction;
-use skep_telemetry::{Counter, Labels, Registry};
+use skep_telemetry::{Component, Counter, Labels};
 use tokio::time::Instant;
 
 use crate::NodeId;
@@ -23,7 +23,11 @@ use crate::running::Running;
 /// Uses etcd's metric name, so that existing alerts work.
 static CHANGES: LazyLock<Counter> = LazyLock::new(|| {
     let help = "Number of store leader changes seen";
-    Registry::global().counters("etcd_server_leader_changes_seen", help).get_or_create(&Labels::new()).clone()
+    Component::ApiServer
+        .registry()
+        .counters("etcd_server_leader_changes_seen", help)
+        .get_or_create(&Labels::new())
+        .clone()
 });
 
 /// When this member last heard from a leader, or took part in an election.

@@ -10,7 +10,7 @@ use std::time::Instant;
 use openraft::storage::{LogFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, ErrorSubject, ErrorVerb, OptionalSend};
 use rocksdb::{Direction, IteratorMode, WriteBatch};
-use skep_telemetry::{Histogram, Labels, Registry};
+use skep_telemetry::{Component, Histogram, Labels};
 use tokio::sync::watch;
 
 use crate::config::{Config, Entry, LogId, StorageError, Vote, storage_error};
@@ -26,7 +26,11 @@ const RECENT_BYTES_MAX: usize = 1 << 20;
 /// Uses etcd's metric name, so that existing alerts work.
 static SYNC: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "Latency of syncing Raft log entries to disk";
-    Registry::global().durations("etcd_disk_wal_fsync_duration", help).get_or_create(&Labels::new()).clone()
+    Component::ApiServer
+        .registry()
+        .durations("etcd_disk_wal_fsync_duration", help)
+        .get_or_create(&Labels::new())
+        .clone()
 });
 
 /// The log in a [`Db`]. Acknowledged entries are on disk.

@@ -76,6 +76,7 @@ struct QueuedPod {
     sub_queue: SubQueue,
     arrival: u64,
     attempts: u32,
+    first_attempt: Option<Instant>,
     /// The end of the backoff after the last failure.
     backoff_end: Option<Instant>,
     /// The last failure was an error, not a refusal.
@@ -152,6 +153,7 @@ impl SchedulingQueue {
             sub_queue: SubQueue::Active,
             arrival: self.counter,
             attempts: 0,
+            first_attempt: None,
             backoff_end: None,
             has_error: false,
             is_held: false,
@@ -166,6 +168,11 @@ impl SchedulingQueue {
 
     pub(crate) fn contains(&self, uid: &str) -> bool {
         self.pods.contains_key(uid)
+    }
+
+    /// How often a pod was popped, and when for the first time.
+    pub(crate) fn attempts(&self, uid: &str) -> Option<(u32, Instant)> {
+        self.pods.get(uid).and_then(|queued| Some((queued.attempts, queued.first_attempt?)))
     }
 
     /// Removes a pod that was bound or deleted.
@@ -183,6 +190,7 @@ impl SchedulingQueue {
         self.change(&uid, |queued| {
             queued.sub_queue = SubQueue::InFlight { since, has_changed: false };
             queued.attempts = queued.attempts.saturating_add(1);
+            queued.first_attempt.get_or_insert(now);
             (queued.pod.clone(), Arc::clone(&queued.profile))
         })
     }

@@ -112,6 +112,8 @@ struct Turn {
     pod: PodInfo,
     state: CycleState,
     began: Instant,
+    /// The number of the pod's attempts including this one, and the time of the first.
+    attempts: (u32, Instant),
     /// The write permit. It is released while the attempt waits for anything but the API server.
     slot: Option<OwnedSemaphorePermit>,
 }
@@ -187,7 +189,8 @@ async fn schedule_all(shared: &Arc<Shared>) {
         };
         let span = info_span!("schedule", pod = %format_args!("{}/{}", pod.namespace(), pod.name()));
         let state = CycleState::default();
-        let turn = Turn { shared: Arc::clone(shared), state, profile, pod, began, slot: Some(slot) };
+        let attempts = shared.with(|State { queue, .. }| queue.attempts(pod.uid())).unwrap_or((1, began));
+        let turn = Turn { shared: Arc::clone(shared), state, profile, pod, began, attempts, slot: Some(slot) };
         hints = hints.next(turn.schedule(hints).instrument(span).await);
     }
 }
@@ -197,6 +200,7 @@ impl Turn {
     async fn schedule(mut self, hints: Hints) -> usize {
         let shared = Arc::clone(&self.shared);
         let placed = catch_future(self.place(hints)).await;
+        metrics::observe_algorithm(self.began);
         match placed.unwrap_or_else(|panic| Err(Failure::Error(self.recover(&panic)))) {
             Ok(Some(placement)) => {
                 let evaluated = placement.evaluated;

@@ -38,7 +38,7 @@ use anyhow::{Context, Result};
 use futures::FutureExt as _;
 use ipnet::IpNet;
 use kube::Client;
-use skep_apiserver::ApiServer;
+use skep_apiserver::{ApiServer, ComponentPort};
 use skep_controllers::{Controller, Signer, TokenSigner};
 use skep_dashboard::Dashboard;
 use skep_https::{ClientAuth, ServerTls};
@@ -151,7 +151,8 @@ impl ControlPlane {
         let store = std::mem::take(&mut options.store);
         let store = ClusterStore::open(store, options.peer, (&options.state_dir, &pki), &mut tasks, &stop).await?;
         let identity = server_id::server_id(&options.state_dir)?;
-        let start = || start_api(&options, &identity, &pki, store.storage());
+        let components = listen_for_components(&options);
+        let start = || start_api(&options, &components, &identity, &pki, store.storage());
         let mut api = startup::retry(start).await?;
         let publisher = api.client("system:apiserver", &["system:masters"]);
         if !options.without.dashboard {
@@ -181,11 +182,7 @@ impl ControlPlane {
         let tls = serving_tls(&options, &clients, &listeners)?;
         startup::retry(|| credentials::publish(&publisher)).await?;
         let api = api.with_revoked(credentials::follow_revoked(publisher.clone(), &mut tasks, stop.clone()).await?);
-
-        for listener in listeners {
-            let (api, tls, stop) = (api.clone(), tls.clone(), stop.clone());
-            tasks.spawn(async move { api.serve(listener, tls, stop).await.context("serve the API") });
-        }
+        serve(&api, listeners, components, &tls, &mut tasks, &stop);
         let signer = RequestSigner { clients, nodes, lifetime_max: options.signing_lifetime };
         let controllers = skep_controllers::Options {
             ingress: options.ingress && !options.without.controllers.contains(&Controller::Gateway),
@@ -290,12 +287,50 @@ impl ControlPlane {
     }
 }
 
+/// Opens the metrics ports of the components that run here. An upstream binary that replaces one
+/// needs the port for itself.
+fn listen_for_components(options: &Options) -> Vec<(ComponentPort, TcpListener)> {
+    let replaced = options.without.components();
+    let listen = |port: ComponentPort| {
+        let address = SocketAddr::new(options.advertise.ip(), port.port);
+        let listener = TcpListener::bind(address).inspect_err(|error| {
+            tracing::warn!(%address, %error, "failed to listen; only the API server has the metrics of {}", port.name);
+        });
+        Some((port, listener.ok()?))
+    };
+    ComponentPort::ALL.into_iter().filter(|port| !replaced.contains(&port.name)).filter_map(listen).collect()
+}
+
+fn serve(
+    api: &ApiServer,
+    listeners: Vec<TcpListener>,
+    components: Vec<(ComponentPort, TcpListener)>,
+    tls: &ServerTls,
+    tasks: &mut JoinSet<Result<()>>,
+    stop: &CancellationToken,
+) {
+    for listener in listeners {
+        let (api, tls, stop) = (api.clone(), tls.clone(), stop.clone());
+        tasks.spawn(async move { api.serve(listener, tls, stop).await.context("serve the API") });
+    }
+    for (port, listener) in components {
+        let (api, tls, stop) = (api.clone(), tls.clone(), stop.clone());
+        tasks.spawn(async move { api.serve_component(port, listener, tls, stop).await.context("serve metrics") });
+    }
+}
+
 fn encryption_config(options: &Options) -> Result<PathBuf> {
     let usual = || pki::encryption_config(&options.state_dir.join("pki"));
     options.encryption_config.clone().map_or_else(usual, Ok)
 }
 
-async fn start_api(options: &Options, identity: &str, pki: &Pki, store: Arc<dyn Storage>) -> Result<ApiServer> {
+async fn start_api(
+    options: &Options,
+    components: &[(ComponentPort, TcpListener)],
+    identity: &str,
+    pki: &Pki,
+    store: Arc<dyn Storage>,
+) -> Result<ApiServer> {
     let (clients, nodes, proxies) =
         (pki.authority(Ca::Cluster)?, pki.authority(Ca::Nodes)?, pki.authority(Ca::FrontProxy)?);
     let kubelet =
@@ -310,6 +345,7 @@ async fn start_api(options: &Options, identity: &str, pki: &Pki, store: Arc<dyn 
         anonymous_auth: options.anonymous_auth,
         advertise: Some(options.advertise),
         identity: Some(identity.to_owned()),
+        component_ports: components.iter().map(|(port, _)| *port).collect(),
         dns_address: options.service_cidrs.first().and_then(dns_address).filter(|_| !options.without.dns),
         kubelet_client: Some(kubelet),
         proxy_identity: Some(Arc::clone(&proxy.client_auth_cert_resolver)),

@@ -2,11 +2,12 @@
 
 use std::sync::LazyLock;
 
-use skep_telemetry::{Counter, Family, Gauge, Histogram, Labels, Registry};
+use skep_telemetry::{Buckets, Component, Counter, Family, Gauge, Histograms, Labels};
 
 pub(crate) struct Metrics {
     pub(crate) depth: Family<Labels, Gauge>,
-    pub(crate) duration: Family<Labels, Histogram>,
+    pub(crate) duration: Histograms,
+    pub(crate) waited: Histograms,
     pub(crate) failing: Family<Labels, Gauge>,
     adds: Family<Labels, Counter>,
     retries: Family<Labels, Counter>,
@@ -14,10 +15,12 @@ pub(crate) struct Metrics {
 }
 
 pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
-    let registry = Registry::global();
+    let registry = Component::ControllerManager.registry();
+    let buckets = Buckets::exponential(1e-8, 10.0, 10);
     Metrics {
         depth: registry.gauges("workqueue_depth", "Keys waiting for a worker"),
-        duration: registry.durations("workqueue_work_duration", "Reconcile duration"),
+        duration: registry.histograms("workqueue_work_duration_seconds", "Reconcile duration", buckets.clone()),
+        waited: registry.histograms("workqueue_queue_duration_seconds", "Time that keys waited for a worker", buckets),
         failing: registry.gauges("skep_reconcile_failing_keys", "Keys that keep failing, or are set aside"),
         adds: registry.counters("workqueue_adds", "Keys that were added and reconciled"),
         retries: registry.counters("workqueue_retries", "Reconcile retries"),

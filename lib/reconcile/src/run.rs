@@ -88,10 +88,11 @@ impl<R: Reconciler> Dispatcher<R> {
     fn dispatch(&mut self) {
         if self.queue.with(|state| state.take_resync()) {
             let keys = self.reconciler.keys();
-            self.queue.with(|state| state.set_backlog(keys));
+            self.queue.with(|state| state.set_backlog(keys, Instant::now()));
         }
         while self.tasks.len() < self.options.workers.max(1) {
-            let Some((key, cause)) = self.queue.with(|state| state.next(Instant::now())) else { break };
+            let Some((key, cause, added)) = self.queue.with(|state| state.next(Instant::now())) else { break };
+            METRICS.waited.get_or_create(&queue_labels(self.queue.name())).observe(added.elapsed().as_secs_f64());
             self.spawn(key, cause);
         }
         let (depth, failing) = self.queue.with(|state| (state.depth(), state.failing()));

@@ -14,10 +14,11 @@ pub(crate) type Cause = &'static str;
 /// While keys are queued, a resync gets one of this many turns.
 const RESYNC_TURNS: u8 = 16;
 
+/// The instants say when the key was added.
 enum KeyState {
-    Queued(Cause),
+    Queued(Cause, Instant),
     Processing,
-    ProcessingAndDirty(Cause),
+    ProcessingAndDirty(Cause, Instant),
 }
 
 pub(crate) struct State<K> {
@@ -39,8 +40,8 @@ pub(crate) struct State<K> {
     failing: HashSet<K>,
     /// Keys that only their timer requeues.
     set_aside: HashSet<K>,
-    /// Keys of a resync that still have to be processed.
-    backlog: Vec<K>,
+    /// Keys of a resync that still have to be processed, and when it began.
+    backlog: Vec<(K, Instant)>,
     resync: bool,
 }
 
@@ -65,16 +66,16 @@ impl<K: Key> State<K> {
         }
     }
 
-    pub(crate) fn add(&mut self, key: K, cause: Cause) {
+    pub(crate) fn add(&mut self, key: K, cause: Cause, now: Instant) {
         match self.keys.get_mut(&key) {
-            Some(KeyState::Queued(_) | KeyState::ProcessingAndDirty(_)) => {}
-            Some(state @ KeyState::Processing) => *state = KeyState::ProcessingAndDirty(cause),
+            Some(KeyState::Queued(..) | KeyState::ProcessingAndDirty(..)) => {}
+            Some(state @ KeyState::Processing) => *state = KeyState::ProcessingAndDirty(cause, now),
             None if self.set_aside.contains(&key) => {}
-            None => self.enqueue(key, cause),
+            None => self.enqueue(key, cause, now),
         }
     }
 
-    fn enqueue(&mut self, key: K, cause: Cause) {
+    fn enqueue(&mut self, key: K, cause: Cause, now: Instant) {
         match self.waiting.get_mut(key.namespace()) {
             Some(keys) if keys.len() >= self.len_max => return self.request_resync(),
             Some(keys) => keys.push_back(key.clone()),
@@ -84,7 +85,7 @@ impl<K: Key> State<K> {
             }
         }
         self.waiting_len += 1;
-        self.keys.insert(key, KeyState::Queued(cause));
+        self.keys.insert(key, KeyState::Queued(cause, now));
     }
 
     /// Ignores the key until `until`. Call it while the key is being processed.
@@ -119,21 +120,22 @@ impl<K: Key> State<K> {
         self.resync && self.backlog.is_empty() && self.waiting_len < self.len_max && std::mem::take(&mut self.resync)
     }
 
-    pub(crate) fn set_backlog(&mut self, keys: Vec<K>) {
-        self.backlog = keys;
+    pub(crate) fn set_backlog(&mut self, keys: Vec<K>, now: Instant) {
+        self.backlog = keys.into_iter().map(|key| (key, now)).collect();
     }
 
-    /// The next key to process. Queued keys have priority over those of a resync.
-    pub(crate) fn next(&mut self, now: Instant) -> Option<(K, Cause)> {
+    /// The next key to process, and when it was added. Queued keys have priority over those of a
+    /// resync.
+    pub(crate) fn next(&mut self, now: Instant) -> Option<(K, Cause, Instant)> {
         self.promote(now);
         self.turns_since_resync = (self.turns_since_resync + 1) % RESYNC_TURNS;
         match self.turns_since_resync {
-            0 => self.next_of_resync().or_else(|| self.next_queued()),
-            _ => self.next_queued().or_else(|| self.next_of_resync()),
+            0 => self.next_of_resync().or_else(|| self.next_queued(now)),
+            _ => self.next_queued(now).or_else(|| self.next_of_resync()),
         }
     }
 
-    fn next_queued(&mut self) -> Option<(K, Cause)> {
+    fn next_queued(&mut self, now: Instant) -> Option<(K, Cause, Instant)> {
         let namespace = self.turns.pop_front()?;
         let keys = self.waiting.get_mut(&namespace)?;
         let key = keys.pop_front()?;
@@ -144,18 +146,18 @@ impl<K: Key> State<K> {
         }
         self.waiting_len -= 1;
         match self.keys.insert(key.clone(), KeyState::Processing) {
-            Some(KeyState::Queued(cause)) => Some((key, cause)),
-            _ => Some((key, "unknown")),
+            Some(KeyState::Queued(cause, added)) => Some((key, cause, added)),
+            _ => Some((key, "unknown", now)),
         }
     }
 
-    fn next_of_resync(&mut self) -> Option<(K, Cause)> {
-        while let Some(key) = self.backlog.pop() {
+    fn next_of_resync(&mut self) -> Option<(K, Cause, Instant)> {
+        while let Some((key, added)) = self.backlog.pop() {
             if self.keys.contains_key(&key) || self.set_aside.contains(&key) {
-                self.add(key, "resync");
+                self.add(key, "resync", added);
             } else {
                 self.keys.insert(key.clone(), KeyState::Processing);
-                return Some((key, "resync"));
+                return Some((key, "resync", added));
             }
         }
         None
@@ -171,7 +173,7 @@ impl<K: Key> State<K> {
                 && let Some((_, _, cause)) = self.due.remove(&key)
             {
                 self.set_aside.remove(&key);
-                self.add(key, cause);
+                self.add(key, cause, at);
             }
         }
     }
@@ -183,8 +185,8 @@ impl<K: Key> State<K> {
 
     /// Marks the key as processed.
     pub(crate) fn done(&mut self, key: &K) {
-        if let Some(KeyState::ProcessingAndDirty(cause)) = self.keys.remove(key) {
-            self.add(key.clone(), cause);
+        if let Some(KeyState::ProcessingAndDirty(cause, added)) = self.keys.remove(key) {
+            self.add(key.clone(), cause, added);
         }
     }
 
@@ -229,24 +231,24 @@ mod tests {
     #[test]
     fn a_key_waits_once() {
         let (mut state, now) = state(8);
-        state.add("a", "one");
-        state.add("b", "one");
-        state.add("a", "two");
-        assert_eq!(state.next(now), Some(("a", "one")));
-        assert_eq!(state.next(now), Some(("b", "one")));
+        state.add("a", "one", now);
+        state.add("b", "one", now);
+        state.add("a", "two", now + Duration::from_secs(1));
+        assert_eq!(state.next(now), Some(("a", "one", now)));
+        assert_eq!(state.next(now), Some(("b", "one", now)));
         assert_eq!(state.next(now), None);
     }
 
     #[test]
     fn a_key_woken_while_it_runs_runs_again() {
         let (mut state, now) = state(8);
-        state.add("a", "one");
+        state.add("a", "one", now);
         assert!(state.next(now).is_some());
-        state.add("a", "two");
-        state.add("a", "three");
+        state.add("a", "two", now);
+        state.add("a", "three", now);
         assert_eq!(state.next(now), None);
         state.done(&"a");
-        assert_eq!(state.next(now), Some(("a", "two")));
+        assert_eq!(state.next(now), Some(("a", "two", now)));
         state.done(&"a");
         assert_eq!(state.next(now), None);
     }
@@ -260,7 +262,7 @@ mod tests {
         state.add_at("a", now + 3 * second, "later");
         assert_eq!(state.next(now), None);
         assert_eq!(state.next_due(), Some(now + second));
-        assert_eq!(state.next(now + second), Some(("a", "early")));
+        assert_eq!(state.next(now + second), Some(("a", "early", now + second)));
         state.done(&"a");
         assert_eq!(state.next(now + 9 * second), None);
     }
@@ -269,16 +271,16 @@ mod tests {
     fn an_overflow_means_a_resync() {
         let (mut state, now) = state(2);
         for key in ["a", "b", "c"] {
-            state.add(key, "event");
+            state.add(key, "event", now);
         }
         assert!(!state.take_resync(), "no room yet");
         assert!(state.next(now).is_some());
         assert!(state.take_resync());
-        state.set_backlog(vec!["c", "b", "a"]);
-        assert_eq!(state.next(now), Some(("b", "event")));
-        assert_eq!(state.next(now), Some(("c", "resync")), "a and b run already");
+        state.set_backlog(vec!["c", "b", "a"], now);
+        assert_eq!(state.next(now), Some(("b", "event", now)));
+        assert_eq!(state.next(now), Some(("c", "resync", now)), "a and b run already");
         state.done(&"a");
-        assert_eq!(state.next(now), Some(("a", "resync")));
+        assert_eq!(state.next(now), Some(("a", "resync", now)));
     }
 
     /// The namespace is the first letter.
@@ -301,9 +303,9 @@ mod tests {
     fn namespaces_take_turns_and_overflow_separately() {
         let (mut state, now) = (State::new(3), Instant::now());
         for key in ["a1", "a2", "a3", "a4", "b1", "b2", "c1"] {
-            state.add(Namespaced(key), "event");
+            state.add(Namespaced(key), "event", now);
         }
-        let order: Vec<_> = std::iter::from_fn(|| state.next(now)).map(|(key, _)| key.0).collect();
+        let order: Vec<_> = std::iter::from_fn(|| state.next(now)).map(|(key, ..)| key.0).collect();
         assert_eq!(order, ["a1", "b1", "c1", "a2", "b2", "a3"]);
         assert!(state.take_resync());
     }
@@ -311,10 +313,10 @@ mod tests {
     #[test]
     fn a_busy_key_does_not_starve_a_resync() {
         let (mut state, now) = state(8);
-        state.set_backlog(vec!["old"]);
+        state.set_backlog(vec!["old"], now);
         let mut turns = (0..RESYNC_TURNS).map(|_| {
-            state.add("busy", "event");
-            let (key, _) = state.next(now).unwrap();
+            state.add("busy", "event", now);
+            let (key, ..) = state.next(now).unwrap();
             state.done(&key);
             key
         });

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::options::Options;
 use crate::reconciler::Key;
@@ -35,7 +36,7 @@ impl<K: Key> WorkQueue<K> {
 
     /// Adds a key. `cause` says why, e.g. `Pod`; it is only logged.
     pub fn add(&self, key: K, cause: &'static str) {
-        self.change(|state| state.add(key, cause));
+        self.change(|state| state.add(key, cause, Instant::now()));
     }
 
     /// Adds every existing key.

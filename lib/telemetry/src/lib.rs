@@ -1,22 +1,25 @@
 //! Logging set-up, traces, and the metric registry.
 //!
-//! A binary calls [`init`] once, and [`finish_traces`] on exit. A process exposes
-//! [`Registry::global`]. Metric families are statics that register themselves there. Metrics
-//! computed at scrape time come from its sources, or are written with [`write_metric`]. This crate
-//! has no tasks and no channels, except for one thread that exports traces if they are set up.
+//! A binary calls [`init`] once, and [`finish_traces`] on exit. Metric families are statics that
+//! register themselves with their [`Component`], or with [`Registry::global`] if they describe the
+//! whole process. Metrics computed at scrape time come from a registry's sources, or are written
+//! with [`write_metric`]. This crate has no tasks and no channels, except for one thread that
+//! exports traces if they are set up.
 //!
 //! Traces are built from `tracing` spans. OpenTelemetry's own context is thread-local, and would be
 //! lost when a client hands a request to another task.
 
 #![forbid(unsafe_code)]
 
+mod component;
 mod logging;
 mod metrics;
 mod process;
 mod text;
 mod traces;
 
+pub use component::Component;
 pub use logging::{InitError, Settings, init};
-pub use metrics::{Counter, Family, Gauge, Histogram, Labels, Registry};
+pub use metrics::{Buckets, Counter, Family, Gauge, Histogram, Histograms, Labels, Registry};
 pub use text::{CONTENT_TYPE, Distribution, Sample, labels, write_histograms, write_metric};
 pub use traces::{RecordedSpans, TracesError, finish_traces, layer as traces_layer, receive_span, send_span};

@@ -1,8 +1,9 @@
 //! Metric families by name, and their text format.
 
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 pub use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::family::MetricConstructor;
 use prometheus_client::metrics::histogram::exponential_buckets;
 use prometheus_client::registry::Unit;
 
@@ -14,8 +15,42 @@ pub type Labels = Vec<(&'static str, String)>;
 pub type Counter = prometheus_client::metrics::counter::Counter;
 /// A gauge.
 pub type Gauge = prometheus_client::metrics::gauge::Gauge;
-/// A histogram of durations in seconds.
+/// A histogram.
 pub type Histogram = prometheus_client::metrics::histogram::Histogram;
+/// Histograms with the same buckets.
+pub type Histograms = Family<Labels, Histogram, Buckets>;
+
+/// The upper bounds of a histogram's buckets. Queries name single bounds, so a metric of upstream
+/// needs upstream's.
+#[derive(Clone, Debug)]
+pub struct Buckets(Arc<[f64]>);
+
+impl Buckets {
+    /// These bounds, in rising order.
+    #[must_use]
+    pub fn of(bounds: impl IntoIterator<Item = f64>) -> Self {
+        Self(bounds.into_iter().collect())
+    }
+
+    /// Bounds that grow by a factor, with the rounding errors of Go's `ExponentialBuckets`.
+    #[must_use]
+    pub fn exponential(first: f64, factor: f64, count: usize) -> Self {
+        Self::of(std::iter::successors(Some(first), |bound: &f64| Some(*bound * factor)).take(count))
+    }
+}
+
+/// Go's `DefBuckets`.
+impl Default for Buckets {
+    fn default() -> Self {
+        Self::of([0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0])
+    }
+}
+
+impl MetricConstructor<Histogram> for Buckets {
+    fn new_metric(&self) -> Histogram {
+        Histogram::new(self.0.iter().copied())
+    }
+}
 
 /// Writes metrics that are computed at scrape time.
 type Source = Box<dyn Fn(&mut String) + Send + Sync>;
@@ -28,7 +63,7 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// The registry of the process.
+    /// The registry of the process. The endpoints of all components serve it.
     pub fn global() -> &'static Self {
         static GLOBAL: LazyLock<Registry> = LazyLock::new(|| {
             let registry = Registry::default();
@@ -67,6 +102,20 @@ impl Registry {
         family
     }
 
+    /// Registers histograms. The name includes the unit.
+    pub fn histograms(&self, name: &str, help: &str, buckets: Buckets) -> Histograms {
+        let family = Histograms::new_with_constructor(buckets);
+        self.with(|registry| registry.register(name, help, family.clone()));
+        family
+    }
+
+    /// Registers a histogram without labels. It is exposed before its first value.
+    pub fn histogram(&self, name: &str, help: &str, buckets: &Buckets) -> Histogram {
+        let histogram: Histogram = buckets.new_metric();
+        self.with(|registry| registry.register(name, help, histogram.clone()));
+        histogram
+    }
+
     /// All metrics, in the format of [`CONTENT_TYPE`](crate::CONTENT_TYPE).
     pub fn encode(&self) -> String {
         let mut open = String::new();
@@ -91,6 +140,15 @@ fn duration_histogram() -> Histogram {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn whole_bounds_are_written_as_go_writes_them() {
+        let registry = Registry::default();
+        registry.histogram("took_seconds", "Time", &Buckets::exponential(0.5, 2.0, 2)).observe(1.0);
+        let text = registry.encode();
+        let buckets = "took_seconds_bucket{le=\"0.5\"} 0\ntook_seconds_bucket{le=\"1\"} 1\n";
+        assert!(text.contains(buckets), "{text}");
+    }
 
     #[test]
     fn families_are_exposed_with_labels_and_units() {

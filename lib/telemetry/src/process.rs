@@ -31,9 +31,15 @@ pub(crate) fn write(text: &mut String) {
     metric("process_open_fds", "gauge", "Open files", files);
     let files_max = getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft as f64);
     metric("process_max_fds", "gauge", "Maximum number of open files", files_max);
-    metric("process_start_time_seconds", "gauge", "Process start time since the Unix epoch", started_s());
+    write_start_time(text);
     let version = labels([("version", env!("CARGO_PKG_VERSION"))]);
     write_metric(text, "skep_build_info", "gauge", "The version, as a label", [Sample::new(version, 1.0)]);
+}
+
+/// Writes the only metric of the process that `/metrics/slis` has too.
+pub(crate) fn write_start_time(text: &mut String) {
+    let started = started_s().map(|value| Sample::new("", value));
+    write_metric(text, "process_start_time_seconds", "gauge", "Process start time since the Unix epoch", started);
 }
 
 fn started_s() -> Option<f64> {

@@ -35,7 +35,7 @@ pub fn labels<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> String
 }
 
 /// Writes a metric with its samples. `kind` is `counter` or `gauge`; names of counters end with
-/// `_total`. Writes nothing if there are no samples.
+/// `_total`, unless upstream's do not. Writes nothing if there are no samples.
 pub fn write_metric(text: &mut String, name: &str, kind: &str, help: &str, samples: impl IntoIterator<Item = Sample>) {
     let mut samples = samples.into_iter().peekable();
     if samples.peek().is_none() {
@@ -71,12 +71,17 @@ pub fn write_histograms(text: &mut String, name: &str, help: &str, all: &[Distri
 }
 
 /// Converts from OpenMetrics, which names a counter without `_total`, and has UNIT and EOF lines.
+/// It also writes `le="1.0"`, which Prometheus 2 does not match with `le="1"`.
 pub(crate) fn of_open_metrics(open: &str) -> String {
     let mut text = String::with_capacity(open.len());
     let mut lines = open.lines().peekable();
     while let Some(line) = lines.next() {
         let Some(about) = line.strip_prefix("# ") else {
-            text.push_str(line);
+            let bucket = line.rsplit_once(".0\"} ");
+            match bucket.filter(|(start, _)| start.trim_end_matches(|c: char| c.is_ascii_digit()).ends_with("le=\"")) {
+                Some((start, count)) => text.extend([start, "\"} ", count]),
+                None => text.push_str(line),
+            }
             text.push('\n');
             continue;
         };

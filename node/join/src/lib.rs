@@ -24,6 +24,7 @@ mod error;
 mod join;
 mod keypair;
 mod lifetime;
+mod metrics;
 mod options;
 mod request;
 mod rotate;

@@ -12,6 +12,7 @@ use crate::authority;
 use crate::error::Error;
 use crate::join::{Identity, client_path, serving_path};
 use crate::keypair::KeyPair;
+use crate::metrics;
 use crate::request::{Purpose, obtain};
 
 /// The subject attribute that holds the user's UID.
@@ -103,6 +104,7 @@ impl Identity {
                     retry = RETRY_MIN;
                 }
                 Err(error) => {
+                    metrics::count_renew_error(purpose);
                     self.warn(purpose, &error, "failed to renew certificate");
                     tokio::time::sleep(retry).await;
                     retry = retry.saturating_mul(2).min(RETRY_MAX);
@@ -133,7 +135,7 @@ impl Identity {
         let renew_at = match purpose {
             Purpose::Client => {
                 self.client.replace(pair.clone()).await?;
-                renew_at(&pair)?
+                schedule_renewal(purpose, &pair)?
             }
             Purpose::Serving => self.put_in_use(purpose, &pair)?,
         };
@@ -151,7 +153,7 @@ impl Identity {
         if let Purpose::Serving = purpose {
             self.serving.replace(pair)?;
         }
-        renew_at(pair)
+        schedule_renewal(purpose, pair)
     }
 
     fn path(&self, purpose: Purpose) -> PathBuf {
@@ -162,8 +164,11 @@ impl Identity {
     }
 }
 
-fn renew_at(pair: &KeyPair) -> Result<Timestamp, Error> {
-    Ok(pair.lifetime()?.renew_at(rand::random()))
+/// Records the expiry of a certificate that is now in use, and returns when to renew it.
+fn schedule_renewal(purpose: Purpose, pair: &KeyPair) -> Result<Timestamp, Error> {
+    let lifetime = pair.lifetime()?;
+    metrics::set_expiry(purpose, lifetime.ends);
+    Ok(lifetime.renew_at(rand::random()))
 }
 
 /// A client certificate must have a UID, or the cluster has no record by which to revoke it.

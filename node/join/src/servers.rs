@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{Request, Response};
@@ -18,6 +18,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::Api;
 use kube::client::Body;
 use kube::{Client, Error as ApiError};
+use skep_telemetry::Component;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::client::with_certificate;
@@ -227,11 +228,14 @@ impl tower::Service<Request<Body>> for ClusterClient {
         skep_telemetry::send_span(&tracing::Span::current(), request.headers_mut());
         let this = self.clone();
         Box::pin(async move {
-            let current = this.current();
+            let (current, method, began) = (this.current(), request.method().clone(), Instant::now());
             let answer = tokio::select! {
                 answer = current.client.send(request) => answer,
                 () = current.left.cancelled() => Err(ApiError::Service("the API server has failed".into())),
             };
+            let (host, code) =
+                (current.server.trim_start_matches("https://"), answer.as_ref().ok().map(Response::status));
+            Component::Node.observe_request(&method, host, code, began.elapsed());
             match answer {
                 Ok(answer) => {
                     let left = Box::pin(current.left.clone().cancelled_owned());

@@ -104,7 +104,7 @@ pub(crate) async fn run(
 
 fn router(server: Server) -> Router {
     Router::new()
-        .route("/healthz", get(|| async { "ok" }))
+        .route("/healthz", get(stats::health))
         .route("/pods", get(pods))
         .route("/configz", get(configz::get))
         .route("/stats/summary", get(stats::summary))
@@ -112,6 +112,7 @@ fn router(server: Server) -> Router {
         .route("/metrics/cadvisor", get(stats::containers))
         .route("/metrics/probes", get(stats::probes))
         .route("/metrics/resource", get(stats::resources))
+        .route("/metrics/slis", get(stats::slis))
         .route("/containerLogs/{namespace}/{pod}/{container}", get(logs::get))
         .route("/skep/logs", get(merged_logs::get))
         .route("/logs/", get(node_logs::list))

@@ -1,6 +1,7 @@
 //! Node, pod and volume stats: the Summary API, and the same values as metrics.
 
 mod cadvisor;
+mod cgroup;
 mod kubelet;
 mod usages;
 
@@ -16,7 +17,10 @@ use skep_cri::v1;
 use skep_telemetry::{Sample, labels, write_metric};
 
 pub(crate) use self::cadvisor::cadvisor_metrics;
-pub(crate) use self::kubelet::{count_termination, kubelet_metrics, observe_pod_start};
+pub(crate) use self::kubelet::{
+    count_eviction, count_termination, kubelet_metrics, observe_pod_start, observe_pod_sync, observe_relist,
+    time_cgroup,
+};
 pub(crate) use self::usages::{PodUsage, usages};
 
 use crate::context::SharedContext;
@@ -28,6 +32,7 @@ use crate::volume::{self, Amounts, Usage, VolumeUsage};
 struct Measured {
     pod: Arc<Pod>,
     key: PodKey,
+    sandbox_id: String,
     stats: v1::LinuxPodSandboxStats,
 }
 
@@ -74,15 +79,15 @@ async fn measure(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<Vec<Mea
     let sandboxes = context.cri.list_pod_sandbox(v1::ListPodSandboxRequest { filter }).await?.items;
     // In a batch request, containerd 1.6.20 returns no stats if one of them has exited.
     let asked = sandboxes.into_iter().map(async |sandbox| {
-        let request = v1::PodSandboxStatsRequest { pod_sandbox_id: sandbox.id };
+        let request = v1::PodSandboxStatsRequest { pod_sandbox_id: sandbox.id.clone() };
         let stats = context.cri.pod_sandbox_stats(request).await.ok()?.stats?;
-        Some((stats.attributes?.metadata?.uid, stats.linux?))
+        Some((stats.attributes?.metadata?.uid, (sandbox.id, stats.linux?)))
     });
-    let mut stats: BTreeMap<String, v1::LinuxPodSandboxStats> = join_all(asked).await.into_iter().flatten().collect();
+    let mut stats: BTreeMap<String, _> = join_all(asked).await.into_iter().flatten().collect();
     let measured = pods.into_iter().filter_map(|pod| {
         let key = PodKey::of(&pod);
-        let stats = stats.remove(&key.uid)?;
-        Some(Measured { pod, key, stats })
+        let (sandbox_id, stats) = stats.remove(&key.uid)?;
+        Some(Measured { pod, key, sandbox_id, stats })
     });
     Ok(measured.collect())
 }

@@ -12,6 +12,7 @@ mod host_path;
 mod image;
 mod link;
 mod local;
+mod metrics;
 mod mount;
 mod mounts;
 mod nested;
@@ -36,6 +37,7 @@ use k8s_openapi::api::core::v1::{Pod, Volume, VolumeMount};
 
 pub(crate) use csi::{release_volumes, volumes_in_use};
 pub(crate) use env_file::read_env_files;
+pub(crate) use metrics::write_volume_counts;
 pub(crate) use mounts::{MountInput, container_devices, container_mounts, message_file};
 pub(crate) use pod_certificate::PodCertificates;
 pub(crate) use source::{fetch, has_stale_token};
@@ -147,9 +149,8 @@ async fn mount_volume(
         return Err(failed("this kind of volume does not support volumeMode Block"));
     }
     let record = records(&pod_dir, *plugin).join(&volume.name);
-    plugin
-        .mount(&MountRequest { context, pod, key, source: &source, record, is_mounted: mounted.is_some(), space })
-        .await
+    let request = MountRequest { context, pod, key, source: &source, record, is_mounted: mounted.is_some(), space };
+    metrics::timed(*plugin, "volume_mount", plugin.mount(&request)).await
 }
 
 /// Unmounts all volumes of a pod that have a record in its directory.
@@ -159,7 +160,7 @@ pub(crate) async fn unmount_all(context: &SharedContext, pod_dir: &Path) -> Resu
     for plugin in PLUGINS {
         let records = records(pod_dir, plugin);
         for record in fs::read_dir(&records).into_iter().flatten().flatten() {
-            plugin.unmount(context, &record.path()).await?;
+            metrics::timed(plugin, "volume_unmount", plugin.unmount(context, &record.path())).await?;
         }
         remove_empty(&records)?;
     }

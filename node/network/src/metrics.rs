@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use skep_bpf::ServiceStatsRow;
 use skep_observe::Inspector;
-use skep_telemetry::{Registry, Sample, labels, write_histograms, write_metric};
+use skep_telemetry::{Component, Sample, labels, write_histograms, write_metric};
 
 /// Counters up to this number are drops.
 const DROPS: std::ops::Range<u32> = 1..32;
@@ -14,7 +14,7 @@ const LATENCIES_US: [u32; 6] = [64, 256, 1 << 10, 1 << 13, 1 << 16, 1 << 20];
 
 /// Registers the metrics of the datapath that is pinned in a directory.
 pub(crate) fn register(pin_dir: PathBuf) {
-    Registry::global().add_source(move |text| {
+    Component::Node.registry().add_source(move |text| {
         // The datapath may have ended.
         let Ok(inspector) = Inspector::open(&pin_dir) else { return };
         if let Err(error) = write(text, &inspector) {

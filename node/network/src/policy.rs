@@ -12,7 +12,7 @@ use kube::runtime::watcher::Event;
 use skep_bpf::Sweep;
 use skep_informer::Events;
 use skep_observe::Timing;
-use skep_telemetry::{Family, Histogram, Labels, Registry};
+use skep_telemetry::{Component, Family, Histogram, Labels};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::tables::PolicyTables;
@@ -26,7 +26,7 @@ const SWEEP_MAX: usize = 16_384;
 
 static SYNC: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
     let help = "Latency from receiving a policy, pod or namespace change to programming the kernel";
-    Registry::global().durations("skep_policy_sync_duration", help)
+    Component::Node.registry().durations("skep_policy_sync_duration", help)
 });
 
 /// An event of one of the watches.

@@ -18,7 +18,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::watcher::Event;
 use skep_informer::Events;
-use skep_telemetry::{CONTENT_TYPE, Registry};
+use skep_telemetry::{CONTENT_TYPE, Component};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -135,7 +135,7 @@ fn router(state: Arc<ProxyHealth>) -> Router {
 }
 
 async fn metrics() -> Response {
-    let made = tokio::task::spawn_blocking(|| Registry::global().encode()).await;
+    let made = tokio::task::spawn_blocking(|| Component::Node.metrics()).await;
     made.map_or_else(
         |_| StatusCode::INTERNAL_SERVER_ERROR.into_response(),
         |text| ([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response(),

@@ -16,7 +16,7 @@ use kube::runtime::watcher::Event;
 use skep_informer::Events;
 use skep_netmodel::NodeIdentity;
 use skep_observe::Timing;
-use skep_telemetry::{Family, Histogram, Labels, Registry};
+use skep_telemetry::{Buckets, Component, Histogram};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -29,13 +29,16 @@ use crate::proxy_health::ProxyHealth;
 use crate::quarantine::Quarantine;
 use crate::service_health::HealthPorts;
 
-static PROGRAMMING: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
+static PROGRAMMING: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "Latency from an endpoint change to programming the kernel";
-    Registry::global().durations("kubeproxy_network_programming_duration", help)
+    let seconds = (1..60_u32).chain((60..120).step_by(5)).chain((120..=300).step_by(30)).map(f64::from);
+    let buckets = Buckets::of([0.25, 0.5].into_iter().chain(seconds));
+    Component::Node.registry().histogram("kubeproxy_network_programming_duration_seconds", help, &buckets)
 });
-static SYNC: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
+static SYNC: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "Latency from receiving watch events to programming the kernel";
-    Registry::global().durations("kubeproxy_sync_proxy_rules_duration", help)
+    let buckets = Buckets::exponential(0.001, 2.0, 15);
+    Component::Node.registry().histogram("kubeproxy_sync_proxy_rules_duration_seconds", help, &buckets)
 });
 
 /// The node's zone, from a watch of only this Node.
@@ -129,10 +132,9 @@ async fn write(
         TableUpdate::Changes { changes, .. } => changes.len(),
     };
     let operations = tokio::task::spawn_blocking(move || tables.apply(&update)).await??;
-    let labels = Labels::new();
-    SYNC.get_or_create(&labels).observe(arrived.elapsed().as_secs_f64());
+    SYNC.observe(arrived.elapsed().as_secs_f64());
     for delay in tracker.programming_delays() {
-        PROGRAMMING.get_or_create(&labels).observe(delay.as_secs_f64());
+        PROGRAMMING.observe(delay.as_secs_f64());
         timing.observe(delay);
     }
     tracing::debug!(services = count, operations, full, us = arrived.elapsed().as_micros(), "services written");

@@ -171,7 +171,10 @@ impl Webhooks {
             let call = Call { attributes, hook, document, mutating: false, place: (0, *position) };
             call.run(&admission.extensions).await
         });
-        futures::future::join_all(calls).await.into_iter().try_for_each(|answer| answer.map(drop))
+        let began = std::time::Instant::now();
+        let answers = futures::future::join_all(calls).await;
+        crate::metrics::add_webhook_wait(began.elapsed());
+        answers.into_iter().try_for_each(|answer| answer.map(drop))
     }
 }
 

@@ -124,7 +124,12 @@ impl Prober {
                     self.aggregator.set_document(&remote.name, document);
                     self.report(remote, "True", "Passed", "all checks passed").await
                 }
-                Err(Unavailable { reason, message }) => self.report(remote, "False", reason, &message).await,
+                Err(Unavailable { reason, message }) => {
+                    if self.aggregator.remotes.find(&remote.group, &remote.version).is_some_and(|held| held.available) {
+                        crate::metrics::count_unavailable(&remote.name, reason);
+                    }
+                    self.report(remote, "False", reason, &message).await
+                }
             };
             if let Err(error) = reported
                 && error.code() != StatusCode::NOT_FOUND

@@ -63,7 +63,8 @@ async fn run(writer: Arc<Writer>, registry: Arc<Registry>, options: Options) {
 
 /// Creates the system namespaces, priority classes, flow schemas and priority levels, the service
 /// address range, and an APIService for each served version. If an address is advertised, also
-/// creates the Service `kubernetes`, and if there is one for DNS, the Service `kube-dns`.
+/// creates the Service `kubernetes` and those of the component ports, and if there is one for DNS,
+/// the Service `kube-dns`.
 pub(crate) async fn ensure(writer: &Writer, registry: &Arc<Registry>, options: &Options) -> Result<(), Error> {
     for name in NAMESPACES {
         let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
@@ -89,6 +90,11 @@ pub(crate) async fn ensure(writer: &Writer, registry: &Arc<Registry>, options: &
         tracing::warn!(%address, %error, "failed to create Service kube-dns");
     }
     let Some(address) = options.advertise else { return Ok(()) };
+    for port in &options.component_ports {
+        if let Err(error) = ensure_object(writer, registry, ("", "services"), &port.manifest()).await {
+            tracing::warn!(service = port.service, %error, "failed to create the Service for metrics");
+        }
+    }
     ensure_object(writer, registry, ("", "services"), &service(options, address)).await
 }
 

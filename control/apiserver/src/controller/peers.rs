@@ -1,5 +1,6 @@
 //! The API servers of the cluster. Each one renews a Lease (named as in KEP-1965), and is an
-//! endpoint of the Service `kubernetes` as long as it does.
+//! endpoint of the Service `kubernetes` as long as it does. The same holds for the Services of its
+//! component ports.
 //!
 //! A server adds only itself to the endpoints. Each one removes those whose Leases have expired, by
 //! its own clock. All servers must have the same port.
@@ -20,6 +21,7 @@ use skep_store::Revision;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use crate::component::{self, ComponentPort};
 use crate::object::{Cached, Served};
 use crate::options::Options;
 use crate::response::status::ApiError;
@@ -51,6 +53,7 @@ pub(crate) struct Peers {
     /// Identifies the server, also after a restart.
     identity: String,
     address: SocketAddr,
+    component_ports: Vec<ComponentPort>,
     state: Mutex<State>,
 }
 
@@ -70,13 +73,23 @@ struct Others {
     over: Vec<Arc<Cached>>,
 }
 
+/// A Service whose endpoints are servers.
+struct Published {
+    namespace: &'static str,
+    name: &'static str,
+    port_name: &'static str,
+    port: u16,
+    is_ipv4: bool,
+}
+
 impl Peers {
     /// `None` if the server advertises no address.
     pub(crate) fn new(writer: &Arc<Writer>, registry: &Registry, options: &Options) -> Option<Self> {
         let address = options.advertise?;
         let leases = Served::find(registry, "coordination.k8s.io", "v1", "leases")?;
         let identity = options.identity.clone().unwrap_or_else(|| address.to_string());
-        Some(Self { writer: Arc::clone(writer), leases, identity, address, state: Mutex::default() })
+        let component_ports = options.component_ports.clone();
+        Some(Self { writer: Arc::clone(writer), leases, identity, address, component_ports, state: Mutex::default() })
     }
 
     /// Makes this server an endpoint of the Service `kubernetes`.
@@ -203,32 +216,55 @@ impl Peers {
         }
     }
 
-    /// Updates the endpoints of the Service `kubernetes`. Without `own`, this server is no longer
-    /// one of them.
+    /// Updates the endpoints of all Services. Without `own`, this server is no longer one of them.
     async fn publish(&self, others: &Others, own: Option<SocketAddr>) -> Result<(), ApiError> {
-        let port = self.address.port();
+        let (port, is_ipv4, own) = (self.address.port(), self.address.is_ipv4(), own.map(|own| own.ip()));
         let live = others.live.iter().filter(|other| other.port() == port).map(SocketAddr::ip).collect();
-        let own = own.map(|own| own.ip());
-        self.publish_as::<Endpoints>(&live, own).await?;
-        self.publish_as::<EndpointSlice>(&live, own).await
+        let api = Published { namespace: "default", name: "kubernetes", port_name: "https", port, is_ipv4 };
+        self.publish_service(&api, &live, own).await?;
+        for port in ComponentPort::ALL {
+            let (namespace, port_name) = (component::NAMESPACE, component::PORT_NAME);
+            let service = Published { namespace, name: port.service, port_name, port: port.port, is_ipv4 };
+            let own = own.filter(|_| self.component_ports.contains(&port));
+            if let Err(error) = self.publish_service(&service, &live, own).await {
+                tracing::debug!(service = service.name, %error, "failed to update the endpoints for metrics");
+            }
+        }
+        Ok(())
     }
 
-    async fn publish_as<T: Listing>(&self, live: &BTreeSet<IpAddr>, own: Option<IpAddr>) -> Result<(), ApiError> {
+    async fn publish_service(
+        &self,
+        service: &Published,
+        live: &BTreeSet<IpAddr>,
+        own: Option<IpAddr>,
+    ) -> Result<(), ApiError> {
+        self.publish_as::<Endpoints>(service, live, own).await?;
+        self.publish_as::<EndpointSlice>(service, live, own).await
+    }
+
+    async fn publish_as<T: Listing>(
+        &self,
+        service: &Published,
+        live: &BTreeSet<IpAddr>,
+        own: Option<IpAddr>,
+    ) -> Result<(), ApiError> {
         let registry = self.writer.storage.cache.registry();
         let Some(served) = Served::find(&registry, T::GROUP, T::VERSION, T::URL_PATH_SEGMENT) else { return Ok(()) };
-        let (options, port) = (WriteOptions::by_server(), self.address.port());
+        let options = WriteOptions::by_server();
         // The object with the right addresses. `None` if it is up to date.
         let changed = |held: &T| {
-            let listed = held.addresses(port);
+            let listed = held.addresses(service.port);
             let wanted = listed.intersection(live).copied().chain(own).collect();
-            (listed != wanted).then(|| T::listing(held.metadata().clone(), &wanted, port))
+            (listed != wanted).then(|| T::listing(held.metadata().clone(), &wanted, service))
         };
-        let target = Target { namespace: Some("default".to_owned()), name: "kubernetes".to_owned(), served };
+        let target = Target { namespace: Some(service.namespace.to_owned()), name: service.name.to_owned(), served };
         let held = self.writer.storage.cache.get(&target.served, &target.key());
         let Some(held) = held else {
+            let Some(own) = own else { return Ok(()) };
             let metadata = ObjectMeta { name: Some(target.name.clone()), ..ObjectMeta::default() };
-            let new = Box::new(TypedObject(T::listing(metadata, &own.into_iter().collect(), port)));
-            let created = write::create(&self.writer, &options, &target.served, Some("default"), new).await;
+            let new = Box::new(TypedObject(T::listing(metadata, &BTreeSet::from([own]), service)));
+            let created = write::create(&self.writer, &options, &target.served, Some(service.namespace), new).await;
             // Another server may have created it.
             return created.map(drop).or_else(|error| match error.code() {
                 http::StatusCode::CONFLICT => Ok(()),
@@ -248,16 +284,14 @@ impl Peers {
     }
 }
 
-/// An object with the endpoints of the Service `kubernetes`.
+/// An object with the endpoints of a Service.
 trait Listing: ApiObject {
     /// The addresses that the object lists with a port.
     fn addresses(&self, port: u16) -> BTreeSet<IpAddr>;
 
     /// Lists these addresses.
-    fn listing(metadata: ObjectMeta, addresses: &BTreeSet<IpAddr>, port: u16) -> Self;
+    fn listing(metadata: ObjectMeta, addresses: &BTreeSet<IpAddr>, service: &Published) -> Self;
 }
-
-const PORT_NAME: &str = "https";
 
 fn with_label(mut metadata: ObjectMeta, key: &str, value: &str) -> ObjectMeta {
     metadata.labels.get_or_insert_default().insert(key.to_owned(), value.to_owned());
@@ -272,18 +306,18 @@ impl Listing for Endpoints {
         subsets.flat_map(|subset| subset.addresses.iter().flatten()).filter_map(|one| one.ip.parse().ok()).collect()
     }
 
-    fn listing(metadata: ObjectMeta, addresses: &BTreeSet<IpAddr>, port: u16) -> Self {
+    fn listing(metadata: ObjectMeta, addresses: &BTreeSet<IpAddr>, service: &Published) -> Self {
         let address = |ip: &IpAddr| EndpointAddress { ip: ip.to_string(), ..EndpointAddress::default() };
         let port = EndpointPort {
-            name: Some(PORT_NAME.to_owned()),
-            port: port.into(),
+            name: Some(service.port_name.to_owned()),
+            port: service.port.into(),
             protocol: Some("TCP".to_owned()),
             ..EndpointPort::default()
         };
-        let addresses = Some(addresses.iter().map(address).collect());
-        let subset = EndpointSubset { addresses, ports: Some(vec![port]), ..EndpointSubset::default() };
+        let listed = Some(addresses.iter().map(address).collect());
+        let subset = EndpointSubset { addresses: listed, ports: Some(vec![port]), ..EndpointSubset::default() };
         let metadata = with_label(metadata, "endpointslice.kubernetes.io/skip-mirror", "true");
-        Self { metadata, subsets: Some(vec![subset]) }
+        Self { metadata, subsets: (!addresses.is_empty()).then(|| vec![subset]) }
     }
 }
 
@@ -296,7 +330,7 @@ impl Listing for EndpointSlice {
         addresses.filter_map(|address| address.parse().ok()).collect()
     }
 
-    fn listing(metadata: ObjectMeta, addresses: &BTreeSet<IpAddr>, port: u16) -> Self {
+    fn listing(metadata: ObjectMeta, addresses: &BTreeSet<IpAddr>, service: &Published) -> Self {
         let ready = EndpointConditions { ready: Some(true), ..EndpointConditions::default() };
         let endpoint = |ip: &IpAddr| Endpoint {
             addresses: vec![ip.to_string()],
@@ -304,14 +338,14 @@ impl Listing for EndpointSlice {
             ..Endpoint::default()
         };
         let port = SlicePort {
-            name: Some(PORT_NAME.to_owned()),
-            port: Some(port.into()),
+            name: Some(service.port_name.to_owned()),
+            port: Some(service.port.into()),
             protocol: Some("TCP".to_owned()),
             ..SlicePort::default()
         };
         Self {
-            metadata: with_label(metadata, "kubernetes.io/service-name", "kubernetes"),
-            address_type: if addresses.iter().all(IpAddr::is_ipv4) { "IPv4" } else { "IPv6" }.to_owned(),
+            metadata: with_label(metadata, "kubernetes.io/service-name", service.name),
+            address_type: if service.is_ipv4 { "IPv4" } else { "IPv6" }.to_owned(),
             endpoints: Some(addresses.iter().map(endpoint).collect()),
             ports: Some(vec![port]),
         }

@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use skep_telemetry::{Counter, Family, Labels, Registry};
+use skep_telemetry::{Component, Counter, Family, Labels};
 use tokio_util::sync::CancellationToken;
 
 use crate::options::Error;
@@ -16,7 +16,9 @@ use crate::options::Error;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 static RELOADS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
-    Registry::global().counters("apiserver_config_file_reloads", "Configuration reloads by name and status")
+    Component::ApiServer
+        .registry()
+        .counters("apiserver_config_file_reloads", "Configuration reloads by name and status")
 });
 
 /// The parsed content of a file, kept up to date until `stop`.

@@ -3,17 +3,24 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use http::Request;
+use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use rustls_pki_types::CertificateDer;
+use skep_https::Credential;
+use skep_telemetry::Component;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
+use crate::component::ComponentPort;
+use crate::metrics;
 use crate::options::Error;
 use crate::request::UserInfo;
-use crate::response;
-use crate::server::ApiServer;
+use crate::request::negotiate::Output;
+use crate::resource::encoder;
+use crate::response::status::ApiError;
+use crate::response::{self, Body};
+use crate::server::{ApiServer, non_resource};
 
 impl ApiServer {
     /// The same server, which refuses these client certificates on the listeners that are added
@@ -35,6 +42,31 @@ impl ApiServer {
         tls: impl Into<skep_https::ServerTls>,
         stop: CancellationToken,
     ) -> Result<(), Error> {
+        self.serve_as(Component::ApiServer, listener, tls.into(), stop).await
+    }
+
+    /// Like [`ApiServer::serve`], but only for the metrics and health checks of another component.
+    /// Clients need the same credentials and permissions as for those of the API server.
+    ///
+    /// # Errors
+    /// The listener fails.
+    pub async fn serve_component(
+        &self,
+        port: ComponentPort,
+        listener: std::net::TcpListener,
+        tls: impl Into<skep_https::ServerTls>,
+        stop: CancellationToken,
+    ) -> Result<(), Error> {
+        self.serve_as(port.component, listener, tls.into(), stop).await
+    }
+
+    async fn serve_as(
+        &self,
+        component: Component,
+        listener: std::net::TcpListener,
+        tls: skep_https::ServerTls,
+        stop: CancellationToken,
+    ) -> Result<(), Error> {
         listener.set_nonblocking(true).map_err(Error::Listen)?;
         let listener = TcpListener::from_std(listener).map_err(Error::Listen)?;
         // Watches end with the listener and with the server.
@@ -43,11 +75,20 @@ impl ApiServer {
         let service = move |certificate: Option<&CertificateDer<'_>>| {
             // As upstream, a certificate without a common name authenticates nobody.
             let user = certificate.and_then(UserInfo::from_certificate).unwrap_or_else(UserInfo::anonymous);
-            let user = Arc::new(user);
+            let (user, not_after_s) = (Arc::new(user), certificate.and_then(Credential::of).map(|it| it.not_after_s));
             let (server, watches) = (server.clone(), watches.clone());
             service_fn(move |request: Request<Incoming>| {
                 let (server, user, stop) = (server.clone(), user.clone(), watches.clone());
-                async move { Ok::<_, Infallible>(server.answer_connection(request.map(response::boxed), user, stop).await) }
+                if let Some(not_after_s) = not_after_s {
+                    metrics::observe_certificate(not_after_s);
+                }
+                let request = request.map(response::boxed);
+                async move {
+                    Ok::<_, Infallible>(match component {
+                        Component::ApiServer => server.answer_connection(request, user, stop).await,
+                        _ => Box::pin(server.answer_as(component, request, user, stop)).await,
+                    })
+                }
             })
         };
         let limits = skep_https::Limits { revoked: self.revoked.clone(), ..self.inner.limits.connections.clone() };
@@ -57,5 +98,20 @@ impl ApiServer {
             draining.cancel();
         });
         Ok(())
+    }
+
+    async fn answer_as(
+        &self,
+        component: Component,
+        mut request: Request<Body>,
+        user: Arc<UserInfo>,
+        stop: CancellationToken,
+    ) -> Response<Body> {
+        let path = request.uri().path();
+        if !matches!(path, "/metrics" | "/metrics/slis") && !non_resource::is_health(path) {
+            return encoder::failed(&ApiError::no_such_path(), Output::of_error(request.headers()));
+        }
+        request.extensions_mut().insert(component);
+        self.answer(request, user, stop).await
     }
 }

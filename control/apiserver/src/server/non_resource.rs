@@ -8,6 +8,7 @@ use std::time::Duration;
 use http::{HeaderValue, Method, Response, StatusCode, header};
 use serde_json::{Value, json};
 use skep_registry::Registry;
+use skep_telemetry::{CONTENT_TYPE, Component};
 
 use crate::aggregation::{self, Aggregator, Remote};
 use crate::discovery::{self, openapi, version};
@@ -40,8 +41,11 @@ pub(crate) async fn handle(server: &Inner, segments: &[String], call: Call) -> R
     }
     match segments.as_slice() {
         ["openapi", ..] => openapi(server, segments, call).await,
-        ["metrics"] => Ok(metrics::exposition(&server.writer.storage).await),
-        [kind @ ("livez" | "readyz" | "healthz"), rest @ ..] => health(kind, rest, &checks(server, kind).await, &call),
+        ["metrics"] => Ok(metrics::exposition(&server.writer.storage, call.component).await),
+        ["metrics", "slis"] => Ok(slis(server, call.component).await),
+        [kind @ ("livez" | "readyz" | "healthz"), rest @ ..] => {
+            health(kind, rest, &checks(server, call.component, kind).await, &call)
+        }
         _ => discover(&server.registry(), &server.aggregator, &address, &segments, &call),
     }
 }
@@ -90,14 +94,23 @@ async fn openapi(server: &Inner, segments: Vec<&str>, call: Call) -> Result<Resp
 }
 
 /// The results of the checks of an endpoint.
-async fn checks(server: &Inner, kind: &str) -> Checks {
-    if kind == "livez" {
+async fn checks(server: &Inner, component: Component, kind: &str) -> Checks {
+    if kind == "livez" || component != Component::ApiServer {
         return vec![("ping", true)];
     }
     let ready = tokio::time::timeout(STORE_TIMEOUT, server.writer.storage.store.read_index()).await;
     let caught_up = server.writer.storage.cache.revision() > 0;
     let keys = server.writer.storage.store.is_healthy();
     vec![("ping", true), ("store", matches!(ready, Ok(Ok(_)))), ("watch-cache", caught_up), ("kms-providers", keys)]
+}
+
+/// `/metrics/slis`. It runs the checks itself, because no kubelet probes this process.
+async fn slis(server: &Inner, component: Component) -> Response<Body> {
+    let (live, ready) = (checks(server, component, "livez").await, checks(server, component, "readyz").await);
+    for (kind, checks) in [("livez", &live), ("readyz", &ready), ("healthz", &ready)] {
+        checks.iter().for_each(|(name, ok)| component.observe_health(kind, name, *ok));
+    }
+    response::with_type(StatusCode::OK, CONTENT_TYPE, response::full(component.slis()))
 }
 
 /// An OpenID document, with which others verify tokens. Clients may cache it for an hour.
@@ -127,6 +140,7 @@ fn paths(registry: &Registry, remotes: &[Arc<Remote>]) -> Vec<String> {
             "/healthz",
             "/livez",
             "/metrics",
+            "/metrics/slis",
             "/openapi/v2",
             "/openapi/v3",
             "/openid/v1/jwks",
@@ -158,6 +172,7 @@ fn health(kind: &str, rest: &[&str], checks: &Checks, call: &Call) -> Result<Res
     if selected.is_empty() {
         return Err(ApiError::no_such_path());
     }
+    selected.iter().for_each(|(name, ok)| call.component.observe_health(kind, name, *ok));
     let healthy = selected.iter().all(|(_, ok)| *ok);
     let code = if healthy { StatusCode::OK } else { StatusCode::INTERNAL_SERVER_ERROR };
     if healthy && !call.query.verbose() {

@@ -59,6 +59,7 @@ const OTHERS: &[&str] = &[
     "/livez/ping",
     "/logs",
     "/metrics",
+    "/metrics/slis",
     "/nonsense",
     "/openapi/v2",
     "/openapi/v3",

@@ -33,6 +33,7 @@ mod limits;
 mod listening;
 mod lists;
 mod merged_logs;
+mod monitoring;
 mod nodes;
 mod openapi;
 mod outside;

@@ -41,6 +41,7 @@ impl Turn {
         // The pod stays assumed in the snapshot until the watch confirms the binding.
         self.shared.with(|state| state.queue.remove(self.pod.uid()));
         metrics::observe(&self.profile.scheduler_name, Outcome::Scheduled, self.began);
+        metrics::observe_pod(self.attempts);
         let message = format!("Successfully assigned {} to {node}", self.pod.resources.key());
         self.recorder().event(EventType::Normal, reference(self.pod.pod.as_ref()), "Scheduled", message);
         self.profile.at(Point::PostBind).iter().for_each(|enabled| enabled.plugin.post_bind(self.attempt(), node));

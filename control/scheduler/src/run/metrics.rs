@@ -2,19 +2,28 @@
 
 use std::sync::LazyLock;
 
-use skep_telemetry::{Counter, Family, Gauge, Histogram, Labels, Registry};
+use skep_telemetry::{Buckets, Component, Counter, Family, Gauge, Histogram, Histograms, Labels};
 use tokio::time::Instant;
 
-static ATTEMPTS: LazyLock<Family<Labels, Counter>> =
-    LazyLock::new(|| Registry::global().counters("scheduler_schedule_attempts", "Attempts to schedule a pod"));
-static DURATION: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
-    Registry::global()
-        .durations("scheduler_scheduling_attempt_duration", "Latency of a scheduling attempt, including binding")
+static ATTEMPTS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
+    Component::Scheduler.registry().counters("scheduler_schedule_attempts", "Attempts to schedule a pod")
+});
+static DURATION: LazyLock<Histograms> = LazyLock::new(|| {
+    let (help, buckets) = ("Latency of a scheduling attempt, including binding", Buckets::exponential(0.001, 2.0, 15));
+    Component::Scheduler.registry().histograms("scheduler_scheduling_attempt_duration_seconds", help, buckets)
+});
+static ALGORITHM: LazyLock<Histogram> = LazyLock::new(|| {
+    let (help, buckets) = ("Latency of choosing a node", Buckets::exponential(0.001, 2.0, 15));
+    Component::Scheduler.registry().histogram("scheduler_scheduling_algorithm_duration_seconds", help, &buckets)
+});
+static POD_DURATION: LazyLock<Histograms> = LazyLock::new(|| {
+    let (help, buckets) = ("Time from a pod's first attempt to its binding", Buckets::exponential(0.01, 2.0, 20));
+    Component::Scheduler.registry().histograms("scheduler_pod_scheduling_sli_duration_seconds", help, buckets)
 });
 static PENDING: LazyLock<Family<Labels, Gauge>> =
-    LazyLock::new(|| Registry::global().gauges("scheduler_pending_pods", "Pending pods, by queue"));
+    LazyLock::new(|| Component::Scheduler.registry().gauges("scheduler_pending_pods", "Pending pods, by queue"));
 static PREEMPTIONS: LazyLock<Family<Labels, Counter>> =
-    LazyLock::new(|| Registry::global().counters("scheduler_preemption_attempts", "Preemption attempts"));
+    LazyLock::new(|| Component::Scheduler.registry().counters("scheduler_preemption_attempts", "Preemption attempts"));
 
 /// The outcome of an attempt: the `result` label.
 #[derive(Clone, Copy)]
@@ -34,6 +43,17 @@ pub(super) fn observe(scheduler: &str, outcome: Outcome, began: Instant) {
     let labels = vec![("result", result.to_owned()), ("profile", scheduler.to_owned())];
     ATTEMPTS.get_or_create(&labels).inc();
     DURATION.get_or_create(&labels).observe(began.elapsed().as_secs_f64());
+}
+
+/// Records the search for a node, given its start time.
+pub(super) fn observe_algorithm(began: Instant) {
+    ALGORITHM.observe(began.elapsed().as_secs_f64());
+}
+
+/// Records a pod that was bound, given the number of its attempts and the time of the first.
+pub(super) fn observe_pod((attempts, first): (u32, Instant)) {
+    let attempts = if attempts < 15 { attempts.to_string() } else { "15+".to_owned() };
+    POD_DURATION.get_or_create(&vec![("attempts", attempts)]).observe(first.elapsed().as_secs_f64());
 }
 
 /// Counts a preemption attempt.

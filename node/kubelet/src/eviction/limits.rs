@@ -24,14 +24,17 @@ pub(super) fn has_limits(pod: &Pod) -> bool {
     empty_dirs(pod).next().is_some() || container_limits(pod).next().is_some()
 }
 
-/// Upstream's eviction message if the pod exceeds a limit.
-pub(super) fn excess(pod: &Pod, held: &OnDisk) -> Option<String> {
+/// Upstream's eviction signal and message if the pod exceeds a limit.
+pub(super) fn excess(pod: &Pod, held: &OnDisk) -> Option<(&'static str, String)> {
     let is_over = |used: Option<&u64>, limit: &Quantity| {
         let limit = quantity::whole(limit).and_then(|limit| u64::try_from(limit).ok());
         used.zip(limit).is_some_and(|(used, limit)| *used > limit)
     };
     if let Some((name, limit)) = empty_dirs(pod).find(|(name, limit)| is_over(held.volumes.get(*name), limit)) {
-        return Some(format!("Usage of EmptyDir volume {name:?} exceeds the limit \"{}\". ", limit.0));
+        return Some((
+            "emptydirfs.limit",
+            format!("Usage of EmptyDir volume {name:?} exceeds the limit \"{}\". ", limit.0),
+        ));
     }
     let limits: Vec<(&str, &Quantity)> = container_limits(pod).collect();
     // A pod is limited if all its containers are.
@@ -40,11 +43,13 @@ pub(super) fn excess(pod: &Pod, held: &OnDisk) -> Option<String> {
         let sum = u64::try_from(sum).unwrap_or(0);
         if sum > 0 && held.pod > sum {
             let sum = quantity::binary(sum);
-            return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {sum}. "));
+            let message = format!("Pod ephemeral local storage usage exceeds the total limit of containers {sum}. ");
+            return Some(("ephemeralpodfs.limit", message));
         }
     }
-    let over = limits.into_iter().find(|(name, limit)| is_over(held.containers.get(*name), limit));
-    over.map(|(name, limit)| format!("Container {name} exceeded its local ephemeral storage limit \"{}\". ", limit.0))
+    let (name, limit) = limits.into_iter().find(|(name, limit)| is_over(held.containers.get(*name), limit))?;
+    let message = format!("Container {name} exceeded its local ephemeral storage limit \"{}\". ", limit.0);
+    Some(("ephemeralcontainerfs.limit", message))
 }
 
 /// The limits of `emptyDir` volumes on disk. Those in memory cannot grow beyond theirs.
@@ -87,12 +92,12 @@ mod tests {
         assert!(has_limits(&both));
         assert_eq!(excess(&both, &held(3072, 2048, 1024)), None);
         let text = "Usage of EmptyDir volume \"v\" exceeds the limit \"1Ki\". ";
-        assert_eq!(excess(&both, &held(0, 0, 1025)).unwrap(), text);
+        assert_eq!(excess(&both, &held(0, 0, 1025)).unwrap(), ("emptydirfs.limit", text.to_owned()));
         let text = "Pod ephemeral local storage usage exceeds the total limit of containers 3Ki. ";
-        assert_eq!(excess(&both, &held(3073, 0, 0)).unwrap(), text);
+        assert_eq!(excess(&both, &held(3073, 0, 0)).unwrap(), ("ephemeralpodfs.limit", text.to_owned()));
         let one = pod(json!({}));
         assert_eq!(excess(&one, &held(9999, 0, 0)), None, "the other container may have as much as there is");
         let text = "Container a exceeded its local ephemeral storage limit \"2Ki\". ";
-        assert_eq!(excess(&one, &held(9999, 2049, 0)).unwrap(), text);
+        assert_eq!(excess(&one, &held(9999, 2049, 0)).unwrap(), ("ephemeralcontainerfs.limit", text.to_owned()));
     }
 }

@@ -164,7 +164,7 @@ impl Manager {
 
     /// Evicts pods that exceed their ephemeral storage limits.
     async fn check_limits(&self) -> Result<(), skep_cri::Error> {
-        let mut limited = self.pods.pods();
+        let mut limited = self.pods.unevicted_pods();
         limited.retain(|pod| limits::has_limits(pod));
         if limited.is_empty() {
             return Ok(());
@@ -175,7 +175,8 @@ impl Manager {
                 containers: usage.containers.iter().map(|held| (held.name.clone(), held.disk)).collect(),
                 volumes: usage.volumes.iter().cloned().collect(),
             };
-            if let Some(message) = limits::excess(&usage.pod, &held) {
+            if let Some((signal, message)) = limits::excess(&usage.pod, &held) {
+                stats::count_eviction(signal);
                 self.pods.evict(&usage.pod, Eviction { reason: "Evicted", message, grace_s: 0 });
             }
         }
@@ -196,6 +197,7 @@ impl Manager {
         let uid = evicted.pod.metadata.uid.clone().unwrap_or_default();
         // A hard threshold gives no grace period.
         let grace_s = if threshold.grace.is_zero() { 0 } else { self.options().pod_grace_max_s };
+        stats::count_eviction(&threshold.signal.to_string());
         self.pods.evict(&evicted.pod, Eviction { reason: "Evicted", message, grace_s: grace_s.into() });
         self.evicted = Some((uid, Instant::now().plus(skep_clock::seconds(grace_s)).plus(END_MAX)));
         Ok(())

@@ -19,7 +19,7 @@ pub(crate) async fn release_resources(context: &SharedContext, key: &PodKey) -> 
     let (cgroups, cgroup) = (context.cgroups.clone(), context.options.pod_cgroup(&key.uid));
     blocking(move || {
         cgroups.kill(&cgroup).map_err(crate::chain)?;
-        cgroups.remove(&cgroup).map_err(crate::chain)
+        crate::stats::time_cgroup("destroy", || cgroups.remove(&cgroup)).map_err(crate::chain)
     })
     .await
 }

@@ -48,7 +48,9 @@ pub(crate) async fn resize(
 
 async fn set_cgroup(cgroups: &Cgroups, cgroup: &str, limits: v1::LinuxContainerResources) -> Result<(), String> {
     let (cgroups, cgroup) = (cgroups.clone(), cgroup.to_owned());
-    let set = tokio::task::spawn_blocking(move || cgroup::ensure(&cgroups, &cgroup, &limits, None));
+    let set = tokio::task::spawn_blocking(move || {
+        crate::stats::time_cgroup("update", || cgroup::ensure(&cgroups, &cgroup, &limits, None))
+    });
     set.await.map_err(|error| error.to_string())?
 }
 

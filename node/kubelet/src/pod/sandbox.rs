@@ -43,7 +43,9 @@ pub(crate) async fn create(context: SharedContext, pod: Arc<Pod>, key: PodKey, a
     fs::create_dir_all(&log_dir).map_err(|error| failed(format!("log directory {}: {error}", log_dir.display())))?;
     let (cgroups, cgroup) = (context.cgroups.clone(), context.options.pod_cgroup(&key.uid));
     let pids_max = context.options.resources.pod_pids_max;
-    let made = tokio::task::spawn_blocking(move || cgroup::ensure(&cgroups, &cgroup, &pod_resources(&spec), pids_max));
+    let made = tokio::task::spawn_blocking(move || {
+        crate::stats::time_cgroup("create", || cgroup::ensure(&cgroups, &cgroup, &pod_resources(&spec), pids_max))
+    });
     made.await.map_err(|error| failed(error.to_string()))?.map_err(failed)?;
     let mut config = config(&context, &pod, &key, attempt);
     if let Some(Err(error)) =

@@ -155,14 +155,22 @@ impl Worker {
     /// is dropped.
     async fn run(mut self) {
         let mut devices = self.context.devices.changes();
+        // A sync lasts until the tasks that it has started are done.
+        let (mut operation, mut began) = ("create", None);
         loop {
+            let since = *began.get_or_insert_with(Instant::now);
             self.update_desired();
-            let wait = match self.sync_pod().await {
+            let next = self.sync_pod().await;
+            if self.tasks.is_idle() {
+                stats::observe_pod_sync(if self.ending.is_cancelled() { "kill" } else { operation }, since.elapsed());
+                (operation, began) = ("sync", None);
+            }
+            let wait = match next {
                 Next::Exit => return,
                 Next::Wait(wait) => wait,
             };
             tokio::select! {
-                _ = self.desired.changed() => {}
+                _ = self.desired.changed() => operation = if began.is_none() { "update" } else { operation },
                 () = self.wake.notified() => {}
                 _ = devices.next(), if self.context.devices.has(&self.key.uid) => {}
                 Some(done) = self.tasks.running.join_next(), if !self.tasks.running.is_empty() => self.finish_task(done),

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
@@ -25,6 +25,8 @@ use crate::context::SharedContext;
 use crate::log::GonePod;
 
 const READ_MANIFESTS: Duration = Duration::from_secs(1);
+/// The loop counts as stuck if no iteration has begun for this long, as upstream.
+const STUCK: Duration = Duration::from_secs(5 * 60);
 /// The grace period of a pod that the API does not know.
 const ORPHAN_GRACE_S: i64 = 1;
 
@@ -35,6 +37,8 @@ pub(crate) struct PodWorkers {
     handles: Arc<Mutex<BTreeMap<String, Handle>>>,
     /// Cancelled when the first list of the API has arrived.
     pub(crate) listed: CancellationToken,
+    /// When the last iteration of the loop began.
+    iterated: Arc<Mutex<Instant>>,
 }
 
 struct Handle {
@@ -57,7 +61,13 @@ pub(crate) struct Eviction {
 
 impl PodWorkers {
     pub(crate) fn new(context: SharedContext) -> Self {
-        Self { context, handles: Arc::default(), listed: CancellationToken::new() }
+        let iterated = Arc::new(Mutex::new(Instant::now()));
+        Self { context, handles: Arc::default(), listed: CancellationToken::new(), iterated }
+    }
+
+    /// Whether the loop makes progress: upstream's health check `syncloop`.
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.iterated.lock().unwrap_or_else(PoisonError::into_inner).elapsed() < STUCK
     }
 
     /// The pods, as the API last sent them.
@@ -121,7 +131,9 @@ impl PodWorkers {
         pacer.spawn(pace(self.context.cri.clone(), Arc::clone(&relist_due)));
         let mut fingerprints: BTreeMap<PodKey, u64> = BTreeMap::new();
         let mut listing: Option<Vec<Arc<Pod>>> = None;
+        let mut relisted = None;
         loop {
+            *self.iterated.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = &mut ready, if !is_ready => is_ready = true,
@@ -161,7 +173,10 @@ impl PodWorkers {
                 () = relist_due.notified() => {
                     // Otherwise an adopted static pod would look like an orphan.
                     self.sync_static(&mut workers, manifests.pods());
-                    match relist(&self.context.cri).await {
+                    let began = Instant::now();
+                    let listed = relist(&self.context.cri).await;
+                    crate::stats::observe_relist(began, relisted.replace(began));
+                    match listed {
                         Ok(now) => {
                             self.sync_runtime(&mut workers, &fingerprints, &now, is_listed);
                             fingerprints = now;

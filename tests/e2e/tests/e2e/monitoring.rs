@@ -52,7 +52,7 @@ pub(crate) fn check_metrics(test: &TestCluster, node: &str) -> Result<()> {
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     let mut answered = Metrics::new();
     read(&kubectl(&["get", "--raw", "/metrics"])?, &mut answered);
-    for path in ["metrics", "metrics/cadvisor", "metrics/probes", "metrics/resource"] {
+    for path in ["metrics", "metrics/cadvisor", "metrics/probes", "metrics/resource", "metrics/slis"] {
         read(&kubectl(&["get", "--raw", &format!("/api/v1/nodes/{node}/proxy/{path}")])?, &mut answered);
     }
     let (documented, rare) = documented();

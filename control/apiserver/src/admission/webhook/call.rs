@@ -32,6 +32,9 @@ impl Call<'_> {
         };
         let phase = if *mutating { "admit" } else { "validating" };
         metrics::observe_webhook(&hook.name, phase, attributes.operation.name(), refused, began.elapsed());
+        if *mutating {
+            metrics::add_webhook_wait(began.elapsed());
+        }
         let why = match answer {
             Ok(patch) => return Ok(patch),
             Err(Refusal::Denied(error)) => return Err(error),

@@ -1,14 +1,16 @@
 //! Priority and fairness (KEP-1040). A watch holds its seat until it has started; other streams are
 //! exempt.
 
-use http::{HeaderName, HeaderValue};
+use std::time::Instant;
+
+use http::{HeaderName, HeaderValue, StatusCode};
 
 use super::{Answer, Next};
 use crate::authz::Action;
-use crate::metrics::GaugeGuard;
+use crate::metrics::{GaugeGuard, RequestMetrics};
 use crate::object::Served;
-use crate::request::Call;
 use crate::request::info::{Path, RequestInfo, Verb};
+use crate::request::{Call, negotiate};
 use crate::response::status::ApiError;
 use crate::server::Inner;
 
@@ -19,7 +21,7 @@ const LIST_SEATS_MAX: usize = 10;
 const SCHEMA_UID: HeaderName = HeaderName::from_static("x-kubernetes-pf-flowschema-uid");
 const LEVEL_UID: HeaderName = HeaderName::from_static("x-kubernetes-pf-prioritylevel-uid");
 
-pub(super) fn step(server: &Inner, call: Call, next: Next) -> Answer<'_> {
+pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
     Box::pin(async move {
         let (action, seats, verb) = match &*call.info {
             Path::Resource(info) if info.is_long_running() && info.verb != Verb::Watch => {
@@ -30,8 +32,10 @@ pub(super) fn step(server: &Inner, call: Call, next: Next) -> Answer<'_> {
                 (Action::Path { verb: &call.method.as_str().to_lowercase(), path: &call.path }, 1, Verb::Get)
             }
         };
+        let began = Instant::now();
         let turn = server.fairness.wait(&call.user, &action, seats).await;
-        let turn = turn.map_err(|_| ApiError::too_many_requests())?;
+        let turn = turn.map_err(|_| reject(server, &call))?;
+        call.queued = call.queued.saturating_add(began.elapsed());
         let _in_flight = GaugeGuard::inflight(verb);
         let mut response = next.run(server, call).await?;
         if let Some(turn) = turn {
@@ -41,6 +45,22 @@ pub(super) fn step(server: &Inner, call: Call, next: Next) -> Answer<'_> {
         }
         Ok(response)
     })
+}
+
+/// Counts a rejected request. Names that the server does not serve must not become labels.
+fn reject(server: &Inner, call: &Call) -> ApiError {
+    let is_served = |info: &RequestInfo| {
+        Served::find(&server.registry(), &info.group, &info.version, &info.resource).is_some_and(|served| {
+            info.subresource.as_ref().is_none_or(|name| served.subresources.iter().any(|known| known.name() == name))
+        })
+    };
+    let unknown = RequestInfo { verb: Verb::Other, ..RequestInfo::default() };
+    let info = match &*call.info {
+        Path::Resource(info) if is_served(info) => info,
+        _ => &unknown,
+    };
+    RequestMetrics::new(info, negotiate::is_apply(&call.headers), false).terminate(StatusCode::TOO_MANY_REQUESTS);
+    ApiError::too_many_requests()
 }
 
 /// The cost of a list depends on the number of objects that it scans.

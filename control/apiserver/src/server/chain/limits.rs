@@ -1,6 +1,7 @@
 //! Charges a request that came over a connection to its user's account.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use http::{Response, header};
 use http_body::Body as _;
@@ -96,7 +97,9 @@ async fn short(server: &Inner, account: Account, mut call: Call, next: Next) -> 
         }
     };
     let meter = server.limits.meter(account, if bytes < LARGE_BYTES_MIN { Size::Small } else { Size::Large });
+    let began = Instant::now();
     let (turn, output) = (meter.turn().await?, Output::of_error(&call.headers));
+    call.queued = began.elapsed();
     let owned = server.shared.upgrade().ok_or_else(|| ApiError::unavailable("the server is stopping"))?;
     let work = async move {
         let _turn = turn;

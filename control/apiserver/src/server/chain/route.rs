@@ -1,14 +1,14 @@
 //! Finds the handler of a request.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::{Response, StatusCode};
 use skep_streaming::WebSocketOffer;
 
 use super::{Answer, Next};
 use crate::aggregation;
-use crate::metrics::RequestMetrics;
+use crate::metrics::{RequestMetrics, with_webhook_wait};
 use crate::object::Served;
 use crate::request::info::{Path, RequestInfo, Verb};
 use crate::request::{Call, input, negotiate};
@@ -64,12 +64,13 @@ async fn resource(server: &Inner, info: &RequestInfo, mut call: Call) -> Result<
         call.annotations.add("k8s.io/deprecated", "true");
     }
     let dry_run = call.query.get("dryRun").is_some();
-    let (began, metrics) = (Instant::now(), RequestMetrics::new(info, negotiate::is_apply(&call.headers), dry_run));
+    let metrics = RequestMetrics::new(info, negotiate::is_apply(&call.headers), dry_run);
+    let (received, queued) = (call.received, call.queued);
     let watch = info.verb == Verb::Watch;
     let readable = watch || info.subresource.as_deref() == Some("log");
     let socket = WebSocketOffer::of(&call.headers).filter(|_| readable).zip(call.upgrade.take_if(|_| readable));
     let (stop, meter) = (call.stop.clone(), call.meter.take());
-    let answer = handle(server, served, info, call).await;
+    let (answer, in_webhooks) = with_webhook_wait(Box::pin(handle(server, served, info, call, &metrics))).await;
     let answer = match socket {
         Some((offer, connection)) => {
             let metered = |body| match &meter {
@@ -81,11 +82,17 @@ async fn resource(server: &Inner, info: &RequestInfo, mut call: Call) -> Result<
         None => answer,
     };
     let code = answer.as_ref().map_or_else(ApiError::code, Response::status);
-    metrics.observe(code, (!info.is_long_running()).then(|| began.elapsed()));
+    metrics.observe(code, (!info.is_long_running()).then(|| received.elapsed()), queued.saturating_add(in_webhooks));
     answer
 }
 
-async fn handle(server: &Inner, served: Served, info: &RequestInfo, call: Call) -> Result<Response<Body>, ApiError> {
+async fn handle(
+    server: &Inner,
+    served: Served,
+    info: &RequestInfo,
+    call: Call,
+    metrics: &RequestMetrics,
+) -> Result<Response<Body>, ApiError> {
     let context = Context {
         writer: &server.writer,
         kubelet: server.kubelet.as_ref(),
@@ -112,9 +119,10 @@ async fn handle(server: &Inner, served: Served, info: &RequestInfo, call: Call) 
     });
     match limit {
         None => handled.await,
-        Some(limit) => tokio::time::timeout(limit, handled)
-            .await
-            .map_err(|_| ApiError::timeout("request did not complete within the allotted timeout"))?,
+        Some(limit) => tokio::time::timeout(limit, handled).await.map_err(|_| {
+            metrics.terminate(StatusCode::GATEWAY_TIMEOUT);
+            ApiError::timeout("request did not complete within the allotted timeout")
+        })?,
     }
 }
 

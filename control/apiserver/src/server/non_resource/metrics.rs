@@ -1,23 +1,27 @@
 //! `/metrics`
 
 use http::{Response, StatusCode};
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use skep_registry::Resource;
 use skep_store::Statistics;
-use skep_telemetry::{CONTENT_TYPE, Registry, Sample, labels, write_metric};
+use skep_telemetry::{CONTENT_TYPE, Component, Sample, labels, write_metric};
 
 use crate::cache::{self, Cache};
 use crate::discovery::version;
+use crate::object::Served;
 use crate::response::status::qualified;
 use crate::response::{self, Body};
 use crate::storage::Storage;
 
-/// All metrics of this process, and those of the server's objects and its store.
-pub(super) async fn exposition(storage: &Storage) -> Response<Body> {
-    // Metrics of a node in the same process come from its kernel.
-    let mut text = tokio::task::spawn_blocking(|| Registry::global().encode()).await.unwrap_or_default();
-    objects(&mut text, &storage.cache);
-    if let Some(statistics) = storage.store.statistics() {
-        store(&mut text, &statistics);
+/// The metrics of a component. The API server's include those of its objects and its store.
+pub(super) async fn exposition(storage: &Storage, component: Component) -> Response<Body> {
+    let mut text = tokio::task::spawn_blocking(move || component.metrics()).await.unwrap_or_default();
+    if component == Component::ApiServer {
+        objects(&mut text, &storage.cache);
+        api_services(&mut text, &storage.cache);
+        if let Some(statistics) = storage.store.statistics() {
+            store(&mut text, &statistics);
+        }
     }
     let version = labels([("git_version", version::GIT_VERSION), ("major", "1"), ("minor", version::MINOR)]);
     write_metric(&mut text, "kubernetes_build_info", "gauge", "Build version, as labels", [Sample::new(version, 1.0)]);
@@ -44,6 +48,17 @@ fn objects(text: &mut String, cache: &Cache) {
     let slow = all.iter().map(|one| Sample::new(version(one), one.slow_watches as f64));
     let help = "Watches terminated for being too slow";
     write_metric(text, "apiserver_terminated_watchers_total", "counter", help, slow);
+}
+
+fn api_services(text: &mut String, cache: &Cache) {
+    let Some(served) = Served::find(&cache.registry(), "apiregistration.k8s.io", "v1", "apiservices") else { return };
+    let all = cache.list(&served, "").items;
+    let samples = all.iter().filter_map(|object| {
+        let conditions = object.typed::<APIService>()?.status.as_ref()?.conditions.as_ref()?;
+        let available = conditions.iter().find(|condition| condition.type_ == "Available")?;
+        Some(Sample::new(labels([("name", &*object.key)]), (available.status != "True").into()))
+    });
+    write_metric(text, "aggregator_unavailable_apiservice", "gauge", "Whether an APIService is unavailable", samples);
 }
 
 fn store(text: &mut String, statistics: &Statistics) {

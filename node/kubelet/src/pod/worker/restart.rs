@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use skep_supervisor::{Panic, catch_future};
-use skep_telemetry::{Counter, Family, Labels, Registry};
+use skep_telemetry::{Component, Counter, Family, Labels};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -16,8 +16,9 @@ const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// A worker that ran for longer than this starts again with [`BACKOFF_MIN`].
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
-static RESTARTS: LazyLock<Family<Labels, Counter>> =
-    LazyLock::new(|| Registry::global().counters("skep_pod_worker_restarts", "Restarts of pod workers after a panic"));
+static RESTARTS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
+    Component::Node.registry().counters("skep_pod_worker_restarts", "Restarts of pod workers after a panic")
+});
 
 /// Runs the worker of a pod until the pod is gone. After a panic, a new one starts; the containers
 /// keep running meanwhile.
@@ -94,6 +95,6 @@ mod tests {
         tokio::join!(restart(desired, run, |_, _| reports.set(reports.get() + 1)), delete);
         assert_eq!(starts.take(), [(0, false), (1, false), (3, false), (7, false), (10, false), (11, true)]);
         assert_eq!(reports.get(), 5);
-        assert!(Registry::global().encode().contains("skep_pod_worker_restarts_total"));
+        assert!(Component::Node.registry().encode().contains("skep_pod_worker_restarts_total"));
     }
 }
