@@ -5,7 +5,7 @@ mod status;
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::{PodCertificateRequest, PodCertificateRequestSpec};
 use x509_parser::certification_request::X509CertificationRequest;
-use x509_parser::oid_registry::{OID_EC_P256, OID_NIST_EC_P384, OID_NIST_EC_P521, OID_SIG_ED25519};
+use x509_parser::oid_registry::{OID_EC_P256, OID_NIST_EC_P384, OID_SIG_ED25519};
 use x509_parser::prelude::FromDer as _;
 use x509_parser::public_key::PublicKey;
 
@@ -134,8 +134,9 @@ fn validate_stub(errors: &mut Errors, path: &Path<'_>, der: &[u8]) {
             }
         }
         Ok(PublicKey::EC(_)) => {
-            if !curve.is_some_and(|curve| [OID_EC_P256, OID_NIST_EC_P384, OID_NIST_EC_P521].contains(&curve)) {
-                return errors.inconsistent(path, "elliptic public keys must use curve P256, P384, or P521");
+            // Upstream also takes P-521, whose signatures ring cannot verify.
+            if !curve.is_some_and(|curve| [OID_EC_P256, OID_NIST_EC_P384].contains(&curve)) {
+                return errors.inconsistent(path, "elliptic public keys must use curve P256 or P384");
             }
         }
         _ if key.algorithm.algorithm == OID_SIG_ED25519 => {}

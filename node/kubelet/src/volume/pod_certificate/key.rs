@@ -3,10 +3,15 @@
 use anyhow::{Result, anyhow, bail};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384};
 use ring::rand::SystemRandom;
+use rsa::pkcs8::EncodePrivateKey as _;
+use tokio::sync::Semaphore;
 
-/// An Ed25519 key in version 1 of PKCS#8, up to its seed (RFC 8410, 7). ring writes version 2, which
-/// OpenSSL 3.0 cannot read.
+/// An Ed25519 key in version 1 of PKCS#8, up to its seed (RFC 8410, 7). ring writes version 2,
+/// which OpenSSL 3.0 cannot read.
 const ED25519_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+
+/// An RSA key takes seconds of CPU time, so the node generates one at a time.
+static RSA: Semaphore = Semaphore::const_new(1);
 
 /// A private key and an empty PKCS#10 request that it has signed, both in DER.
 pub(super) struct Key {
@@ -16,21 +21,33 @@ pub(super) struct Key {
 
 pub(super) async fn generate(key_type: &str) -> Result<Key> {
     let key_type = key_type.to_owned();
-    tokio::task::spawn_blocking(move || generate_blocking(&key_type)).await?
+    let permit = if key_type.starts_with("RSA") { Some(RSA.acquire().await?) } else { None };
+    let generated = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        generate_blocking(&key_type)
+    });
+    generated.await?
 }
 
 fn generate_blocking(key_type: &str) -> Result<Key> {
     let pkcs8 = match key_type {
+        "RSA3072" => generate_rsa(3072)?,
+        "RSA4096" => generate_rsa(4096)?,
         "ECDSAP256" => KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?.serialize_der(),
         "ECDSAP384" => KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?.serialize_der(),
         "ED25519" => {
             let seed = ring::rand::generate::<[u8; 32]>(&SystemRandom::new());
             [ED25519_PREFIX, &seed.map_err(|_| anyhow!("the system has no random numbers"))?.expose()].concat()
         }
-        other => bail!("keyType {other} is not supported; use ECDSAP256, ECDSAP384 or ED25519"),
+        other => bail!("keyType {other} is not supported; use ECDSAP256, ECDSAP384, ED25519, RSA3072 or RSA4096"),
     };
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     let request = params.serialize_request(&KeyPair::try_from(pkcs8.as_slice())?)?.der().to_vec();
     Ok(Key { pkcs8, request })
+}
+
+fn generate_rsa(bits: usize) -> Result<Vec<u8>> {
+    let key = rsa::PrivateKey::new(&mut rand::rng(), bits).map_err(|error| anyhow!("{error}"))?;
+    Ok(key.to_pkcs8_der().map_err(|error| anyhow!("{error}"))?.as_bytes().to_vec())
 }
