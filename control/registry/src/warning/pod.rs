@@ -223,6 +223,9 @@ fn of_files(found: &mut Vec<String>, volume: &Volume) {
         if sources().any(|source| *source == VolumeProjection::default()) {
             found.push(format!("volume {name:?} (Projected) has no sources provided"));
         }
+        if sources().flat_map(|source| &source.pod_certificate).any(|source| source.key_type == "ECDSAP521") {
+            found.push(format!("volume {name:?} (Projected): Skep cannot generate ECDSAP521 keys; use ECDSAP384"));
+        }
         (("Projected", None), sources().flat_map(projected).collect())
     };
     files.retain_mut(|file| {
