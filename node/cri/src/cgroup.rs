@@ -229,7 +229,10 @@ fn ensure_in(hierarchy: &Hierarchy, cgroup: &str) -> Result<(), CgroupError> {
 /// enforced.
 fn enable_controllers(dir: &Path) {
     let Ok(controllers) = fs::read_to_string(dir.join("cgroup.controllers")) else { return };
-    for controller in controllers.split_ascii_whitespace() {
+    // Each write takes the kernel's global cgroup lock, even if it changes nothing.
+    let enabled = fs::read_to_string(dir.join("cgroup.subtree_control")).unwrap_or_default();
+    let is_missing = |controller: &&str| enabled.split_ascii_whitespace().all(|held| held != *controller);
+    for controller in controllers.split_ascii_whitespace().filter(is_missing) {
         if let Err(error) = fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}")) {
             tracing::debug!(controller, ?dir, %error, "failed to enable cgroup controller");
         }
