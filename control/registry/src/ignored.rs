@@ -27,7 +27,7 @@ type Row = (&'static str, &'static [&'static str], &'static str, &'static str);
 #[rustfmt::skip]
 const IGNORED: &[Row] = &[
     ("pods", &[ANNOTATIONS], "kubernetes.io/ingress-bandwidth|kubernetes.io/egress-bandwidth",
-        "ignored unless the pod's node chains the CNI plugin \"bandwidth\"; Skep itself does not limit bandwidth"),
+        "ignored unless the pod's node chains the CNI plugin \"bandwidth\""),
     ("pods", &[ANNOTATIONS], "k8s.v1.cni.cncf.io/networks", "ignored unless the pod's node chains Multus"),
     ("pods", &[ANNOTATIONS], "cni.projectcalico.org/ip*|ipam.cilium.io/*",
         "ignored by Skep's network: pods get their addresses from their node's pod CIDR"),
