@@ -19,6 +19,7 @@ pub(crate) struct DeviceTaintRules;
 impl Kind for DeviceTaintRules {
     type Object = DeviceTaintRule;
 
+    const RETURNS_DELETED: bool = true;
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const STATUS_RESETS: &'static [MetadataField] = MetadataField::ALL;
     const COLUMNS: &'static [Column] = &[
