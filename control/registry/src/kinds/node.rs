@@ -39,7 +39,7 @@ impl Kind for Nodes {
         let spec = object.spec.get_or_insert_default();
         match (&spec.pod_cidr, spec.pod_cidrs.as_deref().unwrap_or_default()) {
             (Some(cidr), all) if !cidr.is_empty() && all.first() != Some(cidr) => {
-                spec.pod_cidrs = Some(vec![cidr.clone()])
+                spec.pod_cidrs = Some(vec![cidr.clone()]);
             }
             (None, [first, ..]) => spec.pod_cidr = Some(first.clone()),
             _ => {}
