@@ -12,7 +12,7 @@ mod servers;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::StreamExt as _;
 use regex::RegexSet;
 
 use self::operation::{Requests, Resource};
@@ -97,11 +97,12 @@ async fn compare(options: &Options, requests: &Requests) -> Result<(usize, Vec<S
     ensure!(!resources.is_empty(), "no resource matches {:?}", options.resources);
     let (servers, schemas) = (&servers, &schemas);
     let lines = futures::stream::iter(&resources).map(|resource| async move {
-        let mut lines = resource.compare(servers, requests, schemas).await?;
-        lines.extend(generated::compare(servers, resource, requests, schemas, options).await?);
-        anyhow::Ok(lines)
+        let failed = |error: anyhow::Error| vec![format!("{} => not compared: {error:#}", resource.name)];
+        let operations = resource.compare(servers, requests, schemas).await.unwrap_or_else(failed);
+        let objects = generated::compare(servers, resource, requests, schemas, options).await.unwrap_or_else(failed);
+        [operations, objects].concat()
     });
-    let lines: Vec<Vec<String>> = lines.buffer_unordered(CONCURRENCY).try_collect().await?;
+    let lines: Vec<Vec<String>> = lines.buffer_unordered(CONCURRENCY).collect().await;
     Ok((servers.sent.get(), lines.concat()))
 }
 

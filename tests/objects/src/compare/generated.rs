@@ -42,7 +42,7 @@ pub(super) async fn compare(
             match field {
                 "" => generator.mutate(&kind.schema, "", &mut new),
                 _ if resource.has_status() => {
-                    generator.mutate(&kind.schema["properties"][field], field, &mut new[field])
+                    generator.mutate(&kind.schema["properties"][field], field, &mut new[field]);
                 }
                 _ => continue,
             }
