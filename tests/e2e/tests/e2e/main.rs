@@ -8,6 +8,7 @@ mod applications;
 mod apply;
 mod bgp;
 mod browser;
+mod certificates;
 mod clients;
 mod clock;
 mod clouds;
