@@ -185,7 +185,7 @@ mod tests {
         let claim = json!({"apiVersion": null, "kind": "Claim", "metadata": {"name": "a"}});
         let value = json!({"spec": {"volumeClaimTemplates": [claim]}});
         let (set, unknown) = decode::<k8s_openapi::api::apps::v1::StatefulSet>(value).unwrap();
-        assert_eq!(set.spec.unwrap().volume_claim_templates.unwrap()[0].metadata.name.as_deref(), Some("a"));
+        assert_eq!(set.spec.volume_claim_templates.unwrap()[0].metadata.name.as_deref(), Some("a"));
         assert!(unknown.is_empty());
     }
 
