@@ -63,7 +63,7 @@ pub(super) fn run(program: &Path) -> Result<()> {
     let fleet = Fleet::start("compare", &artifacts, Options { nodes: 1, family: Family::Dual, ..Options::default() })?;
     let (peer, node) = (Kubelet::start(&fleet, program, &artifacts.images)?, fleet.find("1")?);
     let socket = fleet.node_dir(&node).join("run/containerd.sock");
-    let sides = [("side-a", node, socket), ("side-b", kubelet::NODE.to_owned(), peer.socket.clone())]
+    let sides = [("side-a", node, socket), ("side-b", kubelet::NODE.to_owned(), peer.socket)]
         .map(|(namespace, node, socket)| Side { namespace, node, socket, out: out.path().join(namespace) });
     let cases: Cases = load("pods.yaml")?;
     let pods = cases.pods();
