@@ -10,7 +10,7 @@ use crate::index::{Entries, IndexFunc};
 use crate::informer::Watchable;
 use crate::list_watch::RawObject;
 
-/// A change of one object. At least one of the two fields is set. If both are, their UIDs are equal.
+/// A change of one object. At least one field is set. If both are, their UIDs are equal.
 pub struct Change<K> {
     /// The object before the change.
     pub old: Option<Arc<K>>,

@@ -199,7 +199,7 @@ impl Controller {
         latest.filter(|latest| uid(latest.as_ref()) == uid(migration) && !plan::is_finished(latest))
     }
 
-    /// Updates the definition first, so that a client that waits for the migration finds the result.
+    /// Updates the definition first, so that a client that waits for the migration sees it.
     async fn finish(&self, key: &str, migration: &Migration, failure: Option<&str>) -> Result<(), Error> {
         let Some(latest) = self.latest(migration) else { return Ok(()) };
         let (definition, now) = (self.definition(key).await?, now());

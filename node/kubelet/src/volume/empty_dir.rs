@@ -47,8 +47,8 @@ impl VolumePlugin for EmptyDir {
     }
 }
 
-/// The size of a volume in memory: the least of its own limit, the pod's memory limit and the node's
-/// allocatable memory.
+/// The size of a volume in memory: the least of its own limit, the pod's memory limit and the
+/// node's allocatable memory.
 pub(super) fn memory_bytes(request: &MountRequest<'_>, size_limit: Option<&Quantity>) -> i64 {
     let of_pod = request.pod.spec.as_ref().map(|spec| pod_resources(spec).memory_limit_in_bytes);
     let of_node = request.context.node.allocatable.get("memory").and_then(quantity::whole);

@@ -23,8 +23,8 @@ pub(super) enum Policy {
     OnRootMismatch,
 }
 
-/// Lets the group read and write everything in a volume. Files that refuse the change are skipped, as
-/// upstream does: some file systems have no owners, and NFS servers may squash root.
+/// Lets the group read and write everything in a volume. Files that refuse the change are skipped,
+/// as upstream does: some file systems have no owners, and NFS servers may squash root.
 pub(super) fn ensure(root: &Path, group: u32, policy: Policy) -> Result<(), Error> {
     let mut refusal = None;
     let mut change = || {

@@ -135,8 +135,8 @@ impl Worker {
         }
     }
 
-    /// Rejects a new pod whose selector or required affinity excludes this node. Reads the Node from
-    /// the API, since a watch may not yet have the label that the scheduler has seen.
+    /// Rejects a new pod whose selector or required affinity excludes this node. Reads the Node
+    /// from the API, since a watch may not yet have the label that the scheduler has seen.
     pub(super) async fn check_node_affinity(&mut self, runtime: &Runtime) {
         let is_first = !std::mem::replace(&mut self.is_affinity_checked, true);
         let is_due = is_first && !self.is_static && !self.gone && self.failed.is_none();
