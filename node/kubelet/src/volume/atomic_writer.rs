@@ -20,23 +20,29 @@ const DATA: &str = "..data";
 pub(crate) fn write(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Result<()> {
     let current = fs::read_link(dir.join(DATA)).ok();
     if current.as_ref().is_some_and(|current| holds(&dir.join(current), payload)) {
-        return Ok(());
+        // The kubelet may have stopped before it created the links.
+        return link_names(dir, payload);
     }
     let version = fresh_version(dir)?;
-    if let Err(error) = write_files(&dir.join(&version), payload, group) {
+    if let Err(error) = write_files(&dir.join(&version), payload, group).and_then(|()| publish(dir, &version)) {
         // Otherwise each attempt would leave another version behind.
         let _ = remove_tree(&dir.join(&version));
         return Err(error);
     }
-    let staged = dir.join("..data_tmp");
-    remove_file(&staged)?;
-    symlink(&version, &staged)?;
-    fs::rename(&staged, dir.join(DATA))?;
     let linked = link_names(dir, payload);
     if let Some(old) = current.filter(|old| *old != version) {
         let _ = remove_tree(&dir.join(old));
     }
     linked
+}
+
+/// Points `..data` at a version.
+fn publish(dir: &Path, version: &Path) -> io::Result<()> {
+    let staged = dir.join("..data_tmp");
+    // A `subPath` can create a directory with this name.
+    remove_tree(&staged)?;
+    symlink(version, &staged)?;
+    fs::rename(&staged, dir.join(DATA))
 }
 
 fn write_files(version: &Path, payload: &Payload, group: Option<u32>) -> io::Result<()> {
@@ -138,6 +144,20 @@ mod tests {
         assert!(fs::symlink_metadata(dir.path().join("deep")).is_err());
         assert!(!dir.path().join(first).exists());
         assert_eq!(fs::metadata(dir.path().join("a")).unwrap().permissions().mode() & 0o777, 0o640);
+    }
+
+    #[test]
+    fn repairs_what_it_finds() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        fs::create_dir_all(at("..data_tmp/sub")).unwrap();
+        write(dir.path(), &payload(&[("a", "1")]), None).unwrap();
+        symlink(fs::read_link(at(DATA)).unwrap(), at("..data_tmp")).unwrap();
+        write(dir.path(), &payload(&[("a", "2")]), None).unwrap();
+        fs::remove_file(at("a")).unwrap();
+        write(dir.path(), &payload(&[("a", "2")]), None).unwrap();
+        assert_eq!(fs::read_to_string(at("a")).unwrap(), "2");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3, "one version, and two links");
     }
 
     #[test]

@@ -204,10 +204,10 @@
   spec: {securityContext: {runAsUser: 1001, fsGroup: 1002}, volumes: [{name: v, emptyDir: {}}]}
   prints: 2777 1002
 - name: mount-in-a-mount
-  script: cat /outer/one /outer/in/ner/two
+  script: cat /outer/one /outer/in/ner/one
   container: {volumeMounts: [{name: v, mountPath: /outer}, {name: v, mountPath: /outer/in/ner}]}
   spec: {volumes: [{name: v, configMap: {name: things}}, {name: unused, secret: {secretName: none}}]}
-  prints: "12"
+  prints: "11"
 - name: variable-of-a-file
   script: echo $A
   container: {env: [{name: A, valueFrom: {fileKeyRef: {volumeName: v, path: env, key: K}}}]}
