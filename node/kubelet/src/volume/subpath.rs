@@ -57,6 +57,7 @@ fn open_below(root: &File, relative: &Path) -> io::Result<File> {
                 make_dir(&opened, Path::new(name), root.metadata()?.permissions())?;
                 openat2(root, &below, how)?
             }
+            Err(Errno::EXDEV) => return Err(io::Error::other("a symlink is absolute or leads out of the volume")),
             other => other?,
         };
         opened = File::from(next);
@@ -97,7 +98,9 @@ mod tests {
         for path in ["out", "out/passwd", "../x", "/etc"] {
             assert!(bind(&volume, path, &dir.path().join("sub/2")).is_err(), "{path}");
         }
+        let refusal = bind(&volume, "out", &dir.path().join("sub/2")).unwrap_err();
         skep_cri::remove_tree(&dir.path().join("sub")).unwrap();
+        assert!(refusal.to_string().ends_with("leads out of the volume"), "{refusal}");
     }
 
     #[test]
