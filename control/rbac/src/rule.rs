@@ -38,8 +38,9 @@ pub fn allows(rule: &PolicyRule, action: &Action<'_>) -> bool {
 /// Matches `pods`, `pods/log`, `*/scale` or `*`.
 pub(crate) fn covers_resource(held: &str, resource: &str, subresource: &str) -> bool {
     match held.split_once('/') {
-        _ if held == ALL => true,
-        None => held == resource && subresource.is_empty(),
+        // A resource can be a signer's name, which has a slash.
+        _ if held == ALL || (held == resource && subresource.is_empty()) => true,
+        None => false,
         Some((parent, below)) => {
             !subresource.is_empty() && below == subresource && (parent == ALL || parent == resource)
         }
