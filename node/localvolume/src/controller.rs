@@ -195,20 +195,23 @@ mod tests {
         assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 0);
     }
 
-    /// A file system with project quotas, until it is dropped.
+    /// A file system of 64 MiB, until it is dropped.
     struct Disk(tempfile::TempDir);
 
     impl Disk {
-        fn new() -> Self {
+        fn new(has_quotas: bool) -> Self {
             let dir = tempfile::tempdir().unwrap();
             let (image, point) = (dir.path().join("image"), dir.path().join("disk"));
             fs::File::create(&image).unwrap().set_len(64 << 20).unwrap();
             fs::create_dir(&point).unwrap();
             let mut make = Command::new("mkfs.ext4");
-            make.args(["-q", "-O", "quota,project", "-E", "quotatype=prjquota"]).arg(&image);
-            assert!(make.status().unwrap().success());
-            let mounted = Command::new("mount").args(["-o", "loop,prjquota"]).args([&image, &point]).output().unwrap();
-            assert!(mounted.status.success(), "this test needs root and a kernel with quotas: {mounted:?}");
+            if has_quotas {
+                make.args(["-O", "quota,project", "-E", "quotatype=prjquota"]);
+            }
+            assert!(make.arg("-q").arg(&image).status().unwrap().success());
+            let options = if has_quotas { "loop,prjquota" } else { "loop" };
+            let mounted = Command::new("mount").args(["-o", options]).args([&image, &point]).output().unwrap();
+            assert!(mounted.status.success(), "this test needs root and a mount with {options}: {mounted:?}");
             Self(dir)
         }
     }
@@ -221,7 +224,7 @@ mod tests {
 
     #[test]
     fn a_volume_cannot_become_larger_than_its_quota() {
-        let disk = Disk::new();
+        let disk = Disk::new(true);
         let volumes = disk.0.path().join("disk");
         let (one, other) = (volumes.join("one"), volumes.join("other"));
         assert!(create(&one, 4 << 20, false).unwrap());
@@ -241,7 +244,7 @@ mod tests {
 
     #[test]
     fn a_volume_grows_into_the_free_space_and_no_further() {
-        let disk = Disk::new();
+        let disk = Disk::new(false);
         for (name, is_block) in [("directory", false), ("device", true)] {
             let volume = disk.0.path().join("disk").join(name);
             create(&volume, 32 << 20, is_block).unwrap();

@@ -141,7 +141,9 @@ async fn fuzz(cluster: &Cluster, options: &Options) -> Result<Report> {
         Err(error) => format!("failed to save the log and the last requests: {error:#}"),
     })?;
     let history = std::mem::take(&mut *tenant.history());
-    for kind in tenant.kinds.iter().filter(|kind| kind.is_namespaced && options.large < 50) {
+    // A PodCertificateRequest needs a valid signature, which the generator cannot make.
+    let possible = tenant.kinds.iter().filter(|kind| kind.is_namespaced && kind.name != "PodCertificateRequest");
+    for kind in possible.filter(|_| options.large < 50) {
         let name = format!("{} {}", kind.api_version, kind.name);
         ensure!(history.stored.contains_key(&name), "no {name} was accepted: add one to seeds.yaml, or run longer");
     }

@@ -9,7 +9,7 @@ use kube::api::{
 };
 use serde_json::{Value, json};
 
-use crate::harness::{SOON, Server};
+use crate::harness::{SOON, Server, options};
 use crate::kinds::{group_version, samples};
 
 const MERGE: &str = "application/merge-patch+json";
@@ -173,7 +173,8 @@ async fn goes_through_everything(server: &Server, path: &str, kind: &str, body: 
 /// lifecycle of a VolumeAttachment`.
 #[tokio::test]
 async fn kinds_go_through_all_operations() {
-    let server = Server::start().await;
+    // No controller removes the finalizer of a VolumeAttributesClass here.
+    let server = Server::start_with(options(&["ServiceAccount", "StorageObjectInUseProtection"])).await;
     for (path, kind, body) in kinds() {
         goes_through_everything(&server, path, kind, &body).await;
     }

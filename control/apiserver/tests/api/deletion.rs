@@ -30,7 +30,8 @@ async fn finalizers_hold_an_object() {
 #[tokio::test]
 async fn an_invalid_object_can_lose_its_finalizers() {
     let server = Server::start().await;
-    let metadata = json!({"name": "a", "namespace": "default", "uid": "1", "finalizers": ["example.com/hold"]});
+    let metadata = json!({"resourceVersion": "", "name": "a", "namespace": "default", "uid": "1",
+        "finalizers": ["example.com/hold"]});
     let stored = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"a b": "1"}});
     put(&server, "core/configmaps/default/a", &stored).await;
     let path = "/api/v1/namespaces/default/configmaps/a";

@@ -72,7 +72,7 @@ async fn the_metrics_of_the_availability_rules_are_served() {
     let list = "verb=\"LIST\",group=\"\",version=\"v1\",resource=\"limitranges\",subresource=\"\",\
                 scope=\"namespace\",component=\"apiserver\"";
     let buckets =
-        ["1", "5", "30"].map(|le| format!("apiserver_request_sli_duration_seconds_bucket{{{list},le=\"{le}\"}}"));
+        ["1", "5", "30"].map(|le| format!("apiserver_request_sli_duration_seconds_bucket{{le=\"{le}\",{list}}}"));
     let others = [
         "apiserver_request_total{verb=\"CONNECT\",dry_run=\"\",group=\"\",version=\"v1\",resource=\"pods\",",
         "apiserver_client_certificate_expiration_seconds_bucket{le=\"604800\"}",

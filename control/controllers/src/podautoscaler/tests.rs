@@ -100,9 +100,11 @@ async fn requests_for_each_source_match_upstream() {
 #[test]
 fn only_the_autoscaler_that_scaled_to_zero_scales_from_it() {
     let metric = json!({"metric": {"name": "queue"}, "target": {"type": "AverageValue", "averageValue": "1"}});
+    let all = json!({"type": "Percent", "value": 100, "periodSeconds": 15});
     let spec = json!({
         "scaleTargetRef": {"kind": "Deployment", "name": "web"}, "minReplicas": 0, "maxReplicas": 9,
-        "metrics": [{"type": "External", "external": metric}], "behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}},
+        "metrics": [{"type": "External", "external": metric}],
+        "behavior": {"scaleDown": {"stabilizationWindowSeconds": 0, "policies": [all]}},
     });
     let mut autoscaler: HorizontalPodAutoscaler =
         from_value(json!({"metadata": {"generation": 7}, "spec": spec})).unwrap();

@@ -162,14 +162,14 @@ async fn an_update_on_delete_completes() {
     let cluster = Cluster::start().await;
     let client = cluster.client();
     create(&client, json!({"replicas": 1, "updateStrategy": {"type": "OnDelete"}})).await;
-    has(&client, &[("db-0", "one")]).await;
+    is_complete(&client).await;
     patch(&client, image("two")).await;
-    let is_complete = async || {
+    eventually("the update has begun", async || {
         let status = sets(&client).get("db").await.unwrap().status.unwrap_or_default();
-        status.current_revision == status.update_revision
-    };
-    eventually("the update has begun", async || !is_complete().await).await;
+        status.current_revision != status.update_revision
+    })
+    .await;
     Api::<Pod>::default_namespaced(client.clone()).delete("db-0", &DeleteParams::default()).await.unwrap();
-    eventually("the update is complete", is_complete).await;
+    is_complete(&client).await;
     cluster.stop().await;
 }

@@ -259,7 +259,9 @@ mod tests {
     fn decide(state: &mut State, key: &str, type_: Option<&str>) -> Option<&'static str> {
         state.pending = Some(Pending { name: "req-a".to_owned(), key: key.to_owned() });
         assert!(!state.needs_request(at(99)));
-        let status = json!({"conditions": [{"type": type_.unwrap_or_default()}], "certificateChain": "",
+        let condition = json!({"type": type_, "status": "True", "reason": "Test", "message": "",
+            "lastTransitionTime": at(0).to_string()});
+        let status = json!({"conditions": [condition], "certificateChain": "",
             "beginRefreshAt": at(30).to_string(), "notAfter": at(60).to_string()});
         state.settle(type_.map(|_| from_value(status).unwrap()))
     }
