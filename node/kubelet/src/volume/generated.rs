@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, Semaphore};
 use super::claim::Source;
 use super::plugin::{MountRequest, PLUGINS, VolumePlugin, records};
 use super::usage::{Usage, of_directory};
-use super::{Error, atomic_writer, blocking, empty_dir, file, make_dir, mount, nested, payload, source};
+use super::{Error, atomic_writer, blocking, empty_dir, file, make_dir, mount, nested, payload, source, trust_bundle};
 use crate::budget::Budget;
 use crate::context::SharedContext;
 
@@ -25,10 +25,15 @@ const POD_VOLUME_FILES_BYTES_MAX: usize = 64 << 20;
 /// The payloads of all pods that may be in memory at once.
 static PAYLOADS: Semaphore = Semaphore::const_new(4);
 
-/// The bytes in the generated volumes of a pod, by their records; `None` until they are measured.
-/// The volumes take turns, so that only one payload is in memory.
+/// What the generated volumes of a pod use. They take turns, so that only one payload is in memory.
 #[derive(Default)]
-pub(super) struct Space(Mutex<Option<HashMap<PathBuf, usize>>>);
+pub(super) struct Space(Mutex<Option<Used>>);
+
+struct Used {
+    /// The bytes in the volumes, by their records.
+    sizes: HashMap<PathBuf, usize>,
+    trust_bundles: Budget,
+}
 
 pub(super) enum Generated {
     ConfigMap,
@@ -86,11 +91,14 @@ impl Generated {
         // This may wait for a signer, so it precedes the volume's turn.
         let certificates = super::pod_certificate::files(request).await.map_err(failed)?;
         let mut space = request.space.0.lock().await;
-        if space.is_none() {
-            let pod_dir = context.options.pod_dir(&request.key.uid);
-            *space = Some(blocking(move || Ok(measure(&pod_dir))).await?);
-        }
-        let sizes = space.get_or_insert_default();
+        let Used { sizes, trust_bundles } = match &mut *space {
+            Some(used) => used,
+            unmeasured => {
+                let pod_dir = context.options.pod_dir(&request.key.uid);
+                let sizes = blocking(move || Ok(measure(&pod_dir))).await?;
+                unmeasured.insert(Used { sizes, trust_bundles: trust_bundle::pod_budget() })
+            }
+        };
         let others: usize = sizes.iter().filter(|(record, _)| **record != request.record).map(|(_, size)| size).sum();
         let mut budget = Budget::new(POD_VOLUME_FILES_BYTES_MAX, "the files in a pod's volumes");
         budget.take(others).map_err(|exceeded| failed(exceeded.to_string()))?;
@@ -98,8 +106,11 @@ impl Generated {
         let sources = sources.map_err(failed)?;
         let mut credentials = source::tokens(request).await?;
         credentials.extend(certificates);
-        credentials.extend(context.trust_bundles.files(volume).await.map_err(failed)?);
+        let bundles = context.trust_bundles.synced(volume).await.map_err(failed)?;
         let _permit = PAYLOADS.acquire().await;
+        if let Some(bundles) = &bundles {
+            credentials.extend(trust_bundle::files(bundles, volume, trust_bundles).map_err(failed)?);
+        }
         let payload = payload::payload(request.pod, volume, &sources, &credentials, &context.node, &mut budget);
         let payload = payload.map_err(failed)?;
         let points = nested::mount_points(request.pod, &volume.name);

@@ -6,10 +6,9 @@
 mod key;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
@@ -19,43 +18,87 @@ use k8s_openapi::api::certificates::v1::{
 use k8s_openapi::api::core::v1::{Pod, PodCertificateProjection, ServiceAccount, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{Api, ObjectMeta, PostParams};
-use kube::runtime::watcher::{Config, Event};
+use skep_informer::{Informer, Informers};
+use tokio::sync::Notify;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
+use self::key::{Key, NextKey};
 use super::payload::Credential;
 use super::plugin::MountRequest;
 use super::trust_bundle::{decode, encode};
+use crate::context::SharedContext;
 
 /// The `podCertificate` sources in all volumes of a pod. Beyond the limit, these volumes are not
 /// mounted, and the pod gets an Event.
 #[doc(alias = "limit")]
 const POD_CERTIFICATES_MAX: usize = 32;
-/// How long one step waits for the signer.
-const SIGNER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long one step waits for the key, and for the signer.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How late a refresh may be before the pod gets an Event.
 const OVERDUE: SignedDuration = SignedDuration::from_mins(10);
 
 type Slot = Arc<tokio::sync::Mutex<State>>;
 
-/// The certificates of the node's pods: by pod UID, then by volume and position.
+/// The certificates of the node's pods.
 #[derive(Default)]
-pub(crate) struct PodCertificates(Mutex<HashMap<String, HashMap<(String, usize), Slot>>>);
+pub(crate) struct PodCertificates {
+    pods: Arc<Pods>,
+    keys: Arc<key::Queue>,
+    /// The node's requests. The watch starts when the first pod needs it.
+    requests: OnceLock<(Informer<PodCertificateRequest>, DropGuard)>,
+}
+
+/// By pod UID.
+type Pods = Mutex<HashMap<String, Certificates>>;
+
+/// The certificates of one pod.
+#[derive(Default)]
+struct Certificates {
+    /// By volume and position.
+    slots: HashMap<(String, usize), Slot>,
+    /// Signals a change of one of the pod's requests.
+    changed: Arc<Notify>,
+}
+
+fn lock(pods: &Pods) -> MutexGuard<'_, HashMap<String, Certificates>> {
+    pods.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 impl PodCertificates {
     fn slot(&self, uid: &str, volume: &str, position: usize) -> Slot {
-        let mut pods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(pods.entry(uid.to_owned()).or_default().entry((volume.to_owned(), position)).or_default())
+        let mut pods = lock(&self.pods);
+        Arc::clone(pods.entry(uid.to_owned()).or_default().slots.entry((volume.to_owned(), position)).or_default())
     }
 
     /// Drops the keys of a pod.
     pub(crate) fn release(&self, uid: &str) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(uid);
+        lock(&self.pods).remove(uid);
     }
+}
+
+fn requests(context: &SharedContext) -> &Informer<PodCertificateRequest> {
+    let start = || {
+        let (stop, pods) = (CancellationToken::new(), Arc::clone(&context.pod_certificates.pods));
+        let selector = format!("spec.nodeName={}", context.options.node_name).leak();
+        let requests: Informer<PodCertificateRequest> =
+            Informers::new(context.client.clone(), stop.clone()).selected(selector);
+        requests.on_change(move |change| {
+            let pods = lock(&pods);
+            if let Some(pod) = change.latest().and_then(|request| pods.get(&request.spec.pod_uid)) {
+                pod.changed.notify_waiters();
+            }
+        });
+        (requests, stop.drop_guard())
+    };
+    &context.pod_certificates.requests.get_or_init(start).0
 }
 
 #[derive(Default)]
 struct State {
     /// The certificate in use. It stays until another is issued.
     issued: Option<Issued>,
+    /// The key of all requests until one is issued, so that a retry generates none.
+    next_key: Option<NextKey>,
     pending: Option<Pending>,
     /// Why the signer refused a request. No further one is sent.
     refusal: Option<String>,
@@ -90,6 +133,7 @@ impl State {
                 let chain = decode(status.certificate_chain.as_ref()?).map(|der| encode("CERTIFICATE", der)).collect();
                 let (refresh_at, not_after) = (status.begin_refresh_at?.0, status.not_after?.0);
                 self.issued = Some(Issued { key, chain, refresh_at, not_after });
+                self.next_key = None;
                 return None;
             }
             "Denied" => ("Denied", "was denied"),
@@ -166,10 +210,16 @@ async fn advance(
     state: &mut State,
 ) -> Result<(), String> {
     if state.needs_request(Timestamp::now()) {
-        state.pending = Some(send(request, source).await?);
+        let generate =
+            || key::generate(&request.context.pod_certificates.keys, &request.key.namespace, &source.key_type);
+        let key = state.next_key.get_or_insert_with(generate).clone();
+        let key = tokio::time::timeout(STEP_TIMEOUT, key).await;
+        let key = key.map_err(|_| format!("waiting for the node to generate an {} key", source.key_type))?;
+        let key = key.inspect_err(|_| state.next_key = None)?;
+        state.pending = Some(send(request, source, &key).await?);
     }
     let Some(pending) = &state.pending else { return Ok(()) };
-    let Ok(status) = tokio::time::timeout(SIGNER_TIMEOUT, decision(request, &pending.name)).await else {
+    let Ok(status) = tokio::time::timeout(STEP_TIMEOUT, decision(request, &pending.name)).await else {
         return Ok(());
     };
     if let Some(reason) = state.settle(status) {
@@ -183,12 +233,11 @@ fn account_of(pod: &Pod) -> &str {
     name.filter(|name| !name.is_empty()).unwrap_or("default")
 }
 
-/// Generates a key, and creates the request for it.
-async fn send(request: &MountRequest<'_>, source: &PodCertificateProjection) -> Result<Pending, String> {
+/// Creates the request for a key.
+async fn send(request: &MountRequest<'_>, source: &PodCertificateProjection, key: &Key) -> Result<Pending, String> {
     let (context, pod, account_name) = (request.context, request.key, account_of(request.pod));
     let account = Api::<ServiceAccount>::namespaced(context.client.clone(), &pod.namespace).get(account_name).await;
     let account = account.map_err(|error| format!("failed to get service account {account_name:?}: {error}"))?;
-    let key = key::generate(&source.key_type).await.map_err(|error| format!("failed to generate a key: {error:#}"))?;
     let owner = OwnerReference {
         api_version: "v1".to_owned(),
         kind: "Pod".to_owned(),
@@ -205,7 +254,7 @@ async fn send(request: &MountRequest<'_>, source: &PodCertificateProjection) -> 
         node_name: context.options.node_name.clone(),
         node_uid: context.node_uid.borrow().clone(),
         max_expiration_seconds: source.max_expiration_seconds,
-        stub_pkc_s10_request: ByteString(key.request),
+        stub_pkc_s10_request: ByteString(key.request.clone()),
         unverified_user_annotations: source.user_annotations.clone(),
     };
     let metadata = ObjectMeta {
@@ -216,38 +265,27 @@ async fn send(request: &MountRequest<'_>, source: &PodCertificateProjection) -> 
     let api = Api::<PodCertificateRequest>::namespaced(context.client.clone(), &pod.namespace);
     let created = api.create(&PostParams::default(), &PodCertificateRequest { metadata, spec, status: None }).await;
     let created = created.map_err(|error| format!("failed to create a PodCertificateRequest: {error}"))?;
-    Ok(Pending { name: created.metadata.name.unwrap_or_default(), key: encode("PRIVATE KEY", key.pkcs8) })
+    let name = created.metadata.name.clone().unwrap_or_default();
+    requests(context).record(created);
+    Ok(Pending { name, key: encode("PRIVATE KEY", key.pkcs8.clone()) })
 }
 
 /// Waits until a request has a condition. `None` if the request is gone.
 async fn decision(request: &MountRequest<'_>, name: &str) -> Option<PodCertificateRequestStatus> {
-    let (node, namespace) = (&request.context.options.node_name, &request.key.namespace);
-    let fields = format!("spec.nodeName={node},metadata.namespace={namespace},metadata.name={name}");
-    let mut events =
-        skep_informer::watch::<PodCertificateRequest>(&request.context.client, Config::default().fields(&fields));
-    let mut is_listed = false;
+    let changed = Arc::clone(&lock(&request.context.pod_certificates.pods).get(&request.key.uid)?.changed);
     loop {
-        match events.next().await? {
-            Event::Init => is_listed = false,
-            Event::InitApply(found) | Event::Apply(found) => {
-                is_listed = true;
-                if found
-                    .status
-                    .as_ref()
-                    .and_then(|status| status.conditions.as_ref())
-                    .is_some_and(|all| !all.is_empty())
-                {
-                    return found.status.clone();
-                }
-            }
-            Event::InitDone if is_listed => {}
-            Event::InitDone | Event::Delete(_) => return None,
+        let next_change = changed.notified();
+        let status = requests(request.context).get(&request.key.namespace, name)?.status.clone();
+        if status.as_ref().and_then(|status| status.conditions.as_ref()).is_some_and(|all| !all.is_empty()) {
+            return status;
         }
+        next_change.await;
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
     use serde_json::{from_value, json};
 
     use super::*;
@@ -278,5 +316,14 @@ mod tests {
         assert_eq!(decide(&mut state, "second", Some("Issued")), None);
         assert_eq!(decide(&mut state, "third", Some("Denied")), Some("Denied"));
         assert_eq!((key(&state).as_deref(), state.needs_request(at(99))), (Some("second"), false));
+    }
+
+    #[test]
+    fn a_key_is_requested_again_until_it_has_a_certificate() {
+        let mut state = State { next_key: Some(std::future::pending().boxed().shared()), ..State::default() };
+        decide(&mut state, "key", None);
+        assert!(state.next_key.is_some());
+        decide(&mut state, "key", Some("Issued"));
+        assert!(state.next_key.is_none());
     }
 }

@@ -14,11 +14,11 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::payload::Credential;
 use crate::budget::Budget;
 
-/// The ClusterTrustBundles that the sources of a projected volume select. Each source counts 16 KiB
-/// more, and each comparison with a label selector 64 bytes per term. Beyond the limit, the volume
-/// is not mounted or no longer updated, and the pod gets an Event.
+/// The ClusterTrustBundles that the volumes of a pod select. Each source counts 16 KiB more, and
+/// each comparison with a label selector 64 bytes per term. Beyond the limit, a volume is not
+/// mounted or no longer updated, and the pod gets an Event.
 #[doc(alias = "limit")]
-const VOLUME_TRUST_BUNDLES_BYTES_MAX: usize = 16 << 20;
+const POD_TRUST_BUNDLES_BYTES_MAX: usize = 4 << 20;
 const SOURCE_BYTES: usize = 16 << 10;
 const TERM_BYTES: usize = 64;
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,29 +35,38 @@ impl TrustBundles {
         Self { informers: Informers::new(client, stop.clone()), _stop: stop.drop_guard() }
     }
 
-    /// The files of a volume's `clusterTrustBundle` sources.
-    pub(super) async fn files(&self, volume: &Volume) -> Result<Vec<Credential>, String> {
-        let projections = volume.projected.iter().flat_map(|source| source.sources.iter().flatten());
-        let sources: Vec<_> = projections.filter_map(|projection| projection.cluster_trust_bundle.as_ref()).collect();
-        if sources.is_empty() {
-            return Ok(Vec::new());
+    /// The cluster's bundles, if the volume selects any.
+    pub(super) async fn synced(&self, volume: &Volume) -> Result<Option<Informer<ClusterTrustBundle>>, String> {
+        if sources(volume).next().is_none() {
+            return Ok(None);
         }
         let bundles: Informer<ClusterTrustBundle> = self.informers.get();
         let synced = tokio::time::timeout(SYNC_TIMEOUT, bundles.synced()).await;
         synced.map_err(|_| "timed out listing ClusterTrustBundles")?;
-        files(&bundles, &sources)
+        Ok(Some(bundles))
     }
 }
 
-fn files(
+/// The budget that the volumes of a pod share.
+pub(super) fn pod_budget() -> Budget {
+    Budget::new(POD_TRUST_BUNDLES_BYTES_MAX, "the ClusterTrustBundles of a pod")
+}
+
+fn sources(volume: &Volume) -> impl Iterator<Item = &ClusterTrustBundleProjection> {
+    let projections = volume.projected.iter().flat_map(|source| source.sources.iter().flatten());
+    projections.filter_map(|projection| projection.cluster_trust_bundle.as_ref())
+}
+
+/// The files of a volume's `clusterTrustBundle` sources.
+pub(super) fn files(
     bundles: &Informer<ClusterTrustBundle>,
-    sources: &[&ClusterTrustBundleProjection],
+    volume: &Volume,
+    budget: &mut Budget,
 ) -> Result<Vec<Credential>, String> {
     let index = bundles.index("signer", |bundle| Vec::from_iter(bundle.spec.signer_name.clone()));
     let mut by_signer: HashMap<&str, Vec<Arc<ClusterTrustBundle>>> = HashMap::new();
-    let mut budget = Budget::new(VOLUME_TRUST_BUNDLES_BYTES_MAX, "the ClusterTrustBundles of a volume");
     let mut files = Vec::new();
-    for source in sources {
+    for source in sources(volume) {
         let mut take = |bytes| budget.take(bytes).map_err(|exceeded| format!("file {:?} {exceeded}", source.path));
         let selected: Vec<_> = match (&source.name, &source.signer_name, &source.label_selector) {
             (Some(name), ..) => Vec::from_iter(bundles.get("", name)),
@@ -66,7 +75,7 @@ fn files(
                 let expressions = selector.match_expressions.iter().flatten();
                 let terms = expressions.map(|term| 1 + term.values.as_ref().map_or(0, Vec::len)).sum::<usize>()
                     + selector.match_labels.iter().flatten().count();
-                take(all.len().saturating_mul(terms * TERM_BYTES))?;
+                take(all.len().saturating_mul(terms.max(1) * TERM_BYTES))?;
                 all.iter().filter(|bundle| matches(selector, bundle.metadata.labels.as_ref())).cloned().collect()
             }
             _ => Vec::new(),
@@ -101,6 +110,18 @@ mod tests {
 
     use super::*;
 
+    fn volume(source: &Value) -> Volume {
+        from_value(json!({"name": "v", "projected": {"sources": [{"clusterTrustBundle": source}]}})).unwrap()
+    }
+
+    #[test]
+    fn the_volumes_of_a_pod_share_the_limit() {
+        let (bundles, mut budget) = (Informer::new(), pod_budget());
+        let volume = volume(&json!({"name": "x", "optional": true}));
+        let mounted = (0..1000).filter(|_| files(&bundles, &volume, &mut budget).is_ok()).count();
+        assert_eq!(mounted, 256);
+    }
+
     #[test]
     fn selected_bundles_are_merged_without_duplicates_or_comments() {
         let text = |anchors: &[u8]| anchors.iter().map(|byte| encode("CERTIFICATE", vec![*byte])).collect::<String>();
@@ -115,7 +136,8 @@ mod tests {
             let spec = json!({"signerName": signer, "trustBundle": format!("comment\n{}", text(&anchors))});
             bundles.record(from_value(json!({"metadata": meta, "spec": spec})).unwrap());
         }
-        let file = |source: Value| files(&bundles, &[&from_value(source).unwrap()]).map(|mut all| all.remove(0).text);
+        let file =
+            |source: Value| files(&bundles, &volume(&source), &mut pod_budget()).map(|mut all| all.remove(0).text);
         let of_signer = |selector: Value| file(json!({"signerName": "a.io/s", "labelSelector": selector}));
         assert_eq!(file(json!({"name": "a"})), Ok(text(&[1, 2])));
         assert_eq!(of_signer(json!({"matchLabels": {"live": "yes"}})), Ok(text(&[1, 2, 3])));
