@@ -173,8 +173,10 @@ type Source<'a> = (&'static str, Option<&'a str>);
 
 const PLAIN: Source<'static> = ("", None);
 
+/// Validation does not limit the name's length, and each warning repeats it.
 fn describe((kind, name): Source<'_>) -> String {
-    name.map_or_else(|| kind.to_owned(), |name| format!("{kind} {name:?}"))
+    let shown = name.map(|name| name.chars().take(names::SUBDOMAIN_BYTES_MAX).collect::<String>());
+    shown.map_or_else(|| kind.to_owned(), |name| format!("{kind} {name:?}"))
 }
 
 fn keys<'a>(items: &'a Option<Vec<KeyToPath>>, source: Source<'a>) -> Vec<File<'a>> {

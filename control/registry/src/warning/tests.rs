@@ -54,6 +54,15 @@ fn the_warnings_of_a_pod_are_limited() {
 }
 
 #[test]
+fn warnings_do_not_multiply_a_long_name() {
+    let items = vec![json!({"key": "a", "path": "a"}); 12];
+    let volume = json!({"name": "v", "configMap": {"name": "m".repeat(100_000), "items": items}});
+    let found = on_create(pod, json!({"spec": {"containers": [], "volumes": [volume]}}));
+    assert_eq!(found.len(), WARNINGS_MAX);
+    assert!(found.iter().all(|warning| warning.len() < 400));
+}
+
+#[test]
 fn addresses_should_be_canonical() {
     let spec = json!({
         "type": "ClusterIP", "clusterIP": "None", "externalIPs": ["192.0.2.1", "2001:DB8::1"],
