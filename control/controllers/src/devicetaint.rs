@@ -81,6 +81,15 @@ fn devices(claim: &ResourceClaim) -> &[DeviceRequestAllocationResult] {
     allocation(claim).map(results).unwrap_or_default()
 }
 
+/// A node can give its slices the name of any pool, so they count only for claims on that node.
+fn may_taint(slice: &ResourceSlice, claim: &ResourceClaim) -> bool {
+    let Some(node) = slice.spec.node_name.as_ref().filter(|node| !node.is_empty()) else { return true };
+    let selector = allocation(claim).and_then(|allocation| allocation.node_selector.as_ref());
+    let terms = selector.into_iter().flat_map(|selector| &selector.node_selector_terms);
+    let mut fields = terms.flat_map(|term| term.match_fields.iter().flatten());
+    fields.any(|field| field.operator == "In" && field.values.iter().flatten().any(|name| name == node))
+}
+
 fn is_selected(rule: &DeviceTaintRule, device: &DeviceRequestAllocationResult) -> bool {
     selects(rule, &device.driver, &device.pool, &device.device)
 }
@@ -122,9 +131,10 @@ impl Caches {
         claims.filter(move |claim| devices(claim).iter().any(|device| is_selected(rule, device)))
     }
 
-    /// The slices of a pool's latest generation.
-    fn slices(&self, pool: &str) -> Vec<Arc<ResourceSlice>> {
+    /// The slices of a pool's latest generation, among those that count.
+    fn slices(&self, pool: &str, counts: impl Fn(&ResourceSlice) -> bool) -> Vec<Arc<ResourceSlice>> {
         let mut slices = self.slices_by_pool.get(pool);
+        slices.retain(|slice| counts(slice));
         let latest = slices.iter().map(|slice| slice.spec.pool.generation).max();
         slices.retain(|slice| Some(slice.spec.pool.generation) == latest);
         slices
@@ -198,7 +208,7 @@ impl Reconciler for Controller {
         let mut taints = Vec::new();
         for device in devices(&claim) {
             let tainted = |taint: &DeviceTaint, rule| Tainted { device: device.clone(), taint: taint.clone(), rule };
-            let slices = self.caches.slices(&pool_of_device(device));
+            let slices = self.caches.slices(&pool_of_device(device), |slice| may_taint(slice, &claim));
             let published = slices
                 .iter()
                 .flat_map(|slice| slice.spec.devices.iter().flatten())

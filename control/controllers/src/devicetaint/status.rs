@@ -96,7 +96,8 @@ impl Controller {
             ..Counts::default()
         };
         if rule.spec.taint.effect == "None" {
-            for slice in pools_of(rule, || caches.slices_by_pool.keys()).iter().flat_map(|pool| caches.slices(pool)) {
+            let pools = pools_of(rule, || caches.slices_by_pool.keys());
+            for slice in pools.iter().flat_map(|pool| caches.slices(pool, |_| true)) {
                 let (spec, published) = (&slice.spec, slice.spec.devices.iter().flatten());
                 counts.published_devices +=
                     published.filter(|device| selects(rule, &spec.driver, &spec.pool.name, &device.name)).count();

@@ -181,6 +181,11 @@ async fn pods_follow_their_shared_claim_until_its_device_is_tainted() {
     site.delete("a").await;
     site.has(&["fast:3"]).await;
 
+    // Another node cannot speak for the pool.
+    let pool = json!({"name": "large", "generation": 2, "resourceSliceCount": 1});
+    let spec = json!({"driver": "gpu.io", "nodeName": "small", "pool": pool, "devices": [fast]});
+    let forged: ResourceSlice = from_value(json!({"metadata": {"name": "forged"}, "spec": spec})).unwrap();
+    Api::all(cluster.client()).create(&PostParams::default(), &forged).await.unwrap();
     fast["taints"] = json!([{"key": "hot", "effect": "NoExecute"}]);
     site.publish("large", json!([fast])).await;
     site.has(&["none:0"]).await;
