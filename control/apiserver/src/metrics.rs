@@ -18,7 +18,16 @@ const LATENCY_BOUNDS: [f64; 23] = [
 ];
 
 static REQUESTS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
-    Component::ApiServer.registry().counters("apiserver_request", "Requests by verb, resource and response code")
+    let requests =
+        Component::ApiServer.registry().counters("apiserver_request", "Requests by verb, resource and response code");
+    // The burn rates of kube-prometheus add errors to slow requests, and are empty without a series
+    // of errors.
+    for verb in [Verb::Get, Verb::Create] {
+        let mut labels = RequestMetrics::new(&RequestInfo { verb, ..RequestInfo::default() }, false, false).labels;
+        labels.push(("code", "500".to_owned()));
+        requests.get_or_create(&labels).inc_by(0);
+    }
+    requests
 });
 static DURATION: LazyLock<Histograms> = LazyLock::new(|| {
     histograms("apiserver_request_duration_seconds", "Request latency, excluding streams", &LATENCY_BOUNDS)

@@ -82,4 +82,8 @@ async fn the_metrics_of_the_availability_rules_are_served() {
     for row in buckets.iter().map(String::as_str).chain(others) {
         assert!(text.contains(row), "{row}\n{text}");
     }
+    for verb in ["GET", "POST"] {
+        let start = format!("apiserver_request_total{{verb=\"{verb}\",");
+        assert!(text.lines().any(|line| line.starts_with(&start) && line.contains("code=\"500\"")), "{verb}\n{text}");
+    }
 }
