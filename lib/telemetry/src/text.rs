@@ -77,9 +77,10 @@ pub(crate) fn of_open_metrics(open: &str) -> String {
     let mut lines = open.lines().peekable();
     while let Some(line) = lines.next() {
         let Some(about) = line.strip_prefix("# ") else {
-            let bucket = line.rsplit_once(".0\"} ");
-            match bucket.filter(|(start, _)| start.trim_end_matches(|c: char| c.is_ascii_digit()).ends_with("le=\"")) {
-                Some((start, count)) => text.extend([start, "\"} ", count]),
+            // `le` is the first label of a bucket.
+            let is_bound = |start: &str| start.trim_end_matches(|c: char| c.is_ascii_digit()).ends_with("{le=\"");
+            match line.split_once(".0\"").filter(|(start, _)| is_bound(start)) {
+                Some((start, rest)) => text.extend([start, "\"", rest]),
                 None => text.push_str(line),
             }
             text.push('\n');
