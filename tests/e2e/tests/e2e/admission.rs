@@ -53,7 +53,8 @@ fn a_quota_refuses_the_third_pod_and_a_level_the_privileged_one() -> anyhow::Res
     assert_eq!(held, r#"["kubernetes.io/pvc-protection"]"#);
     kubectl(&["delete", "pvc", "data", "-n", "small", "--timeout=60s"])?;
     let counted = kubectl(&["get", "--raw", "/metrics"])?;
-    assert!(counted.contains(r#"apiserver_request_total{verb="POST""#), "{counted}");
+    let mut posts = counted.lines().filter(|line| line.starts_with(r#"apiserver_request_total{verb="POST""#));
+    assert!(posts.any(|line| line.contains(r#"code="201""#)), "{counted}");
 
     kubectl(&["create", "namespace", "strict"])?;
     kubectl(&["label", "namespace", "strict", "pod-security.kubernetes.io/enforce=restricted"])?;
