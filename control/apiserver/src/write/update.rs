@@ -22,7 +22,8 @@ pub(crate) enum Part {
     Status,
     /// The part that belongs to a subresource other than `status`.
     Other(Subresource),
-    /// Anything: the server makes the change for the client, e.g. a binding.
+    /// Anything: the server makes the change for the client, e.g. a binding or the finalizers of a
+    /// namespace.
     Server,
 }
 
