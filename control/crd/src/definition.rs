@@ -67,6 +67,7 @@ impl Kind for Definitions {
     fn prepare_for_create(object: &mut Self::Object) {
         object.status = None;
         note_stored_version(object);
+        object.status.get_or_insert_default().accepted_names.get_or_insert_default();
     }
 
     fn prepare_for_update(new: &mut Self::Object, old: &Self::Object) {

@@ -156,8 +156,14 @@ impl Strategy for CustomResourceStrategy {
         let raw = fields.shift_remove("metadata").filter(|meta| !meta.is_null());
         let raw = raw.unwrap_or_else(|| Value::Object(Map::new()));
         let at = |path: &str| if path.is_empty() { "metadata".to_owned() } else { format!("metadata.{path}") };
-        let (meta, unknown) = skep_registry::decode::<ObjectMeta>(raw)
+        let (mut meta, unknown) = skep_registry::decode::<ObjectMeta>(raw)
             .map_err(|error| DecodeError { path: at(&error.path), message: error.message })?;
+        // Go writes no empty maps and lists in metadata.
+        meta.labels.take_if(|labels| labels.is_empty());
+        meta.annotations.take_if(|annotations| annotations.is_empty());
+        meta.finalizers.take_if(|finalizers| finalizers.is_empty());
+        meta.managed_fields.take_if(|entries| entries.is_empty());
+        meta.owner_references.take_if(|owners| owners.is_empty());
         let mut unknown: Vec<String> = unknown.iter().map(|path| at(path)).collect();
         unknown.extend(prune::prune(&mut fields, &self.schema));
         unknown.extend(embedded::coerce(&mut fields, &self.schema));
@@ -317,8 +323,6 @@ impl Strategy for CustomResourceStrategy {
     }
 
     fn begin_deletion(&self, _: &mut dyn Object) {}
-
-    fn set_spec_finalizers(&self, _: &mut dyn Object, _: &dyn Object) {}
 
     fn bind(&self, _: &mut dyn Object, _: &str, _: Timestamp) -> Result<(), String> {
         Err(format!("{} cannot be bound to a node", self.types.kind))

@@ -228,9 +228,6 @@ pub trait Kind: Send + Sync + 'static {
     /// Called once when a deletion begins and finalizers or a grace period keep the object.
     fn begin_deletion(_object: &mut Self::Object) {}
 
-    /// Copies the finalizers in the spec.
-    fn set_spec_finalizers(_object: &mut Self::Object, _from: &Self::Object) {}
-
     /// Binds a pod to a node.
     ///
     /// # Errors

@@ -418,8 +418,6 @@ pub trait Strategy: Send + Sync {
     /// Called once when a deletion begins and the object stays. Namespaces get the phase
     /// `Terminating`.
     fn begin_deletion(&self, object: &mut dyn Object);
-    /// Copies `spec.finalizers` from `from` (subresource `finalize`).
-    fn set_spec_finalizers(&self, object: &mut dyn Object, from: &dyn Object);
     /// Binds a pod to a node: sets `spec.nodeName` and the condition `PodScheduled`.
     ///
     /// # Errors

@@ -280,12 +280,6 @@ impl<K: Kind> Strategy for Typed<K> {
         }
     }
 
-    fn set_spec_finalizers(&self, object: &mut dyn Object, from: &dyn Object) {
-        if let (Some(object), Some(from)) = (get_mut::<K>(object), get::<K>(from)) {
-            K::set_spec_finalizers(object, from);
-        }
-    }
-
     fn bind(&self, object: &mut dyn Object, node: &str, now: Timestamp) -> Result<(), String> {
         match get_mut::<K>(object) {
             Some(object) => K::bind(object, node, now),

@@ -66,7 +66,11 @@ fn read(object: &Cached) -> Option<CustomResourceDefinition> {
 }
 
 fn names(definition: &CustomResourceDefinition) -> Option<&CustomResourceDefinitionNames> {
-    definition.status.as_ref().and_then(|status| status.accepted_names.as_ref())
+    definition
+        .status
+        .as_ref()
+        .and_then(|status| status.accepted_names.as_ref())
+        .filter(|names| **names != CustomResourceDefinitionNames::default())
 }
 
 fn now() -> Time {

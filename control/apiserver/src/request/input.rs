@@ -147,13 +147,21 @@ pub(crate) fn decode(
     check_surplus(resource, decoded, duplicates, validation)
 }
 
-/// Decodes the body of a subresource that has a kind of its own, such as an Eviction.
-pub(crate) fn typed<T: k8s_openapi::Resource + DeserializeOwned>(mut value: Value) -> Result<T, ApiError> {
+/// Decodes the body of a subresource that has a kind of its own, such as an Eviction. Returns the
+/// warnings that the request asked for.
+pub(crate) fn typed<T: k8s_openapi::Resource + DeserializeOwned>(
+    parsed: Parsed,
+    validation: FieldValidation,
+) -> Result<(T, Vec<String>), ApiError> {
+    let Parsed { mut value, duplicates } = parsed;
     let kind = check_type_meta(T::API_VERSION, T::KIND, &mut value)?;
-    skep_registry::decode(value).map(|(object, _)| object).map_err(|error| {
-        let (version, wanted, why) = (T::VERSION, T::KIND, wrong_type(T::KIND, &error));
+    let refused = |why: String| {
+        let (version, wanted) = (T::VERSION, T::KIND);
         ApiError::bad_request(format!("{kind} in version \"{version}\" cannot be handled as a {wanted}: {why}"))
-    })
+    };
+    let (object, unknown) = skep_registry::decode(value).map_err(|error| refused(wrong_type(T::KIND, &error)))?;
+    let strict_errors = StrictErrors { unknown, duplicates: Vec::new() };
+    Ok((object, surplus_warnings(&strict_errors, duplicates, validation).map_err(refused)?))
 }
 
 fn decode_error(resource: &Resource, kind: &str, why: &str) -> ApiError {
@@ -161,25 +169,32 @@ fn decode_error(resource: &Resource, kind: &str, why: &str) -> ApiError {
     ApiError::bad_request(format!("{kind} in version \"{version}\" cannot be handled as a {wanted}: {why}"))
 }
 
-/// Handles unknown and duplicate fields as the request asks: refuses the object, warns, or ignores
-/// them. `parsed` names duplicates that were found before the body was decoded.
 fn check_surplus(
     resource: &Resource,
     decoded: Decoded,
     parsed: Vec<String>,
     validation: FieldValidation,
 ) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
-    let StrictErrors { unknown, duplicates } = &decoded.strict_errors;
+    let warnings = surplus_warnings(&decoded.strict_errors, parsed, validation);
+    Ok((decoded.object, warnings.map_err(|why| decode_error(resource, &resource.kind, &why))?))
+}
+
+/// Handles unknown and duplicate fields as the request asks: refuses the object, warns, or ignores
+/// them. `parsed` names duplicates that were found before the body was decoded.
+fn surplus_warnings(
+    strict_errors: &StrictErrors,
+    parsed: Vec<String>,
+    validation: FieldValidation,
+) -> Result<Vec<String>, String> {
+    let StrictErrors { unknown, duplicates } = strict_errors;
     let mut errors: Vec<String> = unknown.iter().map(|f| format!("unknown field \"{f}\"")).collect();
     errors.extend(duplicates.iter().map(duplicate_field));
     errors.extend(parsed);
     errors.truncate(FIELD_ERRORS_MAX);
     match validation {
-        FieldValidation::Strict if !errors.is_empty() => {
-            Err(decode_error(resource, &resource.kind, &format!("strict decoding error: {}", errors.join(", "))))
-        }
-        FieldValidation::Warn => Ok((decoded.object, errors)),
-        FieldValidation::Strict | FieldValidation::Ignore => Ok((decoded.object, Vec::new())),
+        FieldValidation::Strict if !errors.is_empty() => Err(format!("strict decoding error: {}", errors.join(", "))),
+        FieldValidation::Warn => Ok(errors),
+        FieldValidation::Strict | FieldValidation::Ignore => Ok(Vec::new()),
     }
 }
 

@@ -193,7 +193,8 @@ fn part_of(target: &Target, part: Part, config: &Value) -> Value {
     let (resets, has_status) = match part {
         Part::Main | Part::Server => return config.clone(),
         Part::Status => (target.served.strategy.status_resets(), true),
-        Part::Other(part) => (MetadataField::ALL, part == Subresource::Approval),
+        Part::Other(Subresource::Approval) => (&[][..], true),
+        Part::Other(_) => (MetadataField::ALL, false),
     };
     let mut kept = Map::new();
     for (key, value) in config.as_object().into_iter().flatten() {

@@ -29,12 +29,15 @@ pub(super) async fn evict(
     output: Output,
 ) -> Result<Response<Body>, ApiError> {
     let body = std::mem::replace(&mut call.body, response::full(""));
-    let mut value = input::parse(&call.headers, &input::read(body).await?)?.value;
+    let mut parsed = input::parse(&call.headers, &input::read(body).await?)?;
     // Upstream still accepts the beta version, which has the same fields.
-    if let Some(version) = value.get_mut("apiVersion").filter(|version| version.as_str() == Some("policy/v1beta1")) {
+    if let Some(version) =
+        parsed.value.get_mut("apiVersion").filter(|version| version.as_str() == Some("policy/v1beta1"))
+    {
         *version = "policy/v1".into();
     }
-    let eviction: Eviction = input::typed(value)?;
+    let (eviction, warnings) = input::typed::<Eviction>(parsed, call.query.field_validation()?)?;
+    call.warnings.extend(warnings);
     let dry_run = eviction.delete_options.as_ref().map_or(Ok(false), delete::is_dry_run)? || call.query.dry_run()?;
     let mut write_options = call.write_options("eviction", dry_run);
     let eviction = admit_posted(writer, &write_options, target, eviction).await?;

@@ -107,6 +107,13 @@ pub(super) async fn patch(
     let merged = target.served.definition.is_none().then(|| target.served.strategy.shape());
     let mut change = |current: &Cached, _: &dyn skep_registry::Object| {
         let value = patch.apply(current.value(), merged.as_ref())?;
+        // A patch that removes the whole metadata would remove the finalizers and owners too.
+        if value.pointer("/metadata/name").and_then(Value::as_str).is_none_or(str::is_empty) {
+            return Err(ApiError::bad_request(format!(
+                "the name of the object ({} based on URL) was undeterminable: name must be provided",
+                target.name
+            )));
+        }
         let parsed = Parsed { value, duplicates: Vec::new() };
         let (object, unknown) = decode(target, parsed, validation).map_err(|error| invalid_result(&error))?;
         options.request.warnings.extend(unknown);

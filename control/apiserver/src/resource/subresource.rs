@@ -17,8 +17,8 @@ use super::{Context, eviction, read, replace, token};
 use crate::admission::{Attributes, Operation, Untyped};
 use crate::object::{self, Cached};
 use crate::request::info::Verb;
+use crate::request::input::Parsed;
 use crate::request::negotiate::{self, Form, Output};
-use crate::request::query::FieldValidation;
 use crate::request::{Call, input};
 use crate::response::status::{self, ApiError, reject_invalid};
 use crate::response::{self, Body};
@@ -51,7 +51,9 @@ pub(super) async fn handle(
         }
         (Subresource::Scale, Verb::Update | Verb::Patch) => scale(writer, target, call, encoder.output).await,
         (Subresource::Binding, Verb::Create) => bind_pod(context, target, call, encoder.output).await,
-        (Subresource::Finalize, Verb::Update) => finalize(writer, encoder, target, call).await,
+        (Subresource::Finalize, Verb::Update) => {
+            replace(context, encoder, target, Part::Other(subresource), call).await
+        }
         (Subresource::Token, Verb::Create) => token::create(context, target, call, encoder.output).await,
         _ => Err(ApiError::method_not_allowed()),
     }
@@ -97,6 +99,7 @@ async fn scale(writer: &Writer, target: &Target, mut call: Call, output: Output)
         return scale_response(target, &updated, output);
     }
     let options = call.write_options("scale", call.query.dry_run()?);
+    let validation = call.query.field_validation()?;
     let body = std::mem::replace(&mut call.body, response::full(""));
     let wanted = if call.method == Method::PUT {
         ScaleChange::Whole(input::parse(&call.headers, &input::read(body).await?)?.value)
@@ -116,7 +119,9 @@ async fn scale(writer: &Writer, target: &Target, mut call: Call, output: Output)
                 }
             }
         };
-        scaled(target, &value, old)
+        let (scale, warnings) = input::typed(Parsed { value, duplicates: Vec::new() }, validation)?;
+        options.request.warnings.extend(warnings);
+        scaled(target, scale, old)
     };
     let updated = write::update(writer, &options, target, Part::Main, &mut change).await?;
     scale_response(target, &updated, output)
@@ -150,9 +155,9 @@ fn scaled_configuration(target: &Target, scale: &Value) -> Result<Value, ApiErro
     Ok(config)
 }
 
-/// The object with the scale's replicas. The scale's resource version and UID are preconditions.
-fn scaled(target: &Target, scale: &Value, old: &dyn Object) -> Result<Box<dyn Object>, ApiError> {
-    let scale: autoscaling::Scale = input::typed(scale.clone())?;
+/// The object with the scale's replicas. The scale's resource version, UID and namespace are
+/// preconditions.
+fn scaled(target: &Target, scale: autoscaling::Scale, old: &dyn Object) -> Result<Box<dyn Object>, ApiError> {
     let name = scale.metadata.name.as_deref().unwrap_or_default();
     if !name.is_empty() && name != target.name {
         let wanted = &target.name;
@@ -173,6 +178,7 @@ fn scaled(target: &Target, scale: &Value, old: &dyn Object) -> Result<Box<dyn Ob
     target.served.strategy.set_replicas(&mut *new, replicas);
     new.meta_mut().resource_version = scale.metadata.resource_version;
     new.meta_mut().uid = scale.metadata.uid;
+    new.meta_mut().namespace = scale.metadata.namespace;
     Ok(new)
 }
 
@@ -184,9 +190,11 @@ async fn bind_pod(
     output: Output,
 ) -> Result<Response<Body>, ApiError> {
     let options = call.write_options("binding", call.query.dry_run()?);
+    let validation = call.query.field_validation()?;
     let parsed = input::parse(&call.headers, &input::read(call.body).await?)?;
     let served = context.bindings.ok_or_else(ApiError::no_such_path)?;
-    let (object, _) = input::decode(served, parsed, FieldValidation::Ignore)?;
+    let (object, warnings) = input::decode(served, parsed, validation)?;
+    options.request.warnings.extend(warnings);
     let binding = typed_ref::<Binding>(&*object).ok_or_else(ApiError::no_such_path)?;
     if binding.metadata.name.as_deref().unwrap_or_default() != target.name {
         return Err(ApiError::bad_request("name in URL does not match name in Binding object"));
@@ -248,25 +256,4 @@ pub(crate) async fn bind(
     };
     write::update(writer, &options, target, Part::Server, &mut change).await?;
     serde_json::to_value(status::created()).map_err(|error| ApiError::internal(&error))
-}
-
-async fn finalize(
-    writer: &Writer,
-    encoder: &ResponseEncoder,
-    target: &Target,
-    call: Call,
-) -> Result<Response<Body>, ApiError> {
-    let options = call.write_options("finalize", call.query.dry_run()?);
-    let validation = call.query.field_validation()?;
-    let parsed = input::parse(&call.headers, &input::read(call.body).await?)?;
-    let (object, _) = input::decode(&target.served, parsed, validation)?;
-    let mut change = |_: &Cached, old: &dyn Object| {
-        let mut new = old.clone_object();
-        target.served.strategy.set_spec_finalizers(&mut *new, &*object);
-        new.meta_mut().uid.clone_from(&object.meta().uid);
-        new.meta_mut().resource_version.clone_from(&object.meta().resource_version);
-        Ok(new)
-    };
-    let updated = write::update(writer, &options, target, Part::Server, &mut change).await?;
-    Ok(encoder.object(StatusCode::OK, &updated))
 }

@@ -46,7 +46,8 @@ pub(super) async fn create(
     let dry_run = call.query.dry_run()?;
     let parsed =
         input::parse(&call.headers, &input::read(std::mem::replace(&mut call.body, response::full(""))).await?)?;
-    let request: TokenRequest = input::typed(parsed.value)?;
+    let (request, warnings) = input::typed::<TokenRequest>(parsed, call.query.field_validation()?)?;
+    call.warnings.extend(warnings);
     let account = context.writer.storage.current(target).await?;
     let options = call.write_options("token", dry_run);
     let mut request = admit_posted(context.writer, &options, target, request).await?;

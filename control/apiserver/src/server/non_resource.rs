@@ -43,6 +43,8 @@ pub(crate) async fn handle(server: &Inner, segments: &[String], call: Call) -> R
         ["openapi", ..] => openapi(server, segments, call).await,
         ["metrics"] => Ok(metrics::exposition(&server.writer.storage, call.component).await),
         ["metrics", "slis"] => Ok(slis(server, call.component).await),
+        // The store is no part of liveness, but monitors ask for it here too.
+        ["livez", "etcd"] => health("livez", &["etcd"], &checks(server, call.component, "readyz").await, &call),
         [kind @ ("livez" | "readyz" | "healthz"), rest @ ..] => {
             health(kind, rest, &checks(server, call.component, kind).await, &call)
         }
@@ -164,8 +166,9 @@ fn health(kind: &str, rest: &[&str], checks: &Checks, call: &Call) -> Result<Res
     let is_excluded = |name: &str| call.query.all("exclude").any(|excluded| excluded.trim() == name);
     let selected: Vec<(&str, bool)> = match rest {
         [] => checks.iter().copied().filter(|(name, _)| !is_excluded(name)).collect(),
-        // Monitors ask for the store by upstream's name.
+        // Monitors ask for the store and the cache by upstream's names.
         ["etcd" | "etcd-readiness"] => checks.iter().copied().filter(|(known, _)| *known == "store").collect(),
+        ["informer-sync"] => checks.iter().copied().filter(|(known, _)| *known == "watch-cache").collect(),
         [name] => checks.iter().copied().filter(|(known, _)| known == name).collect(),
         _ => return Err(ApiError::no_such_path()),
     };

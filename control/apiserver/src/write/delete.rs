@@ -120,7 +120,9 @@ fn before_delete(target: &Target, object: &mut dyn Object, options: &DeleteOptio
         return shorten(object.meta_mut(), options.grace_period_seconds, period);
     }
     let propagation = options.propagation.as_deref().or_else(|| default_propagation(target, object.meta()));
-    set_finalizers(object.meta_mut(), propagation);
+    // The garbage collector does not watch Events, and would never remove its finalizer from one.
+    let is_event = target.served.plural == "events" && target.served.definition.is_none();
+    set_finalizers(object.meta_mut(), propagation.filter(|_| !is_event));
     let held = object.meta().finalizers.as_ref().is_some_and(|f| !f.is_empty())
         || !strategy.spec_finalizers(object).is_empty();
     if object.meta().deletion_timestamp.is_some() {

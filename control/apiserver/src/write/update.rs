@@ -22,8 +22,7 @@ pub(crate) enum Part {
     Status,
     /// The part that belongs to a subresource other than `status`.
     Other(Subresource),
-    /// Anything: the server makes the change for the client, e.g. a binding or the finalizers of a
-    /// namespace.
+    /// Anything: the server makes the change for the client, e.g. a binding.
     Server,
 }
 

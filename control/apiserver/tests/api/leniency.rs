@@ -101,3 +101,60 @@ async fn every_way_to_write_takes_gos_forms() {
     let eviction = json!({"apiVersion": "policy/v1beta1", "kind": null, "metadata": {"name": "a"}});
     server.create(&format!("{CORE}/pods/a/eviction"), &eviction).await;
 }
+
+#[tokio::test]
+async fn subresources_report_unknown_fields() {
+    let server = Server::start().await;
+    server.create(&format!("{CORE}/pods"), &pod("a", "")).await;
+    server.create(&format!("{CORE}/serviceaccounts"), &named("a")).await;
+    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": pod("a", "")["spec"]});
+    let controller = json!({"metadata": {"name": "a"}, "spec": {"template": template}});
+    server.create(&format!("{CORE}/replicationcontrollers"), &controller).await;
+    for (method, path, code, mut body) in [
+        ("PUT", "replicationcontrollers/a/scale", 200, named("a")),
+        ("POST", "serviceaccounts/a/token", 201, named("a")),
+        ("POST", "pods/a/binding", 201, json!({"metadata": {"name": "a"}, "target": {"name": "n"}})),
+        ("POST", "pods/a/eviction", 201, named("a")),
+    ] {
+        body["typo"] = json!(1);
+        let path = format!("{CORE}/{path}");
+        assert_eq!(server.json(method, &format!("{path}?fieldValidation=Strict"), &body).await.0, 400, "{path}");
+        let expected = (code, vec!["unknown field \"typo\"".to_owned()]);
+        assert_eq!(server.warnings(method, &path, "application/json", &body).await, expected, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn finalize_writes_the_metadata_and_checks_the_finalizers() {
+    let (server, path) = (Server::start().await, "/api/v1/namespaces/n");
+    let held = json!({"metadata": {"name": "n", "finalizers": ["example.com/hold"]}});
+    server.create("/api/v1/namespaces", &held).await;
+    server.code("DELETE", path).await;
+    let invalid = json!({"metadata": {"name": "n"}, "spec": {"finalizers": ["a"]}});
+    assert_eq!(server.json("PUT", &format!("{path}/finalize"), &invalid).await.0, 422);
+    assert_eq!(server.json("PUT", &format!("{path}/finalize"), &named("n")).await.0, 200);
+    assert_eq!(server.code("GET", path).await, 404);
+}
+
+#[tokio::test]
+async fn an_event_never_waits_for_the_garbage_collector() {
+    let server = Server::start().await;
+    let event = json!({"metadata": {"name": "a"}, "involvedObject": {"namespace": "default"}});
+    for policy in ["Foreground", "Orphan"] {
+        server.create(&format!("{CORE}/events"), &event).await;
+        assert_eq!(server.code("DELETE", &format!("{CORE}/events/a?propagationPolicy={policy}")).await, 200);
+        assert_eq!(server.code("GET", &format!("{CORE}/events/a")).await, 404, "{policy}");
+    }
+}
+
+#[tokio::test]
+async fn mistakes_that_would_go_unnoticed_are_refused() {
+    let server = Server::start().await;
+    server.create(MAPS, &named("a")).await;
+    let wipe = json!({"metadata": null});
+    assert_eq!(server.patch(&format!("{MAPS}/a"), "application/merge-patch+json", &wipe).await.0, 400);
+    for (kind, code) in [("container", 422), ("Container", 201)] {
+        let range = json!({"metadata": {"name": "a"}, "spec": {"limits": [{"type": kind}]}});
+        assert_eq!(server.json("POST", &format!("{CORE}/limitranges"), &range).await.0, code, "{kind}");
+    }
+}

@@ -71,8 +71,12 @@ pub(crate) async fn deletable_resources(client: &Client) -> kube::Result<Vec<Ser
 }
 
 fn collectable(found: Vec<(ApiResource, ApiCapabilities)>) -> impl Iterator<Item = ServedResource> {
-    let found = found.into_iter();
-    found.filter(|(resource, can)| resource.plural != "events" && is_collectable(can)).map(ServedResource::from)
+    let is_event =
+        |resource: &ApiResource| resource.plural == "events" && matches!(&*resource.group, "" | "events.k8s.io");
+    found
+        .into_iter()
+        .filter(move |(resource, can)| !is_event(resource) && is_collectable(can))
+        .map(ServedResource::from)
 }
 
 fn is_collectable(capabilities: &ApiCapabilities) -> bool {

@@ -21,6 +21,10 @@ impl Kind for ControllerRevisions {
         table::AGE,
     ];
 
+    fn default(object: &mut ControllerRevision) {
+        object.revision.get_or_insert(0);
+    }
+
     fn validate(errors: &mut Errors, object: &ControllerRevision) {
         if object.data.0.is_null() {
             errors.required(&Path::root("data"), "data is mandatory");

@@ -66,6 +66,12 @@ impl Kind for DaemonSets {
         set_template_generation(new, template_generation(old).saturating_add(i64::from(changed)));
     }
 
+    fn prepare_for_status_update(new: &mut DaemonSet, old: &DaemonSet) {
+        new.spec.clone_from(&old.spec);
+        new.status.get_or_insert_default();
+        set_template_generation(new, template_generation(old));
+    }
+
     fn validate(errors: &mut Errors, object: &DaemonSet) {
         let (path, spec) = (Path::root("spec"), &object.spec);
         workload::validate_selected_template(errors, &path, &spec.selector, Some(&spec.template), KIND_NAMES);

@@ -14,6 +14,8 @@ use crate::resource_name;
 use crate::strategy::{Cell, Column};
 use crate::table;
 
+const TYPES: [&str; 3] = ["Pod", "Container", "PersistentVolumeClaim"];
+
 pub(crate) struct LimitRanges;
 
 type Amounts = Option<BTreeMap<String, ApiQuantity>>;
@@ -26,7 +28,7 @@ impl Kind for LimitRanges {
     const COLUMNS: &'static [Column] = &[table::NAME, table::text("Created At", "Creation time of the object.")];
 
     fn default(object: &mut LimitRange) {
-        for item in object.spec.iter_mut().flat_map(|spec| &mut spec.limits).filter(|item| item.type_ == "Container") {
+        for item in object.spec.get_or_insert_default().limits.iter_mut().filter(|item| item.type_ == "Container") {
             // `default` falls back to `max`, and `defaultRequest` to `default` or `min`.
             default_from(&mut item.default, &item.max);
             default_from(&mut item.default_request, &item.default);
@@ -41,6 +43,9 @@ impl Kind for LimitRanges {
             let path = limits.index(index);
             let kind = path.child("type");
             errors.invalid_each(&kind, &item.type_, names::qualified_name(&item.type_));
+            if !item.type_.contains('/') && !TYPES.contains(&item.type_.as_str()) {
+                errors.invalid(&kind, item.type_.as_str(), "must be a standard limit type or fully qualified");
+            }
             if !types.insert(&item.type_) {
                 errors.duplicate(&kind, item.type_.as_str());
             }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Namespace, NamespaceSpec, NamespaceStatus};
+use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 
 use crate::field::{Errors, Path, default_text};
 use crate::kind::Kind;
@@ -50,7 +50,16 @@ impl Kind for Namespaces {
 
     fn prepare_for_update(new: &mut Namespace, old: &Namespace) {
         new.status.clone_from(&old.status);
-        Self::set_spec_finalizers(new, old);
+        new.spec.clone_from(&old.spec);
+    }
+
+    /// `finalize` writes the metadata too.
+    fn prepare_for_part_update(_part: Subresource, new: &mut Namespace, old: &Namespace) {
+        new.status.clone_from(&old.status);
+    }
+
+    fn validate_part_update(errors: &mut Errors, _part: Subresource, new: &Namespace, _old: &Namespace) {
+        Self::validate(errors, new);
     }
 
     fn validate(errors: &mut Errors, object: &Namespace) {
@@ -81,10 +90,6 @@ impl Kind for Namespaces {
 
     fn begin_deletion(object: &mut Namespace) {
         object.status.get_or_insert_default().phase = Some("Terminating".to_owned());
-    }
-
-    fn set_spec_finalizers(object: &mut Namespace, from: &Namespace) {
-        object.spec = Some(NamespaceSpec { finalizers: from.spec.as_ref().and_then(|spec| spec.finalizers.clone()) });
     }
 
     fn row(object: &Namespace, now: Timestamp) -> Vec<Cell> {

@@ -91,6 +91,13 @@ impl Kind for Pods {
         });
     }
 
+    fn record_times(new: &mut Pod, old: Option<&Pod>, now: Timestamp) {
+        if old.is_none() {
+            let conditions = new.status.iter_mut().flat_map(|status| status.conditions.iter_mut().flatten());
+            conditions.for_each(|condition| condition.last_transition_time = Some(Time(now)));
+        }
+    }
+
     fn prepare_for_update(new: &mut Pod, old: &Pod) {
         Self::set_status(new, Some(old));
         // The client may not know pod-level resources.

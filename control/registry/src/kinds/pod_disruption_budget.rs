@@ -29,6 +29,10 @@ impl Kind for PodDisruptionBudgets {
 
     with_generations!(PodDisruptionBudget);
 
+    fn default(object: &mut PodDisruptionBudget) {
+        object.spec.get_or_insert_default();
+    }
+
     fn set_status(object: &mut PodDisruptionBudget, from: Option<&PodDisruptionBudget>) {
         let none = || PodDisruptionBudgetStatus {
             current_healthy: Some(0),

@@ -44,6 +44,10 @@ impl Kind for ResourceQuotas {
         table::AGE,
     ];
 
+    fn default(object: &mut ResourceQuota) {
+        object.spec.get_or_insert_default();
+    }
+
     fn set_status(object: &mut ResourceQuota, from: Option<&ResourceQuota>) {
         object.status = Some(from.and_then(|from| from.status.clone()).unwrap_or_default());
     }

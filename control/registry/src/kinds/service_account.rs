@@ -1,7 +1,7 @@
 //! ServiceAccount.
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::ServiceAccount;
+use k8s_openapi::api::core::v1::{ObjectReference, ServiceAccount};
 
 use crate::kind::Kind;
 use crate::strategy::{Cell, Column, Subresource};
@@ -18,6 +18,17 @@ impl Kind for ServiceAccounts {
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Token];
     const COLUMNS: &'static [Column] =
         &[table::NAME, table::number("Secrets", "Number of mountable secrets."), table::AGE];
+
+    /// Only the names of the Secrets count.
+    fn prepare_for_create(object: &mut ServiceAccount) {
+        for secret in object.secrets.iter_mut().flatten() {
+            *secret = ObjectReference { name: secret.name.take(), ..ObjectReference::default() };
+        }
+    }
+
+    fn prepare_for_update(new: &mut ServiceAccount, _old: &ServiceAccount) {
+        Self::prepare_for_create(new);
+    }
 
     fn warnings(new: &ServiceAccount, old: Option<&ServiceAccount>) -> Vec<String> {
         warning::service_account(new, old)

@@ -287,11 +287,7 @@ impl<'a> Parser<'a> {
             (_, found) => return Err(SelectorError(format!("found '{found}' expected: '('"))),
         }
         let mut values = BTreeSet::new();
-        if self.peek().0 == Token::Close {
-            self.next();
-            return Ok(values);
-        }
-        // Nothing between commas is the empty value.
+        // Nothing between commas or parentheses is the empty value.
         loop {
             match self.peek() {
                 (Token::Identifier, value) => {

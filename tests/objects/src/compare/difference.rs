@@ -82,6 +82,11 @@ fn normalize(field: &str, value: &mut Value) {
             *value = items.iter().map(entry).collect();
             normalize("", value);
         }
+        // Upstream lists a user's rules in random order.
+        Value::Array(rules) if matches!(field, "resourceRules" | "nonResourceRules") => {
+            rules.iter_mut().for_each(Value::sort_all_objects);
+            rules.sort_by_cached_key(Value::to_string);
+        }
         Value::Array(items) => items.iter_mut().for_each(|item| normalize("", item)),
         Value::Object(fields) => {
             // These messages quote Go's types and libraries.

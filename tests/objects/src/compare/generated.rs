@@ -1,7 +1,6 @@
 //! Generated objects and updates, as dry runs: compares defaults and validation.
 
 use anyhow::Result;
-use http::Method;
 use rand::seq::IndexedRandom as _;
 use serde_json::{Value, json};
 
@@ -12,7 +11,8 @@ use super::servers::{Pair, Request, Servers};
 use crate::generate::Generator;
 use crate::schema::Schemas;
 
-/// Each request changes one field. Objects that both servers accept are changed further.
+/// Each request changes one field. Objects that upstream accepts are changed further, so the
+/// requests do not depend on Skep.
 pub(super) async fn compare(
     servers: &Servers,
     resource: &Resource,
@@ -34,7 +34,7 @@ pub(super) async fn compare(
         let change = difference::between("", [Some(old), Some(&new)]).first().map(describe);
         if let Some(change) = change {
             let responses = servers.send(Request::post(&collection, &new)).await?;
-            accepted.extend(responses.iter().all(|response| response["code"] == 201).then_some(new));
+            accepted.extend((responses[1]["code"] == 201).then_some(new));
             lines.extend(judge(&format!("{} generated post {change}", resource.name), responses, options));
         }
         for (subresource, field) in [("", ""), ("/status", "status")] {
@@ -67,8 +67,7 @@ fn patch(path: &str, change: &Difference<'_>) -> Request {
             json!({"op": if old.is_some() { "replace" } else { "add" }, "path": change.pointer, "value": new})
         }
     };
-    let headers = vec!["Content-Type: application/json-patch+json".to_owned()];
-    Request { method: Method::PATCH, headers, ..Request::post(path, &json!([operation])) }
+    Request::patch(path, "application/json-patch+json", &json!([operation]))
 }
 
 fn judge(case: &str, mut responses: Pair, options: &Options) -> Vec<String> {

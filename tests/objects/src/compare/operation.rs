@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::servers::{Pair, Request, Servers};
 use super::{difference, globs};
-use crate::api::eventually;
+use crate::api::{MERGE_PATCH, eventually};
 use crate::schema::{Kind, Schemas};
 
 /// Resources to which the API server itself adds a status, some time after their creation.
@@ -96,6 +96,10 @@ impl Resource {
         schemas.kinds.iter().find(|kind| kind.path(&self.namespace) == self.collection)
     }
 
+    pub(super) fn operation_count(&self) -> usize {
+        self.operations.len()
+    }
+
     pub(super) fn has_status(&self) -> bool {
         self.operations.iter().any(|operation| operation.name == "/status patch")
     }
@@ -124,9 +128,14 @@ impl Resource {
                 stored = servers.send(Request::get(&self.path_of(object))).await?.map(|mut got| got["body"].take());
                 let is_final = |condition: &Value| condition["type"] != "Established" || condition["status"] == "True";
                 let is_done = |all: &Vec<Value>| !all.is_empty() && all.iter().all(is_final);
-                // Skep gives a FlowSchema no status.
-                let mut objects = stored.iter().skip(usize::from(self.name.starts_with("flowschemas.")));
-                Ok(objects.all(|object| object["status"]["conditions"].as_array().is_some_and(is_done)))
+                let done = stored.each_ref().map(|got| got["status"]["conditions"].as_array().is_some_and(is_done));
+                // Skep would take up to ten seconds to write the same status.
+                if self.name.starts_with("flowschemas.") && done == [false, true] {
+                    let path = format!("{}/status?fieldManager=kube-apiserver", self.path_of(object));
+                    let patch = json!({"status": stored[1]["status"]});
+                    servers.send(Request::patch(&path, MERGE_PATCH, &patch)).await?;
+                }
+                Ok(done == [true, true])
             };
             eventually(&format!("the status of {object}"), has_status).await?;
         }

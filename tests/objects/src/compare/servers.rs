@@ -17,8 +17,31 @@ use super::Options;
 use crate::api::{Api, JSON, eventually};
 
 const GRACE: Duration = Duration::from_secs(2);
-/// A response that takes longer is compared as the status 0.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// Skep's name, then upstream's.
+const NAMES: [&str; 2] = ["skep", "upstream"];
+/// The API server's feature gates that are off in 1.34, and on in the version that Skep serves.
+const GATES: [&str; 19] = [
+    "ClearingNominatedNodeNameAfterBinding",
+    "ContainerRestartRules",
+    "DRAConsumableCapacity",
+    "DRADeviceBindingConditions",
+    "DRADeviceTaints",
+    "DRAExtendedResource",
+    "DRAPartitionableDevices",
+    "DeploymentReplicaSetTerminatingReplicas",
+    "EnvFiles",
+    "HPAConfigurableTolerance",
+    "HPAScaleToZero",
+    "HostnameOverride",
+    "ImageVolume",
+    "MutableCSINodeAllocatableCount",
+    "NominatedNodeNameForExpectation",
+    "PodTopologyLabelsAdmission",
+    "RelaxedServiceNameValidation",
+    "ResourceHealthStatus",
+    "StrictIPCIDRValidation",
+];
 
 /// Skep's value, then upstream's.
 pub(super) type Pair = [Value; 2];
@@ -28,7 +51,8 @@ pub(super) struct Servers {
     /// The number of requests to each.
     pub(super) sent: Cell<usize>,
     _processes: [Process; 2],
-    _guards: (Etcd, Netns, TempDir),
+    _guards: (Etcd, Netns),
+    dir: TempDir,
 }
 
 #[derive(Clone, Default)]
@@ -47,6 +71,10 @@ impl Request {
 
     pub(super) fn post(path: &str, body: &Value) -> Self {
         Self { method: Method::POST, body: body.to_string(), ..Self::get(path) }
+    }
+
+    pub(super) fn patch(path: &str, media_type: &str, body: &Value) -> Self {
+        Self { method: Method::PATCH, headers: vec![format!("Content-Type: {media_type}")], ..Self::post(path, body) }
     }
 }
 
@@ -83,14 +111,29 @@ impl Servers {
         upstream.args(["--service-account-issuer=https://kubernetes.default.svc.cluster.local"]);
         upstream.args(["--service-account-key-file", &file("cert")]);
         upstream.args(["--service-account-signing-key-file", &file("key")]);
+        upstream.args(GATES.map(|gate| format!("--feature-gates={gate}=true")));
+        // The cache lags behind, and Debian's etcd is too old to tell it when it has caught up.
+        upstream.arg("--watch-cache=false");
 
         let ((skep, ours), (upstream, theirs)) =
-            tokio::try_join!(serve(skep, dir.path(), "skep"), serve(upstream, dir.path(), "upstream"))?;
-        Ok(Self { apis: [ours, theirs], sent: Cell::new(0), _processes: [skep, upstream], _guards: (etcd, netns, dir) })
+            tokio::try_join!(serve(skep, dir.path(), NAMES[0]), serve(upstream, dir.path(), NAMES[1]))?;
+        Ok(Self { apis: [ours, theirs], sent: Cell::new(0), _processes: [skep, upstream], _guards: (etcd, netns), dir })
     }
 
     pub(super) fn upstream(&self) -> &Api {
         &self.apis[1]
+    }
+
+    /// Fails if a server has logged a panic. Both recover from one, so no response has to show it.
+    pub(super) fn check_logs(&self) -> Result<()> {
+        for name in NAMES {
+            let log = fs::read(self.dir.path().join(format!("{name}.log")))?;
+            // Upstream logs `panicked: false, … panic-reason` for a request that was canceled.
+            for line in String::from_utf8_lossy(&log).lines().filter(|line| !line.contains("panicked: false")) {
+                ensure!(!line.contains("panic"), "{name} logged: {line:.1000}");
+            }
+        }
+        Ok(())
     }
 
     /// Sends the same request to both servers.
@@ -98,7 +141,8 @@ impl Servers {
         self.send_each([request.clone(), request]).await
     }
 
-    /// Returns each response as an object with `code`, `type`, `warnings` and `body`.
+    /// Returns each response as an object with `code`, `type`, `warnings` and `body`. Fails if a
+    /// server does not respond.
     pub(super) async fn send_each(&self, [ours, theirs]: [Request; 2]) -> Result<Pair> {
         ensure!(!skep_testkit::stopping(), "interrupted");
         self.sent.set(self.sent.get() + 1);
@@ -122,13 +166,14 @@ async fn serve(mut command: Command, dir: &Path, name: &str) -> Result<(Process,
     let is_ready = async || {
         ensure!(process.try_wait()?.is_none(), "{name} has exited");
         let Ok(api) = Api::open(&kubeconfig).await else { return Ok(false) };
-        Ok(exchange(&api, Request::get("/readyz")).await?["code"] == 200)
+        Ok(exchange(&api, Request::get("/readyz")).await.is_ok_and(|response| response["code"] == 200))
     };
     eventually(name, is_ready).await.with_context(|| fs::read_to_string(&log).unwrap_or_default())?;
     Ok((process, Api::open(&kubeconfig).await?))
 }
 
 async fn exchange(api: &Api, request: Request) -> Result<Value> {
+    let title = format!("{} {} {:.400}", request.method, request.path, request.body);
     let builder = http::Request::builder().method(request.method).uri(&request.path);
     let builder = builder.header(USER_AGENT, "compare/1").header(ACCEPT, JSON).header(CONTENT_TYPE, JSON);
     let mut built = builder.body(kube::client::Body::from(request.body.into_bytes())).context(request.path)?;
@@ -143,8 +188,7 @@ async fn exchange(api: &Api, request: Request) -> Result<Value> {
         let body = decode(&media_type, &body.collect_bytes().await?);
         anyhow::Ok(json!({"code": head.status.as_u16(), "type": media_type, "warnings": warnings, "body": body}))
     };
-    let response = tokio::time::timeout(TIMEOUT, response).await.context("no response in time").flatten();
-    Ok(response.unwrap_or_else(|error| json!({"code": 0, "body": {"message": format!("{error:#}")}})))
+    tokio::time::timeout(TIMEOUT, response).await.context("no response in time").flatten().context(title)
 }
 
 /// A document, or a list of a watch's events. Null for other media types.

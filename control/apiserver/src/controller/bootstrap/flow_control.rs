@@ -56,10 +56,10 @@ async fn report_missing_levels(writer: &Writer, registry: &Registry) -> Result<(
 fn with_dangling(schema: &FlowSchema, dangling: bool) -> Option<FlowSchema> {
     let level = &schema.spec.priority_level_configuration.name;
     let (status, reason, what) = match dangling {
-        true => ("True", "NotFound", "does not exist"),
-        false => ("False", "Found", "exists"),
+        true => ("True", "NotFound", "but there is no such object"),
+        false => ("False", "Found", "and it exists"),
     };
-    let message = format!("The PriorityLevelConfiguration \"{level}\" of this FlowSchema {what}");
+    let message = format!("This FlowSchema references the PriorityLevelConfiguration object named \"{level}\" {what}");
     let mut new = schema.clone();
     let conditions = new.status.get_or_insert_default().conditions.get_or_insert_default();
     let held = conditions.iter().position(|condition| condition.type_ == DANGLING);

@@ -8,6 +8,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::rules;
+use crate::condition::validate_conditions;
 use crate::field::{Errors, Path, default_text, repeats};
 use crate::kind::{Kind, with_generations, with_status};
 use crate::metadata::MetadataField;
@@ -91,6 +92,11 @@ impl Kind for ValidatingAdmissionPolicies {
         }
         let name = object.metadata.name.as_deref().unwrap_or_default();
         validate_annotations(errors, &path.child("auditAnnotations"), name, annotations);
+    }
+
+    fn validate_status_update(errors: &mut Errors, new: &ValidatingAdmissionPolicy, _old: &ValidatingAdmissionPolicy) {
+        let conditions = new.status.as_ref().and_then(|status| status.conditions.as_deref());
+        validate_conditions(errors, &Path::root("status.conditions"), conditions.unwrap_or_default());
     }
 
     fn row(object: &ValidatingAdmissionPolicy, now: Timestamp) -> Vec<Cell> {

@@ -89,7 +89,15 @@ impl Kind for ResourceClaimTemplates {
 
     fn validate(errors: &mut Errors, object: &ResourceClaimTemplate) {
         let (path, template) = (Path::root("spec"), object.spec.clone().unwrap_or_default());
-        validate_shared(errors, &path.child("metadata"), &template.metadata.unwrap_or_default());
+        let (at, meta) = (path.child("metadata"), template.metadata.unwrap_or_default());
+        validate_shared(errors, &at, &meta);
+        for (field, is_set) in
+            [("finalizers", meta.finalizers.is_some()), ("ownerReferences", meta.owner_references.is_some())]
+        {
+            if is_set {
+                errors.forbidden(&at.child(field), "cannot be set");
+            }
+        }
         spec::validate(errors, &path.child("spec"), &template.spec.unwrap_or_default());
     }
 

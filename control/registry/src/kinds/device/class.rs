@@ -16,6 +16,10 @@ impl Kind for DeviceClasses {
 
     with_generations!(DeviceClass);
 
+    fn default(object: &mut DeviceClass) {
+        object.spec.get_or_insert_default();
+    }
+
     fn validate(errors: &mut Errors, object: &DeviceClass) {
         let (path, spec) = (Path::root("spec"), object.spec.clone().unwrap_or_default());
         validate_selectors(errors, &path.child("selectors"), spec.selectors.as_ref());

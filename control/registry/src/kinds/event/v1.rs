@@ -48,6 +48,10 @@ impl Kind for EventsV1 {
         "type",
     ];
 
+    fn default(object: &mut events::v1::Event) {
+        object.deprecated_source.get_or_insert_default();
+    }
+
     fn validate(errors: &mut Errors, object: &events::v1::Event) {
         errors.optional_name(&Path::root("metadata.name"), object.metadata.name.as_deref(), names::dns1123_subdomain);
         if object.event_time.is_none() {
@@ -88,6 +92,14 @@ impl Kind for EventsV1 {
         errors.immutable(&Path::root("eventTime"), &new.event_time, &old.event_time);
         errors.immutable(&Path::root("related"), &new.related, &old.related);
         errors.immutable(&Path::root("count"), &new.deprecated_count, &old.deprecated_count);
+        errors.immutable(
+            &Path::root("firstTimestamp"),
+            &new.deprecated_first_timestamp,
+            &old.deprecated_first_timestamp,
+        );
+        errors.immutable(&Path::root("lastTimestamp"), &new.deprecated_last_timestamp, &old.deprecated_last_timestamp);
+        let source = |event: &events::v1::Event| event.deprecated_source.clone().unwrap_or_default();
+        errors.immutable(&Path::root("source"), &source(new), &source(old));
         if new.series != old.series {
             validate_series(errors, new);
         }

@@ -42,16 +42,17 @@ fn operators_match_as_upstream() {
 }
 
 #[test]
+fn an_empty_set_has_the_empty_value() {
+    assert_eq!(LabelSelector::parse("a in ()").unwrap(), LabelSelector::parse("a in (,)").unwrap());
+}
+
+#[test]
 fn errors_match_upstream() {
     let text = |s: &str| LabelSelector::parse(s).unwrap_err().to_string();
     assert_eq!(text("a,,b"), "found ',', expected: identifier after ','");
     assert_eq!(text("a b"), "unable to parse requirement: found 'b', expected: in, notin, =, ==, !=, gt, lt");
     assert_eq!(text("=a"), "found '=', expected: !, identifier, or 'end of string'");
     assert_eq!(text("a in b"), "unable to parse requirement: found 'b' expected: '('");
-    assert_eq!(
-        text("a in ()"),
-        "unable to parse requirement: values: Invalid value: []: for 'in', 'notin' operators, values set can't be empty"
-    );
     assert!(text("a>x").ends_with("for 'Gt', 'Lt' operators, the value must be an integer"));
     assert!(text("-a=b").contains("key: Invalid value: \"-a\": name part must consist of"));
 }
