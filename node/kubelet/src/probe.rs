@@ -67,10 +67,15 @@ impl Probes {
     }
 
     /// Starts the probes of new containers and ends those of containers that no longer run. An
-    /// ending pod keeps its readiness probes only.
-    pub(crate) fn sync(&mut self, pod: &Arc<Pod>, runtime: &Runtime, stop: bool) {
+    /// ending pod keeps its readiness probes only. Until its `postStart` hook has returned, a
+    /// container that is `starting` is not probed, and is neither started nor ready.
+    pub(crate) fn sync(&mut self, pod: &Arc<Pod>, runtime: &Runtime, starting: &BTreeSet<String>, stop: bool) {
         self.running.clear();
         for container in containers(pod) {
+            let has_hook = container.lifecycle.as_ref().is_some_and(|hooks| hooks.post_start.is_some());
+            if has_hook && starting.contains(&container.name) {
+                continue;
+            }
             let Some(held) = runtime.latest(&container.name).filter(|held| held.running()) else { continue };
             let kinds: Vec<_> = KINDS
                 .into_iter()

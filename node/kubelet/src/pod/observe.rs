@@ -166,7 +166,7 @@ impl Observer {
 }
 
 /// A sandbox's addresses. The family of the node's primary address comes first.
-pub(super) fn sandbox_ips(context: &Context, status: Option<v1::PodSandboxStatus>) -> Vec<IpAddr> {
+fn sandbox_ips(context: &Context, status: Option<v1::PodSandboxStatus>) -> Vec<IpAddr> {
     let network = status.and_then(|status| status.network).unwrap_or_default();
     let all = std::iter::once(network.ip).chain(network.additional_ips.into_iter().map(|ip| ip.ip));
     let mut ips: Vec<IpAddr> = all.filter_map(|ip| ip.parse().ok()).collect();

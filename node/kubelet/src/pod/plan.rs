@@ -32,6 +32,8 @@ pub(crate) struct PlanInput<'a> {
     pub(crate) retry_at: &'a BTreeMap<String, Timestamp>,
     /// Tasks in progress, by container or [`SANDBOX`].
     pub(crate) busy: &'a BTreeSet<String>,
+    /// The containers in `busy` that are being started.
+    pub(crate) starting: &'a BTreeSet<String>,
     /// Containers that failed a probe, by id.
     pub(crate) unhealthy: &'a BTreeMap<String, Unhealthy>,
     /// Ids of running containers that have passed their startup probe or have none.
@@ -157,15 +159,28 @@ pub(crate) fn plan(input: &PlanInput<'_>) -> Plan {
     if planner.plan_restart_all(&mut plan) || planner.plan_resize(&mut plan) {
         return plan;
     }
-    for container in super::ephemeral(spec) {
-        planner.plan_ephemeral(&container, &mut plan);
-    }
     if planner.plan_init(&mut plan) {
         for container in &spec.containers {
             planner.plan_container(container, &mut plan);
         }
     }
+    keep_next_start(input, &mut plan);
+    for container in super::ephemeral(spec) {
+        planner.plan_ephemeral(&container, &mut plan);
+    }
     plan
+}
+
+/// Containers start one at a time, in the order of the spec: pods count on an earlier container
+/// and its `postStart` hook. Those that failed to start come last, so that they starve no other.
+fn keep_next_start(input: &PlanInput<'_>, plan: &mut Plan) {
+    let is_free = !super::containers(input.pod).any(|container| input.starting.contains(&container.name));
+    let names = plan.actions.iter().filter_map(|action| match action {
+        Action::Start { name, .. } if is_free => Some(name),
+        _ => None,
+    });
+    let next = names.min_by_key(|name| input.retry_at.get(*name)).cloned();
+    plan.actions.retain(|action| !matches!(action, Action::Start { name, .. } if Some(name) != next.as_ref()));
 }
 
 /// Stops the running containers: first the main ones, then the sidecars in reverse order, and the

@@ -1,7 +1,6 @@
 //! Creates a pod's sandbox and its prerequisites.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -13,8 +12,8 @@ use skep_cri::v1;
 use skep_netmodel::ServiceTranslation;
 
 use super::features::Features;
-use super::{PodKey, cgroup, host_network};
-use crate::config::{hostname, hosts_file, omitted_metadata, pod_dns, pod_resources, sandbox_config};
+use super::{PodKey, cgroup};
+use crate::config::{omitted_metadata, pod_dns, pod_resources, sandbox_config};
 use crate::context::{Context, SharedContext};
 use crate::devices;
 use crate::volume::{self, Occasion};
@@ -63,11 +62,7 @@ pub(crate) async fn create(context: SharedContext, pod: Arc<Pod>, key: PodKey, a
     }
     omitted_metadata(&pod).for_each(|message| context.recorder.warning(&pod, None, "LimitExceeded", message));
     let request = v1::RunPodSandboxRequest { config: Some(config), runtime_handler };
-    let answer = context.cri.run_pod_sandbox(request).await.map_err(|error| failed(error.to_string()))?;
-    let request = v1::PodSandboxStatusRequest { pod_sandbox_id: answer.pod_sandbox_id, verbose: false };
-    let status = context.cri.pod_sandbox_status(request).await.map_err(|error| failed(error.to_string()))?;
-    let ips = super::observe::sandbox_ips(&context, status.status);
-    write_hosts(&context, &pod, &key, &ips).map_err(|error| failed(format!("hosts file: {error}")))
+    context.cri.run_pod_sandbox(request).await.map(drop).map_err(|error| failed(error.to_string()))
 }
 
 /// The sandbox configuration, which is also sent with each container.
@@ -87,15 +82,6 @@ pub(super) async fn handler(context: &Context, spec: &PodSpec) -> Result<String,
     let classes = Api::<RuntimeClass>::all(context.client.clone());
     let class = classes.get(class).await.map_err(|error| format!("RuntimeClass \"{class}\": {error}"))?;
     Ok(class.handler)
-}
-
-fn write_hosts(context: &SharedContext, pod: &Pod, key: &PodKey, ips: &[std::net::IpAddr]) -> std::io::Result<()> {
-    let (host, full) = hostname(pod, &context.options.cluster_domain);
-    let base = if host_network(pod) { Some(fs::read_to_string("/etc/hosts").unwrap_or_default()) } else { None };
-    let text = hosts_file(pod, ips, &host, full.as_deref(), base.as_deref());
-    let path = context.options.pod_dir(&key.uid).join("etc-hosts");
-    fs::write(&path, text)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o644))
 }
 
 /// Mounts or updates the pod's volumes. Reports a failure as an event.

@@ -1,6 +1,10 @@
 //! Starts one container: image, environment, mounts, devices, create, start, `postStart`.
 
+use std::fs;
+use std::io::{self, Write as _};
 use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -12,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::features::Features;
 use super::status::Failure;
 use super::{PodKey, hook};
-use crate::config::{ContainerInput, container_config};
+use crate::config::{ContainerInput, container_config, hostname, hosts_file};
 use crate::context::SharedContext;
 use crate::env::{self, Sources};
 use crate::{devices, image, usual_paths, volume};
@@ -68,7 +72,7 @@ pub(crate) async fn start(
     let cdi = devices::add_to(&context, &pod, &key, &container, &mut config).await;
     let cdi = cdi.map_err(|message| refused("CreateContainerError", message))?;
     let log_dir = context.options.log_dir(&key.namespace, &key.name, &key.uid).join(&container.name);
-    std::fs::create_dir_all(&log_dir)
+    fs::create_dir_all(&log_dir)
         .map_err(|error| refused("CreateContainerError", format!("log directory {}: {error}", log_dir.display())))?;
     let request = v1::CreateContainerRequest {
         pod_sandbox_id: placement.sandbox.clone(),
@@ -154,7 +158,11 @@ async fn config(
         None => Features::default(),
     };
     let (attempt, pod_dir) = (placement.attempt, context.options.pod_dir(&key.uid));
+    let (ips, domain) = (placement.ips.clone(), context.options.cluster_domain.clone());
     let mounts = tokio::task::spawn_blocking(move || {
+        let path = pod_dir.join("etc-hosts");
+        let written = write_hosts(&path, &owned, &ips, &domain);
+        written.map_err(|source| volume::Error::File { what: "cannot write", path, source })?;
         let input = volume::MountInput {
             pod: &owned,
             container: &own,
@@ -186,4 +194,15 @@ async fn config(
     let security = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
     context.id_ranges.map(&key.uid, security.and_then(|held| held.namespace_options.as_mut()), &mut config.mounts);
     Ok(config)
+}
+
+/// Overwrites the file in place: running containers have it mounted, and must never find it empty.
+fn write_hosts(path: &Path, pod: &Pod, ips: &[IpAddr], cluster_domain: &str) -> io::Result<()> {
+    let (host, full) = hostname(pod, cluster_domain);
+    let base = super::host_network(pod).then(|| fs::read_to_string("/etc/hosts").unwrap_or_default());
+    let text = hosts_file(pod, ips, &host, full.as_deref(), base.as_deref());
+    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
+    file.write_all(text.as_bytes())?;
+    file.set_len(text.len() as u64)?;
+    file.set_permissions(fs::Permissions::from_mode(0o644))
 }

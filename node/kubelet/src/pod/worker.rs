@@ -228,7 +228,8 @@ impl Worker {
         let finished = self.failed.is_some() || terminal(&self.pod) || ended;
         let stop = deleting || finished;
         let mut wait = self.update_pull_failures(now).min(deadline);
-        self.probes.sync(&self.pod, &runtime, stop);
+        let starting = self.tasks.starting();
+        self.probes.sync(&self.pod, &runtime, &starting, stop);
         let started = self.probes.started();
         // An evicted pod is not deleted, so only this removes it from its Services.
         let ready = if self.eviction.get().is_some() { BTreeSet::new() } else { self.probes.ready() };
@@ -240,6 +241,7 @@ impl Worker {
             backoffs: &self.backoffs,
             retry_at: &retry_at,
             busy: &busy,
+            starting: &starting,
             unhealthy: &unhealthy,
             started: &started,
             applied: &applied,

@@ -8,11 +8,13 @@ use skep_clock::InstantExt as _;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::{Kind, Verdicts, run};
+use super::run::{self, Outcome};
+use super::{Kind, Verdicts};
 use crate::context::SharedContext;
 
 const PERIOD_S: u64 = 10;
 const FAILURE_THRESHOLD: i32 = 3;
+const ATTEMPTS: usize = 3;
 
 /// One probe of one running container.
 pub(super) struct Prober {
@@ -65,18 +67,9 @@ impl Prober {
         let mut streak = Streak::default();
         loop {
             tick.tick().await;
-            let probe = run::run(&self.context, &self.container, &self.container_id, self.ip, &self.probe, timeout);
-            let result = skep_supervisor::catch_future(probe).await.unwrap_or_else(|panic| Err(panic.to_string()));
-            self.context.probe_counts.add(&self.pod, &self.container.name, self.kind, result.is_ok());
-            let event = match &result {
-                Ok(None) => None,
-                Ok(Some(warning)) => Some(("ProbeWarning", format!("{} probe warning: {warning}", self.kind.name()))),
-                Err(output) => Some(("Unhealthy", format!("{} probe failed: {output}", self.kind.name()))),
-            };
-            if let Some((reason, text)) = event {
-                self.context.recorder.warning(&self.pod, Some(&self.container.name), reason, text);
-            }
-            let Some(verdict) = streak.note(result.is_ok(), &self.probe) else { continue };
+            let Some(is_success) = self.probe(timeout).await else { continue };
+            self.context.probe_counts.add(&self.pod, &self.container.name, self.kind, is_success);
+            let Some(verdict) = streak.note(is_success, &self.probe) else { continue };
             let before = self
                 .verdicts
                 .lock()
@@ -91,11 +84,53 @@ impl Prober {
             }
         }
     }
+
+    /// Whether the probe succeeds. `None` if it could not be run.
+    async fn probe(&self, timeout: Duration) -> Option<bool> {
+        let once = || {
+            let probe = run::run(&self.context, &self.container, &self.container_id, self.ip, &self.probe, timeout);
+            async { skep_supervisor::catch_future(probe).await.unwrap_or_else(|panic| Err(panic.to_string())) }
+        };
+        let (is_success, reason, text) = match with_retries(once).await {
+            Ok(Outcome::Success) => return Some(true),
+            Ok(Outcome::Warning(warning)) => (Some(true), "ProbeWarning", format!("warning: {warning}")),
+            Ok(Outcome::Failure(output)) => (Some(false), "Unhealthy", format!("failed: {output}")),
+            Err(error) => (None, "Unhealthy", format!("errored and resulted in unknown state: {error}")),
+        };
+        let text = format!("{} probe {text}", self.kind.name());
+        self.context.recorder.warning(&self.pod, Some(&self.container.name), reason, text);
+        is_success
+    }
+}
+
+/// Repeats a probe that could not be run. A failure is not repeated.
+async fn with_retries<F: Future<Output = Result<Outcome, String>>>(once: impl Fn() -> F) -> Result<Outcome, String> {
+    for _ in 1..ATTEMPTS {
+        if let Ok(outcome) = once().await {
+            return Ok(outcome);
+        }
+    }
+    once().await
 }
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
+
+    #[tokio::test]
+    async fn only_errors_are_retried() {
+        for (errors, expected) in [(0, (1, true)), (2, (3, true)), (3, (3, false))] {
+            let calls = Cell::new(0);
+            let once = || {
+                let is_error = calls.replace(calls.get() + 1) < errors;
+                std::future::ready(if is_error { Err(String::new()) } else { Ok(Outcome::Failure(String::new())) })
+            };
+            let has_outcome = with_retries(once).await.is_ok();
+            assert_eq!((calls.get(), has_outcome), expected);
+        }
+    }
 
     #[test]
     fn verdicts_need_their_thresholds_in_a_row() {

@@ -25,7 +25,25 @@ pub(crate) fn output(answer: &v1::ExecSyncResponse) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Runs a probe once. A success can have a warning. Warning and error are messages of events.
+/// What a probe found. The texts are for events.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Success,
+    /// A success with a warning.
+    Warning(String),
+    Failure(String),
+}
+
+impl Outcome {
+    fn of(checked: Result<(), String>) -> Self {
+        checked.map_or_else(Self::Failure, |()| Self::Success)
+    }
+}
+
+/// Runs a probe once (`pkg/kubelet/prober`).
+///
+/// # Errors
+/// The probe could not be run, which says nothing about the container's health.
 pub(super) async fn run(
     context: &Context,
     container: &Container,
@@ -33,37 +51,39 @@ pub(super) async fn run(
     ip: Option<IpAddr>,
     probe: &Probe,
     timeout: Duration,
-) -> Result<Option<String>, String> {
+) -> Result<Outcome, String> {
     if let Some(exec) = &probe.exec {
-        let cmd = expand_command(exec.command.as_deref().unwrap_or_default(), container)?;
-        return run_exec(context, container_id, cmd, timeout).await.map(|()| None);
+        return match expand_command(exec.command.as_deref().unwrap_or_default(), container) {
+            Ok(cmd) => run_exec(context, container_id, cmd, timeout).await,
+            Err(exceeded) => Ok(Outcome::Failure(exceeded)),
+        };
     }
     if let Some(get) = &probe.http_get {
-        let target = HttpTarget::of(get, container, ip)?;
-        return match target.get(timeout).await? {
-            Answer { redirect: Some(body), .. } => {
-                Ok(Some(format!("Probe terminated redirects, Response body: {body}")))
+        return Ok(match HttpTarget::of(get, container, ip)?.get(timeout).await {
+            Ok(Answer { redirect: Some(body), .. }) => {
+                Outcome::Warning(format!("Probe terminated redirects, Response body: {body}"))
             }
-            Answer { code: 200..400, .. } => Ok(None),
-            Answer { code, .. } => Err(format!("HTTP probe failed with statuscode: {code}")),
-        };
+            Ok(Answer { code: 200..400, .. }) => Outcome::Success,
+            Ok(Answer { code, .. }) => Outcome::Failure(format!("HTTP probe failed with statuscode: {code}")),
+            Err(error) => Outcome::Failure(error),
+        });
     }
     if let Some(tcp) = &probe.tcp_socket {
         let port = port_of(&tcp.port, container)?;
         let host = tcp.host.clone().filter(|host| !host.is_empty()).or_else(|| ip.map(|ip| ip.to_string()));
         let host = host.ok_or("the pod has no address")?;
         let connect = TcpStream::connect((host.as_str(), port));
-        return match tokio::time::timeout(timeout, connect).await {
-            Ok(Ok(_)) => Ok(None),
-            Ok(Err(error)) => Err(dial_error(&host, port, &error)),
-            Err(_) => Err(format!("dial tcp {host}:{port}: i/o timeout")),
-        };
+        return Ok(match tokio::time::timeout(timeout, connect).await {
+            Ok(Ok(_)) => Outcome::Success,
+            Ok(Err(error)) => Outcome::Failure(dial_error(&host, port, &error)),
+            Err(_) => Outcome::Failure(format!("dial tcp {host}:{port}: i/o timeout")),
+        });
     }
     if let Some(grpc) = &probe.grpc {
         let port = u16::try_from(grpc.port).map_err(|_| format!("invalid port number: {}", grpc.port))?;
         let ip = ip.ok_or("the pod has no address")?;
         let service = grpc.service.as_deref().unwrap_or_default();
-        return super::grpc::check(ip, port, service, timeout).await.map(|()| None);
+        return Ok(Outcome::of(super::grpc::check(ip, port, service, timeout).await));
     }
     Err("missing probe handler".to_owned())
 }
@@ -77,13 +97,15 @@ fn expand_command(command: &[String], container: &Container) -> Result<Vec<Strin
     words.collect::<Result<_, _>>().map_err(|exceeded| format!("exec.command: {exceeded}"))
 }
 
-async fn run_exec(context: &Context, id: &str, cmd: Vec<String>, timeout: Duration) -> Result<(), String> {
+async fn run_exec(context: &Context, id: &str, cmd: Vec<String>, timeout: Duration) -> Result<Outcome, String> {
     let seconds = i64::try_from(timeout.as_secs()).unwrap_or(i64::MAX);
     let request = v1::ExecSyncRequest { container_id: id.to_owned(), cmd: cmd.clone(), timeout: seconds };
     match context.cri.exec_sync(request).await {
-        Ok(answer) if answer.exit_code == 0 => Ok(()),
-        Ok(answer) => Err(output(&answer)),
-        Err(error) if error.is_timeout() => Err(format!("command timed out: {cmd:?} timed out after {seconds}s")),
+        Ok(answer) if answer.exit_code == 0 => Ok(Outcome::Success),
+        Ok(answer) => Ok(Outcome::Failure(output(&answer))),
+        Err(error) if error.is_timeout() => {
+            Ok(Outcome::Failure(format!("command timed out: {:?} timed out after {seconds}s", cmd.join(" "))))
+        }
         Err(error) => Err(error.to_string()),
     }
 }

@@ -12,6 +12,7 @@ struct World {
     backoffs: Backoffs,
     retry_at: BTreeMap<String, Timestamp>,
     busy: BTreeSet<String>,
+    starting: BTreeSet<String>,
     unhealthy: BTreeMap<String, Unhealthy>,
     started: BTreeSet<String>,
     applied: Applied,
@@ -34,6 +35,7 @@ fn world(spec: serde_json::Value) -> World {
         backoffs: Backoffs::default(),
         retry_at: BTreeMap::new(),
         busy: BTreeSet::new(),
+        starting: BTreeSet::new(),
         unhealthy: BTreeMap::new(),
         started: BTreeSet::new(),
         stop: false,
@@ -93,6 +95,7 @@ impl World {
             backoffs: &self.backoffs,
             retry_at: &self.retry_at,
             busy: &self.busy,
+            starting: &self.starting,
             unhealthy: &self.unhealthy,
             started: &self.started,
             applied: &self.applied,
@@ -165,11 +168,23 @@ fn with_inits(policy: &str) -> serde_json::Value {
 }
 
 #[test]
-fn begins_with_a_sandbox_and_then_starts_everything() {
+fn containers_start_one_at_a_time() {
+    let mut world = world(two()).sandbox("s", 0, true);
+    world.retry_at.insert("a".to_owned(), at(50));
+    assert_eq!(world.lines(), ["start b 0"], "a container that failed to start comes last");
+    let mut world = world.has("a", 0, running());
+    world.busy.insert("a".to_owned());
+    assert_eq!(world.lines(), ["start b 0"], "it does not wait for a stop");
+    world.starting.insert("a".to_owned());
+    assert!(world.lines().is_empty(), "it waits for a hook");
+}
+
+#[test]
+fn begins_with_a_sandbox_and_then_starts_the_first_container() {
     let world = world(two());
     assert_eq!(world.lines(), ["sandbox 0"]);
     let world = world.sandbox("s", 0, true);
-    assert_eq!(world.lines(), ["start a 0", "start b 0"]);
+    assert_eq!(world.lines(), ["start a 0"]);
     let mut world = world.has("a", 0, running());
     world.busy.insert("b".to_owned());
     assert!(world.lines().is_empty());
@@ -251,7 +266,7 @@ fn a_dead_sandbox_is_replaced_once_its_containers_have_ended() {
     world.runtime.containers[0].state = exited(137);
     assert_eq!(world.lines(), ["sandbox 1"]);
     let world = world.sandbox("t", 1, true);
-    assert_eq!(world.lines(), ["start a 1", "start b 0"]);
+    assert_eq!(world.lines(), ["start a 1"]);
 }
 
 #[test]
@@ -287,7 +302,7 @@ fn restart_counts_survive_removal_from_the_runtime() {
         {"name": "a", "image": "", "imageID": "", "ready": true, "restartCount": 7, "containerID": "containerd://x"}
     ]}))
     .unwrap();
-    assert_eq!(world.lines(), ["start a 8", "start b 0"]);
+    assert_eq!(world.lines(), ["start a 8"]);
 }
 
 #[test]
@@ -327,5 +342,5 @@ fn rules_decide_before_the_policy() {
     assert_eq!(world.lines(), ["start i 1"], "init containers run again");
     let mut world = world.has("i", 1, exited(0));
     world.runtime.containers[0].round = 1;
-    assert_eq!(world.lines(), ["start a 1", "start b 1"]);
+    assert_eq!(world.lines(), ["start a 1"]);
 }

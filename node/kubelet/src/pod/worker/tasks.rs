@@ -69,6 +69,11 @@ impl Tasks {
         self.busy.keys().cloned().collect()
     }
 
+    /// The keys of the tasks that stop no container. If one names a container, it starts it.
+    pub(super) fn starting(&self) -> BTreeSet<String> {
+        self.busy.keys().filter(|key| !self.stopping.contains(*key)).cloned().collect()
+    }
+
     pub(super) fn retry_times(&self, now: Timestamp) -> BTreeMap<String, Timestamp> {
         // The clock may have been set back since a failure.
         let past = self.failures.iter().filter(|(_, failure)| failure.since <= now);

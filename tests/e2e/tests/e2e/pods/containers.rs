@@ -143,10 +143,7 @@ fn containers_get_what_their_pods_say() -> Result<()> {
     let late: Pod = serde_json::from_str(&kubectl(&["get", "pod", "ready-late", "-o", "json"])?)?;
     let waited = ready_after(&late).context("no times")?;
     ensure!(waited >= Duration::from_secs(4), "ready after {waited:?}");
-    let restarts = "{.status.containerStatuses[*].restartCount}";
-    for (pod, none) in [("probes-pass", "0 0 0 0"), ("ready-late", "0"), ("ready-never", "0")] {
-        assert_eq!(kubectl(&["get", "pod", pod, "-o", &format!("jsonpath={restarts}")])?, none, "{pod}");
-    }
+    healthy_containers_are_not_restarted(&test)?;
 
     kubectl(&["label", "pod", "ready-never", "updated=yes"])?;
     assert_eq!(kubectl(&["get", "pods", "-l", "updated=yes", "-o", "name"])?, "pod/ready-never\n");
@@ -159,6 +156,20 @@ fn containers_get_what_their_pods_say() -> Result<()> {
     })?;
     only_an_invalid_annotation_is_reported(&test)?;
     a_crowded_namespace_sets_no_service_links(&test)
+}
+
+fn healthy_containers_are_not_restarted(test: &TestCluster) -> Result<()> {
+    // The second error shows that the first one was not counted as a failure.
+    let selector = "--field-selector=involvedObject.name=probe-errors,reason=Unhealthy";
+    test.wait_for(&["events", selector, "-o", "jsonpath={.items[*].message}"], |messages| {
+        messages.matches("Liveness probe errored and resulted in unknown state: ").count() > 1
+    })?;
+    for pod in ["probes-pass", "probe-errors", "ready-late", "ready-never"] {
+        let restarts = "jsonpath={.status.containerStatuses[?(@.restartCount>0)].name}";
+        let restarted = test.cluster.kubectl(&["get", "pod", pod, "-o", restarts])?;
+        ensure!(restarted.is_empty(), "restarted: {restarted}\n{}", test.cluster.kubectl(&["describe", "pod", pod])?);
+    }
+    Ok(())
 }
 
 fn only_an_invalid_annotation_is_reported(test: &TestCluster) -> Result<()> {

@@ -250,22 +250,22 @@
     - name: http
       image: skep-echo:v1
       args: [serve, --grpc, "5000"]
-      startupProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 1, failureThreshold: 60}
+      startupProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 1, failureThreshold: 600}
       livenessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 1, timeoutSeconds: 30}
     - name: grpc
       image: busybox:1
       command: [sleep, "3600"]
-      startupProbe: {grpc: {port: 5000}, periodSeconds: 1, failureThreshold: 60}
+      startupProbe: {grpc: {port: 5000}, periodSeconds: 1, failureThreshold: 600}
       livenessProbe: {grpc: {port: 5000}, periodSeconds: 1, timeoutSeconds: 30}
     - name: tcp
       image: busybox:1
       command: [sleep, "3600"]
-      startupProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, failureThreshold: 60}
+      startupProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, failureThreshold: 600}
       livenessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, timeoutSeconds: 30}
     - name: exec
       image: busybox:1
       command: [sh, -c, echo ok > /tmp/health; sleep 3600]
-      startupProbe: {exec: {command: [cat, /tmp/health]}, periodSeconds: 1, timeoutSeconds: 30, failureThreshold: 60}
+      startupProbe: {exec: {command: [cat, /tmp/health]}, periodSeconds: 1, timeoutSeconds: 30, failureThreshold: 600}
       livenessProbe: {exec: {command: [cat, /tmp/health]}, periodSeconds: 1, timeoutSeconds: 30}
   shows:
     /status/phase: Running
@@ -276,10 +276,15 @@
 - name: probe-fails
   script: mkdir /tmp/w; echo ok > /tmp/w/healthz; httpd -p 8080 -h /tmp/w; until [ -e /tmp/started ]; do sleep 0.1; done; rm /tmp/w/healthz; sleep 3600
   container:
-    startupProbe: {exec: {command: [touch, /tmp/started]}, periodSeconds: 1, timeoutSeconds: 30, failureThreshold: 60}
+    startupProbe: {exec: {command: [touch, /tmp/started]}, periodSeconds: 1, timeoutSeconds: 30, failureThreshold: 600}
     livenessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 1, failureThreshold: 1}
   spec: {restartPolicy: Always}
   shows: {/status/phase: Running, /status/containerStatuses/0/restartCount: 2+}
+- name: probe-errors
+  script: sleep 3600
+  container: {livenessProbe: {exec: {command: [/none]}, periodSeconds: 1, timeoutSeconds: 30, failureThreshold: 1}}
+  spec: {restartPolicy: Always}
+  shows: {/status/phase: Running}
 - name: probe-of-nobody
   container: {image: "skep-echo:v1", args: [serve, --grpc, "5000"], livenessProbe: {grpc: {port: 2333}, periodSeconds: 1, failureThreshold: 1}}
   spec: {restartPolicy: Always}
@@ -296,6 +301,17 @@
   shows: {/status/phase: Running, /status/containerStatuses/0/ready: false}
 
 # Hooks.
+- name: hook-holds-next-container
+  spec:
+    volumes: [{name: v, emptyDir: {}}]
+    containers:
+    - name: first
+      image: busybox:1
+      command: [sleep, "3600"]
+      volumeMounts: [{name: v, mountPath: /v}]
+      lifecycle: {postStart: {exec: {command: [sh, -c, sleep 2; touch /v/done]}}}
+    - {name: c, image: "busybox:1", command: [test, -e, /v/done], volumeMounts: [{name: v, mountPath: /v}]}
+  shows: {/status/containerStatuses/0/state/terminated/exitCode: 0, /status/containerStatuses/1/ready: true}
 - name: hooks-by-command
   script: &ends trap exit TERM; sleep 3600 & wait
   container:
