@@ -31,6 +31,8 @@ const LOG_MESSAGE_LINES_MAX: usize = 80;
 pub(crate) struct Observer {
     sandboxes: HashMap<String, Sandbox>,
     containers: HashMap<String, Container>,
+    /// Nothing suggests that the runtime has changed since the last call, so the next asks nothing.
+    pub(super) is_current: bool,
 }
 
 impl Observer {
@@ -40,6 +42,12 @@ impl Observer {
         key: &PodKey,
         pod: &Pod,
     ) -> Result<Runtime, skep_cri::Error> {
+        if self.is_current {
+            let (sandboxes, containers) = (self.sandboxes.values().cloned(), self.containers.values().cloned());
+            let mut runtime = Runtime { sandboxes: sandboxes.collect(), containers: containers.collect() };
+            runtime.sort();
+            return Ok(runtime);
+        }
         let selector = HashMap::from([(LABEL.pod_uid.to_owned(), key.uid.clone())]);
         let filter = v1::PodSandboxFilter { label_selector: selector.clone(), ..v1::PodSandboxFilter::default() };
         let listed = context.cri.list_pod_sandbox(v1::ListPodSandboxRequest { filter: Some(filter) }).await?.items;
@@ -64,6 +72,7 @@ impl Observer {
         self.count_terminations(&runtime, pod);
         self.sandboxes = runtime.sandboxes.iter().map(|held| (held.id.clone(), held.clone())).collect();
         self.containers = runtime.containers.iter().map(|held| (held.id.clone(), held.clone())).collect();
+        self.is_current = true;
         Ok(runtime)
     }
 

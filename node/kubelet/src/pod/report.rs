@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use super::conditions::{OWNED, SCHEDULED, TERMINATED};
 
 /// The status fields that the kubelet owns. A field without a value is removed.
-const FIELDS: [&str; 16] = [
+const FIELDS: [&str; 15] = [
     "allocatedResources",
     "resources",
     "conditions",
@@ -20,7 +20,6 @@ const FIELDS: [&str; 16] = [
     "phase",
     "podIP",
     "podIPs",
-    "qosClass",
     "reason",
     "startTime",
     "ephemeralContainerStatuses",

@@ -169,17 +169,28 @@ impl Worker {
                 Next::Exit => return,
                 Next::Wait(wait) => wait,
             };
+            let mut is_echo = false;
             tokio::select! {
-                _ = self.desired.changed() => operation = if began.is_none() { "update" } else { operation },
+                _ = self.desired.changed() => {
+                    operation = if began.is_none() { "update" } else { operation };
+                    is_echo = self.is_echo();
+                }
                 () = self.wake.notified() => {}
                 _ = devices.next(), if self.context.devices.has(&self.key.uid) => {}
                 Some(done) = self.tasks.running.join_next(), if !self.tasks.running.is_empty() => self.finish_task(done),
                 () = tokio::time::sleep(wait) => {}
             }
+            self.observer.is_current &= is_echo;
             while let Some(done) = self.tasks.running.try_join_next() {
                 self.finish_task(done);
             }
         }
+    }
+
+    /// Whether the watch has only brought a version that a status update has already returned.
+    fn is_echo(&self) -> bool {
+        let is_known = matches!(&*self.desired.borrow(), Desired::Present(pod) if newer(&self.pod, pod));
+        is_known && !self.ending.is_cancelled()
     }
 
     fn update_desired(&mut self) {
@@ -197,6 +208,7 @@ impl Worker {
     }
 
     fn finish_task(&mut self, done: Result<FinishedTask, JoinError>) {
+        self.observer.is_current = false;
         let had_failed = self.tasks.failures.contains_key(RESIZE);
         self.tasks.finish(&self.key, done);
         if !had_failed && let Some(failure) = self.tasks.failures.get(RESIZE) {
@@ -377,6 +389,8 @@ impl Worker {
             match action {
                 Action::CreateSandbox { attempt } => {
                     self.resources.applied().pod = pod.spec.as_ref().map(resources_of);
+                    // The task mounts the volumes, so no update is due after it.
+                    self.volumes.record(&pod.metadata, now);
                     let dead = runtime.sandboxes.clone();
                     self.spawn(SANDBOX, async move {
                         cleanup::disconnect(&context, &dead).await;

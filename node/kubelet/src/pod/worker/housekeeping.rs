@@ -39,9 +39,13 @@ impl VolumeRefresh {
         // Users change an annotation to have a volume updated at once.
         let due = self.metadata.each_ref() != [&meta.labels, &meta.annotations] || !is_within(self.at, RESYNC, now);
         if due {
-            *self = Self { at: now, metadata: [meta.labels.clone(), meta.annotations.clone()] };
+            self.record(meta, now);
         }
         due
+    }
+
+    pub(super) fn record(&mut self, meta: &ObjectMeta, now: Timestamp) {
+        *self = Self { at: now, metadata: [meta.labels.clone(), meta.annotations.clone()] };
     }
 }
 
