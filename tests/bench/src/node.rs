@@ -14,7 +14,7 @@ use kube::api::{DeleteParams, ListParams, PostParams, WatchEvent, WatchParams};
 use kube::config::{Config, KubeConfigOptions, Kubeconfig};
 use serde_json::json;
 use skep_benchmark::{Row, Turns, Unit};
-use skep_cri::v1;
+use skep_cri::{Cgroups, v1};
 use skep_testkit::cluster::Artifacts;
 use skep_testkit::fleet::{self, Fleet, SERVER};
 use skep_testkit::kubelet::{self, Kubelet};
@@ -25,8 +25,12 @@ const CLUSTER: &str = "bench-node";
 const NODE: &str = "bench-node-1";
 const IMAGE: &str = "docker.io/library/skep-pause:1";
 const SUBJECTS: [&str; 3] = ["skep", "cri", "kubelet"];
-/// How many pods start at once, and how often.
-const STARTS: [(usize, usize); 2] = [(1, 10), (50, 2)];
+/// How many pods start at once, how often, and the pause after each turn, in which the kernel frees
+/// namespaces and cgroups.
+const STARTS: [(usize, usize, Duration); 2] = [(1, 10, Duration::from_millis(500)), (50, 5, Duration::from_secs(4))];
+const MASKED_PATHS: &str = "/proc/acpi /proc/asound /proc/interrupts /proc/kcore /proc/keys /proc/latency_stats \
+    /proc/sched_debug /proc/scsi /proc/timer_list /proc/timer_stats /sys/devices/virtual/powercap /sys/firmware";
+const READONLY_PATHS: &str = "/proc/bus /proc/fs /proc/irq /proc/sys /proc/sysrq-trigger";
 const IDLE_PODS: usize = 110;
 const SETTLE: Duration = Duration::from_secs(20);
 /// As long as the slowest periodic work of both.
@@ -56,7 +60,7 @@ pub(crate) async fn run(skep: &Path, args: &Args) -> Result<()> {
         kubelet = Some(Kubelet::start(&fleet, program, &args.images)?);
     }
     let subjects = &SUBJECTS[..2 + usize::from(kubelet.is_some())];
-    for (count, rounds) in STARTS {
+    for (count, rounds, pause) in STARTS {
         let mut samples = vec![Vec::new(); subjects.len()];
         let turns = Turns::new(subjects.len(), rounds, Turns::seed());
         // The single pods have warmed everything up.
@@ -69,6 +73,10 @@ pub(crate) async fn run(skep: &Path, args: &Args) -> Result<()> {
             eprintln!("{}: {count} pods in {took:.2?}", subjects[turn.subject]);
             samples[turn.subject].extend(turn.round.map(|_| took.as_secs_f64() * 1000.0));
             remove(&pods).await?;
+            if let Some(kubelet) = &kubelet {
+                remove_sandboxes(kubelet).await?;
+            }
+            tokio::time::sleep(pause).await;
         }
         for (subject, samples) in subjects.iter().zip(samples) {
             Row::new(subject, "start_time", Unit::Milliseconds, samples).with("pods", count).print();
@@ -116,21 +124,15 @@ async fn remove(pods: &Api<Pod>) -> Result<()> {
 
 /// The same with three direct calls per pod. The kubelet ignores sandboxes without its labels.
 async fn start_bare(cri: &skep_cri::Client, count: usize) -> Result<Duration> {
+    let (dir, cgroup) = (tempfile::tempdir()?, format!("/skep-{NODE}/bare"));
+    let configs = (0..count).map(|number| bare_configs(&format!("bare-{number}"), dir.path(), &cgroup));
+    let configs = configs.collect::<Result<Vec<_>>>()?;
     let began = Instant::now();
-    let started = try_join_all((0..count).map(|number| async move {
-        let name = format!("bare-{number}");
-        let metadata = v1::PodSandboxMetadata { uid: name.clone(), name, namespace: "default".into(), attempt: 0 };
-        let linux = v1::LinuxPodSandboxConfig { cgroup_parent: format!("/skep-{NODE}/bare"), ..Default::default() };
-        let sandbox = Some(v1::PodSandboxConfig { metadata: Some(metadata), linux: Some(linux), ..Default::default() });
-        let request = v1::RunPodSandboxRequest { config: sandbox.clone(), ..Default::default() };
+    let started = try_join_all(configs.into_iter().map(|(sandbox, container)| async move {
+        let request = v1::RunPodSandboxRequest { config: Some(sandbox.clone()), ..Default::default() };
         let id = cri.run_pod_sandbox(request).await?.pod_sandbox_id;
-        let config = Some(v1::ContainerConfig {
-            metadata: Some(v1::ContainerMetadata { name: "c".into(), attempt: 0 }),
-            image: Some(v1::ImageSpec { image: IMAGE.into(), ..Default::default() }),
-            linux: Some(v1::LinuxContainerConfig::default()),
-            ..Default::default()
-        });
-        let request = v1::CreateContainerRequest { pod_sandbox_id: id.clone(), config, sandbox_config: sandbox };
+        let (config, sandbox_config) = (Some(container), Some(sandbox));
+        let request = v1::CreateContainerRequest { pod_sandbox_id: id.clone(), config, sandbox_config };
         let container_id = cri.create_container(request).await?.container_id;
         cri.start_container(v1::StartContainerRequest { container_id }).await?;
         anyhow::Ok(id)
@@ -142,7 +144,60 @@ async fn start_bare(cri: &skep_cri::Client, count: usize) -> Result<Duration> {
         cri.remove_pod_sandbox(v1::RemovePodSandboxRequest { pod_sandbox_id: id }).await
     }))
     .await?;
+    Cgroups::detect()?.remove(&cgroup)?;
     Ok(took)
+}
+
+/// What any kubelet asks of the runtime: a cgroup for the pod, a log, a PID namespace for the
+/// container, masked paths, a hosts file and a termination message.
+fn bare_configs(name: &str, dir: &Path, cgroup: &str) -> Result<(v1::PodSandboxConfig, v1::ContainerConfig)> {
+    let dir = dir.join(name);
+    std::fs::create_dir(&dir)?;
+    let sandbox = v1::PodSandboxConfig {
+        metadata: Some(v1::PodSandboxMetadata {
+            uid: name.into(),
+            name: name.into(),
+            namespace: "default".into(),
+            attempt: 0,
+        }),
+        hostname: name.into(),
+        log_directory: dir.display().to_string(),
+        linux: Some(v1::LinuxPodSandboxConfig { cgroup_parent: format!("{cgroup}/{name}"), ..Default::default() }),
+        ..Default::default()
+    };
+    let mut mounts = Vec::new();
+    for (file, path) in [("hosts", "/etc/hosts"), ("message", "/dev/termination-log")] {
+        let host_path = dir.join(file).display().to_string();
+        std::fs::write(&host_path, "")?;
+        mounts.push(v1::Mount { container_path: path.into(), host_path, ..Default::default() });
+    }
+    let security = v1::LinuxContainerSecurityContext {
+        namespace_options: Some(v1::NamespaceOption { pid: v1::NamespaceMode::Container.into(), ..Default::default() }),
+        masked_paths: MASKED_PATHS.split_whitespace().map(str::to_owned).collect(),
+        readonly_paths: READONLY_PATHS.split_whitespace().map(str::to_owned).collect(),
+        ..Default::default()
+    };
+    let resources = v1::LinuxContainerResources { cpu_period: 100_000, cpu_shares: 2, ..Default::default() };
+    let container = v1::ContainerConfig {
+        metadata: Some(v1::ContainerMetadata { name: "c".into(), attempt: 0 }),
+        image: Some(v1::ImageSpec { image: IMAGE.into(), ..Default::default() }),
+        log_path: "0.log".into(),
+        mounts,
+        linux: Some(v1::LinuxContainerConfig { resources: Some(resources), security_context: Some(security) }),
+        ..Default::default()
+    };
+    Ok((sandbox, container))
+}
+
+/// Upstream's kubelet removes the sandboxes of deleted pods up to a minute later, which would be in
+/// the turn of another subject.
+async fn remove_sandboxes(kubelet: &Kubelet) -> Result<()> {
+    let cri = skep_cri::Client::connect(&kubelet.socket)?;
+    for sandbox in cri.list_pod_sandbox(v1::ListPodSandboxRequest::default()).await?.items {
+        // This fails if the kubelet is removing it.
+        let _removed = cri.remove_pod_sandbox(v1::RemovePodSandboxRequest { pod_sandbox_id: sandbox.id }).await;
+    }
+    Ok(())
 }
 
 async fn idle(pods: &Api<Pod>, subject: &str, node: &str, pid: u32) -> Result<()> {
