@@ -60,10 +60,16 @@ impl Patch {
         if value.is_null() && media_type != "application/merge-patch+json" {
             value = Value::Object(serde_json::Map::new());
         }
-        if !value.is_object() {
+        let Some(fields) = value.as_object_mut() else {
             return Err(ApiError::bad_request("error decoding patch: the patch must be a JSON object"));
+        };
+        if media_type == "application/merge-patch+json" {
+            return Ok(Self::Merge(value));
         }
-        Ok(if media_type == "application/merge-patch+json" { Self::Merge(value) } else { Self::Strategic(value) })
+        // Upstream takes the type of a strategic merge patch from the path. Ansible's `k8s_scale`
+        // names the parent's kind.
+        fields.retain(|key, value| !(value.is_string() && matches!(key.as_str(), "apiVersion" | "kind")));
+        Ok(Self::Strategic(value))
     }
 
     /// The object's shape says how lists are merged. Without a shape, strategic merge is not

@@ -103,6 +103,20 @@ async fn every_way_to_write_takes_gos_forms() {
 }
 
 #[tokio::test]
+async fn a_strategic_merge_patch_may_name_another_kind() {
+    let (server, path) = (Server::start().await, format!("{CORE}/replicationcontrollers"));
+    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": pod("a", "")["spec"]});
+    server.create(&path, &json!({"metadata": {"name": "a"}, "spec": {"template": template}})).await;
+    for (replicas, name, kind) in [(2, "a/scale", "Scale"), (3, "a", "ReplicationController")] {
+        let path = format!("{path}/{name}");
+        let patch = json!({"apiVersion": "apps/v1", "kind": "Deployment", "spec": {"replicas": replicas}});
+        assert!(server.patch(&path, "application/merge-patch+json", &patch).await.0 >= 400, "{path}");
+        let (_, patched) = server.patch(&path, "application/strategic-merge-patch+json", &patch).await;
+        assert_eq!((&patched["kind"], &patched["spec"]["replicas"]), (&json!(kind), &json!(replicas)), "{patched}");
+    }
+}
+
+#[tokio::test]
 async fn subresources_report_unknown_fields() {
     let server = Server::start().await;
     server.create(&format!("{CORE}/pods"), &pod("a", "")).await;

@@ -79,6 +79,26 @@ async fn schemas_have_merge_keys() {
     assert!(patch.get("application/strategic-merge-patch+json").is_some(), "{patch}");
 }
 
+/// Generators of clients make a method's name and return type from these.
+#[tokio::test]
+async fn operations_have_upstreams_ids_and_responses() {
+    let server = Server::start().await;
+    let (_, document) = server.json("GET", "/openapi/v2", &Value::Null).await;
+    let roles = "/apis/rbac.authorization.k8s.io/v1/namespaces/{namespace}/roles";
+    for (method, path, id, response) in [
+        ("delete", "/api/v1/namespaces/{name}", "deleteCoreV1Namespace", ".Status"),
+        ("delete", "/api/v1/namespaces/{namespace}/services/{name}", "deleteCoreV1NamespacedService", ".Service"),
+        ("delete", roles, "deleteRbacAuthorizationV1CollectionNamespacedRole", ".Status"),
+        ("get", "/api/v1/namespaces/{namespace}/pods/{name}/log", "readCoreV1NamespacedPodLog", "string"),
+    ] {
+        let operation = &document["paths"][path][method];
+        assert_eq!(operation["operationId"], id);
+        let schema = &operation["responses"]["200"]["schema"];
+        assert!(schema.get("$ref").unwrap_or(&schema["type"]).as_str().unwrap().ends_with(response), "{id}: {schema}");
+    }
+    assert_eq!(document["paths"][roles]["get"]["tags"], json!(["rbacAuthorization_v1"]));
+}
+
 #[tokio::test]
 async fn documents_are_cached_by_hash() {
     let server = Server::start().await;

@@ -153,7 +153,7 @@ fn resource_paths(resource: &Resource, schema: &str, definitions: &mut Definitio
     for subresource in resource.subresources.iter() {
         let below = discovery::subresource_info(resource, *subresource);
         let gvk = Gvk { group: below.group, version: below.version, kind: below.kind };
-        let schema = schema_below(&gvk, resource, schema, definitions);
+        let schema = schema_below(&gvk, resource, schema, definitions).filter(|_| below.name != "log");
         let operations = below.verbs.iter().filter_map(|verb| {
             let (method, action) = match *verb {
                 "get" => ("get", "get"),
@@ -208,20 +208,30 @@ impl OperationBuilder<'_> {
             "put" => ("replace", WRITE, Some((WRITTEN, own())), Some(own()), &[200, 201, 401]),
             "patch" => ("patch", PATCH_OPTIONS, Some((patches, PATCH.to_owned())), Some(own()), &[200, 201, 401]),
             "delete" => {
-                let answer = if resource.strategy.returns_deleted() { Some(own()) } else { status() };
+                // Upstream declares a Status for a Namespace, although it returns the object.
+                let is_object = resource.strategy.returns_deleted() && resource.kind != "Namespace";
+                let answer = if is_object { Some(own()) } else { status() };
                 ("delete", DELETE, Some((WRITTEN, options())), answer, &[200, 202, 401])
             }
-            "deletecollection" => ("deleteCollection", DELETE_MANY, Some((WRITTEN, options())), status(), &[200, 401]),
+            "deletecollection" => ("delete", DELETE_MANY, Some((WRITTEN, options())), status(), &[200, 401]),
             _ => ("read", &[][..], None, Some(own()), &[200, 401]),
         };
-        let group = resource.group.split('.').next().filter(|group| !group.is_empty()).unwrap_or("core");
+        let group = resource.group.strip_suffix(".k8s.io").unwrap_or(&resource.group);
+        let group = camel_case(if group.is_empty() { "core" } else { group });
+        let collection = if action == "deletecollection" { "Collection" } else { "" };
         let namespaced = if self.namespaced { "Namespaced" } else { "" };
-        let (group_name, version) = (title(group), title(&resource.version));
-        let id = format!("{verb}{group_name}{version}{namespaced}{}{}", resource.kind, title(below));
+        let (group_name, version) = (title(&group), title(&resource.version));
+        let id = format!("{verb}{group_name}{version}{collection}{namespaced}{}{}", resource.kind, title(below));
         let gvk = Gvk { group: &resource.group, version: &resource.version, kind: &resource.kind }.value();
         let tag = format!("{group}_{}", resource.version);
         Operation { method, action, id, tag, gvk, parameters, body, answer, codes }
     }
+}
+
+/// `rbac.authorization` becomes `rbacAuthorization`.
+fn camel_case(name: &str) -> String {
+    let mut words = name.split(['.', '-']);
+    words.next().map(str::to_owned).into_iter().chain(words.map(title)).collect()
 }
 
 fn title(word: &str) -> String {
