@@ -39,8 +39,19 @@ public class Tour {
                 return read;
             });
             check(object.getKind(), edited.getMetadata().getLabels().get("by"), "edit");
-            client.resource(edited).unlock().update();
+            while (!update(client, resource.get())) {}
             check("deleted " + object.getKind(), resource.delete().get(0).getName(), object.getMetadata().getName());
+        }
+    }
+
+    /** Writes back what was read. Returns false if a controller wrote in between. */
+    static boolean update(KubernetesClient client, HasMetadata read) {
+        try {
+            client.resource(read).update();
+            return true;
+        } catch (KubernetesClientException error) {
+            if (error.getCode() != 409) throw error;
+            return false;
         }
     }
 

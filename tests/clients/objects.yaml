@@ -118,7 +118,7 @@ spec: {attacher: none.example.com, nodeName: none, source: {persistentVolumeName
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
 metadata: {name: NAME}
-webhooks: [{name: none.example.com, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {url: "https://example.com", caBundle: "aG\nk="}}]
+webhooks: [{name: none.example.com, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {url: "https://example.com", caBundle: aGk=}}]
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition

@@ -46,9 +46,10 @@ test('an informer lists and watches', async () => {
 
 test('logs are followed', async () => {
   const out = new PassThrough();
+  // The client has no handler for the error that aborting raises in the response.
+  out.on('pipe', (response) => response.on('error', (error) => assert.equal(error.name, 'AbortError')));
   const request = await new k8s.Log(config).log(namespace, 'talker', 'talker', out, { follow: true, tailLines: 1, previous: false });
   assert.match(await firstChunk(out), /^tick\n/);
-  out.on('error', () => {});
   request.abort();
 });
 

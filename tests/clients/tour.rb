@@ -42,9 +42,11 @@ check 'last event', events.last.type, 'DELETED'
 check 'watch by name', first(core.watch_pods(namespace: NAMESPACE, name: 'talker'), 1)[0].type, 'ADDED'
 check 'watch of a namespace', first(core.watch_namespaces(name: NAMESPACE), 1)[0].object.metadata.name, NAMESPACE
 
-core.apply_config_map(resource('a', apiVersion: 'v1', kind: 'ConfigMap', data: { by: 'one' }), field_manager: 'one')
+# The client applies with to_json, which turns a Resource into a string.
+map = ->(by) { resource('a', apiVersion: 'v1', kind: 'ConfigMap', data: { by: by }).to_h }
+core.apply_config_map(map['one'], field_manager: 'one')
 begin
-  core.apply_config_map(resource('a', apiVersion: 'v1', kind: 'ConfigMap', data: { by: 'two' }), field_manager: 'two', force: false)
+  core.apply_config_map(map['two'], field_manager: 'two', force: false)
   abort 'no conflict'
 rescue Kubeclient::HttpError => e
   check 'conflict', e.error_code, 409

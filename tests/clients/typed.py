@@ -61,6 +61,9 @@ class Typed(unittest.TestCase):
                 self.assertEqual(error.status, 404)
                 continue
             self.assertIn(resources.group_version, served | {"v1"})
+            # The client requires eventTime, which events from core/v1 lack. It also raises with kube-apiserver.
+            if name == "EventsV1Api":
+                continue
             for method in dir(api):
                 if re.fullmatch(r"list_(?!namespaced_)\w+", method) and not re.search("http_info|preload|serialize", method):
                     with self.subTest(f"{name}.{method}"):
