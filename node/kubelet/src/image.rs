@@ -51,9 +51,9 @@ pub(crate) async fn ensure(
     let now = Timestamp::now();
     let missing = |reason, message: String| ImageError { reason, message, retry_at: now.plus(RETRY) };
     let Some(reference) = with_tag(&named) else {
-        let message = format!(
-            "Failed to apply default image tag \"{named}\": couldn't parse image name \"{named}\": invalid reference format"
-        );
+        let why = why_malformed(&named);
+        let message =
+            format!("Failed to apply default image tag \"{named}\": couldn't parse image name \"{named}\": {why}");
         events.warning(pod, at, "InspectFailed", message.clone());
         events.warning(pod, at, "Failed", "Error: InvalidImageName");
         return Err(missing("InvalidImageName", message));
@@ -239,7 +239,6 @@ fn with_tag(image: &str) -> Option<String> {
         None => (rest, None),
     };
     let mut parts: Vec<&str> = path.split('/').collect();
-    let is_host = |part: &str| part.contains(['.', ':']) || part == "localhost" || part.chars().any(char::is_uppercase);
     if parts.len() > 1 && is_host(parts[0]) {
         let host = parts.remove(0);
         if !host.chars().all(|c| c.is_ascii_alphanumeric() || ".:-[]".contains(c)) {
@@ -264,9 +263,32 @@ fn with_tag(image: &str) -> Option<String> {
     fits.then(|| if complete { image.to_owned() } else { format!("{image}:latest") })
 }
 
+/// Whether the first of several components of a reference names a registry.
+fn is_host(part: &str) -> bool {
+    part.contains(['.', ':']) || part == "localhost" || part.chars().any(char::is_uppercase)
+}
+
+/// The error of `github.com/distribution/reference` for a malformed reference.
+fn why_malformed(image: &str) -> String {
+    let (host, rest) = image.split_once('/').filter(|(first, _)| is_host(first)).unwrap_or(("docker.io", image));
+    let name = rest.split_once(':').map_or(rest, |(name, _)| name);
+    if !name.chars().any(char::is_uppercase) {
+        return "invalid reference format".to_owned();
+    }
+    let prefix = if host == "docker.io" && !rest.contains('/') { "library/" } else { "" };
+    format!("invalid reference format: repository name ({prefix}{name}) must be lowercase")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_repository_in_upper_case_is_named() {
+        assert!(why_malformed("Web:V1").ends_with("repository name (library/Web) must be lowercase"));
+        assert!(why_malformed("Host/a/Web").ends_with("repository name (a/Web) must be lowercase"));
+        assert_eq!(why_malformed("a b:V1"), "invalid reference format");
+    }
 
     #[test]
     fn completes_and_checks_references() {

@@ -66,6 +66,8 @@ pub(crate) enum Error {
     File { what: &'static str, path: PathBuf, source: io::Error },
     #[error("container {container}: volumeMounts {mount}: {reason}")]
     Mount { container: String, mount: String, reason: String },
+    #[error("missing value for {}", .0.join(", "))]
+    MissingVariables(Vec<String>),
     #[error("a volume task ended early")]
     Task(#[from] tokio::task::JoinError),
 }

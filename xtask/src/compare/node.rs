@@ -131,7 +131,8 @@ impl Side {
         Ok(serde_json::from_value(list["items"].take())?)
     }
 
-    /// Waits until each pod is ready, has ended or has a warning, and nothing changes any more.
+    /// Waits until each pod is ready, has ended, or has a warning or an ended container, and
+    /// nothing changes any more.
     fn observe(&self, fleet: &Fleet) -> Result<Facts> {
         let (mut last, mut since) = (Facts::new(), Instant::now());
         let pods = poll("the pods to settle", WITHIN, || {
@@ -142,7 +143,7 @@ impl Side {
                 facts.iter().any(|(name, value)| match name.split_once(' ').map_or("", |(_, name)| name) {
                     "status.conditions.Ready.status" => value == "True",
                     "status.phase" => value == "Failed" || value == "Succeeded",
-                    name => name.starts_with("event.Warning"),
+                    name => name.starts_with("event.Warning") || matches("status.container*.terminated.exitCode", name),
                 })
             };
             let (are_settled, now) = (all.iter().all(is_settled), Facts::from_iter(all.into_iter().flatten()));
@@ -199,6 +200,9 @@ impl Side {
         // Paths on the node, and IDs.
         let is_local = |name: &str| [".source", ".path", ".sandbox-id"].iter().any(|end| name.ends_with(end));
         facts.iter_mut().filter(|(name, _)| is_local(name)).for_each(|(_, value)| *value = "SET".to_owned());
+        for (_, path) in facts.iter_mut().filter(|(name, _)| name.ends_with(".sandbox-log-directory")) {
+            path.drain(..path.rfind('/').unwrap_or(0));
+        }
         Ok(facts)
     }
 

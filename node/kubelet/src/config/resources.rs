@@ -218,6 +218,35 @@ pub(crate) fn pod_resources(spec: &PodSpec) -> v1::LinuxContainerResources {
     }
 }
 
+/// The pod's requests and limits, by which a runtime sizes a virtual machine. Unlike in
+/// [`pod_resources`], containers without a limit count as zero, and the overhead is separate.
+pub(super) fn sandbox_resources(spec: &PodSpec) -> v1::LinuxContainerResources {
+    let most = |name: &str| {
+        let of = |container: &Container| container.resources.as_ref().and_then(|own| limit(own, name)).unwrap_or(0);
+        spec.resources.as_ref().and_then(|own| limit(own, name)).unwrap_or_else(|| aggregate_containers(spec, of))
+    };
+    sandbox_settings(total_request(spec, "cpu"), Requests { cpu: most("cpu"), memory: most("memory") })
+}
+
+/// The overhead of the pod's RuntimeClass, as both request and limit.
+pub(super) fn sandbox_overhead(spec: &PodSpec) -> v1::LinuxContainerResources {
+    spec.overhead
+        .as_ref()
+        .map(Requests::of)
+        .map(|overhead| sandbox_settings(overhead.cpu, overhead))
+        .unwrap_or_default()
+}
+
+fn sandbox_settings(cpu_request: i64, most: Requests) -> v1::LinuxContainerResources {
+    v1::LinuxContainerResources {
+        cpu_period: CPU_PERIOD_US,
+        cpu_quota: if most.cpu > 0 { quota(most.cpu) } else { 0 },
+        cpu_shares: shares(cpu_request),
+        memory_limit_in_bytes: most.memory,
+        ..v1::LinuxContainerResources::default()
+    }
+}
+
 /// The settings of the parent cgroup of all pods, for the given limits.
 pub(crate) fn all_pods_resources(most: Requests) -> v1::LinuxContainerResources {
     v1::LinuxContainerResources {
@@ -285,6 +314,14 @@ mod tests {
         let containers: Vec<_> =
             resources.iter().enumerate().map(|(n, own)| json!({"name": format!("c{n}"), "resources": own})).collect();
         serde_json::from_value(json!({"containers": containers})).unwrap()
+    }
+
+    #[test]
+    fn a_sandbox_gets_the_limits_that_there_are_and_the_overhead_apart() {
+        let mut spec = spec(&[json!({"limits": {"memory": "1Ki"}}), json!({})]);
+        spec.overhead = serde_json::from_value(json!({"cpu": "250m", "memory": "100"})).unwrap();
+        let limits = |held: v1::LinuxContainerResources| (held.cpu_quota, held.memory_limit_in_bytes);
+        assert_eq!([sandbox_resources(&spec), sandbox_overhead(&spec)].map(limits), [(0, 1024), (25_000, 100)]);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use skep_cri::v1;
 
 use super::names::{LABEL, hostname};
-use super::{HostDns, pod_dns, pod_resources, security};
+use super::{HostDns, pod_dns, resources, security};
 use crate::Options;
 use crate::budget::Budget;
 use crate::pod::PodKey;
@@ -37,7 +37,8 @@ pub(crate) fn sandbox_config(
         spec.containers.iter().chain(spec.init_containers.iter().flatten()).any(|container| {
             container.security_context.as_ref().is_some_and(|context| context.privileged == Some(true))
         });
-    let sysctls = context.sysctls.iter().flatten().map(|sysctl| (sysctl.name.clone(), sysctl.value.clone())).collect();
+    let sysctls = context.sysctls.iter().flatten();
+    let sysctls = sysctls.map(|sysctl| (security::sysctl_name(&sysctl.name), sysctl.value.clone())).collect();
     let (short, full) = hostname(pod, &options.cluster_domain);
     let hostname = full.filter(|_| spec.set_hostname_as_fqdn == Some(true)).unwrap_or(short);
     v1::PodSandboxConfig {
@@ -67,8 +68,8 @@ pub(crate) fn sandbox_config(
                 ..v1::LinuxSandboxSecurityContext::default()
             }),
             sysctls,
-            overhead: None,
-            resources: Some(pod_resources(spec)),
+            overhead: Some(resources::sandbox_overhead(spec)),
+            resources: Some(resources::sandbox_resources(spec)),
         }),
     }
 }

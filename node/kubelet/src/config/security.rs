@@ -52,10 +52,19 @@ const SAFE_SYSCTLS: [&str; 14] = [
 /// Namespaced sysctls. All others are node-wide and cannot be allowlisted.
 const NAMESPACED_SYSCTLS: [&str; 5] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue.", "net."];
 
-/// Why a pod's first forbidden sysctl is forbidden. Names may have slashes instead of dots.
+/// A sysctl's name with dots as separators. If its first separator is a slash, dots and slashes
+/// change places (sysctl.d(5)).
+pub(super) fn sysctl_name(name: &str) -> String {
+    if name.matches(['.', '/']).next() != Some("/") {
+        return name.to_owned();
+    }
+    name.split('/').map(|part| part.replace('.', "/")).collect::<Vec<_>>().join(".")
+}
+
+/// Why a pod's first forbidden sysctl is forbidden.
 pub(crate) fn forbidden_sysctl(spec: &PodSpec, allowed: &[String]) -> Option<String> {
     let sysctls = spec.security_context.as_ref().and_then(|context| context.sysctls.as_deref()).unwrap_or_default();
-    sysctls.iter().map(|sysctl| sysctl.name.replace('/', ".")).find_map(|name| {
+    sysctls.iter().map(|sysctl| sysctl_name(&sysctl.name)).find_map(|name| {
         let (shared, namespace) = match name.starts_with("net.") {
             true => (spec.host_network, "net"),
             false => (spec.host_ipc, "ipc"),
@@ -243,6 +252,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_dot_in_an_interface_name_is_no_separator() {
+        for name in ["net/ipv4/conf/eth0.5/rp_filter", "net.ipv4.conf.eth0/5.rp_filter"] {
+            assert_eq!(sysctl_name(name), "net.ipv4.conf.eth0/5.rp_filter");
+        }
+    }
 
     #[test]
     fn only_safe_sysctls_of_the_pod_are_allowed() {

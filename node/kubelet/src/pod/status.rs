@@ -278,7 +278,9 @@ fn restart_reason(
     own_round: u32,
     exit: &Exit,
 ) -> Option<ContainerStateWaiting> {
-    if input.stop {
+    let is_added = spec.ephemeral_containers.iter().flatten().any(|added| added.name == container.name);
+    let restarts_all = own_round < round(spec, input.runtime);
+    if input.stop || is_added || (!restarts_all && at_exit(spec, container, exit.code) == AtExit::Nothing) {
         return None;
     }
     if let Some(failure) = input.failures.get(&container.name) {
@@ -287,14 +289,8 @@ fn restart_reason(
     if input.busy.contains(&container.name) {
         return None;
     }
-    if spec.ephemeral_containers.iter().flatten().any(|added| added.name == container.name) {
-        return None;
-    }
-    if own_round < round(spec, input.runtime) {
+    if restarts_all {
         return Some(waiting_state("RestartingAllContainers", ""));
-    }
-    if at_exit(spec, container, exit.code) == AtExit::Nothing {
-        return None;
     }
     let (delay, _) = input.backoffs.waiting(&backoff_key(container), exit.finished, input.now)?;
     let pod = &input.pod.metadata;

@@ -74,6 +74,8 @@ struct Worker {
     /// The pod, with its allocated requests and limits. Shared with its tasks.
     pod: Arc<Pod>,
     resources: Resources,
+    /// When the worker first saw the pod.
+    seen: Timestamp,
     /// The arrival time of a pod that is not running yet.
     arrived: Option<Instant>,
     gone: bool,
@@ -129,6 +131,7 @@ impl Worker {
             key: PodKey::of(&pod),
             resources: Resources::of(&pod),
             probes: Probes::new(context.clone(), wake.clone()),
+            seen: Timestamp::now(),
             arrived: is_new(&pod).then(Instant::now),
             gone: false,
             is_static,

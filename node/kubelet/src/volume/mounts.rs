@@ -104,7 +104,7 @@ fn volume_mount(input: &MountInput<'_>, index: usize, mount: &VolumeMount) -> Re
     let mut host_path = plugin.host_path(&record);
     let sub_path = match (&mount.sub_path, &mount.sub_path_expr) {
         (Some(path), _) if !path.is_empty() => Some(path.clone()),
-        (_, Some(text)) if !text.is_empty() => Some(expand_sub_path(text, input.env).map_err(refuse)?),
+        (_, Some(text)) if !text.is_empty() => Some(expand_sub_path(text, input.env, refuse)?),
         _ => None,
     };
     if let Some(sub_path) = sub_path {
@@ -143,7 +143,7 @@ fn absolute(path: &str) -> String {
 
 /// Expands a `subPathExpr`. An empty variable is an error, since pods would share a directory that
 /// is meant for one.
-fn expand_sub_path(text: &str, env: &[(String, String)]) -> Result<String, String> {
+fn expand_sub_path(text: &str, env: &[(String, String)], refuse: impl Fn(String) -> Error) -> Result<String, Error> {
     let (env, missing) = (by_name(env), RefCell::new(BTreeSet::new()));
     let lookup = |name: &str| {
         let value = env.get(name).copied().filter(|value| !value.is_empty());
@@ -153,9 +153,9 @@ fn expand_sub_path(text: &str, env: &[(String, String)]) -> Result<String, Strin
         value
     };
     let path = expand(text, lookup, &mut Budget::new(SUB_PATH_BYTES_MAX, "a path"));
-    let path = path.map_err(|exceeded| format!("subPathExpr: {exceeded}"))?;
+    let path = path.map_err(|exceeded| refuse(format!("subPathExpr: {exceeded}")))?;
     let missing = Vec::from_iter(missing.into_inner());
-    if missing.is_empty() { Ok(path) } else { Err(format!("missing value for {}", missing.join(", "))) }
+    if missing.is_empty() { Ok(path) } else { Err(Error::MissingVariables(missing)) }
 }
 
 #[cfg(test)]
@@ -165,7 +165,8 @@ mod tests {
     #[test]
     fn a_sub_path_needs_all_its_variables() {
         let env = [("POD", "p"), ("EMPTY", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        assert_eq!(expand_sub_path("logs/$(POD)", &env).unwrap(), "logs/p");
-        assert_eq!(expand_sub_path("$(NONE)/$(EMPTY)", &env).unwrap_err(), "missing value for EMPTY, NONE");
+        let expand = |text| expand_sub_path(text, &env, |reason| Error::set_up("v", reason));
+        assert_eq!(expand("logs/$(POD)").unwrap(), "logs/p");
+        assert_eq!(expand("$(NONE)/$(EMPTY)").unwrap_err().to_string(), "missing value for EMPTY, NONE");
     }
 }

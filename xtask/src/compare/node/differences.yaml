@@ -7,3 +7,13 @@
   facts: ["* oci.*.linux.cgroupsPath"]
 - reason: The pause container has a seccomp profile only if the pod has one or shares its PID namespace.
   facts: ["* oci.sandbox.linux.seccomp"]
+- reason: Kubernetes 1.36 added a pod's own resources to its status.
+  facts: ["pod-level status.resources.*", "pod-level status.allocatedResources.*"]
+- reason: Both show their runtime's hostname. Skep's node in a network namespace has its own; the kubelet's has the machine's.
+  facts:
+  - host-namespaces hostname
+  - host-namespaces env.HOSTNAME
+  - host-namespaces content./etc/hostname
+  - host-namespaces oci.main.process.env
+- reason: If the deadline passes while the sandbox is created, Skep tries no container. The kubelet finishes its sync first.
+  facts: ["deadline event.Warning.ErrImageNeverPull.*", "deadline event.Warning.Failed.*"]

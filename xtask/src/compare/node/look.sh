@@ -22,7 +22,7 @@ look() {
             *) echo "content.$file=$(tr '\n' '|' <"$file")" ;;
             esac
         done
-    } | sed -E 's/\.\.[0-9_]+\.[0-9]+/..TIME/'
+    } | sed -E 's/\.\.[0-9_]+\.[0-9]+/..TIME/; s/(config\.seen=")[-0-9T:]{19}\.[0-9]{9}Z/\1TIME/'
 }
 look "$@" >"/out/$POD.new" 2>/dev/null
 mv "/out/$POD.new" "/out/$POD"

@@ -189,6 +189,20 @@ fn a_missing_image_shows_its_reason() {
 }
 
 #[test]
+fn a_container_that_failed_to_start_waits_only_for_a_restart() {
+    for (policy, is_waiting) in [("Never", false), ("OnFailure", true)] {
+        let spec = json!({"restartPolicy": policy, "containers": [{"name": "a"}, {"name": "b"}]});
+        let mut world = world(spec).sandbox(true).has("a", 0, exited(128)).has("b", 0, running());
+        let reason = "RunContainerError".to_owned();
+        world
+            .failures
+            .insert("a".to_owned(), Failure { reason, message: String::new(), since: at(99), retry_at: at(104) });
+        let state = world.build().container_statuses.unwrap().remove(0).state.unwrap();
+        assert_eq!((state.waiting.is_some(), state.terminated.is_some()), (is_waiting, !is_waiting), "{policy}");
+    }
+}
+
+#[test]
 fn phases_at_the_end() {
     let two = |policy: &str| json!({"restartPolicy": policy, "containers": [{"name": "a"}, {"name": "b"}]});
     for (policy, codes, phase) in

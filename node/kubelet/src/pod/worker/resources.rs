@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use k8s_openapi::api::core::v1::Pod;
 use skep_clock::TimestampExt as _;
 
+use super::super::mirror::{SEEN, SOURCE};
 use super::super::runtime::Runtime;
 use super::super::{container, plan, resize};
 use super::{Applied, RESIZE, Worker, failure, terminal};
@@ -42,8 +43,11 @@ impl Resources {
 }
 
 impl Worker {
-    /// Takes the pod as the API has it, except for the resources.
+    /// Takes the pod as the API has it, except for the resources and the annotations that a
+    /// kubelet adds to its own copy (`pkg/kubelet/config`).
     pub(super) fn set_pod(&mut self, mut pod: Pod) {
+        let added = [(SOURCE.to_owned(), "api".to_owned()), (SEEN.to_owned(), format!("{:.9}", self.seen))];
+        pod.metadata.annotations.get_or_insert_default().extend(added);
         if let Some(spec) = &mut pod.spec {
             self.resources.wanted = resources_of(spec);
             set_resources(spec, &self.resources.allocation.resources);
