@@ -11,8 +11,10 @@ pub struct Place {
     shape: Shape,
     of: Type,
     omit_zero: bool,
-    /// Whether this is an object whose status is kept as written.
-    spares_status: bool,
+    /// Whether this is a whole object.
+    is_root: bool,
+    /// The field that is kept as written.
+    spared: Option<&'static str>,
 }
 
 impl Place {
@@ -23,11 +25,12 @@ impl Place {
     #[must_use]
     pub fn root(api_version: &str, kind: &str) -> Option<Self> {
         let message = Table::builtin().kind(api_version, kind)?;
-        Some(Self { spares_status: kind != "ResourceClaim", ..Self::one(Type::Message(message)) })
+        let spared = (kind != "ResourceClaim").then_some("status");
+        Some(Self { is_root: true, spared, ..Self::one(Type::Message(message)) })
     }
 
     fn one(of: Type) -> Self {
-        Self { shape: Shape::One, of, omit_zero: false, spares_status: false }
+        Self { shape: Shape::One, of, omit_zero: false, is_root: false, spared: None }
     }
 
     /// The place of a field of this message, or of an entry of this map.
@@ -35,13 +38,15 @@ impl Place {
     pub fn field(self, name: &str) -> Option<Self> {
         let table = Table::builtin();
         match (self.shape, self.of) {
-            _ if self.spares_status && name == "status" => None,
+            _ if self.spared == Some(name) => None,
             (Shape::Map, of) => Some(Self::one(of)),
             (Shape::One, Type::Message(message)) if table.union(self.of).is_none() => {
                 let named = table.named(message);
                 let field =
                     &named.get(named.binary_search_by(|named| named.field.name.as_str().cmp(name)).ok()?)?.field;
-                Some(Self { shape: field.shape, of: field.of, omit_zero: field.omit_zero, spares_status: false })
+                // An empty list resets field ownership, while an absent one keeps it.
+                let spared = (self.is_root && name == "metadata").then_some("managedFields");
+                Some(Self { shape: field.shape, omit_zero: field.omit_zero, spared, ..Self::one(field.of) })
             }
             _ => None,
         }

@@ -157,6 +157,8 @@ async fn managed_fields_can_be_set_and_reset() {
     assert_eq!((code, managers(&taken)), (200, vec!["Update heir".to_owned()]), "{taken}");
 
     for forget in [json!([{}]), json!([])] {
+        let owned = json!({"metadata": {"managedFields": taken["metadata"]["managedFields"]}});
+        assert_eq!(managers(&server.patch(&path, MERGE, &owned).await.1), ["Update heir"]);
         let (_, forgotten) = server.patch(&path, MERGE, &json!({"metadata": {"managedFields": forget}})).await;
         assert_eq!(forgotten["metadata"].get("managedFields"), None);
     }

@@ -59,14 +59,16 @@ impl Kind for Namespaces {
     }
 
     fn validate_part_update(errors: &mut Errors, _part: Subresource, new: &Namespace, _old: &Namespace) {
-        Self::validate(errors, new);
+        let path = Path::root("spec.finalizers");
+        for (index, name) in Self::spec_finalizers(new).iter().enumerate() {
+            validate_finalizer(errors, &path.index(index), name);
+        }
     }
 
     fn validate(errors: &mut Errors, object: &Namespace) {
         let path = Path::root("spec.finalizers");
         for name in Self::spec_finalizers(object) {
-            errors.invalid_each(&path, &name, names::qualified_name(&name));
-            metadata::validate_finalizer_name(errors, &path, &name);
+            validate_finalizer(errors, &path, &name);
         }
     }
 
@@ -101,4 +103,9 @@ impl Kind for Namespaces {
         let phase = object.status.as_ref().and_then(|s| s.phase.clone()).unwrap_or_default();
         vec![("status.phase", phase), ("name", object.metadata.name.clone().unwrap_or_default())]
     }
+}
+
+fn validate_finalizer(errors: &mut Errors, path: &Path<'_>, name: &str) {
+    errors.invalid_each(path, name, names::qualified_name(name));
+    metadata::validate_finalizer_name(errors, path, name);
 }

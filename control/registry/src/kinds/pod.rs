@@ -1,6 +1,7 @@
 //! Pod.
 
 mod part;
+mod status;
 mod table;
 mod validate;
 
@@ -222,7 +223,7 @@ impl Kind for Pods {
     }
 
     fn validate_status_update(errors: &mut Errors, new: &Pod, old: &Pod) {
-        validate::status(errors, new);
+        status::validate(errors, new, old);
         validate::mirror_update(errors, new, old);
     }
 }

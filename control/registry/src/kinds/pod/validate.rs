@@ -7,7 +7,6 @@ use skep_kubernetes::nodeaffinity::required_node_affinity;
 
 use super::part::MIRROR;
 use crate::field::{Errors, Path};
-use crate::names;
 use crate::pod_spec;
 
 const UPDATABLE: &str = "pod updates may not change fields other than `spec.containers[*].image`,\
@@ -144,22 +143,6 @@ fn validate_added_tolerations(errors: &mut Errors, path: &Path<'_>, spec: &PodSp
     if was.tolerations.iter().flatten().any(|toleration| !now.contains(&unbounded(toleration))) {
         errors.forbidden(path, "existing toleration can not be modified except its tolerationSeconds");
     }
-}
-
-/// Validates a status that a kubelet reports.
-pub(super) fn status(errors: &mut Errors, pod: &Pod) {
-    let status = pod.status.clone().unwrap_or_default();
-    let path = Path::root("status.podIPs");
-    for (i, ip) in status.pod_ips.iter().flatten().enumerate() {
-        if let Err(detail) = names::ip(&ip.ip) {
-            errors.invalid(&path.index(i).child("ip"), ip.ip.as_str(), detail);
-        }
-    }
-    errors.optional_name(
-        &Path::root("status.nominatedNodeName"),
-        status.nominated_node_name.as_deref(),
-        names::dns1123_subdomain,
-    );
 }
 
 #[cfg(test)]
