@@ -49,6 +49,10 @@ const IGNORED: &[Row] = &[
         UNSUPPORTED),
     ("jobs.batch", &["spec"], "scheduling", UNSUPPORTED),
     ("cronjobs.batch", &["spec.jobTemplate.spec"], "scheduling", UNSUPPORTED),
+    ("resourceclaims.resource.k8s.io", &["spec.devices.requests.exactly|firstAvailable"], "derivedAttributes",
+        UNSUPPORTED),
+    ("resourceclaimtemplates.resource.k8s.io", &["spec.spec.devices.requests.exactly|firstAvailable"],
+        "derivedAttributes", UNSUPPORTED),
 
     ("services", &[ANNOTATIONS], "service.kubernetes.io/topology-mode|service.kubernetes.io/topology-aware-hints",
         "ignored; use spec.trafficDistribution"),

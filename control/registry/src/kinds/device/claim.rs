@@ -38,7 +38,6 @@ impl Kind for ResourceClaims {
 
     fn prepare_for_create(object: &mut ResourceClaim) {
         Self::set_status(object, None);
-        spec::drop_disabled_fields(object.spec.get_or_insert_default());
     }
 
     fn validate(errors: &mut Errors, object: &ResourceClaim) {
@@ -81,10 +80,6 @@ impl Kind for ResourceClaimTemplates {
         let template = object.spec.get_or_insert_default();
         template.metadata.get_or_insert_default();
         spec::default(template.spec.get_or_insert_default());
-    }
-
-    fn prepare_for_create(object: &mut ResourceClaimTemplate) {
-        spec::drop_disabled_fields(object.spec.get_or_insert_default().spec.get_or_insert_default());
     }
 
     fn validate(errors: &mut Errors, object: &ResourceClaimTemplate) {

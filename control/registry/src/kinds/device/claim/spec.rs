@@ -41,14 +41,6 @@ pub(super) fn default_tolerations(tolerations: &mut Option<Vec<DeviceToleration>
     tolerations.iter_mut().flatten().for_each(|toleration| default_text(&mut toleration.operator, "Equal"));
 }
 
-/// Removes fields of features that are off by default.
-pub(super) fn drop_disabled_fields(spec: &mut ResourceClaimSpec) {
-    for request in requests_mut(spec) {
-        request.exactly.iter_mut().for_each(|request| request.derived_attributes = None);
-        request.first_available.iter_mut().flatten().for_each(|request| request.derived_attributes = None);
-    }
-}
-
 fn requests_mut(spec: &mut ResourceClaimSpec) -> impl Iterator<Item = &mut DeviceRequest> {
     spec.devices.iter_mut().flat_map(|devices| devices.requests.iter_mut().flatten())
 }
