@@ -32,6 +32,9 @@ pub(crate) struct Args {
     /// Also run `./x lint --untimed`, at low priority beside the tests.
     #[arg(long)]
     lint: bool,
+    /// Only tests that match this nextest filterset, e.g. `test(/^dns::/) | package(skep-dns)`.
+    #[arg(long, short = 'E')]
+    filterset: Option<String>,
     /// Only tests whose name contains this string.
     name: Option<String>,
     /// Arguments for `cargo nextest run`, after `--`, e.g. `--no-capture`.
@@ -47,13 +50,17 @@ impl Args {
 
 /// Builds and runs the tests. The last line is nextest's summary, with any other failures.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    // nextest would run the union of that filterset and ours.
+    let is_filterset = |word: &String| word.starts_with("-E") || word.starts_with("--filterset");
+    ensure!(!args.rest.iter().any(is_filterset), "put the filterset before `--`: ./x test -E FILTERSET");
     let work = tempfile::tempdir()?;
     let (binaries, lint_log) = (work.path().join("binaries.json"), work.path().join("lint.log"));
     let mut nextest = cargo();
     let artifacts = prepare(args, &binaries, &mut nextest)?;
     let threads = 2 * std::thread::available_parallelism().map_or(1, usize::from);
+    let filterset = format!("({}) & ({})", needs::filterset(), args.filterset.as_deref().unwrap_or("all()"));
     // With the list of binaries, nextest does not wait for clippy's lock on the target directory.
-    nextest.args(["nextest", "run", "--binaries-metadata"]).arg(&binaries).args(["--filterset", &needs::filterset()]);
+    nextest.args(["nextest", "run", "--binaries-metadata"]).arg(&binaries).args(["--filterset", &filterset]);
     if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
         nextest.env("NEXTEST_TEST_THREADS", threads.to_string());
     }
