@@ -45,7 +45,7 @@ fn beside_peer(results: &mut Results) {
     let aim = |metric: &str| Aim::new("skep", metric).over(PEER);
     results.aims = vec![
         aim("create_by_1_rate").at_least(2.0),
-        aim("create_rate").at_least(4.0),
+        aim("create_rate").at_least(5.0),
         aim("get_rate").at_least(5.0),
         aim("list_time").at_most(0.2),
         aim("rss_idle").at_most(0.34),
