@@ -24,8 +24,16 @@ grep -q ' /sys/fs/cgroup cgroup2 ' "$dir/cgroups" || mount -t tmpfs tmpfs /sys/f
 while read -r _ mount type options _; do mkdir -p "$mount"; mount -t "$type" -o "$options" cgroup "$mount"; done < "$dir/cgroups"
 for path in /proc/sys/fs /proc/sys/kernel; do mount --bind -o ro $path $path; done
 for path in /dev/console /dev/kmsg /dev/tty0; do [ ! -e $path ] || mount --bind /dev/null $path; done
-mkdir /run/etc /run/etc.work /run/dbus
-mount -t overlay -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/etc.work overlay /etc
+mkdir /run/dbus /run/own
+# Of these directories, the machine's writes reach only DIR.
+mount --bind "$dir" /run/own
+for path in /etc /opt /var/lib /var/log; do
+    mkdir -p /run/upper$path /run/work$path
+    mount -t overlay -o lowerdir=$path,upperdir=/run/upper$path,workdir=/run/work$path overlay $path
+done
+mkdir -p "$dir"
+mount --bind /run/own "$dir"
+umount /run/own
 mount --make-rshared /
 printf '[Login]\nInhibitDelayMaxSec=120\n' > /etc/systemd/logind.conf
 

@@ -1,4 +1,5 @@
-//! A node on a machine with systemd: the cgroup driver, crun, and a shutdown that logind announces.
+//! A node on a machine with systemd: the cgroup driver, crun, the host's own paths, and a shutdown
+//! that logind announces.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -55,7 +56,8 @@ impl Machine {
         let unit = format!(
             "[Unit]\nDefaultDependencies=no\nAfter=logind.service\n[Service]\nStandardError=append:{}\n\
              ExecStart={} up --name {NAME} --node-ip 198.18.0.1 --link eth0 --sandbox-image {PAUSE} {} {} \
-             --cgroup-driver systemd --runtime-handler crun=crun --pod-max-pids 77 --shutdown-grace-period 30s --keep\n",
+             --cgroup-driver systemd --runtime-handler crun=crun --pod-max-pids 77 --host-paths true \
+             --shutdown-grace-period 30s --keep\n",
             log_path(NAME).display(),
             artifacts.skep.display(),
             SHARED_DISK.join(" "),
@@ -124,6 +126,7 @@ fn pods_are_slices_that_keep_their_limits_and_end_before_the_machine() -> Result
     machine.kubectl(&["exec", "crun", "--", "nc", "10.96.0.1", "443", "-e", "true"])?;
     let handled = fs::read_dir(state_dir(NAME).join("containerd/handlers/crun/k8s.io"))?.flatten();
     assert_eq!(handled.filter(|entry| entry.path().join("status").exists()).count(), 2, "crun's own records");
+    machine.run("ls -L /var/log/containers/crun_default_c-*.log /etc/cni/net.d/10-skep.conflist /opt/cni/bin/skep*")?;
 
     let uid = machine.kubectl(&["get", "pod", "runc", "-o", "jsonpath={.metadata.uid}"])?.replace('-', "_");
     let unit = format!("skep-e2e_systemd-pods-pod{uid}.slice");
