@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use http::Method;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Node, Pod, ServiceAccount};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, Client};
@@ -49,6 +49,9 @@ impl Cluster {
         let control = Control::start(&server, Writes::default(), scheduler.clone());
         let cluster = Self { server, store, stop, kubelet, control, scheduler, _dir: dir };
         cluster.add_node("small", "8").await;
+        // Pods are refused until a controller has created their service account.
+        let accounts: Api<ServiceAccount> = Api::default_namespaced(cluster.client());
+        eventually("the default service account exists", async || accounts.get("default").await.is_ok()).await;
         cluster
     }
 

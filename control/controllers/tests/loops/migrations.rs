@@ -12,9 +12,12 @@ use crate::cluster::{CA, Cluster, eventually};
 
 const DEFINITION: &str = "widgets.example.com";
 
+/// `v2` is served once it is the storage version.
 fn versions(storage: &str) -> Value {
     let schema = json!({"openAPIV3Schema": {"type": "object"}});
-    json!(["v1", "v2"].map(|name| json!({"name": name, "served": true, "storage": name == storage, "schema": schema})))
+    let version =
+        |name: &str| json!({"name": name, "served": name <= storage, "storage": name == storage, "schema": schema});
+    json!(["v1", "v2"].map(version))
 }
 
 /// Runs a migration, and returns the condition with which it ends.
@@ -41,13 +44,16 @@ async fn a_migration_rewrites_outdated_objects_and_shortens_the_stored_versions(
         "versions": versions("v1")});
     let definition = from_value(json!({"metadata": {"name": DEFINITION}, "spec": spec})).unwrap();
     definitions.create(&PostParams::default(), &definition).await.unwrap();
-    let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("example.com", "v1", "Widget"));
-    let widgets: Api<DynamicObject> = Api::default_namespaced_with(client.clone(), &resource);
-    let create = async |name: &str| widgets.create(&PostParams::default(), &DynamicObject::new(name, &resource)).await;
-    eventually("widgets are served", async || create("old").await.is_ok()).await;
+    let resource = |version| ApiResource::from_gvk(&GroupVersionKind::gvk("example.com", version, "Widget"));
+    let api = |version| Api::<DynamicObject>::default_namespaced_with(client.clone(), &resource(version));
+    let widgets = api("v1");
+    let create = async |version: &'static str, name: &str| {
+        api(version).create(&PostParams::default(), &DynamicObject::new(name, &resource(version))).await
+    };
+    eventually("v1 is served", async || create("v1", "old").await.is_ok()).await;
     let patch = Patch::Merge(json!({"spec": {"versions": versions("v2")}}));
     definitions.patch(DEFINITION, &PatchParams::default(), &patch).await.unwrap();
-    create("new").await.unwrap();
+    eventually("v2 is served", async || create("v2", "new").await.is_ok()).await;
     let revisions = async || -> Vec<Option<String>> {
         widgets.list(&ListParams::default()).await.unwrap().iter().map(|widget| widget.resource_version()).collect()
     };
