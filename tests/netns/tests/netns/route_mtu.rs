@@ -13,21 +13,21 @@ use crate::sizes::{is_echoed, stage};
 const SERVICE: SocketAddr = SocketAddr::new(ADDRESSES[1], 80);
 
 /// Changes a node's routes, and passes their MTUs to its datapath as the daemon does.
-struct Routes<'a> {
+pub(crate) struct Routes<'a> {
     cluster: &'a Cluster,
     node: &'a Member,
     uplinks: Uplinks,
 }
 
 impl<'a> Routes<'a> {
-    fn of(cluster: &'a Cluster, node: usize) -> Self {
+    pub(crate) fn of(cluster: &'a Cluster, node: usize) -> Self {
         let node = &cluster.nodes[node];
         let uplinks = cluster.block_on(Uplinks::watch(Some(&node.netns.path()), Vec::new())).unwrap();
         Self { cluster, node, uplinks }
     }
 
     /// Runs `ip -6 route`, after which the datapath needs `rows` routes.
-    fn change(&self, command: &str, rows: usize) {
+    pub(crate) fn change(&self, command: &str, rows: usize) {
         let arguments: Vec<&str> = ["-6", "route"].into_iter().chain(command.split(' ')).collect();
         self.node.netns.ip(&arguments).unwrap();
         let mut seen = self.uplinks.route_mtus();

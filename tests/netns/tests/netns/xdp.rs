@@ -12,6 +12,10 @@ use skep_netns::{
 };
 use skep_testkit::packet::{Ends, Packets};
 
+use crate::mtu::{learns, unfragmented};
+use crate::route_mtu::Routes;
+use crate::sizes::is_echoed;
+
 const PORT: u16 = 30_080;
 /// Verdicts of XDP and tcx.
 const XDP_PASS: i32 = 2;
@@ -101,6 +105,18 @@ fn a_datagram_goes_to_a_backend_that_its_service_still_has() {
         serve(&cluster, pod(&cluster, 1, 1));
         assert_eq!(ask(&socket).unwrap().0, cluster.pod(1, 1).name);
     }
+}
+
+#[test]
+fn xdp_forwards_no_packet_that_exceeds_the_mtu_of_its_route() {
+    let cluster = wired();
+    serve(&cluster, pod(&cluster, 1, 0));
+    let (node, backend, via) = (&cluster.nodes[0], cluster.pod(1, 0).addresses[1], cluster.nodes[1].spec.addresses[1]);
+    Routes::of(&cluster, 0).change(&format!("add {backend} via {via} mtu 1400"), 1);
+    let socket = unfragmented(&cluster.outside, SocketAddr::new(node.spec.addresses[1], PORT));
+    let ((), forwarded) = moved(node, Metric::XdpForward, || (0..10).for_each(|_| assert!(is_echoed(&socket, 1_352))));
+    assert!(forwarded > 10, "XDP forwards only one direction: {forwarded}");
+    learns(&socket, 1_353, 1_400);
 }
 
 #[test]
