@@ -10,10 +10,14 @@ pub enum Error {
     #[error("the datapath needs root: CAP_BPF, CAP_NET_ADMIN and CAP_SYS_ADMIN")]
     NotRoot,
     /// The kernel lacks what the programs need.
-    #[error("kernel {found} is too old: tcx needs 6.6 or later")]
-    KernelTooOld {
+    #[error(
+        "kernel {release} lacks {feature}: install Linux 6.6 or newer (Debian 12 has it in bookworm-backports), and reboot"
+    )]
+    KernelLacks {
         /// Release of the running kernel.
-        found: String,
+        release: String,
+        /// The missing feature.
+        feature: &'static str,
     },
     /// The cgroup directory is not in a cgroup2 hierarchy.
     #[error("{} is not in a cgroup2 hierarchy: mount cgroup2 and create a directory for the node", path.display())]

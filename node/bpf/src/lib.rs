@@ -61,6 +61,7 @@ pub use flows::{Sweep, Swept};
 pub use inspect::{CounterRow, EndpointRow, Inspector, MapRow, ProgramRow};
 pub use options::{Options, Sizes};
 pub use pin::{detach_all, pin_dir};
+pub use probe::probe_kernel;
 pub use reconnect::reconnect_udp_sockets;
 pub use remote::RemoteRow;
 pub use skep_abi::{

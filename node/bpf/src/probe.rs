@@ -5,21 +5,50 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::path::Path;
 
+use aya::programs::ProgramType;
+use aya::sys::{BpfHelper, is_helper_supported};
 use nix::sys::statfs::{BPF_FS_MAGIC, CGROUP2_SUPER_MAGIC, statfs};
 
-use crate::Error;
+use crate::attach::TCX_INGRESS;
 use crate::error::Context as _;
+use crate::{Error, sys};
+
+/// Every network namespace has the loopback interface, with this index.
+const LOOPBACK_IFINDEX: u32 = 1;
+
+/// The newest helper that the programs of each type call.
+const HELPERS: [(&str, ProgramType, BpfHelper); 3] = [
+    ("bpf_loop in tc programs", ProgramType::SchedClassifier, BpfHelper::BPF_FUNC_loop),
+    ("bpf_xdp_load_bytes in XDP programs", ProgramType::Xdp, BpfHelper::BPF_FUNC_xdp_load_bytes),
+    ("bpf_set_retval in socket programs", ProgramType::CgroupSockAddr, BpfHelper::BPF_FUNC_set_retval),
+];
+
+/// Asks the kernel for the features that the programs need. Its version says nothing, because
+/// distributions backport features, and build kernels without them. Needs root.
+///
+/// # Errors
+/// [`Error::KernelLacks`] with the first missing feature.
+pub fn probe_kernel() -> Result<(), Error> {
+    let lacks = |feature| {
+        let uname = nix::sys::utsname::uname().context(|| "read the kernel's release".to_owned())?;
+        Err(Error::KernelLacks { release: uname.release().to_string_lossy().into_owned(), feature })
+    };
+    match sys::programs_at(LOOPBACK_IFINDEX, TCX_INGRESS) {
+        Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => return lacks("bpf(2)"),
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => return lacks("tcx"),
+        queried => queried.context(|| "query the programs of the loopback interface".to_owned())?,
+    };
+    // If a probe itself fails, loading the programs gives the better error.
+    let missing = HELPERS.iter().find(|(_, kind, helper)| matches!(is_helper_supported(*kind, *helper), Ok(false)));
+    missing.map_or(Ok(()), |(feature, ..)| lacks(feature))
+}
 
 /// Checks user, kernel and cgroup hierarchy.
 pub(crate) fn probe_host(cgroup: &Path) -> Result<(), Error> {
     if !nix::unistd::geteuid().is_root() {
         return Err(Error::NotRoot);
     }
-    let uname = nix::sys::utsname::uname().context(|| "read the kernel's release".to_owned())?;
-    let release = uname.release().to_string_lossy();
-    if !is_at_least(&release, (6, 6)) {
-        return Err(Error::KernelTooOld { found: release.into_owned() });
-    }
+    probe_kernel()?;
     match statfs(cgroup) {
         Ok(stat) if stat.filesystem_type() == CGROUP2_SUPER_MAGIC => Ok(()),
         _ => Err(Error::NoCgroup2 { path: cgroup.to_owned() }),
@@ -47,23 +76,4 @@ pub(crate) fn socket_option(socket: &UdpSocket, name: i32) -> io::Result<u64> {
     let ret =
         unsafe { libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, name, (&raw mut value).cast(), &raw mut len) };
     if ret == 0 { Ok(value) } else { Err(io::Error::last_os_error()) }
-}
-
-fn is_at_least(release: &str, floor: (u32, u32)) -> bool {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|part| part.parse().unwrap_or(0));
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= floor
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn releases_compare_by_number() {
-        for (release, enough) in
-            [("6.6.0", true), ("6.18.44-x", true), ("7.0", true), ("6.1.0-13-amd64", false), ("", false)]
-        {
-            assert_eq!(is_at_least(release, (6, 6)), enough, "{release}");
-        }
-    }
 }

@@ -65,11 +65,9 @@ fn hosts_that_cannot_run_a_node_are_told_why() -> Result<()> {
     let no_cgroup2 = said(&changed(unmount), "e2e-f-cgroup2")?;
     assert!(no_cgroup2.contains("mount -t cgroup2 none /sys/fs/cgroup"), "{no_cgroup2}");
 
-    let old = said(&["setarch", "--uname-2.6"], "e2e-f-old")?;
-    assert!(old.contains("is too old: 6.6 or newer is needed"), "{old}");
-
     let hide = "mount --bind /dev/null \"$(command -v containerd)\"; exec \"$@\"";
-    let missing = said(&changed(hide), "e2e-f-missing")?;
+    // The kernel claims to be Linux 2.6, and passes the checks before this one by its features.
+    let missing = said(&[&["setarch", "--uname-2.6"], changed(hide).as_slice()].concat(), "e2e-f-missing")?;
     assert!(missing.contains("containerd is not installed: apt-get install containerd runc"), "{missing}");
 
     let nobody = said(&["setpriv", "--reuid", "65534", "--clear-groups"], "e2e-f-nobody")?;
