@@ -24,7 +24,7 @@ use crate::sysctl;
 const GATEWAY_V4: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
 const GATEWAY_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
 /// The prefix of the names of pod interfaces on the node.
-pub(crate) const HOST_PREFIX: &str = "skp";
+pub const HOST_PREFIX: &str = "skp";
 /// The default MTU of Ethernet.
 const MTU_DEFAULT: u32 = 1500;
 
@@ -89,7 +89,7 @@ pub(crate) struct Pod {
 /// The node's side of the pod network. It handles one call at a time, as the kernel handles such
 /// changes one at a time too.
 pub struct Network {
-    node: Netns,
+    pub(crate) node: Netns,
     pub(crate) links: Links,
     pub(crate) node_ips: Vec<IpAddr>,
     mtu: u32,
@@ -348,6 +348,22 @@ impl Network {
             links.add_neighbour(index, address, attachment.pod_mac).await?;
         }
         Ok(())
+    }
+
+    /// Writes the routes to local pods that are not among `held`, and returns their number. The
+    /// kernel removes them with the node's address, which is their source.
+    pub(crate) async fn restore_pod_routes(&self, held: &BTreeSet<IpNet>) -> io::Result<usize> {
+        let (state, mut written) = (self.state.lock().await, 0);
+        for lease in state.leases.iter() {
+            for &address in lease.addresses.iter().filter(|address| !held.contains(&IpNet::from(**address))) {
+                // The interface disappears with the pod's network namespace, possibly before DEL.
+                if self.links.get(&lease.host_ifname).await?.is_some() {
+                    self.links.add_host_route(address, lease.host_ifindex, self.node_ip(address)).await?;
+                    written += 1;
+                }
+            }
+        }
+        Ok(written)
     }
 
     /// The node's own address of the same family.

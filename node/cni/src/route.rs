@@ -1,10 +1,15 @@
 //! Routes to the pods of other nodes. The node's own traffic uses them, and so do packets that the
 //! BPF programs pass to the stack.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use futures::stream::{BoxStream, StreamExt as _};
 use ipnet::IpNet;
+use rtnetlink::MulticastGroup;
+use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteIp6Tunnel, RouteIp6TunnelFlags, RouteIpTunnel, RouteLwTunnelEncap, RouteMessage,
     RouteProtocol, RouteScope, RouteType,
@@ -56,31 +61,45 @@ pub async fn remove_routes() -> io::Result<()> {
 }
 
 impl Network {
-    /// Replaces all of our routes to pods with these. `vni` is the tunnel's network identifier.
+    /// Yields whenever routes to pods may have been lost, and can be written again.
     ///
     /// # Errors
-    /// Routes cannot be listed or removed.
+    /// No netlink socket can be opened.
+    pub async fn route_losses(&self) -> io::Result<BoxStream<'static, ()>> {
+        let groups = [MulticastGroup::Ipv4Route, MulticastGroup::Ipv6Route];
+        let (connection, _, events) = self.node.run(move || rtnetlink::new_multicast_connection(&groups)).await?;
+        let losses = events.filter(|(event, _)| std::future::ready(may_follow_loss(event))).map(drop);
+        Ok(losses.take_until(connection).boxed())
+    }
+
+    /// Replaces all of our routes to other nodes' pods with these, and restores those to local
+    /// pods. `vni` is the tunnel's network identifier.
+    ///
+    /// # Errors
+    /// Routes cannot be listed, restored or removed.
     pub async fn sync_routes(&self, specs: &[RouteSpec], vni: u32) -> io::Result<RoutesApplied> {
-        let held: Vec<RouteMessage> =
-            self.links.routes().await?.into_iter().filter(|route| route.header.protocol == PROTOCOL).collect();
+        let (held, others): (Vec<_>, Vec<_>) =
+            self.links.routes().await?.into_iter().partition(|route| route.header.protocol == PROTOCOL);
         let overlay = self.links.get(OVERLAY).await?.map(|link| link.index);
         let mut applied = RoutesApplied::default();
-        for spec in specs {
-            if held.iter().any(|route| decode(route).as_ref() == Some(spec)) {
-                continue;
-            }
+        let current: BTreeSet<RouteSpec> = held.iter().filter_map(decode).collect();
+        for spec in specs.iter().filter(|spec| !current.contains(spec)) {
             let wanted = self.route(spec, overlay, vni);
             match async { self.links.replace_route(wanted?).await }.await {
                 Ok(()) => applied.written += 1,
                 Err(source) => applied.refused.push(RouteRefused { route: spec.clone(), source }),
             }
         }
+        let prefixes: BTreeSet<IpNet> = specs.iter().map(|spec| spec.prefix).collect();
         for route in held {
             // Only the prefix is compared: a route with another gateway was replaced above.
-            if prefix(&route).is_none_or(|prefix| specs.iter().all(|spec| spec.prefix != prefix)) {
+            if prefix(&route).is_none_or(|prefix| !prefixes.contains(&prefix)) {
                 self.links.remove_route(route).await?;
                 applied.removed += 1;
             }
+        }
+        if !specs.is_empty() {
+            applied.written += self.restore_pod_routes(&others.iter().filter_map(prefix).collect()).await?;
         }
         Ok(applied)
     }
@@ -135,6 +154,20 @@ impl Network {
             }
         };
         Ok(route.build())
+    }
+}
+
+/// The kernel removes IPv4 routes without an event if their interface goes down, or their source
+/// address is removed. It does announce its own routes when the interface or the address is back.
+fn may_follow_loss(event: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
+    match &event.payload {
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(RouteMessage { header, .. })) => {
+            header.protocol == RouteProtocol::Kernel && matches!(header.kind, RouteType::Unicast | RouteType::Local)
+        }
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelRoute(route)) => route.header.protocol == PROTOCOL,
+        NetlinkPayload::InnerMessage(_) => false,
+        // Events were lost.
+        _ => true,
     }
 }
 

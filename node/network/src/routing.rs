@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
@@ -13,7 +14,7 @@ use skep_netmodel::{Nodes, RoutingMode, RoutingSpec, plan_routing};
 use tokio_util::sync::CancellationToken;
 
 use crate::Options;
-use crate::inputs::{Inputs, Listing, Update};
+use crate::inputs::{Inputs, Listing, Update, inputs};
 
 /// Creates or removes the tunnel device. Returns the number of bytes that the tunnel adds to a
 /// packet.
@@ -63,14 +64,18 @@ impl Routing {
         Routing { options, datapath, network, nodes: Nodes::new(), listing: Listing::new() }
     }
 
-    /// Follows the Nodes and writes until `stop`.
+    /// Follows the Nodes and the kernel's routes, and writes until `stop`.
     pub(crate) async fn run(mut self, nodes: Events<Node>, stop: CancellationToken) {
-        let mut inputs = Inputs::new([nodes]);
+        let losses = match self.network.route_losses().await {
+            Ok(losses) => losses.map(|()| None).boxed(),
+            Err(error) => return tracing::error!(%error, "failed to watch routes; restarting the routing loop"),
+        };
+        let mut inputs = Inputs::new([inputs(nodes, Some), losses]);
         while let Some(batch) = inputs.next(&stop).await {
             // An empty batch means that it is time to retry.
             let mut changed = batch.is_empty();
             for event in batch {
-                changed |= self.handle(event);
+                changed |= event.is_none_or(|event| self.handle(event));
             }
             if !changed || !self.listing.is_complete() {
                 continue;

@@ -3,10 +3,12 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::IpAddr;
+use std::time::Duration;
 
+use futures::StreamExt as _;
 use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
-use skep_netns::{Cluster, POD_PORT, Server, Setup, ask, call, datagrams, moved};
+use skep_netns::{Cluster, LINK, POD_PORT, Server, Setup, ask, call, datagrams, moved};
 
 fn cluster(routing: RoutingMode) -> Cluster {
     Cluster::new(&Setup { routing, pods: 2, ..Setup::default() })
@@ -235,4 +237,24 @@ fn verification_finds_a_missing_program_of_the_tunnel() {
     assert_eq!(missing(), [""; 0]);
     std::fs::remove_file(node.pin_dir().join("links/overlay_egress")).unwrap();
     assert_eq!(missing(), ["overlay_egress"]);
+}
+
+/// Linux 6.12 and 7.3 remove IPv4 routes with their source address, without an event for them.
+#[test]
+fn routes_are_restored_when_the_nodes_address_is_back() {
+    let cluster = cluster(Native);
+    let node = &cluster.nodes[0];
+    let specs = cluster.block_on(node.network.routes()).unwrap();
+    let mut losses = cluster.block_on(node.network.route_losses()).unwrap();
+    let address = format!("{}/24", node.spec.addresses[0]);
+    for verb in ["del", "add"] {
+        node.netns.ip(&["address", verb, &address, "dev", LINK]).unwrap();
+    }
+    cluster.block_on(async { tokio::time::timeout(Duration::from_secs(60), losses.next()).await }).unwrap().unwrap();
+    let written = || cluster.block_on(node.network.sync_routes(&specs, skep_bpf::OVERLAY_VNI)).unwrap().written;
+    // The routes to the other node's pods, and to both local pods.
+    assert_eq!((written(), written()), (3, 0));
+    for pod in [cluster.pod(0, 1), cluster.pod(1, 0)] {
+        call(&node.netns, pod.addresses[0]).unwrap();
+    }
 }
