@@ -110,11 +110,13 @@ fn hold(skb: &Skb, key: &mut HeldKey) -> Result<TcVerdict, Malformed> {
     // ended.
     let copy = unsafe { &mut *copy };
     (copy.arrived_ns, copy.len) = (Flows.now_ns(), u64::from(skb.len()).wrapping_sub(ETH_LEN as u64));
-    while key.number < HELD_PER_DATAGRAM_MAX && HELD_FRAGMENTS.get_ptr(&*key).is_some() {
-        key.number += 1;
-    }
+    // The counter must stay in a register: Linux 6.12 loses track of a `u32` within the key.
+    let free = (0..HELD_PER_DATAGRAM_MAX).find(|number| {
+        key.number = *number;
+        HELD_FRAGMENTS.get_ptr(&*key).is_none()
+    });
     let len = copy.checked_len();
-    if len == 0 || key.number == HELD_PER_DATAGRAM_MAX {
+    if len == 0 || free.is_none() {
         return Ok(drop_packet(skb, DropReason::Fragment));
     }
     // SAFETY: the context is valid for the whole program, and `bytes` has room for `len` bytes.
@@ -165,10 +167,10 @@ impl HeldFragment {
     /// The length; 0 if it exceeds `bytes`.
     #[inline(always)]
     pub(crate) fn checked_len(&self) -> u32 {
-        // SAFETY: the field is valid. The volatile read keeps the bounds check on the register
-        // that the helpers get, where the verifier needs it.
-        let len = unsafe { (&raw const self.len).read_volatile() };
-        if len > HELD_LEN_MAX as u64 { 0 } else { len as u32 }
+        // Helpers need a length that is neither zero nor too large. The verifier sees that only if
+        // the length derives from the register that was compared, which `black_box` ensures.
+        let last = self.len.wrapping_sub(1);
+        if last < HELD_LEN_MAX as u64 { core::hint::black_box(last) as u32 + 1 } else { 0 }
     }
 }
 

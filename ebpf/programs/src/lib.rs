@@ -52,7 +52,7 @@ pub use reverse::reverse;
 pub use rewrite::Field;
 pub use serve::{Served, is_here, serve};
 pub use socket::SockAddrHook;
-pub use source::{has_hidden_packet, has_tunnel_port, is_for_tunnel, is_misplaced, is_pods, may_tunnel};
+pub use source::{has_hidden_packet, has_tunnel_port, is_for_tunnel, is_misplaced, is_of_vlan, is_pods, may_tunnel};
 pub use verdict::{DropReason, SockVerdict, TcVerdict, run_tc};
 pub use xdp::relay;
 

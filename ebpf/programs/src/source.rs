@@ -32,10 +32,15 @@ extern "C" fn has_misplaced_source(skb: *mut __sk_buff, frame: *const Frame) -> 
 /// before tc sees the frame, and would route the inner packet unchecked.
 #[inline(always)]
 pub fn has_hidden_packet(skb: &Skb) -> bool {
+    !is_of_vlan(skb) && matches!(skb.load::<2>(ETH_LEN - 2), Some([0x81, 0x00] | [0x88, 0xa8]))
+}
+
+/// Whether a frame belongs to a VLAN interface above this one. Both interfaces' hooks see it.
+#[inline(always)]
+pub fn is_of_vlan(skb: &Skb) -> bool {
     const VLAN_ID: u32 = 0x0fff;
     // SAFETY: the context is valid for the whole program.
-    let has_vlan = unsafe { (*skb.raw()).vlan_present != 0 && (*skb.raw()).vlan_tci & VLAN_ID != 0 };
-    !has_vlan && matches!(skb.load::<2>(ETH_LEN - 2), Some([0x81, 0x00] | [0x88, 0xa8]))
+    unsafe { (*skb.raw()).vlan_present != 0 && (*skb.raw()).vlan_tci & VLAN_ID != 0 }
 }
 
 /// Whether the node at `sender` may send a packet through the tunnel: it has the source address, or

@@ -44,6 +44,14 @@ pub(crate) static AT_POD: AtLink = [("podin_", "pod_ingress", TCX_EGRESS), ("pod
 /// At external interfaces. Replies must be translated before the first request comes in.
 pub(crate) static AT_UPLINK: AtLink =
     [("host_egress_", "host_egress", TCX_EGRESS), ("host_ingress_", "host_ingress", TCX_INGRESS)];
+/// At external interfaces without a link-layer header. At each hook they run in this order.
+pub(crate) static AT_L3_UPLINK: AtLink<5> = [
+    ("l3_egress_", "l3_egress", TCX_EGRESS),
+    AT_UPLINK[0],
+    ("l3_strip_", "l3_strip", TCX_EGRESS),
+    ("l3_ingress_", "l3_ingress", TCX_INGRESS),
+    AT_UPLINK[1],
+];
 /// At the tunnel's device. There is only one, so the pin names have no ifindex.
 pub(crate) static AT_OVERLAY: AtLink =
     [("overlay_egress", "overlay_egress", TCX_EGRESS), ("overlay_ingress", "overlay_ingress", TCX_INGRESS)];
@@ -68,6 +76,24 @@ pub(crate) fn attach_cgroup(pins: &Pins, programs: &Programs, cgroup: &Path) -> 
 /// Attaches the programs of an external interface.
 pub(crate) fn attach_uplink(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
     attach_link(pins, programs, &AT_UPLINK, ifindex)
+}
+
+/// Attaches the programs of an external interface without a link-layer header: all of them or none,
+/// because a part of them would corrupt its packets.
+pub(crate) fn attach_l3_uplink(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
+    let detach_all = || retain_uplinks(pins, |other| other != ifindex);
+    // A missing program would be appended, out of order.
+    if !has_link(pins, &AT_L3_UPLINK, ifindex)? {
+        detach_all()?;
+    }
+    attach_link(pins, programs, &AT_L3_UPLINK, ifindex).or_else(|error| detach_all().and(Err(error)))
+}
+
+/// The interfaces of the calling thread's network namespace that have no link-layer address, and
+/// so no such header.
+pub(crate) fn l3_links() -> Result<Vec<u32>, Error> {
+    let all = nix::ifaddrs::getifaddrs().context(|| "list interfaces".to_owned())?;
+    Ok(all.filter(|link| link.address.is_none()).filter_map(|link| link_index(&link.interface_name).ok()).collect())
 }
 
 /// Detaches the programs of external interfaces for which `is_kept` is false.
@@ -116,7 +142,11 @@ fn attach_link(pins: &Pins, programs: &Programs, all: &[(&str, &str, u32)], ifin
 
 /// Whether a pod's veth has its programs, of any version.
 pub(crate) fn has_pod(pins: &Pins, ifindex: u32) -> Result<bool, Error> {
-    for (prefix, _, attach_type) in &AT_POD {
+    has_link(pins, &AT_POD, ifindex)
+}
+
+fn has_link(pins: &Pins, all: &[(&str, &str, u32)], ifindex: u32) -> Result<bool, Error> {
+    for (prefix, _, attach_type) in all {
         if open(&pins.link(&format!("{prefix}{ifindex}")), &Target::link(ifindex, *attach_type))?.is_none() {
             return Ok(false);
         }
@@ -138,7 +168,7 @@ fn find(all: &[(&str, &'static str, u32)], name: &str) -> Option<(u32, &'static 
 
 /// As [`find`], for external interfaces.
 fn find_uplink(name: &str) -> Option<(u32, &'static str, u32)> {
-    find(&AT_UPLINK, name).or_else(|| find(&IN_DRIVER, name))
+    find(&AT_L3_UPLINK, name).or_else(|| find(&IN_DRIVER, name))
 }
 
 /// Replaces the programs of all interfaces that an earlier daemon attached. Removes the pins of

@@ -9,9 +9,12 @@ use std::path::Path;
 use skep_abi::CONFIG_FOREIGN;
 use skep_tables::Difference;
 
-use crate::attach::{AT_CGROUP, AT_OVERLAY, AT_POD, AT_UPLINK, AtLink, TCX_EGRESS, TCX_INGRESS};
+use crate::attach::{AT_CGROUP, AT_L3_UPLINK, AT_OVERLAY, AT_POD, AT_UPLINK, TCX_EGRESS, TCX_INGRESS, l3_links};
 use crate::error::Context as _;
 use crate::{Error, Inspector, sys};
+
+/// The programs that an interface should have: pin name prefix, program and attach type.
+type Expected = &'static [(&'static str, &'static str, u32)];
 
 /// The programs at a hook of an interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,21 +31,28 @@ impl Inspector {
     /// The interface hook where one of our programs belongs. `pin` names its pinned link.
     pub(crate) fn hook(&self, pin: &str, ifindex: u32, attach_type: u32) -> Result<Hook, Error> {
         let what = || format!("inspect the programs of interface {ifindex}");
-        let held = match sys::open_pin(&self.pins.link(pin)).context(what)? {
-            Some(link) => sys::info::<sys::LinkInfo>(link.as_fd()).context(what)?.prog_id,
-            None => 0,
-        };
+        let held = self.pinned_program(pin).context(what)?;
+        let chain = AT_L3_UPLINK.iter().map(|(prefix, ..)| self.pinned_program(&format!("{prefix}{ifindex}")));
+        let chain: Vec<u32> = chain.collect::<io::Result<_>>().context(what)?;
         let mut hook = Hook::default();
         for id in sys::programs_at(ifindex, attach_type).context(what)? {
             let Some(info) = program_info(id).context(what)? else { continue };
             if id == held {
                 hook.own = Some(info.tag);
+            }
+            if id == held || chain.contains(&id) {
                 continue;
             }
             let text = program_text(id, &info);
             if hook.own.is_none() { hook.before.push(text) } else { hook.after.push(text) }
         }
         Ok(hook)
+    }
+
+    /// The ID of a pinned link's program; 0 if there is no such link.
+    fn pinned_program(&self, pin: &str) -> io::Result<u32> {
+        let Some(link) = sys::open_pin(&self.pins.link(pin))? else { return Ok(0) };
+        Ok(sys::info::<sys::LinkInfo>(link.as_fd())?.prog_id)
     }
 
     /// Whether a socket program is attached.
@@ -64,10 +74,7 @@ impl Inspector {
         let dir = File::open(cgroup).context(what)?;
         let mut found = Vec::new();
         for (program, attach_type) in AT_CGROUP {
-            let own = match sys::open_pin(&self.pins.link(&format!("cgroup_{program}"))).context(what)? {
-                Some(link) => sys::info::<sys::LinkInfo>(link.as_fd()).context(what)?.prog_id,
-                None => 0,
-            };
+            let own = self.pinned_program(&format!("cgroup_{program}")).context(what)?;
             for id in sys::programs_of_sockets(dir.as_fd(), attach_type).context(what)? {
                 if id != own
                     && let Some(info) = program_info(id).context(what)?
@@ -119,10 +126,12 @@ impl Inspector {
     }
 
     /// The interfaces that should have programs, with their names and those programs.
-    fn links_with_programs(&self, overlay: u32) -> Result<BTreeMap<u32, (String, &'static AtLink)>, Error> {
-        let pods = self.endpoints()?.into_iter().map(|row| (row.ifindex, (row.pod, &AT_POD)));
-        let uplinks = self.maps.links.dump()?.into_iter().map(|(ifindex, _)| (ifindex, &AT_UPLINK));
-        let links = uplinks.chain((overlay != 0).then_some((overlay, &AT_OVERLAY)));
+    fn links_with_programs(&self, overlay: u32) -> Result<BTreeMap<u32, (String, Expected)>, Error> {
+        let pods = self.endpoints()?.into_iter().map(|row| (row.ifindex, (row.pod, &AT_POD[..])));
+        let l3_links = l3_links()?;
+        let expected = |ifindex| if l3_links.contains(&ifindex) { &AT_L3_UPLINK[..] } else { &AT_UPLINK[..] };
+        let uplinks = self.maps.links.dump()?.into_iter().map(|(ifindex, _)| (ifindex, expected(ifindex)));
+        let links = uplinks.chain((overlay != 0).then_some((overlay, &AT_OVERLAY[..])));
         Ok(pods.chain(links.map(|(ifindex, hooks)| (ifindex, (link_name(ifindex), hooks)))).collect())
     }
 }

@@ -22,7 +22,7 @@ macro_rules! object {
     };
 }
 
-static OBJECTS: [Object; 9] = [
+static OBJECTS: [Object; 10] = [
     (
         "cgroup_sock",
         object!("cgroup_sock"),
@@ -47,6 +47,7 @@ static OBJECTS: [Object; 9] = [
     ("host_egress", object!("host_egress"), &["host_egress"]),
     ("overlay_ingress", object!("overlay_ingress"), &["overlay_ingress"]),
     ("overlay_egress", object!("overlay_egress"), &["overlay_egress"]),
+    ("l3", object!("l3"), &["l3_ingress", "l3_egress", "l3_strip"]),
 ];
 
 /// The loaded programs.

@@ -30,7 +30,12 @@ pub(crate) fn attach(
     xdp: Xdp,
     tunnel: bool,
 ) -> Result<(), Error> {
+    let l3_links = attach::l3_links()?;
     let attach = |link: &LinkSpec| {
+        // XDP needs a link-layer header.
+        if l3_links.contains(&link.ifindex) {
+            return attach::attach_l3_uplink(pins, programs, link.ifindex);
+        }
         attach::attach_uplink(pins, programs, link.ifindex)?;
         // The XDP program leaves some packets to the tc programs, so these come first.
         sync_driver(pins, programs, link, xdp, tunnel)

@@ -42,7 +42,8 @@ pub(crate) struct Link {
     pub(crate) name: String,
     pub(crate) mtu: u32,
     pub(crate) mac: Option<Mac>,
-    pub(crate) is_ethernet: bool,
+    /// Whether its packets have an Ethernet header, or no link-layer header at all.
+    pub(crate) has_known_header: bool,
     pub(crate) is_veth: bool,
 }
 
@@ -336,9 +337,9 @@ fn own_address(message: &AddressMessage) -> Option<IpAddr> {
 }
 
 fn decode_link(message: &LinkMessage) -> Link {
-    let is_ethernet = message.header.link_layer_type == LinkLayerType::Ether;
+    let has_known_header = matches!(message.header.link_layer_type, LinkLayerType::Ether | LinkLayerType::None);
     let index = message.header.index;
-    let mut link = Link { index, name: String::new(), mtu: 0, mac: None, is_ethernet, is_veth: false };
+    let mut link = Link { index, name: String::new(), mtu: 0, mac: None, has_known_header, is_veth: false };
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name.clone_from(name),

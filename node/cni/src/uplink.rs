@@ -119,8 +119,8 @@ async fn observe(links: &Links, names: &[String]) -> io::Result<Vec<Uplink>> {
     let mut uplinks = Vec::new();
     for name in names {
         let Some(link) = links.get(name).await? else { continue };
-        if !link.is_ethernet {
-            tracing::warn!(name, "ignoring interface without Ethernet headers");
+        if !link.has_known_header {
+            tracing::warn!(name, "ignoring interface: only Ethernet, WireGuard and tun interfaces are supported");
             continue;
         }
         let addresses = links.addresses_beyond(link.index).await?;

@@ -20,6 +20,7 @@ mod evict;
 mod plant;
 mod probe;
 mod service;
+mod tun;
 mod urgent;
 mod world;
 
@@ -31,5 +32,6 @@ pub use plant::{delete_element, detach, drop_all, ignore_sock_ops, let_all_conne
 pub use probe::{Try, try_all};
 pub use service::{backend, cluster_ip, node_port, service};
 pub use skep_topology::*;
+pub use tun::connect_tun;
 pub use urgent::take_cpu;
 pub use world::{CLIENT, NODE, Pod, World, ask_udp, call_tcp, counter, udp_socket};

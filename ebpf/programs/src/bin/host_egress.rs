@@ -10,7 +10,7 @@ use skep_abi::{PROTO_UDP, REASON_UNKNOWN_PORT};
 use skep_logic::{Malformed, is_service_address};
 use skep_programs::{
     DropReason, Kernel, Skb, TcVerdict, avoid_host_collision, egress, endpoint, has_tunnel_port, is_of_stack,
-    masquerade, note_refusal, remote, reverse, run_tc,
+    is_of_vlan, masquerade, note_refusal, remote, reverse, run_tc,
 };
 
 #[classifier]
@@ -20,7 +20,7 @@ pub fn host_egress(ctx: TcContext) -> i32 {
 
 #[inline(always)]
 fn translate(skb: &Skb) -> Result<TcVerdict, DropReason> {
-    let Some(frame) = skb.frame()? else { return Ok(TcVerdict::Next) };
+    let Some(frame) = skb.frame()?.filter(|_| !is_of_vlan(skb)) else { return Ok(TcVerdict::Next) };
     let egress = egress(&frame.ip.src).filter(|egress| egress.addr != frame.ip.src);
     if egress.is_some() || endpoint(&frame.ip.src).is_some() {
         return if remote(&frame.ip.dst).is_none() { masquerade(skb, frame, egress) } else { Ok(TcVerdict::Next) };

@@ -6,7 +6,9 @@
 
 use aya_ebpf::{macros::classifier, programs::TcContext};
 use skep_abi::PROTO_ICMPV6;
-use skep_programs::{DropReason, Skb, TcVerdict, answer_neighbour, has_hidden_packet, is_misplaced, receive, run_tc};
+use skep_programs::{
+    DropReason, Skb, TcVerdict, answer_neighbour, has_hidden_packet, is_misplaced, is_of_vlan, receive, run_tc,
+};
 
 #[classifier]
 pub fn host_ingress(ctx: TcContext) -> i32 {
@@ -17,6 +19,7 @@ pub fn host_ingress(ctx: TcContext) -> i32 {
 fn read(skb: &Skb) -> Result<TcVerdict, DropReason> {
     match skb.frame()? {
         Some(frame) if is_misplaced(skb, frame) => Err(DropReason::PodSource),
+        Some(_) if is_of_vlan(skb) => Ok(TcVerdict::Next),
         Some(frame) => match receive(skb, frame)? {
             TcVerdict::Next if frame.ip.proto == PROTO_ICMPV6 => Ok(answer_neighbour(skb)),
             verdict => Ok(verdict),

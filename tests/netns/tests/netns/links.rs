@@ -6,8 +6,8 @@ use std::time::Duration;
 use skep_cni::{Uplink, Uplinks};
 use skep_netmodel::{Backend, Protocol};
 use skep_netns::{
-    Cluster, LINK, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call, call_at, datagrams, datagrams_at,
-    node_port, service, there_and_back,
+    Cluster, LINK, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call, call_at, connect_tun, datagrams,
+    datagrams_at, node_port, service, there_and_back,
 };
 use skep_testkit::Netns;
 
@@ -48,6 +48,11 @@ impl TwoLinks {
     fn connect_second(&self) {
         let node = &self.cluster.nodes[0].netns;
         node.ip(&["link", "add", SECOND, "type", "veth", "peer", "name", "eth0", "netns", self.beyond.name()]).unwrap();
+        self.configure_second();
+    }
+
+    fn configure_second(&self) {
+        let node = &self.cluster.nodes[0].netns;
         for (netns, device, addresses) in [(&**node, SECOND, OWN), (&self.beyond, "eth0", BEYOND)] {
             netns.ip(&["addr", "add", &format!("{}/24", addresses[0]), "dev", device]).unwrap();
             netns.ip(&["addr", "add", &format!("{}/64", addresses[1]), "dev", device, "nodad"]).unwrap();
@@ -88,6 +93,39 @@ impl TwoLinks {
 fn callers_behind_every_link_are_served_at_every_address() {
     let links = TwoLinks::new();
     links.connect_second();
+    callers_are_served(&links);
+}
+
+/// As WireGuard's and Tailscale's. The node's own traffic must survive the added header too.
+#[test]
+fn an_interface_without_ethernet_is_served_like_any_other() {
+    let links = TwoLinks::new();
+    let node = &links.cluster.nodes[0];
+    connect_tun([(&node.netns, SECOND), (&links.beyond, "eth0")]);
+    links.configure_second();
+    let missing = || {
+        let found = node.netns.enter(|| node.datapath().inspect().verify_programs().unwrap()).unwrap();
+        found.into_iter().filter(|one| one.key.ends_with(SECOND)).map(|one| one.desired).collect::<Vec<_>>()
+    };
+    assert_eq!(missing(), [""; 0]);
+    // The repair must put the program back at the start of its chain.
+    let index = links.uplinks.subscribe().borrow()[1].index;
+    std::fs::remove_file(node.pin_dir().join(format!("links/l3_egress_{index}"))).unwrap();
+    assert!(missing().contains(&"l3_egress".to_owned()));
+    links.take_up(|_| true);
+    node.kill();
+    node.revive().unwrap();
+    links.take_up(|_| true);
+    for beyond in BEYOND {
+        there_and_back(&mut call(&node.netns, ip(beyond)).unwrap().2, 100_000);
+    }
+    callers_are_served(&links);
+    pods_are_masqueraded(&links);
+    node.netns.ip(&["link", "del", SECOND]).unwrap();
+    links.beyond.ip(&["link", "del", "eth0"]).unwrap();
+}
+
+fn callers_are_served(links: &TwoLinks) {
     let cluster = &links.cluster;
     for to in 0..2 {
         links.serve(|family| backend(cluster.pod(to, 0).addresses[family], POD_PORT));
@@ -172,6 +210,10 @@ fn a_client_is_answered_by_its_link_with_two_default_routes() {
 fn pods_leave_the_cluster_under_the_address_of_their_link() {
     let links = TwoLinks::new();
     links.connect_second();
+    pods_are_masqueraded(&links);
+}
+
+fn pods_are_masqueraded(links: &TwoLinks) {
     let (node, pod) = (&links.cluster.nodes[0], links.cluster.pod(0, 0));
     for family in 0..2 {
         let ways =
