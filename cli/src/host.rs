@@ -5,8 +5,11 @@
 
 pub(crate) mod check;
 mod daemon;
+pub(crate) mod doctor;
 mod drain;
+pub(crate) mod firewall;
 pub(crate) mod install;
+mod interfaces;
 mod machine;
 mod plan;
 pub(crate) mod restart;
@@ -24,6 +27,7 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
 use self::machine::Machine;
+pub(crate) use self::machine::{check_api, check_datapath};
 use crate::config::{self, Config};
 use crate::subprocess::output;
 
@@ -71,6 +75,15 @@ impl Record {
         let config = Config::read(Path::new(config::PATH))?;
         Machine::new(&config, self.has_server, self.has_node).context(config::PATH)
     }
+}
+
+/// The admin kubeconfig of this machine's server, if it has one and the caller is root.
+pub(crate) fn admin_kubeconfig() -> Result<Option<PathBuf>> {
+    if !nix::unistd::geteuid().is_root() || !Path::new(RECORD).exists() {
+        return Ok(None);
+    }
+    let server: crate::server::Args = Config::read(Path::new(config::PATH))?.parse("server", &[])?;
+    Ok(Some(server.kubeconfig()).filter(|path| path.exists()))
 }
 
 /// Loads the daemons' environment variables, which some settings need, such as an S3 backup bucket.

@@ -7,6 +7,7 @@ mod certificate;
 mod clean;
 mod config;
 mod host;
+mod kubectl;
 mod logs;
 mod manual;
 mod net;
@@ -17,6 +18,7 @@ mod server;
 mod settings;
 mod store;
 mod subprocess;
+mod systemd;
 mod token;
 mod up;
 mod uplink;
@@ -58,6 +60,12 @@ enum Verb {
     Install(host::install::Args),
     /// Show the health of this machine and its cluster, and whether action is needed.
     Status(host::status::Args),
+    /// Send test traffic along each network path of this node, and diagnose failures.
+    Doctor(host::doctor::Args),
+    /// Open this machine's firewall for the cluster, or close it again.
+    Firewall(host::firewall::Args),
+    /// Run kubectl with the kubeconfig of this machine's server.
+    Kubectl(kubectl::Args),
     /// Validate the config and restart this machine's daemons. Pods keep running.
     Restart(host::restart::Args),
     /// Upgrade this machine's daemons to another version. Pods keep running.
@@ -116,6 +124,9 @@ fn run(verb: Verb) -> anyhow::Result<ExitCode> {
         Verb::Node(args) => node::run(&args),
         Verb::Install(args) => host::install::run(&args),
         Verb::Status(args) => host::status::run(&args),
+        Verb::Doctor(args) => host::doctor::run(&args),
+        Verb::Firewall(args) => host::firewall::run(&args),
+        Verb::Kubectl(args) => kubectl::run(&args),
         Verb::Restart(args) => host::restart::run(&args),
         Verb::Upgrade(args) => host::upgrade::run(&args),
         Verb::Uninstall(args) => host::uninstall::run(&args),

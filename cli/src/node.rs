@@ -2,15 +2,18 @@
 
 mod proxy;
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
+use futures::future::OptionFuture;
 use skep_join::{CaHash, Identity, Trust};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::settings::{self, default_state_dir};
+use crate::systemd::Manager;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -20,7 +23,8 @@ Examples:
   skep node --only service-proxy --kubeconfig /etc/kubernetes/skep.conf    replaces kube-proxy, in any cluster
   skep node --cleanup-kube-proxy                                           removes kube-proxy's leftover rules
 
-`skep token create --print-join-command` prints the first command in full. It needs the admin kubeconfig.";
+`skep token create --print-join-command` prints the first command in full. It needs the admin kubeconfig.
+Under systemd, the node reports its readiness to NOTIFY_SOCKET.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -81,6 +85,7 @@ enum Only {
 
 /// Joins the cluster and runs until SIGINT or SIGTERM.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    let manager = Manager::take()?;
     args.log.init("skep-node")?;
     if args.cleanup_kube_proxy {
         settings::enter_netns(args.netns.as_deref())?;
@@ -88,16 +93,42 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     if args.only == Some(Only::ServiceProxy) {
         settings::enter_netns(args.netns.as_deref())?;
-        return settings::block_on(proxy::run(args)).map(|()| ExitCode::SUCCESS);
+        let run = async {
+            report_readiness(manager);
+            proxy::run(args).await
+        };
+        return settings::block_on(run).map(|()| ExitCode::SUCCESS);
     }
     skep_noded::check_host(args.node.has_own_runtime())?;
     let name = args.name()?;
     settings::enter_node(args.netns.as_deref(), &name)?;
-    settings::block_on(join_and_run(args, name)).map(|()| ExitCode::SUCCESS)
+    settings::block_on(join_and_run(args, name, manager)).map(|()| ExitCode::SUCCESS)
 }
 
-async fn join_and_run(args: &Args, name: String) -> Result<()> {
+fn report_readiness(manager: Option<Manager>) {
+    if let Some(manager) = manager {
+        tokio::spawn(manager.report(crate::host::check_datapath));
+    }
+}
+
+/// Ends if the node's address changes, as by DHCP, and a new daemon can take over. Certificates,
+/// routes and the datapath all derive from that address.
+async fn follow_address(link: String, own: IpAddr, is_restarted: bool) -> anyhow::Error {
+    match crate::uplink::renumbered(&link, own).await {
+        Ok(new) if is_restarted => return anyhow!("the address of {link} changed from {own} to {new}; restarting"),
+        Ok(new) => tracing::error!(link, %own, %new, "the node's address changed; restart the node to use the new one"),
+        Err(error) => tracing::warn!(error = format!("{error:#}"), "changes of the node's address are not detected"),
+    }
+    std::future::pending().await
+}
+
+async fn join_and_run(args: &Args, name: String, manager: Option<Manager>) -> Result<()> {
     let mut node = args.options()?;
+    let detected =
+        node.links.first().cloned().zip(node.node_ips.first().copied()).filter(|_| args.node.detects_address());
+    let is_restarted = manager.is_some() && !node.teardown;
+    let renumbered = OptionFuture::from(detected.map(|(link, own)| follow_address(link, own, is_restarted)));
+    report_readiness(manager);
     crate::pause::provide(&mut node)?;
     let options = args.identity(&node);
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
@@ -114,6 +145,7 @@ async fn join_and_run(args: &Args, name: String) -> Result<()> {
     let outcome = tokio::select! {
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),
+        Some(reason) = renumbered => Err(reason),
         ended = &mut running => return ended.context("the node panicked")?.and_then(|()| bail!("the node stopped unexpectedly")),
     };
     tracing::info!("stopping");

@@ -126,10 +126,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if let Some(verb) = &args.verb {
         return settings::block_on(members::run(verb));
     }
+    let manager = crate::systemd::Manager::take()?;
     args.log.init("skep-server")?;
     let outside = settings::listen(args.listen)?;
     settings::enter_netns(args.netns.as_deref())?;
-    settings::block_on(serve(args, outside)).map(|()| ExitCode::SUCCESS)
+    settings::block_on(serve(args, outside, manager)).map(|()| ExitCode::SUCCESS)
 }
 
 /// Fetches the cluster's keys from another server, if `--join` is set and this one has not joined.
@@ -187,7 +188,7 @@ impl Args {
     }
 }
 
-async fn serve(args: &Args, outside: TcpListener) -> Result<()> {
+async fn serve(args: &Args, outside: TcpListener, manager: Option<crate::systemd::Manager>) -> Result<()> {
     let options = args.options(args.store_listen)?;
     let (advertise, kubeconfig) = (options.advertise, args.kubeconfig());
     let server = format!("https://{}", outside.local_addr()?);
@@ -211,6 +212,13 @@ async fn serve(args: &Args, outside: TcpListener) -> Result<()> {
     write_kubeconfigs(&plane).await?;
     let hash = skep_server::authority_hash(&trust.borrow().ca_bundle)?;
     tracing::info!(kubeconfig = %kubeconfig.display(), %server, %advertise, ca_cert_hash = hash, "control plane is up");
+    if let Some(manager) = manager {
+        let kubeconfig = kubeconfig.clone();
+        tokio::spawn(manager.report(move || {
+            let kubeconfig = kubeconfig.clone();
+            async move { crate::host::check_api(&kubeconfig).await }
+        }));
+    }
 
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let mut renewal = Renewal::default();

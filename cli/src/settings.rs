@@ -469,6 +469,11 @@ impl Node {
         Ok((links, node_ips, self.keep))
     }
 
+    /// Whether the node's address is whichever its interface has.
+    pub(crate) fn detects_address(&self) -> bool {
+        self.node_ip.is_empty()
+    }
+
     pub(crate) fn has_own_runtime(&self) -> bool {
         self.kubelet.outside_runtime().is_none()
     }

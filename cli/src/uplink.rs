@@ -49,6 +49,27 @@ pub(crate) fn address_of(link: &str) -> Result<IpAddr> {
     first.copied().with_context(|| format!("interface {link} has no address: set one with --node-ip"))
 }
 
+/// The interface that has an address.
+pub(crate) fn owner_of(address: IpAddr) -> Option<String> {
+    let found = getifaddrs().ok()?.find(|interface| interface.address.as_ref().and_then(ip) == Some(address));
+    found.map(|interface| interface.interface_name)
+}
+
+/// Returns the new address of an interface, once it has replaced `own`.
+pub(crate) async fn renumbered(link: &str, own: IpAddr) -> Result<IpAddr> {
+    let uplinks = skep_cni::Uplinks::watch(None, vec![link.to_owned()]).await.context("watch the node's address")?;
+    let mut seen = uplinks.subscribe();
+    loop {
+        let addresses: Vec<IpAddr> = seen.borrow_and_update().iter().flat_map(|link| link.addresses.clone()).collect();
+        if let Some(new) =
+            addresses.iter().find(|new| new.is_ipv4() == own.is_ipv4()).filter(|_| !addresses.contains(&own))
+        {
+            return Ok(*new);
+        }
+        seen.changed().await.context("watch the node's address")?;
+    }
+}
+
 fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
     let six = || address.as_sockaddr_in6().map(|six| six.ip()).filter(|six| !six.is_unicast_link_local());
     address.as_sockaddr_in().map(|four| four.ip().into()).or_else(|| six().map(IpAddr::V6))

@@ -13,6 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::{BINARY, output, remove, write};
+use crate::systemd::NOTIFY_SOCKET;
 
 /// Log directory for daemons that run without systemd.
 pub(super) const LOG_DIR: &str = "/var/log/skep";
@@ -37,6 +38,11 @@ pub(super) struct Process {
 
 pub(super) fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
+}
+
+/// Whether a systemd unit is running.
+pub(super) fn is_active(unit: &str) -> bool {
+    has_systemd() && systemctl(&["is-active", unit]).is_ok()
 }
 
 impl fmt::Display for Daemon {
@@ -70,8 +76,7 @@ impl Daemon {
     /// Restarts or starts the daemon. Returns `None` if it exited immediately.
     pub(super) fn restart(self) -> Result<Option<Process>> {
         if has_systemd() {
-            systemctl(&["restart", &self.to_string()])?;
-            return self.process();
+            return self.restart_unit();
         }
         self.stop()?;
         fs::create_dir_all(LOG_DIR).with_context(|| format!("create {LOG_DIR}"))?;
@@ -88,6 +93,35 @@ impl Daemon {
             write(self.pid_path(), format!("{pid}\n{start_ticks}\n").as_bytes(), 0o644)?;
         }
         Ok(process)
+    }
+
+    /// `systemctl restart` would wait for readiness without a timeout.
+    fn restart_unit(self) -> Result<Option<Process>> {
+        self.stop()?;
+        self.ensure_unit_type()?;
+        systemctl(&["start", "--no-block", &self.to_string()])?;
+        let began = Instant::now();
+        loop {
+            let state = systemctl(&["show", "--property=SubState", "--value", &self.to_string()])?;
+            // A start job may be waiting for the network.
+            if !matches!(state.trim(), "dead" | "failed") || began.elapsed() > STOP_TIMEOUT {
+                return self.process();
+            }
+            std::thread::sleep(STOP_INTERVAL);
+        }
+    }
+
+    /// After a rollback, the installed binary may be one that never reports its readiness.
+    fn ensure_unit_type(self) -> Result<()> {
+        let drop_in = self.unit_path().with_added_extension("d").join("10-no-notify.conf");
+        let notifies =
+            output(Command::new(BINARY).args(["node", "--help"])).is_ok_and(|help| help.contains(NOTIFY_SOCKET));
+        match (notifies, drop_in.exists()) {
+            (true, true) => remove(drop_in)?,
+            (false, false) => write(drop_in, &b"[Service]\nType=exec\nWatchdogSec=0\n"[..], 0o644)?,
+            _ => return Ok(()),
+        }
+        systemctl(&["daemon-reload"]).map(drop)
     }
 
     pub(super) fn process(self) -> Result<Option<Process>> {
@@ -188,7 +222,7 @@ impl Process {
     }
 }
 
-fn systemctl(words: &[&str]) -> Result<String> {
+pub(super) fn systemctl(words: &[&str]) -> Result<String> {
     output(Command::new("systemctl").args(words))
 }
 
@@ -208,6 +242,12 @@ mod tests {
             words.push("--join=https://192.0.2.1:6443");
             assert!(crate::Args::try_parse_from(words).is_ok(), "{daemon}");
         }
+    }
+
+    #[test]
+    fn the_help_says_that_readiness_is_reported() {
+        let help = crate::Args::try_parse_from(["skep", "node", "--help"]).err().unwrap().to_string();
+        assert!(help.contains(NOTIFY_SOCKET), "{help}");
     }
 
     #[test]

@@ -17,6 +17,7 @@ use super::plan::{Consent, Plan};
 use super::{
     BINARY, DIR, Machine, OWN_BINARY, RECORD, Record, USER, is_installed_binary, lock, open, output, user_exists, write,
 };
+use super::{firewall, interfaces};
 use crate::config::{self, Config};
 
 /// The sysctls that a node changes, relative to `/proc/sys/net`.
@@ -71,6 +72,9 @@ pub(crate) struct Args {
     /// Hash of the cluster CA's public key, sha256:HEX. May be repeated.
     #[arg(long = "ca-cert-hash", global = true, value_name = "HASH")]
     ca_cert_hashes: Vec<CaHash>,
+    /// Do not open ufw, firewalld or nftables for the cluster.
+    #[arg(long, global = true)]
+    no_firewall: bool,
     #[command(flatten)]
     wait: Wait,
     #[command(flatten)]
@@ -134,6 +138,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     for (from, to) in &images {
         plan.add(format!("copy {} to {}", from.display(), to.display()), move || write(to, open(from)?, 0o600));
     }
+    if !args.no_firewall {
+        firewall::plan_open(&mut plan, &machine).context("inspect the firewall (--no-firewall skips this)")?;
+    }
     if let Some(server) = &machine.server {
         if server.user.as_deref() == Some(USER) && !user_exists()? {
             let flags = ["--system", "--user-group", "--home-dir=/nonexistent", "--shell=/usr/sbin/nologin"];
@@ -145,6 +152,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         args.plan_start(&mut plan, &machine, Daemon::Server, &server.options.state_dir);
     }
     if let Some(node) = &machine.node {
+        interfaces::plan_install(&mut plan);
         args.plan_node(&mut plan, node, machine.server.as_ref())?;
         args.plan_start(&mut plan, &machine, Daemon::Node, &node.options.state_dir);
     }
@@ -339,9 +347,9 @@ fn check_host(machine: &Machine) -> Result<()> {
 }
 
 fn print_next_steps(machine: &Machine) {
-    println!("\nSkep is installed. Check it with `skep status`.");
+    println!("\nSkep is installed. Check it with `skep status` and `skep doctor`.");
     if let Some(server) = &machine.server {
-        println!("For kubectl:   export KUBECONFIG={}", server.kubeconfig.display());
+        println!("For kubectl:   skep kubectl get nodes, or export KUBECONFIG={}", server.kubeconfig.display());
         println!("To add nodes:  skep token create --print-install-command");
     }
     if !has_systemd() {

@@ -168,8 +168,7 @@ impl Server {
     }
 
     async fn check(&self) -> Result<()> {
-        let request = http::Request::get("/readyz").body(Vec::new())?;
-        self.client().await?.request_text(request).await.context("get /readyz")?;
+        check_api(&self.kubeconfig).await?;
         let (own, _) = self.members().await?;
         ensure!(own.is_none_or(|own| own.role != "learner"), "its store is still catching up");
         Ok(())
@@ -201,11 +200,7 @@ impl Node {
     }
 
     async fn check(&self, since: Option<Timestamp>) -> Result<()> {
-        let mut stream = TcpStream::connect(NODE_HEALTH).await.context("the node is still starting")?;
-        stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await?;
-        let mut status = [0; 12];
-        stream.read_exact(&mut status).await?;
-        ensure!(status.ends_with(b" 200"), "Services are not synced to the kernel");
+        check_datapath().await?;
         let ((client, _), name) = (self.client().await?, &self.options.name);
         if since.is_some() {
             let lease = Api::<Lease>::namespaced(client.clone(), "kube-node-lease").get(name).await?;
@@ -214,6 +209,22 @@ impl Node {
         }
         readiness(&Api::<core::Node>::all(client).get(name).await?)
     }
+}
+
+/// Checks that the server of a kubeconfig is ready.
+pub(crate) async fn check_api(kubeconfig: &Path) -> Result<()> {
+    let request = http::Request::get("/readyz").body(Vec::new())?;
+    client(kubeconfig).await?.request_text(request).await.map(drop).context("get /readyz")
+}
+
+/// Checks that the local node has written all Services to the kernel.
+pub(crate) async fn check_datapath() -> Result<()> {
+    let mut stream = TcpStream::connect(NODE_HEALTH).await.context("the node is still starting")?;
+    stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await?;
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).await?;
+    ensure!(status.ends_with(b" 200"), "Services are not synced to the kernel");
+    Ok(())
 }
 
 /// Returns the reason as an error if the Node is not ready.

@@ -31,6 +31,10 @@ impl<'a> Plan<'a> {
         self.add(what, || crate::settings::block_on(action));
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.steps.is_empty()
+    }
+
     /// Prints the steps, and returns whether to apply them.
     pub(super) fn propose(&self, consent: &Consent) -> Result<bool> {
         println!("Plan:");
@@ -54,6 +58,7 @@ impl<'a> Plan<'a> {
         for (what, action) in self.steps {
             let began = Instant::now();
             action().with_context(|| what.clone())?;
+            let what = what.lines().next().unwrap_or_default();
             // Continue even if the terminal is gone.
             let _ = writeln!(std::io::stdout(), "done in {:4.1} s: {what}", began.elapsed().as_secs_f32());
         }

@@ -15,7 +15,8 @@ use skep_join::Lifetime;
 use skep_server::{ServerEntry, StoreOptions};
 
 use super::daemon::{Daemon, has_systemd};
-use super::machine::{Server, in_time, readiness};
+use super::doctor;
+use super::machine::{Node, Server, in_time, readiness};
 use super::{BINARY, Machine, OWN_BINARY, Record, is_installed_binary, skep_version};
 use crate::net::{Format, Printer, Text, table};
 use crate::{config, describe};
@@ -87,6 +88,9 @@ async fn observe(machine: &Machine) -> Result<Vec<Finding>> {
     for daemon in machine.daemons() {
         findings.push(observe_daemon(machine, daemon).await?);
     }
+    if let (Some(node), Some(_)) = (&machine.node, Daemon::Node.process()?) {
+        findings.push(or_failure("network", observe_network(machine, node).await));
+    }
     if !has_systemd() {
         findings.push(finding("boot", Need::Soon, "without systemd, run `skep restart` after each boot"));
     }
@@ -131,6 +135,16 @@ async fn observe_daemon(machine: &Machine, daemon: Daemon) -> Result<Finding> {
             finding(&subject, Need::Soon, "running an outdated binary: run `skep restart`")
         }
         Ok(()) => finding(&subject, Need::No, format!("ready, pid {}", process.pid)),
+    })
+}
+
+async fn observe_network(machine: &Machine, node: &Node) -> Result<Finding> {
+    let checks = doctor::quick(machine, node).await?;
+    Ok(match checks.iter().find_map(|check| Some((&check.path, check.diagnosis.as_ref()?))) {
+        Some((path, found)) => {
+            finding("network", Need::Now, format!("{path} fails: {}; see `skep doctor`", found.cause))
+        }
+        None => finding("network", Need::No, "pods reach each other, their node, DNS and the API"),
     })
 }
 

@@ -12,7 +12,7 @@ use kube::api::DeleteParams;
 use super::daemon::{LOG_DIR, RUN_DIR};
 use super::machine::{Node, Server, in_time};
 use super::plan::{Consent, Plan};
-use super::{DIR, Record, USER, if_found, lock, output, remove, user_exists};
+use super::{DIR, Record, USER, firewall, if_found, interfaces, lock, output, remove, user_exists};
 use crate::settings::block_on;
 
 /// Directories shared with other software. They are removed only if empty.
@@ -60,6 +60,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
                 .push("The external container runtime keeps its pods. To remove them: crictl rmp --all --force".into());
         }
     }
+    interfaces::plan_uninstall(&mut plan);
+    firewall::plan_close(&mut plan)?;
     for dir in machine.state_dirs() {
         let is_server = machine.server.as_ref().is_some_and(|server| server.options.state_dir == dir);
         let what = if is_server { "the cluster's store and keys" } else { "images, logs and local volumes" };

@@ -41,7 +41,7 @@ use self::node::Node;
 
 pub use kube_proxy::remove_kube_proxy;
 pub use options::{Options, OutsideRuntime};
-pub use skep_bpf::Xdp;
+pub use skep_bpf::{TUNNEL_PORT, Xdp};
 pub use skep_cri::CgroupDriver;
 pub use skep_kubelet::{
     CredentialProviders, EvictionOptions, ExternalCloud, Reserved, ResourceOptions, SecurityOptions, Signal, Threshold,

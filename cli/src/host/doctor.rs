@@ -1,0 +1,223 @@
+//! `skep doctor`: sends real traffic along each network path of this node, and diagnoses failures
+//! (ADR 312).
+
+mod paths;
+mod probe;
+
+use std::fs::File;
+use std::net::SocketAddr;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, ensure};
+use nix::fcntl::{Flock, FlockArg};
+use serde::Serialize;
+use skep_observe::v1;
+
+use self::paths::Exam;
+use self::probe::Pod;
+use super::daemon::{Daemon, RUN_DIR};
+use super::machine::{Node, in_time};
+use super::{Machine, Record};
+use crate::describe;
+use crate::net::{Format, Printer, Text, table};
+
+/// The default number of other nodes to probe.
+const PEERS_MAX: usize = 16;
+
+#[derive(clap::Args)]
+#[command(after_help = "Examples:
+  skep doctor
+  skep doctor --node worker-7 --outside 198.51.100.1:443 -o json
+
+Two temporary pods without containers send the traffic. The exit code is 1 if a path fails.")]
+pub(crate) struct Args {
+    /// Probe the paths to this node. May be repeated [default: the 16 nodes after this one, by
+    /// name].
+    #[arg(long = "node", value_name = "NAME")]
+    nodes: Vec<String>,
+    /// A TCP server outside the cluster [default: a query to the node's first DNS server].
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    outside: Option<SocketAddr>,
+    /// The output format: table, wide, json, yaml, or jsonpath=TEMPLATE as for kubectl.
+    #[arg(short, long, default_value = "table", value_name = "FORMAT")]
+    output: Format,
+}
+
+/// The result for one path.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Check {
+    pub(super) path: String,
+    pub(super) result: Verdict,
+    detail: String,
+    #[serde(flatten)]
+    pub(super) diagnosis: Option<Diagnosis>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Verdict {
+    Ok,
+    Failed,
+    /// There is nothing to probe.
+    Skipped,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(super) struct Diagnosis {
+    pub(super) cause: String,
+    /// The command that fixes it.
+    pub(super) fix: String,
+}
+
+/// The daemon's view of the network.
+struct Datapath {
+    differences: Vec<v1::Difference>,
+    remotes: Vec<v1::Remote>,
+    routes: Vec<v1::Route>,
+    services: Vec<v1::Service>,
+}
+
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    let machine = Record::read()?.machine()?;
+    let node = machine.node.as_ref().context("this machine runs no pods: run `skep doctor` on a node")?;
+    let checks = crate::settings::block_on(examine(&machine, node, Some(args)))?;
+    Printer::new_plain(args.output.clone()).rows(&checks, text)?;
+    if matches!(args.output, Format::Table | Format::Wide) {
+        let mut all: Vec<&Diagnosis> = Vec::new();
+        for diagnosis in checks.iter().filter_map(|check| check.diagnosis.as_ref()) {
+            if !all.contains(&diagnosis) {
+                println!("\nCause: {}\nFix:   {}", diagnosis.cause, diagnosis.fix);
+                all.push(diagnosis);
+            }
+        }
+    }
+    Ok(if checks.iter().any(|check| check.result == Verdict::Failed) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Probes the paths that need no other node and no outside host.
+pub(super) async fn quick(machine: &Machine, node: &Node) -> Result<Vec<Check>> {
+    examine(machine, node, None).await
+}
+
+async fn examine(machine: &Machine, node: &Node, args: Option<&Args>) -> Result<Vec<Check>> {
+    std::fs::create_dir_all(RUN_DIR).with_context(|| format!("create {RUN_DIR}"))?;
+    let dir = File::open(RUN_DIR).with_context(|| format!("open {RUN_DIR}"))?;
+    let _one_at_a_time = Flock::lock(dir, FlockArg::LockExclusive).ok().with_context(|| format!("lock {RUN_DIR}"))?;
+    let cni = node.options.cni();
+    let prepared = async {
+        let datapath = in_time(observe(&cni.socket, args.is_some())).await?;
+        anyhow::Ok((datapath, [Pod::create(&cni, 1)?, Pod::create(&cni, 2)?]))
+    };
+    let (datapath, pods) = match prepared.await {
+        Ok(prepared) => prepared,
+        Err(error) => return Ok(vec![Check::failed("new pod", &error, no_pod(&error))]),
+    };
+    let exam = Exam::new(machine, node, &datapath, &pods, in_time(node.client()).await.map(|(_, version)| version));
+    let mut probes = exam.local();
+    if let Some(args) = args {
+        probes.extend(exam.remote(&choose_peers(&datapath.remotes, &node.options.name, &args.nodes)?, args.outside));
+    }
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = probes.into_iter().map(|probe| scope.spawn(probe)).collect();
+        threads.into_iter().map(|thread| thread.join().ok().context("a probe panicked")).collect()
+    })
+}
+
+/// Services and differences take time in a large cluster, and are only read `in_full`.
+async fn observe(socket: &std::path::Path, in_full: bool) -> Result<Datapath> {
+    let mut daemon = skep_observe::connect(socket).await?;
+    let remotes = daemon.list_remotes(v1::ListRemotesRequest {}).await?.into_inner().remotes;
+    let routes = daemon.list_routes(v1::ListRoutesRequest {}).await?.into_inner().routes;
+    let (mut differences, mut services) = Default::default();
+    if in_full {
+        differences = daemon.verify(v1::VerifyRequest {}).await?.into_inner().differences;
+        services = daemon.list_services(v1::ListServicesRequest { brief: true }).await?.into_inner().services;
+    }
+    Ok(Datapath { differences, remotes, routes, services })
+}
+
+fn no_pod(error: &anyhow::Error) -> Diagnosis {
+    if describe(error).contains("no address for the pod") {
+        return Diagnosis::new(
+            "all addresses of the node's pod CIDR are in use",
+            "move pods to other nodes: kubectl drain",
+        );
+    }
+    Diagnosis::new(
+        format!("the node's daemon does not attach pods; see `{}`", Daemon::Node.log_command()),
+        "skep restart",
+    )
+}
+
+/// The pod CIDRs of the `named` nodes. By default each node probes its successors, so that all
+/// together cover the cluster.
+fn choose_peers<'a>(remotes: &'a [v1::Remote], own: &str, named: &[String]) -> Result<Vec<&'a v1::Remote>> {
+    let mut peers: Vec<_> = remotes.iter().filter(|remote| remote.kind == "pods" && remote.node != own).collect();
+    peers.sort_by_key(|peer| (peer.node.as_str() < own, peer.node.as_str()));
+    let mut names: Vec<&String> = peers.iter().map(|peer| &peer.node).collect();
+    names.dedup();
+    for name in named {
+        ensure!(names.contains(&name), "--node: {name:?} is not another node of this cluster");
+    }
+    names.truncate(PEERS_MAX);
+    peers.retain(|peer| if named.is_empty() { names.contains(&&peer.node) } else { named.contains(&peer.node) });
+    Ok(peers)
+}
+
+fn text(checks: &[Check]) -> Text {
+    let row = |check: &Check| {
+        let result = match check.result {
+            Verdict::Ok => "ok",
+            Verdict::Failed => "FAILED",
+            Verdict::Skipped => "skipped",
+        };
+        vec![check.path.clone(), result.to_owned(), check.detail.clone()]
+    };
+    table(&["PATH", "RESULT", "DETAIL"], checks.iter().map(row))
+}
+
+impl Check {
+    fn new(path: impl Into<String>, outcome: Result<String>, diagnose: impl FnOnce() -> Diagnosis) -> Self {
+        match outcome {
+            Ok(detail) => Check { path: path.into(), result: Verdict::Ok, detail, diagnosis: None },
+            Err(error) => Check::failed(path, &error, diagnose()),
+        }
+    }
+
+    fn failed(path: impl Into<String>, error: &anyhow::Error, diagnosis: Diagnosis) -> Self {
+        Check { path: path.into(), result: Verdict::Failed, detail: describe(error), diagnosis: Some(diagnosis) }
+    }
+
+    fn skipped(path: impl Into<String>, reason: impl Into<String>) -> Self {
+        Check { path: path.into(), result: Verdict::Skipped, detail: reason.into(), diagnosis: None }
+    }
+}
+
+impl Diagnosis {
+    fn new(cause: impl Into<String>, fix: impl Into<String>) -> Self {
+        Diagnosis { cause: cause.into(), fix: fix.into() }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_node_probes_its_successors_in_both_families() {
+        let remote = |number: usize| v1::Remote {
+            kind: "pods".into(),
+            node: format!("n{:02}", number / 2),
+            ..Default::default()
+        };
+        let remotes: Vec<_> = (0..80).map(remote).collect();
+        let names = |named: &[String]| -> Result<Vec<String>> {
+            Ok(choose_peers(&remotes, "n30", named)?.iter().map(|peer| peer.node.clone()).collect())
+        };
+        let chosen = names(&[]).unwrap();
+        assert_eq!((chosen.len(), chosen[0].as_str(), chosen[31].as_str()), (2 * PEERS_MAX, "n31", "n06"));
+        assert_eq!(names(&["n20".into()]).unwrap(), ["n20", "n20"]);
+        names(&["n30".into()]).unwrap_err();
+    }
+}

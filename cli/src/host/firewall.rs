@@ -1,0 +1,226 @@
+//! `skep firewall`: opens the machine's firewall for the cluster, with that firewall's own tool
+//! (ADR 312).
+
+mod nftables;
+
+use std::fs;
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context as _, Result};
+use skep_cni::{HOST_PREFIX, OVERLAY};
+use skep_noded::{RoutingMode, TUNNEL_PORT};
+
+use super::plan::{Consent, Plan};
+use super::{Machine, Record, if_found, lock, output, remove, write};
+
+/// The commands that undo the changes to ufw and firewalld, as JSON.
+const UNDO: &str = "/opt/skep/firewall.json";
+
+#[derive(clap::Args)]
+#[command(after_help = "Example: skep firewall open --dry-run
+
+Supports ufw, firewalld and nftables. `skep install` opens the firewall, and `skep uninstall` closes it.")]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    verb: Verb,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+#[derive(clap::Subcommand)]
+enum Verb {
+    /// Allow the cluster's ports, and traffic from pods to this machine.
+    Open,
+    /// Remove the rules that Skep has added.
+    Close,
+}
+
+/// The traffic that a machine must accept.
+#[derive(Default)]
+struct Needs {
+    /// Ports with their protocol, from any source.
+    ports: Vec<(u16, &'static str)>,
+    /// The interfaces that pods' packets arrive on. A trailing `+` matches any suffix.
+    interfaces: Vec<String>,
+    /// The external interfaces.
+    uplinks: Vec<String>,
+}
+
+/// A command line that changes a firewall, and the one that undoes it. Words contain no spaces.
+#[derive(Debug, PartialEq, Eq)]
+struct Change {
+    apply: String,
+    undo: String,
+}
+
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    let (record, mut plan) = (Record::read()?, Plan::default());
+    match args.verb {
+        Verb::Open => plan_open(&mut plan, &record.machine()?)?,
+        Verb::Close => plan_close(&mut plan)?,
+    }
+    if plan.is_empty() {
+        println!("Nothing to change in ufw, firewalld or nftables.");
+    } else if plan.propose(&args.consent)? {
+        let _lock = lock()?;
+        plan.apply()?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Adds a step for each rule that an active firewall lacks.
+pub(super) fn plan_open(plan: &mut Plan<'_>, machine: &Machine) -> Result<()> {
+    let needs = Needs::of(machine);
+    for Change { apply, undo } in observe_ufw(&needs)?.into_iter().chain(observe_firewalld(&needs)?) {
+        plan.add(format!("open the firewall: {apply}"), move || {
+            execute(&apply)?;
+            let mut all = recorded()?;
+            all.retain(|held| *held != undo);
+            all.push(undo);
+            write(UNDO, serde_json::to_vec_pretty(&all)?.as_slice(), 0o644)
+        });
+    }
+    nftables::plan_open(plan, &needs)
+}
+
+/// Adds a step for each change that [`plan_open`] has made. The operator's own rules stay.
+pub(super) fn plan_close(plan: &mut Plan<'_>) -> Result<()> {
+    for (index, undo) in recorded()?.into_iter().enumerate().rev() {
+        plan.add(format!("close the firewall: {undo}"), move || {
+            // The firewall may have been removed or reset since.
+            if let Err(error) = execute(&undo).or_else(|error| execute(&offline(&undo).ok_or(error)?)) {
+                eprintln!("skep: warning: {}", crate::describe(&error));
+            }
+            if index == 0 { remove(UNDO) } else { Ok(()) }
+        });
+    }
+    nftables::plan_close(plan);
+    Ok(())
+}
+
+/// The name of an active firewall that lacks rules for the cluster.
+pub(super) fn closed(machine: &Machine) -> Result<Option<&'static str>> {
+    let needs = Needs::of(machine);
+    Ok(if !observe_ufw(&needs)?.is_empty() {
+        Some("ufw")
+    } else if !observe_firewalld(&needs)?.is_empty() {
+        Some("firewalld")
+    } else {
+        nftables::is_closed(&needs)?.then_some("nftables")
+    })
+}
+
+/// The command that lets pods reach the node, if plain iptables drops their packets. Skep does not
+/// run it, because there is no common way to make such a rule permanent.
+pub(super) fn iptables_fix() -> Option<String> {
+    let (rules, rule) = (execute("iptables -S INPUT").ok()?, format!("INPUT -i {HOST_PREFIX}+ -j ACCEPT"));
+    let drops = rules.lines().any(|line| line == "-P INPUT DROP" || line.starts_with("-A INPUT -j "));
+    (drops && !rules.contains("ufw-") && !rules.contains(&rule)).then(|| format!("iptables -I {rule}"))
+}
+
+impl Needs {
+    fn of(machine: &Machine) -> Self {
+        let mut needs = Needs::default();
+        if let Some(server) = &machine.server {
+            let peer = server.options.peer.filter(|_| server.has_own_store());
+            let addresses = [server.listen, server.options.advertise].into_iter().chain(peer);
+            needs.ports.extend(addresses.filter(|one| !one.ip().is_loopback()).map(|one| (one.port(), "tcp")));
+        }
+        if let Some(node) = &machine.node {
+            needs.ports.push((node.options.kubelet_port, "tcp"));
+            needs.interfaces.push(format!("{HOST_PREFIX}+"));
+            if node.options.routing == RoutingMode::Vxlan {
+                needs.ports.push((TUNNEL_PORT, "udp"));
+                needs.interfaces.push(OVERLAY.to_owned());
+            }
+            needs.uplinks.extend(node.options.links.first().cloned());
+        } else {
+            needs.uplinks.extend(crate::uplink::default_link().ok());
+        }
+        needs.ports.sort_unstable();
+        needs.ports.dedup();
+        needs
+    }
+}
+
+fn observe_ufw(needs: &Needs) -> Result<Vec<Change>> {
+    let is_enabled =
+        fs::read_to_string("/etc/ufw/ufw.conf").is_ok_and(|text| text.lines().any(|line| line == "ENABLED=yes"));
+    // The configuration stays when the package is removed.
+    if !is_enabled || !std::path::Path::new("/usr/sbin/ufw").exists() {
+        return Ok(Vec::new());
+    }
+    Ok(ufw_changes(needs, &execute("ufw show added")?))
+}
+
+fn ufw_changes(needs: &Needs, added: &str) -> Vec<Change> {
+    let ports = needs.ports.iter().map(|(port, protocol)| ("ufw", format!("allow {port}/{protocol}")));
+    let from_pods =
+        needs.interfaces.iter().flat_map(|name| ["ufw", "ufw route"].map(|ufw| (ufw, format!("allow in on {name}"))));
+    let is_added = |ufw: &str, rule: &str| {
+        added.lines().any(|line| line.split(" comment ").next() == Some(&format!("{ufw} {rule}")))
+    };
+    let missing = ports.chain(from_pods).filter(|(ufw, rule)| !is_added(ufw, rule));
+    missing
+        .map(|(ufw, rule)| Change { apply: format!("{ufw} {rule} comment skep"), undo: format!("{ufw} delete {rule}") })
+        .collect()
+}
+
+/// Changes the permanent and the runtime configuration alike. A reload would discard the operator's
+/// runtime rules.
+fn observe_firewalld(needs: &Needs) -> Result<Vec<Change>> {
+    if !super::daemon::is_active("firewalld") {
+        return Ok(Vec::new());
+    }
+    let of_uplink =
+        needs.uplinks.first().and_then(|name| execute(&format!("firewall-cmd --get-zone-of-interface={name}")).ok());
+    let zone = of_uplink.map_or_else(|| execute("firewall-cmd --get-default-zone"), Ok)?;
+    let ports: Vec<String> = needs.ports.iter().map(|(port, protocol)| format!("{port}/{protocol}")).collect();
+    let mut changes = Vec::new();
+    for (zone, noun, wanted) in [(zone.trim(), "port", &ports), ("trusted", "interface", &needs.interfaces)] {
+        for command in ["firewall-cmd --permanent", "firewall-cmd"].map(|command| format!("{command} --zone={zone}")) {
+            let held = execute(&format!("{command} --list-{noun}s"))?;
+            let missing: Vec<_> =
+                wanted.iter().filter(|one| !held.split_whitespace().any(|held| held == *one)).collect();
+            let line = |verb| missing.iter().fold(command.clone(), |line, one| format!("{line} --{verb}-{noun}={one}"));
+            changes.extend((!missing.is_empty()).then(|| Change { apply: line("add"), undo: line("remove") }));
+        }
+    }
+    Ok(changes)
+}
+
+/// The equivalent of a permanent change for a firewalld that is stopped.
+fn offline(line: &str) -> Option<String> {
+    line.strip_prefix("firewall-cmd --permanent").map(|flags| format!("firewall-offline-cmd{flags}"))
+}
+
+fn recorded() -> Result<Vec<String>> {
+    let text = if_found(fs::read(UNDO)).with_context(|| format!("read {UNDO}"))?;
+    text.map_or(Ok(Vec::new()), |text| serde_json::from_slice(&text).with_context(|| format!("parse {UNDO}")))
+}
+
+fn execute(line: &str) -> Result<String> {
+    let mut words = line.split(' ');
+    output(Command::new(words.next().unwrap_or_default()).args(words).env("LC_ALL", "C"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_that_ufw_has_are_neither_added_nor_undone() {
+        let needs =
+            Needs { ports: vec![(6443, "tcp"), (8472, "udp")], interfaces: vec!["skp+".into()], ..Needs::default() };
+        let added = "Added user rules (see 'ufw status' for running firewall):\nufw allow 6443/tcp\n\
+                     ufw allow in on skp+ comment 'skep'\nufw allow 18472/udp\n";
+        let change = |apply: &str, undo: &str| Change { apply: apply.into(), undo: undo.into() };
+        assert_eq!(
+            ufw_changes(&needs, added),
+            [
+                change("ufw allow 8472/udp comment skep", "ufw delete allow 8472/udp"),
+                change("ufw route allow in on skp+ comment skep", "ufw route delete allow in on skp+"),
+            ]
+        );
+    }
+}
