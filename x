@@ -27,6 +27,7 @@ python3-pip
 musl-tools"
 # Tools that the Kubernetes e2e tests run in containers, and openssl for their server certificate.
 conformance_packages="curl bind9-dnsutils netcat-openbsd openssl wget"
+vm_packages="qemu-system-x86 mmdebstrap e2fsprogs openssh-client curl dnsmasq-base"
 # The eBPF toolchain. Only needed to change the programs: the repository has the built objects.
 ebpf_packages="rustc-web cargo-web libstd-rust-web-dev-bpf llvm-22-dev libpolly-22-dev"
 # For the dashboard's browser tests, and for booting systemd in namespaces. Other hosts may skip these tests.
@@ -57,6 +58,7 @@ install_bpf_linker() {
 # CI checks that the committed eBPF objects match their source.
 case "${1:-help}${CI:+-ci}" in ebpf* | lint-ci | test-ci) builds_ebpf=yes ;; *) builds_ebpf= ;; esac
 [ "${1:-}" != conformance ] || packages="$packages $conformance_packages"
+[ "${1:-}" != vm ] || packages="$packages $vm_packages"
 [ "${1:-}${CI:+-ci}" != test-ci ] || packages="$packages $ci_packages"
 
 case "${1:-help}" in

@@ -29,6 +29,7 @@ mod tables;
 mod test;
 mod tools;
 mod up;
+mod vm;
 
 use std::process::ExitCode;
 
@@ -53,6 +54,8 @@ enum Verb {
     Up(up::Args),
     /// Manage a multi-node cluster on this machine, in the background.
     Cluster(fleet::Args),
+    /// Boot machines under QEMU, and test the package on them.
+    Vm(vm::Args),
     /// Clean up after a killed `up` or `demo`.
     Clean,
     /// Run kubectl against the cluster of `./x up`.
@@ -119,6 +122,7 @@ fn run(verb: Verb) -> Result<ExitCode> {
         Verb::Demo(args) => demo::run(&args).map(done),
         Verb::Up(args) => up::run(&args).map(done),
         Verb::Cluster(args) => fleet::run(&args),
+        Verb::Vm(args) => vm::run(&args),
         Verb::Clean => clean::run().map(done),
         Verb::Kubectl(args) => kubectl::run(&args),
         Verb::Test(args) => test::run(&args),

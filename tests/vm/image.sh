@@ -1,0 +1,73 @@
+#!/bin/sh
+# Builds the disk of `./x vm` from Debian 13's packages. Nothing of Skep is in it.
+#
+# usage: tests/vm/image.sh DIRECTORY
+#   The directory gets `disk`, the SSH key `key`, and KERNEL.vmlinuz and KERNEL.initrd for each kernel.
+set -eu
+
+# Firewalls and network managers are installed, but disabled.
+packages=systemd,systemd-sysv,udev,dbus,kmod,initramfs-tools,zstd,openssh-server,iproute2,procps,curl,jq,socat
+packages=$packages,containerd,runc,apparmor,ca-certificates,e2fsprogs,wireguard-tools
+packages=$packages,ufw,firewalld,nftables,iptables,docker.io,docker-cli,network-manager
+
+configure() {
+    cd /
+    systemctl -q disable ufw firewalld nftables docker docker.socket containerd NetworkManager NetworkManager-wait-online
+    systemctl -q enable systemd-networkd
+    systemctl -q mask getty.target serial-getty@.service timers.target e2scrub_reap.service
+    rm -f etc/hostname
+    : >etc/machine-id
+    echo '127.0.0.1 localhost' >etc/hosts
+    printf 'LABEL=root / ext4 defaults\nLABEL=files /mnt ext4 ro\n' >etc/fstab
+    printf 'UsePAM no\nSetEnv PATH=/usr/sbin:/usr/bin:/mnt/bin KUBECONFIG=/var/lib/skep/skep/admin.kubeconfig\n' \
+        >etc/ssh/sshd_config.d/vm.conf
+    # eth0 is for SSH, eth1 is the cluster's network, and eth2 is a spare on the same switch.
+    for host in 10 11 12; do
+        printf '[Match]\nPermanentMACAddress=02:00:00:00:00:%s\n[Network]\nAddress=203.0.113.%s/24\nLinkLocalAddressing=no\n' \
+            $host $host >etc/systemd/network/50-ssh-$host.network
+        printf '[Match]\nPermanentMACAddress=02:00:00:00:01:%s\n[Network]\nAddress=192.0.2.%s/24\nGateway=192.0.2.1\nLinkLocalAddressing=no\n' \
+            $host $host >etc/systemd/network/50-uplink-$host.network
+    done
+
+    echo MODULES=list >etc/initramfs-tools/conf.d/vm
+    printf 'virtio_pci\nvirtio_blk\next4\ncrc32c\nquota_v2\n' >etc/initramfs-tools/modules
+    mkdir kernels
+    install_kernel debian-12 bookworm tail
+    install_kernel oldest bookworm-backports head
+    install_kernel debian-13 trixie tail
+    install_kernel newest trixie-backports tail
+}
+
+# install_kernel NAME RELEASE head|tail: installs the oldest or newest cloud kernel of a release.
+install_kernel() {
+    package=$(apt-get indextargets --format '$(FILENAME)' 'Created-By: Packages' "Codename: $2" |
+        xargs /usr/lib/apt/apt-helper cat-file | sed -n 's/^Package: \(linux-image-[0-9].*-cloud-amd64\)$/\1/p' | sort -V | "$3" -n 1)
+    apt-get -qq install --no-install-recommends --target-release "$2" "$package" >/dev/null
+    mv "/boot/vmlinuz-${package#linux-image-}" "/kernels/$1.vmlinuz"
+    mv "/boot/initrd.img-${package#linux-image-}" "/kernels/$1.initrd"
+}
+
+if [ "$1" = --configure ]; then
+    configure
+    exit
+fi
+
+script=$(realpath "$0")
+mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' 'Label: Debian' | head -n 1)
+cd "$1"
+set --
+for release in trixie trixie-backports bookworm bookworm-backports; do
+    set -- "$@" "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $release main"
+done
+ssh-keygen -q -t ed25519 -N '' -C '' -f key
+unshare --mount mmdebstrap --quiet --variant=apt --include="$packages" --dpkgopt=force-unsafe-io \
+    --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
+    --customize-hook="upload $script /image.sh" --customize-hook='chroot "$1" sh /image.sh --configure' \
+    trixie root "$@"
+mv root/kernels/* .
+install -D --mode=600 key.pub root/root/.ssh/authorized_keys
+# The machines reach only each other and their router.
+rm -r root/kernels root/image.sh root/etc/apt/sources.list
+echo 'nameserver 192.0.2.1' >root/etc/resolv.conf
+mke2fs -q -t ext4 -O quota,project -L root -d root disk 8G
+rm -r --one-file-system root
