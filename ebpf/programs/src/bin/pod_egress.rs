@@ -9,8 +9,8 @@ use aya_log_ebpf::info;
 use skep_abi::{EP_TRANSLATED, Endpoint, Metric};
 use skep_logic::{Frame, Malformed, Tables as _};
 use skep_programs::{
-    DropReason, Kernel, Served, Skb, TcVerdict, debugging, endpoint, is_for_tunnel, is_pods, mark_translated, may_pass,
-    note_decision, reverse, run_tc, sender, serve,
+    DropReason, Kernel, Served, Skb, TcVerdict, debugging, endpoint, is_for_tunnel, is_of_vlan, is_pods,
+    mark_translated, may_pass, note_decision, reverse, run_tc, sender, serve,
 };
 
 #[classifier]
@@ -23,6 +23,10 @@ fn send(skb: &Skb) -> Result<TcVerdict, DropReason> {
     let Some(frame) = skb.frame()? else { return Err(DropReason::NotUnicast) };
     if frame.ip.dst.is_multicast() {
         return Err(DropReason::NotUnicast);
+    }
+    // A redirect keeps the tag, so the pod would choose the VLAN on the external interface.
+    if is_of_vlan(skb) {
+        return Err(DropReason::Malformed);
     }
     let Some(own) = sender(skb, frame) else { return Err(DropReason::Spoofed) };
     let (mut frame, mut peer) = (frame, endpoint(&frame.ip.dst));

@@ -89,6 +89,31 @@ fn a_host_on_the_link_cannot_use_the_address_of_a_pod_that_cannot_be_there() {
 }
 
 #[test]
+fn a_pod_cannot_send_on_a_vlan() {
+    use std::os::fd::AsRawFd as _;
+
+    use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, sendto, socket};
+
+    let cluster = Cluster::new(&Setup { nodes: 1, ..Setup::default() });
+    let (node, pod) = (&cluster.nodes[0], cluster.pod(0, 0));
+    let IpAddr::V4(own) = pod.addresses[0] else { panic!("the first address is IPv4") };
+    let ether = etherparse::PacketBuilder::ethernet2(pod.attachment.pod_mac.0, pod.attachment.host_mac.0);
+    let tagged = ether.single_vlan(7.try_into().unwrap()).ipv4(own.octets(), [192, 168, 77, 1], 64).udp(9, 9);
+    let mut frame = Vec::new();
+    tagged.write(&mut frame, b"x").unwrap();
+    let send = || {
+        let links = nix::ifaddrs::getifaddrs().unwrap().filter(|link| link.interface_name == "eth0");
+        let link = links.filter_map(|link| link.address?.as_link_addr().copied()).next().unwrap();
+        let raw = socket(AddressFamily::Packet, SockType::Raw, SockFlag::empty(), None).unwrap();
+        sendto(raw.as_raw_fd(), &frame, &link, MsgFlags::empty()).unwrap();
+    };
+    pod.netns.enter(send).unwrap();
+    let is_dropped = || Ok(node.counter(Metric::DropMalformed) == 1);
+    skep_testkit::wait_until("the drop", std::time::Duration::from_secs(60), is_dropped).unwrap();
+    assert_eq!(node.counter(Metric::PodToLink), 0);
+}
+
+#[test]
 fn a_frame_with_a_second_tag_and_no_vlan_is_dropped() {
     const DROP: i32 = 2;
     let cluster = Cluster::new(&Setup { nodes: 1, ..Setup::default() });
