@@ -6,9 +6,11 @@ mod probe;
 
 use std::fs::File;
 use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use nix::fcntl::{Flock, FlockArg};
 use serde::Serialize;
 use skep_observe::v1;
@@ -23,6 +25,7 @@ use crate::net::{Format, Printer, Text, table};
 
 /// The default number of other nodes to probe.
 const PEERS_MAX: usize = 16;
+const LOCK_TIMEOUT_S: u32 = 60;
 
 #[derive(clap::Args)]
 #[command(after_help = "Examples:
@@ -100,9 +103,7 @@ pub(super) async fn quick(machine: &Machine, node: &Node) -> Result<Vec<Check>> 
 }
 
 async fn examine(machine: &Machine, node: &Node, args: Option<&Args>) -> Result<Vec<Check>> {
-    std::fs::create_dir_all(RUN_DIR).with_context(|| format!("create {RUN_DIR}"))?;
-    let dir = File::open(RUN_DIR).with_context(|| format!("open {RUN_DIR}"))?;
-    let _one_at_a_time = Flock::lock(dir, FlockArg::LockExclusive).ok().with_context(|| format!("lock {RUN_DIR}"))?;
+    let _one_at_a_time = lock().await?;
     let cni = node.options.cni();
     let prepared = async {
         let datapath = in_time(observe(&cni.socket, args.is_some())).await?;
@@ -121,6 +122,21 @@ async fn examine(machine: &Machine, node: &Node, args: Option<&Args>) -> Result<
         let threads: Vec<_> = probes.into_iter().map(|probe| scope.spawn(probe)).collect();
         threads.into_iter().map(|thread| thread.join().ok().context("a probe panicked")).collect()
     })
+}
+
+/// Runs share the IDs of their pods. Only root can open the file, and so hold the lock.
+async fn lock() -> Result<Flock<File>> {
+    let path = format!("{RUN_DIR}/doctor.lock");
+    let open = || File::options().create(true).append(true).mode(0o600).open(&path);
+    let mut file = std::fs::create_dir_all(RUN_DIR).and_then(|()| open()).with_context(|| format!("open {path}"))?;
+    for _ in 0..LOCK_TIMEOUT_S {
+        match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+            Ok(lock) => return Ok(lock),
+            Err((busy, _)) => file = busy,
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    bail!("another `skep doctor` or `skep status` holds {path}")
 }
 
 /// Services and differences take time in a large cluster, and are only read `in_full`.

@@ -38,12 +38,13 @@ enum Verb {
 /// The traffic that a machine must accept.
 #[derive(Default)]
 struct Needs {
-    /// Ports with their protocol, from any source.
+    /// Ports with their protocol. TCP is open to any source. UDP is the tunnel, which is not
+    /// authenticated, and so only open on `uplink`.
     ports: Vec<(u16, &'static str)>,
     /// The interfaces that pods' packets arrive on. A trailing `+` matches any suffix.
     interfaces: Vec<String>,
-    /// The external interfaces.
-    uplinks: Vec<String>,
+    /// The interface that leads to the other machines.
+    uplink: String,
 }
 
 /// A command line that changes a firewall, and the one that undoes it. Words contain no spaces.
@@ -114,7 +115,9 @@ pub(super) fn closed(machine: &Machine) -> Result<Option<&'static str>> {
 /// run it, because there is no common way to make such a rule permanent.
 pub(super) fn iptables_fix() -> Option<String> {
     let (rules, rule) = (execute("iptables -S INPUT").ok()?, format!("INPUT -i {HOST_PREFIX}+ -j ACCEPT"));
-    let drops = rules.lines().any(|line| line == "-P INPUT DROP" || line.starts_with("-A INPUT -j "));
+    let drops = rules.lines().any(|line| {
+        ["-P INPUT DROP", "-A INPUT -j DROP", "-A INPUT -j REJECT"].iter().any(|rule| line.starts_with(rule))
+    });
     (drops && !rules.contains("ufw-") && !rules.contains(&rule)).then(|| format!("iptables -I {rule}"))
 }
 
@@ -133,9 +136,9 @@ impl Needs {
                 needs.ports.push((TUNNEL_PORT, "udp"));
                 needs.interfaces.push(OVERLAY.to_owned());
             }
-            needs.uplinks.extend(node.options.links.first().cloned());
+            needs.uplink = node.options.links.first().cloned().unwrap_or_default();
         } else {
-            needs.uplinks.extend(crate::uplink::default_link().ok());
+            needs.uplink = crate::uplink::default_link().unwrap_or_default();
         }
         needs.ports.sort_unstable();
         needs.ports.dedup();
@@ -153,17 +156,22 @@ fn observe_ufw(needs: &Needs) -> Result<Vec<Change>> {
     Ok(ufw_changes(needs, &execute("ufw show added")?))
 }
 
+/// A rule of the operator's for a port or an interface stands, whatever it allows.
 fn ufw_changes(needs: &Needs, added: &str) -> Vec<Change> {
-    let ports = needs.ports.iter().map(|(port, protocol)| ("ufw", format!("allow {port}/{protocol}")));
-    let from_pods =
-        needs.interfaces.iter().flat_map(|name| ["ufw", "ufw route"].map(|ufw| (ufw, format!("allow in on {name}"))));
-    let is_added = |ufw: &str, rule: &str| {
-        added.lines().any(|line| line.split(" comment ").next() == Some(&format!("{ufw} {rule}")))
+    let ports = needs.ports.iter().map(|&(port, protocol)| match protocol {
+        "udp" => (port.to_string(), "ufw", format!("allow in on {} to any port {port} proto udp", needs.uplink)),
+        _ => (port.to_string(), "ufw", format!("allow {port}/{protocol}")),
+    });
+    let from_pods = |name: &String| ["ufw", "ufw route"].map(|ufw| (name.clone(), ufw, format!("allow in on {name}")));
+    let is_decided = |(subject, ufw, rule): &(String, &str, String)| {
+        added.lines().any(|line| match line.strip_suffix(" comment 'skep'") {
+            Some(own) => own == format!("{ufw} {rule}"),
+            None => line.split([' ', '/', ',']).any(|word| word == subject),
+        })
     };
-    let missing = ports.chain(from_pods).filter(|(ufw, rule)| !is_added(ufw, rule));
-    missing
-        .map(|(ufw, rule)| Change { apply: format!("{ufw} {rule} comment skep"), undo: format!("{ufw} delete {rule}") })
-        .collect()
+    let change =
+        |(_, ufw, rule)| Change { apply: format!("{ufw} {rule} comment skep"), undo: format!("{ufw} delete {rule}") };
+    ports.chain(needs.interfaces.iter().flat_map(from_pods)).filter(|one| !is_decided(one)).map(change).collect()
 }
 
 /// Changes the permanent and the runtime configuration alike. A reload would discard the operator's
@@ -172,9 +180,8 @@ fn observe_firewalld(needs: &Needs) -> Result<Vec<Change>> {
     if !super::daemon::is_active("firewalld") {
         return Ok(Vec::new());
     }
-    let of_uplink =
-        needs.uplinks.first().and_then(|name| execute(&format!("firewall-cmd --get-zone-of-interface={name}")).ok());
-    let zone = of_uplink.map_or_else(|| execute("firewall-cmd --get-default-zone"), Ok)?;
+    let of_uplink = execute(&format!("firewall-cmd --get-zone-of-interface={}", needs.uplink));
+    let zone = of_uplink.or_else(|_| execute("firewall-cmd --get-default-zone"))?;
     let ports: Vec<String> = needs.ports.iter().map(|(port, protocol)| format!("{port}/{protocol}")).collect();
     let mut changes = Vec::new();
     for (zone, noun, wanted) in [(zone.trim(), "port", &ports), ("trusted", "interface", &needs.interfaces)] {
@@ -211,14 +218,17 @@ mod tests {
     #[test]
     fn rules_that_ufw_has_are_neither_added_nor_undone() {
         let needs =
-            Needs { ports: vec![(6443, "tcp"), (8472, "udp")], interfaces: vec!["skp+".into()], ..Needs::default() };
-        let added = "Added user rules (see 'ufw status' for running firewall):\nufw allow 6443/tcp\n\
+            Needs { ports: vec![(6443, "tcp"), (8472, "udp")], interfaces: vec!["skp+".into()], uplink: "wg0".into() };
+        let added = "Added user rules (see 'ufw status' for running firewall):\nufw limit 6443/tcp\n\
                      ufw allow in on skp+ comment 'skep'\nufw allow 18472/udp\n";
         let change = |apply: &str, undo: &str| Change { apply: apply.into(), undo: undo.into() };
         assert_eq!(
             ufw_changes(&needs, added),
             [
-                change("ufw allow 8472/udp comment skep", "ufw delete allow 8472/udp"),
+                change(
+                    "ufw allow in on wg0 to any port 8472 proto udp comment skep",
+                    "ufw delete allow in on wg0 to any port 8472 proto udp"
+                ),
                 change("ufw route allow in on skp+ comment skep", "ufw route delete allow in on skp+"),
             ]
         );

@@ -221,9 +221,11 @@ pub(crate) async fn check_api(kubeconfig: &Path) -> Result<()> {
 pub(crate) async fn check_datapath() -> Result<()> {
     let mut stream = TcpStream::connect(NODE_HEALTH).await.context("the node is still starting")?;
     stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await?;
-    let mut status = [0; 12];
-    stream.read_exact(&mut status).await?;
-    ensure!(status.ends_with(b" 200"), "Services are not synced to the kernel");
+    let mut response = String::new();
+    stream.take(4096).read_to_string(&mut response).await?;
+    // As with kube-proxy, the status is also 200 before the first sync.
+    let is_synced = response.split(' ').nth(1) == Some("200") && !response.contains(r#""lastUpdated": """#);
+    ensure!(is_synced, "Services are not synced to the kernel");
     Ok(())
 }
 

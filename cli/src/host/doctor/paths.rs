@@ -18,7 +18,7 @@ use crate::{describe, uplink};
 
 /// Packet sizes to try if full-size packets are lost, in bytes: the usual MTUs of Ethernet and of
 /// tunnels, and IPv6's minimum.
-const SIZES: [usize; 7] = [8950, 1500, 1450, 1400, 1350, 1280, 1200];
+const SIZES: [usize; 6] = [8950, 1500, 1450, 1400, 1350, 1280];
 const SMALL: usize = 100;
 const DNS_PORT: u16 = 53;
 const USE_VXLAN: &str = "set node.routing to vxlan on all nodes, and run `skep restart`";
@@ -194,9 +194,17 @@ impl<'a> Exam<'a> {
             Echo::None => Err(anyhow!("no response to {mtu} bytes")),
         });
         Check::new(path, outcome.with_context(|| peer.prefix.clone()), || {
-            let largest =
-                || arrives(SMALL).then(|| SIZES.into_iter().find(|len| *len < mtu && arrives(*len)).unwrap_or(SMALL));
-            path_mtu.or_else(largest).map_or_else(|| self.no_peer(peer), |len| self.small_mtu(peer, len))
+            if path_mtu.is_none() && !arrives(SMALL) {
+                return self.no_peer(peer);
+            }
+            let sizes = || [mtu].into_iter().chain(SIZES.into_iter().filter(|len| *len < mtu));
+            match path_mtu.or_else(|| sizes().find(|len| arrives(*len))) {
+                Some(len) if (1280..mtu).contains(&len) => self.small_mtu(peer, len),
+                _ => Diagnosis::new(
+                    format!("the path to {} loses packets, or its MTU is below 1280", peer.node),
+                    format!("tracepath {}", peer.address),
+                ),
+            }
         })
     }
 

@@ -129,7 +129,11 @@ impl Ruleset {
         let mut wanted = Vec::new();
         for chain in self.nftables.iter().filter_map(|object| object.chain.as_ref()).filter(|chain| self.drops(chain)) {
             let from_pods = needs.interfaces.iter().map(|name| format!("iifname \"{}\"", name.replace('+', "*")));
-            let ports = needs.ports.iter().map(|(port, protocol)| format!("{protocol} dport {port}"));
+            let ports = needs.ports.iter().filter(|(port, _)| !self.has_rule_for(chain, *port));
+            let ports = ports.map(|&(port, protocol)| match protocol {
+                "udp" => format!("iifname \"{}\" udp dport {port}", needs.uplink),
+                _ => format!("{protocol} dport {port}"),
+            });
             let rules: Vec<String> = match chain.hook.as_deref() {
                 Some("input") => from_pods.chain(ports).collect(),
                 Some("forward") => from_pods.collect(),
@@ -138,6 +142,17 @@ impl Ruleset {
             wanted.extend(rules.into_iter().map(|rule| (chain, rule)));
         }
         wanted
+    }
+
+    /// Whether the operator has a rule for a port. It stands, whatever it allows.
+    fn has_rule_for(&self, chain: &Chain, port: u16) -> bool {
+        let statements =
+            self.rules_of(chain).filter(|rule| !rule.comment.starts_with(COMMENT)).flat_map(|rule| &rule.expr);
+        statements.map(|statement| &statement["match"]).filter(|test| test["left"]["payload"]["field"] == "dport").any(
+            |test| {
+                test["right"] == port || test["right"]["set"].as_array().is_some_and(|set| set.contains(&port.into()))
+            },
+        )
     }
 
     fn is_closed(&self, needs: &Needs) -> bool {
@@ -179,6 +194,7 @@ mod tests {
         let ruleset: Ruleset = serde_json::from_value(json!({"nftables": [
             {"metainfo": {}},
             chain("inet", "a", "policy", "input", "drop"),
+            rule("policy", json!([{"match": {"left": {"payload": {"field": "dport"}}, "right": {"set": [22, 2380]}}}])),
             chain("inet", "a", "last-rule", "forward", "accept"),
             rule("last-rule", json!([{"counter": null}, {"reject": null}])),
             chain("inet", "a", "blocklist", "input", "accept"),
@@ -189,7 +205,8 @@ mod tests {
             chain("bridge", "b", "input", "input", "drop"),
         ]}))
         .unwrap();
-        let needs = Needs { ports: vec![(6443, "tcp")], interfaces: vec!["skp+".into()], ..Needs::default() };
+        let needs =
+            Needs { ports: vec![(2380, "tcp"), (6443, "tcp")], interfaces: vec!["skp+".into()], ..Needs::default() };
         let wanted: Vec<_> =
             ruleset.wanted(&needs).iter().map(|(chain, rule)| format!("{} {rule}", chain.name)).collect();
         assert_eq!(wanted, ["policy iifname \"skp*\"", "policy tcp dport 6443", "last-rule iifname \"skp*\""]);
