@@ -19,6 +19,7 @@ use crate::objects::{ObjectKey, Objects};
 
 const NAMESPACE: &str = "kube-public";
 const NAME: &str = "cluster-info";
+const SELECTOR: &str = "metadata.name=cluster-info";
 /// The key of the signed content.
 const CONTENT: &str = "kubeconfig";
 /// The prefix of a signature's key, before the token's id.
@@ -26,7 +27,7 @@ const SIGNATURE: &str = "jws-kubeconfig-";
 
 pub(crate) async fn run(context: Context) {
     let controller = Controller {
-        config_maps: Objects::namespaced(&context.informers),
+        config_maps: Objects::selected(&context.informers, SELECTOR),
         secrets: Objects::namespaced(&context.informers),
     };
     let queue = context.queue::<Controller>("bootstrapsigner");
