@@ -43,10 +43,30 @@ pub(super) enum Origin {
     Join(Option<String>),
 }
 
+/// Records the certificates of one user, in the order in which they were issued. Several are
+/// unrecorded after an upgrade, or if the controller was not running.
+pub(super) fn plan_requests(issued: &[(IssuedCertificate, Origin)], held: &[Arc<IssuedCertificate>]) -> Vec<Write> {
+    let mut wanted = held.to_vec();
+    for (record, origin) in issued {
+        for write in plan_request(record, origin, &wanted) {
+            let (Write::Create(new) | Write::Replace(new)) = write else { continue };
+            match wanted.iter_mut().find(|old| old.metadata.name == new.metadata.name) {
+                Some(old) => *old = Arc::new(new),
+                None => wanted.push(Arc::new(new)),
+            }
+        }
+    }
+    let write = |(index, new): (usize, &Arc<IssuedCertificate>)| match held.get(index) {
+        Some(old) => (old != new).then(|| Write::Replace(IssuedCertificate::clone(new))),
+        None => Some(Write::Create(IssuedCertificate::clone(new))),
+    };
+    wanted.iter().enumerate().filter_map(write).collect()
+}
+
 /// Records a certificate. `held` are the records of its user. A join revokes earlier certificates
 /// for the same name, so nobody can get one in advance and use it later. If one of those has
 /// registered the Node meanwhile, it stays valid and the new one is revoked.
-pub(super) fn plan_request(record: &IssuedCertificate, origin: &Origin, held: &[Arc<IssuedCertificate>]) -> Vec<Write> {
+fn plan_request(record: &IssuedCertificate, origin: &Origin, held: &[Arc<IssuedCertificate>]) -> Vec<Write> {
     if let Some(same) = held.iter().find(|held| held.metadata.name == record.metadata.name) {
         let mut renewed = IssuedCertificate::clone(same);
         renewed.spec.not_after = record.spec.not_after.clone();
@@ -113,6 +133,19 @@ mod tests {
         let renewed = plan_request(&record("2", 2031, None, false), &Origin::Renewal, &held);
         assert_eq!(renewed, [Write::Replace(record("2", 2031, None, true))]);
         assert_eq!(plan_request(&record("1", 2029, None, false), &Origin::Join(None), &held), []);
+    }
+
+    #[test]
+    fn a_late_record_of_a_join_revokes_only_what_came_before() {
+        let join = || Origin::Join(Some("u".to_owned()));
+        let issued = [("1", join()), ("2", join()), ("3", Origin::Renewal)];
+        let issued = issued.map(|(id, origin)| (record(id, 2030, None, false), origin));
+        let expected = [("1", true), ("2", false), ("3", false)];
+        let expected = expected.map(|(id, revoked)| Write::Create(record(id, 2030, None, revoked)));
+        assert_eq!(plan_requests(&issued, &[]), expected);
+        let held = [Arc::new(record("1", 2030, None, false))];
+        let replaced = [Write::Replace(record("1", 2030, None, true)), Write::Create(issued[1].0.clone())];
+        assert_eq!(plan_requests(&issued[1..2], &held), replaced);
     }
 
     #[test]

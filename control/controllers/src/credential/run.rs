@@ -11,7 +11,7 @@ use skep_informer::{Index, Informers};
 use skep_reconcile::{Options, Reconciler, Requeue};
 
 use super::api::IssuedCertificate;
-use super::plan::{Origin, Write, node_name, plan_record, plan_request, record_of, time_left};
+use super::plan::{Origin, Write, node_name, plan_record, plan_requests, record_of, time_left};
 use crate::context::{Context, now, wait};
 use crate::csr::{NODE_CLIENT, NODE_PREFIX};
 use crate::error::Error;
@@ -37,10 +37,12 @@ struct Controller {
     nodes: Objects<Node>,
     records: Objects<IssuedCertificate>,
     by_user: Index<IssuedCertificate>,
+    /// The signed requests for nodes' certificates.
+    requests_by_user: Index<CertificateSigningRequest>,
 }
 
 enum Observed {
-    Request { record: Box<IssuedCertificate>, origin: Origin, held: Vec<Arc<IssuedCertificate>> },
+    Requests { issued: Vec<(IssuedCertificate, Origin)>, held: Vec<Arc<IssuedCertificate>> },
     Record { record: Arc<IssuedCertificate>, node_uid: Option<String>, now: Timestamp },
 }
 
@@ -48,8 +50,14 @@ pub(crate) async fn run(context: Context) {
     // The CRD may be missing, which must not delay other controllers.
     let own = Informers::new(context.client.clone(), context.stop.clone());
     let records = Objects::<IssuedCertificate>::cluster(&own);
+    let requests = Objects::<CertificateSigningRequest>::cluster(&context.informers);
     let controller = Controller {
-        requests: Objects::cluster(&context.informers),
+        requests_by_user: requests.informer().index("node user", |csr| {
+            Vec::from_iter(
+                record_of(csr).filter(|_| csr.spec.signer_name == NODE_CLIENT).map(|record| record.spec.user),
+            )
+        }),
+        requests,
         nodes: Objects::cluster(&context.informers),
         by_user: records.informer().index("user", |record| vec![record.spec.user.clone()]),
         records,
@@ -99,15 +107,7 @@ impl Reconciler for Controller {
         match key {
             Key::Request(name) => {
                 let Some(csr) = self.requests.get(&ObjectKey::new("", name)) else { return Ok(None) };
-                let record = record_of(&csr).filter(|record| time_left(record, now()).is_positive());
-                let Some(record) = record.map(Box::new) else { return Ok(None) };
-                let origin = match csr.spec.signer_name == NODE_CLIENT
-                    && csr.spec.username.as_ref() != Some(&record.spec.user)
-                {
-                    true => Origin::Join(self.node_uid(&record).await?),
-                    false => Origin::Renewal,
-                };
-                Ok(Some(Observed::Request { origin, held: self.by_user.get(&record.spec.user), record }))
+                self.observe_request(csr).await
             }
             Key::Record(name) => {
                 let Some(record) = self.records.get(&ObjectKey::new("", name)) else { return Ok(None) };
@@ -118,7 +118,7 @@ impl Reconciler for Controller {
 
     fn plan(observed: &Observed) -> Vec<Write> {
         match observed {
-            Observed::Request { record, origin, held } => plan_request(record, origin, held),
+            Observed::Requests { issued, held } => plan_requests(issued, held),
             Observed::Record { record, node_uid, now } => {
                 Vec::from_iter(plan_record(record, node_uid.as_deref(), *now))
             }
@@ -156,6 +156,31 @@ impl Reconciler for Controller {
 }
 
 impl Controller {
+    /// Includes the node's other unrecorded requests, because their order matters.
+    async fn observe_request(&self, csr: Arc<CertificateSigningRequest>) -> Result<Option<Observed>, Error> {
+        let valid_record = |csr: &_| record_of(csr).filter(|record| time_left(record, now()).is_positive());
+        let Some(record) = valid_record(&csr) else { return Ok(None) };
+        let held = self.by_user.get(&record.spec.user);
+        let is_new = |record: &IssuedCertificate| held.iter().all(|held| held.metadata.name != record.metadata.name);
+        let mut requests = vec![(Arc::clone(&csr), record.clone())];
+        if is_new(&record) {
+            let others =
+                self.requests_by_user.get(&record.spec.user).into_iter().filter(|other| name(&**other) != name(&*csr));
+            requests
+                .extend(others.filter_map(|other| valid_record(&other).filter(is_new).map(|record| (other, record))));
+        }
+        // The certificate is the last thing written to a request.
+        requests
+            .sort_by_key(|(csr, _)| csr.metadata.resource_version.as_ref().and_then(|text| text.parse::<u64>().ok()));
+        let mut issued = Vec::new();
+        for (csr, record) in requests {
+            let is_join = csr.spec.signer_name == NODE_CLIENT && csr.spec.username.as_ref() != Some(&record.spec.user);
+            let origin = if is_join { Origin::Join(self.node_uid(&record).await?) } else { Origin::Renewal };
+            issued.push((record, origin));
+        }
+        Ok(Some(Observed::Requests { issued, held }))
+    }
+
     /// The UID of a certificate's Node. The cache may lag behind the record, so it is trusted only
     /// if it leads to no change.
     async fn node_uid(&self, record: &IssuedCertificate) -> Result<Option<String>, Error> {
