@@ -2,7 +2,7 @@
 //! CA is retired. Meanwhile, follows the API servers and their CAs.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use skep_https::{ClusterTrust, TRUST_PATH};
@@ -19,6 +19,8 @@ use crate::request::{Purpose, obtain};
 const UID_ATTRIBUTE: &str = "1.3.6.1.4.1.57683.2";
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(60);
+/// The first interval between requests while the signer issues certificates that do not fit.
+const UNFIT_RETRY_MIN: Duration = Duration::from_secs(10);
 /// The clock is checked at least this often, because a timer does not notice that the clock was
 /// changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -89,7 +91,7 @@ impl Identity {
     }
 
     async fn keep_valid(&self, purpose: Purpose) {
-        let mut retry = RETRY_MIN;
+        let (mut retry, mut unfit_since) = (RETRY_MIN, None);
         let mut renew_at = self.load_current(purpose);
         let mut announcements = self.announced.subscribe();
         loop {
@@ -99,8 +101,13 @@ impl Identity {
                 continue;
             }
             match self.renew(purpose).await {
-                Ok(next) => {
-                    renew_at = next;
+                Ok((next, true)) => (renew_at, retry, unfit_since) = (next, RETRY_MIN, None),
+                // During an upgrade, an older server may still be the signer. The interval grows
+                // without a limit, because kube-controller-manager never sets a UID.
+                Ok((next, false)) => {
+                    let waited = unfit_since.get_or_insert_with(Instant::now).elapsed();
+                    let interval = UNFIT_RETRY_MIN.max(waited.mul_f32(0.125));
+                    renew_at = Timestamp::now().checked_add(interval).map_or(next, |soon| soon.min(next));
                     retry = RETRY_MIN;
                 }
                 Err(error) => {
@@ -129,7 +136,8 @@ impl Identity {
         }
     }
 
-    async fn renew(&self, purpose: Purpose) -> Result<Timestamp, Error> {
+    /// Returns when to renew the new certificate, and whether it [`fits`].
+    async fn renew(&self, purpose: Purpose) -> Result<(Timestamp, bool), Error> {
         let pair = obtain(&self.client(), &self.client.server(), &self.options, purpose).await?;
         pair.save(&self.path(purpose))?;
         let renew_at = match purpose {
@@ -141,7 +149,10 @@ impl Identity {
         };
         tracing::info!(node = self.options.node, ?purpose, %renew_at, "certificate in use");
         self.publish_trust();
-        if self.is_stale(purpose) { Err(Error::RetiredSigner) } else { Ok(renew_at) }
+        if self.is_stale(purpose) {
+            return Err(Error::RetiredSigner);
+        }
+        Ok((renew_at, fits(&pair, purpose, &self.options.addresses)))
     }
 
     fn warn(&self, purpose: Purpose, error: &Error, what: &str) {
