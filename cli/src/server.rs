@@ -192,6 +192,11 @@ async fn serve(args: &Args, outside: TcpListener, manager: Option<crate::systemd
     let options = args.options(args.store_listen)?;
     let (advertise, kubeconfig) = (options.advertise, args.kubeconfig());
     let server = format!("https://{}", outside.local_addr()?);
+    anyhow::ensure!(
+        args.netns.is_some() || !args.listen.ip().is_unspecified() || args.listen.port() != advertise.port(),
+        "--listen {} includes {advertise}, where the server listens for nodes and remote users: remove --listen",
+        args.listen
+    );
     let listeners = vec![settings::listen(advertise)?, outside];
     if let Some(name) = &args.user {
         user::switch_to(name, &options).with_context(|| format!("--user {name}"))?;
