@@ -2,6 +2,7 @@
 
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
 use std::ptr::NonNull;
+use std::sync::atomic::{Ordering, fence};
 
 use aya::Pod;
 use skep_abi::MapSpec;
@@ -61,6 +62,9 @@ impl<T: Pod> MappedRows<T> {
             // The write is volatile because programs read it.
             unsafe { self.rows.as_ptr().add(row).write_volatile(*value) };
         }
+        // arm64 reorders stores, and the rows must be visible before the entry that points to them.
+        // Programs need no barrier: a row's address depends on that entry.
+        fence(Ordering::Release);
     }
 
     /// A copy of a row.

@@ -257,6 +257,7 @@ fn memory_policy(options: &Options, cgroups: &Cgroups, machine: &MachineInfo) ->
     Ok(MemoryPolicy {
         swap_bytes: has("memory.swap.max").then_some(if wanted.has_swap { machine.swap_bytes } else { 0 }),
         has_oom_group: has("memory.oom.group"),
+        page_bytes: nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE)?.unwrap_or_default(),
         throttled_below: wanted.has_memory_qos.then(|| unreserved(options, machine).memory),
     })
 }

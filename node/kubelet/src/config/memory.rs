@@ -3,7 +3,6 @@
 
 use std::collections::HashMap;
 
-const PAGE_BYTES: i64 = 4096;
 /// Upstream's default `memoryThrottlingFactor`, in tenths.
 const THROTTLED_AT: i64 = 9;
 
@@ -16,6 +15,8 @@ pub(crate) struct MemoryPolicy {
     pub(crate) throttled_below: Option<i64>,
     /// Whether the kernel can kill all processes of a container when one runs out of memory.
     pub(crate) has_oom_group: bool,
+    /// The kernel's page size, to which it rounds `memory.high` down. Up to 64 KiB on arm64.
+    pub(crate) page_bytes: i64,
 }
 
 impl MemoryPolicy {
@@ -28,7 +29,8 @@ impl MemoryPolicy {
         });
         let high = self.throttled_below.map(|all| {
             let room = if limit > 0 { limit } else { all } - request;
-            let high = (request + room / 10 * THROTTLED_AT) / PAGE_BYTES * PAGE_BYTES;
+            let high = request + room / 10 * THROTTLED_AT;
+            let high = high - high.checked_rem(self.page_bytes).unwrap_or(0);
             ("memory.high", if room > 0 { high.to_string() } else { "max".to_owned() })
         });
         let oom_group = self.has_oom_group.then(|| ("memory.oom.group", "1".to_owned()));
@@ -42,9 +44,10 @@ mod tests {
 
     #[test]
     fn swap_and_throttling_follow_the_request() {
-        const UNIT: i64 = 10 * PAGE_BYTES;
-        let policy =
-            MemoryPolicy { swap_bytes: Some(50 * UNIT), throttled_below: Some(90 * UNIT), has_oom_group: true };
+        const UNIT: i64 = 10 << 16;
+        let (swap_bytes, throttled_below) = (Some(50 * UNIT), Some(90 * UNIT));
+        let policy = MemoryPolicy { swap_bytes, throttled_below, has_oom_group: true, page_bytes: 1 << 16 };
+        assert_eq!(policy.files(UNIT, 0, 100_000, false)["memory.high"], "65536");
         assert_eq!(policy.files(100, 1, 2, true)["memory.oom.group"], "1");
         let files = |request, limit, may_swap| {
             let files = policy.files(100 * UNIT, request * UNIT, limit * UNIT, may_swap);

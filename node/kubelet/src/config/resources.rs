@@ -307,7 +307,7 @@ mod tests {
         memory_bytes: 1000,
         oom_score_adj_min: -1000,
         huge_page_sizes: 2 << 20 | 1 << 30,
-        memory: MemoryPolicy { swap_bytes: None, throttled_below: None, has_oom_group: false },
+        memory: MemoryPolicy { swap_bytes: None, throttled_below: None, has_oom_group: false, page_bytes: 4096 },
     };
 
     fn spec(resources: &[serde_json::Value]) -> PodSpec {
