@@ -1,6 +1,8 @@
 # Compiles RocksDB from the unity files that xtask's rocksdb.rs has written to the current directory.
 # CRATE and LZ4 are the directories of librocksdb-sys and of lz4-sys. The flags are the crate's own for Linux.
-FLAGS = -std=c++20 -O2 -w -fPIC -include cstdint -DNDEBUG -DLZ4 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX \
+# A section for each function lets the linker drop what Skep does not call.
+FLAGS = -std=c++20 -O2 -w -fPIC -ffunction-sections -fdata-sections -include cstdint \
+	-DNDEBUG -DLZ4 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX \
 	-DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT \
 	-DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT \
 	-I$(CRATE)/rocksdb/include -I$(CRATE)/rocksdb -I$(CRATE)/rocksdb/third-party/gtest-1.8.1/fused-src -I$(LZ4)/liblz4/lib

@@ -1,10 +1,12 @@
 //! Loads the embedded objects into the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read as _;
 use std::os::fd::{AsFd as _, OwnedFd};
 
 use aya::programs::{Program, ProgramError};
 use aya::{Ebpf, EbpfLoader};
+use flate2::bufread::DeflateDecoder;
 use skep_abi::{MAPS, MapKind};
 
 use crate::error::Context as _;
@@ -12,13 +14,13 @@ use crate::options::Sizes;
 use crate::pin::Pins;
 use crate::{Error, sys};
 
-/// An object: its name, its bytes, and the names of its programs.
+/// An object: its name, its compressed bytes, and the names of its programs.
 type Object = (&'static str, &'static [u8], &'static [&'static str]);
 
-/// The bytes of an object as the repository holds it; `./x ebpf` builds them.
+/// An object of `ebpf/objects`, as `build.rs` has compressed it.
 macro_rules! object {
     ($name:literal) => {
-        aya::include_bytes_aligned!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../ebpf/objects/", $name))
+        include_bytes!(concat!(env!("OUT_DIR"), "/", $name))
     };
 }
 
@@ -104,8 +106,10 @@ fn load_object(
     pins: &Pins,
     sizes: &Sizes,
 ) -> Result<BTreeMap<&'static str, OwnedFd>, Error> {
+    let mut elf = Vec::new();
+    DeflateDecoder::new(bytes).read_to_end(&mut elf).context(|| format!("decompress object {object}"))?;
     let mut ebpf =
-        loader(pins, sizes).load(bytes).map_err(|source| Error::Object { object, source: Box::new(source) })?;
+        loader(pins, sizes).load(&elf).map_err(|source| Error::Object { object, source: Box::new(source) })?;
     let load = |&program: &&'static str| {
         let fd = load_program(&mut ebpf, program);
         Ok((program, fd.map_err(|source| Error::Program { program, source: Box::new(source) })?))
