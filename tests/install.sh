@@ -4,39 +4,13 @@
 # As root, after `./x demo` or `./x test` has made the images. The host does not change. It takes some minutes, and
 # 6 GB in TMPDIR, of which a tenth must stay free.
 #
-# usage: tests/install.sh PACKAGES [FORMER]
-#   PACKAGES is the directory of `./x package`. FORMER is that of the release to start with; without it, the machines are upgraded
-#   to a copy of the same binary. With SKEP_TERRAFORM=/path/to/terraform, it also tries deploy/terraform.
+# usage: tests/install.sh PACKAGES
+#   PACKAGES is the directory of `./x package`. The machines are upgraded to a copy of the same binary; tests/upgrade.sh starts with an
+#   earlier release. With SKEP_TERRAFORM=/path/to/terraform, it also tries deploy/terraform.
 set -eu
-[ $# -ge 1 ] || { sed -n '2,9s/^# \{0,1\}//p' "$0"; exit 2; }
-[ -n "${IN_NAMESPACES:-}" ] || {
-    . "$(dirname "$0")/machines.sh"
-    make_root "${SKEP_CACHE_DIR:-/var/cache/skep}/debian-root"
-    IN_NAMESPACES=yes exec unshare --mount --net "$0" "$@"
-}
-checkout=$(cd "$(dirname "$0")/.." && pwd) cache=${SKEP_CACHE_DIR:-/var/cache/skep}
-machines=$checkout/tests/machines.sh debian=$cache/debian-root
-. "$machines"
-work=$(mktemp -d "${TMPDIR:-/var/tmp}/skep-install.XXXXXX")
-finish() {
-    status=$?
-    trap - EXIT INT TERM
-    set +e
-    for name in first second third; do
-        [ $status = 0 ] || [ ! -f "$work/$name.pid" ] ||
-            on $name 'hostname; journalctl -n 10 --no-pager; tail -n 10 /var/log/skep/*' 2>/dev/null
-    done
-    for name in first second third; do halt $name; done
-    rm -rf --one-file-system "$work"
-    [ $status = 0 ] && echo "all passed" || echo "FAILED"
-    exit $status
-}
-trap finish EXIT
-trap 'exit 1' INT TERM
+[ $# = 1 ] || { sed -n '2,9s/^# \{0,1\}//p' "$0"; exit 2; }
+. "$(dirname "$0")/scenario.sh"
 
-start=$(date +%s)
-step() { printf '\n== %4d s  %s\n' $(($(date +%s) - start)) "$*"; }
-fail() { echo "$*" >&2; exit 1; }
 # documented NAME MACHINE: runs the block after the line `<!-- test: NAME -->` in the documentation, and answers its question.
 documented() {
     block=$(sed -n "/^<!-- test: $1 -->\$/,/^\`\`\`\$/p" "$checkout"/docs/*.md | sed '1,2d;$d')
@@ -44,20 +18,6 @@ documented() {
     printf 'set -eu\n%s\n' "$block" >"$work/files/$2.sh"
     # apt reads what is typed while it runs, so the answer is repeated.
     while echo y; do sleep 0.2; done 2>/dev/null | on "$2" "$admin; PAGER=cat script --quiet --echo never --return --command 'sh $2.sh' /dev/null"
-}
-# refused MACHINE COMMAND WORDS: the command fails, and says so.
-refused() {
-    if said=$(on "$1" "$2" 2>&1 </dev/null); then fail "this did not fail: $2"; fi
-    case $said in *"$3"*) echo "$said" | tail -n 2 ;; *) fail "$2 does not say \"$3\", but: $said" ;; esac
-}
-admin='export KUBECONFIG=/var/lib/skep/skep/admin.kubeconfig'
-kubectl() { on first "$admin; kubectl $*"; }
-eventually() {
-    deadline=$(($(date +%s) + 180))
-    until "$@" >"$work/last" 2>&1; do
-        [ "$(date +%s)" -lt $deadline ] || fail "timed out waiting for: $* $(cat "$work/last")"
-        sleep 0.5
-    done
 }
 # Everything that Skep could leave behind.
 remains() {
@@ -67,33 +27,16 @@ remains() {
         cat /etc/passwd /etc/group; ip route; grep . /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv4/conf/all/rp_filter
         grep skep/ /proc/mounts | grep -v " /mnt " || true; grep -lE "^(skep|containerd-shim|pause)" /proc/[0-9]*/comm || true'
 }
-containers() { kubectl "get pods -o 'jsonpath={.items[*].status.containerStatuses[*].containerID}'"; }
-requests() { kubectl "logs load-$1 --tail=1" | sed -n 's/^{"requests":\([0-9]*\),.*/\1/p'; }
-has_sent() { [ "$(requests "$1")" -ge "$2" ]; }
-load_goes_on() {
-    for client in new kept; do
-        eventually has_sent $client 1
-        eventually has_sent $client $(($(requests $client) + 20))
-        kubectl "logs load-$client --tail=1" | grep '"failed":0,' || fail "requests failed: $(kubectl "logs load-$client --tail=1")"
-    done
-}
 
 step "make the machines"
-mkdir -p "$work/files/bin" "$work/files/new"
-cp "${2:-$1}"/skep_*.deb "${2:-$1}"/skep-*.tar.gz "$1"/*.oci.tar "$checkout/deploy/demo/echo.yaml" "$work/files/"
-cp "$1"/skep_*.deb "$work/files/new/"
-cp "$cache/images/skep-echo-v1.tar" "$work/files/images.tar"
-cp "${SKEP_KUBECTL:-$(find "$cache/tools" -type f -name kubectl | sort | tail -n 1)}" "$work/files/bin/"
-dpkg-deb --raw-extract "$1"/skep_*.deb "$work/new"
-if [ $# = 1 ]; then
-    echo another >>"$work/new/usr/bin/skep"
-    sed -i 's/^Version: .*/&+1/' "$work/new/DEBIAN/control"
-    dpkg-deb -Znone --build "$work/new" "$work"/files/new/*.deb >/dev/null
-fi
+cp "$1"/skep_*_"$arch".deb "$1"/skep-*-"$arch".tar.gz "$1"/*.oci.tar "$work/files/"
+dpkg-deb --raw-extract "$1"/skep_*_"$arch".deb "$work/new"
+echo another >>"$work/new/usr/bin/skep"
+sed -i 's/^Version: .*/&+1/' "$work/new/DEBIAN/control"
+dpkg-deb -Znone --build "$work/new" "$work/files/new/skep_new.deb" >/dev/null
 mv "$work/new/usr/bin/skep" "$work/files/new/"
 printf '#!/bin/sh\n[ "$1" != node ] || { echo this one is broken; exit 1; }\nexec /mnt/new/skep "$@"\n' >"$work/files/broken"
 chmod +x "$work/files/broken"
-make_bridge
 boot first 192.0.2.10 /lib/systemd/systemd
 boot second 192.0.2.11 /lib/systemd/systemd
 boot third 192.0.2.12 sh -c 'while :; do sleep 3600; done'
@@ -133,15 +76,7 @@ kubectl "get --raw '/api/v1/nodes/third/proxy/logs/?query=dpkg'" | grep -q skep
 refused first 'apt-get -qq remove skep' 'skep uninstall'
 
 step "run pods, without a registry"
-kubectl apply -f echo.yaml
-kubectl rollout status deployment/echo --timeout=120s
-service=$(kubectl get service echo -o "'jsonpath={.spec.clusterIP}'")
-eventually on first "timeout 5 bash -c 'exec 3<>/dev/tcp/$service/80'"
-for client in new kept; do
-    kubectl "run load-$client --image=skep-echo:v1 --overrides='{\"spec\":{\"nodeName\":\"second\"}}' -- \
-        load --target $service:80 --rate 20 --timeout-ms 10000 --progress $([ $client = new ] || echo --keep)"
-done
-load_goes_on
+start_load second
 before=$(containers)
 
 step "change the settings"

@@ -1,4 +1,4 @@
-# Machines for tests/install.sh: clean Debian 12 roots in namespaces of their own, on one bridge. To be sourced, as root.
+# Machines for tests/scenario.sh: clean Debian 12 roots in namespaces of their own, on one bridge. To be sourced, as root.
 # The caller has its own mount and network namespaces, and a directory $work.
 
 # Makes the root that machines are copies of. It has what the package depends on, and nothing of Skep.

@@ -42,6 +42,10 @@ const ENVIRONMENT: &str = "/etc/skep/environment";
 /// The running binary, even if its file has been replaced.
 const OWN_BINARY: &str = "/proc/self/exe";
 
+/// Earlier builds serve DNS inside the node's daemon, and have no CA for nodes. A rollback to them
+/// needs more steps.
+const FIRST_RELEASE: semver::Version = semver::Version::new(0, 2, 0);
+
 /// The default user that the server runs as.
 const USER: &str = "skep";
 
@@ -154,6 +158,12 @@ fn is_installed_binary(path: impl AsRef<Path>) -> Result<bool> {
         left -= len as u64;
     }
     Ok(is_same)
+}
+
+fn version(binary: &Path) -> Result<semver::Version> {
+    let text = output(std::process::Command::new(binary).arg("--version"))?;
+    let version = text.trim().strip_prefix("skep ").and_then(|version| version.parse().ok());
+    version.with_context(|| format!("{} is not a Skep binary", binary.display()))
 }
 
 /// Extracts Skep's version from a Kubernetes version such as `v1.37.0+skep.0.1.0`.

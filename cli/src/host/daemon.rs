@@ -52,6 +52,11 @@ impl fmt::Display for Daemon {
 }
 
 impl Daemon {
+    /// A machine's daemons, in start order.
+    pub(super) fn installed(has_server: bool, has_node: bool) -> impl Iterator<Item = Self> {
+        has_server.then_some(Daemon::Server).into_iter().chain(has_node.then_some(Daemon::Node))
+    }
+
     /// Enables the systemd unit. Writes the unit file, unless the package provides it.
     pub(super) fn enable(self) -> Result<()> {
         let packaged = fs::read_to_string(format!("/lib/systemd/system/{self}.service"));

@@ -69,7 +69,7 @@ fn is_replaced(pod: &Pod) -> bool {
         && volumes.all(|volume| volume.empty_dir.is_none())
 }
 
-fn full_name(pod: &Pod) -> String {
+pub(super) fn full_name(pod: &Pod) -> String {
     format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any())
 }
 

@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 
 use super::daemon::Daemon;
 use super::plan::Plan;
+use super::{BINARY, FIRST_RELEASE, version};
 use crate::config::Config;
 
 /// The node's health endpoint, which reports whether the eBPF maps are in sync with the API.
@@ -101,8 +102,7 @@ impl Machine {
 
     /// The installed daemons, in start order.
     pub(super) fn daemons(&self) -> impl Iterator<Item = Daemon> {
-        let (server, node) = (self.server.is_some(), self.node.is_some());
-        server.then_some(Daemon::Server).into_iter().chain(node.then_some(Daemon::Node))
+        Daemon::installed(self.server.is_some(), self.node.is_some())
     }
 
     pub(super) fn state_dirs(&self) -> Vec<&Path> {
@@ -123,6 +123,11 @@ impl Machine {
     /// Returns once the new process is ready, and fails as soon as it exits.
     pub(super) async fn restart(&self, daemon: Daemon, timeout: Duration) -> Result<()> {
         let process = daemon.restart()?;
+        if let (Daemon::Node, Some(node)) = (daemon, &self.node)
+            && version(Path::new(BINARY))? < FIRST_RELEASE
+        {
+            skep_noded::stop_dns_server(&node.options.state_dir).context("stop the newer version's DNS server")?;
+        }
         let (began, started) = (Instant::now(), Timestamp::now());
         loop {
             let outcome = self.check(daemon, Some(started)).await;

@@ -52,6 +52,7 @@ mod socket;
 mod stale;
 mod watches;
 
+pub use dns::stop_dns_server;
 pub use node::NodeNetwork;
 pub use options::{Options, StubDomain};
 pub use proxy::{ProxyOptions, run_service_proxy};

@@ -48,7 +48,7 @@ pub use skep_kubelet::{
     ThresholdError,
 };
 pub use skep_netmodel::{RoutingMode, ServiceTranslation};
-pub use skep_network::{ProxyOptions, StubDomain, dns_server_main, is_dns_server};
+pub use skep_network::{ProxyOptions, StubDomain, dns_server_main, is_dns_server, stop_dns_server};
 
 /// Checks whether this host can run a node. Changes nothing.
 ///
