@@ -27,7 +27,10 @@ python3-pip
 musl-tools"
 # Tools that the Kubernetes e2e tests run in containers, and openssl for their server certificate.
 conformance_packages="curl bind9-dnsutils netcat-openbsd openssl wget"
-vm_packages="qemu-system-x86 mmdebstrap e2fsprogs openssh-client curl dnsmasq-base"
+# The cross compiler and the emulator are for the architecture that this machine does not have.
+if [ "$(uname -m)" = aarch64 ]; then foreign=x86-64; else foreign=aarch64; fi
+cross_packages="g++-$foreign-linux-gnu qemu-user-static"
+vm_packages="qemu-system-x86 qemu-system-arm qemu-user-static mmdebstrap e2fsprogs openssh-client curl dnsmasq-base"
 # The eBPF toolchain. Only needed to change the programs: the repository has the built objects.
 ebpf_packages="rustc-web cargo-web libstd-rust-web-dev-bpf llvm-22-dev libpolly-22-dev"
 # For the dashboard's browser tests, and for booting systemd in namespaces. Other hosts may skip these tests.
@@ -58,6 +61,8 @@ install_bpf_linker() {
 # CI checks that the committed eBPF objects match their source.
 case "${1:-help}${CI:+-ci}" in ebpf* | lint-ci | test-ci) builds_ebpf=yes ;; *) builds_ebpf= ;; esac
 [ "${1:-}" != conformance ] || packages="$packages $conformance_packages"
+case "$*" in release* | package*) packages="$packages rpm" ;; esac
+case "$*" in release* | package*--arch*) packages="$packages $cross_packages" ;; esac
 [ "${1:-}" != vm ] || packages="$packages $vm_packages"
 [ "${1:-}${CI:+-ci}" != test-ci ] || packages="$packages $ci_packages"
 

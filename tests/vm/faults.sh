@@ -1,5 +1,6 @@
 # Planted faults: `skep doctor` names the cause of each, and its fix works.
 . tests/vm/lib.sh
+cluster
 
 # found MACHINE PATH CAUSE FIX
 found() { refused "$1" 'skep doctor' "^$2  *FAILED" "^Cause: .*$3" "^Fix: .*$4"; }

@@ -1,5 +1,6 @@
 # Each firewall breaks the cluster, `skep firewall open` repairs it, and `close` leaves the firewall as it was.
 . tests/vm/lib.sh
+cluster
 
 # try NAME ENABLE RULES RELOAD DISABLE: all on the server, with the tunnel, which needs the most rules.
 try() {

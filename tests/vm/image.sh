@@ -1,18 +1,23 @@
 #!/bin/sh
 # Builds the disk of `./x vm` from Debian 13's packages. Nothing of Skep is in it.
 #
-# usage: tests/vm/image.sh DIRECTORY
-#   The directory gets `disk`, the SSH key `key`, and KERNEL.vmlinuz and KERNEL.initrd for each kernel.
+# usage: tests/vm/image.sh DIRECTORY amd64|arm64 PUBLIC_KEY
+#   The directory gets `disk`, and KERNEL.vmlinuz and KERNEL.initrd for each kernel.
 set -eu
 
-# Firewalls and network managers are installed, but disabled.
+arch=$2
 packages=systemd,systemd-sysv,udev,dbus,kmod,initramfs-tools,zstd,openssh-server,iproute2,procps,curl,jq,socat
 packages=$packages,containerd,runc,apparmor,ca-certificates,e2fsprogs,wireguard-tools
-packages=$packages,ufw,firewalld,nftables,iptables,docker.io,docker-cli,network-manager
+disabled=containerd
+if [ "$arch" = amd64 ]; then
+    # Firewalls and network managers are installed, but disabled.
+    packages=$packages,ufw,firewalld,nftables,iptables,docker.io,docker-cli,network-manager
+    disabled="$disabled ufw firewalld nftables docker docker.socket NetworkManager NetworkManager-wait-online"
+fi
 
 configure() {
     cd /
-    systemctl -q disable ufw firewalld nftables docker docker.socket containerd NetworkManager NetworkManager-wait-online
+    systemctl -q disable $disabled
     systemctl -q enable systemd-networkd
     systemctl -q mask getty.target serial-getty@.service timers.target e2scrub_reap.service
     rm -f etc/hostname
@@ -32,16 +37,20 @@ configure() {
     echo MODULES=list >etc/initramfs-tools/conf.d/vm
     printf 'virtio_pci\nvirtio_blk\next4\ncrc32c\nquota_v2\n' >etc/initramfs-tools/modules
     mkdir kernels
-    install_kernel debian-12 bookworm tail
-    install_kernel oldest bookworm-backports head
-    install_kernel debian-13 trixie tail
-    install_kernel newest trixie-backports tail
+    if [ "$arch" = arm64 ]; then
+        install_kernel arm64 trixie tail arm64-16k
+        return
+    fi
+    install_kernel debian-12 bookworm tail cloud-amd64
+    install_kernel oldest bookworm-backports head cloud-amd64
+    install_kernel debian-13 trixie tail cloud-amd64
+    install_kernel newest trixie-backports tail cloud-amd64
 }
 
-# install_kernel NAME RELEASE head|tail: installs the oldest or newest cloud kernel of a release.
+# install_kernel NAME RELEASE head|tail FLAVOR: installs the oldest or newest kernel of a release.
 install_kernel() {
     package=$(apt-get indextargets --format '$(FILENAME)' 'Created-By: Packages' "Codename: $2" |
-        xargs /usr/lib/apt/apt-helper cat-file | sed -n 's/^Package: \(linux-image-[0-9].*-cloud-amd64\)$/\1/p' | sort -V | "$3" -n 1)
+        xargs /usr/lib/apt/apt-helper cat-file | sed -n "s/^Package: \(linux-image-[0-9].*-$4\)\$/\1/p" | sort -V | "$3" -n 1)
     apt-get -qq install --no-install-recommends --target-release "$2" "$package" >/dev/null
     mv "/boot/vmlinuz-${package#linux-image-}" "/kernels/$1.vmlinuz"
     mv "/boot/initrd.img-${package#linux-image-}" "/kernels/$1.initrd"
@@ -52,20 +61,30 @@ if [ "$1" = --configure ]; then
     exit
 fi
 
-script=$(realpath "$0")
+script=$(realpath "$0") key=$3
 mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' 'Label: Debian' | head -n 1)
 cd "$1"
 set --
 for release in trixie trixie-backports bookworm bookworm-backports; do
     set -- "$@" "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $release main"
 done
-ssh-keygen -q -t ed25519 -N '' -C '' -f key
-unshare --mount mmdebstrap --quiet --variant=apt --include="$packages" --dpkgopt=force-unsafe-io \
+# Maintainer scripts of another architecture run under QEMU. Without systemd, nothing has registered it.
+if [ "$arch" != "$(dpkg --print-architecture)" ]; then
+    emulator=qemu-$(echo "$arch" | sed 's/arm64/aarch64/; s/amd64/x86_64/') formats=/proc/sys/fs/binfmt_misc
+    # The default CPU has pointer authentication, whose emulation is very slow.
+    [ "$arch" != arm64 ] || export QEMU_CPU=neoverse-n1
+    [ -e $formats/register ] || mount -t binfmt_misc binfmt_misc $formats
+    if [ ! -e "$formats/$emulator" ]; then
+        cat "/usr/lib/binfmt.d/$emulator.conf" >$formats/register
+        trap 'echo -1 >"$formats/$emulator"' EXIT
+    fi
+fi
+mmdebstrap --quiet --arch="$arch" --skip=check/qemu --variant=apt --include="$packages" --dpkgopt=force-unsafe-io \
     --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
-    --customize-hook="upload $script /image.sh" --customize-hook='chroot "$1" sh /image.sh --configure' \
+    --customize-hook="upload $script /image.sh" --customize-hook="chroot \"\$1\" sh /image.sh --configure $arch" \
     trixie root "$@"
 mv root/kernels/* .
-install -D --mode=600 key.pub root/root/.ssh/authorized_keys
+install -D --mode=600 "$key" root/root/.ssh/authorized_keys
 # The machines reach only each other and their router.
 rm -r root/kernels root/image.sh root/etc/apt/sources.list
 echo 'nameserver 192.0.2.1' >root/etc/resolv.conf

@@ -1,5 +1,6 @@
 # Network managers, and uplinks that are not one Ethernet interface with a static address.
 . tests/vm/lib.sh
+cluster
 
 step "routes come back after the uplink was down, and after its address was gone"
 on b 'ip link set eth1 down; sleep 2; ip link set eth1 up'

@@ -1,5 +1,6 @@
 # A cluster of three kernels, and one that is too old.
 . tests/vm/lib.sh
+cluster
 
 step "Debian 12's kernel is refused for what it lacks"
 vm up c --kernel debian-12

@@ -1,5 +1,5 @@
-# What the scenarios of `./x vm test` share. Each starts and ends with a working cluster: the server a, on Debian 13's
-# kernel, and the node b, on the oldest.
+# What the scenarios of `./x vm test` share. Most start and end with a working cluster: the server a, on Debian 13's
+# kernel, and the node b, on the oldest. c is a spare.
 set -eu
 
 vm() { "$SKEP_X" vm "$@"; }
@@ -41,7 +41,7 @@ background dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts
 background busybox httpd -f -p 80 -h tests/vm -c /dev/null
 
 images='--images skep-echo-v1.tar --images busybox-1.tar'
-install_package() { on "$1" 'command -v skep || dpkg --install skep_*.deb' >/dev/null; }
+install_package() { on "$1" 'command -v skep || dpkg --install skep_*_$(dpkg --print-architecture).deb' >/dev/null; }
 join() {
     install_package "$1"
     on "$1" "[ -e /opt/skep/installed.json ] || $(on a 'skep token create --print-install-command' | grep '^skep install') $images --yes"
@@ -67,10 +67,12 @@ configure() {
     for machine in a b; do on $machine 'systemctl start skep-node'; done
 }
 
-vm up a &
-vm up b --kernel oldest
-wait $!
-if ! on a 'test -e /root/installed'; then
+# Boots the cluster, and installs it once.
+cluster() {
+    vm up a &
+    vm up b --kernel oldest
+    wait $!
+    ! on a 'test -e /root/installed' || return 0
     step "install a cluster"
     install_package a
     on a "skep install server $images --yes"
@@ -78,4 +80,4 @@ if ! on a 'test -e /root/installed'; then
     kubectl apply -f echo.yaml
     kubectl rollout status deployment/echo --timeout=10m
     on a 'touch /root/installed'
-fi
+}

@@ -1,5 +1,6 @@
 # What happens to machines: hangs, clocks, full memory, reboots and power cuts.
 . tests/vm/lib.sh
+cluster
 
 # run NAME SPEC COMMANDS: starts a pod on b. SPEC is more YAML for its container, then for the pod.
 run() {

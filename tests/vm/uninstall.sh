@@ -1,5 +1,6 @@
 # `skep uninstall` and `skep install` on a machine with a firewall.
 . tests/vm/lib.sh
+cluster
 
 step "install opens the firewall"
 on b 'skep uninstall --yes; ufw allow 22/tcp; ufw --force enable' >/dev/null

@@ -1,12 +1,15 @@
 //! Builds the workspace's binaries.
 
+use std::fs;
+use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
-use std::process::ExitCode;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
 
-use crate::shell;
+use crate::arch::Arch;
+use crate::shell::{self, read};
 use crate::steps::step;
 use crate::{ebpf, paths, rocksdb};
 
@@ -34,6 +37,12 @@ pub(crate) enum Profile {
     Release,
 }
 
+impl Profile {
+    fn directory(self) -> &'static str {
+        if self == Profile::Release { "release" } else { "debug" }
+    }
+}
+
 impl Args {
     pub(crate) fn profile(&self) -> Profile {
         if self.release { Profile::Release } else { Profile::Dev }
@@ -47,13 +56,13 @@ pub(crate) fn skep(profile: Profile) -> PathBuf {
 
 /// The path of a workspace binary.
 pub(crate) fn binary(name: &str, profile: Profile) -> PathBuf {
-    paths::target().join(if profile == Profile::Release { "release" } else { "debug" }).join(name)
+    paths::target().join(profile.directory()).join(name)
 }
 
 /// Builds what cargo does not: RocksDB, and the eBPF programs if their source has changed.
 pub(crate) fn prepare() -> Result<()> {
     ebpf::refresh()?;
-    if rocksdb::is_built()? { Ok(()) } else { step("compile RocksDB", rocksdb::build) }
+    rocksdb::ensure(Arch::NATIVE)
 }
 
 /// Replaces this process with cargo.
@@ -79,4 +88,60 @@ pub(crate) fn binaries(profile: Profile, names: &[&str]) -> Result<()> {
         command.arg("--release");
     }
     step("compile Skep and its dependencies", || shell::run(&mut command)).context("build skep")
+}
+
+/// Builds `skep`, `skep-lab` and `skep-echo` with the C and C++ libraries linked statically.
+/// Returns their directory.
+pub(crate) fn static_binaries(arch: Arch, profile: Profile) -> Result<PathBuf> {
+    ebpf::refresh()?;
+    let target = arch.target();
+    let sysroot = PathBuf::from(read(Command::new("rustc").arg("--print=sysroot"))?.trim()).join("lib/rustlib");
+    if !sysroot.join(&target).exists() {
+        shell::run(Command::new("rustup").args(["target", "add", &target]))?;
+    }
+    rocksdb::ensure(arch)?;
+    // RocksDB's crate asks for the shared C++ library. The linker looks here first.
+    let libraries = paths::cache().join("static").join(arch.name());
+    fs::create_dir_all(&libraries)?;
+    let link = |from: &Path, name: &str| {
+        let _absent = fs::remove_file(libraries.join(name));
+        symlink(from, libraries.join(name))
+    };
+    link(Path::new(read(Command::new(arch.tool("g++")).arg("-print-file-name=libstdc++.a"))?.trim()), "libstdc++.a")?;
+    let flags = [
+        "-Ctarget-feature=+crt-static",
+        &format!("-L{}", libraries.display()),
+        // Rust's own lld, because it folds identical functions and packs relocations.
+        &format!("-Clink-arg=-B{}", sysroot.join(Arch::NATIVE.target()).join("bin/gcc-ld").display()),
+        "-Clink-arg=-fuse-ld=lld",
+        "-Clink-arg=-Wl,--icf=all,--pack-dyn-relocs=relr,--build-id=sha1",
+    ];
+    let mut command = shell::cargo();
+    command.args(["build", "--locked", "--workspace", "--target", &target]);
+    command.args(["skep", "skep-lab", "skep-echo"].into_iter().flat_map(|name| ["--bin", name]));
+    command.args((profile == Profile::Release).then_some("--release"));
+    command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\u{1f}")).env("ROCKSDB_LIB_DIR", rocksdb::directory(arch)?);
+    command.env(format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_")), arch.tool("gcc"));
+    if arch == Arch::Arm64 {
+        // jemalloc aborts on a kernel with larger pages than it was built for. This covers 64 KiB.
+        command.env("AARCH64_UNKNOWN_LINUX_GNU_JEMALLOC_SYS_WITH_LG_PAGE", "16");
+    }
+    step(&format!("compile static binaries for {}", arch.name()), || shell::run(&mut command))?;
+    Ok(static_dir(arch, profile))
+}
+
+/// The directory of [`static_binaries`].
+pub(crate) fn static_dir(arch: Arch, profile: Profile) -> PathBuf {
+    paths::target().join(arch.target()).join(profile.directory())
+}
+
+/// Builds an integration test, and returns its binary.
+pub(crate) fn test_binary(name: &str) -> Result<PathBuf> {
+    prepare()?;
+    let mut command = shell::cargo();
+    command.args(["test", "--locked", "--workspace", "--no-run", "--message-format=json", "--test", name]);
+    let messages = step("compile the tests", || read(&mut command))?;
+    let mut messages = messages.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+    let built = messages.find(|message| message["target"]["name"] == name && message["executable"].is_string());
+    built.and_then(|built| built["executable"].as_str().map(PathBuf::from)).context("cargo named no test binary")
 }

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
 
+mod arch;
 mod bench;
 mod build;
 mod clean;
@@ -20,6 +21,7 @@ mod kubectl;
 mod lint;
 mod package;
 mod paths;
+mod release;
 mod rocksdb;
 mod shell;
 mod sim;
@@ -86,10 +88,15 @@ enum Verb {
     Ebpf,
     /// Build the skep and skep-lab binaries, and the eBPF programs.
     Build(build::Args),
-    /// Build a Debian package, a tar archive and an OCI image.
+    /// Build Debian and RPM packages, a tar archive and an OCI image.
     ///
     /// Example: ./x package --out dist
     Package(package::Args),
+    /// Build a release: the packages for amd64 and arm64, a Helm chart, an SBOM, notes and
+    /// checksums.
+    ///
+    /// Example: ./x release --tag v0.2.0
+    Release(release::Args),
     /// Write the generated parts of docs/: commands and flags, drop reasons, limits, the list of
     /// decisions.
     Docs,
@@ -136,6 +143,7 @@ fn run(verb: Verb) -> Result<ExitCode> {
         Verb::Ebpf => ebpf::build().map(done),
         Verb::Build(args) => build::binaries(args.profile(), &["skep", "skep-lab", "skep-echo"]).map(done),
         Verb::Package(args) => package::run(&args).map(done),
+        Verb::Release(args) => release::run(&args).map(done),
         Verb::Docs => docs::run().map(done),
         Verb::Tables(args) => tables::run(&args).map(done),
         Verb::Cargo(args) => build::cargo(&args),

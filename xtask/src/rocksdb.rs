@@ -11,30 +11,32 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use sha2::{Digest, Sha256};
 
+use crate::arch::Arch;
 use crate::paths;
 use crate::shell::{cargo, read, run};
+use crate::steps::step;
 
 const MAKEFILE: &str = include_str!("rocksdb.mk");
 const SOURCES_PER_PART: usize = 24;
 
-/// The library's directory, keyed by version and flags.
-pub(crate) fn directory() -> Result<PathBuf> {
+/// The library's directory, keyed by version, flags and architecture.
+pub(crate) fn directory(arch: Arch) -> Result<PathBuf> {
     let lock = fs::read_to_string(paths::root().join("Cargo.lock")).context("read Cargo.lock")?;
     let (_, rest) =
         lock.split_once("name = \"librocksdb-sys\"\nversion = \"").context("Cargo.lock has no librocksdb-sys")?;
     let version = rest.split('"').next().unwrap_or_default();
     let flags = Sha256::digest(MAKEFILE);
-    Ok(paths::cache().join(format!("rocksdb-{version}-{:02x}{:02x}", flags[0], flags[1])))
+    let suffix = if arch == Arch::NATIVE { String::new() } else { format!("-{}", arch.name()) };
+    Ok(paths::cache().join(format!("rocksdb-{version}-{:02x}{:02x}{suffix}", flags[0], flags[1])))
 }
 
-/// Whether the library has been built.
-pub(crate) fn is_built() -> Result<bool> {
-    Ok(directory()?.join("librocksdb.a").exists())
+/// Builds the library, unless it exists. Resumes after an interruption.
+pub(crate) fn ensure(arch: Arch) -> Result<()> {
+    if directory(arch)?.join("librocksdb.a").exists() { Ok(()) } else { step("compile RocksDB", || build(arch)) }
 }
 
-/// Builds the library. Resumes after an interruption.
-pub(crate) fn build() -> Result<()> {
-    let directory = directory()?;
+fn build(arch: Arch) -> Result<()> {
+    let directory = directory(arch)?;
     fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))?;
     let (rocksdb, lz4) = sources()?;
     let list = fs::read_to_string(rocksdb.join("rocksdb_lib_sources.txt")).context("read RocksDB's list of sources")?;
@@ -55,6 +57,9 @@ pub(crate) fn build() -> Result<()> {
     let mut make = Command::new("make");
     make.arg("--silent").arg(format!("--jobs={jobs}")).arg("--directory").arg(&directory);
     make.arg(format!("CRATE={}", rocksdb.display())).arg(format!("LZ4={}", lz4.display()));
+    if arch != Arch::NATIVE {
+        make.args([format!("CXX={}", arch.tool("g++")), format!("AR={}", arch.tool("ar"))]);
+    }
     run(&mut make).context("build RocksDB")
 }
 

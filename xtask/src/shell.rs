@@ -4,13 +4,14 @@ use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result, bail};
 
+use crate::arch::Arch;
 use crate::{paths, rocksdb};
 
-/// Returns a `cargo` command that links the RocksDB from [`rocksdb::build`].
+/// Returns a `cargo` command that links the RocksDB from [`rocksdb::ensure`].
 pub(crate) fn cargo() -> Command {
     let mut command = Command::new("cargo");
     command.current_dir(paths::root());
-    if let Ok(directory) = rocksdb::directory() {
+    if let Ok(directory) = rocksdb::directory(Arch::NATIVE) {
         command.env("ROCKSDB_LIB_DIR", directory).env("ROCKSDB_STATIC", "1");
     }
     command

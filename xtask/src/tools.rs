@@ -15,7 +15,8 @@ use crate::{debian, paths};
 const VARIABLES: &[(&str, &Tool, &str)] =
     &[("SKEP_HELM", &HELM, "helm"), ("SKEP_KUBECTL_OLD", &HELM, "kubectl"), ("SKEP_PYTHONPATH", &PYTHON, "")];
 
-const HELM: Tool =
+/// Helm, and an older kubectl.
+pub(crate) const HELM: Tool =
     Tool { name: "helm-4.1.4", requirements: include_str!("../../tests/e2e/tools/helm.txt"), unpack: unpack_layer };
 
 /// The newest Python client.

@@ -13,22 +13,26 @@ use clap::ValueEnum as _;
 use skep_testkit::Netns;
 
 use self::machine::{Kernel, Machine};
+use crate::arch::Arch;
+use crate::build::{self, Profile};
+use crate::image::{self, Image, Layer};
 use crate::shell::{self, read, say};
 use crate::steps::step;
-use crate::{image, kubectl, paths};
+use crate::{kubectl, paths};
 
 /// The network namespace of the switches and the router.
 const NETNS: &str = "skep-vm";
 /// The switches, with the router's address on each. `lan` is the cluster's network.
 const SWITCHES: [(&str, &str); 2] = [("ssh", "203.0.113.1/24"), ("lan", "192.0.2.1/24")];
 /// The scripts in `tests/vm`, in the order in which they run.
-const SCENARIOS: [&str; 6] = ["kernels", "faults", "firewalls", "interfaces", "life", "uninstall"];
+const SCENARIOS: [&str; 9] =
+    ["kernels", "datapath", "arm64", "faults", "firewalls", "interfaces", "life", "upgrade", "uninstall"];
 
 const EXAMPLES: &str = "\
 Examples:
-  ./x package && ./x vm test
+  ./x package --arch amd64 --arch arm64 && ./x vm test
   ./x vm up a b                    192.0.2.10 and 192.0.2.11; the packages are in /mnt
-  ./x vm ssh a 'apt-get install --yes /mnt/skep_*.deb && skep install server --yes'
+  ./x vm ssh a 'apt-get install --yes /mnt/skep_*_amd64.deb && skep install server --yes'
   ./x vm up c --kernel newest
   ./x vm test firewalls            uses the running machines, and leaves them running
   ./x vm down
@@ -95,9 +99,26 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The base disk, the kernels and the SSH key.
-fn image_dir() -> PathBuf {
-    paths::cache().join("vm/image")
+/// The private SSH key of the machines' root user.
+fn key() -> PathBuf {
+    paths::cache().join("vm/key")
+}
+
+/// Returns the directory with the base disk and the kernels, and builds it if necessary.
+fn ensure_image(arch: Arch) -> Result<PathBuf> {
+    let dir = paths::cache().join("vm").join(arch.name());
+    let (script, stamp) = (paths::root().join("tests/vm/image.sh"), dir.join("image.sh"));
+    // Scenarios boot machines at the same time.
+    let lock = fs::File::open(key())?;
+    lock.lock()?;
+    if fs::read(&stamp).ok() != Some(fs::read(&script)?) {
+        renew(&dir)?;
+        let mut build = Command::new("unshare");
+        build.arg("--mount").args([&script, &dir]).arg(arch.name()).arg(key().with_extension("pub"));
+        step("build the machines' disk", || shell::run(&mut build))?;
+        fs::copy(&script, stamp)?;
+    }
+    Ok(dir)
 }
 
 /// The machines' disks, consoles and PIDs.
@@ -107,11 +128,9 @@ fn run_dir() -> PathBuf {
 
 /// Creates what all machines share, unless it exists.
 fn prepare(args: &Args) -> Result<()> {
-    let (script, stamp) = (paths::root().join("tests/vm/image.sh"), image_dir().join("image.sh"));
-    if fs::read(&stamp).ok() != Some(fs::read(&script)?) {
-        renew(&image_dir())?;
-        step("build the machines' disk", || shell::run(Command::new(&script).arg(image_dir())))?;
-        fs::copy(&script, stamp)?;
+    if !key().exists() {
+        renew(&paths::cache().join("vm"))?;
+        shell::run(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-C", "", "-f"]).arg(key()))?;
     }
     if !run_dir().join("files").exists() {
         write_files_disk(&args.packages.clone().unwrap_or_else(|| paths::cache().join("packages")))?;
@@ -131,15 +150,26 @@ fn prepare(args: &Args) -> Result<()> {
 fn write_files_disk(packages: &Path) -> Result<()> {
     let found = fs::read_dir(packages).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut files: Vec<_> = found.filter(|path| path.extension().is_some_and(|end| end == "deb")).collect();
-    ensure!(files.len() == 1, "expected one Debian package in {}: run ./x package", packages.display());
+    let count = |arch| files.iter().filter(|path| path.to_string_lossy().ends_with(&format!("_{arch}.deb"))).count();
+    let counts = [count("amd64"), count("arm64")];
+    let expected = "one Debian package for amd64, and optionally one for arm64";
+    ensure!(matches!(counts, [1, 0 | 1]), "expected {expected} in {}: run ./x package", packages.display());
     let images = ["skep-echo-v1.tar", "busybox-1.tar"].map(|name| paths::images().join(name));
     if !images.iter().all(|path| path.exists()) {
-        crate::build::binaries(crate::build::Profile::Dev, &["skep-echo"])?;
-        image::archives(crate::build::Profile::Dev)?;
+        build::binaries(Profile::Dev, &["skep-echo"])?;
+        image::archives(Profile::Dev)?;
     }
     files.extend(images.into_iter().chain([paths::root().join("deploy/demo/echo.yaml")]));
     let dir = tempfile::tempdir_in(paths::cache())?;
     shell::run(Command::new("cp").args(files).arg(dir.path()))?;
+    let built =
+        [Profile::Release, Profile::Dev].map(|profile| build::static_dir(Arch::Arm64, profile).join("skep-echo"));
+    if let Some(echo) = built.iter().find(|path| path.exists()) {
+        let layer = Layer::new(image::program(echo, "skep-echo", 0o755)?)?;
+        let (name, architecture) = ("docker.io/library/skep-echo:v1", Some(Arch::Arm64.name()));
+        let image = Image { name, architecture, entrypoint: &["/skep-echo"], layers: &[&layer], ..Image::default() };
+        image::write(&dir.path().join("skep-echo-arm64.tar"), &[image])?;
+    }
     shell::run(Command::new("install").arg("-D").arg(kubectl::path()?).arg(dir.path().join("bin/kubectl")))?;
     fs::create_dir_all(run_dir())?;
     let disk = tempfile::NamedTempFile::new_in(run_dir())?;
@@ -165,6 +195,10 @@ fn test(args: &Args, names: &[String]) -> Result<ExitCode> {
         let began = Instant::now();
         let mut script = Command::new("sh");
         script.arg(format!("tests/vm/{name}.sh")).env("SKEP_X", std::env::current_exe()?).env("SKEP_VM_DIR", run_dir());
+        script.env("SKEP_KUBECTL", kubectl::path()?).env("SKEP_VM_KEY", key());
+        if *name == "datapath" {
+            script.env("SKEP_TESTS", build::test_binary("netns")?);
+        }
         if !script.status().context("start sh")?.success() {
             say(&format!("{name} FAILED. The machines are still running: see `./x vm ssh a`, then `./x vm down`"));
             return Ok(ExitCode::FAILURE);

@@ -55,6 +55,8 @@ pub struct Layer {
 pub struct Image<'a> {
     /// The name, with registry and tag.
     pub name: &'a str,
+    /// The CPU architecture [default: [`ARCHITECTURE`]].
+    pub architecture: Option<&'a str>,
     /// The entry point; a container's arguments follow it.
     pub entrypoint: &'a [&'a str],
     /// The default command, or the entry point's default arguments.
@@ -67,13 +69,15 @@ pub struct Image<'a> {
     pub layers: &'a [&'a Layer],
 }
 
-/// Writes images into one archive. Shared layers are stored once.
+/// Writes images into one archive. Shared layers are stored once. Consecutive images with the same
+/// name become one multi-architecture image.
 pub fn write(path: &Path, images: &[Image]) -> Result<()> {
     let (mut layers, mut documents, mut manifests) = (BTreeMap::new(), Vec::new(), Vec::new());
     for image in images {
+        let architecture = image.architecture.unwrap_or(ARCHITECTURE);
         let digests: Vec<&str> = image.layers.iter().map(|layer| layer.digest.as_str()).collect();
         let config = serde_json::to_vec(&json!({
-            "architecture": ARCHITECTURE,
+            "architecture": architecture,
             "os": "linux",
             "config": {
                 "Entrypoint": image.entrypoint, "Cmd": image.cmd, "Env": image.env, "User": image.user, "WorkingDir": "/",
@@ -90,13 +94,23 @@ pub fn write(path: &Path, images: &[Image]) -> Result<()> {
             "layers": image.layers.iter().map(tar).collect::<Vec<_>>(),
         }))?;
         let mut entry = descriptor("manifest.v1+json", &digest(&manifest), manifest.len());
-        entry["annotations"] = json!({"io.containerd.image.name": image.name});
-        entry["platform"] = json!({"architecture": ARCHITECTURE, "os": "linux"});
-        manifests.push(entry);
+        entry["platform"] = json!({"architecture": architecture, "os": "linux"});
+        manifests.push((image.name, entry));
         documents.extend([config, manifest]);
         layers.extend(image.layers.iter().map(|layer| (&layer.digest, &layer.bytes)));
     }
-    let index = serde_json::to_vec(&json!({"schemaVersion": 2, "manifests": manifests}))?;
+    let mut named = Vec::new();
+    for platforms in manifests.chunk_by(|(one, _), (other, _)| one == other) {
+        let (name, mut entry) = platforms[0].clone();
+        if platforms.len() > 1 {
+            let index = index(&platforms.iter().map(|(_, entry)| entry.clone()).collect::<Vec<_>>());
+            entry = descriptor("index.v1+json", &digest(&index), index.len());
+            documents.push(index);
+        }
+        entry["annotations"] = json!({"io.containerd.image.name": name});
+        named.push(entry);
+    }
+    let index = index(&named);
 
     let fill = |file: &mut File| -> Result<()> {
         let mut archive = Builder::new(file);
@@ -165,6 +179,11 @@ fn header(kind: EntryType, size: u64, mode: u32) -> Header {
     header
 }
 
+fn index(manifests: &[serde_json::Value]) -> Vec<u8> {
+    let kind = "application/vnd.oci.image.index.v1+json";
+    json!({"schemaVersion": 2, "mediaType": kind, "manifests": manifests}).to_string().into_bytes()
+}
+
 fn descriptor(kind: &str, digest: &str, size: usize) -> serde_json::Value {
     json!({"mediaType": format!("application/vnd.oci.image.{kind}"), "digest": digest, "size": size})
 }
@@ -191,5 +210,26 @@ mod tests {
         let mut archive = tar::Archive::new(File::open(file.path()).unwrap());
         let paths = archive.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().display().to_string());
         assert_eq!(paths.filter(|path| path.starts_with("blobs/sha256/")).count(), 5, "two images and their layer");
+    }
+
+    #[test]
+    fn images_with_one_name_share_an_index() {
+        let image = |name, architecture| Image { name, architecture, ..Image::default() };
+        let images = [image("a:1", Some("amd64")), image("a:1", Some("arm64")), image("b:1", None)];
+        let dir = tempfile::tempdir().unwrap();
+        write(&dir.path().join("tar"), &images).unwrap();
+        tar::Archive::new(File::open(dir.path().join("tar")).unwrap()).unpack(&dir).unwrap();
+        let manifests = |path: &str| {
+            let index: serde_json::Value = serde_json::from_slice(&fs::read(dir.path().join(path)).unwrap()).unwrap();
+            index["manifests"].as_array().unwrap().clone()
+        };
+        let [both, single] = manifests("index.json").try_into().unwrap();
+        assert_eq!(single["platform"]["architecture"], ARCHITECTURE);
+        assert_eq!(both["annotations"]["io.containerd.image.name"], "a:1");
+        let platforms = manifests(&format!("blobs/{}", both["digest"].as_str().unwrap().replace(':', "/")));
+        assert_eq!(
+            platforms.iter().map(|one| &one["platform"]["architecture"]).collect::<Vec<_>>(),
+            ["amd64", "arm64"]
+        );
     }
 }

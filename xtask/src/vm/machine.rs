@@ -11,7 +11,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skep_testkit::{Netns, wait_until};
 
-use super::{NETNS, image_dir, run_dir};
+use super::{NETNS, ensure_image, key, run_dir};
+use crate::arch::Arch;
 use crate::shell::{self, read, say};
 
 const BOOT_TIMEOUT: Duration = Duration::from_mins(15);
@@ -38,6 +39,8 @@ pub(super) enum Kernel {
     Debian13,
     /// The newest in Debian 13's backports.
     Newest,
+    /// Debian 13's for arm64, with pages of 16 KiB. The machine needs a new disk.
+    Arm64,
 }
 
 impl Machine {
@@ -47,36 +50,32 @@ impl Machine {
             return Ok(());
         }
         let (name, host, netns) = (name(&self), self as u8, Netns::existing(NETNS));
+        let arch = if matches!(kernel, Kernel::Arm64) { Arch::Arm64 } else { Arch::Amd64 };
+        let image = ensure_image(arch)?;
         say(&format!("booting {name}; its console is in {}", self.file("console").display()));
         if !self.file("disk").exists() {
-            shell::run(Command::new("cp").arg("--reflink=auto").arg(image_dir().join("disk")).arg(self.file("disk")))?;
+            shell::run(Command::new("cp").arg("--reflink=auto").arg(image.join("disk")).arg(self.file("disk")))?;
         }
-        let mut qemu = netns.command("qemu-system-x86_64")?;
-        qemu.args(if has_kvm() {
+        let (board, cpu, console) = match arch {
+            Arch::Amd64 => ("q35", "Westmere", "ttyS0"),
+            Arch::Arm64 => ("virt", "neoverse-n1", "ttyAMA0"),
+        };
+        let mut qemu = netns.command(&format!("qemu-system-{}", arch.machine()))?;
+        qemu.args(if arch == Arch::NATIVE && has_kvm() {
             ["-accel", "kvm", "-cpu", "host", "-smp", "2"]
         } else {
-            ["-accel", "tcg", "-cpu", "Westmere", "-smp", "1"]
+            ["-accel", "tcg", "-cpu", cpu, "-smp", "1"]
         });
-        qemu.args([
-            "-machine",
-            "q35",
-            "-m",
-            "1536",
-            "-nodefaults",
-            "-display",
-            "none",
-            "-daemonize",
-            "-device",
-            "virtio-rng",
-        ]);
+        qemu.args(["-machine", board, "-m", "1536", "-nodefaults", "-display", "none"]);
+        qemu.args(["-daemonize", "-device", "virtio-rng-pci"]);
         qemu.arg("-pidfile")
             .arg(self.file("pid"))
             .arg("-serial")
             .arg(format!("file:{}", self.file("console").display()));
-        let kernel = image_dir().join(self::name(&kernel));
+        let kernel = image.join(self::name(&kernel));
         qemu.arg("-kernel").arg(kernel.with_extension("vmlinuz")).arg("-initrd").arg(kernel.with_extension("initrd"));
         qemu.arg("-append").arg(format!(
-            "root=LABEL=root rootflags=prjquota rw console=ttyS0 quiet net.ifnames=0 mitigations=off systemd.hostname={name}"
+            "root=LABEL=root rootflags=prjquota rw console={console} quiet net.ifnames=0 mitigations=off systemd.hostname={name}"
         ));
         qemu.arg("-drive").arg(format!("if=virtio,format=raw,file={}", self.file("disk").display()));
         qemu.arg("-drive").arg(format!("if=virtio,format=raw,readonly=on,file={}", run_dir().join("files").display()));
@@ -109,7 +108,7 @@ impl Machine {
     pub(super) fn ssh(self) -> Result<Command> {
         ensure!(self.pid().is_some(), "the machine is not running: ./x vm up {}", name(&self));
         let mut ssh = Netns::existing(NETNS).command("ssh")?;
-        ssh.args(["-F", "none", "-i"]).arg(image_dir().join("key")).arg("-S").arg(self.file("ssh"));
+        ssh.args(["-F", "none", "-i"]).arg(key()).arg("-S").arg(self.file("ssh"));
         let options = "BatchMode=yes StrictHostKeyChecking=no UserKnownHostsFile=/dev/null LogLevel=ERROR \
                        ConnectTimeout=30 ControlMaster=auto ControlPersist=300 ServerAliveInterval=60";
         ssh.args(options.split(' ').map(|option| format!("-o{option}"))).arg(format!("root@203.0.113.{}", self as u8));
@@ -144,7 +143,8 @@ impl Machine {
 /// Some hosts have a KVM without hardware support, which boots only paravirtualized kernels.
 fn has_kvm() -> bool {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    Path::new("/dev/kvm").exists() && cpus.split_whitespace().any(|flag| matches!(flag, "vmx" | "svm"))
+    let has_hardware = Arch::NATIVE == Arch::Arm64 || cpus.split_whitespace().any(|flag| matches!(flag, "vmx" | "svm"));
+    Path::new("/dev/kvm").exists() && has_hardware
 }
 
 fn name(value: &impl ValueEnum) -> String {

@@ -13,7 +13,9 @@ use skep_e2e::{WITHIN, kubectl, skep};
 use skep_netns::Server;
 use skep_testkit::{Cgroup, Netns, Process, wait_until};
 
-const MANIFEST: &str = include_str!("../../../../deploy/service-proxy.yaml");
+use crate::clients::tool;
+
+const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/skep-service-proxy");
 /// The node's name and address, an external client, and a host with another backend.
 const NODE: &str = "stock-1";
 const NODE_IP: &str = "198.18.40.1";
@@ -99,7 +101,15 @@ impl Stock {
         };
         let ready = || Ok(stock.path("admin").exists() && stock.kubectl(&["get", "--raw", "/readyz"]).is_ok());
         wait_until("the API server", WITHIN, ready).with_context(|| stock.log("server.log"))?;
-        stock.apply(MANIFEST)?;
+        let mut helm = Command::new(tool("SKEP_HELM")?);
+        helm.args([
+            "install",
+            "skep",
+            CHART,
+            "--namespace=kube-system",
+            &format!("--set=server=https://{NODE_IP}:6443"),
+        ]);
+        read(helm.arg("--kubeconfig").arg(stock.path("admin")).env("HOME", stock.dir.path()))?;
         stock.apply(&format!("apiVersion: v1\nkind: Node\nmetadata: {{name: {NODE}}}\n"))?;
         // The proxy uses the service account of its DaemonSet, with that role's permissions.
         fs::copy(stock.path("admin"), stock.path("proxy"))?;

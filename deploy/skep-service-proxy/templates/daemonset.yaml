@@ -1,47 +1,8 @@
-# Runs Skep's service proxy as a kube-proxy replacement in any Kubernetes cluster. Requires kernel 6.6 or newer, cgroup v2 and bpffs.
-#
-# 1. Replace SERVER below with the control plane's address. The `kubernetes` Service works only once a proxy runs.
-# 2. kubectl apply -f service-proxy.yaml
-# 3. Stop kube-proxy (kubectl -n kube-system delete daemonset kube-proxy), and on each node run `skep node --cleanup-kube-proxy`,
-#    which removes and prints its rules. This proxy handles all traffic from step 2 on, so the rules are unused.
-#
-# The datapath stays in the kernel when a pod exits, and the next pod adopts it, so an update drops no connections.
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: skep-service-proxy
-  namespace: kube-system
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: skep:service-proxy
-rules:
-  - apiGroups: [""]
-    resources: [services, nodes]
-    verbs: [list, watch]
-  - apiGroups: [discovery.k8s.io]
-    resources: [endpointslices]
-    verbs: [list, watch]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: skep:service-proxy
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: ClusterRole
-  name: skep:service-proxy
-subjects:
-  - kind: ServiceAccount
-    name: skep-service-proxy
-    namespace: kube-system
----
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: skep-service-proxy
-  namespace: kube-system
+  namespace: {{ .Release.Namespace }}
   labels:
     app.kubernetes.io/name: skep-service-proxy
 spec:
@@ -51,7 +12,7 @@ spec:
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
-      maxUnavailable: 10%
+      maxUnavailable: {{ .Values.maxUnavailable }}
   template:
     metadata:
       labels:
@@ -62,15 +23,14 @@ spec:
       dnsPolicy: ClusterFirstWithHostNet
       priorityClassName: system-node-critical
       serviceAccountName: skep-service-proxy
-      nodeSelector:
-        kubernetes.io/os: linux
-      tolerations:
-        - operator: Exists
+      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
+      tolerations: {{ toJson .Values.tolerations }}
       terminationGracePeriodSeconds: 10
       containers:
         - name: service-proxy
-          image: localhost/skep:0.1.0  # from ./x package: import it on each node, or push it to your registry
-          imagePullPolicy: IfNotPresent
+          image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [skep, node, --only, service-proxy]
           args:
             - --name=$(NODE_NAME)
@@ -80,9 +40,12 @@ spec:
             - --netns-dir=/host/netns
             - --state-dir=/var/lib/skep/service-proxy
             - --keep
+            {{- range .Values.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
           env:
             - name: SERVER
-              value: https://192.0.2.10:6443
+              value: {{ required "set server to the API server's address, e.g. --set server=https://192.0.2.10:6443" .Values.server | quote }}
             - name: NODE_NAME
               valueFrom:
                 fieldRef:
@@ -93,10 +56,7 @@ spec:
                   fieldPath: status.hostIPs
           securityContext:
             privileged: true
-          resources:
-            requests:
-              cpu: 50m
-              memory: 64Mi
+          resources: {{ toJson .Values.resources }}
           startupProbe:
             httpGet:
               path: /livez

@@ -1,0 +1,19 @@
+name: test
+on:
+  push:
+    branches: [main]
+  pull_request:
+permissions:
+  contents: read
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 150
+    container:
+      image: rust:1-bookworm
+      # The tests load eBPF programs and run containers, whose overlay mounts need a volume.
+      options: --privileged --init --cgroupns=host
+      volumes: [/tmp, /var/lib/skep]
+    steps:
+      - uses: actions/checkout@v4
+      - run: ./x test --lint
