@@ -1,9 +1,10 @@
 //! Builds the workspace's binaries.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result};
@@ -103,11 +104,8 @@ pub(crate) fn static_binaries(arch: Arch, profile: Profile) -> Result<PathBuf> {
     // RocksDB's crate asks for the shared C++ library. The linker looks here first.
     let libraries = paths::cache().join("static").join(arch.name());
     fs::create_dir_all(&libraries)?;
-    let link = |from: &Path, name: &str| {
-        let _absent = fs::remove_file(libraries.join(name));
-        symlink(from, libraries.join(name))
-    };
-    link(Path::new(read(Command::new(arch.tool("g++")).arg("-print-file-name=libstdc++.a"))?.trim()), "libstdc++.a")?;
+    let _absent = fs::remove_file(libraries.join("libstdc++.a"));
+    symlink(library(arch, "libstdc++.a")?, libraries.join("libstdc++.a"))?;
     let flags = [
         "-Ctarget-feature=+crt-static",
         &format!("-L{}", libraries.display()),
@@ -125,9 +123,28 @@ pub(crate) fn static_binaries(arch: Arch, profile: Profile) -> Result<PathBuf> {
     if arch == Arch::Arm64 {
         // jemalloc aborts on a kernel with larger pages than it was built for. This covers 64 KiB.
         command.env("AARCH64_UNKNOWN_LINUX_GNU_JEMALLOC_SYS_WITH_LG_PAGE", "16");
+        fs::write(libraries.join("arguments"), glibc_symbols_first()?)?;
+        command.env("SKEP_LINKER_ARGUMENTS", libraries.join("arguments"));
     }
     step(&format!("compile static binaries for {}", arch.name()), || shell::run(&mut command))?;
     Ok(static_dir(arch, profile))
+}
+
+fn library(arch: Arch, name: &str) -> Result<String> {
+    Ok(read(Command::new(arch.tool("g++")).arg(format!("-print-file-name={name}")))?.trim().to_owned())
+}
+
+/// Returns linker arguments that put glibc's symbols at the start of the GOT.
+///
+/// On arm64, Debian's glibc reaches only its first 32 KiB. `skep` has a larger one, and lld 22
+/// truncates the offsets without an error. lld allocates entries in the order in which it first sees
+/// their symbols, and `--trace-symbol` names one without linking anything.
+fn glibc_symbols_first() -> Result<String> {
+    let libraries = [library(Arch::Arm64, "libc.a")?, library(Arch::Arm64, "libm.a")?];
+    let relocations = read(Command::new("readelf").args(["--relocs", "--wide"]).args(libraries))?;
+    let limited = relocations.lines().filter(|line| line.contains("R_AARCH64_LD64_GOTPAGE_LO15"));
+    let symbols: BTreeSet<_> = limited.filter_map(|line| line.split_whitespace().nth(4)).collect();
+    Ok(symbols.into_iter().flat_map(|symbol| ["--trace-symbol=", symbol, "\n"]).collect())
 }
 
 /// The directory of [`static_binaries`].
