@@ -137,8 +137,8 @@ fn library(arch: Arch, name: &str) -> Result<String> {
 /// Returns linker arguments that put glibc's symbols at the start of the GOT.
 ///
 /// On arm64, Debian's glibc reaches only its first 32 KiB. `skep` has a larger one, and lld 22
-/// truncates the offsets without an error. lld allocates entries in the order in which it first sees
-/// their symbols, and `--trace-symbol` names one without linking anything.
+/// truncates the offsets without an error. lld allocates entries in the order in which it first
+/// sees their symbols, and `--trace-symbol` names one without linking anything.
 fn glibc_symbols_first() -> Result<String> {
     let libraries = [library(Arch::Arm64, "libc.a")?, library(Arch::Arm64, "libm.a")?];
     let relocations = read(Command::new("readelf").args(["--relocs", "--wide"]).args(libraries))?;

@@ -59,8 +59,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     write_checksums(&out, &pack(&binaries, level, &out)?)
 }
 
-/// Packages each `skep` binary, with a compression level from 1 to 9. Returns the names of the files
-/// in `out`.
+/// Packages each `skep` binary, with a compression level from 1 to 9. Returns the names of the
+/// files in `out`.
 pub(crate) fn pack(binaries: &[(Arch, PathBuf)], level: u8, out: &Path) -> Result<Vec<String>> {
     umask(Mode::from_bits_truncate(0o022));
     fs::create_dir_all(out).with_context(|| format!("create {}", out.display()))?;

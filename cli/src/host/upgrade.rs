@@ -47,7 +47,8 @@ pub(crate) struct Args {
     /// Drain the node first. Without this flag, its pods keep running.
     #[arg(long)]
     drain: bool,
-    /// The admin kubeconfig for --drain and --cluster [default: the kubeconfig of this machine's server].
+    /// The admin kubeconfig for --drain and --cluster [default: the kubeconfig of this machine's
+    /// server].
     #[arg(long, env = "KUBECONFIG", value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     /// Continue even if the cluster is unhealthy or its servers are older. Skips the snapshot.

@@ -31,8 +31,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[command(next_help_heading = "All machines")]
 #[group(id = "cluster-flags")]
 pub(super) struct Args {
-    /// Upgrade all servers and then all nodes, one at a time, over SSH. Check the cluster after each,
-    /// and roll all of them back on a failure.
+    /// Upgrade all servers and then all nodes, one at a time, over SSH. Check the cluster after
+    /// each, and roll all of them back on a failure.
     #[arg(long)]
     pub(super) cluster: bool,
     /// The shell command that reaches a machine. It gets an IP address and a command line. The user
