@@ -24,10 +24,12 @@ fn programs_load_within_their_budget() {
         println!("{name:13} {:20} {:6} verified, {:5} bytes of code", row.attach, row.verified_insns, row.jited_bytes);
     }
     assert_eq!(loaded.keys().map(String::as_str).collect::<Vec<_>>(), budget.keys().copied().collect::<Vec<_>>());
-    for (name, row) in &loaded {
-        let most = budget[name.as_str()].verified_insns;
-        assert!(row.verified_insns <= most, "{name}: {} verified instructions, budget {most}", row.verified_insns);
-    }
+    let exceeded = [0, 1].map(|column| {
+        let over =
+            loaded.iter().filter(|(name, row)| row.verified_insns > budget[name.as_str()].verified_insns[column]);
+        over.map(|(name, _)| name).collect::<Vec<_>>()
+    });
+    assert!(exceeded.iter().any(Vec::is_empty), "programs over budget, by column of budget.txt: {exceeded:?}");
 }
 
 #[test]
