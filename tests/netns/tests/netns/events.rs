@@ -25,11 +25,17 @@ pub(crate) fn watch(world: &World, watches: &[FlowWatch]) -> FlowEvents {
     events
 }
 
+/// The next event, without waiting. Skips multicast: the kernel sends MLD reports and router
+/// solicitations from new interfaces at random times, and they are dropped.
+fn pending(events: &mut FlowEvents) -> Option<FlowEvent> {
+    std::iter::from_fn(|| events.next_event()).find(|event| !IpAddr::from(event.dst).is_multicast())
+}
+
 /// The next event that `is` selects.
 pub(crate) fn next(events: &mut FlowEvents, mut is: impl FnMut(&FlowEvent) -> bool) -> FlowEvent {
     let began = Instant::now();
     loop {
-        match events.next_event() {
+        match pending(events) {
             Some(event) if is(&event) => return event,
             _ => assert!(began.elapsed() < Duration::from_secs(20), "no such event"),
         }
@@ -57,7 +63,7 @@ fn connections_and_refusals_are_reported_while_somebody_watches() {
     call_tcp(&client.netns, VIP).unwrap();
     let all = FlowWatch { verdicts: ALL, ..FlowWatch::default() };
     let mut events = watch(&world, &[all]);
-    assert_eq!(events.next_event(), None, "nobody watched");
+    assert_eq!(pending(&mut events), None, "nobody watched");
 
     let (_, _, stream) = call_tcp(&client.netns, VIP).unwrap();
     let event = next(&mut events, |event| event.service != 0);
