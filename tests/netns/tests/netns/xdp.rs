@@ -1,6 +1,7 @@
 //! XDP forwarding.
 
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::IntoRawFd as _;
 
 use skep_abi::Metric;
 use skep_bpf::Xdp;
@@ -8,7 +9,7 @@ use skep_cni::Uplink;
 use skep_netmodel::{Backend, Protocol};
 use skep_netns::{
     Cluster, LINK, Member, Offload, POD_PORT, Setup, ask, backend, call_at, datagrams_at, moved, node_port, service,
-    set_offload, there_and_back,
+    set_offload, there_and_back, xdp_pass_all,
 };
 use skep_testkit::packet::{Ends, Packets};
 
@@ -25,8 +26,10 @@ const REDIRECT: i32 = 7;
 /// A cluster whose first node uses XDP.
 fn cluster() -> Cluster {
     let cluster = Cluster::new(&Setup { pods: 2, xdp: Xdp::Native, ..Setup::default() });
-    // A veth only receives from XDP if its other end has GRO on.
-    set_offload(&cluster.switch, "node1", Offload::Merging, true);
+    // A veth only sends from XDP if its peer has an XDP program too. GRO on the peer is not enough
+    // on Linux 6.12. The program stays until its interface is deleted.
+    let attach = || xdp_pass_all(nix::net::if_::if_nametoindex("node1").unwrap()).unwrap();
+    let _link = cluster.switch.enter(attach).unwrap().into_raw_fd();
     cluster
 }
 
