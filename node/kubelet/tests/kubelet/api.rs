@@ -18,6 +18,8 @@ type Key = (String, String, String);
 #[derive(Clone)]
 pub(crate) struct Api {
     state: Arc<Mutex<State>>,
+    /// Held from reading an object until writing it back.
+    editing: Arc<Mutex<()>>,
     revision: watch::Sender<u64>,
 }
 
@@ -30,7 +32,7 @@ struct State {
 
 impl Api {
     pub(crate) fn new() -> Self {
-        Self { state: Arc::default(), revision: watch::channel(0).0 }
+        Self { state: Arc::default(), editing: Arc::default(), revision: watch::channel(0).0 }
     }
 
     pub(crate) fn client(&self) -> kube::Client {
@@ -55,6 +57,14 @@ impl Api {
         state.log.push((key.0.clone(), json!({"type": kind, "object": object})));
         state.objects.insert(key, object);
         self.revision.send_replace(state.log.len() as u64);
+    }
+
+    /// Changes an object, without losing a concurrent request's change.
+    pub(crate) fn edit(&self, plural: &str, namespace: &str, name: &str, change: impl FnOnce(&mut Value)) {
+        let _editing = self.editing.lock().unwrap();
+        let mut object = self.get(plural, namespace, name).unwrap();
+        change(&mut object);
+        self.put(plural, object);
     }
 
     fn remove(&self, key: &Key) -> Option<Value> {
@@ -129,7 +139,7 @@ impl Api {
                 _ => self.list(&plural),
             };
         };
-        let key = (plural, namespace, name);
+        let (key, _editing) = ((plural, namespace, name), self.editing.lock().unwrap());
         let Some(held) = self.get(&key.0, &key.1, &key.2) else { return not_found(&key) };
         match parts.method {
             Method::PATCH => {

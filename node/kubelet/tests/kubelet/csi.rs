@@ -199,17 +199,12 @@ async fn volumes_of_a_driver_are_staged_once_and_published_for_each_pod() {
     assert_eq!(std::fs::read_to_string(data.join("a/file")).unwrap(), "kept\n");
 
     // The volume has grown. The node expands its file system while the pod runs.
-    let change = |plural: &str, namespace: &str, name: &str, set: &dyn Fn(&mut Value)| {
-        let mut object = api.get(plural, namespace, name).unwrap();
-        set(&mut object);
-        api.put(plural, object);
-    };
-    change("persistentvolumes", "", "pv-data", &|volume| volume["spec"]["capacity"] = json!({"storage": "2Gi"}));
-    change("persistentvolumeclaims", "ns", "data", &|claim| {
+    api.edit("persistentvolumes", "", "pv-data", |volume| volume["spec"]["capacity"] = json!({"storage": "2Gi"}));
+    api.edit("persistentvolumeclaims", "ns", "data", |claim| {
         claim["status"]["capacity"] = json!({"storage": "1Gi"});
         claim["status"]["conditions"] = json!([{"type": "FileSystemResizePending", "status": "True"}]);
     });
-    change("pods", "ns", "stays", &|pod| pod["metadata"]["annotations"] = json!({"update": "now"}));
+    api.edit("pods", "ns", "stays", |pod| pod["metadata"]["annotations"] = json!({"update": "now"}));
     let grown = |claim: &Value| claim["status"]["capacity"]["storage"] == "2Gi";
     let claim = api.wait("the claim has grown", |api| api.get("persistentvolumeclaims", "ns", "data").filter(grown));
     assert_eq!(claim.await["status"]["conditions"], json!([]));

@@ -141,10 +141,10 @@ fn served() -> Value {
 }
 
 fn begin_delete(api: &Api, name: &str) {
-    let mut object = api.get("pods", "ns", name).unwrap();
-    object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-    object["metadata"]["deletionGracePeriodSeconds"] = json!(10);
-    api.put("pods", object);
+    api.edit("pods", "ns", name, |object| {
+        object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        object["metadata"]["deletionGracePeriodSeconds"] = json!(10);
+    });
 }
 
 fn log_of(root: &Path, name: &str) -> String {
@@ -251,10 +251,10 @@ async fn running_pods_are_resized() {
     api.put("pods", sleep("stays", &Value::Null));
     api.put("pods", sleep("restarts", &restarts));
     let resized = async |name: &str, generation: i64, resources: &Value| {
-        let mut pod = api.get("pods", "ns", name).unwrap();
-        pod["metadata"]["generation"] = json!(generation);
-        pod["spec"]["containers"][0]["resources"] = resources.clone();
-        api.put("pods", pod);
+        api.edit("pods", "ns", name, |pod| {
+            pod["metadata"]["generation"] = json!(generation);
+            pod["spec"]["containers"][0]["resources"] = resources.clone();
+        });
         api.wait(&format!("{name} is resized"), |api| {
             let busy = |pod: &Value| condition(pod, "PodResizePending") || condition(pod, "PodResizeInProgress");
             let done = |pod: &Value| pod["status"]["observedGeneration"] == generation && condition(pod, "Ready");
@@ -279,10 +279,10 @@ async fn running_pods_are_resized() {
 
     // No memory limit can be below what the container uses. A limit that was refused can be taken
     // back.
-    let mut pod = api.get("pods", "ns", "stays").unwrap();
-    pod["metadata"]["generation"] = json!(3);
-    pod["spec"]["containers"][0]["resources"] = amounts("300m", "4Ki");
-    api.put("pods", pod);
+    api.edit("pods", "ns", "stays", |pod| {
+        pod["metadata"]["generation"] = json!(3);
+        pod["spec"]["containers"][0]["resources"] = amounts("300m", "4Ki");
+    });
     let refused = api.wait("the limit is refused", |api| {
         let pod = api.get("pods", "ns", "stays")?;
         let conditions = pod["status"]["conditions"].as_array()?;
@@ -294,10 +294,10 @@ async fn running_pods_are_resized() {
     assert_eq!(state(&pod)["restartCount"], 0);
 
     // The request exceeds the node's capacity.
-    let mut pod = api.get("pods", "ns", "stays").unwrap();
-    pod["metadata"]["generation"] = json!(5);
-    pod["spec"]["containers"][0]["resources"] = amounts("100000", "96Mi");
-    api.put("pods", pod);
+    api.edit("pods", "ns", "stays", |pod| {
+        pod["metadata"]["generation"] = json!(5);
+        pod["spec"]["containers"][0]["resources"] = amounts("100000", "96Mi");
+    });
     api.wait("the resize has to wait", |api| {
         api.get("pods", "ns", "stays").filter(|pod| condition(pod, "PodResizePending"))
     })
