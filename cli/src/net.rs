@@ -1,6 +1,7 @@
 //! `skep net`: inspects the node's datapath.
 
 mod bugreport;
+mod cluster;
 mod events;
 mod explain;
 mod filter;
@@ -47,6 +48,9 @@ Examples:
   skep net explain node 10.42.0.7:80/TCP
   skep net explain --live default/client default/web    trace the next real connection
   skep net service stats                      connections, latency, refusals and retransmits
+  skep net service history default/web        who changed a Service or its endpoints, and when
+  skep net wait service default/web           return when the last change is in every kernel
+  skep net lag                                each node's delay from a commit to its kernel
   skep net flows --verdict refused,dropped    stream failed connections
   skep net flows --cluster --service default/web
   skep net endpoint get 10.42.0.7
@@ -77,7 +81,8 @@ pub(crate) struct NetArgs {
     /// Query another node through the API server. Requires access to `nodes/proxy`.
     #[arg(long, global = true, value_name = "NAME", conflicts_with = "name")]
     node: Option<String>,
-    /// The kubeconfig for --node [default: the one that kubectl uses].
+    /// The kubeconfig for --node, wait, lag and service history [default: the one that kubectl
+    /// uses].
     #[arg(long, global = true, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     /// The output format: table, wide, json, yaml, or jsonpath=TEMPLATE as for kubectl.
@@ -159,6 +164,11 @@ enum Noun {
         #[arg(long, requires = "repair")]
         yes: bool,
     },
+    /// Wait until the last change of a Service or NetworkPolicy is in the kernel of every Ready
+    /// node.
+    Wait(cluster::WaitArgs),
+    /// The revision in each node's kernel, and the time from a commit to it. Slowest first.
+    Lag,
     /// Live view of Services by connections, connection rate, refusals, retransmits and latency.
     Top,
     /// Write the output of all these commands to a tar archive. It contains no secrets.
@@ -196,6 +206,11 @@ enum Service {
     /// Show stats of the Services with clients on this node: connections, refusals for lack of a
     /// backend, retransmits, and connect latency in microseconds.
     Stats,
+    /// Show the last changes of a Service and its EndpointSlices: revision, time and field manager.
+    History {
+        /// NAMESPACE/NAME, or NAME in the kubeconfig's namespace.
+        target: String,
+    },
 }
 
 #[derive(Subcommand)]
@@ -274,15 +289,25 @@ async fn answer(args: NetArgs) -> Result<ExitCode> {
         let nodes = RemoteNode::flows_of_all(args.kubeconfig.as_deref(), &out.flows(&flows.verdict)).await?;
         return flows::merge(nodes, &out).await;
     }
-    let mut source = match &args.node {
-        Some(node) => Source::Remote(RemoteNode::new(args.kubeconfig.as_deref(), node).await?),
-        None => Source::open(args.socket.as_deref(), args.name.as_deref()).await?,
+    let (kubeconfig, mut source) = (args.kubeconfig.as_deref(), None);
+    let mut once = async || match &args.noun {
+        Noun::Wait(wait) => cluster::wait(kubeconfig, &out, wait).await,
+        Noun::Lag => cluster::lag(kubeconfig, &out).await,
+        Noun::Service(Service::History { target }) => cluster::history(kubeconfig, &out, target).await,
+        noun => {
+            let source = match (&mut source, &args.node) {
+                (Some(source), _) => source,
+                (none, Some(node)) => none.insert(Source::Remote(RemoteNode::new(kubeconfig, node).await?)),
+                (none, None) => none.insert(Source::open(args.socket.as_deref(), args.name.as_deref()).await?),
+            };
+            show(source, &out, noun, kubeconfig).await
+        }
     };
     if !args.watch {
-        return show(&mut source, &out, &args.noun, args.kubeconfig.as_deref()).await;
+        return once().await;
     }
     loop {
-        show(&mut source, &out, &args.noun, args.kubeconfig.as_deref()).await?;
+        once().await?;
         tokio::select! {
             _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
             () = tokio::time::sleep(WATCH_INTERVAL) => {}
@@ -292,6 +317,7 @@ async fn answer(args: NetArgs) -> Result<ExitCode> {
 
 async fn show(source: &mut Source, out: &Printer, noun: &Noun, kubeconfig: Option<&Path>) -> Result<ExitCode> {
     match noun {
+        Noun::Wait(_) | Noun::Lag | Noun::Service(Service::History { .. }) => unreachable!("these need no node"),
         Noun::Status => out.one(&source.status().await?, table::status),
         Noun::Service(Service::List) => out.rows(&source.services(out.is_table()).await?, table::services),
         Noun::Service(Service::Stats) => {

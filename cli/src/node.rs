@@ -141,7 +141,8 @@ async fn join_and_run(args: &Args, name: String, manager: Option<Manager>) -> Re
 
     let (stop, rotation_stop) = (CancellationToken::new(), CancellationToken::new());
     let rotation = tokio::spawn(identity.clone().rotate(rotation_stop.clone()));
-    let mut running = tokio::spawn(skep_noded::run(node, identity.client(), identity.credentials(), stop.clone()));
+    let clients = (identity.client(), identity.transport());
+    let mut running = tokio::spawn(skep_noded::run(node, clients, identity.credentials(), stop.clone()));
     let outcome = tokio::select! {
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),

@@ -173,7 +173,7 @@ impl Args {
         };
         let store = self.store.options(&self.state_dir(), store_listen, &self.names)?;
         let mut options = self.cluster.control_plane(self.state_dir(), advertise, self.names.clone())?;
-        options.store = store;
+        (options.store, options.overrides) = (store, self.store.overrides());
         options.peer = Some(SocketAddr::new(advertise.ip(), self.peer_port)).filter(|peer| peer.port() != 0);
         options.without = self.without.clone().unwrap_or_default();
         Ok(options)

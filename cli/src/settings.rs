@@ -191,6 +191,7 @@ impl Cluster {
             cloud: self.cloud_plugin.clone(),
             without: skep_server::Without::default(),
             store: skep_server::StoreOptions::default(),
+            overrides: Vec::new(),
         })
     }
 
@@ -209,19 +210,25 @@ impl Cluster {
 /// Storage options.
 #[derive(clap::Args)]
 #[command(next_help_heading = "Store")]
+#[command(group = clap::ArgGroup::new("etcd").args(["endpoints", "store_overrides"]).multiple(true))]
 pub(crate) struct Store {
     /// Endpoints of an external etcd to use instead of the embedded store, e.g.
     /// https://192.0.2.1:2379,https://192.0.2.2:2379.
     #[arg(long = "store", value_delimiter = ',', value_name = "URL,…")]
     endpoints: Vec<String>,
+    /// Keep resources in an etcd of their own, e.g.
+    /// '/events#https://192.0.2.5:2379;https://192.0.2.6:2379'. Existing objects are not moved. All
+    /// servers need the same resources here.
+    #[arg(long, value_delimiter = ',', value_parser = store_override, value_name = "GROUP/RESOURCE#URL;…,…")]
+    store_overrides: Vec<(String, Vec<String>)>,
     /// CA certificate of the external etcd.
-    #[arg(long, requires = "endpoints", value_name = "FILE")]
+    #[arg(long, requires = "etcd", value_name = "FILE")]
     store_ca: Option<PathBuf>,
     /// Client certificate for the external etcd.
-    #[arg(long, requires_all = ["endpoints", "store_key"], value_name = "FILE")]
+    #[arg(long, requires_all = ["etcd", "store_key"], value_name = "FILE")]
     store_cert: Option<PathBuf>,
     /// Client key for the external etcd.
-    #[arg(long, requires_all = ["endpoints", "store_cert"], value_name = "FILE")]
+    #[arg(long, requires_all = ["etcd", "store_cert"], value_name = "FILE")]
     store_key: Option<PathBuf>,
     /// Compact the external etcd's history. If false, etcd needs --auto-compaction-retention.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL")]
@@ -259,11 +266,36 @@ impl Store {
         if self.endpoints.is_empty() {
             return Ok(skep_server::StoreOptions::Embedded(self.embedded.options(state_dir, listen, names)?));
         }
+        Ok(skep_server::StoreOptions::Etcd { client: self.client(&self.endpoints), compact: self.store_compaction })
+    }
+
+    /// One for each distinct list of endpoints.
+    pub(crate) fn overrides(&self) -> Vec<skep_server::OverrideOptions> {
+        let mut by_endpoints = std::collections::BTreeMap::<_, Vec<_>>::new();
+        for (resource, endpoints) in self.store_overrides.iter().filter(|(_, endpoints)| *endpoints != self.endpoints) {
+            by_endpoints.entry(endpoints).or_default().push(resource.clone());
+        }
+        let options = |(endpoints, resources): (&Vec<String>, _)| skep_server::OverrideOptions {
+            resources,
+            client: self.client(endpoints),
+            compact: self.store_compaction,
+        };
+        by_endpoints.into_iter().map(options).collect()
+    }
+
+    fn client(&self, endpoints: &[String]) -> skep_server::ClientOptions {
         let identity = self.store_cert.clone().zip(self.store_key.clone());
         let credentials = skep_server::Credentials { ca: self.store_ca.clone(), identity };
-        let client = skep_server::ClientOptions { endpoints: self.endpoints.clone(), credentials };
-        Ok(skep_server::StoreOptions::Etcd { client, compact: self.store_compaction })
+        skep_server::ClientOptions { endpoints: endpoints.to_vec(), credentials }
     }
+}
+
+/// Parses an item of kube-apiserver's `--etcd-servers-overrides`.
+fn store_override(text: &str) -> Result<(String, Vec<String>), &'static str> {
+    let parts =
+        text.split_once('#').filter(|(resource, urls)| resource.contains('/') && !urls.split(';').any(str::is_empty));
+    let (resource, urls) = parts.ok_or("expected GROUP/RESOURCE#URL;URL, such as /events#https://192.0.2.5:2379")?;
+    Ok((resource.to_owned(), urls.split(';').map(str::to_owned).collect()))
 }
 
 impl EmbeddedStore {

@@ -85,11 +85,11 @@ async fn up(args: &Args, outside: TcpListener) -> Result<()> {
     write_kubeconfig(&plane).await?;
     tracing::info!(kubeconfig = %kubeconfig.display(), %server, "control plane is up");
 
-    let client = plane.client(&format!("system:node:{}", args.name), &["system:nodes"]);
+    let clients = plane.node_clients(&args.name);
     let credentials = (plane.node_tls(&args.name, &node.node_ips)?, plane.trust());
     // Stop the control plane last: the node still writes its own and its pods' final status.
     let node_stop = CancellationToken::new();
-    let mut node = tokio::spawn(skep_noded::run(node, client, credentials, node_stop.clone()));
+    let mut node = tokio::spawn(skep_noded::run(node, clients, credentials, node_stop.clone()));
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let outcome = loop {
         tokio::select! {

@@ -7,6 +7,7 @@ mod example;
 mod inspect;
 mod node;
 mod pods;
+mod scale;
 mod scheduler;
 mod smoke;
 mod store;
@@ -46,13 +47,13 @@ pub(crate) struct Args {
     #[arg(long)]
     built: bool,
     /// The upstream binary to compare with, in alternating runs: kube-apiserver for `api`,
-    /// kube-scheduler for `scheduler`, kubelet for `node`.
+    /// kube-scheduler for `scheduler`, kubelet for `node`, an earlier `skep` for `scale`.
     #[arg(long, value_name = "BINARY")]
     peer: Option<PathBuf>,
     /// The etcd binary: for the peer of `api`, or to replace Debian's in `store`.
     #[arg(long)]
     etcd: Option<PathBuf>,
-    /// Extra arguments for `dispatch` and `scheduler`.
+    /// Extra arguments for `dispatch`, `scale` and `scheduler`.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
     rest: Vec<OsString>,
 }
@@ -84,6 +85,8 @@ enum Name {
     Node,
     /// Scheduling throughput on thousands of nodes, compared with kube-scheduler.
     Scheduler,
+    /// A server with up to 5,000 simulated nodes and a real one, compared with an earlier release.
+    Scale,
     /// Store throughput and memory with one and three members, compared with etcd.
     Store,
 }
@@ -113,7 +116,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         return dispatch(args, profile);
     }
     ensure!(!matches!(args.name, Name::Api) || args.peer.is_some() == args.etcd.is_some(), "--peer needs --etcd");
-    let has_own_args = matches!(args.name, Name::Scheduler);
+    let has_own_args = matches!(args.name, Name::Scheduler | Name::Scale);
     ensure!(has_own_args || args.rest.is_empty(), "unexpected arguments: {:?}; see ./x bench --help", args.rest);
     let described = args.name.to_possible_value().context("a name without a value")?;
     let question = described.get_help().map(ToString::to_string).unwrap_or_default();
@@ -130,6 +133,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         Name::Workloads => workloads::run(profile, &mut results)?,
         Name::Node => node::run(profile, args.peer.as_deref(), &mut results)?,
         Name::Scheduler => scheduler::run(profile, args.peer.as_deref(), &args.rest, &mut results)?,
+        Name::Scale => scale::run(profile, args.peer.as_deref(), &args.rest, &mut results)?,
         Name::Api => api::run(profile, args.peer.as_deref().zip(args.etcd.as_deref()), &mut results)?,
         Name::Store => store::run(profile, args.etcd.as_deref(), &mut results)?,
     }

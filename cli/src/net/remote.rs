@@ -117,7 +117,7 @@ impl RemoteNode {
 }
 
 /// Returns a client for the given kubeconfig, or for the one that kubectl uses.
-async fn client(kubeconfig: Option<&Path>) -> Result<Client> {
+pub(super) async fn client(kubeconfig: Option<&Path>) -> Result<Client> {
     let mut config = match kubeconfig {
         Some(path) => {
             let file = Kubeconfig::read_from(path).with_context(|| format!("read {}", path.display()))?;

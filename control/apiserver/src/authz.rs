@@ -111,13 +111,25 @@ impl Authorizers {
         user: &UserInfo,
         action: &Action<'_>,
     ) -> Result<Decision, ApiError> {
+        self.authorize_selection(storage, user, action, None).await
+    }
+
+    /// As [`Authorizers::authorize`], for a list or watch that selects `spec.nodeName`.
+    pub(crate) async fn authorize_selection(
+        &self,
+        storage: &Storage,
+        user: &UserInfo,
+        action: &Action<'_>,
+        selected_node: Option<&str>,
+    ) -> Result<Decision, ApiError> {
+        let ask = |mode: &Mode| self.ask(mode, user, action, selected_node);
         let Some(order) = self.order.get().map(|order| order.load_full()).filter(|_| !user.is_in(MASTERS)) else {
-            let decision = self.decide(user, action);
+            let decision = self.decide_selection(user, action, selected_node);
             if matches!(decision, Decision::Allowed(_)) {
                 return Ok(decision);
             }
             storage.catch_up().await?;
-            return Ok(self.decide(user, action));
+            return Ok(self.decide_selection(user, action, selected_node));
         };
         let own = |mode: &&Mode| !matches!(mode, Mode::Webhook(_));
         let mut why = Vec::new();
@@ -128,13 +140,13 @@ impl Authorizers {
                     Verdict::Denied(why) => return Ok(Decision::NoOpinion(why)),
                     Verdict::NoOpinion(why) => why,
                 },
-                mode => match self.ask(mode, user, action) {
+                mode => match ask(mode) {
                     Ok(reason) => return Ok(Decision::Allowed(reason)),
                     Err(why) if order.0[place + 1..].iter().any(|mode| own(&mode)) => why,
                     Err(why) => {
                         storage.catch_up().await?;
                         let mut again = order.0[..=place].iter().filter(own);
-                        match again.find_map(|mode| self.ask(mode, user, action).ok()) {
+                        match again.find_map(|mode| ask(mode).ok()) {
                             Some(reason) => return Ok(Decision::Allowed(reason)),
                             None => why,
                         }
@@ -147,18 +159,32 @@ impl Authorizers {
     }
 
     /// Consults an authorizer other than a webhook.
-    fn ask(&self, mode: &Mode, user: &UserInfo, action: &Action<'_>) -> Result<Reason, String> {
-        match mode {
-            Mode::Node => self.by_node(user, action),
-            Mode::Rbac => self.by_role(user, action),
-            Mode::Webhook(_) => Err(String::new()),
+    fn ask(
+        &self,
+        mode: &Mode,
+        user: &UserInfo,
+        action: &Action<'_>,
+        selected_node: Option<&str>,
+    ) -> Result<Reason, String> {
+        match (mode, user.node()) {
+            (Mode::Node, Some(node)) => self.nodes.decide(node, action, selected_node).map(|()| Reason::Given),
+            (Mode::Rbac, _) => self.by_role(user, action),
+            _ => Err(String::new()),
         }
     }
 
-    /// Whether the node authorizer allows an action. The error says why not, and may be empty.
-    fn by_node(&self, user: &UserInfo, action: &Action<'_>) -> Result<Reason, String> {
-        let Some(node) = user.node() else { return Err(String::new()) };
-        self.nodes.decide(node, action).map(|()| Reason::Given)
+    fn decide_selection(&self, user: &UserInfo, action: &Action<'_>, selected_node: Option<&str>) -> Decision {
+        if user.is_in(MASTERS) {
+            return Decision::Allowed(Reason::Given);
+        }
+        let mut why = Vec::new();
+        for mode in [Mode::Node, Mode::Rbac] {
+            match self.ask(&mode, user, action, selected_node) {
+                Ok(reason) => return Decision::Allowed(reason),
+                Err(reason) => why.extend(Some(reason).filter(|reason| !reason.is_empty())),
+            }
+        }
+        Decision::NoOpinion(why.join("\n"))
     }
 
     /// Whether a role grants an action.
@@ -174,17 +200,7 @@ impl Authorizers {
 
 impl Authorizer for Authorizers {
     fn decide(&self, user: &UserInfo, action: &Action<'_>) -> Decision {
-        if user.is_in(MASTERS) {
-            return Decision::Allowed(Reason::Given);
-        }
-        let mut why = Vec::new();
-        for answer in [Self::by_node, Self::by_role] {
-            match answer(self, user, action) {
-                Ok(reason) => return Decision::Allowed(reason),
-                Err(reason) => why.extend(Some(reason).filter(|reason| !reason.is_empty())),
-            }
-        }
-        Decision::NoOpinion(why.join("\n"))
+        self.decide_selection(user, action, None)
     }
 }
 

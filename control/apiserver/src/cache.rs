@@ -1,7 +1,7 @@
 //! The watch cache: all served objects as of one revision, and their recent changes.
 //!
-//! One task ([`reflector`]) follows the store. It applies each transaction under one lock, so a
-//! reader sees all resources as of the same revision. Readers share the objects and only clone
+//! One task ([`reflector`]) follows each store. It applies each transaction under one lock, so a
+//! reader sees all its resources as of one revision. Readers share the objects and only clone
 //! pointers under the lock.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -22,11 +22,19 @@ use crate::response::status::ApiError;
 pub(crate) mod address;
 mod definitions;
 mod event;
+mod feed;
+mod layout;
 mod pending;
 pub(crate) mod reflector;
+mod watchers;
 
 pub(crate) use self::event::Event;
+pub use self::feed::{ChangeFeed, FeedSource, ObjectChange};
+pub use self::layout::StoreOverride;
+pub(crate) use self::layout::{Layout, MAIN, Shard};
 use self::pending::PendingWrites;
+pub(crate) use self::watchers::{Candidates, NODE_NAME};
+use self::watchers::{Watchers, node_of};
 
 /// Changes kept for each resource. A watch that starts before the oldest one gets 410.
 #[doc(alias = "limit")]
@@ -43,18 +51,6 @@ const RECENT_LEN_MIN: usize = 100;
 /// The size of the objects in the changes that are kept for each resource.
 #[doc(alias = "limit")]
 const RECENT_BYTES_MAX: usize = 128 << 20;
-
-/// The size of the large objects that a watch is sent without catching up. Beyond this, the watch
-/// is ended, and its client resumes.
-#[doc(alias = "limit")]
-const WATCHER_QUEUE_BYTES_MAX: usize = 64 << 20;
-
-/// Smaller objects are bounded by the length of the queue.
-const LARGE_OBJECT_BYTES_MIN: usize = 16 << 10;
-
-/// Events that a watch has yet to send. Beyond this, the watch is ended, and its client resumes.
-#[doc(alias = "limit")]
-const WATCHER_QUEUE_LEN_MAX: usize = 1_024;
 
 /// How long a read waits until the cache has the revision that it needs.
 const CATCH_UP: Duration = Duration::from_secs(3);
@@ -84,9 +80,9 @@ struct ResourceCache {
     recent_bytes: usize,
     /// `recent` has all changes after this revision.
     floor: Revision,
-    watchers: Vec<Watcher>,
-    /// Watchers that were removed because their queues were full.
-    slow_watches: u64,
+    /// The objects that have a [`NODE_NAME`], by its value.
+    by_node: HashMap<Box<str>, Vec<Arc<Cached>>>,
+    watchers: Watchers,
 }
 
 /// Stats of a resource, for metrics.
@@ -99,16 +95,9 @@ pub(crate) struct Statistics {
     pub slow_watches: u64,
 }
 
-struct Watcher {
-    /// `namespace/`, a whole key, or empty.
-    prefix: String,
-    queue: mpsc::Sender<Arc<Event>>,
-    /// The size of the large objects since the queue was last found empty.
-    large_bytes: usize,
-}
-
 struct State {
-    revision: Revision,
+    /// By shard.
+    revisions: Vec<Revision>,
     /// By slot.
     resources: HashMap<usize, ResourceCache>,
     /// Maps a claim's key to the key of the object that holds it. The claims of addresses are
@@ -130,7 +119,9 @@ pub(crate) struct Cache {
     unreadable: ArcSwap<BTreeMap<String, String>>,
     /// Objects that writes in progress are about to store.
     pub pending: PendingWrites,
-    revision: watch::Sender<Revision>,
+    pub layout: Layout,
+    /// By shard.
+    revisions: Vec<watch::Sender<Revision>>,
 }
 
 pub(crate) struct Snapshot {
@@ -168,14 +159,19 @@ pub(crate) fn claim_key(claim: &Claim) -> Bytes {
 }
 
 impl Cache {
-    pub(crate) fn new(registry: Arc<Registry>, handlers: Vec<(Served, Arc<dyn EventHandler>)>) -> Self {
+    pub(crate) fn new(registry: Arc<Registry>, handlers: Vec<(Served, Arc<dyn EventHandler>)>, layout: Layout) -> Self {
         Self {
             addresses: address::served(&registry).map(|served| served.index()),
             handlers: handlers.into_iter().map(|(served, handler)| (served.index(), handler)).collect(),
-            state: RwLock::new(State { revision: 0, resources: HashMap::new(), claims: HashMap::new() }),
+            state: RwLock::new(State {
+                revisions: vec![0; layout.len()],
+                resources: HashMap::new(),
+                claims: HashMap::new(),
+            }),
             unreadable: ArcSwap::default(),
             pending: PendingWrites::default(),
-            revision: watch::Sender::new(0),
+            revisions: (0..layout.len()).map(|_| watch::Sender::new(0)).collect(),
+            layout,
             registry: ArcSwap::new(registry),
         }
     }
@@ -191,23 +187,28 @@ impl Cache {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The revision of the last applied transaction.
-    pub(crate) fn revision(&self) -> Revision {
-        *self.revision.borrow()
+    /// The shard that holds a resource.
+    pub(crate) fn shard(&self, served: &Served) -> Shard {
+        self.layout.shard(served.index())
+    }
+
+    /// The revision of a shard's last applied transaction.
+    pub(crate) fn revision(&self, shard: Shard) -> Revision {
+        *self.revisions[shard].borrow()
     }
 
     /// Notifies of new revisions. All changes up to a revision are in the watchers' queues by then.
-    pub(crate) fn revisions(&self) -> watch::Receiver<Revision> {
-        self.revision.subscribe()
+    pub(crate) fn revisions(&self, shard: Shard) -> watch::Receiver<Revision> {
+        self.revisions[shard].subscribe()
     }
 
-    /// Waits until the cache has a revision.
-    pub(crate) async fn wait_for(&self, revision: Revision) -> Result<(), Behind> {
-        let mut applied = self.revision.subscribe();
+    /// Waits until a shard has a revision.
+    pub(crate) async fn wait_for(&self, shard: Shard, revision: Revision) -> Result<(), Behind> {
+        let mut applied = self.revisions(shard);
         let reached = applied.wait_for(|now| *now >= revision);
         match tokio::time::timeout(CATCH_UP, reached).await {
             Ok(Ok(_)) => Ok(()),
-            _ => Err(Behind(self.revision())),
+            _ => Err(Behind(self.revision(shard))),
         }
     }
 
@@ -222,10 +223,18 @@ impl Cache {
 
     /// Objects whose keys start with a prefix.
     pub(crate) fn list(&self, served: &Served, prefix: &str) -> Snapshot {
+        self.list_of(served, &prefix.into())
+    }
+
+    /// The objects that a selection has to look at, sorted by key.
+    pub(crate) fn list_of(&self, served: &Served, candidates: &Candidates) -> Snapshot {
         let state = self.read();
-        let items =
-            state.resources.get(&served.index()).map(|kind| with_prefix(&kind.items, prefix).cloned().collect());
-        Snapshot { revision: state.revision, served: items.is_some(), items: items.unwrap_or_default() }
+        let items = state.resources.get(&served.index()).map(|kind| kind.candidates(candidates));
+        Snapshot {
+            revision: state.revisions[self.shard(served)],
+            served: items.is_some(),
+            items: items.unwrap_or_default(),
+        }
     }
 
     /// The number of objects whose keys start with a prefix, up to `most`.
@@ -247,9 +256,8 @@ impl Cache {
         let (registry, state) = (self.registry(), self.read());
         let statistics = Served::all(&registry).filter(|served| served.is_stored()).filter_map(|served| {
             let kind = state.resources.get(&served.index())?;
-            let waiting = kind.watchers.iter().map(|w| w.queue.max_capacity() - w.queue.capacity()).max();
-            let (objects, slow_watches) = (kind.items.len(), kind.slow_watches);
-            Some(Statistics { served, objects, lag: waiting.unwrap_or(0), slow_watches })
+            let (objects, slow_watches) = (kind.items.len(), kind.watchers.slow);
+            Some(Statistics { served, objects, lag: kind.watchers.lag(), slow_watches })
         });
         statistics.collect()
     }
@@ -278,27 +286,27 @@ impl Cache {
     pub(crate) fn subscribe(
         &self,
         served: &Served,
-        prefix: &str,
+        candidates: impl Into<Candidates>,
         from: Option<Revision>,
     ) -> Result<Subscription, TooOld> {
+        let candidates = candidates.into();
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        let revision = state.revision;
-        let (queue, events) = mpsc::channel(WATCHER_QUEUE_LEN_MAX);
+        let revision = state.revisions[self.shard(served)];
         let Some(kind) = state.resources.get_mut(&served.index()) else {
             // The resource is no longer served: the watch ends at once.
-            return Ok(Subscription { revision, items: Vec::new(), missed: Vec::new(), events });
+            return Ok(Subscription { revision, items: Vec::new(), missed: Vec::new(), events: mpsc::channel(1).1 });
         };
         let (items, missed) = match from {
-            None => (with_prefix(&kind.items, prefix).cloned().collect(), Vec::new()),
+            None => (kind.candidates(&candidates), Vec::new()),
             Some(from) if from < kind.floor => return Err(TooOld(kind.floor)),
             Some(from) => {
                 let begin = kind.recent.partition_point(|(_, c)| c.object.revision <= from);
-                let missed = kind.recent.range(begin..).map(|(_, c)| c).filter(|c| c.object.key.starts_with(prefix));
+                let missed = kind.recent.range(begin..).map(|(_, change)| change);
+                let missed = missed.filter(|change| change.object.key.starts_with(&candidates.prefix));
                 (Vec::new(), missed.map(|change| Arc::new(Event::of(Arc::clone(change)))).collect())
             }
         };
-        kind.watchers.retain(|w| !w.queue.is_closed());
-        kind.watchers.push(Watcher { prefix: prefix.to_owned(), queue, large_bytes: 0 });
+        let events = kind.watchers.add(&candidates);
         Ok(Subscription { revision, items, missed, events })
     }
 }
@@ -312,6 +320,39 @@ fn with_prefix<'a>(
 }
 
 impl ResourceCache {
+    /// Objects at a revision, without history.
+    fn new(items: BTreeMap<Box<str>, Arc<Cached>>, revision: Revision) -> Self {
+        let mut by_node: HashMap<_, Vec<_>> = HashMap::new();
+        for (node, object) in items.values().filter_map(|object| Some((node_of(object)?, object))) {
+            by_node.entry(node.into()).or_default().push(Arc::clone(object));
+        }
+        Self { items, by_node, floor: revision, ..Self::default() }
+    }
+
+    fn candidates(&self, Candidates { prefix, node }: &Candidates) -> Vec<Arc<Cached>> {
+        let Some(node) = node else { return with_prefix(&self.items, prefix).cloned().collect() };
+        let own = self.by_node.get(node.as_str()).into_iter().flatten();
+        own.filter(|object| object.key.starts_with(prefix)).cloned().collect()
+    }
+
+    /// Updates `by_node`, whose lists are sorted by key.
+    fn index(&mut self, change: &Change) {
+        let find = |objects: &[Arc<Cached>]| objects.binary_search_by(|one| one.key.cmp(&change.object.key));
+        if let Some(node) = change.before.as_deref().and_then(node_of)
+            && let Some(objects) = self.by_node.get_mut(node)
+            && let Ok(at) = find(objects)
+        {
+            objects.remove(at);
+            if objects.is_empty() {
+                self.by_node.remove(node);
+            }
+        }
+        if let Some(node) = node_of(&change.object).filter(|_| change.kind != EventKind::Deleted) {
+            let objects = self.by_node.entry(node.into()).or_default();
+            objects.insert(find(objects).unwrap_or_else(|at| at), Arc::clone(&change.object));
+        }
+    }
+
     fn apply(&mut self, key: &str, now: Option<Arc<Cached>>, revision: Revision) {
         let change = match now {
             Some(object) => {
@@ -326,26 +367,9 @@ impl ResourceCache {
             }
         };
         let change = Arc::new(change);
-        let event = Arc::new(Event::of(Arc::clone(&change)));
-        let (slow_watches, bytes) = (&mut self.slow_watches, change.object.bytes().len());
-        self.watchers.retain_mut(|w| {
-            if !key.starts_with(&w.prefix) {
-                return true;
-            }
-            if bytes >= LARGE_OBJECT_BYTES_MIN {
-                let is_empty = w.queue.capacity() == w.queue.max_capacity();
-                w.large_bytes = if is_empty { bytes } else { w.large_bytes + bytes };
-                if w.large_bytes > WATCHER_QUEUE_BYTES_MAX {
-                    *slow_watches += 1;
-                    return false;
-                }
-            }
-            // Removing a watcher whose queue is full closes its stream. The client resumes at the
-            // last revision it has.
-            let sent = w.queue.try_send(Arc::clone(&event));
-            *slow_watches += u64::from(matches!(sent, Err(mpsc::error::TrySendError::Full(_))));
-            sent.is_ok()
-        });
+        self.index(&change);
+        self.watchers.send(&Arc::new(Event::of(Arc::clone(&change))));
+        let bytes = change.object.bytes().len();
         self.recent_bytes += bytes;
         let now = Instant::now();
         let is_old = |(at, _): &(Instant, _)| now.duration_since(*at) > RECENT_AGE_MAX;
@@ -363,7 +387,25 @@ impl ResourceCache {
 
 #[cfg(test)]
 mod tests {
+    use super::watchers::WATCHER_QUEUE_BYTES_MAX;
     use super::*;
+
+    #[test]
+    fn a_change_reaches_only_the_watchers_and_lists_of_its_node() {
+        let served = Served::find(&Registry::builtin(), "", "v1", "pods").unwrap();
+        let mut cache = ResourceCache::default();
+        let of = |node: &str| Candidates { prefix: String::new(), node: Some(node.to_owned()) };
+        let watchers = [of("a"), of("b"), "x/".into(), "x/p".into(), "y/".into()].map(|it| cache.watchers.add(&it));
+        for (key, node) in [("x/q", "a"), ("x/p", ""), ("x/p", "a"), ("x/pp", "b")] {
+            let json = format!(r#"{{"spec":{{"nodeName":"{node}","containers":[]}}}}"#);
+            let pod = served.strategy.decode_json(json.as_bytes()).unwrap().object;
+            cache.apply(key, Some(Arc::new(Cached::new(&served, key.to_owned(), 1, json.as_bytes(), &*pod))), 1);
+        }
+        cache.apply("x/pp", None, 2);
+        assert_eq!(watchers.map(|events| events.len()), [2, 2, 5, 2, 0]);
+        let keys = |node| cache.candidates(&of(node)).iter().map(|pod| pod.key.to_string()).collect::<Vec<_>>();
+        assert_eq!((keys("a"), cache.by_node.len()), (vec!["x/p".to_owned(), "x/q".to_owned()], 1));
+    }
 
     #[test]
     fn history_and_queues_are_bounded_in_bytes() {
@@ -371,11 +413,7 @@ mod tests {
         let empty = served.strategy.decode_json(b"{}").unwrap().object;
         let object = Arc::new(Cached::new(&served, "a/b".to_owned(), 1, &vec![b' '; 1 << 20], &*empty));
         let mut cache = ResourceCache::default();
-        let [stalled, mut reading] = [(); 2].map(|()| {
-            let (queue, events) = mpsc::channel(WATCHER_QUEUE_LEN_MAX);
-            cache.watchers.push(Watcher { prefix: String::new(), queue, large_bytes: 0 });
-            events
-        });
+        let [stalled, mut reading] = [(); 2].map(|()| cache.watchers.add(&Candidates::default()));
         for _ in 0..200 {
             cache.apply("a/b", Some(Arc::clone(&object)), 1);
             reading.try_recv().unwrap();

@@ -21,8 +21,8 @@
 //! Invariants:
 //! * An object is encoded once, when it is written. Its revision is inserted once, when its event
 //!   arrives. Gets, lists and watches send those bytes.
-//! * A reader sees all resources as of one revision. A read without a resource version sees every
-//!   write that was acknowledged before it.
+//! * A reader sees all resources of a store as of one revision. A read without a resource version
+//!   sees every write that was acknowledged before it.
 //! * A value that only one object may hold, such as an address, is written in the same transaction
 //!   as the object.
 //! * Nothing is locked while admission runs, since webhooks may be slow and may write themselves.
@@ -67,6 +67,7 @@ mod write;
 
 pub use authn::jwt::KeyError;
 pub use authz::{Action, Authorizer, Decision, Reason};
+pub use cache::{ChangeFeed, FeedSource, ObjectChange, StoreOverride};
 pub use component::ComponentPort;
 pub use controller::bootstrap::{dns_address, own_address};
 pub use options::{AccessOptions, AuditLogFile, AuditOptions, Error, Options};

@@ -10,11 +10,14 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
+use crate::cache::StoreOverride;
 use crate::component::ComponentPort;
 
 /// Settings of an [`ApiServer`](crate::ApiServer).
 #[derive(Clone)]
 pub struct Options {
+    /// Stores for some resources, beside the main one.
+    pub overrides: Vec<StoreOverride>,
     /// Address ranges for Services, e.g. `10.96.0.0/16`: one range, or one for each IP family, the
     /// default first.
     pub service_cidrs: Vec<IpNet>,
@@ -127,6 +130,7 @@ impl Options {
     #[must_use]
     pub fn new() -> Self {
         Self {
+            overrides: Vec::new(),
             service_cidrs: vec![IpNet::V4(ipnet::Ipv4Net::new_assert([10, 96, 0, 0].into(), 16))],
             pod_ranges: Vec::new(),
             allocates_pod_cidrs: false,
@@ -163,6 +167,14 @@ pub enum Error {
     /// The watch cache could not be loaded.
     #[error("failed to load the watch cache from the store")]
     Load(#[source] skep_store::StoreError),
+    /// A resource cannot be kept in a store of its own.
+    #[error("cannot override the store of {resource}: {reason}")]
+    Override {
+        /// The resource, as it was given.
+        resource: String,
+        /// What would be right.
+        reason: String,
+    },
     /// A default object could not be created.
     #[error("failed to create {kind} \"{name}\": {reason}")]
     Bootstrap {

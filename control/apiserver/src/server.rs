@@ -28,7 +28,7 @@ use crate::aggregation::{self, Aggregator, Remotes};
 use crate::audit::AuditLog;
 use crate::authn::{Configured, ObjectRef, ServiceAccountTokens, TokenAuthenticator, TokenWebhook};
 use crate::authz::{Authorizers, Order};
-use crate::cache::{Cache, reflector};
+use crate::cache::{Cache, ChangeFeed, EventHandler, FeedSource, Layout, reflector};
 use crate::controller::peers::Peers;
 use crate::controller::{address, bootstrap, definitions, expiry};
 use crate::discovery::openapi::Documents;
@@ -112,8 +112,7 @@ impl ApiServer {
             fairness::event_handlers(&fairness, &registry),
             aggregation::event_handlers(&remotes, &registry),
         ];
-        let cache = Arc::new(Cache::new(Arc::clone(&registry), handlers.concat()));
-        reflector::start(Arc::clone(&cache), store.clone(), stop.clone()).await.map_err(Error::Load)?;
+        let (cache, overrides) = load_cache(&options, &registry, handlers.concat(), &store, &stop).await?;
         let key = options.service_account_key.as_deref();
         let accounts = ServiceAccountTokens::new(&registry, key, &options.service_account_issuer)?;
         let ranges = Ranges { service_cidrs: options.service_cidrs.clone(), node_ports: options.node_ports.clone() };
@@ -127,7 +126,7 @@ impl ApiServer {
         let converter = Converter::new(&cache, Arc::clone(&extensions));
         let aggregator = ExtensionClients::new(&cache, options.proxy_identity.clone());
         let aggregator = Arc::new(Aggregator::new(remotes, aggregator));
-        let storage = Arc::new(Storage { store, cache, ranges, converter });
+        let storage = Arc::new(Storage { store, overrides, cache, ranges, converter });
         let indexes = (Arc::clone(&authorizers), holders);
         let reviewers = (policies, webhooks, extensions);
         let admission = Admission::new(Arc::clone(&storage), indexes, reviewers, &registry, &options);
@@ -211,6 +210,12 @@ impl ApiServer {
         InProcess { server: self.clone(), user: Arc::new(UserInfo::authenticated(user, groups)) }
     }
 
+    /// The changes of these resources as one sequence. No authorization applies.
+    #[must_use]
+    pub fn feed(&self, sources: &[FeedSource]) -> ChangeFeed {
+        ChangeFeed::new(Arc::clone(&self.inner.writer.storage.cache), sources)
+    }
+
     /// Issues a service account token for a Secret in the account's namespace. The token is valid
     /// as long as the Secret contains it.
     ///
@@ -260,6 +265,26 @@ impl ApiServer {
     pub(crate) fn stop_token(&self) -> CancellationToken {
         self.inner.stop.child_token()
     }
+}
+
+/// Loads the watch cache from all stores. Also returns the stores beside the main one.
+async fn load_cache(
+    options: &Options,
+    registry: &Arc<Registry>,
+    handlers: Vec<(Served, Arc<dyn EventHandler>)>,
+    main: &Store,
+    stop: &CancellationToken,
+) -> Result<(Arc<Cache>, Vec<Store>), Error> {
+    let layout =
+        Layout::new(&options.overrides, registry).map_err(|(resource, reason)| Error::Override { resource, reason })?;
+    let (cache, mut overrides) = (Arc::new(Cache::new(Arc::clone(registry), handlers, layout)), Vec::new());
+    for other in &options.overrides {
+        overrides.push(open_encrypted(Arc::clone(&other.store), options.encryption_config.as_deref(), stop).await?);
+    }
+    for store in [main].into_iter().chain(&overrides).cloned().enumerate() {
+        reflector::start(Arc::clone(&cache), store, stop.clone()).await.map_err(Error::Load)?;
+    }
+    Ok((cache, overrides))
 }
 
 /// Opens the store with the encryption configuration, which is reloaded on change.

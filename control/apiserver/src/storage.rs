@@ -18,14 +18,17 @@ use tracing::{Instrument as _, trace_span};
 
 pub(crate) use self::conversion::Converter;
 use self::pools::{AllocationPools, Ranges};
-use crate::cache::{Cache, address, claim_key};
+use crate::cache::{Cache, MAIN, Shard, address, claim_key};
 use crate::metrics;
 use crate::object::{self, Cached, EncodedObject, Served};
 use crate::response::status::ApiError;
 
 /// The store and its watch cache.
 pub(crate) struct Storage {
+    /// The main store.
     pub store: Store,
+    /// The stores of the other shards, in their order.
+    pub overrides: Vec<Store>,
     pub cache: Arc<Cache>,
     pub ranges: Ranges,
     pub converter: Converter,
@@ -94,6 +97,13 @@ pub(crate) struct ConditionalPut {
     pub value: Bytes,
 }
 
+impl ConditionalPut {
+    fn parts(&self) -> (Compare, Op) {
+        let compare = Compare { key: self.key.clone(), target: self.expected.clone(), op: CompareOp::Equal };
+        (compare, Op::Put { key: self.key.clone(), value: self.value.clone(), lease: 0 })
+    }
+}
+
 /// The result of a [`Commit`].
 pub(crate) enum Outcome {
     Committed(Revision),
@@ -125,15 +135,38 @@ impl ClaimChange {
 }
 
 impl Storage {
-    /// Waits until the cache includes all writes up to now.
+    /// The store that holds a resource.
+    pub(crate) fn store_of(&self, served: &Served) -> &Store {
+        self.shard(self.cache.shard(served))
+    }
+
+    /// Waits until the cache includes all writes up to now on which a decision may depend.
     pub(crate) async fn catch_up(&self) -> Result<(), ApiError> {
-        let revision = self.store.read_index().await.map_err(|e| store_error(&e))?;
-        self.cache.wait_for(revision).await.map_err(|_| ApiError::timeout("the watch cache is behind the store"))
+        for shard in self.cache.layout.shared() {
+            self.catch_up_shard(shard).await?;
+        }
+        Ok(())
+    }
+
+    /// As [`Storage::catch_up`], and for the objects of a resource.
+    pub(crate) async fn catch_up_with(&self, served: &Served) -> Result<(), ApiError> {
+        self.catch_up().await?;
+        let own = self.cache.shard(served);
+        if self.cache.layout.shared().any(|shard| shard == own) { Ok(()) } else { self.catch_up_shard(own).await }
+    }
+
+    pub(crate) async fn catch_up_shard(&self, shard: Shard) -> Result<(), ApiError> {
+        let revision = self.shard(shard).read_index().await.map_err(|e| store_error(&e))?;
+        self.cache.wait_for(shard, revision).await.map_err(|_| ApiError::timeout("the watch cache is behind the store"))
+    }
+
+    fn shard(&self, shard: Shard) -> &Store {
+        shard.checked_sub(1).map_or(&self.store, |index| &self.overrides[index])
     }
 
     /// The current object.
     pub(crate) async fn current(&self, target: &Target) -> Result<Arc<Cached>, ApiError> {
-        self.catch_up().await?;
+        self.catch_up_with(&target.served).await?;
         self.cached(target).await
     }
 
@@ -147,7 +180,7 @@ impl Storage {
     pub(crate) async fn written(&self, target: &Target, object: &EncodedObject, revision: Revision) -> Arc<Cached> {
         // The round trip through the store can change an object that a webhook converts.
         if target.served.strategy.has_converter()
-            && self.cache.wait_for(revision).await.is_ok()
+            && self.cache.wait_for(MAIN, revision).await.is_ok()
             && let Ok(read) = self.cached(target).await
             && read.revision == revision
         {
@@ -182,7 +215,14 @@ impl Storage {
 
     /// Changes an object, its claims, and what else the commit lists, in one transaction.
     pub(crate) async fn commit(&self, commit: Commit<'_>) -> Result<Outcome, ApiError> {
-        let Commit { target, expected, object, claims, also, namespace } = commit;
+        let Commit { target, expected, object, claims, mut also, mut namespace } = commit;
+        if self.cache.shard(&target.served) != MAIN {
+            // As upstream, the cache decides about the namespace, and quotas are charged first.
+            namespace = None;
+            if !self.put_all(std::mem::take(&mut also)).await? {
+                return Ok(Outcome::ConditionFailed);
+            }
+        }
         let key = target.store_key();
         let compare = |key: Bytes, target| Compare { key, target, op: CompareOp::Equal };
         let look = |start: Bytes| Op::Range(Range { start, keys_only: true, ..Range::default() });
@@ -208,9 +248,9 @@ impl Storage {
             txn.failure.push(look(claim.clone()));
             txn.success.push(Op::Put { key: claim, value, lease: 0 });
         }
-        for put in also {
-            txn.compare.push(compare(put.key.clone(), put.expected.clone()));
-            txn.success.push(Op::Put { key: put.key.clone(), value: put.value.clone(), lease: 0 });
+        for (condition, put) in also.iter().map(ConditionalPut::parts) {
+            txn.compare.push(condition);
+            txn.success.push(put);
         }
         let has_conditions = !also.is_empty() || namespace.is_some();
         txn.compare.extend(namespace.map(|(key, revision)| compare(key, CompareTarget::ModRevision(revision))));
@@ -219,7 +259,7 @@ impl Storage {
         }
         let (began, operation) = (Instant::now(), if expected == 0 { "create" } else { operation });
         let span = trace_span!("store", otel.kind = "client", otel.name = "store Txn", operation);
-        let done = self.store.txn(txn).instrument(span).await.map_err(|e| store_error(&e))?;
+        let done = self.store_of(&target.served).txn(txn).instrument(span).await.map_err(|e| store_error(&e))?;
         metrics::observe_store_write(operation, &target.served, began.elapsed());
         if done.succeeded {
             if let Some(write) = pending {
@@ -241,6 +281,17 @@ impl Storage {
             return Ok(Outcome::ConditionFailed);
         }
         Ok(Outcome::ClaimConflict(taken))
+    }
+
+    /// Stores puts in the main store, and waits until the cache has them. Returns whether their
+    /// conditions held.
+    async fn put_all(&self, puts: &[ConditionalPut]) -> Result<bool, ApiError> {
+        if puts.is_empty() {
+            return Ok(true);
+        }
+        let (compare, success) = puts.iter().map(ConditionalPut::parts).unzip();
+        let done = self.store.txn(Txn { compare, success, ..Txn::default() }).await.map_err(|e| store_error(&e))?;
+        self.catch_up_shard(MAIN).await.map(|()| done.succeeded)
     }
 }
 

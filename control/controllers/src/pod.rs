@@ -7,11 +7,16 @@ use kube::Resource;
 use kube::api::DeleteParams;
 use serde_json::{Value, json};
 use skep_informer::Index;
+use skep_netmodel::REACHABLE;
 use skep_registry::{PodClaim, pod_claims};
 
 use crate::error::Error;
 use crate::objects::{ObjectKey, Objects, name, namespace, uid};
 use crate::owner::controller_reference;
+
+/// A ready pod counts as available after this many seconds, also if its node never sets
+/// [`REACHABLE`]. The node's own timeout is shorter.
+const UNREACHABLE_MAX_S: i32 = 20;
 
 /// A pod from a template, controlled by `owner`. The API server completes its name, which starts
 /// with the owner's.
@@ -59,16 +64,19 @@ pub(crate) fn ready_since(pod: &Pod) -> Option<Timestamp> {
     condition.last_transition_time.as_ref().map(|time| time.0)
 }
 
-/// The time until a ready pod is available: zero if it is already; `None` if it is not ready.
+/// The time until a ready pod is available: zero if it is already; `None` if it is not ready. It
+/// also waits until all nodes can reach it, for a bounded time (ADR 315).
 pub(crate) fn available_in(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> Option<SignedDuration> {
     if !is_ready(pod) {
         return None;
     }
-    if min_ready_seconds <= 0 {
+    let is_unreachable = condition(pod, REACHABLE).is_some_and(|condition| condition.status == "False");
+    let seconds = min_ready_seconds.max(if is_unreachable { UNREACHABLE_MAX_S } else { 0 });
+    if seconds <= 0 {
         return Some(SignedDuration::ZERO);
     }
     let since = ready_since(pod)?;
-    let left = SignedDuration::from_secs(i64::from(min_ready_seconds)).saturating_sub(now.duration_since(since));
+    let left = SignedDuration::from_secs(i64::from(seconds)).saturating_sub(now.duration_since(since));
     Some(left.max(SignedDuration::ZERO))
 }
 

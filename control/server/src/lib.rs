@@ -42,6 +42,7 @@ use skep_apiserver::{ApiServer, ComponentPort};
 use skep_controllers::{Controller, Signer, TokenSigner};
 use skep_dashboard::Dashboard;
 use skep_https::{ClientAuth, ServerTls};
+use skep_netserver::NetworkServer;
 use skep_raft::NodeId;
 use skep_registry::Registry;
 use skep_store::Storage;
@@ -69,7 +70,9 @@ pub use skep_controllers::{CloudPlugin, IssuedCertificate, PodRange, PodRangeErr
 pub use skep_etcd::{ClientOptions, Credentials};
 pub use skep_https::ClusterTrust;
 pub use skep_registry::check_pod;
-pub use store::{Embedded, StoreOptions, StoreServerOptions, restore_store, serve_store, store_socket};
+pub use store::{
+    Embedded, OverrideOptions, StoreOptions, StoreServerOptions, restore_store, serve_store, store_socket,
+};
 pub use token::{Entry as TokenEntry, Token, TokenError, TokenUse, create_token, delete_token, list_tokens};
 pub use without::Without;
 
@@ -119,11 +122,14 @@ pub struct Options {
     pub without: Without,
     /// The store that holds the cluster's state.
     pub store: StoreOptions,
+    /// Other stores for some resources.
+    pub overrides: Vec<OverrideOptions>,
 }
 
 /// A running control plane.
 pub struct ControlPlane {
     api: ApiServer,
+    network: NetworkServer,
     pki: Arc<Pki>,
     trust: watch::Receiver<ClusterTrust>,
     store: ClusterStore,
@@ -152,12 +158,18 @@ impl ControlPlane {
         let store = ClusterStore::open(store, options.peer, (&options.state_dir, &pki), &mut tasks, &stop).await?;
         let identity = server_id::server_id(&options.state_dir)?;
         let components = listen_for_components(&options);
-        let start = || start_api(&options, &components, &identity, &pki, store.storage());
+        let mut overrides = Vec::new();
+        for other in &options.overrides {
+            overrides.push(other.open(&mut tasks, &stop).await?);
+        }
+        let start = || start_api(&options, &components, &identity, &pki, (store.storage(), overrides.clone()));
         let mut api = startup::retry(start).await?;
         let publisher = api.client("system:apiserver", &["system:masters"]);
         if !options.without.dashboard {
             api = api.with_site(Arc::new(Dashboard::start(&publisher, &stop)));
         }
+        let network = NetworkServer::start(&api, &identity, &stop);
+        api = network.add_to(api);
         let members = store.embedded();
         let member = membership::member_id(&options.state_dir)?.unwrap_or(FOUNDER);
         let rotation = Arc::new(Rotation {
@@ -208,13 +220,21 @@ impl ControlPlane {
         }
         // Controllers wait for the objects above.
         tasks.spawn(workers.run(stop).map(Ok));
-        Ok(ControlPlane { api, pki, trust, store, tasks, _threads: threads })
+        Ok(ControlPlane { api, network, pki, trust, store, tasks, _threads: threads })
     }
 
     /// A client in this process that acts as `user` in `groups`.
     #[must_use]
     pub fn client(&self, user: &str, groups: &[&str]) -> Client {
         self.api.client(user, groups)
+    }
+
+    /// A client and a transport of the network stream for a node in this process.
+    #[must_use]
+    pub fn node_clients(&self, node: &str) -> (Client, skep_netstream::Transport) {
+        let (user, groups) = (format!("system:node:{node}"), ["system:nodes"]);
+        let caller = self.api.caller(skep_apiserver::UserInfo::authenticated(&user, &groups));
+        (self.api.client(&user, &groups), self.network.transport(caller))
     }
 
     /// Issues a certificate for the cluster's administrator.
@@ -329,7 +349,7 @@ async fn start_api(
     components: &[(ComponentPort, TcpListener)],
     identity: &str,
     pki: &Pki,
-    store: Arc<dyn Storage>,
+    (store, overrides): (Arc<dyn Storage>, Vec<skep_apiserver::StoreOverride>),
 ) -> Result<ApiServer> {
     let (clients, nodes, proxies) =
         (pki.authority(Ca::Cluster)?, pki.authority(Ca::Nodes)?, pki.authority(Ca::FrontProxy)?);
@@ -353,6 +373,7 @@ async fn start_api(
         encryption_config: Some(encryption),
         access: options.access.clone(),
         audit: options.audit.clone(),
+        overrides,
         ..Default::default()
     };
     ApiServer::start(api, Arc::new(Registry::builtin()), store).await.context("start the API server")

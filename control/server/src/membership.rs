@@ -129,7 +129,10 @@ pub(crate) fn settings(options: &crate::Options) -> Settings {
     let list = |all: Vec<String>| all.join(",");
     let services = options.service_cidrs.iter().map(ToString::to_string).collect();
     let pods = options.pod_ranges.iter().map(ToString::to_string).collect();
+    let mut overrides: Vec<String> = options.overrides.iter().flat_map(|it| it.resources.clone()).collect();
+    overrides.sort();
     [
+        ("resources in --store-overrides", list(overrides)),
         ("--service-cidr", list(services)),
         ("--cluster-cidr", list(pods)),
         ("port in --advertise", options.advertise.port().to_string()),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use skep_apiserver::StoreOverride;
 use skep_backup::Schedule;
 use skep_etcd::etcdserverpb::MemberAddRequest;
 use skep_etcd::etcdserverpb::cluster_client::ClusterClient;
@@ -45,6 +46,33 @@ pub enum StoreOptions {
 impl Default for StoreOptions {
     fn default() -> Self {
         StoreOptions::Embedded(Embedded::default())
+    }
+}
+
+/// An external etcd for some resources.
+#[derive(Debug)]
+pub struct OverrideOptions {
+    /// Each as `group/resource`.
+    pub resources: Vec<String>,
+    /// Connection settings.
+    pub client: ClientOptions,
+    /// Whether this server compacts history. Otherwise etcd must.
+    pub compact: bool,
+}
+
+impl OverrideOptions {
+    /// Waits until the etcd is reachable, and starts its compaction.
+    pub(crate) async fn open(
+        &self,
+        tasks: &mut JoinSet<Result<()>>,
+        stop: &CancellationToken,
+    ) -> Result<StoreOverride> {
+        let store = Client::new(&self.client)?;
+        store.ready().await;
+        if self.compact {
+            tasks.spawn(compact(store.clone(), Retention::default(), stop.clone()));
+        }
+        Ok(StoreOverride { resources: self.resources.clone(), store: Arc::new(store) })
     }
 }
 

@@ -27,7 +27,9 @@ pub fn watch<K>(client: &Client, config: Config) -> Events<K>
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
 {
-    let events = watcher(Api::<K>::all(client.clone()), config.page_size(PAGE)).default_backoff();
+    // Later pages are read from the store, which has no index for a selected field.
+    let config = Config { page_size: config.field_selector.is_none().then_some(PAGE), ..config };
+    let events = watcher(Api::<K>::all(client.clone()), config).default_backoff();
     let shared = events.filter_map(|event| {
         let event = event.inspect_err(|error| {
             tracing::warn!(kind = %K::kind(&()), error = error as &dyn std::error::Error, "watch failed; retrying");
@@ -50,12 +52,7 @@ fn share<K>(event: Event<K>) -> Event<Arc<K>> {
 /// A watch with several readers. All of them subscribe before it starts, so that nothing has to be
 /// kept for later ones.
 pub struct SharedWatch<K> {
-    readers: Vec<Reader<K>>,
-}
-
-struct Reader<K> {
-    wants: Box<dyn Fn(&K) -> bool + Send + Sync>,
-    queue: mpsc::Sender<Event<Arc<K>>>,
+    readers: Vec<mpsc::Sender<Event<Arc<K>>>>,
 }
 
 impl<K> Default for SharedWatch<K> {
@@ -67,33 +64,18 @@ impl<K> Default for SharedWatch<K> {
 impl<K: Send + Sync + 'static> SharedWatch<K> {
     /// The events of all objects.
     pub fn subscribe(&mut self) -> Events<K> {
-        self.subscribe_to(|_| true)
-    }
-
-    /// The events of the objects that `wants` selects. Once it selects an object, it must always do
-    /// so.
-    pub fn subscribe_to(&mut self, wants: impl Fn(&K) -> bool + Send + Sync + 'static) -> Events<K> {
         let (queue, events) = mpsc::channel(BEHIND_MAX);
-        self.readers.push(Reader { wants: Box::new(wants), queue });
+        self.readers.push(queue);
         ReceiverStream::new(events).boxed()
     }
 
     /// Forwards the events until the stream ends.
     pub async fn run(self, mut events: Events<K>) {
         while let Some(event) = events.next().await {
-            for reader in self.readers.iter().filter(|reader| reader.wants(&event)) {
+            for reader in &self.readers {
                 // An error means that the reader has ended.
-                let _ended = reader.queue.send(event.clone()).await;
+                let _ended = reader.send(event.clone()).await;
             }
-        }
-    }
-}
-
-impl<K> Reader<K> {
-    fn wants(&self, event: &Event<Arc<K>>) -> bool {
-        match event {
-            Event::Apply(object) | Event::Delete(object) | Event::InitApply(object) => (self.wants)(object),
-            Event::Init | Event::InitDone => true,
         }
     }
 }
@@ -107,15 +89,9 @@ pub struct Feed<K> {
 }
 
 impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static> Feed<K> {
-    /// All objects.
-    pub fn all(client: &Client, shared: &mut SharedWatch<K>) -> Self {
-        Self::new(client, Some(shared.subscribe()), Config::default())
-    }
-
-    /// The object with a name.
+    /// The object with a name. `shared` must watch only that one.
     pub fn named(client: &Client, shared: &mut SharedWatch<K>, name: &str) -> Self {
-        let (config, name) = (Config::default().fields(&format!("metadata.name={name}")), Some(name.to_owned()));
-        Self::new(client, Some(shared.subscribe_to(move |object| object.meta().name == name)), config)
+        Self::new(client, Some(shared.subscribe()), Config::default().fields(&format!("metadata.name={name}")))
     }
 
     /// The objects that `config` selects. `shared` must have the same ones.
@@ -136,9 +112,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn each_reader_gets_what_it_wants_in_order() {
+    async fn each_reader_gets_all_events_in_order() {
         let mut watch = SharedWatch::<u32>::default();
-        let (all, even, gone) = (watch.subscribe(), watch.subscribe_to(|number| number % 2 == 0), watch.subscribe());
+        let [first, gone, last] = [(); 3].map(|()| watch.subscribe());
         drop(gone);
         let events = [Event::Init, Event::InitApply(1), Event::InitApply(2), Event::InitDone, Event::Apply(3)];
         watch.run(futures::stream::iter(events.map(share)).boxed()).await;
@@ -150,6 +126,6 @@ mod tests {
             });
             events.collect::<String>().await
         };
-        assert_eq!((text(all).await.as_str(), text(even).await.as_str()), ("[12]3", "[2]"));
+        assert_eq!([text(first).await, text(last).await], ["[12]3"; 2]);
     }
 }

@@ -43,7 +43,10 @@ pub use maglev::{maglev_size, maglev_table};
 pub use model::{Change, Model, Outcome};
 pub use name::{ObjectName, PortName};
 pub use node::{NodeSpec, Nodes};
-pub use policy::{Direction, Enforcement, PeerIds, PolicyDelta, PolicyModel, PolicyState, Ports, RowKey, Rule};
+pub use policy::{
+    Direction, Enforcement, HAS_POLICIES, PeerIds, PodGroup, PolicyDelta, PolicyModel, PolicyScope, PolicyState, Ports,
+    RowKey, Rule,
+};
 pub use problem::{Cause, Problem};
 pub use quota::{Quota, Refusal};
 pub use route_mtu::{NextHop, RouteMtu, plan_route_mtus};
@@ -51,3 +54,7 @@ pub use routing::{Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSp
 pub use spec::{Backend, BackendState, Frontend, FrontendAddress, HealthCheck, Protocol, Scope, ServiceSpec};
 pub use traffic::NodeIdentity;
 pub use translation::ServiceTranslation;
+
+/// The condition of a pod that a Service selects. It is false until all nodes have had the pod as a
+/// ready endpoint once. Controllers count the pod as available only then.
+pub const REACHABLE: &str = "network.skep.io/Reachable";

@@ -5,10 +5,12 @@ mod group;
 mod model;
 mod parse;
 mod row;
+mod scope;
 mod state;
 
-pub use model::PolicyModel;
+pub use model::{HAS_POLICIES, PolicyModel};
 pub use row::{Direction, Enforcement, Ports, RowKey, Rule};
+pub use scope::{PodGroup, PolicyScope};
 pub use state::{PeerIds, PolicyDelta, PolicyState};
 
 #[cfg(test)]

@@ -33,6 +33,11 @@ impl Selector {
         self.requirements.is_empty()
     }
 
+    /// The number of requirements.
+    pub(crate) fn len(&self) -> usize {
+        self.requirements.len()
+    }
+
     pub(crate) fn matches(&self, labels: &Labels) -> bool {
         let value = |key: &str| labels.get(key).map(String::as_str);
         self.requirements.iter().all(|(operator, key, values)| operator.holds_in_set(value(key), values))

@@ -339,7 +339,9 @@ impl Fleet {
         command.arg("--netns").arg(Netns::existing(&netns_name(&self.record.host(number))).path());
         let kubeconfig = self.kubeconfig(server);
         command.arg("--state-dir").arg(state_dir(&name).join(server)).arg("--kubeconfig").arg(&kubeconfig);
-        command.args(["--cluster-cidr", &options.family.cluster_cidr()]);
+        if options.server_args.iter().all(|arg| arg != "--cluster-cidr") {
+            command.args(["--cluster-cidr", &options.family.cluster_cidr()]);
+        }
         command.args(["--service-cidr", &options.family.service_cidr()]).args(&options.server_args);
         if !join.is_empty() {
             command.args(["--join", &format!("https://{}", self.server_address(1))]).args(join);

@@ -1,13 +1,17 @@
 //! The endpoints of backends, from EndpointSlices.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
 use k8s_openapi::api::discovery::v1::{EndpointConditions, EndpointSlice};
 use kube::ResourceExt as _;
+use kube::runtime::watcher::Event;
 use skep_httproute::Target;
-use skep_informer::{Index, Informers};
+use skep_informer::{Index, Informer};
+use skep_netstream::Item;
 
 /// The maximum number of endpoints tried per request.
 const TRIES_MAX: usize = 3;
@@ -21,8 +25,8 @@ pub(crate) struct Endpoints {
 }
 
 impl Endpoints {
-    pub(crate) fn follow(informers: &Informers) -> Self {
-        let (informer, known) = (informers.get::<EndpointSlice>(), Arc::<Mutex<Known>>::default());
+    pub(crate) fn new(informer: &Informer<EndpointSlice>) -> Self {
+        let known = Arc::<Mutex<Known>>::default();
         let outdated = Arc::clone(&known);
         informer.on_change(move |change| {
             for service in change.each().flat_map(|slice| service(slice)) {
@@ -40,6 +44,32 @@ impl Endpoints {
         let (all, turn) = port.or_insert_with(|| (usable(&self.slices.get(&target.service), &target.port), 0));
         *turn = turn.wrapping_add(1);
         (0..all.len().min(TRIES_MAX)).map(|offset| all[turn.wrapping_add(offset) % all.len()]).collect()
+    }
+}
+
+/// Applies the next update of the network stream to the cache. New requests use it at once.
+pub(crate) async fn apply_update(items: &mut BoxStream<'static, Item>, slices: &Informer<EndpointSlice>) {
+    let mut unlisted = HashSet::new();
+    while let Some(item) = items.next().await {
+        match item {
+            Item::End(mark) => return mark.done(),
+            Item::Slice(Event::Init) => unlisted = slices.names().into_iter().collect(),
+            Item::Slice(Event::Apply(slice) | Event::InitApply(slice)) => {
+                // After a restore of the store, the cache would keep its newer version.
+                if unlisted.remove(&(slice.namespace().unwrap_or_default(), slice.name_any())) {
+                    slices.forget(&slice);
+                }
+                slices.record(Arc::unwrap_or_clone(slice));
+            }
+            Item::Slice(Event::Delete(slice)) => slices.forget(&slice),
+            Item::Slice(Event::InitDone) => {
+                unlisted
+                    .drain()
+                    .filter_map(|(namespace, name)| slices.get(&namespace, &name))
+                    .for_each(|it| slices.forget(&it));
+            }
+            _ => {}
+        }
     }
 }
 

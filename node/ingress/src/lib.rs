@@ -7,9 +7,10 @@
 //! Invariants:
 //! * a node that is not chosen has no watch, no socket and no table for this;
 //! * a request keeps the rule that it matched, and no change closes a connection whose port stays;
-//! * a socket is reported only after all parts were read.
+//! * a socket is reported only after all parts were read;
+//! * the node acknowledges a revision only when new requests go to its endpoints.
 //!
-//! Tasks: the watch of EndpointSlices, one for each listening socket, and one for each connection.
+//! Tasks: one for each listening socket, and one for each connection.
 
 #![forbid(unsafe_code)]
 
@@ -35,7 +36,9 @@ use kube::runtime::watcher::{Config, Event, watcher};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use skep_httproute::{NAMESPACE, PART_KEY, PROXY_ANNOTATION, Part, REPORT_ANNOTATION, Report};
-use skep_informer::{EventType, Events, Informers, Recorder};
+use skep_informer::{EventType, Events, Informer, Recorder};
+use skep_netstream::Replica;
+use skep_netstream::v1::Kind;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -63,12 +66,12 @@ struct Role {
     report: Report,
 }
 
-/// Runs until `stop`. `node` has the events of this node's Node.
+/// Runs until `stop`. `node` has the events of this node's Node, and `replica` the EndpointSlices.
 pub async fn run(
     options: Options,
     client: Client,
     recorder: Recorder,
-    mut node: Events<Node>,
+    (mut node, replica): (Events<Node>, Replica),
     stop: CancellationToken,
 ) {
     let (sender, mut role) = watch::channel(Role::default());
@@ -84,9 +87,12 @@ pub async fn run(
     let work = async {
         while role.wait_for(|role| role.is_chosen).await.is_ok() {
             tracing::info!("this node serves Gateways and Ingresses");
-            let mut own = role.clone();
+            let (mut own, slices, mut items) = (role.clone(), Informer::new(), replica.reader(&[Kind::Slice]).items());
+            let proxy = Arc::new(Proxy::new(Endpoints::new(&slices), stop.clone()));
+            endpoints::apply_update(&mut items, &slices).await;
             tokio::select! {
-                () = Box::pin(serve(&options, &client, &recorder, &mut own, &stop)) => return,
+                () = Box::pin(serve(&options, &client, &recorder, &mut own, proxy)) => return,
+                () = async { loop { endpoints::apply_update(&mut items, &slices).await } } => {}
                 _ = async { role.wait_for(|role| !role.is_chosen).await.is_ok() } => {}
             }
             tracing::info!("this node no longer serves Gateways and Ingresses");
@@ -95,21 +101,14 @@ pub async fn run(
     stop.run_until_cancelled(async { tokio::join!(follow, work) }).await;
 }
 
-/// Serves until it is dropped. Requests in progress go on after that, but not after `stop`.
+/// Serves until it is dropped. Requests in progress go on after that, until the proxy stops.
 async fn serve(
     options: &Options,
     client: &Client,
     recorder: &Recorder,
     role: &mut watch::Receiver<Role>,
-    stop: &CancellationToken,
+    proxy: Arc<Proxy>,
 ) {
-    let watches = stop.child_token();
-    let _end_watches = watches.clone().drop_guard();
-    let informers = Informers::new(client.clone(), watches);
-    let proxy = Arc::new(Proxy::new(Endpoints::follow(&informers), stop.clone()));
-    if !informers.synced().await {
-        return;
-    }
     let secrets = Api::<Secret>::namespaced(client.clone(), NAMESPACE);
     let mut events = pin!(watcher(secrets, Config::default().page_size(100)).default_backoff());
     let (mut sockets, mut sent) = (Sockets::new(Arc::clone(&proxy), options.addresses.clone()), None);

@@ -136,7 +136,7 @@ async fn idle(in_progress: &mut watch::Receiver<usize>, time: Duration) {
 #[cfg(test)]
 mod tests {
     use skep_httproute::{Listener, Part};
-    use skep_informer::Informers;
+    use skep_informer::Informer;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
 
@@ -153,11 +153,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_source_that_takes_all_connections_loses_its_own() {
-        let silent =
-            tower::service_fn(|_| std::future::pending::<Result<http::Response<kube::client::Body>, Infallible>>());
         let stop = CancellationToken::new();
-        let informers = Informers::new(kube::Client::new(silent, "default"), stop.clone());
-        let proxy = Arc::new(Proxy::new(Endpoints::follow(&informers), stop.clone()));
+        let proxy = Arc::new(Proxy::new(Endpoints::new(&Informer::new()), stop.clone()));
         let socket = Socket { gateway: "a/b".to_owned(), port: 80 };
         let listeners = vec![Listener { socket: socket.clone(), hostname: String::new(), tls: false }];
         proxy.table_mut().insert("part", Part { listeners, ..Part::default() });

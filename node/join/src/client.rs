@@ -1,17 +1,36 @@
 //! API clients: anonymous, with a bootstrap token, and with the node's certificate.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http::{HeaderValue, header};
+use http::{HeaderValue, Request, Uri, header};
+use hyper_util::rt::TokioIo;
+use kube::client::retry::RetryPolicy;
+use kube::client::{Body, ConfigExt as _};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
+use rustls_pki_types::ServerName;
 use serde_json::{Value, json};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tonic::transport::{Channel, Endpoint};
+use tower::retry::Retry;
+use tower::{BoxError, ServiceExt as _};
 
 use crate::error::Error;
 use crate::keypair::KeyPair;
 
 /// The node's User-Agent. The API server uses the part before the slash as the field manager.
 const AGENT: &str = concat!("kubelet/skep-", env!("CARGO_PKG_VERSION"));
+/// The timeout of the TCP and TLS handshakes.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval and the timeout of HTTP/2 pings.
+const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// The HTTP/2 window of a stream. The connection's is much larger, so that a watch that is not read
+/// does not block other requests.
+const WINDOW_BYTES: u32 = 1 << 20;
 
 /// A client that does not verify the server's certificate. The caller must authenticate the
 /// response.
@@ -26,11 +45,49 @@ pub(crate) async fn with_token(server: &str, ca_pem: &str, token: &str) -> Resul
 
 /// A client that authenticates with the node's certificate.
 pub(crate) async fn with_certificate(server: &str, ca_pem: &str, pair: &KeyPair) -> Result<Client, Error> {
-    let user = json!({
-        "client-certificate-data": STANDARD.encode(&pair.chain_pem),
-        "client-key-data": STANDARD.encode(&pair.key_pem),
+    client(checked(server, ca_pem), certificate_user(pair)).await
+}
+
+/// One HTTP/2 connection for all requests of a node, which is opened on demand. kube's own client
+/// has only HTTP/1.1, and would cost the server a connection for each watch.
+pub(crate) async fn channel(server: &str, ca_pem: &str, pair: &KeyPair) -> Result<Channel, Error> {
+    let config = config(checked(server, ca_pem), certificate_user(pair)).await?;
+    let mut tls = config.rustls_client_config().map_err(|error| malformed(&error))?;
+    tls.alpn_protocols = vec![b"h2".to_vec()];
+    let (tls, url) = (TlsConnector::from(Arc::new(tls)), config.cluster_url);
+    let (host, port) = (url.host().unwrap_or_default(), url.port_u16().unwrap_or(443));
+    // tonic would add its own TLS to an `https` endpoint.
+    let endpoint = Endpoint::from_shared(format!("http://{host}:{port}")).and_then(|it| it.user_agent(AGENT));
+    let host = host.trim_matches(['[', ']']).to_owned();
+    let name = ServerName::try_from(host.clone()).map_err(|error| malformed(&error))?;
+    let connector = tower::service_fn(move |_: Uri| {
+        let (address, name, tls) = ((host.clone(), port), name.clone(), tls.clone());
+        async move {
+            let stream = TcpStream::connect(address).await?;
+            stream.set_nodelay(true)?;
+            tls.connect(name, stream).await.map(TokioIo::new)
+        }
     });
-    client(checked(server, ca_pem), user).await
+    let endpoint = endpoint.map_err(|error| malformed(&error))?.origin(url).connect_timeout(CONNECT_TIMEOUT);
+    let endpoint = endpoint.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
+    let endpoint = endpoint.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(32 * WINDOW_BYTES);
+    Ok(endpoint.connect_with_connector_lazy(connector))
+}
+
+/// A client on a channel that retries after 429, 503 and 504, as kube's own does.
+pub(crate) fn on_channel(channel: Channel) -> Client {
+    let service = channel.map_request(|request: Request<Body>| request.map(tonic::body::Body::new));
+    Client::new(Retry::new(RetryPolicy::server_retry(), service.map_err(root_cause)), "default")
+}
+
+/// tonic's own message is only "transport error".
+pub(crate) fn root_cause(error: tonic::transport::Error) -> BoxError {
+    let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+    causes.last().map(ToString::to_string).unwrap_or_default().into()
+}
+
+fn certificate_user(pair: &KeyPair) -> Value {
+    json!({"client-certificate-data": STANDARD.encode(&pair.chain_pem), "client-key-data": STANDARD.encode(&pair.key_pem)})
 }
 
 fn checked(server: &str, ca_pem: &str) -> Value {
@@ -38,16 +95,23 @@ fn checked(server: &str, ca_pem: &str) -> Value {
 }
 
 async fn client(cluster: Value, user: Value) -> Result<Client, Error> {
-    let bad = |error: &dyn std::fmt::Display| Error::malformed("API client configuration", error);
+    Client::try_from(config(cluster, user).await?).map_err(|error| malformed(&error))
+}
+
+async fn config(cluster: Value, user: Value) -> Result<Config, Error> {
     let config: Kubeconfig = serde_json::from_value(json!({
         "clusters": [{"name": "cluster", "cluster": cluster}],
         "users": [{"name": "user", "user": user}],
         "contexts": [{"name": "context", "context": {"cluster": "cluster", "user": "user"}}],
         "current-context": "context",
     }))
-    .map_err(|error| bad(&error))?;
+    .map_err(|error| malformed(&error))?;
     let config = Config::from_custom_kubeconfig(config, &KubeConfigOptions::default()).await;
-    let mut config = config.map_err(|error| bad(&error))?;
+    let mut config = config.map_err(|error| malformed(&error))?;
     config.headers.push((header::USER_AGENT, HeaderValue::from_static(AGENT)));
-    Client::try_from(config).map_err(|error| bad(&error))
+    Ok(config)
+}
+
+fn malformed(error: &dyn std::fmt::Display) -> Error {
+    Error::malformed("API client configuration", error)
 }

@@ -76,6 +76,12 @@ impl Identity {
         self.client.client()
     }
 
+    /// As [`Identity::client`], for gRPC. Both use the same connection.
+    #[must_use]
+    pub fn transport(&self) -> crate::Transport {
+        self.client.transport()
+    }
+
     /// The TLS settings of the kubelet API, which accepts client certificates of the cluster, and
     /// the rotation of keys that the node follows.
     #[must_use]

@@ -36,3 +36,4 @@ pub use error::Error;
 pub use join::{Identity, connect};
 pub use lifetime::Lifetime;
 pub use options::{Options, Trust};
+pub use servers::Transport;

@@ -3,13 +3,13 @@
 //! The node learns the servers from the endpoints of the Service `kubernetes`, and keeps them on
 //! disk: later it finds the cluster even if the server that it joined is gone.
 
-use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use bytes::Bytes;
 use http::{Request, Response};
@@ -20,8 +20,11 @@ use kube::client::Body;
 use kube::{Client, Error as ApiError};
 use skep_telemetry::Component;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tonic::transport::Channel;
+use tower::ServiceExt as _;
+use tower::util::BoxCloneSyncService;
 
-use crate::client::with_certificate;
+use crate::client::{channel, on_channel, root_cause};
 use crate::error::Error;
 use crate::keypair::{KeyPair, write_private};
 use crate::options::Options;
@@ -36,6 +39,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The node fails over after this many consecutive failed checks.
 const FAILURES_MAX: u32 = 2;
+/// The error of requests that were in progress at a failover.
+const LEFT: &str = "the API server has failed";
 
 /// An API client that moves to another server if its own cannot be reached. Its certificate can be
 /// replaced. New requests use the new certificate, running ones keep their connections.
@@ -61,9 +66,20 @@ struct State {
 /// The server in use.
 struct Connected {
     server: String,
+    channel: Channel,
+    /// A client on `channel`.
     client: Client,
     /// Cancelled on failover. Watches would otherwise wait for a dead peer.
     left: CancellationToken,
+}
+
+/// Sends gRPC requests to the server in use.
+pub type Transport = BoxCloneSyncService<Request<tonic::body::Body>, Response<tonic::body::Body>, io::Error>;
+
+impl Connected {
+    fn new(server: &str, channel: Channel, left: CancellationToken) -> Arc<Self> {
+        Arc::new(Self { server: server.to_owned(), client: on_channel(channel.clone()), channel, left })
+    }
 }
 
 impl ClusterClient {
@@ -72,8 +88,7 @@ impl ClusterClient {
         let kept = fs::read_to_string(&file).unwrap_or_default();
         let known = merged(&options.servers, kept.lines());
         let first = known.first().ok_or(Error::NoServer)?;
-        let client = with_certificate(first, ca_pem, &pair).await?;
-        let current = Arc::new(Connected { server: first.clone(), client, left: CancellationToken::new() });
+        let current = Connected::new(first, channel(first, ca_pem, &pair).await?, CancellationToken::new());
         let state = RwLock::new(State { ca_pem: ca_pem.to_owned(), pair, known, current });
         Ok(Self(Arc::new(Shared { file, given: options.servers.clone(), state, reconnecting: Default::default() })))
     }
@@ -103,8 +118,8 @@ impl ClusterClient {
             Some((failed, next)) if failed == current.server => (next, CancellationToken::new()),
             Some(_) => return Ok(()),
         };
-        let client = with_certificate(server, &ca_pem, &pair).await?;
-        self.write().current = Arc::new(Connected { server: server.to_owned(), client, left });
+        let connected = Connected::new(server, channel(server, &ca_pem, &pair).await?, left);
+        self.write().current = connected;
         if moving.is_some() {
             tracing::warn!(failed = current.server, server, "API server not responding; failing over");
             current.left.cancel();
@@ -114,6 +129,33 @@ impl ClusterClient {
 
     pub(crate) fn client(&self) -> Client {
         Client::new(self.clone(), "default")
+    }
+
+    pub(crate) fn transport(&self) -> Transport {
+        let this = self.clone();
+        Transport::new(tower::service_fn(move |request| {
+            let this = this.clone();
+            async move {
+                let current = this.current();
+                let answer = this.send(&current, current.channel.clone().map_err(root_cause).oneshot(request)).await;
+                Ok(answer.ok_or_else(|| io::Error::other(LEFT))?.map_err(io::Error::other)?.map(tonic::body::Body::new))
+            }
+        }))
+    }
+
+    /// Waits for a response of `current`, and fails over if there is none. `None` if the node has
+    /// left that server meanwhile.
+    async fn send<B, E>(
+        &self,
+        current: &Arc<Connected>,
+        answer: impl Future<Output = Result<Response<B>, E>>,
+    ) -> Option<Result<Response<ConnectedBody<B>>, E>> {
+        let answer = current.left.run_until_cancelled(answer).await?;
+        if answer.is_err() {
+            self.leave(current).await;
+        }
+        let left = Box::pin(current.left.clone().cancelled_owned());
+        Some(answer.map(|answer| answer.map(|body| ConnectedBody { body, left })))
     }
 
     /// The server in use.
@@ -216,7 +258,7 @@ fn urls(slice: &EndpointSlice) -> Vec<String> {
 }
 
 impl tower::Service<Request<Body>> for ClusterClient {
-    type Response = Response<ConnectedBody>;
+    type Response = Response<ConnectedBody<Body>>;
     type Error = ApiError;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, ApiError>> + Send>>;
 
@@ -229,38 +271,27 @@ impl tower::Service<Request<Body>> for ClusterClient {
         let this = self.clone();
         Box::pin(async move {
             let (current, method, began) = (this.current(), request.method().clone(), Instant::now());
-            let answer = tokio::select! {
-                answer = current.client.send(request) => answer,
-                () = current.left.cancelled() => Err(ApiError::Service("the API server has failed".into())),
-            };
+            let answer = this.send(&current, current.client.send(request)).await;
+            let answer = answer.unwrap_or_else(|| Err(ApiError::Service(LEFT.into())));
             let (host, code) =
                 (current.server.trim_start_matches("https://"), answer.as_ref().ok().map(Response::status));
             Component::Node.observe_request(&method, host, code, began.elapsed());
-            match answer {
-                Ok(answer) => {
-                    let left = Box::pin(current.left.clone().cancelled_owned());
-                    Ok(answer.map(|body| ConnectedBody { body, left }))
-                }
-                Err(error) => {
-                    this.leave(&current).await;
-                    Err(error)
-                }
-            }
+            answer
         })
     }
 }
 
 /// A response body that ends on failover, so that a watch resumes on another server.
-pub(crate) struct ConnectedBody {
-    body: Body,
+pub(crate) struct ConnectedBody<B> {
+    body: B,
     left: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-impl http_body::Body for ConnectedBody {
+impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for ConnectedBody<B> {
     type Data = Bytes;
-    type Error = ApiError;
+    type Error = B::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ApiError>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         if self.left.as_mut().poll(cx).is_ready() {
             return Poll::Ready(None);
         }

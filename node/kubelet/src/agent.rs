@@ -93,7 +93,7 @@ pub async fn run_with(
     let mut tasks = Tasks { set: JoinSet::new(), context: context.clone(), stop: stop.clone() };
     let Watches { pods: pod_feed, services, node: node_feed } = watches;
     tasks.spawn("service-links", move |context, stop| {
-        let events = services.events();
+        let events = services();
         stop.run_until_cancelled_owned(async move { context.services.follow(events).await })
     });
     enforce_reservations(&context, &machine)?;

@@ -134,6 +134,8 @@ pub struct Options {
     pub kubelet_port: u16,
     /// Extra routes of the HTTPS server. Clients need permission for `nodes/proxy`.
     pub routes: Router,
+    /// The network stream, by which pods wait for other nodes. With `None`, they do not.
+    pub network: Option<skep_netstream::Client>,
     /// DNS servers of pods with `dnsPolicy: ClusterFirst`. If empty, these pods use the node's own.
     pub cluster_dns: Vec<IpAddr>,
     /// The cluster's DNS domain.
@@ -186,6 +188,7 @@ impl Options {
             trust: watch::channel(ClusterTrust::default()).1,
             kubelet_port: 0,
             routes: Router::new(),
+            network: None,
             cluster_dns: Vec::new(),
             cluster_domain: "cluster.local".to_owned(),
             resolv_conf: PathBuf::from("/etc/resolv.conf"),

@@ -10,6 +10,7 @@ mod hook;
 mod limits;
 mod manifest;
 mod mirror;
+mod network;
 mod observe;
 mod phase;
 mod plan;

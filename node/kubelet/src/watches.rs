@@ -3,14 +3,15 @@
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use kube::Client;
 use kube::runtime::watcher::Config;
-use skep_informer::{Feed, SharedWatch};
+use skep_informer::{Events, Feed, SharedWatch, watch};
+use skep_netstream::Replica;
 
 /// Events of the objects that the kubelet needs.
 pub struct Watches {
     /// The pods of this node.
     pub(crate) pods: Feed<Pod>,
-    /// All Services.
-    pub(crate) services: Feed<Service>,
+    /// All Services, for each run of a loop.
+    pub(crate) services: Box<dyn Fn() -> Events<Service> + Send + Sync>,
     /// This node's Node object.
     pub(crate) node: Feed<Node>,
 }
@@ -18,29 +19,18 @@ pub struct Watches {
 impl Watches {
     /// Opens watches for the kubelet alone.
     pub(crate) fn open(client: &Client, node_name: &str) -> Self {
+        let own = client.clone();
         Self {
             pods: Feed::new(client, None, by_field("spec.nodeName", node_name)),
-            services: Feed::new(client, None, Config::default()),
+            services: Box::new(move || watch(&own, Config::default())),
             node: Feed::new(client, None, by_field("metadata.name", node_name)),
         }
     }
 
-    /// Reads watches that other parts of the process read too.
-    pub fn share(
-        client: &Client,
-        node_name: &str,
-        pods: &mut SharedWatch<Pod>,
-        services: &mut SharedWatch<Service>,
-        nodes: &mut SharedWatch<Node>,
-    ) -> Self {
-        let own = node_name.to_owned();
-        let is_bound_here =
-            move |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(own.as_str());
-        Self {
-            pods: Feed::new(client, Some(pods.subscribe_to(is_bound_here)), by_field("spec.nodeName", node_name)),
-            services: Feed::all(client, services),
-            node: Feed::named(client, nodes, node_name),
-        }
+    /// Reads Services from the network stream, and the Node from a watch of only that one.
+    pub fn share(client: &Client, node_name: &str, replica: Replica, node: &mut SharedWatch<Node>) -> Self {
+        let (services, node) = (Box::new(move || replica.events()), Feed::named(client, node, node_name));
+        Self { services, node, ..Self::open(client, node_name) }
     }
 }
 

@@ -15,6 +15,7 @@ use serde::Deserialize;
 use skep_bpf::{Datapath, Gateway, Memberships};
 use skep_clock::InstantExt as _;
 use skep_informer::Events;
+use skep_netstream::Replica;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -90,7 +91,7 @@ impl Announcer {
         options: &Options,
         client: &kube::Client,
         datapath: Arc<Datapath>,
-        node: Events<Node>,
+        (node, replica): (Events<Node>, Replica),
         balancers: watch::Receiver<Addresses>,
         routed: watch::Sender<Routed>,
     ) -> Self {
@@ -105,7 +106,7 @@ impl Announcer {
             balancers,
             layer2: Objects::watch(client),
             egress: Objects::watch(client),
-            pods: Pods::new(client.clone(), options.name.clone()),
+            pods: Pods::new(replica, options.name.clone()),
             holders: holders.subscribe(),
             candidate: Candidate {
                 client: client.clone(),

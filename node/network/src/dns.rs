@@ -13,12 +13,11 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodIP, PodSpec, PodStatus, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, PodIP, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use skep_cni::{Attachment, Network, add_loopback_address, remove_loopback_address};
 use skep_dns::{Change, PodLink, Process};
-use skep_informer::Feed;
+use skep_netstream::Replica;
 use skep_supervisor::Tasks;
 use tokio_stream::wrappers::WatchStream;
 
@@ -63,7 +62,7 @@ pub(crate) async fn reserve(options: &Options) -> Result<Option<OwnedFd>> {
 pub(crate) fn start(
     options: &Options,
     network: Arc<Network>,
-    (services, slices): (Feed<Service>, Feed<EndpointSlice>),
+    replica: Replica,
     quarantine: Quarantine,
     tasks: &mut Tasks,
 ) -> Result<()> {
@@ -77,7 +76,7 @@ pub(crate) fn start(
     tasks.spawn("dns", move |stop| {
         let links = WatchStream::new(network.subscribe());
         let links = links.map(|attachments| attachments.iter().map(link).collect::<Vec<_>>()).boxed();
-        let run = run(server.clone(), links, zone::changes(services.events(), slices.events(), &quarantine));
+        let run = run(server.clone(), links, zone::changes(replica.events(), replica.events(), &quarantine));
         stop.run_until_cancelled_owned(async move {
             if let Err(error) = run.await {
                 tracing::error!(%error, "the DNS server failed; starting a new one");

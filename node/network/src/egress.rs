@@ -1,16 +1,16 @@
 //! Egress gateway: which pods leave the cluster through which node (ADR 276).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
-use futures::stream::{BoxStream, SelectAll};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
-use kube::runtime::watcher::{Config, Event};
 use serde::Deserialize;
 use skep_bpf::Gateway;
+use skep_informer::Events;
+use skep_netstream::Replica;
 
 use crate::inputs::{Listing, Update};
 use crate::resources::Kind;
@@ -31,13 +31,17 @@ impl Kind for EgressAddress {
 /// By namespace, and by whether it is for IPv4.
 pub(crate) type Gateways = BTreeMap<(String, bool), Gateway>;
 
-/// The pods of the namespaces with an egress address. Only these are watched.
+/// The pods of the namespaces with an egress address. The network stream has them for all nodes.
 pub(crate) struct Pods {
-    client: kube::Client,
+    replica: Replica,
     node: String,
-    events: SelectAll<BoxStream<'static, (String, Event<Arc<Pod>>)>>,
-    listings: BTreeMap<String, Listing<Arc<Pod>>>,
+    namespaces: BTreeSet<String>,
+    /// `None` without namespaces.
+    events: Option<Events<Pod>>,
+    listing: Listing<Arc<Pod>>,
     by_address: BTreeMap<IpAddr, Owner>,
+    /// The addresses by UID. The event of a deletion has none.
+    by_pod: HashMap<Option<String>, Vec<IpAddr>>,
     /// Since the last plan.
     changed: BTreeSet<IpAddr>,
 }
@@ -49,60 +53,58 @@ struct Owner {
 }
 
 impl Pods {
-    pub(crate) fn new(client: kube::Client, node: String) -> Self {
-        let (events, listings, by_address, changed) = Default::default();
-        Self { client, node, events, listings, by_address, changed }
+    pub(crate) fn new(replica: Replica, node: String) -> Self {
+        let (namespaces, events, by_address, by_pod, changed) = Default::default();
+        Self { replica, node, namespaces, events, listing: Listing::new(), by_address, by_pod, changed }
     }
 
-    /// Watches exactly these namespaces.
+    /// Follows exactly these namespaces.
     pub(crate) fn follow(&mut self, namespaces: BTreeSet<&String>) {
-        if self.listings.keys().eq(namespaces.iter().copied()) {
+        if self.namespaces.iter().eq(namespaces.iter().copied()) {
             return;
         }
-        let watch = |namespace: &&String| {
-            let (config, namespace) =
-                (Config::default().fields(&format!("metadata.namespace={namespace}")), (*namespace).clone());
-            skep_informer::watch(&self.client, config).map(move |event| (namespace.clone(), event)).boxed()
-        };
-        self.events = namespaces.iter().map(watch).collect();
         self.by_address.retain(|_, owner| namespaces.contains(&owner.namespace));
-        self.listings = namespaces.into_iter().map(|namespace| (namespace.clone(), Listing::new())).collect();
+        self.namespaces = namespaces.into_iter().cloned().collect();
+        self.events = (!self.namespaces.is_empty()).then(|| self.replica.events());
+        self.listing = Listing::new();
     }
 
     pub(crate) fn is_listed(&self) -> bool {
-        self.listings.values().all(Listing::is_complete)
+        self.events.is_none() || self.listing.is_complete()
     }
 
     /// Waits for the next event. Cancel safe.
     pub(crate) async fn changed(&mut self) {
-        let Some((namespace, event)) = self.events.next().await else { return std::future::pending().await };
-        match self.listings.get_mut(&namespace).and_then(|listing| listing.update(event)) {
-            Some(Update::Apply(pod)) => self.observe(&pod, true),
-            Some(Update::Delete(pod)) => self.observe(&pod, false),
+        let Some(events) = &mut self.events else { return std::future::pending().await };
+        match events.next().await.and_then(|event| self.listing.update(event)) {
+            Some(Update::Apply(pod) | Update::Delete(pod)) => self.observe(&pod),
             Some(Update::Replace(all)) => {
-                let former = self.by_address.extract_if(.., |_, owner| owner.namespace == namespace);
-                self.changed.extend(former.map(|(address, _)| address));
-                all.iter().for_each(|pod| self.observe(pod, true));
+                self.changed.extend(std::mem::take(&mut self.by_address).into_keys());
+                self.by_pod.clear();
+                all.iter().for_each(|pod| self.observe(pod));
             }
             None => {}
         }
     }
 
-    fn observe(&mut self, pod: &Pod, exists: bool) {
-        let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else { return };
-        let has_ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
-        for address in status.pod_ips.iter().flatten().filter_map(|one| one.ip.parse().ok()) {
-            if exists && !has_ended && spec.host_network != Some(true) {
-                let is_local = spec.node_name.as_ref() == Some(&self.node);
-                self.by_address.insert(
-                    address,
-                    Owner { namespace: pod.namespace().unwrap_or_default(), uid: pod.uid(), is_local },
-                );
-            } else if self.by_address.get(&address).is_some_and(|owner| owner.uid == pod.uid()) {
+    fn observe(&mut self, pod: &Pod) {
+        let (namespace, uid) = (pod.namespace().unwrap_or_default(), pod.uid());
+        for address in self.by_pod.remove(&uid).unwrap_or_default() {
+            if self.by_address.get(&address).is_some_and(|owner| owner.uid == uid) {
                 self.by_address.remove(&address);
+                self.changed.insert(address);
             }
+        }
+        let (Some(spec), Some(status), true) = (&pod.spec, &pod.status, self.namespaces.contains(&namespace)) else {
+            return;
+        };
+        let addresses: Vec<IpAddr> = status.pod_ips.iter().flatten().filter_map(|one| one.ip.parse().ok()).collect();
+        let is_local = spec.node_name.as_ref() == Some(&self.node);
+        for &address in &addresses {
+            self.by_address.insert(address, Owner { namespace: namespace.clone(), uid: uid.clone(), is_local });
             self.changed.insert(address);
         }
+        self.by_pod.insert(uid, addresses);
     }
 
     /// The entries of all pods, or of those that have changed. A node needs its own pods, and those

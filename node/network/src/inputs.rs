@@ -1,14 +1,12 @@
 //! The input of the loops that write the kernel's tables: several watches as one stream, read in
 //! batches, with a pause after an error.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::{BoxStream, ReadyChunks, SelectAll, select_all};
 use kube::runtime::watcher::Event;
 use skep_clock::InstantExt as _;
-use skep_informer::Events;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -50,15 +48,6 @@ impl<I> Inputs<I> {
     pub(crate) fn is_waiting(&self) -> bool {
         self.retry_at.is_some()
     }
-}
-
-/// The events of a watch as one kind of input.
-pub(crate) fn inputs<K, I>(events: Events<K>, into: fn(Event<Arc<K>>) -> I) -> BoxStream<'static, I>
-where
-    K: Send + Sync + 'static,
-    I: Send + 'static,
-{
-    events.map(into).boxed()
 }
 
 /// The change that a watch event makes.

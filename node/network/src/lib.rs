@@ -11,15 +11,16 @@
 //! * a loop that panics is restarted with a new model and a new list, and leaves out the object on
 //!   which it panicked.
 //!
-//! Tasks: one for each watch, the loop for external interfaces, the removal of stale sockets, the
+//! Tasks: the loop for external interfaces, the removal of stale sockets, the
 //! service loop with a listener for each health check node port, the health checks of the proxy,
 //! the policy loop, the routing loop, the loop for announcements with its election, the loop for
 //! BGP with a task for each session, the garbage collection of flows, the loop for the DNS server,
 //! the socket's server, and the writer of Events.
 //!
-//! Channels: each loop reads [`Watches`] through a bounded queue, and notices reach the writer of
-//! Events through another. `watch` channels hold the latest value of everything else: the pods'
-//! attachments, the node's addresses, and the addresses of load balancers, which go from the
+//! Channels: each loop reads the replica of the network stream in [`Watches`]. Those for Services,
+//! policy and routing mark the revisions that they have written. Notices reach the writer of
+//! Events through a bounded queue. `watch` channels hold the latest value of everything else: the
+//! pods' attachments, the node's addresses, and the addresses of load balancers, which go from the
 //! service loop to the announcements and on to BGP.
 
 #![forbid(unsafe_code)]
@@ -27,6 +28,7 @@
 
 mod announce;
 mod bgp;
+mod directory;
 mod dns;
 mod egress;
 mod election;

@@ -9,10 +9,12 @@ use skep_bpf::Datapath;
 use skep_cni::Network;
 use skep_informer::{Feed, Recorder};
 use skep_netmodel::NodeIdentity;
+use skep_netstream::v1::Kind;
 use skep_supervisor::Tasks;
 use tokio::sync::watch;
 
 use crate::announce::Announcer;
+use crate::directory::PodDirectory;
 use crate::load_balancers::Addresses;
 use crate::node::NodeNetwork;
 use crate::quarantine::Quarantine;
@@ -54,15 +56,14 @@ impl NodeNetwork {
         if self.options.dns_addresses.is_empty() {
             return Ok(());
         }
-        let feeds = (Feed::all(client, &mut loops.watches.services), Feed::all(client, &mut loops.watches.slices));
-        dns::start(&self.options, network, feeds, Quarantine::new(&reporter), loops.tasks)
+        dns::start(&self.options, network, loops.watches.replica.clone(), Quarantine::new(&reporter), loops.tasks)
     }
 }
 
 impl Loops<'_> {
     fn start_reporter(&mut self, recorder: Recorder) -> Reporter {
         let (reporter, notices) = Reporter::new();
-        let nodes = Feed::all(self.client, &mut self.watches.nodes);
+        let nodes = self.watches.replica.clone();
         let (api, name) = ((self.client.clone(), recorder), self.options.name.clone());
         self.tasks.spawn("events", move |stop| notices.clone().run(api.clone(), name.clone(), nodes.events(), stop));
         reporter
@@ -75,16 +76,16 @@ impl Loops<'_> {
         balancers: watch::Receiver<Addresses>,
     ) {
         let (options, kernel, network) = (self.options.clone(), Arc::clone(datapath), Arc::clone(network));
-        let nodes = Feed::all(self.client, &mut self.watches.nodes);
+        let (nodes, replica) = (self.watches.replica.reader(&[Kind::Node]), self.watches.replica.clone());
         self.tasks.spawn("routing", move |stop| {
-            Routing::new(options.clone(), Arc::clone(&kernel), Arc::clone(&network)).run(nodes.events(), stop)
+            Routing::new(options.clone(), Arc::clone(&kernel), Arc::clone(&network)).run(nodes.items(), stop)
         });
         let (routed, announced) = watch::channel(None);
         let (options, client, kernel) = (self.options.clone(), self.client.clone(), Arc::clone(datapath));
-        let own = Feed::named(&client, &mut self.watches.nodes, &options.name);
+        let own = Feed::named(&client, &mut self.watches.node, &options.name);
         self.tasks.spawn("announcements", move |stop| {
-            Announcer::new(&options, &client, Arc::clone(&kernel), own.events(), balancers.clone(), routed.clone())
-                .run(stop)
+            let inputs = (own.events(), replica.clone());
+            Announcer::new(&options, &client, Arc::clone(&kernel), inputs, balancers.clone(), routed.clone()).run(stop)
         });
         let (options, client, peers) = (self.options.clone(), self.client.clone(), Arc::clone(&self.node.peers));
         self.tasks.spawn("bgp", move |stop| {
@@ -117,29 +118,29 @@ impl Loops<'_> {
         let (timing, quarantine) = (Arc::clone(&node.programming), Quarantine::new(reporter));
         let writer = ServiceLoop { tables, timing, health: Arc::default(), balancers, quarantine };
         let (name, health) = (options.name.clone(), Arc::clone(&writer.health));
-        let own = Feed::named(client, &mut watches.nodes, &name);
+        let own = Feed::named(client, &mut watches.node, &name);
         tasks.spawn("proxy-health", move |stop| {
             proxy_health::run(name.clone(), own.events(), Arc::clone(&health), stop)
         });
-        let own = Feed::named(client, &mut watches.nodes, &options.name);
-        let (services, slices) = (Feed::all(client, &mut watches.services), Feed::all(client, &mut watches.slices));
+        let own = Feed::named(client, &mut watches.node, &options.name);
+        let services = watches.replica.reader(&[Kind::Service, Kind::Slice]);
         tasks.spawn("services", move |stop| {
             let host_ports = host_ports::follow(attachments.clone(), addresses.clone());
-            let inputs = writer.follow(services.events(), slices.events(), host_ports, services::zones(own.events()));
+            let inputs = writer.follow(services.items(), host_ports, services::zones(own.events()));
             writer.clone().run(inputs, identity.clone(), stop)
         });
         Ok(())
     }
 
     fn start_policy(&mut self, reporter: &Reporter) -> Result<()> {
-        let Self { node, client, watches, tasks, .. } = self;
+        let Self { node, watches, tasks, .. } = self;
         let tables = node.policy_tables.clone().context("the datapath is not open")?;
         let (swept, timing, quarantine) =
             (Arc::clone(&tables), Arc::clone(&node.policy_timing), Quarantine::new(reporter));
-        let (pods, namespaces) = (Feed::all(client, &mut watches.pods), Feed::all(client, &mut watches.namespaces));
-        let policies = Feed::all(client, &mut watches.policies);
+        tables.set_directory(PodDirectory::new(watches.stream.clone()));
+        let policies = watches.replica.reader(&[Kind::Namespace, Kind::Pod, Kind::Policy]);
         tasks.spawn("network-policy", move |stop| {
-            let inputs = policy::follow(&quarantine, pods.events(), namespaces.events(), policies.events());
+            let inputs = policy::follow(&quarantine, policies.items());
             policy::run(inputs, Arc::clone(&tables), Arc::clone(&timing), quarantine.clone(), stop)
         });
         tasks.spawn("flow-gc", move |stop| policy::sweep(Arc::clone(&swept), stop));

@@ -1,22 +1,22 @@
-//! Writes network policy to the kernel's tables, from watches of Pods, Namespaces and
-//! NetworkPolicies.
+//! Writes network policy to the kernel's tables, from Pods, Namespaces and NetworkPolicies.
 
 mod tables;
 
+use std::future::ready;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Namespace, Pod};
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicySpec};
-use kube::runtime::watcher::Event;
 use skep_bpf::Sweep;
-use skep_informer::Events;
+use skep_netstream::{Item, Mark};
 use skep_observe::Timing;
 use skep_telemetry::{Component, Family, Histogram, Labels};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::tables::PolicyTables;
-use crate::inputs::{Inputs, inputs};
+use crate::inputs::Inputs;
 use crate::quarantine::Quarantine;
 
 /// The interval of the garbage collection of flows, and the number of flows that it checks each
@@ -29,24 +29,27 @@ static SYNC: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
     Component::Node.registry().durations("skep_policy_sync_duration", help)
 });
 
-/// An event of one of the watches.
-pub(crate) enum Input {
-    Pod(Event<Arc<Pod>>),
-    Namespace(Event<Arc<Namespace>>),
-    Policy(Event<Arc<NetworkPolicy>>),
+/// The events of one update. Writing a part of it could open a pod whose policy is yet to come.
+pub(crate) struct Input {
+    events: Vec<Item>,
+    mark: Mark,
 }
 
-/// The watch events that local pods' policies depend on.
-pub(crate) fn follow(
-    quarantine: &Quarantine,
-    pods: Events<Pod>,
-    namespaces: Events<Namespace>,
-    policies: Events<NetworkPolicy>,
-) -> Inputs<Input> {
-    // An unknown pod is isolated, but an unknown policy would leave its pods open.
-    let (pods, namespaces) = (quarantine.filter(pods), quarantine.filter(namespaces));
-    let policies = quarantine.substitute(policies, without_rules);
-    Inputs::new([inputs(pods, Input::Pod), inputs(namespaces, Input::Namespace), inputs(policies, Input::Policy)])
+/// The updates that local pods' policies depend on.
+pub(crate) fn follow(quarantine: &Quarantine, items: BoxStream<'static, Item>) -> Inputs<Input> {
+    let (quarantine, mut events) = (quarantine.clone(), Vec::new());
+    let collect = move |item| {
+        // An unknown pod is isolated, but an unknown policy would leave its pods open.
+        events.extend(match item {
+            Item::End(mark) => return ready(Some(Input { events: std::mem::take(&mut events), mark })),
+            Item::Pod(event) => quarantine.pass(event, |_| None).map(Item::Pod),
+            Item::Namespace(event) => quarantine.pass(event, |_| None).map(Item::Namespace),
+            Item::Policy(event) => quarantine.pass(event, without_rules).map(Item::Policy),
+            _ => None,
+        });
+        ready(None)
+    };
+    Inputs::new([items.filter_map(collect).boxed()])
 }
 
 /// A policy that isolates the same pods and allows nothing.
@@ -55,9 +58,8 @@ fn without_rules(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     Some(NetworkPolicy { metadata: policy.metadata.clone(), spec: Some(spec) })
 }
 
-/// Writes until `stop`, or until a panic has discarded the model. Before all watches have delivered
-/// their lists, it only writes pods that are new on this node: the policy in the kernel stays in
-/// force.
+/// Writes until `stop`, or until a panic has discarded the model. Before the first update, it only
+/// writes pods that are new on this node: the policy in the kernel stays in force.
 pub(crate) async fn run(
     mut inputs: Inputs<Input>,
     policy_tables: Arc<PolicyTables>,
@@ -65,18 +67,24 @@ pub(crate) async fn run(
     quarantine: Quarantine,
     stop: CancellationToken,
 ) {
-    let discarded = policy_tables.discarded();
+    let (discarded, mut unwritten) = (policy_tables.discarded(), None);
     while let Some(Some(batch)) = discarded.run_until_cancelled(inputs.next(&stop)).await {
         let arrived = Instant::now();
+        let (batch, mut marks): (Vec<_>, Vec<_>) = batch.into_iter().map(|input| (input.events, input.mark)).unzip();
+        unwritten = marks.pop().or(unwritten);
         let (tables, is_waiting) = (Arc::clone(&policy_tables), inputs.is_waiting());
-        let (quarantine, discarded) = (quarantine.clone(), discarded.clone());
+        let (quarantine, own) = (quarantine.clone(), discarded.clone());
         let written = tokio::task::spawn_blocking(move || {
-            batch.into_iter().for_each(|input| tables.handle(input, &quarantine, &discarded));
+            tables.handle(batch.into_iter().flatten(), &quarantine, &own);
             let written = if is_waiting { Ok(0) } else { tables.write() };
             tables.take_problems().into_iter().for_each(|problem| quarantine.reporter.problem(problem));
             written
         });
-        match written.await {
+        let written = written.await;
+        if matches!(written, Ok(Ok(_))) && !is_waiting && !discarded.is_cancelled() {
+            unwritten.take().into_iter().for_each(Mark::done);
+        }
+        match written {
             Ok(Ok(0)) => {}
             Ok(Ok(operations)) => {
                 SYNC.get_or_create(&Labels::new()).observe(arrived.elapsed().as_secs_f64());

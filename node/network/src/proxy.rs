@@ -15,12 +15,14 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
+use futures::stream::select;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::runtime::watcher::Config;
 use skep_bpf::{Datapath, Xdp};
 use skep_informer::watch;
 use skep_netmodel::NodeIdentity;
+use skep_netstream::Item;
 use skep_observe::{InspectService, Timing, Verify};
 use skep_supervisor::Tasks;
 use tokio_stream::wrappers::WatchStream;
@@ -188,7 +190,8 @@ async fn follow(name: String, client: Client, writer: ServiceLoop, stop: Cancell
             own.zone
         });
         let ours = || Config::default().labels(OURS);
-        let inputs = writer.follow(watch(&client, ours()), watch(&client, ours()), host_ports::none(), zones.boxed());
+        let items = select(watch(&client, ours()).map(Item::Service), watch(&client, ours()).map(Item::Slice));
+        let inputs = writer.follow(items.boxed(), host_ports::none(), zones.boxed());
         writer.run(inputs, identity, stop).await;
     };
     tokio::join!(watching, writing);

@@ -47,30 +47,27 @@ impl Quarantine {
 
     /// The events without the quarantined objects.
     pub(crate) fn filter<K: Resource + Send + Sync + 'static>(&self, events: Events<K>) -> Events<K> {
-        self.substitute(events, |_| None)
+        let own = self.clone();
+        events.filter_map(move |event| ready(own.pass(event, |_| None))).boxed()
     }
 
-    /// The events with a harmless substitute for each quarantined object.
-    pub(crate) fn substitute<K: Resource + Send + Sync + 'static>(
+    /// An event with a harmless substitute for a quarantined object. `None` if there is none.
+    pub(crate) fn pass<K: Resource>(
         &self,
-        events: Events<K>,
+        event: Event<Arc<K>>,
         harmless: fn(&K) -> Option<K>,
-    ) -> Events<K> {
-        let own = self.clone();
-        let pass = move |event: Event<Arc<K>>| {
-            let mut versions = own.versions();
-            let has = |object: &K| versions.get(&object.meta().uid) == Some(&object.meta().resource_version);
-            ready(match event {
-                Event::InitApply(object) if has(&object) => harmless(&object).map(Arc::new).map(Event::InitApply),
-                Event::Apply(object) if has(&object) => harmless(&object).map(Arc::new).map(Event::Apply),
-                Event::Delete(object) => {
-                    versions.remove(&object.meta().uid);
-                    Some(Event::Delete(object))
-                }
-                event => Some(event),
-            })
-        };
-        events.filter_map(pass).boxed()
+    ) -> Option<Event<Arc<K>>> {
+        let mut versions = self.versions();
+        let has = |object: &K| versions.get(&object.meta().uid) == Some(&object.meta().resource_version);
+        match event {
+            Event::InitApply(object) if has(&object) => harmless(&object).map(Arc::new).map(Event::InitApply),
+            Event::Apply(object) if has(&object) => harmless(&object).map(Arc::new).map(Event::Apply),
+            Event::Delete(object) => {
+                versions.remove(&object.meta().uid);
+                Some(Event::Delete(object))
+            }
+            event => Some(event),
+        }
     }
 
     fn versions(&self) -> MutexGuard<'_, HashMap<Option<String>, Option<String>>> {

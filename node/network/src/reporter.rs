@@ -1,6 +1,6 @@
 //! Events about objects that the node cannot serve.
 //!
-//! All nodes see the same Services and policies, so only a few of them report those.
+//! All nodes see the same Services, so only a few of them report those.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -64,7 +64,9 @@ impl Reporter {
         tracing::warn!(%problem, "ignoring a field");
         let Problem { kind, object, field, cause } = problem;
         if !matches!(cause, Cause::Invalid(_)) {
-            let (message, is_local) = (format!("{field}: {cause}"), matches!(cause, Cause::LocalLimit(_)));
+            // A node has only the policies that select its pods.
+            let is_local = matches!(cause, Cause::LocalLimit(_)) || kind == "NetworkPolicy";
+            let message = format!("{field}: {cause}");
             let reason = if matches!(cause, Cause::Taken(_)) { "AddressInUse" } else { "LimitExceeded" };
             self.send(Notice { kind: kind.to_owned(), object, reason, message, is_local });
         }

@@ -1,20 +1,21 @@
-//! Writes the node's routes and the prefixes of the BPF programs, from a watch of Nodes.
+//! Writes the node's routes and the prefixes of the BPF programs, from the Nodes.
 
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use futures::StreamExt as _;
+use futures::stream::BoxStream;
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
 use skep_bpf::Datapath;
 use skep_cni::{Network, OVERHEAD_V4, OVERLAY, ensure_overlay, remove_overlay};
-use skep_informer::Events;
 use skep_netmodel::{Nodes, RoutingMode, RoutingSpec, plan_routing};
+use skep_netstream::{Item, Mark};
 use tokio_util::sync::CancellationToken;
 
 use crate::Options;
-use crate::inputs::{Inputs, Listing, Update, inputs};
+use crate::inputs::{Inputs, Listing, Update};
 
 /// Creates or removes the tunnel device. Returns the number of bytes that the tunnel adds to a
 /// packet.
@@ -65,29 +66,37 @@ impl Routing {
     }
 
     /// Follows the Nodes and the kernel's routes, and writes until `stop`.
-    pub(crate) async fn run(mut self, nodes: Events<Node>, stop: CancellationToken) {
+    pub(crate) async fn run(mut self, nodes: BoxStream<'static, Item>, stop: CancellationToken) {
         let losses = match self.network.route_losses().await {
             Ok(losses) => losses.map(|()| None).boxed(),
             Err(error) => return tracing::error!(%error, "failed to watch routes; restarting the routing loop"),
         };
-        let mut inputs = Inputs::new([inputs(nodes, Some), losses]);
+        let (mut inputs, mut unwritten, mut changed) = (Inputs::new([nodes.map(Some).boxed(), losses]), None, false);
         while let Some(batch) = inputs.next(&stop).await {
             // An empty batch means that it is time to retry.
-            let mut changed = batch.is_empty();
-            for event in batch {
-                changed |= event.is_none_or(|event| self.handle(event));
+            changed |= batch.is_empty();
+            for item in batch {
+                match item {
+                    Some(Item::Node(event)) => changed |= self.handle(event),
+                    Some(Item::End(mark)) => unwritten = Some(mark),
+                    _ => changed = true,
+                }
             }
-            if !changed || !self.listing.is_complete() {
+            if !self.listing.is_complete() {
                 continue;
             }
-            match self.write().await {
+            match if changed { self.write().await } else { Ok(true) } {
                 Ok(true) => {}
+                // A route that the kernel refuses must not hold up the rollouts of the cluster.
                 Ok(false) => inputs.retry_later(),
                 Err(error) => {
                     tracing::error!(error = format!("{error:#}"), "failed to write routes; retrying");
                     inputs.retry_later();
+                    continue;
                 }
             }
+            changed = false;
+            unwritten.take().into_iter().for_each(Mark::done);
         }
     }
 

@@ -3,18 +3,19 @@
 mod tables;
 mod tracker;
 
+use std::future::ready;
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use anyhow::Result;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use k8s_openapi::api::core::v1::{Node, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::runtime::watcher::Event;
 use skep_informer::Events;
 use skep_netmodel::NodeIdentity;
+use skep_netstream::{Item, Mark};
 use skep_observe::Timing;
 use skep_telemetry::{Buckets, Component, Histogram};
 use tokio::sync::watch;
@@ -23,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::tables::ServiceTables;
 pub(crate) use self::tracker::Input;
 use self::tracker::{ServiceTracker, TableUpdate};
-use crate::inputs::{Inputs, inputs};
+use crate::inputs::Inputs;
 use crate::load_balancers::{Addresses, LoadBalancers};
 use crate::proxy_health::ProxyHealth;
 use crate::quarantine::Quarantine;
@@ -61,21 +62,22 @@ pub(crate) struct ServiceLoop {
 }
 
 impl ServiceLoop {
-    /// The watch events that the service tables depend on. `host_ports` yields the current host
-    /// ports first, then every change.
+    /// The events that the service tables depend on. `items` has those of Services and
+    /// EndpointSlices. `host_ports` yields the current host ports first, then every change.
     pub(crate) fn follow(
         &self,
-        services: Events<Service>,
-        slices: Events<EndpointSlice>,
+        items: BoxStream<'static, Item>,
         host_ports: BoxStream<'static, Input>,
         zones: BoxStream<'static, Option<String>>,
     ) -> Inputs<Input> {
-        Inputs::new([
-            inputs(self.quarantine.filter(services), Input::Service),
-            inputs(self.quarantine.filter(slices), Input::Slice),
-            host_ports,
-            zones.map(Input::Zone).boxed(),
-        ])
+        let quarantine = self.quarantine.clone();
+        let input = move |item| match item {
+            Item::Service(event) => ready(quarantine.pass(event, |_| None).map(Input::Service)),
+            Item::Slice(event) => ready(quarantine.pass(event, |_| None).map(Input::Slice)),
+            Item::End(mark) => ready(Some(Input::End(mark))),
+            _ => ready(None),
+        };
+        Inputs::new([items.filter_map(input).boxed(), host_ports, zones.map(Input::Zone).boxed()])
     }
 
     /// Writes until `stop`. Nothing is written before all lists are complete, so that the tables of
@@ -113,6 +115,7 @@ impl ServiceLoop {
                 if tracker.is_complete() {
                     balancers.publish();
                     health.synced();
+                    tracker.take_mark().into_iter().for_each(Mark::done);
                 }
             }
         }

@@ -28,12 +28,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::EventSource;
+use kube::runtime::watcher::Config;
 use skep_https::{ClusterTrust, ServerTls};
-use skep_informer::{Feed, Recorder};
+use skep_informer::{Feed, Recorder, SharedWatch};
+use skep_netstream::{Replica, Transport};
 use skep_network::Watches;
 use skep_supervisor::Tasks;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use self::inhibitor::Inhibitor;
 use self::lock::Lock;
@@ -58,15 +61,16 @@ pub fn check_host(has_own_runtime: bool) -> Result<()> {
     preflight::check(has_own_runtime).map(|_| ())
 }
 
-/// Runs the node until `stop`. The process must be in the node's network namespace. `credentials`
-/// are the TLS settings of the kubelet's API, and the rotation of keys that they follow.
+/// Runs the node until `stop`. The process must be in the node's network namespace. `transport`
+/// carries the network stream. `credentials` are the TLS settings of the kubelet's API, and the
+/// rotation of keys that they follow.
 ///
 /// # Errors
 /// The host lacks a requirement, another daemon runs the node, or a component fails to start or
 /// exits early.
 pub async fn run(
     mut options: Options,
-    client: kube::Client,
+    (client, transport): (kube::Client, Transport),
     credentials: (ServerTls, watch::Receiver<ClusterTrust>),
     stop: CancellationToken,
 ) -> Result<()> {
@@ -100,7 +104,7 @@ pub async fn run(
     };
     let served = match started {
         Ok(true) => tokio::select! {
-            served = serve(&node, &options, client, credentials, shutdown.clone(), &parts) => served,
+            served = serve(&node, &options, (client, transport), credentials, shutdown.clone(), &parts) => served,
             never = begin_end(&mut inhibitor) => never,
         },
         Ok(false) => Ok(()),
@@ -135,19 +139,22 @@ pub async fn run_service_proxy(options: ProxyOptions, client: kube::Client, stop
 async fn serve(
     node: &Node,
     options: &Options,
-    client: kube::Client,
+    (client, transport): (kube::Client, Transport),
     (tls, trust): (ServerTls, watch::Receiver<ClusterTrust>),
     shutdown: CancellationToken,
     stop: &CancellationToken,
 ) -> Result<()> {
-    let (mut watches, mut tasks) = (Watches::default(), Tasks::new(stop));
+    let (stream, replica) = (skep_netstream::Client::new(transport), Replica::new(&options.name));
+    let mut watches = Watches { stream: stream.clone(), replica: replica.clone(), node: SharedWatch::default() };
+    let mut tasks = Tasks::new(stop);
     let source = EventSource { component: Some("skep-node".to_owned()), host: Some(options.name.clone()) };
     let recorder = Recorder::spawn_as(client.clone(), source, stop.clone());
     node.network.start_loops(&client, recorder.clone(), &mut watches, &mut tasks)?;
     let proxy = skep_ingress::Options { name: options.name.clone(), addresses: options.node_ips.clone() };
-    let (api, own_node) = (client.clone(), Feed::named(&client, &mut watches.nodes, &options.name));
+    let (api, slices, own_node) =
+        (client.clone(), replica.clone(), Feed::named(&client, &mut watches.node, &options.name));
     tasks.spawn("ingress", move |stop| {
-        skep_ingress::run(proxy.clone(), api.clone(), recorder.clone(), own_node.events(), stop)
+        skep_ingress::run(proxy.clone(), api.clone(), recorder.clone(), (own_node.events(), slices.clone()), stop)
     });
     let volumes = options.clone();
     tasks.spawn("local-volumes", move |stop| serve_local_volumes(volumes.clone(), stop));
@@ -155,17 +162,17 @@ async fn serve(
     agent.eviction.kept_images.clone_from(&node.kept_images);
     agent.shutdown = skep_kubelet::Shutdown { begin: shutdown, stages: options.shutdown_stages.clone() };
     agent.routes = node.inspect.clone().map(skep_observe::routes).unwrap_or_default();
-    let own = skep_kubelet::Watches::share(
-        &client,
-        &options.name,
-        &mut watches.pods,
-        &mut watches.services,
-        &mut watches.nodes,
-    );
-    let mut watching = watches.start(&client);
+    agent.network = Some(stream.clone());
+    let own = skep_kubelet::Watches::share(&client, &options.name, replica.clone(), &mut watches.node);
+    let api = client.clone();
+    tasks.spawn("network-stream", move |stop| {
+        let (stream, replica, api) = (stream.clone(), replica.clone(), api.clone());
+        stop.run_until_cancelled_owned(async move { stream.run(&replica, &api).await })
+    });
+    let own_node = skep_informer::watch(&client, Config::default().fields(&format!("metadata.name={}", options.name)));
+    let _watching = AbortOnDropHandle::new(tokio::spawn(watches.node.run(own_node)));
     let ended = skep_kubelet::run_with(agent, client, own, stop.clone()).await.context("kubelet");
     tasks.stop().await;
-    watching.shutdown().await;
     ended
 }
 

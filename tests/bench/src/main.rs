@@ -20,6 +20,7 @@ mod peer;
 mod proxy;
 mod report;
 mod revocation;
+mod scale;
 mod scheduler;
 mod server;
 mod store;
@@ -94,6 +95,8 @@ enum Verb {
     Scheduler(scheduler::Args),
     /// Measure only a node.
     Node(node::Args),
+    /// Measure only a server with many nodes.
+    Scale(scale::Args),
 }
 
 fn main() -> Result<()> {
@@ -102,6 +105,7 @@ fn main() -> Result<()> {
         match &args.verb {
             Some(Verb::Scheduler(own)) => return scheduler::run(&args.skep, own).await,
             Some(Verb::Node(own)) => return node::run(&args.skep, own).await,
+            Some(Verb::Scale(own)) => return scale::run(&args.skep, own).await,
             None => {}
         }
         if let Some((apiserver, etcd)) = args.peer.as_ref().zip(args.etcd.as_ref()) {

@@ -19,6 +19,7 @@ use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 
 use self::ledger::{Ledger, PendingCharge};
 use super::{Admission, Attributes, Operation};
+use crate::cache::Shard;
 use crate::object;
 use crate::response::status::ApiError;
 use crate::storage::{ConditionalPut, Storage, Target};
@@ -37,10 +38,10 @@ impl Charges {
         &self.puts
     }
 
-    /// Keeps the charges, which were stored at a revision. The next write must see them in the
-    /// ledger or in the cache.
-    pub(crate) async fn commit(self, storage: &Storage, revision: Revision) {
-        if !self.puts.is_empty() && storage.cache.wait_for(revision).await.is_ok() {
+    /// Keeps the charges, whose object was stored at a shard's revision. The next write must see
+    /// them in the ledger or in the cache.
+    pub(crate) async fn commit(self, storage: &Storage, shard: Shard, revision: Revision) {
+        if !self.puts.is_empty() && storage.cache.wait_for(shard, revision).await.is_ok() {
             self.pending.into_iter().for_each(PendingCharge::commit);
         }
     }

@@ -56,7 +56,8 @@ pub(super) fn admit(
 pub(super) async fn wait(admission: &Admission, attributes: &Attributes<'_>, object: &dyn Object) {
     let name = typed_ref::<Pod>(object).filter(|_| attributes.is_for("", "pods")).and_then(account_of);
     let Some(name) = name.filter(|name| *name == DEFAULT) else { return };
-    let mut revisions = admission.storage.cache.revisions();
+    let (cache, Some(accounts)) = (&admission.storage.cache, &admission.service_accounts) else { return };
+    let mut revisions = cache.revisions(cache.shard(accounts));
     let there = async {
         while find(admission, attributes, name).is_none() {
             if revisions.changed().await.is_err() {

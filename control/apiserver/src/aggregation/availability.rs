@@ -152,7 +152,10 @@ impl Prober {
             Address::Url(_) => Default::default(),
         };
         let watch = |served: &Served, prefix: &str| {
-            cache.subscribe(served, prefix, Some(cache.revision())).map(|subscription| subscription.events).ok()
+            cache
+                .subscribe(served, prefix, Some(cache.revision(cache.shard(served))))
+                .map(|subscription| subscription.events)
+                .ok()
         };
         let mut service = watch(&self.services, &format!("{namespace}/{name}"));
         let mut slices = watch(&self.slices, &format!("{namespace}/"));

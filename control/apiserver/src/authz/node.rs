@@ -1,6 +1,6 @@
 //! The node authorizer (`plugin/pkg/auth/authorizer/node`). A node has the role `system:node`, but
-//! reads only those Secrets, ConfigMaps, claims and service accounts that one of its pods refers
-//! to.
+//! reads only its own Node and pods (KEP-4601), and those Secrets, ConfigMaps, claims and service
+//! accounts that one of its pods refers to.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, PoisonError, RwLock};
@@ -84,6 +84,9 @@ impl Graph {
         if kind == REQUESTS {
             return self.requests.get(key).is_some_and(|own| own == node);
         }
+        if kind == "pods" {
+            return self.pods.get(key).is_some_and(|(own, _)| own == node);
+        }
         let Some(held) = self.nodes.get(node) else { return false };
         if kind == "persistentvolumes" {
             return self.claims.get(key).is_some_and(|claim| held.contains_key(&(CLAIMS, claim.clone())));
@@ -119,8 +122,9 @@ impl Nodes {
         self.0.read().unwrap_or_else(PoisonError::into_inner).refers(node, kind, &key)
     }
 
-    /// Decides an action of a node. The error says why it is refused.
-    pub(super) fn decide(&self, node: &str, action: &Action<'_>) -> Result<(), String> {
+    /// Decides an action of a node. `selected_node` is the `spec.nodeName` that a list or watch
+    /// selects. The error says why it is refused.
+    pub(super) fn decide(&self, node: &str, action: &Action<'_>, selected_node: Option<&str>) -> Result<(), String> {
         if let Action::Resource { verb, group, resource, subresource, namespace, name } = *action {
             let related = || match name {
                 None => Err("No Object name found".to_owned()),
@@ -129,7 +133,7 @@ impl Nodes {
             };
             match (group, resource, subresource) {
                 ("", "secrets" | "configmaps", _) => {
-                    check(matches!(verb, "get" | "list" | "watch"), "can only read resources of this type")?;
+                    check(is_read(verb), "can only read resources of this type")?;
                     check(subresource.is_empty(), "cannot read subresource")?;
                     check(namespace.is_some(), "can only read namespaced object of this type")?;
                     return related();
@@ -150,8 +154,21 @@ impl Nodes {
                     check(verb == "create" && subresource == "token", why)?;
                     return related();
                 }
-                // The request chain checks the field selector of a list or watch.
-                ("certificates.k8s.io", REQUESTS, "") if verb == "get" => return related(),
+                ("", "pods", "") | ("certificates.k8s.io", REQUESTS, "") if is_read(verb) => {
+                    return match name {
+                        _ if selected_node == Some(node) => Ok(()),
+                        Some(_) if resource == "pods" || verb == "get" => related(),
+                        _ if resource == "pods" => {
+                            Err("can only list/watch pods with spec.nodeName field selector".to_owned())
+                        }
+                        _ => Err(format!("can only list/watch {REQUESTS} with nodeName field selector")),
+                    };
+                }
+                ("", "nodes", "") if is_read(verb) => {
+                    let other = name.map_or_else(|| "all nodes".to_owned(), |name| format!("'{name}'"));
+                    let why = format!("node '{node}' cannot read {other}, only its own Node object");
+                    return check(name == Some(node), &why);
+                }
                 ("coordination.k8s.io", "leases", _) => return own_lease(node, verb, namespace, name),
                 ("storage.k8s.io", "csinodes", _) => return own_csi_node(node, verb, subresource, name),
                 _ => {}
@@ -159,6 +176,10 @@ impl Nodes {
         }
         check(RULES.iter().any(|rule| skep_rbac::allows(rule, action)), "")
     }
+}
+
+fn is_read(verb: &str) -> bool {
+    matches!(verb, "get" | "list" | "watch")
 }
 
 fn check(holds: bool, why: &str) -> Result<(), String> {
@@ -296,40 +317,61 @@ mod tests {
     fn a_node_reads_what_its_pods_refer_to() {
         let nodes = nodes();
         for (resource, name) in [("secrets", "env"), ("configmaps", "map"), ("persistentvolumeclaims", "disk")] {
-            assert_eq!(nodes.decide("a", &to("get", resource, Some("n"), Some(name))), Ok(()), "{resource}");
-            let other = nodes.decide("b", &to("get", resource, Some("n"), Some(name)));
+            assert_eq!(nodes.decide("a", &to("get", resource, Some("n"), Some(name)), None), Ok(()), "{resource}");
+            let other = nodes.decide("b", &to("get", resource, Some("n"), Some(name)), None);
             assert_eq!(other.unwrap_err(), "no relationship found between node 'b' and this object");
-            assert!(nodes.decide("a", &to("get", resource, Some("n"), Some("x"))).is_err());
-            assert!(nodes.decide("a", &to("delete", resource, Some("n"), Some(name))).is_err());
+            assert!(nodes.decide("a", &to("get", resource, Some("n"), Some("x")), None).is_err());
+            assert!(nodes.decide("a", &to("delete", resource, Some("n"), Some(name)), None).is_err());
         }
-        assert_eq!(nodes.decide("a", &to("get", "persistentvolumes", None, Some("volume"))), Ok(()));
-        assert_eq!(nodes.decide("a", &to("get", "secrets", Some("driver"), Some("login"))), Ok(()));
-        assert!(nodes.decide("b", &to("get", "secrets", Some("driver"), Some("login"))).is_err());
+        assert_eq!(nodes.decide("a", &to("get", "persistentvolumes", None, Some("volume")), None), Ok(()));
+        assert_eq!(nodes.decide("a", &to("get", "secrets", Some("driver"), Some("login")), None), Ok(()));
+        assert!(nodes.decide("b", &to("get", "secrets", Some("driver"), Some("login")), None).is_err());
         nodes.write(|graph| graph.set_volume("volume", Some(&volume("other"))));
-        assert!(nodes.decide("a", &to("get", "persistentvolumes", None, Some("volume"))).is_err());
-        assert!(nodes.decide("a", &to("get", "secrets", Some("driver"), Some("login"))).is_err());
+        assert!(nodes.decide("a", &to("get", "persistentvolumes", None, Some("volume")), None).is_err());
+        assert!(nodes.decide("a", &to("get", "secrets", Some("driver"), Some("login")), None).is_err());
         nodes.write(|graph| graph.set_volume("volume", None));
         assert!(nodes.write(|graph| graph.claims.is_empty() && graph.volumes.is_empty()));
-        assert_eq!(nodes.decide("a", &to("create", "serviceaccounts/token", Some("n"), Some("bot"))), Ok(()));
-        assert!(nodes.decide("a", &to("create", "serviceaccounts/token", Some("n"), Some("default"))).is_err());
-        assert_eq!(nodes.decide("a", &to("list", "secrets", Some("n"), None)).unwrap_err(), "No Object name found");
+        assert_eq!(nodes.decide("a", &to("create", "serviceaccounts/token", Some("n"), Some("bot")), None), Ok(()));
+        assert!(nodes.decide("a", &to("create", "serviceaccounts/token", Some("n"), Some("default")), None).is_err());
+        assert_eq!(
+            nodes.decide("a", &to("list", "secrets", Some("n"), None), None).unwrap_err(),
+            "No Object name found"
+        );
         nodes.write(|graph| graph.remove_pod("n/p"));
-        assert!(nodes.decide("a", &to("get", "secrets", Some("n"), Some("env"))).is_err());
+        assert!(nodes.decide("a", &to("get", "secrets", Some("n"), Some("env")), None).is_err());
         assert!(nodes.write(|graph| graph.nodes.is_empty()));
+    }
+
+    #[test]
+    fn a_node_reads_only_its_own_pods_and_node() {
+        let nodes = nodes();
+        let allowed = |node, action, selected| nodes.decide(node, &action, selected).is_ok();
+        assert!(allowed("a", to("watch", "pods", None, None), Some("a")));
+        assert!(allowed("a", to("get", "pods", Some("n"), Some("p")), None));
+        assert!(allowed("a", to("list", "nodes", None, Some("a")), None));
+        assert!(!allowed("a", to("list", "pods", Some("n"), None), None));
+        assert!(!allowed("b", to("watch", "pods", None, None), Some("a")));
+        assert!(!allowed("b", to("get", "pods", Some("n"), Some("p")), None));
+        assert!(!allowed("b", to("get", "nodes", None, Some("a")), None));
+        assert!(!allowed("b", to("watch", "nodes", None, None), Some("b")));
     }
 
     #[test]
     fn a_node_has_its_own_lease_and_the_rules_of_its_role() {
         let nodes = Nodes::default();
-        assert_eq!(nodes.decide("a", &to("update", "leases", Some(LEASES), Some("a"))), Ok(()));
-        assert!(nodes.decide("a", &to("update", "leases", Some(LEASES), Some("b"))).is_err());
+        assert_eq!(nodes.decide("a", &to("update", "leases", Some(LEASES), Some("a")), None), Ok(()));
+        assert!(nodes.decide("a", &to("update", "leases", Some(LEASES), Some("b")), None).is_err());
         for (name, may) in
             [("heartbeat.skep.io.a", true), ("heartbeat.skep.io.b", false), ("address.skep.io.192.0.2.1", true)]
         {
-            assert_eq!(nodes.decide("a", &to("patch", "leases", Some(LEASES), Some(name))).is_ok(), may, "{name}");
+            assert_eq!(
+                nodes.decide("a", &to("patch", "leases", Some(LEASES), Some(name)), None).is_ok(),
+                may,
+                "{name}"
+            );
         }
-        assert!(nodes.decide("a", &to("get", "leases", Some("kube-system"), Some("a"))).is_err());
-        assert_eq!(nodes.decide("a", &to("patch", "pods/status", Some("n"), Some("p"))), Ok(()));
-        assert!(nodes.decide("a", &to("patch", "pods", Some("n"), Some("p"))).is_err());
+        assert!(nodes.decide("a", &to("get", "leases", Some("kube-system"), Some("a")), None).is_err());
+        assert_eq!(nodes.decide("a", &to("patch", "pods/status", Some("n"), Some("p")), None), Ok(()));
+        assert!(nodes.decide("a", &to("patch", "pods", Some("n"), Some("p")), None).is_err());
     }
 }

@@ -13,7 +13,7 @@ use skep_supervisor::catch;
 use tokio_util::sync::CancellationToken;
 
 use super::definitions::{self, Installed};
-use super::{CLAIMS_PREFIX, Cache, EventHandler, PendingWrites, ResourceCache};
+use super::{CLAIMS_PREFIX, Cache, EventHandler, MAIN, ResourceCache, Shard};
 use crate::object::{self, Cached};
 use crate::task;
 
@@ -35,25 +35,40 @@ const ALL_END: &[u8] = &[0];
 
 const REGISTRY_PREFIX: &str = "/registry/";
 
-/// Loads the cache, then starts the task that follows the store until `stop`.
-pub(crate) async fn start(cache: Arc<Cache>, store: Store, stop: CancellationToken) -> Result<(), StoreError> {
-    let mut loaded = Some(load(&cache, &store).await?);
-    task::spawn("watch-cache", &stop, move || follow(Arc::clone(&cache), store.clone(), loaded.take()));
+/// A store, and the shard of the cache that follows it.
+struct Source {
+    cache: Arc<Cache>,
+    store: Store,
+    shard: Shard,
+}
+
+/// The revision of a load, and the custom resources if it is of the main store.
+type Loaded = (Revision, Option<Installed>);
+
+/// Loads a shard of the cache, then starts the task that follows its store until `stop`.
+pub(crate) async fn start(
+    cache: Arc<Cache>,
+    (shard, store): (Shard, Store),
+    stop: CancellationToken,
+) -> Result<(), StoreError> {
+    let source = Arc::new(Source { cache, store, shard });
+    let mut loaded = Some(load(&source).await?);
+    task::spawn("watch-cache", &stop, move || follow(Arc::clone(&source), loaded.take()));
     Ok(())
 }
 
 /// Without `loaded`, as after a panic, it begins by reloading the cache.
-async fn follow(cache: Arc<Cache>, store: Store, mut loaded: Option<(Revision, Installed)>) {
-    let (cache, store) = (&*cache, &store);
+async fn follow(source: Arc<Source>, mut loaded: Option<Loaded>) {
+    let Source { cache, store, .. } = &*source;
     loop {
         let mut loaded = match loaded.take() {
             Some(loaded) => loaded,
-            None => reload(cache, store).await,
+            None => reload(&source).await,
         };
         let from = loaded.0 + 1;
         let batches = store.watch(Bytes::from_static(ALL_START), Some(Bytes::from_static(ALL_END)), from);
         tokio::select! {
-            why = drain(cache, store, &mut loaded.1, batches) => tracing::warn!(
+            why = drain(&source, loaded.1.as_mut(), batches) => tracing::warn!(
                 error = why.as_ref().map(tracing::field::display),
                 "store watch ended; reloading the watch cache"
             ),
@@ -62,10 +77,10 @@ async fn follow(cache: Arc<Cache>, store: Store, mut loaded: Option<(Revision, I
     }
 }
 
-async fn reload(cache: &Cache, store: &Store) -> (Revision, Installed) {
+async fn reload(source: &Source) -> Loaded {
     loop {
         tokio::time::sleep(RELOAD_WAIT).await;
-        match load(cache, store).await {
+        match load(source).await {
             Ok(loaded) => return loaded,
             Err(error) => tracing::warn!(%error, "failed to load the watch cache; retrying"),
         }
@@ -84,10 +99,11 @@ async fn unreadable_until_new_keys(cache: &Cache, store: &Store) {
 }
 
 /// Applies batches until the stream ends or fails.
-async fn drain<S>(cache: &Cache, store: &Store, installed: &mut Installed, batches: S) -> Option<StoreError>
+async fn drain<S>(source: &Source, mut installed: Option<&mut Installed>, batches: S) -> Option<StoreError>
 where
     S: Stream<Item = Result<WatchBatch, StoreError>>,
 {
+    let &Source { ref cache, ref store, shard } = source;
     // Batches that are ready are applied together, so that waiting readers wake up once.
     let mut chunks = std::pin::pin!(batches.ready_chunks(APPLY_LEN_MAX));
     while let Some(chunk) = chunks.next().await {
@@ -97,8 +113,8 @@ where
                 Ok(batch) => batch,
                 Err(error) => return Some(error),
             };
-            if definitions::any_definition(&batch.events) {
-                cache.apply(&std::mem::take(&mut ready));
+            if let Some(installed) = installed.as_mut().filter(|_| definitions::any_definition(&batch.events)) {
+                cache.apply(shard, &std::mem::take(&mut ready));
                 // A client that sees an established definition must find its resource.
                 if let Err(error) = installed.apply(cache, store, batch.revision, &batch.events).await {
                     return Some(error);
@@ -106,16 +122,24 @@ where
             }
             ready.push(batch);
         }
-        cache.apply(&ready);
+        cache.apply(shard, &ready);
     }
     None
 }
 
-async fn load(cache: &Cache, store: &Store) -> Result<(Revision, Installed), StoreError> {
-    let (installed, registry, revision) = Installed::load(&cache.registry(), store).await?;
-    let mut resources: HashMap<usize, Items> = registry.resources().iter().map(|r| (r.slot, Items::new())).collect();
-    let (mut claims, mut unreadable) = (HashMap::new(), BTreeMap::new());
-    for_each_pair(store, REGISTRY_PREFIX, revision, |kv| {
+async fn load(&Source { ref cache, ref store, shard }: &Source) -> Result<Loaded, StoreError> {
+    let (installed, registry, revision) = match shard {
+        MAIN => Installed::load(&cache.registry(), store).await.map(|(it, new, at)| (Some(it), Arc::new(new), at))?,
+        _ => (None, cache.registry(), 0),
+    };
+    let own = registry.resources().iter().filter(|resource| cache.layout.shard(resource.slot) == shard);
+    let mut resources: HashMap<usize, Items> = own.map(|resource| (resource.slot, Items::new())).collect();
+    let (mut claims, mut unreadable, mut foreign) = (HashMap::new(), BTreeMap::new(), 0_usize);
+    let revision = for_each_pair(store, REGISTRY_PREFIX, revision, |kv| {
+        if cache.shard_of_key(&registry, &kv.key) != shard {
+            foreign += 1;
+            return;
+        }
         if let Some(by) = encrypted_by(&kv.value) {
             let key = String::from_utf8_lossy(&kv.key).into_owned();
             tracing::error!(key, by, "failed to decrypt stored object; requests for it will fail");
@@ -137,8 +161,17 @@ async fn load(cache: &Cache, store: &Store) -> Result<(Revision, Installed), Sto
         }
     })
     .await?;
-    cache.unreadable.store(Arc::new(unreadable));
-    cache.replace(registry, resources, claims, revision);
+    if foreign > 0 {
+        tracing::warn!(
+            objects = foreign,
+            "the store has objects of resources that another store serves; ignoring them"
+        );
+    }
+    cache.unreadable.rcu(|all| {
+        let others = all.iter().filter(|(key, _)| cache.shard_of_key(&registry, key.as_bytes()) != shard);
+        others.chain(&unreadable).map(|(key, by)| (key.clone(), by.clone())).collect::<BTreeMap<_, _>>()
+    });
+    cache.replace(shard, (shard == MAIN).then_some((registry, claims)), resources, revision);
     Ok((revision, installed))
 }
 
@@ -209,16 +242,19 @@ enum Applied<'a> {
     Object(&'a str, Vec<(usize, Option<Arc<Cached>>)>),
 }
 
-fn decoded<'a>(registry: &Registry, pending: &PendingWrites, event: &'a Event) -> Option<Applied<'a>> {
+fn decoded<'a>(cache: &Cache, shard: Shard, registry: &Registry, event: &'a Event) -> Option<Applied<'a>> {
     let (raw, kv) = match event {
         Event::Put { kv, .. } => (&kv.key, Some(kv)),
         Event::Delete { key, .. } => (key, None),
     };
+    if cache.shard_of_key(registry, raw) != shard {
+        return None;
+    }
     Some(match route(raw)? {
         Route::Claim => Applied::Claim,
         Route::Object { group, plural, key } => {
             let versions = registry.versions(group, plural);
-            let known = kv.and_then(|kv| pending.remove(&kv.key, &kv.value));
+            let known = kv.and_then(|kv| cache.pending.remove(&kv.key, &kv.value));
             let object = |r: &Resource, kv: &KeyValue| match &known {
                 Some((slot, written)) if *slot == r.slot => Some(written.at(kv.mod_revision)),
                 _ => cached(r, key, kv),
@@ -229,13 +265,21 @@ fn decoded<'a>(registry: &Registry, pending: &PendingWrites, event: &'a Event) -
 }
 
 impl Cache {
+    /// The shard to which a key of a store belongs.
+    fn shard_of_key(&self, registry: &Registry, key: &[u8]) -> Shard {
+        let Some(Route::Object { group, plural, .. }) = (self.layout.len() > 1).then(|| route(key)).flatten() else {
+            return MAIN;
+        };
+        registry.versions(group, plural).next().map_or(MAIN, |resource| self.layout.shard(resource.slot))
+    }
+
     /// Applies transactions in order. Readers see all of them or none.
-    fn apply(&self, batches: &[WatchBatch]) {
+    fn apply(&self, shard: Shard, batches: &[WatchBatch]) {
         let Some(revision) = batches.last().map(|batch| batch.revision) else { return };
         // Decoding is slow and happens before locking.
         let registry = self.registry();
         let events = || batches.iter().flat_map(|batch| &batch.events);
-        let decoded: Vec<_> = events().map(|event| decoded(&registry, &self.pending, event)).collect();
+        let decoded: Vec<_> = events().map(|event| decoded(self, shard, &registry, event)).collect();
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         for (event, decoded) in events().zip(decoded) {
             match (decoded, event) {
@@ -260,40 +304,37 @@ impl Cache {
                 (None, _) => {}
             }
         }
-        state.revision = state.revision.max(revision);
-        let revision = state.revision;
+        let revision = revision.max(state.revisions[shard]);
+        state.revisions[shard] = revision;
         drop(state);
-        self.revision.send_replace(revision);
+        self.revisions[shard].send_replace(revision);
     }
 
-    /// Replaces all objects. Existing watches are closed, and their clients start again.
+    /// Replaces all objects of a shard. Its watches are closed, and their clients start again. The
+    /// main shard comes with the served resources and the claims.
     fn replace(
         &self,
-        registry: Registry,
+        shard: Shard,
+        main: Option<(Arc<Registry>, HashMap<Bytes, Bytes>)>,
         items: HashMap<usize, Items>,
-        claims: HashMap<Bytes, Bytes>,
         revision: Revision,
     ) {
         self.pending.clear();
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        for (slot, handler) in &self.handlers {
+        for (slot, handler) in self.handlers.iter().filter(|(slot, _)| self.layout.shard(**slot) == shard) {
             handler.reset();
             for item in items.get(slot).into_iter().flat_map(BTreeMap::values) {
                 notify(&**handler, &item.key, Some(item));
             }
         }
-        state.resources = items.into_iter().map(|(slot, items)| (slot, ResourceCache::new(items, revision))).collect();
-        self.registry.store(Arc::new(registry));
-        state.claims = claims;
-        state.revision = revision;
+        state.resources.retain(|slot, _| self.layout.shard(*slot) != shard);
+        state.resources.extend(items.into_iter().map(|(slot, items)| (slot, ResourceCache::new(items, revision))));
+        if let Some((registry, claims)) = main {
+            self.registry.store(registry);
+            state.claims = claims;
+        }
+        state.revisions[shard] = revision;
         drop(state);
-        self.revision.send_replace(revision);
-    }
-}
-
-impl ResourceCache {
-    /// Objects at a revision, without history.
-    pub(super) fn new(items: Items, revision: Revision) -> Self {
-        Self { items, floor: revision, ..Self::default() }
+        self.revisions[shard].send_replace(revision);
     }
 }

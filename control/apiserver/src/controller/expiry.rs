@@ -115,13 +115,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = skep_raft::Store::open(skep_raft::Options::new(dir.path(), 1)).await.unwrap();
         let registry = Arc::new(Registry::builtin());
-        let cache = Arc::new(Cache::new(Arc::clone(&registry), Vec::new()));
+        let cache = Arc::new(Cache::new(Arc::clone(&registry), Vec::new(), Default::default()));
         let stop = CancellationToken::new();
-        reflector::start(Arc::clone(&cache), store.clone().into(), stop.clone()).await.unwrap();
+        reflector::start(Arc::clone(&cache), (0, store.clone().into()), stop.clone()).await.unwrap();
         let ranges = Ranges { service_cidrs: vec!["10.96.0.0/16".parse().unwrap()], node_ports: 30000..=32767 };
         let extensions = Arc::new(ExtensionClients::new(&cache, None));
         let converter = Converter::new(&cache, Arc::clone(&extensions));
-        let storage = Arc::new(Storage { store: store.clone().into(), cache, ranges, converter });
+        let storage =
+            Arc::new(Storage { store: store.clone().into(), overrides: Vec::new(), cache, ranges, converter });
         let reviewers = (Policies::default(), Webhooks::default(), extensions);
         let admission =
             Admission::new(Arc::clone(&storage), Default::default(), reviewers, &registry, &crate::Options::new());

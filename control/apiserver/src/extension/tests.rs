@@ -74,9 +74,9 @@ async fn answer(request: Request<Incoming>) -> Result<Response<Body>, Infallible
 async fn cache() -> (Arc<Cache>, Store, tempfile::TempDir, DropGuard) {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(skep_raft::Options::new(dir.path(), 1)).await.unwrap();
-    let cache = Arc::new(Cache::new(Arc::new(Registry::builtin()), Vec::new()));
+    let cache = Arc::new(Cache::new(Arc::new(Registry::builtin()), Vec::new(), Default::default()));
     let stop = CancellationToken::new();
-    crate::cache::reflector::start(Arc::clone(&cache), store.clone().into(), stop.clone()).await.unwrap();
+    crate::cache::reflector::start(Arc::clone(&cache), (0, store.clone().into()), stop.clone()).await.unwrap();
     (cache, store, dir, stop.drop_guard())
 }
 
@@ -150,7 +150,7 @@ async fn a_service_is_called_at_a_ready_endpoint() {
     let put = async |key: &str, value: Value| {
         let op = Op::Put { key: format!("/registry/{key}").into(), value: value.to_string().into(), lease: 0 };
         let done = store.txn(Txn { success: vec![op], ..Txn::default() }).await.unwrap();
-        cache.wait_for(done.revision).await.unwrap();
+        cache.wait_for(0, done.revision).await.unwrap();
     };
     let meta = |name: &str| json!({"resourceVersion": "", "name": name, "namespace": "default", "labels": {"kubernetes.io/service-name": "hook"}});
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": meta("hook"), "spec": {"ports": [{"port": 443, "name": "https"}]}});

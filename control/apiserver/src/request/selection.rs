@@ -3,6 +3,7 @@
 use skep_registry::{FieldSelector, LabelSelector};
 
 use super::query::ListOptions;
+use crate::cache::{Candidates, NODE_NAME};
 use crate::object::{Cached, Served, relative_key};
 use crate::response::status::ApiError;
 
@@ -13,6 +14,8 @@ pub(crate) struct Selection {
     pub prefix: String,
     /// Whether `prefix` is a whole key.
     single: bool,
+    /// The selected node, if the resource is indexed by it.
+    node: Option<String>,
     labels: LabelSelector,
     fields: FieldSelector,
 }
@@ -40,7 +43,14 @@ impl Selection {
             (None, Some(_)) if served.scope == skep_registry::Scope::Namespaced => (String::new(), false),
             (namespace, Some(name)) => (relative_key(namespace, name).into_owned(), true),
         };
-        Ok(Self { prefix, single, labels, fields })
+        // The fields of a custom resource may be unknown until a webhook has converted it.
+        let node = fields.exact(NODE_NAME).filter(|node| !node.is_empty() && served.definition.is_none());
+        Ok(Self { prefix, single, node: node.map(str::to_owned), labels, fields })
+    }
+
+    /// A superset of the selected objects that the watch cache finds by an index.
+    pub(crate) fn candidates(&self) -> Candidates {
+        Candidates { prefix: self.prefix.clone(), node: self.node.clone() }
     }
 
     pub(crate) fn matches(&self, object: &Cached) -> bool {

@@ -6,7 +6,7 @@ use http::{Response, StatusCode};
 use skep_store::StoreError;
 
 use super::encoder::{ListMeta, ResponseEncoder};
-use crate::object::Cached;
+use crate::object::{Cached, Served};
 use crate::request::Selection;
 use crate::request::query::{ListOptions, VersionMatch};
 use crate::response::Body;
@@ -28,18 +28,21 @@ pub(crate) async fn get(
     target: &Target,
     version: Option<u64>,
 ) -> Result<Response<Body>, ApiError> {
-    wait_until_fresh(storage, version).await?;
+    wait_until_fresh(storage, &target.served, version).await?;
     let object = storage.cached(target).await?;
     Ok(encoder.object(StatusCode::OK, &object))
 }
 
 /// Waits until the cache is recent enough: `None` means as recent as the store, and 0 any state.
-async fn wait_until_fresh(storage: &Storage, version: Option<u64>) -> Result<(), ApiError> {
+async fn wait_until_fresh(storage: &Storage, served: &Served, version: Option<u64>) -> Result<(), ApiError> {
+    let shard = storage.cache.shard(served);
     match version {
-        None => storage.catch_up().await,
-        Some(version) => {
-            storage.cache.wait_for(version).await.map_err(|behind| ApiError::version_too_large(version, behind.0))
-        }
+        None => storage.catch_up_shard(shard).await,
+        Some(version) => storage
+            .cache
+            .wait_for(shard, version)
+            .await
+            .map_err(|behind| ApiError::version_too_large(version, behind.0)),
     }
 }
 
@@ -83,7 +86,7 @@ pub(crate) async fn page(
             PageError::Store(other) => store_error(&other),
         })?
     } else {
-        wait_until_fresh(storage, options.resource_version).await?;
+        wait_until_fresh(storage, &encoder.served, options.resource_version).await?;
         cached(storage, encoder, selection, options.limit).await?
     };
     let continue_token = page.next.map(|start| Token { revision: page.revision, start }.encode());
@@ -109,7 +112,7 @@ async fn cached(
     limit: usize,
 ) -> Result<Page, ApiError> {
     storage.cache.check_readable(&encoder.served, &selection.prefix)?;
-    let snapshot = storage.cache.list(&encoder.served, &selection.prefix);
+    let snapshot = storage.cache.list_of(&encoder.served, &selection.candidates());
     if !snapshot.served {
         return Err(definition_changed(&encoder.served));
     }
@@ -140,7 +143,7 @@ async fn next_page(
     let token = Token::decode(&options.continue_token)?;
     let revision = match token.revision {
         // Such a token comes with a 410. The list continues with the current objects.
-        0 => storage.store.read_index().await.map_err(|e| store_error(&e))?,
+        0 => storage.store_of(&encoder.served).read_index().await.map_err(|e| store_error(&e))?,
         revision => revision,
     };
     let page = history::page(storage, &encoder.served, selection, &token.start, revision, options.limit).await;

@@ -101,9 +101,19 @@ async fn checks(server: &Inner, component: Component, kind: &str) -> Checks {
         return vec![("ping", true)];
     }
     let ready = tokio::time::timeout(STORE_TIMEOUT, server.writer.storage.store.read_index()).await;
-    let caught_up = server.writer.storage.cache.revision() > 0;
+    let caught_up = server.writer.storage.cache.revision(crate::cache::MAIN) > 0;
     let keys = server.writer.storage.store.is_healthy();
-    vec![("ping", true), ("store", matches!(ready, Ok(Ok(_)))), ("watch-cache", caught_up), ("kms-providers", keys)]
+    let mut checks = vec![
+        ("ping", true),
+        ("store", matches!(ready, Ok(Ok(_)))),
+        ("watch-cache", caught_up),
+        ("kms-providers", keys),
+    ];
+    if let overrides @ [_, ..] = &server.writer.storage.overrides[..] {
+        let all = futures::future::try_join_all(overrides.iter().map(|store| store.read_index()));
+        checks.push(("store-overrides", matches!(tokio::time::timeout(STORE_TIMEOUT, all).await, Ok(Ok(_)))));
+    }
+    checks
 }
 
 /// `/metrics/slis`. It runs the checks itself, because no kubelet probes this process.

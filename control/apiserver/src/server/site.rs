@@ -45,6 +45,12 @@ impl Caller {
         !self.user.is_anonymous()
     }
 
+    /// The node's name, if a node's client certificate identifies the user.
+    #[must_use]
+    pub fn node(&self) -> Option<&str> {
+        self.user.node()
+    }
+
     /// The user of a bearer token, instead of the connection's. `None` if the token has characters
     /// that no header can hold.
     #[must_use]

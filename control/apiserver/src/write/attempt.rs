@@ -74,10 +74,9 @@ async fn attempts(
     let mut failure = None;
     for _ in 0..ATTEMPTS_MAX {
         // Other requests may just have created the namespace, or released a value.
-        writer.storage.catch_up().await?;
         let current = match change.replaces() {
-            Some(target) => Some(writer.storage.cached(target).await?),
-            None => None,
+            Some(target) => Some(writer.storage.current(target).await?),
+            None => writer.storage.catch_up().await.map(|()| None)?,
         };
         let mut draft = change.draft(current)?;
         mutate(writer, options, change.prefix(), &mut draft).await?;
@@ -156,7 +155,11 @@ async fn store(
     if let Some(Stored { cached, .. }) = stored.as_ref()
         && cached.is_same(&encoded.encoded)
         && !cached.stale
-        && !storage.store.has_old_key(&target.store_key()).await.map_err(|error| store_error(&error))?
+        && !storage
+            .store_of(&target.served)
+            .has_old_key(&target.store_key())
+            .await
+            .map_err(|error| store_error(&error))?
         && !deletes_during_update(target, new)
         && held.len() == count
     {
@@ -233,7 +236,7 @@ async fn commit(
         };
         match storage.commit(commit).await? {
             Outcome::Committed(revision) => {
-                charges.commit(storage, revision).await;
+                charges.commit(storage, storage.cache.shard(&target.served), revision).await;
                 return Ok(Attempt::Written(storage.written(target, encoded, revision).await));
             }
             Outcome::Conflict => return Ok(Attempt::Conflict),

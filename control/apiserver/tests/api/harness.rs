@@ -25,7 +25,7 @@ pub(crate) struct Server {
 }
 
 /// An empty store in a directory, or on an etcd.
-async fn open(dir: &std::path::Path) -> (Arc<dyn Storage>, Option<Etcd>) {
+pub(crate) async fn open(dir: &std::path::Path) -> (Arc<dyn Storage>, Option<Etcd>) {
     let Some(programs) = std::env::var_os("SKEP_API_ETCD") else {
         return (Arc::new(Store::open(skep_raft::Options::new(dir, 1)).await.unwrap()), None);
     };

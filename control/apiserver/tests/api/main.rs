@@ -37,6 +37,7 @@ mod monitoring;
 mod nodes;
 mod openapi;
 mod outside;
+mod overrides;
 mod ownership;
 mod panics;
 mod pki;

@@ -73,7 +73,7 @@ async fn a_node_can_only_change_its_own_objects() {
     let taint = Patch::Merge(json!({"metadata": {"labels": {"x": "y"}}}));
     nodes.patch("a", &PatchParams::default(), &taint).await.unwrap();
     assert_eq!(refused(nodes.patch("b", &PatchParams::default(), &taint).await).0, 403);
-    assert_eq!(nodes.get("b").await.unwrap().metadata.name.as_deref(), Some("b"), "all nodes may read");
+    assert_eq!(refused(nodes.get("b").await).0, 403);
 
     let pod = |name: &str, node: &str| -> Pod {
         from_value(json!({"metadata": {"name": name}, "spec": {"nodeName": node,

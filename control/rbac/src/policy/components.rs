@@ -109,11 +109,12 @@ fn processes() -> Vec<ClusterRole> {
             ],
         ),
         // Skep's nodes need this for their network. Upstream's nodes leave it to an add-on with a
-        // service account.
+        // service account. In an upgraded cluster, the role also has pods and nodes until all nodes
+        // follow the network stream (ADR 314).
         role(
             "skep:node-network",
             [
-                rule(READ, &[CORE], &["endpoints", "namespaces", "nodes", "pods", "services"]),
+                rule(READ, &[CORE], &["endpoints", "namespaces", "services"]),
                 rule(READ, &[DISCOVERY], &["endpointslices"]),
                 rule(READ, &[NETWORKING], &["networkpolicies"]),
             ],

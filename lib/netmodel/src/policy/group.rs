@@ -30,7 +30,7 @@ pub(crate) enum GroupKey {
 }
 
 /// Namespaces of the pods in a group.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Scope {
     Own(String),
     Selected(Selector),

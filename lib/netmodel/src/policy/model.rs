@@ -24,6 +24,10 @@ use crate::{ObjectName, Problem, Quota};
 /// The label that every namespace has.
 const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 
+/// The annotation of a Namespace that has policies, which the model may not have been given. Pods
+/// of such a namespace are isolated until they are known. Only the network stream sets it.
+pub const HAS_POLICIES: &str = "network.skep.io/has-policies";
+
 /// NetworkPolicies, Pods and Namespaces, and the tables derived from them.
 #[derive(Debug)]
 pub struct PolicyModel {
@@ -59,6 +63,8 @@ struct NamespaceEntry {
     labels: Labels,
     /// Whether the object exists. Pods may name a namespace that does not.
     exists: bool,
+    /// See [`HAS_POLICIES`].
+    has_policies: bool,
     identities: BTreeSet<u32>,
 }
 
@@ -175,6 +181,11 @@ impl PolicyModel {
         labels.insert(NAMESPACE_NAME.to_owned(), name.clone());
         self.set_namespace(&name, labels, true);
         self.compile();
+        let has_policies = namespace.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(HAS_POLICIES));
+        if let Some(entry) = self.namespaces.get_mut(&name).filter(|entry| entry.has_policies != has_policies) {
+            entry.has_policies = has_policies;
+            self.refresh_endpoints(|pod| pod.namespace == name);
+        }
     }
 
     /// Removes a Namespace. It may still have pods.

@@ -254,8 +254,10 @@ impl StatusReporter {
         let [all, healthy] = self.context.devices.plugins.amounts();
         let advertised = extended(self.node.status.as_ref().and_then(|held| held.capacity.as_ref()));
         let capacity = resources(options, machine, capacity(machine), machine.storage_bytes);
+        let network =
+            options.network.as_ref().filter(|stream| stream.is_supported()).map(|_| skep_netstream::NODE_FEATURE);
         NodeStatus {
-            declared_features: Some(FEATURES.map(str::to_owned).to_vec()),
+            declared_features: Some(FEATURES.into_iter().chain(network).map(str::to_owned).collect()),
             runtime_handlers: Some(health.handlers.clone()).filter(|handlers| !handlers.is_empty()),
             features: health.features.clone(),
             addresses: options.cloud.is_none().then(|| addresses(options)),

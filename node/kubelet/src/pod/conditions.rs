@@ -2,12 +2,13 @@
 
 use k8s_openapi::api::core::v1::{ContainerStatus, PodCondition, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use skep_netmodel::REACHABLE;
 
 use super::plan::{RESIZE, is_sidecar, round};
 use super::status::StatusInput;
 
 /// The conditions that the kubelet writes.
-pub(crate) const OWNED: [&str; 7] = [
+pub(crate) const OWNED: [&str; 8] = [
     "PodReadyToStartContainers",
     "Initialized",
     "Ready",
@@ -15,6 +16,7 @@ pub(crate) const OWNED: [&str; 7] = [
     "PodResizePending",
     "PodResizeInProgress",
     RESTARTING,
+    REACHABLE,
 ];
 const RESTARTING: &str = "AllContainersRestarting";
 
@@ -67,6 +69,10 @@ pub(crate) fn build(
         conditions.push(condition(input, held, RESTARTING, Verdict { status, reason, message: None }));
     }
     conditions.extend(resize_conditions(input, held));
+    if let Some(is_reachable) = input.is_reachable {
+        let verdict = if is_reachable { Verdict::yes() } else { Verdict::no("WaitingForNodes", None) };
+        conditions.push(condition(input, held, REACHABLE, verdict));
+    }
     conditions.push(condition(input, held, SCHEDULED, Verdict::yes()));
     conditions.extend(of_others(old).into_iter().flatten());
     if input.is_evicted && !held.iter().any(|other| other.type_ == DISRUPTED) {

@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures::future::OptionFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, PodIP};
 use skep_clock::TimestampExt as _;
@@ -14,6 +15,7 @@ use skep_cri::v1;
 use tokio_util::sync::CancellationToken;
 
 use super::features::Features;
+use super::network::Wait;
 use super::status::Failure;
 use super::{PodKey, hook};
 use crate::config::{ContainerInput, container_config, hostname, hosts_file};
@@ -41,13 +43,14 @@ pub(crate) struct Placement {
 
 /// Starts a container. Reports a failure as an event, and returns it for the pod's status.
 /// A pull or a `postStart` hook may never end, so neither is waited for once the pod is `ending`.
+/// The container is created after `network`.
 pub(crate) async fn start(
     context: SharedContext,
     pod: Arc<Pod>,
     key: PodKey,
     container: Container,
     placement: Placement,
-    ending: CancellationToken,
+    (ending, network): (CancellationToken, Option<Wait>),
 ) -> Result<(), Failure> {
     let at = Some(container.name.as_str());
     let failed = |reason: &str, message: String| {
@@ -64,6 +67,9 @@ pub(crate) async fn start(
     };
     let image =
         image.map_err(|missing| Failure { retry_at: missing.retry_at, ..failed(missing.reason, missing.message) })?;
+    if ending.run_until_cancelled(OptionFuture::from(network)).await.is_none() {
+        return Ok(());
+    }
     // One container of a pod at a time, so that its limits do not multiply with the containers.
     let alone = context.creating.lock(&key.uid).await;
     let mut config = config(&context, &pod, &key, &container, &placement, image)

@@ -44,6 +44,8 @@ pub(crate) struct StatusInput<'a> {
     pub(crate) failed: Option<&'a (String, String)>,
     /// The pod is being evicted.
     pub(crate) is_evicted: bool,
+    /// The condition [`skep_netmodel::REACHABLE`], if the pod has it.
+    pub(crate) is_reachable: Option<bool>,
     /// The pod is ending: containers that do not run will not be restarted.
     pub(crate) stop: bool,
     pub(crate) now: Timestamp,

@@ -2,17 +2,20 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Container, Pod};
 use skep_cri::v1;
 
 use super::hook;
+use super::network::Wait;
 use super::plan::StopReason;
 use crate::context::SharedContext;
 
 /// The container has at least this long after `preStop`.
 const GRACE_MIN_S: i64 = 2;
+/// The time for a wait that has timed out to report it.
+const SLACK: Duration = Duration::from_millis(500);
 
 /// The container to stop, and its grace period.
 #[derive(Debug, Clone)]
@@ -24,12 +27,14 @@ pub(crate) struct StopTarget {
     pub(crate) ip: Option<IpAddr>,
 }
 
-/// Stops a container and waits until it has ended.
+/// Stops a container and waits until it has ended. `preStop` runs after `network`, because a hook
+/// may close the listener. Both count against the grace period.
 pub(crate) async fn stop(
     context: SharedContext,
     pod: Arc<Pod>,
     container: Option<Container>,
     target: StopTarget,
+    network: Option<Wait>,
 ) -> Result<(), String> {
     let name = &target.name;
     let text = match &target.why {
@@ -42,9 +47,17 @@ pub(crate) async fn stop(
     };
     context.recorder.normal(&pod, Some(name), "Killing", text);
     let began = Instant::now();
+    if let Some(network) = network {
+        // The grace period may have been shortened since the wait began.
+        let _late = tokio::time::timeout(
+            skep_clock::fraction(skep_clock::seconds(target.grace_s), 1, 2).saturating_add(SLACK),
+            network,
+        )
+        .await;
+    }
     let pre_stop = container.as_ref().and_then(|container| container.lifecycle.as_ref()?.pre_stop.clone());
     if let (Some(container), Some(hook)) = (&container, pre_stop.filter(|_| target.grace_s > 0)) {
-        let bound = skep_clock::seconds(target.grace_s);
+        let bound = skep_clock::seconds(target.grace_s).saturating_sub(began.elapsed());
         let run = hook::run(&context, &pod, container, &target.id, target.ip, &hook);
         if let Ok(Err(error)) = tokio::time::timeout(bound, run).await {
             // The hook's output may hold secrets, and Events have more readers than the pod.

@@ -23,6 +23,7 @@ use self::housekeeping::VolumeRefresh;
 use self::resources::Resources;
 use self::tasks::{FinishedTask, Tasks};
 use super::backoff::Backoffs;
+use super::network::Waits;
 use super::observe::Observer;
 use super::plan::{self, Action, Applied, PlanInput, RESIZE, SANDBOX, StopReason};
 use super::runtime::Runtime;
@@ -92,6 +93,7 @@ struct Worker {
     observer: Observer,
     probes: Probes,
     tasks: Tasks,
+    waits: Waits,
     backoffs: Backoffs,
     /// Reason and message, if the kubelet has failed the pod.
     failed: Option<(String, String)>,
@@ -139,6 +141,7 @@ impl Worker {
             ending: CancellationToken::new(),
             observer: Observer::default(),
             tasks: Tasks::default(),
+            waits: Waits::default(),
             backoffs: Backoffs::default(),
             failed: None,
             is_affinity_checked: false,
@@ -304,6 +307,7 @@ impl Worker {
             let status = self.context.mirrors.of(&self.pod).and_then(|mirror| mirror.status.clone());
             Arc::make_mut(&mut self.pod).status = status;
         }
+        let is_reachable = self.waits.reachable(&self.context, &self.pod, &self.wake);
         let input = StatusInput {
             pod: &self.pod,
             runtime,
@@ -319,6 +323,7 @@ impl Worker {
             node_ips: &self.context.options.node_ips(),
             failed: self.failed.as_ref(),
             is_evicted: self.eviction.get().is_some(),
+            is_reachable,
             stop,
             now,
         };
@@ -452,13 +457,16 @@ impl Worker {
         };
         self.resources.applied().containers.insert(name.to_owned(), effective(spec, &container));
         start::set_pod_ips(pod, &placement, &self.context);
+        // A static pod must start without the API.
+        let is_first = !self.is_static && runtime.containers.iter().all(|held| held.sandbox != sandbox.id);
+        let network = self.waits.start(&self.context, &self.pod, (&sandbox.id, &sandbox.ips), is_first);
         let work = start::start(
             self.context.clone(),
             pod.clone(),
             self.key.clone(),
             container,
             placement,
-            self.ending.clone(),
+            (self.ending.clone(), network),
         );
         self.spawn(name, async move { work.await.err() });
     }
@@ -472,8 +480,10 @@ impl Worker {
         let least = if why == StopReason::RestartAll { 0 } else { GRACE_MIN_S };
         let grace_s = grace.unwrap_or_else(|| grace_s(&self.pod)).min(most).max(least);
         let ip = runtime.sandboxes.first().and_then(|sandbox| sandbox.ips.first().copied());
+        let is_deleted = why == StopReason::PodEnds && !self.gone && !self.is_static;
+        let network = is_deleted.then(|| self.waits.stop(&self.context, &self.pod)).flatten();
         let target = StopTarget { id, name: name.clone(), why, grace_s, ip };
-        let work = stop::stop(self.context.clone(), self.pod.clone(), container, target);
+        let work = stop::stop(self.context.clone(), self.pod.clone(), container, target, network);
         let key = self.key.clone();
         self.spawn(&name, async move { log_failure(&key, work.await).await });
         self.tasks.stopping.insert(name);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
@@ -10,10 +10,11 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt as _;
 use skep_bpf::Datapath;
 use skep_netmodel::{Direction, ObjectName, PolicyDelta, PolicyModel, Problem};
+use skep_netstream::Item;
 use skep_observe::{Difference, Inspector, Verify};
 use tokio_util::sync::CancellationToken;
 
-use super::Input;
+use crate::directory::PodDirectory;
 use crate::inputs::{Listing, Update};
 use crate::quarantine::Quarantine;
 
@@ -21,6 +22,8 @@ use crate::quarantine::Quarantine;
 pub(crate) struct PolicyTables {
     datapath: Arc<Datapath>,
     state: Mutex<State>,
+    /// For the pods that the model does not have.
+    directory: OnceLock<PodDirectory>,
 }
 
 struct State {
@@ -48,7 +51,11 @@ impl PolicyTables {
     pub(crate) fn open(datapath: Arc<Datapath>, server: Option<Pod>) -> Result<Self> {
         let former = datapath.inspect().policy_ids().context("read the policy tables")?;
         let state = State::new(former, server.map(Arc::new), BTreeMap::new());
-        Ok(Self { datapath, state: Mutex::new(state) })
+        Ok(Self { datapath, state: Mutex::new(state), directory: OnceLock::new() })
+    }
+
+    pub(crate) fn set_directory(&self, directory: PodDirectory) {
+        self.directory.get_or_init(|| directory);
     }
 
     pub(crate) fn datapath(&self) -> &Datapath {
@@ -94,11 +101,16 @@ impl PolicyTables {
         self.state().discarded.clone()
     }
 
-    /// Updates the model, unless the input is for one that is `discarded`.
-    pub(crate) fn handle(&self, input: Input, quarantine: &Quarantine, discarded: &CancellationToken) {
+    /// Updates the model, unless the events are for one that is `discarded`.
+    pub(crate) fn handle(
+        &self,
+        events: impl Iterator<Item = Item>,
+        quarantine: &Quarantine,
+        discarded: &CancellationToken,
+    ) {
         let mut state = self.state();
         if !discarded.is_cancelled() {
-            state.handle(input, quarantine);
+            events.for_each(|event| state.handle(event, quarantine));
         }
     }
 
@@ -147,10 +159,10 @@ impl State {
         delta
     }
 
-    fn handle(&mut self, input: Input, quarantine: &Quarantine) {
+    fn handle(&mut self, event: Item, quarantine: &Quarantine) {
         let model = &mut self.model;
-        match input {
-            Input::Pod(event) => match self.pods.update(event) {
+        match event {
+            Item::Pod(event) => match self.pods.update(event) {
                 Some(Update::Apply(pod)) => model.upsert_pod(&quarantine.suspect(pod)),
                 Some(Update::Delete(pod)) => model.remove_pod(&pod.namespace().unwrap_or_default(), &pod.name_any()),
                 Some(Update::Replace(all)) => {
@@ -158,7 +170,7 @@ impl State {
                 }
                 None => {}
             },
-            Input::Namespace(event) => match self.namespaces.update(event) {
+            Item::Namespace(event) => match self.namespaces.update(event) {
                 Some(Update::Apply(namespace)) => model.upsert_namespace(&quarantine.suspect(namespace)),
                 Some(Update::Delete(namespace)) => model.remove_namespace(&namespace.name_any()),
                 Some(Update::Replace(all)) => {
@@ -166,7 +178,7 @@ impl State {
                 }
                 None => {}
             },
-            Input::Policy(event) => match self.policies.update(event) {
+            Item::Policy(event) => match self.policies.update(event) {
                 Some(Update::Apply(policy)) => model.upsert_policy(&quarantine.suspect(policy)),
                 Some(Update::Delete(policy)) => {
                     model.remove_policy(&policy.namespace().unwrap_or_default(), &policy.name_any());
@@ -176,6 +188,7 @@ impl State {
                 }
                 None => {}
             },
+            _ => {}
         }
     }
 
@@ -215,7 +228,8 @@ impl Verify for PolicyTables {
     }
 
     fn pod_at(&self, address: IpAddr) -> Option<String> {
-        self.state().model.pod_at(address).map(ToString::to_string)
+        let known = self.state().model.pod_at(address).map(ToString::to_string);
+        known.or_else(|| self.directory.get()?.pod_at(address))
     }
 
     fn repair(&self) -> Result<(), skep_bpf::Error> {
@@ -227,7 +241,8 @@ impl Verify for PolicyTables {
     }
 
     fn pod_addresses(&self, namespace: &str, name: &str) -> Vec<IpAddr> {
-        self.state().model.pod_addresses(namespace, name)
+        let known = self.state().model.pod_addresses(namespace, name);
+        self.directory.get().filter(|_| known.is_empty()).map_or(known, |it| it.addresses(namespace, name))
     }
 
     fn policies_of(&self, pod: IpAddr, ingress: bool) -> Option<Vec<String>> {

@@ -13,6 +13,7 @@ use kube::runtime::watcher::Event;
 use skep_netmodel::{
     Change, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome, PortName, Problem, ServiceSpec,
 };
+use skep_netstream::Mark;
 
 use crate::inputs::Listing;
 
@@ -26,6 +27,8 @@ pub(crate) enum Input {
     HostPorts(BTreeMap<ObjectName, HostPorts>),
     NodeAddresses(Vec<IpAddr>),
     Zone(Option<String>),
+    /// The end of an update of the network stream.
+    End(Mark),
 }
 
 /// The next write.
@@ -62,15 +65,13 @@ pub(crate) struct ServiceTracker {
     pending_local: Vec<(IpAddr, bool)>,
     problems: Vec<Problem>,
     health: Vec<(ObjectName, Option<HealthCheck>)>,
-    /// For each EndpointSlice, the time of its last change and whether that change is written.
-    triggers: HashMap<ObjectName, Trigger>,
+    /// For each EndpointSlice, the time of its last change.
+    triggers: HashMap<ObjectName, Timestamp>,
+    /// The same for the changes that are not written yet.
+    unwritten: HashMap<ObjectName, Timestamp>,
     started: Timestamp,
-}
-
-#[derive(Default)]
-struct Trigger {
-    seen: Option<Timestamp>,
-    unwritten: bool,
+    /// The end of the last update, until it is written.
+    mark: Option<Mark>,
 }
 
 impl ServiceTracker {
@@ -86,7 +87,9 @@ impl ServiceTracker {
             problems: Vec::new(),
             health: Vec::new(),
             triggers: HashMap::new(),
+            unwritten: HashMap::new(),
             started: Timestamp::now(),
+            mark: None,
         }
     }
 
@@ -115,6 +118,7 @@ impl ServiceTracker {
             }
             Input::NodeAddresses(addresses) => self.model.replace_node_addresses(addresses),
             Input::Zone(zone) => self.model.replace_zone(zone),
+            Input::End(mark) => return self.mark = Some(mark),
         };
         self.record(outcome);
     }
@@ -157,6 +161,7 @@ impl ServiceTracker {
             Event::Delete(slice) => {
                 let name = name_of(&*slice);
                 self.triggers.remove(&name);
+                self.unwritten.remove(&name);
                 self.model.remove_slice(&name.namespace, &name.name)
             }
             Event::Init => {
@@ -180,9 +185,8 @@ impl ServiceTracker {
         if time < self.started {
             return;
         }
-        let trigger = self.triggers.entry(name_of(slice)).or_default();
-        if trigger.seen != Some(time) {
-            *trigger = Trigger { seen: Some(time), unwritten: true };
+        if self.triggers.insert(name_of(slice), time) != Some(time) {
+            self.unwritten.insert(name_of(slice), time);
         }
     }
 
@@ -206,6 +210,11 @@ impl ServiceTracker {
         self.synced = false;
     }
 
+    /// The end of the last update that was handled.
+    pub(crate) fn take_mark(&mut self) -> Option<Mark> {
+        self.mark.take()
+    }
+
     /// The invalid fields that were found since the last call.
     pub(crate) fn problems(&mut self) -> Vec<Problem> {
         std::mem::take(&mut self.problems)
@@ -224,12 +233,8 @@ impl ServiceTracker {
     /// The last update is in the kernel. Returns how long each change behind it took.
     pub(crate) fn programming_delays(&mut self) -> Vec<Duration> {
         let now = Timestamp::now();
-        let unwritten = self.triggers.values_mut().filter(|trigger| trigger.unwritten);
-        let delay = |trigger: &mut Trigger| {
-            trigger.unwritten = false;
-            trigger.seen.and_then(|seen| Duration::try_from(now.duration_since(seen)).ok())
-        };
-        unwritten.filter_map(delay).collect()
+        let times = std::mem::take(&mut self.unwritten).into_values();
+        times.filter_map(|time| Duration::try_from(now.duration_since(time)).ok()).collect()
     }
 }
 

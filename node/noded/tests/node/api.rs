@@ -33,6 +33,12 @@ pub(crate) fn client(cluster_ip: Ipv4Addr, pod_ip: Ipv4Addr) -> kube::Client {
     kube::Client::new(service, "default")
 }
 
+/// The transport of a server that is too old for the network stream.
+pub(crate) fn without_stream() -> skep_netstream::Transport {
+    let refuse = async |_| Ok(Response::builder().status(StatusCode::FORBIDDEN).body(Default::default()).unwrap());
+    skep_netstream::Transport::new(tower::service_fn(refuse))
+}
+
 fn answer(request: &Request<Body>, cluster_ip: Ipv4Addr, pod_ip: Ipv4Addr) -> Answer {
     let list = match request.uri().path() {
         "/api/v1/services" => list("v1", "ServiceList", &[service(cluster_ip)]),

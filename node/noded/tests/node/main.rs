@@ -117,7 +117,7 @@ impl Running {
         let tls = rustls::ServerConfig::builder().with_no_client_auth().with_cert_resolver(resolver);
         let mut task = tokio::spawn(skep_noded::run(
             place.options(teardown),
-            client,
+            (client, api::without_stream()),
             (tls.into(), tokio::sync::watch::channel(Default::default()).1),
             stop.clone(),
         ));
@@ -154,9 +154,12 @@ async fn journey(place: &Place) {
     let b = pod::run(&cri, &place.cgroup(), "b", &["sleep", "1000000"]).await;
     dispatched(&cri, &b).await;
     shown(place).await;
+    // The node's own Node and pods have watches of their own.
     let each_once = [
         "/api/v1/namespaces",
         "/api/v1/nodes",
+        "/api/v1/nodes",
+        "/api/v1/pods",
         "/api/v1/pods",
         "/api/v1/services",
         "/apis/discovery.k8s.io/v1/endpointslices",

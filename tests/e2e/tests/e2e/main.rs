@@ -31,6 +31,7 @@ mod node_limits;
 mod operators;
 mod pods;
 mod proxy;
+mod rollouts;
 mod room;
 mod rotation;
 mod runtime;

@@ -45,7 +45,7 @@ pub(super) async fn page(
     loop {
         let limit_read = if limit > 0 && selection.is_everything() { limit } else { READ_LEN };
         let range = Range { start: next.into(), end: end.clone(), revision, limit: limit_read, ..Range::default() };
-        let found = storage.store.range(range).await?;
+        let found = storage.store_of(served).range(range).await?;
         if let Some((key, by)) = found.kvs.iter().find_map(|kv| Some((&kv.key, encrypted_by(&kv.value)?))) {
             let key = String::from_utf8_lossy(key);
             let reason = format!("cannot decrypt {key}, which was encrypted with {by}");

@@ -54,18 +54,19 @@ pub(crate) async fn watch(
         (_, Some(version)) => WatchStart::After(version),
     };
     if matches!(start, WatchStart::Snapshot(_)) || options.resource_version.is_none() {
-        super::wait_until_fresh(storage, options.resource_version).await?;
+        super::wait_until_fresh(storage, &encoder.served, options.resource_version).await?;
     }
     if matches!(start, WatchStart::Snapshot(_)) {
         storage.cache.check_readable(&encoder.served, &selection.prefix)?;
     }
+    let shard = storage.cache.shard(&encoder.served);
     let from = match start {
         WatchStart::Snapshot(_) => None,
         WatchStart::After(version) => Some(version),
-        WatchStart::Now => Some(storage.cache.revision()),
+        WatchStart::Now => Some(storage.cache.revision(shard)),
     };
     let content_type = encoder.output.stream_type();
-    let subscription = match storage.cache.subscribe(&encoder.served, &selection.prefix, from) {
+    let subscription = match storage.cache.subscribe(&encoder.served, selection.candidates(), from) {
         Ok(subscription) => subscription,
         Err(floor) => {
             let message = format!("too old resource version: {} ({})", from.unwrap_or(0), floor.0);
@@ -76,7 +77,7 @@ pub(crate) async fn watch(
     let watcher = Watcher {
         storage: Arc::clone(storage),
         metrics: metrics::WatchMetrics::new(&encoder.served),
-        revisions: storage.cache.revisions(),
+        revisions: storage.cache.revisions(shard),
         mark_end: matches!(start, WatchStart::Snapshot(true)),
         from: from.unwrap_or(0),
         sent: 0,

@@ -4,7 +4,8 @@ use skep_registry::FieldSelector;
 
 use super::{Answer, Next};
 use crate::authz::{Action, Decision, refusal};
-use crate::request::info::{Path, RequestInfo};
+use crate::cache::NODE_NAME;
+use crate::request::info::{Path, RequestInfo, Verb};
 use crate::request::{Annotations, Call, UserInfo, negotiate};
 use crate::response::status::ApiError;
 use crate::server::Inner;
@@ -30,10 +31,10 @@ async fn resource(server: &Inner, info: &RequestInfo, call: &mut Call) -> Result
     // A list that selects a name is a request for that object.
     let selected = info.verb.is_read().then(|| call.query.selected_name()).flatten();
     let action = info.action(selected.as_deref());
-    let decision = match lists_requests_of_other_nodes(call, &action) {
-        true => Decision::NoOpinion("can only list/watch podcertificaterequests with nodeName field selector".into()),
-        false => decide(server, &call.user, &action).await?,
-    };
+    let fields = call.query.get("fieldSelector").filter(|_| matches!(info.verb, Verb::List | Verb::Watch));
+    let fields = fields.filter(|_| call.user.node().is_some()).and_then(|text| FieldSelector::parse(text).ok());
+    let node = fields.as_ref().and_then(|fields| fields.exact(NODE_NAME));
+    let decision = server.authorizers.authorize_selection(&server.writer.storage, &call.user, &action, node).await?;
     note(&call.annotations, &decision);
     check(&call.user, &action, decision)?;
     // A WebSocket starts with a GET. The permission to read must not be enough to run commands.
@@ -45,22 +46,6 @@ async fn resource(server: &Inner, info: &RequestInfo, call: &mut Call) -> Result
         call.create_refusal = authorize(server, &call.user, &action.with_verb("create")).await.err();
     }
     Ok(())
-}
-
-/// Whether a node lists or watches PodCertificateRequests without selecting its own. Authorizers do
-/// not see selectors.
-fn lists_requests_of_other_nodes(call: &Call, action: &Action<'_>) -> bool {
-    let Action::Resource {
-        verb: "list" | "watch",
-        group: "certificates.k8s.io",
-        resource: "podcertificaterequests",
-        ..
-    } = action
-    else {
-        return false;
-    };
-    let selector = call.query.get("fieldSelector").and_then(|text| FieldSelector::parse(text).ok());
-    call.user.node().is_some_and(|node| selector.is_none_or(|selector| selector.exact("spec.nodeName") != Some(node)))
 }
 
 /// Refuses an action that the user may not perform.

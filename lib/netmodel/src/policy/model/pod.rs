@@ -231,6 +231,7 @@ impl PolicyModel {
         let enforced = match subject {
             Some(subject) => subject.enforced,
             None if !self.complete => Enforcement::BOTH,
+            None if self.namespaces.get(&pod.namespace).is_some_and(|entry| entry.has_policies) => Enforcement::BOTH,
             None if self.policies.range(first..).next().is_some_and(|(name, _)| name.namespace == pod.namespace) => {
                 Enforcement::BOTH
             }

@@ -87,6 +87,7 @@ impl World {
             node_ips: &[IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))],
             failed: self.failed.as_ref(),
             is_evicted: self.is_evicted,
+            is_reachable: None,
             stop: self.stop,
             now: at(100),
         })

@@ -1,0 +1,119 @@
+//! `skep net lag`, `wait` and `service history`. They ask the API server, and need no node.
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use kube::Client;
+use serde::de::DeserializeOwned;
+use skep_netstream::report::{HistoryEntry, Lag, NodeLag, PREFIX, Wait};
+
+use super::{Printer, Text, remote, table};
+
+/// The timeout of one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Arguments of `skep net wait`.
+#[derive(clap::Args)]
+pub(super) struct WaitArgs {
+    /// The kind of object.
+    kind: Kind,
+    /// NAMESPACE/NAME, or NAME in the kubeconfig's namespace.
+    #[arg(value_name = "NAME")]
+    target: String,
+    /// Wait for the object's deletion instead.
+    #[arg(long)]
+    deleted: bool,
+    /// Give up after this many seconds, and name the nodes that are late.
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    timeout: u32,
+}
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+enum Kind {
+    /// A Service and its endpoints.
+    #[value(alias = "svc")]
+    Service,
+    /// A NetworkPolicy.
+    Policy,
+}
+
+pub(super) async fn lag(kubeconfig: Option<&Path>, out: &Printer) -> Result<ExitCode> {
+    let lag: Lag = get(&remote::client(kubeconfig).await?, "lag").await?;
+    out.rows(&lag.nodes, lag_table)
+}
+
+pub(super) async fn history(kubeconfig: Option<&Path>, out: &Printer, target: &str) -> Result<ExitCode> {
+    let client = remote::client(kubeconfig).await?;
+    let entries: Vec<HistoryEntry> = get(&client, &format!("history/{}", full_name(&client, target)?)).await?;
+    out.rows(&entries, history_table)
+}
+
+pub(super) async fn wait(kubeconfig: Option<&Path>, out: &Printer, args: &WaitArgs) -> Result<ExitCode> {
+    let (client, began) = (remote::client(kubeconfig).await?, Instant::now());
+    let (name, mut shown) = (full_name(&client, &args.target)?, None);
+    let (kind, resource) = match args.kind {
+        Kind::Service => ("Service", "services"),
+        Kind::Policy => ("NetworkPolicy", "networkpolicies"),
+    };
+    loop {
+        let waited: Wait = get(&client, &format!("wait/{resource}/{name}")).await?;
+        ensure!(waited.exists || args.deleted, "there is no {kind} {name}: pass --deleted to wait for a deletion");
+        let problem = match &waited.problem {
+            _ if waited.exists && args.deleted => "it still exists",
+            Some(problem) => problem,
+            None => return out.one(&waited, waited_text),
+        };
+        if began.elapsed() >= skep_clock::seconds(args.timeout) {
+            bail!("timed out waiting for {kind} {name}: {problem}; see skep net lag");
+        }
+        if shown.replace(problem.to_owned()).as_deref() != Some(problem) {
+            eprintln!("waiting: {problem}");
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+fn full_name(client: &Client, target: &str) -> Result<String> {
+    let (namespace, name) = target.split_once('/').unwrap_or((client.default_namespace(), target));
+    let is_name =
+        |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-.".contains(&it));
+    ensure!(is_name(namespace) && is_name(name), "invalid name {target:?}: expected NAMESPACE/NAME or NAME");
+    Ok(format!("{namespace}/{name}"))
+}
+
+async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T> {
+    let request = http::Request::get(format!("/{PREFIX}/{path}")).body(Vec::new())?;
+    let answer = tokio::time::timeout(REQUEST_TIMEOUT, client.request(request)).await;
+    answer.context("the API server is not responding")?.map_err(|error| match error {
+        kube::Error::Api(status) if status.message.contains("could not find the requested resource") => {
+            anyhow!("the API server has no network stream: it must be a Skep server newer than 0.2")
+        }
+        kube::Error::Api(status) => anyhow!(status.message),
+        error => anyhow!(error).context("ask the API server"),
+    })
+}
+
+fn lag_table(nodes: &[NodeLag]) -> Text {
+    let row = |node: &NodeLag| {
+        let lag = node.lag_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms"));
+        vec![node.name.clone(), format!("{:?}", node.state), node.revision.to_string(), lag]
+    };
+    table(&["NODE", "STATE", "REVISION", "LAG"], nodes.iter().map(row))
+}
+
+fn history_table(entries: &[HistoryEntry]) -> Text {
+    let row = |entry: &HistoryEntry| {
+        let time = entry.time.map_or_else(|| "-".to_owned(), |time| format!("{time:.3}"));
+        // Tenants choose the names of managers.
+        let manager = if entry.manager.is_empty() { "-".to_owned() } else { entry.manager.escape_debug().to_string() };
+        vec![entry.revision.to_string(), time, entry.object.clone(), manager, entry.change.escape_debug().to_string()]
+    };
+    table(&["REVISION", "TIME", "OBJECT", "MANAGER", "CHANGE"], entries.iter().map(row))
+}
+
+fn waited_text(waited: &Wait) -> Text {
+    let state = if waited.exists { "in force" } else { "removed" };
+    Text::Plain(format!("{state} on {} node{}", waited.nodes, if waited.nodes == 1 { "" } else { "s" }))
+}

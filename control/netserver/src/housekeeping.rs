@@ -1,0 +1,97 @@
+//! Periodic work: metrics, the reports of servers that are gone, and the permissions that only
+//! older nodes need.
+
+use std::sync::{Mutex, Once, PoisonError};
+use std::time::Duration;
+
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::rbac::v1::ClusterRole;
+use kube::Api;
+use kube::api::{DeleteParams, PostParams};
+use skep_netstream::report::{Lag, NodeState};
+use skep_telemetry::{Component, Sample, labels, write_metric};
+use tokio::time::{Instant, sleep};
+
+use crate::hub::Hub;
+use crate::peers::NAMESPACE;
+
+const INTERVAL: Duration = Duration::from_secs(5);
+/// A report that has not changed for this long is deleted.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(60);
+/// The role that lets nodes of Skep 0.2 and earlier watch all pods and Nodes.
+const ROLE: &str = "skep:node-network";
+/// The role loses these permissions when all nodes have followed the stream for this long. Until
+/// then, a node's upgrade can be rolled back on its own.
+const ROLLBACK_WINDOW: Duration = Duration::from_secs(3_600);
+
+/// The gauges in the text format, as of the last round.
+static GAUGES: Mutex<String> = Mutex::new(String::new());
+
+pub(crate) async fn run(hub: &Hub, client: &kube::Client) {
+    static REGISTERED: Once = Once::new();
+    let gauges = || GAUGES.lock().unwrap_or_else(PoisonError::into_inner);
+    REGISTERED.call_once(|| Component::ApiServer.registry().add_source(move |text| text.push_str(&gauges())));
+    let mut upgraded_since = Instant::now();
+    loop {
+        sleep(INTERVAL).await;
+        let (state, now) = (hub.state.lock().await, Instant::now());
+        let lag = state.plan_lag(now);
+        let stale = state.reports.iter().filter(|(_, changed)| now - **changed > REPORT_AGE_MAX);
+        let stale: Vec<String> = stale.map(|(name, _)| name.clone()).collect();
+        if state.nodes.values().any(|node| node.record.is_skep && !node.record.has_feature) {
+            upgraded_since = now;
+        }
+        drop(state);
+        *gauges() = encode(&lag);
+        for name in stale {
+            let leases = Api::<Lease>::namespaced(client.clone(), NAMESPACE);
+            if let Err(error) = leases.delete(&name, &DeleteParams::default()).await {
+                tracing::debug!(%error, name, "failed to delete a server's report");
+            }
+        }
+        if now - upgraded_since >= ROLLBACK_WINDOW {
+            upgraded_since = now;
+            if let Err(error) = restrict_nodes(client).await {
+                tracing::warn!(%error, role = ROLE, "failed to remove pods and nodes from the ClusterRole; retrying later");
+            }
+        }
+    }
+}
+
+fn encode(lag: &Lag) -> String {
+    use NodeState::{Behind, Current, Disconnected, NotReady, Unsupported};
+    let count = |state: NodeState| {
+        let count = lag.nodes.iter().filter(|node| node.state == state).count();
+        Sample::new(labels([("state", format!("{state:?}").as_str())]), count as f64)
+    };
+    let (mut text, states) = (String::new(), [Current, Behind, Disconnected, NotReady, Unsupported].map(count));
+    write_metric(&mut text, "skep_network_nodes", "gauge", "Nodes by their state in the network stream", states);
+    let slowest = lag.nodes.iter().filter_map(|node| Some((node.lag_ms?, node))).max_by(|a, b| a.0.total_cmp(&b.0));
+    let slowest = slowest.map(|(ms, node)| Sample::new(labels([("node", node.name.as_str())]), ms / 1e3));
+    let help = "Latency from a commit to its acknowledgement on the slowest node";
+    write_metric(&mut text, "skep_network_slowest_node_lag_seconds", "gauge", help, slowest);
+    text
+}
+
+/// Leaves a role alone whose automatic updates an administrator has turned off.
+async fn restrict_nodes(client: &kube::Client) -> kube::Result<()> {
+    let roles = Api::<ClusterRole>::all(client.clone());
+    let Some(before) = roles.get_opt(ROLE).await? else { return Ok(()) };
+    let automatic =
+        before.metadata.annotations.as_ref().and_then(|all| all.get("rbac.authorization.kubernetes.io/autoupdate"));
+    let mut role = before.clone();
+    for resources in role.rules.iter_mut().flatten().filter_map(|rule| rule.resources.as_mut()) {
+        resources.retain(|resource| resource != "pods" && resource != "nodes");
+    }
+    role.rules
+        .iter_mut()
+        .for_each(|rules| rules.retain(|rule| rule.resources.as_ref().is_none_or(|it| !it.is_empty())));
+    if role != before && automatic.is_none_or(|value| value != "false") {
+        roles.replace(ROLE, &PostParams::default(), &role).await?;
+        tracing::info!(role = ROLE, "all nodes follow the network stream; they can no longer read other nodes' pods");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

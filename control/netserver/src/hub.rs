@@ -1,0 +1,141 @@
+//! The state behind its lock, and the tasks that move it forward.
+
+use std::collections::HashMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, PoisonError, Weak};
+use std::time::Duration;
+
+use skep_apiserver::{ChangeFeed, ObjectChange};
+use tokio::sync::{Mutex, Notify, Semaphore, watch};
+use tokio::time::{Instant, sleep};
+
+use crate::interest::NodeId;
+use crate::record::Record;
+use crate::state::State;
+
+/// The least time between two updates of a node, for each node that follows this server. It bounds
+/// the updates of all nodes together to 10,000 a second; changes in between are coalesced.
+const PACE_PER_NODE: Duration = Duration::from_micros(100);
+/// First updates that are being sent at a time. After a restart, all nodes ask at once.
+const SYNCS_MAX: usize = 16;
+/// Network streams of one node on one server. Only the last is served; the others are those that it
+/// has not closed yet. Further ones are refused.
+#[doc(alias = "limit")]
+const NODE_STREAMS_MAX: usize = 4;
+/// Pods of one node that wait for other nodes at a time. Further ones try again.
+#[doc(alias = "limit")]
+const NODE_WAITS_MAX: usize = 256;
+/// From this size on, changes are decoded on a thread for blocking work.
+const BLOCKING_BYTES_MIN: usize = 64 << 10;
+
+pub(crate) struct Hub {
+    /// An async lock, so that thousands of streams that wait for it block no worker.
+    pub(crate) state: Mutex<State>,
+    /// The state's revision, and that of the last shared change.
+    pub(crate) revision: watch::Sender<u64>,
+    pub(crate) head: watch::Sender<u64>,
+    /// Asks for an evaluation.
+    pub(crate) moved: Notify,
+    /// Marked after each evaluation. Its receivers are the waits, and the writer of reports.
+    pub(crate) evaluated: watch::Sender<()>,
+    pub(crate) syncs: Arc<Semaphore>,
+    /// The number of streams so far.
+    pub(crate) serial: AtomicU64,
+    limits: std::sync::Mutex<HashMap<NodeId, Weak<NodeLimits>>>,
+}
+
+/// The calls that one node may have in progress.
+pub(crate) struct NodeLimits {
+    pub(crate) streams: Arc<Semaphore>,
+    pub(crate) waits: Semaphore,
+}
+
+impl Default for Hub {
+    fn default() -> Self {
+        let (state, revision, head, moved, evaluated, serial, limits) = Default::default();
+        Self { state, revision, head, moved, evaluated, serial, limits, syncs: Semaphore::new(SYNCS_MAX).into() }
+    }
+}
+
+impl Hub {
+    /// Builds a new state from the feed, and keeps it up to date. That ends all streams of the
+    /// former state. Returns if the store goes back to an earlier revision.
+    pub(crate) async fn ingest(&self, mut feed: ChangeFeed) {
+        *self.state.lock().await = State::default();
+        self.revision.send_replace(0);
+        let mut is_live = false;
+        while let Some((revision, changes)) = feed.next().await {
+            let (now, records) = (Instant::now(), decode(changes, is_live).await);
+            let mut state = self.state.lock().await;
+            state.apply(records, revision, now);
+            self.head.send_if_modified(|head| std::mem::replace(head, state.log.head) != *head);
+            drop(state);
+            self.revision.send_replace(revision);
+            self.request_evaluation();
+            is_live = true;
+        }
+    }
+
+    /// A node's limits. They last while a call holds them.
+    pub(crate) fn limits_of(&self, node: NodeId) -> Arc<NodeLimits> {
+        let mut all = self.limits.lock().unwrap_or_else(PoisonError::into_inner);
+        all.get(&node).and_then(Weak::upgrade).unwrap_or_else(|| {
+            if all.len() == all.capacity() {
+                all.retain(|_, limits| limits.strong_count() > 0);
+            }
+            let (streams, waits) = (Semaphore::new(NODE_STREAMS_MAX).into(), Semaphore::new(NODE_WAITS_MAX));
+            let limits = Arc::new(NodeLimits { streams, waits });
+            all.insert(node, Arc::downgrade(&limits));
+            limits
+        })
+    }
+
+    /// Costs nothing while nobody waits.
+    pub(crate) fn request_evaluation(&self) {
+        if self.evaluated.receiver_count() > 0 {
+            self.moved.notify_one();
+        }
+    }
+
+    /// Computes the revision that all nodes have, once for all waits.
+    pub(crate) async fn evaluate(&self) {
+        loop {
+            self.moved.notified().await;
+            let mut state = self.state.lock().await;
+            state.floor = state.plan_floor();
+            let pause = skep_clock::fraction(pace(state.nodes.len()), 1, 8);
+            drop(state);
+            self.evaluated.send_replace(());
+            sleep(pause).await;
+        }
+    }
+}
+
+/// The least time between two updates of one of `nodes`.
+pub(crate) fn pace(nodes: usize) -> Duration {
+    PACE_PER_NODE.saturating_mul(nodes.try_into().unwrap_or(u32::MAX))
+}
+
+async fn decode(changes: Vec<ObjectChange>, is_live: bool) -> Vec<Record> {
+    let bytes: usize = changes.iter().flat_map(|it| [&it.now, &it.before]).flatten().map(|json| json.len()).sum();
+    let decode = move || {
+        let decode = |change: &ObjectChange| {
+            let record = skep_supervisor::catch(|| Record::decode(change, is_live));
+            let key = &*change.key;
+            record
+                .inspect_err(
+                    |error| tracing::error!(key, %error, "failed to decode object; nodes do not get this version"),
+                )
+                .ok()?
+        };
+        changes.iter().filter_map(decode).collect()
+    };
+    if bytes < BLOCKING_BYTES_MIN {
+        return decode();
+    }
+    match tokio::task::spawn_blocking(decode).await {
+        Ok(records) => records,
+        // Panics are caught above, so the runtime is shutting down.
+        Err(_) => std::future::pending().await,
+    }
+}

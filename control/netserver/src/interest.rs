@@ -1,0 +1,415 @@
+//! The pods and policies that each node needs: its own pods, the policies that select them, and the
+//! peers in those policies. It is kept for all nodes, whichever server they follow.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::hash::Hash;
+use std::net::IpAddr;
+use std::sync::{Arc, LazyLock};
+
+use skep_netmodel::{ObjectName, PodGroup, PolicyScope};
+
+use crate::record::{Encoded, Labels};
+
+/// Distinct pod selectors in the peers of one namespace's policies, by which servers choose the
+/// pods that a node gets. For further ones, the node gets all pods of the namespace, or of the
+/// cluster if the peer selects namespaces. Verdicts are the same.
+#[doc(alias = "limit")]
+const NAMESPACE_GROUPS_MAX: usize = 128;
+/// A peer with more requirements in its selectors is widened in the same way.
+const GROUP_COST_MAX: usize = 16;
+
+/// The label that every namespace has.
+const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
+
+/// The hash of a node's name.
+pub(crate) type NodeId = u64;
+/// The name of a pod or policy.
+pub(crate) type Name = Arc<ObjectName>;
+pub(crate) type Groups = BTreeSet<Arc<PodGroup>>;
+
+pub(crate) struct PodRecord {
+    pub(crate) entry: Encoded,
+    /// The hash of its UID.
+    pub(crate) uid: u64,
+    pub(crate) node: Option<NodeId>,
+    pub(crate) labels: Arc<Labels>,
+    pub(crate) addresses: Vec<IpAddr>,
+}
+
+pub(crate) struct PolicyRecord {
+    pub(crate) entry: Encoded,
+    pub(crate) scope: PolicyScope,
+}
+
+/// What a change means for a node.
+#[derive(Clone, Debug)]
+pub(crate) enum Effect {
+    /// This pod has changed, or may have entered or left the node's view.
+    Pod(Name),
+    /// The same for a policy. The node's groups may have changed with it.
+    Policy(Name),
+    /// The node no longer needs a group, and is not told of its pods from now on.
+    Left(Arc<PodGroup>),
+    /// Any pod may have entered or left the node's view.
+    All,
+}
+
+/// Receives effects, for one node or for all of them (`None`).
+pub(crate) type Notify<'a> = &'a mut dyn FnMut(Option<NodeId>, Effect);
+
+#[derive(Default)]
+pub(crate) struct Interest {
+    pods: HashMap<Name, PodRecord>,
+    policies: HashMap<Name, Policy>,
+    namespaces: HashMap<String, Namespace>,
+    nodes: HashMap<NodeId, NodeInterest>,
+    groups: GroupIndex,
+    /// The pods that have an address in their status. The last one owns it.
+    claims: HashMap<IpAddr, Vec<Name>>,
+    /// The namespaces of each EgressAddress. Any node may become their gateway.
+    egress: HashMap<String, Vec<String>>,
+}
+
+/// The nodes that need each group, with the number of their policies that have it. Groups are
+/// indexed by their namespace; `None` has those that select namespaces by labels.
+#[derive(Default)]
+struct GroupIndex(HashMap<Option<String>, BTreeMap<Arc<PodGroup>, HashMap<NodeId, usize>>>);
+
+impl GroupIndex {
+    fn of(&self, namespace: Option<&str>) -> impl Iterator<Item = (&Arc<PodGroup>, &HashMap<NodeId, usize>)> {
+        self.0.get(&namespace.map(str::to_owned)).into_iter().flatten()
+    }
+
+    /// A policy with these groups has come to a node.
+    fn add(&mut self, groups: &Groups, node: NodeId) {
+        for group in groups {
+            let index = self.0.entry(group.namespace().map(str::to_owned)).or_default();
+            *index.entry(Arc::clone(group)).or_default().entry(node).or_default() += 1;
+        }
+    }
+
+    /// A policy with these groups has left a node.
+    fn remove(&mut self, groups: &Groups, node: NodeId, notify: Notify<'_>) {
+        for group in groups {
+            let key = group.namespace().map(str::to_owned);
+            let Some(index) = self.0.get_mut(&key) else { continue };
+            let Some(nodes) = index.get_mut(group) else { continue };
+            if decrement(nodes, &node) {
+                notify(Some(node), Effect::Left(Arc::clone(group)));
+            }
+            if nodes.is_empty() && index.remove(group).is_some() && index.is_empty() {
+                self.0.remove(&key);
+            }
+        }
+    }
+}
+
+struct Policy {
+    record: PolicyRecord,
+    groups: Groups,
+    /// The number of selected pods on each node.
+    nodes: HashMap<NodeId, usize>,
+}
+
+#[derive(Default)]
+struct Namespace {
+    /// `None` if the object does not exist.
+    labels: Option<Labels>,
+    /// Pods by their labels, so that a selector is matched once for all replicas.
+    pods: HashMap<Arc<Labels>, HashSet<Name>>,
+    policies: HashSet<Name>,
+    /// The groups of its policies, with the number of policies that have each.
+    groups: HashMap<Arc<PodGroup>, usize>,
+    /// The number of EgressAddresses that name it.
+    egress: usize,
+}
+
+#[derive(Default)]
+struct NodeInterest {
+    pods: HashSet<Name>,
+    policies: HashSet<Name>,
+}
+
+impl Interest {
+    pub(crate) fn pod(&self, name: &ObjectName) -> Option<&PodRecord> {
+        self.pods.get(name)
+    }
+
+    pub(crate) fn pod_at(&self, address: IpAddr) -> Option<&Name> {
+        self.claims.get(&address)?.last()
+    }
+
+    pub(crate) fn has_policies(&self, namespace: &str) -> bool {
+        self.namespaces.get(namespace).is_some_and(|namespace| !namespace.policies.is_empty())
+    }
+
+    /// `None` if the Namespace does not exist.
+    pub(crate) fn namespace_labels(&self, namespace: &str) -> Option<&Labels> {
+        self.namespaces.get(namespace)?.labels.as_ref()
+    }
+
+    /// A node's own pods and its policies.
+    pub(crate) fn own(&self, node: NodeId) -> (impl Iterator<Item = &Name>, impl Iterator<Item = &Name>) {
+        let own = self.nodes.get(&node);
+        (own.into_iter().flat_map(|own| &own.pods), own.into_iter().flat_map(|own| &own.policies))
+    }
+
+    /// The groups of pods that a node needs.
+    pub(crate) fn groups_of(&self, node: NodeId) -> Groups {
+        let peers = self.own(node).1.filter_map(|name| self.policies.get(name)).flat_map(|policy| &policy.groups);
+        let egress = self.egress.values().flatten().map(|namespace| Arc::new(PodGroup::of_namespace(namespace)));
+        peers.cloned().chain(egress).collect()
+    }
+
+    /// The pods with a group's labels.
+    pub(crate) fn members<'a>(&'a self, group: &'a PodGroup) -> impl Iterator<Item = &'a Name> {
+        let own = group.namespace().and_then(|name| self.namespaces.get(name));
+        let all = group.namespace().is_none().then_some(&self.namespaces).into_iter().flatten();
+        let selected = all.filter(|(name, _)| self.is_in_scope(group, name)).map(|(_, namespace)| namespace);
+        let pods = own.into_iter().chain(selected).flat_map(|namespace| &namespace.pods);
+        pods.filter(|(labels, _)| group.has_pod(labels)).flat_map(|(_, pods)| pods)
+    }
+
+    /// A pod's entry, if a node with these groups is to have it.
+    pub(crate) fn pod_for(&self, node: NodeId, groups: &Groups, name: &Name) -> Option<&Encoded> {
+        let pod = self.pods.get(name)?;
+        let has = |group: &Arc<PodGroup>| self.is_in_scope(group, &name.namespace) && group.has_pod(&pod.labels);
+        (pod.node == Some(node) || (self.is_peer(name, pod) && groups.iter().any(has))).then_some(&pod.entry)
+    }
+
+    /// The entry of a member of one of a node's groups, if the node is to have it.
+    pub(crate) fn member_entry(&self, name: &Name) -> Option<&Encoded> {
+        self.pods.get(name).filter(|pod| self.is_peer(name, pod)).map(|pod| &pod.entry)
+    }
+
+    /// A policy's entry, if a node is to have it.
+    pub(crate) fn policy_for(&self, node: NodeId, name: &Name) -> Option<&Encoded> {
+        self.policies.get(name).filter(|policy| policy.nodes.contains_key(&node)).map(|policy| &policy.record.entry)
+    }
+
+    /// The nodes with a policy in which a pod with these labels is a peer.
+    pub(crate) fn peer_nodes(&self, namespace: &str, labels: &Labels) -> HashSet<NodeId> {
+        let groups = self.groups.of(Some(namespace)).chain(self.groups.of(None));
+        let groups = groups.filter(|(group, _)| group.has_pod(labels) && self.is_in_scope(group, namespace));
+        groups.flat_map(|(_, nodes)| nodes.keys().copied()).collect()
+    }
+
+    pub(crate) fn set_namespace(&mut self, name: &str, labels: Option<Labels>, notify: Notify<'_>) {
+        let before = self.selecting(name);
+        self.namespaces.entry(name.to_owned()).or_default().labels = labels;
+        let after = self.selecting(name);
+        let changed = self.groups.of(None).filter(|(group, _)| before.contains(*group) != after.contains(*group));
+        changed.flat_map(|(_, nodes)| nodes.keys()).for_each(|node| notify(Some(*node), Effect::All));
+        self.prune(name);
+    }
+
+    pub(crate) fn set_egress(&mut self, name: &str, namespaces: Vec<String>, notify: Notify<'_>) -> bool {
+        if self.egress.get(name).map_or(namespaces.is_empty(), |former| *former == namespaces) {
+            return false;
+        }
+        namespaces.iter().for_each(|namespace| self.namespaces.entry(namespace.clone()).or_default().egress += 1);
+        for namespace in self.egress.remove(name).unwrap_or_default() {
+            self.namespaces.entry(namespace.clone()).and_modify(|namespace| namespace.egress -= 1);
+            self.prune(&namespace);
+        }
+        self.egress.extend((!namespaces.is_empty()).then(|| (name.to_owned(), namespaces)));
+        notify(None, Effect::All);
+        true
+    }
+
+    /// Returns whether the pod's entry has changed.
+    pub(crate) fn set_pod(&mut self, name: ObjectName, mut new: Option<PodRecord>, notify: Notify<'_>) -> bool {
+        let id = |pod: &PodRecord| (pod.entry.hash, pod.uid);
+        if self.pods.get(&name).map(id) == new.as_ref().map(id) {
+            return false;
+        }
+        let (name, old) =
+            self.pods.remove_entry(&name).map_or_else(|| (name.into(), None), |(it, old)| (it, Some(old)));
+        let place = |pod: &PodRecord| (pod.node, Arc::clone(&pod.labels));
+        if old.as_ref().map(place) != new.as_ref().map(place) {
+            // Added first, so that a policy that selects both versions stays with the node.
+            new.iter().for_each(|pod| self.count(&name, pod, true, notify));
+            old.iter().for_each(|pod| self.count(&name, pod, false, notify));
+        }
+        old.iter().for_each(|pod| self.unlist(&name, pod));
+        new.iter_mut().for_each(|pod| self.list(&name, pod));
+        self.claim(&name, old.as_ref(), new.as_ref(), notify);
+        old.iter().chain(&new).for_each(|pod| self.notify_pod(&name, pod, notify));
+        self.prune(&name.namespace);
+        self.pods.extend(new.map(|pod| (name, pod)));
+        true
+    }
+
+    /// Returns whether the policy's entry has changed.
+    pub(crate) fn set_policy(&mut self, name: ObjectName, new: Option<PolicyRecord>, notify: Notify<'_>) -> bool {
+        let hash = |record: &PolicyRecord| record.entry.hash;
+        if self.policies.get(&name).map(|policy| hash(&policy.record)) == new.as_ref().map(hash) {
+            return false;
+        }
+        let name = Name::new(name);
+        let old = self.policies.remove(&name);
+        old.iter().for_each(|old| self.remove_policy(&name, old, notify));
+        new.into_iter().for_each(|record| self.add_policy(&name, record, notify));
+        // Last, so that a node keeps the groups of both versions.
+        if let Some(Policy { groups, nodes, .. }) = &old {
+            nodes.keys().for_each(|node| self.groups.remove(groups, *node, notify));
+        }
+        self.prune(&name.namespace);
+        true
+    }
+
+    fn add_policy(&mut self, name: &Name, mut record: PolicyRecord, notify: Notify<'_>) {
+        let namespace = self.namespaces.entry(name.namespace.clone()).or_default();
+        namespace.policies.insert(Arc::clone(name));
+        let mut groups = Groups::new();
+        for group in std::mem::take(&mut record.scope.peers) {
+            let has_room = namespace.groups.len() < NAMESPACE_GROUPS_MAX || namespace.groups.contains_key(&group);
+            let group = Arc::new(if has_room && group.cost() <= GROUP_COST_MAX { group } else { group.widened() });
+            if groups.insert(Arc::clone(&group)) {
+                *namespace.groups.entry(group).or_default() += 1;
+            }
+        }
+        let mut nodes = HashMap::new();
+        let selected = namespace.pods.iter().filter(|(labels, _)| record.scope.selects(labels));
+        for node in selected.flat_map(|(_, pods)| pods).filter_map(|pod| self.pods.get(pod)?.node) {
+            *nodes.entry(node).or_default() += 1;
+        }
+        for &node in nodes.keys() {
+            self.nodes.entry(node).or_default().policies.insert(Arc::clone(name));
+            self.groups.add(&groups, node);
+            notify(Some(node), Effect::Policy(Arc::clone(name)));
+        }
+        self.policies.insert(Arc::clone(name), Policy { record, groups, nodes });
+    }
+
+    fn remove_policy(&mut self, name: &Name, policy: &Policy, notify: Notify<'_>) {
+        for &node in policy.nodes.keys() {
+            self.nodes.entry(node).and_modify(|own| drop(own.policies.take(name)));
+            notify(Some(node), Effect::Policy(Arc::clone(name)));
+        }
+        let namespace = self.namespaces.entry(name.namespace.clone()).or_default();
+        namespace.policies.remove(name);
+        for group in &policy.groups {
+            decrement(&mut namespace.groups, group);
+        }
+    }
+
+    /// Counts a pod, or stops counting it, in the policies that select it.
+    fn count(&mut self, name: &Name, pod: &PodRecord, is_added: bool, notify: Notify<'_>) {
+        let (Some(node), Some(namespace)) = (pod.node, self.namespaces.get(&name.namespace)) else { return };
+        for name in &namespace.policies {
+            let policy = self.policies.get_mut(name).filter(|policy| policy.record.scope.selects(&pod.labels));
+            let Some(Policy { nodes, groups, .. }) = policy else { continue };
+            let own = &mut self.nodes.entry(node).or_default().policies;
+            let is_changed = if is_added {
+                *nodes.entry(node).or_default() += 1;
+                own.insert(Arc::clone(name))
+            } else {
+                decrement(nodes, &node) && own.remove(name)
+            };
+            match (is_changed, is_added) {
+                (false, _) => continue,
+                (true, true) => self.groups.add(groups, node),
+                (true, false) => self.groups.remove(groups, node, notify),
+            }
+            notify(Some(node), Effect::Policy(Arc::clone(name)));
+        }
+    }
+
+    /// Adds a pod to its namespace and its node. Replicas share their labels.
+    fn list(&mut self, name: &Name, pod: &mut PodRecord) {
+        let namespace = self.namespaces.entry(name.namespace.clone()).or_default();
+        let replicas = namespace.pods.entry(Arc::clone(&pod.labels));
+        pod.labels = Arc::clone(replicas.key());
+        replicas.or_default().insert(Arc::clone(name));
+        if let Some(node) = pod.node {
+            self.nodes.entry(node).or_default().pods.insert(Arc::clone(name));
+        }
+    }
+
+    fn unlist(&mut self, name: &Name, pod: &PodRecord) {
+        if let Some(Namespace { pods, .. }) = self.namespaces.get_mut(&name.namespace)
+            && pods.get_mut(&pod.labels).is_some_and(|replicas| replicas.remove(name) && replicas.is_empty())
+        {
+            pods.remove(&pod.labels);
+        }
+        if let Some(node) = pod.node
+            && self.nodes.get_mut(&node).is_some_and(|own| {
+                own.pods.remove(name);
+                own.pods.is_empty() && own.policies.is_empty()
+            })
+        {
+            self.nodes.remove(&node);
+        }
+    }
+
+    /// Updates the claims to addresses, and notifies of the other pods that gain or lose one.
+    fn claim(&mut self, name: &Name, old: Option<&PodRecord>, new: Option<&PodRecord>, notify: Notify<'_>) {
+        let [old, new] = [old, new].map(|pod| pod.map_or(&[][..], |pod| &pod.addresses));
+        for address in old.iter().chain(new).filter(|address| old.contains(address) != new.contains(address)) {
+            let claims = self.claims.entry(*address).or_default();
+            claims.retain(|other| other != name);
+            let other = claims.last().cloned();
+            claims.extend(new.contains(address).then(|| Arc::clone(name)));
+            if claims.is_empty() {
+                self.claims.remove(address);
+            }
+            if let Some((other, pod)) = other.and_then(|other| self.pods.get_key_value(&other)) {
+                self.notify_pod(other, pod, notify);
+            }
+        }
+    }
+
+    fn notify_pod(&self, name: &Name, pod: &PodRecord, notify: Notify<'_>) {
+        pod.node.into_iter().for_each(|node| notify(Some(node), Effect::Pod(Arc::clone(name))));
+        if pod.addresses.is_empty() {
+            return;
+        }
+        if self.namespaces.get(&name.namespace).is_some_and(|namespace| namespace.egress > 0) {
+            return notify(None, Effect::Pod(Arc::clone(name)));
+        }
+        for node in self.peer_nodes(&name.namespace, &pod.labels) {
+            notify(Some(node), Effect::Pod(Arc::clone(name)));
+        }
+    }
+
+    /// A pod whose address a later pod has taken is no peer. Otherwise the later pod would have its
+    /// permissions on nodes that do not know the later one.
+    fn is_peer(&self, name: &Name, pod: &PodRecord) -> bool {
+        !pod.addresses.is_empty() && pod.addresses.iter().all(|address| self.pod_at(*address) == Some(name))
+    }
+
+    fn is_in_scope(&self, group: &PodGroup, namespace: &str) -> bool {
+        static NONE: LazyLock<Labels> = LazyLock::new(Labels::new);
+        match self.namespace_labels(namespace) {
+            Some(labels) if labels.contains_key(NAMESPACE_NAME) => group.has_namespace(namespace, labels),
+            // Nodes assume this label.
+            labels => {
+                let mut labels = labels.unwrap_or(&NONE).clone();
+                labels.insert(NAMESPACE_NAME.to_owned(), namespace.to_owned());
+                group.has_namespace(namespace, &labels)
+            }
+        }
+    }
+
+    /// The groups that select a namespace by its labels. None if it has no pods.
+    fn selecting(&self, name: &str) -> Groups {
+        let has_pods = self.namespaces.get(name).is_some_and(|namespace| !namespace.pods.is_empty());
+        let groups = self.groups.of(None).take_while(|_| has_pods).map(|(group, _)| group);
+        groups.filter(|group| self.is_in_scope(group, name)).cloned().collect()
+    }
+
+    fn prune(&mut self, namespace: &str) {
+        let is_unused = |it: &Namespace| it.labels.is_none() && it.pods.is_empty() && it.policies.is_empty();
+        if self.namespaces.get(namespace).is_some_and(|it| is_unused(it) && it.egress == 0) {
+            self.namespaces.remove(namespace);
+        }
+    }
+}
+
+/// Lowers a count, and removes it at zero. Returns whether it was removed.
+fn decrement<K: Hash + Eq>(counts: &mut HashMap<K, usize>, key: &K) -> bool {
+    let Some(count) = counts.get_mut(key) else { return false };
+    *count -= 1;
+    *count == 0 && counts.remove(key).is_some()
+}

@@ -1,0 +1,162 @@
+//! Decodes the watch cache's changes into what the state keeps of them. No lock is held meanwhile.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use kube::ResourceExt as _;
+use prost::Message as _;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use skep_apiserver::{FeedSource, ObjectChange};
+use skep_netmodel::{ObjectName, PolicyScope};
+use skep_netstream::report::HistoryEntry;
+use skep_netstream::v1::Entry;
+use skep_netstream::{NODE_FEATURE, Streamed, hash};
+
+use crate::history;
+use crate::interest::{PodRecord, PolicyRecord};
+use crate::peers::{self, Report};
+use crate::progress::NodeRecord;
+use crate::services::SliceRecord;
+
+pub(crate) type Labels = BTreeMap<String, String>;
+
+const fn source(group: &'static str, version: &'static str, resource: &'static str) -> FeedSource {
+    FeedSource { group, version, resource, prefix: "" }
+}
+
+/// In the order of [`Record::decode`].
+pub(crate) const SOURCES: [FeedSource; 8] = [
+    source("", "v1", "namespaces"),
+    source("", "v1", "nodes"),
+    source("", "v1", "services"),
+    source("discovery.k8s.io", "v1", "endpointslices"),
+    source("", "v1", "pods"),
+    source("networking.k8s.io", "v1", "networkpolicies"),
+    source("skep.io", "v1alpha1", "egressaddresses"),
+    FeedSource { prefix: "kube-system/", ..source("coordination.k8s.io", "v1", "leases") },
+];
+
+/// An entry as it is sent.
+#[derive(Clone, Debug)]
+pub(crate) struct Encoded {
+    pub(crate) hash: u64,
+    pub(crate) bytes: Bytes,
+}
+
+/// A change of an object.
+pub(crate) struct Record {
+    pub(crate) name: ObjectName,
+    pub(crate) revision: u64,
+    pub(crate) object: Object,
+}
+
+/// `None` stands for an object that is deleted, or on which the network does not depend.
+pub(crate) enum Object {
+    Namespace(Option<Labels>),
+    Node(Option<(Encoded, NodeRecord)>),
+    /// With its selector, which is empty if the Service gets no endpoints by it.
+    Service(Option<(Encoded, Labels)>, Option<HistoryEntry>),
+    Slice(Option<(Encoded, SliceRecord)>, Option<HistoryEntry>),
+    Pod(Option<PodRecord>),
+    Policy(Option<PolicyRecord>),
+    /// The namespaces of an EgressAddress.
+    Egress(Vec<String>),
+    ServerLease {
+        exists: bool,
+    },
+    Report(Option<Report>),
+}
+
+#[derive(Deserialize)]
+struct EgressAddress {
+    spec: EgressSpec,
+}
+
+#[derive(Deserialize)]
+struct EgressSpec {
+    namespaces: Vec<String>,
+}
+
+impl Encoded {
+    /// `None` if the entry has no value.
+    pub(crate) fn of(entry: &Entry) -> Option<Self> {
+        entry.value.is_some().then(|| Self { hash: entry.hash, bytes: entry.encode_to_vec().into() })
+    }
+}
+
+impl Record {
+    /// `None` for a Lease that does not matter here. `is_live` is false for the initial list.
+    pub(crate) fn decode(change: &ObjectChange, is_live: bool) -> Option<Self> {
+        let (namespace, name) = change.key.split_once('/').unwrap_or(("", &change.key));
+        let (name, now) = (ObjectName::new(namespace, name), change.now.as_ref());
+        let object = match change.source {
+            0 => Object::Namespace(parse::<Namespace>(now).map(|namespace| namespace.labels().clone())),
+            1 => Object::Node(parse(now).and_then(node)),
+            2 => {
+                let now = parse::<Service>(now);
+                let entry = history::of_service(change, parse(change.before.as_ref()).as_ref(), now.as_ref(), is_live);
+                Object::Service(now.and_then(service), entry)
+            }
+            3 => {
+                let now = parse::<EndpointSlice>(now);
+                let entry = history::of_slice(change, parse(change.before.as_ref()).as_ref(), now.as_ref(), is_live);
+                Object::Slice(now.and_then(|now| Some((Encoded::of(&now.entry())?, SliceRecord::of(&now)))), entry)
+            }
+            4 => Object::Pod(parse(now).and_then(pod)),
+            5 => Object::Policy(parse(now).and_then(|now: NetworkPolicy| {
+                Some(PolicyRecord { entry: Encoded::of(&now.entry())?, scope: PolicyScope::of(&now, &name)? })
+            })),
+            6 => Object::Egress(parse::<EgressAddress>(now).map(|now| now.spec.namespaces).unwrap_or_default()),
+            _ if name.name.starts_with(peers::SERVER_PREFIX) => Object::ServerLease { exists: now.is_some() },
+            _ if name.name.starts_with(peers::REPORT_PREFIX) => {
+                Object::Report(parse::<Lease>(now).map(|lease| Report::of(&lease).unwrap_or_default()))
+            }
+            _ => return None,
+        };
+        Some(Self { name, revision: change.revision, object })
+    }
+}
+
+/// The watch cache holds only objects that it has decoded itself.
+fn parse<T: DeserializeOwned>(json: Option<&Bytes>) -> Option<T> {
+    serde_json::from_slice(json?).ok()
+}
+
+fn node(node: Node) -> Option<(Encoded, NodeRecord)> {
+    let entry = Encoded::of(&node.entry())?;
+    let status = node.status.unwrap_or_default();
+    let record = NodeRecord {
+        is_ready: status.conditions.iter().flatten().any(|one| one.type_ == "Ready" && one.status == "True"),
+        has_feature: status.declared_features.iter().flatten().any(|feature| feature == NODE_FEATURE),
+        is_skep: status.node_info.is_some_and(|info| info.kubelet_version.contains("+skep")),
+    };
+    Some((entry, record))
+}
+
+fn service(service: Service) -> Option<(Encoded, Labels)> {
+    let entry = Encoded::of(&service.entry())?;
+    let spec = service.spec.filter(|spec| spec.type_.as_deref() != Some("ExternalName"));
+    let spec = spec.filter(|_| service.metadata.deletion_timestamp.is_none());
+    Some((entry, spec.and_then(|spec| spec.selector).unwrap_or_default()))
+}
+
+fn pod(pod: Pod) -> Option<PodRecord> {
+    let entry = Encoded::of(&pod.entry())?;
+    let status = pod.status.unwrap_or_default();
+    let texts = status.pod_ips.into_iter().flatten().map(|one| one.ip).chain(status.pod_ip);
+    let mut addresses: Vec<_> = texts.filter_map(|text| text.parse().ok()).collect();
+    addresses.sort_unstable();
+    addresses.dedup();
+    Some(PodRecord {
+        entry,
+        uid: hash(pod.metadata.uid.unwrap_or_default()),
+        node: pod.spec.and_then(|spec| spec.node_name).filter(|name| !name.is_empty()).map(hash),
+        labels: pod.metadata.labels.unwrap_or_default().into(),
+        addresses,
+    })
+}

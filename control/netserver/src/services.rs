@@ -1,0 +1,113 @@
+//! The Services that select a pod, and the EndpointSlices that list it.
+
+use std::collections::{BTreeSet, HashMap};
+
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use kube::ResourceExt as _;
+use skep_netmodel::ObjectName;
+use skep_netstream::hash;
+
+use crate::record::Labels;
+
+const SERVICE_NAME: &str = "kubernetes.io/service-name";
+const MANAGED_BY: (&str, &str) = ("endpointslice.kubernetes.io/managed-by", "endpointslice-controller.k8s.io");
+
+pub(crate) struct SliceRecord {
+    pub(crate) service: String,
+    /// The hashes of the UIDs of the pods that are ready and not terminating. Empty unless the
+    /// EndpointSlice controller manages the slice, because nobody else follows pods.
+    ready: Vec<u64>,
+}
+
+#[derive(Default)]
+pub(crate) struct Services {
+    selectors: HashMap<ObjectName, Labels>,
+    /// Names of Services by the [`label_key`] of their selectors' first label.
+    by_label: HashMap<u64, BTreeSet<String>>,
+    slices: HashMap<ObjectName, SliceRecord>,
+    /// The number of slices of each Service.
+    slice_counts: HashMap<ObjectName, usize>,
+    /// For each pod, the hash of the Service's name in each slice that has it as ready.
+    ready_in: HashMap<u64, Vec<u64>>,
+}
+
+impl SliceRecord {
+    pub(crate) fn of(slice: &EndpointSlice) -> Self {
+        let is_managed = slice.labels().get(MANAGED_BY.0).is_some_and(|manager| manager == MANAGED_BY.1);
+        let ready = |endpoint: &Endpoint| {
+            let conditions = endpoint.conditions.clone().unwrap_or_default();
+            let uid = endpoint.target_ref.as_ref()?.uid.as_ref().filter(|_| is_managed)?;
+            (conditions.ready != Some(false) && conditions.terminating != Some(true)).then(|| hash(uid))
+        };
+        let service = slice.labels().get(SERVICE_NAME).cloned().unwrap_or_default();
+        Self { service, ready: slice.endpoints.iter().flatten().filter_map(ready).collect() }
+    }
+}
+
+impl Services {
+    /// An empty selector removes the Service.
+    pub(crate) fn set_selector(&mut self, name: &ObjectName, selector: Labels) {
+        let key =
+            |selector: &Labels| selector.first_key_value().map(|(key, value)| label_key(&name.namespace, key, value));
+        if let Some(key) = self.selectors.remove(name).as_ref().and_then(key)
+            && self.by_label.get_mut(&key).is_some_and(|names| names.remove(&name.name) && names.is_empty())
+        {
+            self.by_label.remove(&key);
+        }
+        if let Some(key) = key(&selector) {
+            self.by_label.entry(key).or_default().insert(name.name.clone());
+            self.selectors.insert(name.clone(), selector);
+        }
+    }
+
+    /// Returns the Service that the slice belongs to, or belonged to.
+    pub(crate) fn set_slice(&mut self, name: &ObjectName, new: Option<SliceRecord>) -> Option<ObjectName> {
+        let service = |slice: &SliceRecord| ObjectName::new(&name.namespace, &slice.service);
+        let old = self.slices.remove(name);
+        if let Some(old) = &old {
+            let own = hash(&old.service);
+            for pod in &old.ready {
+                let Some(services) = self.ready_in.get_mut(pod) else { continue };
+                services.iter().position(|service| *service == own).map(|at| services.swap_remove(at));
+                if services.is_empty() {
+                    self.ready_in.remove(pod);
+                }
+            }
+            let count = self.slice_counts.remove(&service(old)).filter(|count| *count > 1);
+            self.slice_counts.extend(count.map(|count| (service(old), count - 1)));
+        }
+        let Some(new) = new else { return old.as_ref().map(service) };
+        let (own, owner) = (hash(&new.service), service(&new));
+        new.ready.iter().for_each(|pod| self.ready_in.entry(*pod).or_default().push(own));
+        *self.slice_counts.entry(owner.clone()).or_default() += 1;
+        self.slices.insert(name.clone(), new);
+        Some(owner)
+    }
+
+    /// The names of the Services that select a pod.
+    pub(crate) fn selecting<'a>(&'a self, namespace: &'a str, labels: &'a Labels) -> impl Iterator<Item = &'a String> {
+        let keys = labels.iter().map(|(key, value)| label_key(namespace, key, value));
+        keys.filter_map(|key| self.by_label.get(&key)).flatten().filter(move |name| {
+            let selector = self.selectors.get(&ObjectName::new(namespace, *name));
+            selector.is_some_and(|selector| selector.iter().all(|(key, value)| labels.get(key) == Some(value)))
+        })
+    }
+
+    pub(crate) fn has_selector(&self, namespace: &str, name: &str) -> bool {
+        self.selectors.contains_key(&ObjectName::new(namespace, name))
+    }
+
+    /// Whether a slice of a Service has a pod as ready. `uid` is the hash of its UID.
+    pub(crate) fn is_ready_in(&self, uid: u64, service: &str) -> bool {
+        self.ready_in.get(&uid).is_some_and(|services| services.contains(&hash(service)))
+    }
+
+    /// Whether a Service has a selector, but no EndpointSlice yet.
+    pub(crate) fn lacks_slices(&self, name: &ObjectName) -> bool {
+        self.selectors.contains_key(name) && !self.slice_counts.contains_key(name)
+    }
+}
+
+fn label_key(namespace: &str, key: &str, value: &str) -> u64 {
+    hash([namespace, key, value].join("\0"))
+}

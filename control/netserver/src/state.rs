@@ -1,0 +1,158 @@
+//! The network's state at one revision, and the nodes that follow it. No I/O.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use skep_netmodel::ObjectName;
+use skep_netstream::v1::{Commit, Kind};
+use skep_netstream::{Key, hash, namespace_value};
+use tokio::time::Instant;
+
+use crate::follower::Follower;
+use crate::history::History;
+use crate::interest::{Effect, Interest, NodeId};
+use crate::log::Log;
+use crate::progress::Progress;
+use crate::record::{Encoded, Object, Record};
+use crate::services::Services;
+
+#[derive(Default)]
+pub(crate) struct State {
+    /// All changes up to this revision are applied. 0 before the initial list.
+    pub(crate) revision: u64,
+    /// The revision of the last change of an entry.
+    pub(crate) changed: u64,
+    /// The revision that was in force on all live nodes at the last evaluation.
+    pub(crate) floor: u64,
+    pub(crate) log: Log,
+    pub(crate) interest: Interest,
+    pub(crate) services: Services,
+    pub(crate) history: History,
+    pub(crate) nodes: HashMap<NodeId, Progress>,
+    pub(crate) followers: HashMap<NodeId, Follower>,
+    /// The names of the API servers' own Leases.
+    pub(crate) servers: HashSet<String>,
+    /// The names of the Leases with reports, and when each last changed.
+    pub(crate) reports: HashMap<String, Instant>,
+}
+
+impl State {
+    /// Applies the changes up to `revision`.
+    pub(crate) fn apply(&mut self, records: Vec<Record>, revision: u64, now: Instant) {
+        let is_initial = self.revision == 0;
+        for record in records {
+            // Nodes have been told that they have everything up to `self.revision`.
+            let at = record.revision.max(self.revision + 1);
+            if self.apply_one(record, (at, revision), now) {
+                self.changed = self.changed.max(at);
+            }
+        }
+        self.revision = revision;
+        if is_initial {
+            // Deletions from before the list are unknown.
+            (self.log.floor, self.changed) = (revision, revision);
+        }
+    }
+
+    /// The next update of a node's stream `serial`, if the node is owed one.
+    pub(crate) fn flush(&mut self, node: NodeId, serial: u64) -> Option<(Vec<Bytes>, Commit)> {
+        let follower = self.followers.get_mut(&node).filter(|follower| follower.serial == serial)?;
+        follower.flush(node, (&self.log, &self.interest), self.revision)
+    }
+
+    /// Records an acknowledgement. Returns the age of the oldest change that it covers.
+    pub(crate) fn ack(&mut self, node: NodeId, serial: u64, revision: u64, now: Instant) -> Option<Duration> {
+        let lag = self.followers.get_mut(&node).filter(|follower| follower.serial == serial)?.ack(revision, now)?;
+        self.nodes.entry(node).and_modify(|progress| progress.lag = Some(lag));
+        Some(lag)
+    }
+
+    /// Replaces a node's stream. The node may have rebooted, so nothing is known of its kernel.
+    pub(crate) fn connect(&mut self, node: NodeId, follower: Follower) {
+        self.followers.insert(node, follower);
+        self.nodes.entry(node).and_modify(|progress| progress.known = 0);
+    }
+
+    pub(crate) fn disconnect(&mut self, node: NodeId, serial: u64) {
+        if self.followers.get(&node).is_some_and(|follower| follower.serial == serial) {
+            let known = self.in_force(node);
+            self.nodes.entry(node).and_modify(|progress| progress.known = known);
+            self.followers.remove(&node);
+        }
+    }
+
+    /// Whether another server may need this one's report.
+    pub(crate) fn has_peers(&self) -> bool {
+        self.servers.len() > 1 || self.reports.len() > 1
+    }
+
+    /// Returns whether an entry has changed. `latest` is the revision after all records.
+    fn apply_one(&mut self, Record { name, object, .. }: Record, (at, latest): (u64, u64), now: Instant) -> bool {
+        let followers = &mut self.followers;
+        let notify = &mut |node: Option<NodeId>, effect: Effect| match node {
+            Some(node) => followers.get_mut(&node).into_iter().for_each(|it| it.notify(effect.clone(), now)),
+            None => followers.values_mut().for_each(|follower| follower.notify(effect.clone(), now)),
+        };
+        match object {
+            Object::Namespace(labels) => {
+                self.interest.set_namespace(&name.name, labels, notify);
+                self.set_namespace_entry(&name.name, at, now)
+            }
+            Object::Node(node) => {
+                let ((entry, record), id) = (node.unzip(), hash(&name.name));
+                match record {
+                    Some(record) => {
+                        self.nodes.entry(id).or_insert_with(|| Progress::new(name.name.clone(), record)).record =
+                            record;
+                    }
+                    None => drop(self.nodes.remove(&id)),
+                }
+                self.log.set(Key::new(Kind::Node, name), entry, at, now)
+            }
+            Object::Service(service, change) => {
+                let (entry, selector) = service.unzip();
+                self.services.set_selector(&name, selector.unwrap_or_default());
+                self.history.set_exists(&name, entry.is_some());
+                change.into_iter().for_each(|change| self.history.push(&name, change));
+                self.log.set(Key::new(Kind::Service, name), entry, at, now)
+            }
+            Object::Slice(slice, change) => {
+                let (entry, record) = slice.unzip();
+                if let Some((service, change)) = self.services.set_slice(&name, record).zip(change) {
+                    self.history.push(&service, change);
+                }
+                self.log.set(Key::new(Kind::Slice, name), entry, at, now)
+            }
+            Object::Pod(pod) => self.interest.set_pod(name, pod, notify),
+            Object::Policy(policy) => {
+                let namespace = name.namespace.clone();
+                let is_changed = self.interest.set_policy(name, policy, notify);
+                self.set_namespace_entry(&namespace, at, now) || is_changed
+            }
+            Object::Egress(namespaces) => self.interest.set_egress(&name.name, namespaces, notify),
+            Object::ServerLease { exists } => {
+                self.servers.remove(&name.name);
+                self.servers.extend(exists.then_some(name.name));
+                false
+            }
+            Object::Report(report) => {
+                report.iter().for_each(|report| self.apply_report(report, latest, now));
+                self.reports.remove(&name.name);
+                self.reports.extend(report.map(|_| (name.name, now)));
+                false
+            }
+        }
+    }
+
+    fn set_namespace_entry(&mut self, name: &str, at: u64, now: Instant) -> bool {
+        let (key, labels) =
+            (Key::new(Kind::Namespace, ObjectName::new("", name)), self.interest.namespace_labels(name));
+        let value = labels.map(|labels| namespace_value(labels, self.interest.has_policies(name)));
+        let entry = Encoded::of(&key.entry(value, at));
+        self.log.set(key, entry, at, now)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,108 @@
+//! Waits until a change is in the kernels of the nodes that it concerns.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use skep_clock::InstantExt as _;
+use skep_netmodel::ObjectName;
+use skep_netstream::hash;
+use skep_netstream::v1::{Phase, WaitRequest};
+use tokio::time::{Instant, timeout_at};
+
+use crate::hub::Hub;
+use crate::interest::NodeId;
+use crate::state::State;
+
+/// The nodes that have to acknowledge the current state.
+pub(crate) enum Audience {
+    /// All live nodes.
+    All,
+    /// These, which may be none.
+    Only(HashSet<NodeId>),
+}
+
+/// Says who has to acknowledge a state, or why the state does not have the change yet.
+pub(crate) type Plan = Result<Audience, String>;
+
+impl Hub {
+    /// Waits until the state has `revision`, until `plan` accepts it, and until its audience has
+    /// that state.
+    ///
+    /// # Errors
+    /// After `timeout`: what had not happened, as a sentence.
+    pub(crate) async fn wait(
+        &self,
+        revision: u64,
+        timeout: Duration,
+        mut plan: impl FnMut(&State) -> Plan,
+    ) -> Result<(), String> {
+        let (deadline, mut evaluated) = (Instant::now().plus(timeout), self.evaluated.subscribe());
+        let mut revisions = self.revision.subscribe();
+        if timeout_at(deadline, revisions.wait_for(|own| *own >= revision.max(1))).await.is_err() {
+            return Err(format!("the API server has not reached revision {revision}"));
+        }
+        let (audience, revision) = loop {
+            let planned = {
+                let state = self.state.lock().await;
+                plan(&state).map(|audience| (audience, state.changed))
+            };
+            match planned {
+                Ok(planned) => break planned,
+                Err(problem) => timeout_at(deadline, evaluated.changed()).await.map(drop).map_err(|_| problem)?,
+            }
+        };
+        let mut is_first = true;
+        loop {
+            let (state, is_late) = (self.state.lock().await, Instant::now() >= deadline);
+            let late = match &audience {
+                Audience::All if state.floor >= revision => return Ok(()),
+                Audience::Only(nodes) if nodes.iter().all(|node| state.in_force(*node) >= revision) => return Ok(()),
+                _ if !is_late => None,
+                Audience::All => Some(state.late(state.live(), revision)),
+                Audience::Only(nodes) => Some(state.late(nodes.iter().copied(), revision)),
+            };
+            drop(state);
+            if let Some(late) = late {
+                return late.map_or(Ok(()), Err);
+            }
+            // The floor is not kept up to date while nobody waits.
+            if std::mem::take(&mut is_first) {
+                self.request_evaluation();
+            }
+            let _late = timeout_at(deadline, evaluated.changed()).await;
+        }
+    }
+}
+
+/// The plan for a phase of a pod on `node`. `services` are those that select it.
+pub(crate) fn plan_pod(state: &State, node: NodeId, request: &WaitRequest, services: &[String]) -> Plan {
+    let (uid, exists) = (hash(&request.uid), |it: &&String| state.services.has_selector(&request.namespace, it));
+    let mut services = services.iter().filter(exists).peekable();
+    let (is_ready, change) = match request.phase() {
+        Phase::Start => return plan_start(state, node, request),
+        _ if services.peek().is_none() => return Ok(Audience::Only(HashSet::new())),
+        Phase::Ready => (true, "do not have the pod as ready"),
+        Phase::Stop | Phase::Unspecified => (false, "still have the pod as ready"),
+    };
+    match services.find(|service| state.services.is_ready_in(uid, service) != is_ready) {
+        Some(service) => Err(format!("the EndpointSlices of Service {service} {change}")),
+        None => Ok(Audience::All),
+    }
+}
+
+fn plan_start(state: &State, node: NodeId, request: &WaitRequest) -> Plan {
+    let name = ObjectName::new(&request.namespace, &request.name);
+    let pod = state.interest.pod(&name).filter(|pod| pod.uid == hash(&request.uid) && pod.node == Some(node));
+    // No policy concerns a pod in the host's network, or one that has ended.
+    let Some(pod) = pod else { return Ok(Audience::Only(HashSet::new())) };
+    let mut nodes = state.interest.peer_nodes(&name.namespace, &pod.labels);
+    nodes.retain(|other| *other == node || state.is_live(*other));
+    let mut addresses = request.addresses.iter().filter_map(|text| text.parse::<IpAddr>().ok());
+    if nodes.iter().any(|other| *other != node) && !addresses.all(|address| pod.addresses.contains(&address)) {
+        return Err("the pod's status does not have its addresses".to_owned());
+    }
+    // In a namespace with policies, the node isolates a pod until it has the pod's entry.
+    nodes.extend(state.interest.has_policies(&name.namespace).then_some(node));
+    Ok(Audience::Only(nodes))
+}

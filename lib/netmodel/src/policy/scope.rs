@@ -1,0 +1,92 @@
+//! The pods that a NetworkPolicy concerns. A node needs a policy only if it selects one of the
+//! node's pods, and a pod of another node only if it is a peer in such a policy.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+
+use crate::ObjectName;
+use crate::identity::Labels;
+use crate::policy::group::{GroupKey, Peer, Scope};
+use crate::policy::parse::parse;
+use crate::selector::Selector;
+
+/// The subjects and the peers of a NetworkPolicy.
+#[derive(Clone, Debug)]
+pub struct PolicyScope {
+    subjects: Selector,
+    /// The pods whose identities its rules need. Rules for any address, and address blocks, need
+    /// none.
+    pub peers: BTreeSet<PodGroup>,
+}
+
+/// The pods with some labels in some namespaces.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PodGroup {
+    scope: Scope,
+    pods: Selector,
+}
+
+impl PolicyScope {
+    /// `None` if the policy's pod selector is invalid. Nodes ignore such a policy.
+    pub fn of(policy: &NetworkPolicy, name: &ObjectName) -> Option<Self> {
+        let policy = parse(policy, name, &mut Vec::new())?;
+        let rules = policy.ingress.iter().chain(&policy.egress);
+        let peers = rules.flat_map(|rule| rule.peers.iter().chain(&rule.named_peers));
+        let group = |peer: &Peer| match peer.by_identity()? {
+            Peer::Group(GroupKey::Pods { scope, pods }) => Some(PodGroup { scope, pods }),
+            _ => None,
+        };
+        let peers = peers.filter(|peer| **peer != Peer::Anyone).filter_map(group).collect();
+        Some(Self { subjects: policy.pods, peers })
+    }
+
+    /// Whether the policy selects a pod of its namespace with these labels.
+    pub fn selects(&self, labels: &Labels) -> bool {
+        self.subjects.matches(labels)
+    }
+}
+
+impl PodGroup {
+    /// All pods of a namespace.
+    pub fn of_namespace(name: &str) -> Self {
+        Self { scope: Scope::Own(name.to_owned()), pods: Selector::default() }
+    }
+
+    /// All pods of the cluster.
+    pub fn all() -> Self {
+        Self { scope: Scope::Selected(Selector::default()), pods: Selector::default() }
+    }
+
+    /// The group's only namespace. `None` if it selects namespaces by labels.
+    pub fn namespace(&self) -> Option<&str> {
+        match &self.scope {
+            Scope::Own(name) => Some(name),
+            Scope::Selected(_) => None,
+        }
+    }
+
+    /// A superset that has no selectors.
+    #[must_use]
+    pub fn widened(&self) -> Self {
+        self.namespace().map_or_else(Self::all, Self::of_namespace)
+    }
+
+    /// The number of requirements in its selectors, which is the cost of a match.
+    pub fn cost(&self) -> usize {
+        self.pods.len() + if let Scope::Selected(selector) = &self.scope { selector.len() } else { 0 }
+    }
+
+    /// Whether pods of this namespace can be members.
+    pub fn has_namespace(&self, name: &str, labels: &Labels) -> bool {
+        match &self.scope {
+            Scope::Own(own) => own == name,
+            Scope::Selected(selector) => selector.matches(labels),
+        }
+    }
+
+    /// Whether a pod in one of the group's namespaces is a member.
+    pub fn has_pod(&self, labels: &Labels) -> bool {
+        self.pods.matches(labels)
+    }
+}

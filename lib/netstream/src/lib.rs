@@ -1,0 +1,43 @@
+//! The network stream between servers and nodes (ADR 314): its protocol, and the node's side.
+//!
+//! A server reduces each Service, EndpointSlice, Node, Namespace, Pod and NetworkPolicy to an entry
+//! with the fields that the network depends on ([`Streamed`]). A node's [`Client`] keeps a
+//! [`Replica`] of the entries that concern it. The node's loops read the replica as watch events of
+//! the usual types, and mark the revisions that they have written to the kernel. The client
+//! acknowledges the lowest of these.
+//!
+//! Invariants:
+//! * an update is applied whole or not at all;
+//! * a revision is acknowledged only after every [`Reader`] has marked it, or was not affected;
+//! * no reader blocks the stream or another reader. A slow one sees only the last version of an
+//!   entry;
+//! * a replica whose digest differs from the server's is loaded again.
+//!
+//! Tasks: none; the caller runs [`Client::run`]. Channels: a `watch` channel holds the revision to
+//! acknowledge.
+
+#![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
+
+mod client;
+mod entry;
+mod fallback;
+mod object;
+mod reader;
+mod replica;
+pub mod report;
+
+pub use client::{Client, Diverged, Sink, Transport, WAIT_MAX, Waited};
+pub use entry::{Key, hash};
+pub use object::{Streamed, namespace_value};
+pub use reader::{Item, Mark, Reader};
+pub use replica::Replica;
+
+/// The feature that a Node declares (KEP-5328) if its daemon acknowledges revisions.
+pub const NODE_FEATURE: &str = "SkepNetworkStream";
+
+/// The gRPC service and its messages.
+#[allow(missing_docs, clippy::all, clippy::arithmetic_side_effects, reason = "generated")]
+pub mod v1 {
+    tonic::include_proto!("skep.network.v1");
+}

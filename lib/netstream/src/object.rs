@@ -1,0 +1,343 @@
+//! Reduces objects to the values of entries, and restores objects with those fields.
+//!
+//! A field that a node's model, DNS server, ingress proxy or service links read must be kept here.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use k8s_openapi::api::core::v1::{
+    Container, ContainerPort, Namespace, Node, NodeAddress, NodeCondition, NodeSpec, NodeStatus, Pod, PodIP, PodSpec,
+    PodStatus, Service, ServicePort, ServiceSpec, ServiceStatus,
+};
+use k8s_openapi::api::discovery::v1::{
+    Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
+};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use kube::{Resource, ResourceExt as _};
+use prost::Message as _;
+use serde::{Deserialize, Serialize};
+use skep_netmodel::{HAS_POLICIES, ObjectName};
+
+use crate::entry::{Key, hash};
+use crate::v1::{self, Entry, Kind};
+
+const SERVICE_NAME: &str = "kubernetes.io/service-name";
+const HEADLESS: &str = "service.kubernetes.io/headless";
+const PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
+const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
+/// The prefix of the annotations of a Service that nodes read.
+const SERVICE_ANNOTATIONS: &str = "service.skep.io/";
+const INTERNAL_IP: &str = "InternalIP";
+
+/// A kind of object in the stream.
+pub trait Streamed: Resource<DynamicType = ()> + Default + Send + Sync + 'static {
+    /// The kind of its entries.
+    const STREAM_KIND: Kind;
+
+    /// The value of the object's entry. `None` if the network does not depend on the object.
+    fn value(&self) -> Option<Bytes>;
+
+    /// An object with the fields in `value`, as the node with the name `node` sees it. `None` if
+    /// the value is malformed.
+    fn from_value(value: &[u8], node: &str) -> Option<Self>;
+
+    /// The object's entry, with its resource version as revision.
+    fn entry(&self) -> Entry {
+        let key = Key::new(Self::STREAM_KIND, ObjectName::new(self.namespace().unwrap_or_default(), self.name_any()));
+        let revision = self.meta().resource_version.as_deref().and_then(|text| text.parse().ok()).unwrap_or(0);
+        let time = self.annotations().get(TRIGGER_TIME).and_then(|text| text.parse::<jiff::Timestamp>().ok());
+        Entry { trigger_time_us: time.map_or(0, |time| time.as_microsecond()), ..key.entry(self.value(), revision) }
+    }
+
+    /// The object of an entry. For a deletion, it has only a name. Its UID is made of its key.
+    fn from_entry(entry: &Entry, node: &str) -> Option<Self> {
+        let mut object = entry.value.as_ref().map_or_else(|| Some(Self::default()), |it| Self::from_value(it, node))?;
+        let meta = object.meta_mut();
+        meta.uid = Some(format!("{}/{}/{}", entry.kind, entry.namespace, entry.name));
+        (meta.namespace, meta.name) = (filled(entry.namespace.clone()), Some(entry.name.clone()));
+        meta.resource_version = Some(entry.revision.to_string());
+        if let Ok(time) = jiff::Timestamp::from_microsecond(entry.trigger_time_us)
+            && entry.trigger_time_us != 0
+        {
+            object.annotations_mut().insert(TRIGGER_TIME.to_owned(), time.to_string());
+        }
+        Some(object)
+    }
+}
+
+/// The value of a Namespace's entry.
+pub fn namespace_value(labels: &BTreeMap<String, String>, has_policies: bool) -> Bytes {
+    v1::Namespace { labels: labels.clone(), has_policies }.encode_to_vec().into()
+}
+
+impl Streamed for Namespace {
+    const STREAM_KIND: Kind = Kind::Namespace;
+
+    fn value(&self) -> Option<Bytes> {
+        Some(namespace_value(self.labels(), false))
+    }
+
+    fn from_value(value: &[u8], _: &str) -> Option<Self> {
+        let v1::Namespace { labels, has_policies } = v1::Namespace::decode(value).ok()?;
+        let annotations = has_policies.then(|| [(HAS_POLICIES.to_owned(), String::new())].into());
+        Some(Self {
+            metadata: ObjectMeta { labels: Some(labels), annotations, ..Default::default() },
+            ..Self::default()
+        })
+    }
+}
+
+impl Streamed for Node {
+    const STREAM_KIND: Kind = Kind::Node;
+
+    fn value(&self) -> Option<Bytes> {
+        let (spec, status) = (self.spec.as_ref(), self.status.as_ref());
+        let addresses = status.iter().flat_map(|status| status.addresses.iter().flatten());
+        let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
+        let listed = spec.and_then(|spec| spec.pod_cidrs.clone()).filter(|cidrs| !cidrs.is_empty());
+        let node = v1::Node {
+            addresses: addresses.filter(|one| one.type_ == INTERNAL_IP).map(|one| one.address.clone()).collect(),
+            pod_cidrs: listed.unwrap_or_else(|| spec.and_then(|spec| spec.pod_cidr.clone()).into_iter().collect()),
+            is_ready: conditions.any(|one| one.type_ == "Ready" && one.status == "True"),
+        };
+        Some(node.encode_to_vec().into())
+    }
+
+    fn from_value(value: &[u8], _: &str) -> Option<Self> {
+        let v1::Node { addresses, pod_cidrs, is_ready } = v1::Node::decode(value).ok()?;
+        let addresses = addresses.into_iter().map(|address| NodeAddress { address, type_: INTERNAL_IP.to_owned() });
+        let ready = NodeCondition { type_: "Ready".to_owned(), status: "True".to_owned(), ..Default::default() };
+        let conditions = is_ready.then(|| vec![ready]);
+        Some(Self {
+            spec: Some(NodeSpec { pod_cidrs: Some(pod_cidrs), ..NodeSpec::default() }),
+            status: Some(NodeStatus { addresses: Some(addresses.collect()), conditions, ..NodeStatus::default() }),
+            ..Self::default()
+        })
+    }
+}
+
+/// The value of a Service's entry. It drops the fields that are known to be unused, so that a newer
+/// node finds those that it needs.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct ServiceValue {
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    annotations: BTreeMap<String, String>,
+    /// Seconds since the Unix epoch. The older Service keeps a contested address.
+    created: Option<i64>,
+    spec: Option<ServiceSpec>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status: Option<ServiceStatus>,
+}
+
+impl Streamed for Service {
+    const STREAM_KIND: Kind = Kind::Service;
+
+    fn value(&self) -> Option<Bytes> {
+        let kept = |all: &BTreeMap<String, String>, keeps: fn(&str) -> bool| {
+            all.iter().filter(|(key, _)| keeps(key)).map(|(key, value)| (key.clone(), value.clone())).collect()
+        };
+        let balancer = self.status.as_ref().and_then(|status| status.load_balancer.clone());
+        let value = ServiceValue {
+            labels: kept(self.labels(), |key| [HEADLESS, PROXY_NAME].contains(&key)),
+            annotations: kept(self.annotations(), |key| key.starts_with(SERVICE_ANNOTATIONS)),
+            created: self.metadata.creation_timestamp.as_ref().map(|time| time.0.as_second()),
+            spec: self.spec.clone().map(without_unused),
+            status: balancer
+                .filter(|balancer| balancer.ingress.is_some())
+                .map(|balancer| ServiceStatus { load_balancer: Some(balancer), conditions: None }),
+        };
+        serde_json::to_vec(&value).ok().map(Bytes::from)
+    }
+
+    fn from_value(value: &[u8], _: &str) -> Option<Self> {
+        let ServiceValue { labels, annotations, created, spec, status } = serde_json::from_slice(value).ok()?;
+        let creation_timestamp = created.and_then(|seconds| jiff::Timestamp::from_second(seconds).ok()).map(Time);
+        let (labels, annotations) = (Some(labels), Some(annotations));
+        Some(Self {
+            metadata: ObjectMeta { labels, annotations, creation_timestamp, ..Default::default() },
+            spec,
+            status,
+        })
+    }
+}
+
+/// Also drops values that equal the defaults that readers assume.
+fn without_unused(spec: ServiceSpec) -> ServiceSpec {
+    let unless = |value: Option<String>, default: &str| value.filter(|value| value != default);
+    let port = |port: ServicePort| ServicePort { target_port: None, protocol: unless(port.protocol, "TCP"), ..port };
+    ServiceSpec {
+        // Nodes only ask whether there is one.
+        selector: spec.selector.filter(|selector| !selector.is_empty()).map(|_| [Default::default()].into()),
+        cluster_ips: spec.cluster_ips.filter(|ips| ips != spec.cluster_ip.as_slice()),
+        ports: spec.ports.map(|ports| ports.into_iter().map(port).collect()),
+        type_: unless(spec.type_, "ClusterIP"),
+        session_affinity: unless(spec.session_affinity, "None"),
+        internal_traffic_policy: unless(spec.internal_traffic_policy, "Cluster"),
+        ip_families: None,
+        ip_family_policy: None,
+        ..spec
+    }
+}
+
+impl Streamed for EndpointSlice {
+    const STREAM_KIND: Kind = Kind::Slice;
+
+    fn value(&self) -> Option<Bytes> {
+        let labels = self.labels();
+        let ports = self.ports.iter().flatten();
+        let slice = v1::Slice {
+            service: labels.get(SERVICE_NAME).filter(|name| !name.is_empty())?.clone(),
+            is_headless: labels.contains_key(HEADLESS) || labels.contains_key(PROXY_NAME),
+            address_type: if self.address_type == "IPv4" { String::new() } else { self.address_type.clone() },
+            ports: ports.filter_map(|one| Some(port(one.name.as_ref(), one.protocol.as_ref(), one.port?))).collect(),
+            endpoints: self.endpoints.iter().flatten().filter_map(encode_endpoint).collect(),
+        };
+        Some(slice.encode_to_vec().into())
+    }
+
+    fn from_value(value: &[u8], node: &str) -> Option<Self> {
+        let v1::Slice { service, is_headless, address_type, ports, endpoints } = v1::Slice::decode(value).ok()?;
+        let headless = is_headless.then(|| (HEADLESS.to_owned(), String::new()));
+        let labels = Some([(SERVICE_NAME.to_owned(), service)].into_iter().chain(headless).collect());
+        let port = |v1::Port { name, protocol, number }| EndpointPort {
+            name: Some(name),
+            protocol: filled(protocol),
+            port: Some(number),
+            app_protocol: None,
+        };
+        let own = hash(node);
+        Some(Self {
+            metadata: ObjectMeta { labels, ..ObjectMeta::default() },
+            address_type: filled(address_type).unwrap_or_else(|| "IPv4".to_owned()),
+            ports: Some(ports.into_iter().map(port).collect()),
+            endpoints: Some(endpoints.into_iter().map(|endpoint| decode_endpoint(endpoint, node, own)).collect()),
+        })
+    }
+}
+
+/// `None` for an endpoint that gets no traffic, so that adding one changes no entry.
+fn encode_endpoint(endpoint: &Endpoint) -> Option<v1::Endpoint> {
+    let EndpointConditions { ready, serving, terminating } = endpoint.conditions.clone().unwrap_or_default();
+    if ready == Some(false) && serving == Some(false) {
+        return None;
+    }
+    let ip = match endpoint.addresses.first().and_then(|text| text.parse().ok()) {
+        Some(IpAddr::V4(ip)) => Bytes::copy_from_slice(&ip.octets()),
+        Some(IpAddr::V6(ip)) => Bytes::copy_from_slice(&ip.octets()),
+        None => Bytes::new(),
+    };
+    let EndpointHints { for_nodes, for_zones } = endpoint.hints.clone().unwrap_or_default();
+    Some(v1::Endpoint {
+        addresses: endpoint.addresses.iter().skip(usize::from(!ip.is_empty())).cloned().collect(),
+        ip,
+        // Readers take an absent `ready` as true, and then ignore `serving`.
+        ready: ready.filter(|ready| !ready),
+        serving: serving.filter(|_| ready == Some(false)),
+        terminating: terminating == Some(true),
+        node: endpoint.node_name.as_ref().map_or(0, hash),
+        hostname: endpoint.hostname.clone().unwrap_or_default(),
+        for_zones: for_zones.into_iter().flatten().map(|zone| zone.name).collect(),
+        for_nodes: for_nodes.into_iter().flatten().map(|node| node.name).collect(),
+    })
+}
+
+/// `own` is the hash of `node`.
+fn decode_endpoint(endpoint: v1::Endpoint, node: &str, own: u64) -> Endpoint {
+    let ip = endpoint.address().map(|ip| ip.to_string());
+    let v1::Endpoint { addresses, ready, serving, terminating, hostname, for_zones, for_nodes, .. } = endpoint;
+    let hints = (!for_zones.is_empty() || !for_nodes.is_empty()).then(|| EndpointHints {
+        for_zones: Some(for_zones.into_iter().map(|name| ForZone { name }).collect()),
+        for_nodes: Some(for_nodes.into_iter().map(|name| ForNode { name }).collect()),
+    });
+    Endpoint {
+        addresses: ip.into_iter().chain(addresses).collect(),
+        conditions: Some(EndpointConditions { ready, serving, terminating: Some(terminating) }),
+        node_name: (endpoint.node == own).then(|| node.to_owned()),
+        hostname: filled(hostname),
+        hints,
+        ..Endpoint::default()
+    }
+}
+
+impl v1::Endpoint {
+    /// The first address, if it is an IP address.
+    pub fn address(&self) -> Option<IpAddr> {
+        let v4 = <[u8; 4]>::try_from(&*self.ip).map(IpAddr::from);
+        v4.or_else(|_| <[u8; 16]>::try_from(&*self.ip).map(IpAddr::from)).ok()
+    }
+}
+
+impl Streamed for Pod {
+    const STREAM_KIND: Kind = Kind::Pod;
+
+    fn value(&self) -> Option<Bytes> {
+        let (spec, status) = (self.spec.as_ref()?, self.status.as_ref());
+        let has_ended = matches!(status.and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"));
+        let listed = status.into_iter().flat_map(|status| status.pod_ips.iter().flatten());
+        let mut addresses: Vec<String> = listed.map(|one| one.ip.clone()).collect();
+        if addresses.is_empty() {
+            addresses.extend(status.and_then(|status| status.pod_ip.clone()));
+        }
+        let node = spec.node_name.as_ref().filter(|name| !name.is_empty());
+        if has_ended || spec.host_network == Some(true) || (node.is_none() && addresses.is_empty()) {
+            return None;
+        }
+        let is_sidecar = |one: &&Container| one.restart_policy.as_deref() == Some("Always");
+        let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten().filter(is_sidecar));
+        let named = containers.flat_map(|one| one.ports.iter().flatten()).filter(|one| one.name.is_some());
+        let ports = named.map(|one| port(one.name.as_ref(), one.protocol.as_ref(), one.container_port)).collect();
+        Some(
+            v1::Pod { labels: self.labels().clone(), node: node.map_or(0, hash), addresses, ports }
+                .encode_to_vec()
+                .into(),
+        )
+    }
+
+    fn from_value(value: &[u8], node: &str) -> Option<Self> {
+        let pod = v1::Pod::decode(value).ok()?;
+        let port = |v1::Port { name, protocol, number }| ContainerPort {
+            name: Some(name),
+            protocol: filled(protocol),
+            container_port: number,
+            ..ContainerPort::default()
+        };
+        let ports = Some(pod.ports.into_iter().map(port).collect());
+        let (containers, node_name) =
+            (vec![Container { ports, ..Container::default() }], (pod.node == hash(node)).then(|| node.to_owned()));
+        let pod_ips = Some(pod.addresses.into_iter().map(|ip| PodIP { ip }).collect());
+        Some(Self {
+            metadata: ObjectMeta { labels: Some(pod.labels), ..ObjectMeta::default() },
+            spec: Some(PodSpec { containers, node_name, ..PodSpec::default() }),
+            status: Some(PodStatus { pod_ips, ..PodStatus::default() }),
+        })
+    }
+}
+
+impl Streamed for NetworkPolicy {
+    const STREAM_KIND: Kind = Kind::Policy;
+
+    fn value(&self) -> Option<Bytes> {
+        serde_json::to_vec(self.spec.as_ref()?).ok().map(Bytes::from)
+    }
+
+    fn from_value(value: &[u8], _: &str) -> Option<Self> {
+        Some(Self { spec: Some(serde_json::from_slice(value).ok()?), ..Self::default() })
+    }
+}
+
+fn port(name: Option<&String>, protocol: Option<&String>, number: i32) -> v1::Port {
+    let protocol = protocol.filter(|protocol| *protocol != "TCP").cloned().unwrap_or_default();
+    v1::Port { name: name.cloned().unwrap_or_default(), protocol, number }
+}
+
+fn filled(text: String) -> Option<String> {
+    (!text.is_empty()).then_some(text)
+}
+
+#[cfg(test)]
+mod tests;

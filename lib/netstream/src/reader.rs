@@ -1,0 +1,165 @@
+//! Reads a replica as watch events.
+
+use std::sync::Arc;
+
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, future};
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use kube::runtime::watcher::Event;
+use prost::Message as _;
+use skep_informer::Events;
+
+use crate::object::Streamed;
+use crate::replica::{Batch, Replica};
+use crate::v1::{Entry, Kind};
+
+/// An event of one kind, or the end of an update.
+pub enum Item {
+    /// An event of a Namespace.
+    Namespace(Event<Arc<Namespace>>),
+    /// An event of a Node.
+    Node(Event<Arc<Node>>),
+    /// An event of a Service.
+    Service(Event<Arc<Service>>),
+    /// An event of an EndpointSlice.
+    Slice(Event<Arc<EndpointSlice>>),
+    /// An event of a Pod.
+    Pod(Event<Arc<Pod>>),
+    /// An event of a NetworkPolicy.
+    Policy(Event<Arc<NetworkPolicy>>),
+    /// The events so far are a consistent state.
+    End(Mark),
+}
+
+/// The end of an update for one reader.
+pub struct Mark {
+    reader: Reader,
+    number: u64,
+    revision: u64,
+}
+
+/// A loop whose writes the node acknowledges. While it exists, the node acknowledges no revision
+/// that the loop has not marked, also while the loop restarts. Clones are the same reader.
+#[derive(Clone)]
+pub struct Reader(Arc<Registration>);
+
+struct Registration {
+    replica: Replica,
+    kinds: Vec<Kind>,
+    id: u64,
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.replica.change(|state| state.cursors.remove(&self.id));
+    }
+}
+
+impl Mark {
+    /// Records that the events before this mark are in force.
+    pub fn done(self) {
+        let Registration { replica, id, .. } = &*self.reader.0;
+        replica.change(|state| state.mark(*id, self.number, self.revision));
+    }
+}
+
+impl Replica {
+    /// A reader of some kinds that marks revisions.
+    pub fn reader(&self, kinds: &[Kind]) -> Reader {
+        self.register(kinds.to_vec(), true)
+    }
+
+    /// The events of one kind, beginning with a list. Acknowledgements do not wait for them. The
+    /// stream never ends.
+    pub fn events<K: Streamed>(&self) -> Events<K> {
+        let (replica, batches) = (self.clone(), self.register(vec![K::STREAM_KIND], false).batches());
+        let events = move |(_, batch): (Reader, Batch)| {
+            let replica = replica.clone();
+            let events = steps(batch, vec![K::STREAM_KIND]);
+            stream::iter(events).filter_map(move |(_, event)| future::ready(decode(event, replica.node())))
+        };
+        batches.flat_map(events).boxed()
+    }
+
+    fn register(&self, mut kinds: Vec<Kind>, marks: bool) -> Reader {
+        kinds.sort_unstable();
+        let id = self.change(|state| state.add_cursor(kinds.clone(), marks));
+        Reader(Arc::new(Registration { replica: self.clone(), kinds, id }))
+    }
+}
+
+impl Reader {
+    /// The items for one run of the loop, beginning with a list of each kind. Within an update,
+    /// deletions come last. The stream never ends; drop it before the next call.
+    pub fn items(&self) -> BoxStream<'static, Item> {
+        let items = |(reader, batch): (Reader, Batch)| {
+            let (number, revision, replica) = (batch.number, batch.revision, reader.0.replica.clone());
+            let events = steps(batch, reader.0.kinds.clone());
+            let events = events.filter_map(move |(kind, event)| item(kind, event, replica.node()));
+            stream::iter(events.chain([Item::End(Mark { reader, number, revision })]))
+        };
+        self.clone().batches().flat_map(items).boxed()
+    }
+
+    fn batches(self) -> BoxStream<'static, (Self, Batch)> {
+        let wake = self.0.replica.change(|state| {
+            let cursor = state.cursors.get_mut(&self.0.id)?;
+            cursor.pending = None;
+            Some(Arc::clone(&cursor.wake))
+        });
+        let next = |(reader, wake): (Self, Arc<tokio::sync::Notify>)| async move {
+            loop {
+                let batch = reader.0.replica.state().take(reader.0.id);
+                match batch {
+                    Some(batch) => return Some(((reader.clone(), batch), (reader, wake))),
+                    None => wake.notified().await,
+                }
+            }
+        };
+        stream::unfold((self, wake.unwrap_or_default()), next).boxed()
+    }
+}
+
+/// The events of a batch, with their kinds. Entries are decoded on demand, because all objects of a
+/// list would dominate the daemon's memory.
+fn steps(batch: Batch, kinds: Vec<Kind>) -> impl Iterator<Item = (i32, Event<Entry>)> + Send {
+    let Batch { is_list, applied, deleted, revision, .. } = batch;
+    let listed: Vec<i32> = kinds.into_iter().filter(|_| is_list).map(i32::from).collect();
+    let apply = if is_list { Event::InitApply } else { Event::Apply };
+    let applied = applied.into_iter().filter_map(move |(kind, entry)| Some((kind, apply(Entry::decode(entry).ok()?))));
+    let deleted = deleted.into_iter().map(move |key| (key.kind, Event::Delete(key.entry(None, revision))));
+    let begun = listed.clone().into_iter().map(|kind| (kind, Event::Init));
+    begun.chain(applied).chain(deleted).chain(listed.into_iter().map(|kind| (kind, Event::InitDone)))
+}
+
+fn item(kind: i32, event: Event<Entry>, node: &str) -> Option<Item> {
+    match Kind::try_from(kind).ok()? {
+        Kind::Unspecified => None,
+        Kind::Namespace => decode(event, node).map(Item::Namespace),
+        Kind::Node => decode(event, node).map(Item::Node),
+        Kind::Service => decode(event, node).map(Item::Service),
+        Kind::Slice => decode(event, node).map(Item::Slice),
+        Kind::Pod => decode(event, node).map(Item::Pod),
+        Kind::Policy => decode(event, node).map(Item::Policy),
+    }
+}
+
+fn decode<K: Streamed>(event: Event<Entry>, node: &str) -> Option<Event<Arc<K>>> {
+    let object = |entry: Entry| {
+        let object = K::from_entry(&entry, node);
+        if object.is_none() {
+            let (kind, Entry { namespace, name, .. }) = (K::kind(&()), entry);
+            tracing::error!(%kind, namespace, name, "failed to decode an entry of the network stream; ignoring it");
+        }
+        object.map(Arc::new)
+    };
+    match event {
+        Event::Apply(entry) => object(entry).map(Event::Apply),
+        Event::Delete(entry) => object(entry).map(Event::Delete),
+        Event::Init => Some(Event::Init),
+        Event::InitApply(entry) => object(entry).map(Event::InitApply),
+        Event::InitDone => Some(Event::InitDone),
+    }
+}

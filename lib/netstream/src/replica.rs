@@ -1,0 +1,230 @@
+//! A node's copy of its entries, and the changes that each reader has yet to see.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use prost::Message as _;
+use skep_netmodel::ObjectName;
+use tokio::sync::{Notify, watch};
+
+use crate::client::{Diverged, Sink};
+use crate::entry::Key;
+use crate::v1::{Commit, Entry, Hashes, Kind};
+
+/// A reader with this many more pending keys than there are entries gets a new list instead.
+const PENDING_EXCESS_MAX: usize = 1_024;
+
+/// A node's copy of the entries that concern it. Clones share it.
+#[derive(Clone)]
+pub struct Replica(Arc<Shared>);
+
+struct Shared {
+    node: String,
+    state: Mutex<State>,
+    /// The revision that all readers have marked.
+    marked: watch::Sender<u64>,
+}
+
+#[derive(Default)]
+pub(crate) struct State {
+    entries: BTreeMap<Key, Held>,
+    /// `None` before the first update, and 0 if the entries are not from the stream.
+    revision: Option<u64>,
+    /// Whether the next stream must begin with a snapshot.
+    has_diverged: bool,
+    digest: u64,
+    pub(crate) cursors: HashMap<u64, Cursor>,
+    next_cursor: u64,
+}
+
+struct Held {
+    hash: u64,
+    encoded: Bytes,
+}
+
+/// The position of a reader.
+pub(crate) struct Cursor {
+    kinds: Vec<Kind>,
+    /// The keys that have changed. `None` if the reader needs a list.
+    pub(crate) pending: Option<BTreeSet<Key>>,
+    /// Whether acknowledgements wait for this reader.
+    marks: bool,
+    /// The number of batches that the reader has taken, and the number of the last marked one.
+    taken: u64,
+    done: u64,
+    /// The revision in the kernel while the reader is not settled.
+    marked: u64,
+    pub(crate) wake: Arc<Notify>,
+}
+
+/// The changes since a reader's last batch.
+pub(crate) struct Batch {
+    /// Whether it has all entries of the reader's kinds.
+    pub(crate) is_list: bool,
+    /// Encoded entries with their kinds, sorted by key.
+    pub(crate) applied: Vec<(i32, Bytes)>,
+    /// In reverse order, so that policies go before their peers.
+    pub(crate) deleted: Vec<Key>,
+    pub(crate) number: u64,
+    pub(crate) revision: u64,
+}
+
+impl Cursor {
+    fn is_settled(&self) -> bool {
+        self.pending.as_ref().is_some_and(BTreeSet::is_empty) && self.done == self.taken
+    }
+
+    fn wants(&self, key: &Key) -> bool {
+        self.kinds.iter().any(|kind| i32::from(*kind) == key.kind)
+    }
+}
+
+impl Replica {
+    /// An empty replica for the node with this name. Readers get nothing before the first update.
+    pub fn new(node: &str) -> Self {
+        Self(Arc::new(Shared { node: node.to_owned(), state: Mutex::default(), marked: watch::Sender::default() }))
+    }
+
+    pub(crate) fn node(&self) -> &str {
+        &self.0.node
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the state, and publishes the revision that all readers have marked.
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state();
+        let changed = change(&mut state);
+        let unsettled = state.cursors.values().filter(|cursor| cursor.marks && !cursor.is_settled());
+        let marked = unsettled.map(|cursor| cursor.marked).fold(state.revision.unwrap_or(0), u64::min);
+        self.0.marked.send_if_modified(|held| std::mem::replace(held, marked) != marked);
+        changed
+    }
+
+    /// Applies entries from another source than the stream. With `is_all`, all others are dropped.
+    pub(crate) fn load(&self, entries: &[Entry], is_all: bool) {
+        let none = is_all.then(Hashes::default);
+        let commit = Commit { retain_shared: none.clone(), retain_private: none, ..Commit::default() };
+        let encoded = entries.iter().map(|entry| (entry.clone(), entry.encode_to_vec().into()));
+        self.change(|state| state.apply(state.plan(encoded, &commit), 0));
+    }
+}
+
+impl Sink for Replica {
+    fn position(&self) -> (u64, u64) {
+        let state = self.state();
+        if state.has_diverged { (0, 0) } else { (state.revision.unwrap_or(0), state.digest) }
+    }
+
+    fn apply(&self, entries: Vec<Bytes>, commit: &Commit) -> Result<(), Diverged> {
+        // A copy, because a slice would keep the whole message allocated.
+        let decode = |encoded: &Bytes| Some((Entry::decode(encoded.clone()).ok()?, Bytes::copy_from_slice(encoded)));
+        let entries = entries.iter().map(decode).collect::<Option<Vec<_>>>();
+        self.change(|state| {
+            let changes = entries.map(|entries| state.plan(entries, commit));
+            let changes = changes.filter(|changes| state.digest_after(changes) == commit.digest);
+            state.has_diverged = changes.is_none();
+            state.apply(changes.ok_or(Diverged)?, commit.revision);
+            Ok(())
+        })
+    }
+
+    fn marked(&self) -> watch::Receiver<u64> {
+        self.0.marked.subscribe()
+    }
+}
+
+/// New entries by key. `None` drops one.
+type Changes = HashMap<Key, Option<Held>>;
+
+impl State {
+    fn plan(&self, entries: impl IntoIterator<Item = (Entry, Bytes)>, commit: &Commit) -> Changes {
+        let mut changes = Changes::new();
+        for (Entry { kind, namespace, name, value, hash, .. }, encoded) in entries {
+            changes.insert(Key { kind, name: ObjectName { namespace, name } }, value.map(|_| Held { hash, encoded }));
+        }
+        for (is_shared, retain) in [(true, &commit.retain_shared), (false, &commit.retain_private)] {
+            let Some(retain) = retain else { continue };
+            let retain: HashSet<u64> = retain.hashes.iter().copied().collect();
+            for (key, held) in &self.entries {
+                if key.is_shared() == is_shared && !retain.contains(&held.hash) {
+                    changes.entry(key.clone()).or_default();
+                }
+            }
+        }
+        changes.retain(|key, new| self.entries.get(key).map(|held| held.hash) != new.as_ref().map(|new| new.hash));
+        changes
+    }
+
+    fn digest_after(&self, changes: &Changes) -> u64 {
+        let hash = |held: Option<&Held>| held.map_or(0, |held| held.hash);
+        changes.iter().filter(|(key, _)| key.is_shared()).fold(self.digest, |digest, (key, new)| {
+            digest.wrapping_sub(hash(self.entries.get(key))).wrapping_add(hash(new.as_ref()))
+        })
+    }
+
+    fn apply(&mut self, changes: Changes, revision: u64) {
+        self.digest = self.digest_after(&changes);
+        let before = self.revision.replace(revision).unwrap_or(0);
+        for cursor in self.cursors.values_mut() {
+            if revision < before {
+                // The store was restored. Marks from before say nothing about the new revisions.
+                (cursor.pending, cursor.marked, cursor.done) = (None, 0, cursor.taken);
+            } else if cursor.is_settled() {
+                cursor.marked = before;
+            }
+            let wanted: Vec<&Key> = changes.keys().filter(|key| cursor.wants(key)).collect();
+            if let Some(pending) = &mut cursor.pending {
+                pending.extend(wanted.into_iter().cloned());
+            }
+            cursor.pending.take_if(|pending| pending.len() > self.entries.len() + PENDING_EXCESS_MAX);
+            if cursor.pending.as_ref().is_none_or(|pending| !pending.is_empty()) {
+                cursor.wake.notify_one();
+            }
+        }
+        for (key, new) in changes {
+            match new {
+                Some(held) => self.entries.insert(key, held),
+                None => self.entries.remove(&key),
+            };
+        }
+    }
+
+    /// Adds a reader of some kinds, and returns its ID.
+    pub(crate) fn add_cursor(&mut self, kinds: Vec<Kind>, marks: bool) -> u64 {
+        self.next_cursor += 1;
+        let cursor = Cursor { kinds, pending: None, marks, taken: 0, done: 0, marked: 0, wake: Arc::default() };
+        self.cursors.insert(self.next_cursor, cursor);
+        self.next_cursor
+    }
+
+    /// A reader's next batch, if there is one.
+    pub(crate) fn take(&mut self, id: u64) -> Option<Batch> {
+        let (revision, cursor) = (self.revision?, self.cursors.get_mut(&id)?);
+        let pending = cursor.pending.replace(BTreeSet::new());
+        let encoded = |(key, held): (&Key, &Held)| (key.kind, held.encoded.clone());
+        let (is_list, applied, deleted) = match pending {
+            None => (true, self.entries.iter().filter(|(key, _)| cursor.wants(key)).map(encoded).collect(), Vec::new()),
+            Some(keys) if keys.is_empty() => return None,
+            Some(keys) => {
+                let applied = keys.iter().filter_map(|key| self.entries.get_key_value(key)).map(encoded).collect();
+                (false, applied, keys.into_iter().rev().filter(|key| !self.entries.contains_key(key)).collect())
+            }
+        };
+        cursor.taken += 1;
+        Some(Batch { is_list, applied, deleted, number: cursor.taken, revision })
+    }
+
+    /// Records that a reader has written its batch `number`, which had `revision`.
+    pub(crate) fn mark(&mut self, id: u64, number: u64, revision: u64) {
+        if let Some(cursor) = self.cursors.get_mut(&id).filter(|cursor| number > cursor.done) {
+            (cursor.done, cursor.marked) = (number, revision);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
