@@ -1,11 +1,13 @@
 //! Type parameters and configuration for openraft.
 
-use std::io;
+use std::fmt;
+use std::fs::File;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use openraft::type_config::alias;
 use serde::{Deserialize, Serialize};
 use skep_store::{Lease, LeaseOp, Refusal, Revision, Txn, TxnResult};
 
@@ -19,17 +21,15 @@ openraft::declare_raft_types!(
         R = Response,
         NodeId = NodeId,
         Node = openraft::BasicNode,
-        SnapshotData = std::fs::File,
 );
 
-pub(crate) type Raft = openraft::Raft<Config>;
-pub(crate) type Entry = openraft::Entry<Config>;
-pub(crate) type LogId = openraft::LogId<NodeId>;
-pub(crate) type Vote = openraft::Vote<NodeId>;
-pub(crate) type Membership = openraft::StoredMembership<NodeId, openraft::BasicNode>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<NodeId, openraft::BasicNode>;
-pub(crate) type Metrics = openraft::RaftMetrics<NodeId, openraft::BasicNode>;
-pub(crate) type StorageError = openraft::StorageError<NodeId>;
+pub(crate) type Entry = alias::EntryOf<Config>;
+pub(crate) type LogId = alias::LogIdOf<Config>;
+pub(crate) type Vote = alias::VoteOf<Config>;
+pub(crate) type Membership = alias::StoredMembershipOf<Config>;
+pub(crate) type Snapshot = alias::SnapshotOf<Config, File>;
+pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<Config>;
+pub(crate) type Metrics = openraft::RaftMetrics<Config>;
 
 /// The data of a Raft entry. Only the command is stored and sent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -52,6 +52,13 @@ impl Payload {
         if let Some(logged) = &self.logged.0 {
             logged.store(true, Ordering::Release);
         }
+    }
+}
+
+/// openraft logs entries. Their values may be secrets.
+impl fmt::Display for Payload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "command of {} bytes", self.command.bytes())
     }
 }
 
@@ -133,6 +140,10 @@ pub(crate) fn raft_config(timing: &Timing, is_alone: bool) -> openraft::Config {
         // The `election` module sends heartbeats and starts elections.
         enable_heartbeat: false,
         enable_elect: false,
+        // Without a pre-vote, a restarted leader would depose its successor.
+        enable_leader_restore: Some(false),
+        // Followers get an entry while the leader syncs it.
+        broadcast_submitted_on_append: Some(true),
         // openraft uses this as the leader lease.
         election_timeout_max: lease_ms,
         election_timeout_min: lease_ms - 1,
@@ -146,13 +157,4 @@ pub(crate) fn raft_config(timing: &Timing, is_alone: bool) -> openraft::Config {
         purge_batch_size: 64,
         ..openraft::Config::default()
     }
-}
-
-/// Converts a disk error for Raft.
-pub(crate) fn storage_error(
-    subject: openraft::ErrorSubject<NodeId>,
-    verb: openraft::ErrorVerb,
-    source: io::Error,
-) -> StorageError {
-    StorageError::from_io_error(subject, verb, source)
 }

@@ -1,21 +1,24 @@
-//! Heartbeats and elections. openraft has both, but its candidates increment the term before they
-//! request votes. A member that was partitioned would then return with a higher term and depose the
-//! leader. Here a member first asks whether a majority would vote for it (pre-vote, section 9.6 of
-//! Ongaro's Raft thesis). Members that still hear from the leader refuse.
+//! Heartbeats and elections. openraft has both, but members of Skep 0.2 do not know its pre-vote,
+//! and its timeouts are not reproducible in simulations. Without a pre-vote, a member that was
+//! partitioned would return with a higher term and depose the leader. A member first asks whether a
+//! majority would vote for it (pre-vote, section 9.6 of Ongaro's Raft thesis). Members that still
+//! hear from the leader refuse.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::storage::RaftLogStorage;
 use skep_clock::fraction;
 use skep_telemetry::{Component, Counter, Labels};
 use tokio::time::Instant;
 
 use crate::NodeId;
-use crate::config::{LogId, StorageError, Timing};
+use crate::config::{LogId, Timing};
 use crate::log::Log;
 use crate::message::Request;
 use crate::running::Running;
@@ -57,7 +60,7 @@ pub(crate) async fn run(running: Arc<Running>) {
         tokio::time::sleep(if rest.is_zero() { heartbeat } else { rest.min(heartbeat) }).await;
         let (is_leader, now, voters) = {
             let metrics = running.raft.metrics();
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             let voters = metrics.membership_config.membership().get_joint_config().clone();
             (metrics.state.is_leader(), metrics.current_leader, voters)
         };
@@ -73,7 +76,7 @@ pub(crate) async fn run(running: Arc<Running>) {
             attempts += 1;
             election_timeout = self::election_timeout(&running, attempts);
             running.contact.touch();
-            running.raft.trigger().elect().await
+            running.raft.trigger().elect(false).await
         } else {
             Ok(())
         };
@@ -120,14 +123,14 @@ fn is_majority(group: &BTreeSet<NodeId>, voters: &[BTreeSet<NodeId>]) -> bool {
 }
 
 /// Whether this member would vote for a candidate whose log ends with `last`.
-pub(crate) async fn would_vote(running: &Running, last: Option<LogId>) -> Result<bool, StorageError> {
+pub(crate) async fn would_vote(running: &Running, last: Option<LogId>) -> io::Result<bool> {
     // A leader counts as live only while it hears from a majority.
-    let acknowledged = running.raft.metrics().borrow().millis_since_quorum_ack.map(Duration::from_millis);
+    let acknowledged = running.metrics(|it| it.last_quorum_acked.map(|at| openraft::Instant::elapsed(&*at)));
     let heard = running.contact.age().min(acknowledged.unwrap_or(Duration::MAX));
     Ok(heard >= running.timing.lease() && last >= last_log_id(running).await?)
 }
 
-async fn last_log_id(running: &Running) -> Result<Option<LogId>, StorageError> {
+async fn last_log_id(running: &Running) -> io::Result<Option<LogId>> {
     Ok(Log::new(running.state.db().clone()).get_log_state().await?.last_log_id)
 }
 

@@ -9,9 +9,8 @@ use std::fmt::Write;
 use std::io::Read;
 
 use bytes::Bytes;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteResponse};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftSnapshotBuilder, RaftStateMachine};
-use openraft::testing::log_id;
 use openraft::{BasicNode, EntryPayload};
 use rocksdb::IteratorMode;
 use serde::Serialize;
@@ -22,10 +21,10 @@ use skep_store::{
 };
 
 use crate::Options;
-use crate::config::{Command, Entry, Payload, Response, Vote};
+use crate::config::{Command, Config, Entry, LogId, Payload, Response, Vote};
 use crate::db::{LOG, META, STATE, decode, encode};
 use crate::log::Log;
-use crate::message::{Change, Chunk, Done, Failure, Order, Received, Request};
+use crate::message::{Appended, Change, Chunk, Done, Failure, Order, Received, Request};
 use crate::open::open_database;
 
 /// Named encodings, in hexadecimal.
@@ -60,6 +59,10 @@ fn end() -> Option<Bytes> {
 
 fn put(key: &'static str, lease: i64) -> Txn {
     Txn { success: vec![Op::Put { key: key.into(), value: "value".into(), lease }], ..Txn::default() }
+}
+
+fn log_id(term: u64, node_id: u64, index: u64) -> LogId {
+    openraft::testing::log_id::<Config>(term, node_id, index)
 }
 
 fn entry(index: u64, command: Command) -> Entry {
@@ -104,7 +107,7 @@ fn requests(examples: &mut Examples) {
     let entries = vec![entry(4, Command::Compact(5))];
     let requests = [
         Request::Append(AppendEntriesRequest { vote, prev_log_id: last_log_id, entries, leader_commit: None }),
-        Request::Vote(VoteRequest::new(Vote::new(3, 1), last_log_id)),
+        Request::Vote(Vote::new(3, 1), last_log_id),
         Request::PreVote(last_log_id),
         Request::Snapshot(Chunk { vote, last_log_id, size: 5, offset: 4, data: "data".into() }),
         Request::Campaign,
@@ -118,14 +121,10 @@ fn requests(examples: &mut Examples) {
     let changes = [Change::Add(1, address()), Change::Move(1, address()), Change::Remove(1), Change::HandOver(Some(1))];
     examples.values("change", changes);
 
-    let appended = [
-        AppendEntriesResponse::Success,
-        AppendEntriesResponse::PartialSuccess(last_log_id),
-        AppendEntriesResponse::Conflict,
-        AppendEntriesResponse::HigherVote(vote),
-    ];
+    let appended =
+        [Appended::Success, Appended::PartialSuccess(last_log_id), Appended::Conflict, Appended::HigherVote(vote)];
     examples.values("appended", appended);
-    examples.values("voted", [VoteResponse { vote, vote_granted: false, last_log_id }]);
+    examples.values("voted", [VoteResponse::<Config> { vote, vote_granted: false, last_log_id }]);
     examples.values("received", [Received { vote, len: 3, is_installed: false }]);
 }
 
@@ -183,7 +182,7 @@ async fn database(examples: &mut Examples) {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = open_database(&Options::new(dir.path(), 7)).unwrap();
     let nodes = BTreeMap::from([(1, BasicNode::new("voter:1")), (7, BasicNode::new("learner:1"))]);
-    let membership = openraft::Membership::new(vec![BTreeSet::from([1])], nodes);
+    let membership = openraft::Membership::new(vec![BTreeSet::from([1])], nodes).unwrap();
     let delete = Txn { success: vec![Op::Delete { start: "gone".into(), end: None }], ..Txn::default() };
     let entries = [
         Entry { log_id: log_id(2, 1, 0), payload: EntryPayload::Blank },
@@ -199,7 +198,7 @@ async fn database(examples: &mut Examples) {
     log.save_vote(&Vote::new_committed(2, 1)).await.unwrap();
     log.blocking_append(entries.clone()).await.unwrap();
     log.purge(entries[0].log_id).await.unwrap();
-    opened.machine.apply(entries).await.unwrap();
+    opened.machine.apply_all(entries.into()).await.unwrap();
     for family in [LOG, META, STATE] {
         for row in db.rocks().iterator_cf(db.family(family), IteratorMode::Start) {
             let (key, value) = row.unwrap();

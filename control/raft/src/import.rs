@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 
-use openraft::CommittedLeaderId;
+use openraft::vote::leader_id_adv::CommittedLeaderId;
 use rocksdb::WriteBatch;
 use skep_store::{Header, Position, Record};
 
@@ -65,8 +65,8 @@ fn write(
         Ok(())
     })?;
     // Pretend that the log was purged after a snapshot.
-    let log_id = LogId::new(CommittedLeaderId::new(1, node_id), 1);
-    let members = openraft::Membership::new(vec![BTreeSet::from([node_id])], ());
+    let log_id = LogId::new(CommittedLeaderId { term: 1, node_id }, 1);
+    let members = openraft::Membership::new_with_defaults(vec![BTreeSet::from([node_id])], []);
     let applied = Applied { header, log_id: Some(log_id), membership: Membership::new(Some(log_id), members) };
     db.put_meta(&mut batch, db::APPLIED, &applied);
     db.put_meta(&mut batch, db::PURGED, &log_id);

@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use openraft::EntryPayload;
+use openraft::async_runtime::WatchReceiver as _;
 use rocksdb::{Direction, IteratorMode};
 use skep_store::{Error, Header, Memory, Range, RangeResult, StateMachine, StoreError, WatchBatch, WatchLogLimits};
 
@@ -27,8 +28,8 @@ pub struct EntryId {
     pub index: u64,
 }
 
-impl From<LogId> for EntryId {
-    fn from(id: LogId) -> EntryId {
+impl EntryId {
+    fn of(id: LogId) -> EntryId {
         EntryId { term: id.leader_id.term, leader: id.leader_id.node_id, index: id.index }
     }
 }
@@ -46,7 +47,7 @@ pub struct LogEntry {
     pub id: EntryId,
     /// The encoded entry, including the ID.
     pub bytes: Vec<u8>,
-    payload: EntryPayload<crate::config::Config>,
+    payload: openraft::type_config::alias::EntryPayloadOf<crate::config::Config>,
 }
 
 /// A member's view of the cluster, and its applied state.
@@ -77,17 +78,18 @@ impl Store {
     pub fn inspect(&self) -> Result<MemberState, StoreError> {
         let running = self.running()?;
         let database = running.state.db();
-        let vote: Vote = database.meta(db::VOTE).map_err(failed)?.unwrap_or_default();
+        let vote = database.meta(db::VOTE).map_err(failed)?.unwrap_or_else(|| Vote::new(0, 0));
         let applied: Applied = database.meta(db::APPLIED).map_err(failed)?.unwrap_or_default();
         let metrics = running.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         Ok(MemberState {
             vote: (vote.leader_id.term, vote.leader_id.node_id),
-            is_elected: vote.committed,
+            // A leader stores its own vote as not committed.
+            is_elected: vote.committed || (metrics.state.is_leader() && metrics.vote.leader_id == vote.leader_id),
             is_leader: metrics.state.is_leader(),
             voters: metrics.membership_config.membership().get_joint_config().clone(),
             last_index: metrics.last_log_index,
-            applied: applied.log_id.map(EntryId::from),
+            applied: applied.log_id.map(EntryId::of),
             header: applied.header,
         })
     }
@@ -127,7 +129,7 @@ impl Store {
         let entries = rows.map(|row| {
             let bytes = row.map_err(io_error)?.1.into_vec();
             let entry: Entry = decode(&bytes)?;
-            Ok(LogEntry { id: entry.log_id.into(), bytes, payload: entry.payload })
+            Ok(LogEntry { id: EntryId::of(entry.log_id), bytes, payload: entry.payload })
         });
         entries.collect::<io::Result<_>>().map_err(failed)
     }

@@ -16,8 +16,8 @@
 //! Tasks: Raft's own, and those of `open::run`. One submits proposals to Raft (queue of 1024) and
 //! requests snapshots, one fetches read indexes (1024), one sends heartbeats and starts elections,
 //! one expires leases and enforces the quota, and one forwards writes to the leader (1024). With
-//! peers, one serves their requests and one reconciles the membership. Disk work runs on tokio's
-//! blocking threads.
+//! peers, one serves their requests, one reconciles the membership, and one syncs the log (64).
+//! Disk work runs on tokio's blocking threads.
 
 #![forbid(unsafe_code)]
 

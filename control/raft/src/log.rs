@@ -7,13 +7,13 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use openraft::storage::{LogFlushed, LogState, RaftLogReader, RaftLogStorage};
-use openraft::{EntryPayload, ErrorSubject, ErrorVerb, OptionalSend};
+use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use openraft::{EntryPayload, OptionalSend};
 use rocksdb::{Direction, IteratorMode, WriteBatch};
 use skep_telemetry::{Component, Histogram, Labels};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
-use crate::config::{Config, Entry, LogId, StorageError, Vote, storage_error};
+use crate::config::{Config, Entry, LogId, NodeId, Vote};
 use crate::db::{self, Db, LOG, blocking, decode, encode, io_error};
 use crate::state::{State, Tip};
 
@@ -22,6 +22,11 @@ const READ_BYTES_MAX: usize = 4 << 20;
 /// The number and size of entries kept in memory, besides those of the last append.
 const RECENT_LEN_MAX: usize = 8;
 const RECENT_BYTES_MAX: usize = 1 << 20;
+
+/// A smaller append only copies to memory, which takes less time than a switch of threads.
+const INLINE_BYTES_MAX: usize = 64 << 10;
+/// Appends that may wait for a sync. Raft waits beyond this.
+const SYNCS_MAX: usize = 64;
 
 /// Uses etcd's metric name, so that existing alerts work.
 static SYNC: LazyLock<Histogram> = LazyLock::new(|| {
@@ -40,6 +45,10 @@ pub(crate) struct Log {
     recent: Arc<Mutex<Recent>>,
     /// The applied state. Entries are purged only after they are applied.
     applied: Option<watch::Receiver<Tip>>,
+    /// The appends that wait for a sync. `None` if each append syncs before it returns.
+    syncs: Option<mpsc::Sender<IOFlushed<Config>>>,
+    /// This member, if it replicates entries before it has synced them.
+    leads_unsynced: Option<NodeId>,
 }
 
 /// The contiguous tail of the log. Raft reads these entries next, to replicate and apply them.
@@ -73,7 +82,7 @@ impl Recent {
 
 impl Log {
     pub(crate) fn new(db: Arc<Db>) -> Log {
-        Log { db, recent: Arc::default(), applied: None }
+        Log { db, recent: Arc::default(), applied: None, syncs: None, leads_unsynced: None }
     }
 
     /// The writable log that belongs to this state.
@@ -81,25 +90,35 @@ impl Log {
         Log { applied: Some(state.tip()), ..Log::new(state.db().clone()) }
     }
 
+    /// The same log, with a task that syncs appends. The task ends with the last clone.
+    pub(crate) fn with_background_sync(self, member: NodeId) -> Log {
+        let ((syncs, mut queue), db) = (mpsc::channel::<IOFlushed<Config>>(SYNCS_MAX), self.db.clone());
+        tokio::spawn(async move {
+            let mut waiting = Vec::new();
+            while queue.recv_many(&mut waiting, SYNCS_MAX).await > 0 {
+                let db = db.clone();
+                let synced = blocking(move || sync(&db)).await.flatten();
+                let copy = |error: &io::Error| io::Error::new(error.kind(), error.to_string());
+                waiting.drain(..).for_each(|callback| callback.io_completed(synced.as_ref().copied().map_err(copy)));
+            }
+        });
+        Log { syncs: Some(syncs), leads_unsynced: Some(member), ..self }
+    }
+
     fn recent(&self) -> MutexGuard<'_, Recent> {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn read(&self, start: u64, end: u64, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
+    async fn read(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         if let Some(entries) = self.recent().read(start, end) {
             return Ok(entries);
         }
-        self.run(ErrorSubject::Logs, ErrorVerb::Read, move |db| read(db, start, end, bytes_max)).await
+        self.run(move |db| read(db, start, end, bytes_max)).await
     }
 
-    async fn run<T: Send + 'static>(
-        &self,
-        subject: ErrorSubject<u64>,
-        verb: ErrorVerb,
-        work: impl FnOnce(&Db) -> io::Result<T> + Send + 'static,
-    ) -> Result<T, StorageError> {
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Db) -> io::Result<T> + Send + 'static) -> io::Result<T> {
         let db = self.db.clone();
-        blocking(move || work(&db)).await.flatten().map_err(|source| storage_error(subject, verb, source))
+        blocking(move || work(&db)).await.flatten()
     }
 }
 
@@ -107,12 +126,16 @@ impl RaftLogReader<Config> for Log {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let (start, end) = half_open(&range);
         self.read(start, end, usize::MAX).await
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        self.run(|db| db.meta(db::VOTE)).await
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.read(start, end, READ_BYTES_MAX).await
     }
 }
@@ -120,8 +143,8 @@ impl RaftLogReader<Config> for Log {
 impl RaftLogStorage<Config> for Log {
     type LogReader = Log;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Config>, StorageError> {
-        self.run(ErrorSubject::Logs, ErrorVerb::Read, |db| {
+    async fn get_log_state(&mut self) -> io::Result<LogState<Config>> {
+        self.run(|db| {
             let last_purged_log_id: Option<LogId> = db.meta(db::PURGED)?;
             let last = match db.rocks().iterator_cf(db.family(LOG), IteratorMode::End).next() {
                 Some(row) => Some(decode::<Entry>(&row.map_err(io_error)?.1)?.log_id),
@@ -136,9 +159,11 @@ impl RaftLogStorage<Config> for Log {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let vote = *vote;
-        self.run(ErrorSubject::Vote, ErrorVerb::Write, move |db| {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        // A leader can lose entries that followers have. After a rollback, openraft 0.9 would
+        // resume with a committed vote, and write other entries with the same IDs.
+        let vote = Vote { committed: vote.committed && Some(vote.leader_id.node_id) != self.leads_unsynced, ..*vote };
+        self.run(move |db| {
             let mut batch = WriteBatch::default();
             db.put_meta(&mut batch, db::VOTE, &vote);
             db.write(batch, true)
@@ -146,13 +171,8 @@ impl RaftLogStorage<Config> for Log {
         .await
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        self.run(ErrorSubject::Vote, ErrorVerb::Read, |db| db.meta(db::VOTE)).await
-    }
-
-    /// Raft runs one append at a time, so this may wait for the disk. The proposer has already
-    /// grouped the transactions that share an fsync.
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<Config>) -> Result<(), StorageError>
+    /// With peers, this returns before the sync, so that Raft replicates the entries meanwhile.
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Config>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -165,37 +185,44 @@ impl RaftLogStorage<Config> for Log {
             }
             batch.put_cf(self.db.family(LOG), entry.log_id.index.to_be_bytes(), encode(entry));
         }
-        let began = Instant::now();
-        self.run(ErrorSubject::Logs, ErrorVerb::Write, move |db| db.write(batch, true)).await?;
-        SYNC.observe(began.elapsed().as_secs_f64());
+        let Some(syncs) = &self.syncs else {
+            self.run(move |db| db.write(batch, false).and_then(|()| sync(db))).await?;
+            self.recent().append(entries);
+            callback.io_completed(Ok(()));
+            return Ok(());
+        };
+        if batch.size_in_bytes() <= INLINE_BYTES_MAX {
+            self.db.write(batch, false)?;
+        } else {
+            self.run(move |db| db.write(batch, false)).await?;
+        }
         self.recent().append(entries);
-        callback.log_io_completed(Ok(()));
-        Ok(())
+        syncs.send(callback).await.map_err(|_| io::Error::other("the task that syncs the log has ended"))
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.recent().0.clear();
-        self.run(ErrorSubject::Log(log_id), ErrorVerb::Delete, move |db| {
+        let first = last.map_or(0, |last| last.index + 1);
+        self.run(move |db| {
             let mut batch = WriteBatch::default();
-            batch.delete_range_cf(db.family(LOG), log_id.index.to_be_bytes(), u64::MAX.to_be_bytes());
+            batch.delete_range_cf(db.family(LOG), first.to_be_bytes(), u64::MAX.to_be_bytes());
             db.write(batch, true)
         })
         .await
     }
 
     /// Needs no fsync: in the shared write-ahead log, the purge follows the state that these
-    /// entries produced. openraft 0.9 purges as soon as it has handed over a received snapshot. A
+    /// entries produced. openraft may purge as soon as it has handed over a received snapshot. A
     /// crash before the installation would lose both the entries and their state, so this waits.
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         if let Some(applied) = &mut self.applied {
             let tip = applied.wait_for(|tip| tip.index >= log_id.index || tip.failed.is_some()).await;
             if !tip.is_ok_and(|tip| tip.index >= log_id.index) {
-                let source = io::Error::other("the snapshot was not installed");
-                return Err(storage_error(ErrorSubject::Log(log_id), ErrorVerb::Delete, source));
+                return Err(io::Error::other("the snapshot was not installed"));
             }
         }
         self.recent().0.retain(|entry| entry.log_id.index > log_id.index);
-        self.run(ErrorSubject::Log(log_id), ErrorVerb::Delete, move |db| {
+        self.run(move |db| {
             let mut batch = WriteBatch::default();
             db.put_meta(&mut batch, db::PURGED, &log_id);
             batch.delete_range_cf(db.family(LOG), 0u64.to_be_bytes(), (log_id.index + 1).to_be_bytes());
@@ -203,6 +230,13 @@ impl RaftLogStorage<Config> for Log {
         })
         .await
     }
+}
+
+fn sync(db: &Db) -> io::Result<()> {
+    let began = Instant::now();
+    db.rocks().flush_wal(true).map_err(io_error)?;
+    SYNC.observe(began.elapsed().as_secs_f64());
+    Ok(())
 }
 
 fn half_open(range: &impl RangeBounds<u64>) -> (u64, u64) {

@@ -5,12 +5,13 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine, Snapshot};
-use openraft::{EntryPayload, ErrorSubject, ErrorVerb, OptionalSend};
+use futures::{Stream, TryStreamExt as _};
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend};
 use skep_store::{BackendMut, Error, StateMachine, WatchLogLimits};
 use skep_supervisor::fail_stop;
 
-use crate::config::{Command, Config, Entry, LogId, Membership, Response, SnapshotMeta, StorageError, storage_error};
+use crate::config::{Command, Config, Entry, LogId, Membership, Response, Snapshot, SnapshotMeta};
 use crate::db::{self, Db, blocking};
 use crate::records::{Changes, Records};
 use crate::snapshot::Snapshots;
@@ -45,6 +46,24 @@ impl Machine {
         Ok(Machine { state, snapshots, limits, applied, bytes_since_snapshot: bytes, entries_since_snapshot: entries })
     }
 
+    /// Applies entries, and makes the result visible.
+    pub(crate) async fn apply_all(&mut self, entries: Vec<Entry>) -> io::Result<Vec<Response>> {
+        self.count(&entries);
+        let (state, mut applied) = (self.state.clone(), self.applied.clone());
+        let work =
+            move || fail_stop("store", || apply(&state, &mut applied, entries)).map(|responses| (applied, responses));
+        let (applied, responses) = blocking(work).await.flatten()?;
+        self.applied = applied;
+        self.state.publish(&self.applied);
+        Ok(responses)
+    }
+
+    /// Creates the file for a snapshot from the leader. No installation is in progress then.
+    pub(crate) async fn begin_receiving_snapshot(&mut self) -> io::Result<File> {
+        let snapshots = self.snapshots.clone();
+        blocking(move || snapshots.receive()).await.flatten()
+    }
+
     fn count(&mut self, entries: &[Entry]) {
         self.entries_since_snapshot += entries.len() as u64;
         let mut shrinks = false;
@@ -65,59 +84,48 @@ impl Machine {
 
 impl RaftStateMachine<Config> for Machine {
     type SnapshotBuilder = Builder;
+    type SnapshotData = File;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, Membership)> {
         Ok((self.applied.log_id, self.applied.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Response>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Config>>> + Unpin + OptionalSend,
     {
-        let entries: Vec<Entry> = entries.into_iter().collect();
-        self.count(&entries);
-        let (state, mut applied) = (self.state.clone(), self.applied.clone());
-        let work =
-            move || fail_stop("store", || apply(&state, &mut applied, entries)).map(|responses| (applied, responses));
-        let (applied, responses) = blocking(work)
-            .await
-            .flatten()
-            .map_err(|source| storage_error(ErrorSubject::StateMachine, ErrorVerb::Write, source))?;
-        self.applied = applied;
-        self.state.publish(&self.applied);
-        Ok(responses)
+        let (entries, responders): (Vec<Entry>, Vec<_>) = entries.try_collect().await?;
+        let responses = self.apply_all(entries).await?;
+        for (responder, response) in responders.into_iter().zip(responses) {
+            if let Some(responder) = responder {
+                responder.send(response);
+            }
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder { db: self.state.db().clone(), snapshots: self.snapshots.clone() }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<File>, StorageError> {
-        let snapshots = self.snapshots.clone();
-        let file = blocking(move || snapshots.receive()).await.flatten();
-        file.map(Box::new).map_err(|source| snapshot_error(ErrorVerb::Write, source))
-    }
-
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: Box<File>) -> Result<(), StorageError> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: File) -> io::Result<()> {
         let (state, snapshots, limits, meta) = (self.state.clone(), self.snapshots.clone(), self.limits, meta.clone());
         let work = move || {
-            snapshots.store_received(*file)?;
+            snapshots.store_received(file)?;
             fail_stop("store", || install(&state, &snapshots, limits, &meta))
         };
         // Log purging waits for this, and so does Raft.
         let installed = blocking(work).await.flatten().inspect_err(|error| self.state.fail(&error.to_string()));
-        self.applied = installed.map_err(|source| snapshot_error(ErrorVerb::Write, source))?;
+        self.applied = installed?;
         (self.bytes_since_snapshot, self.entries_since_snapshot) = (0, 0);
         self.state.publish(&self.applied);
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Config>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let snapshots = self.snapshots.clone();
-        let current =
-            blocking(move || snapshots.current()).await.map_err(|source| snapshot_error(ErrorVerb::Read, source))?;
-        Ok(current.map(|(meta, file)| Snapshot { meta, snapshot: Box::new(file) }))
+        let current = blocking(move || snapshots.current()).await?;
+        Ok(current.map(|(meta, file)| Snapshot { meta, snapshot: file }))
     }
 }
 
@@ -199,16 +207,11 @@ pub(crate) struct Builder {
 }
 
 impl RaftSnapshotBuilder<Config> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Config>, StorageError> {
-        let (db, snapshots) = (self.db.clone(), self.snapshots.clone());
-        let (meta, file) = blocking(move || snapshots.build_if_room(&db))
-            .await
-            .flatten()
-            .map_err(|source| snapshot_error(ErrorVerb::Write, source))?;
-        Ok(Snapshot { meta, snapshot: Box::new(file) })
-    }
-}
+    type SnapshotData = File;
 
-fn snapshot_error(verb: ErrorVerb, source: io::Error) -> StorageError {
-    storage_error(ErrorSubject::Snapshot(None), verb, source)
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let (db, snapshots) = (self.db.clone(), self.snapshots.clone());
+        let (meta, file) = blocking(move || snapshots.build_if_room(&db)).await.flatten()?;
+        Ok(Snapshot { meta, snapshot: file })
+    }
 }

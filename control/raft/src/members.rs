@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers};
 use skep_clock::InstantExt as _;
 use skep_store::StoreError;
@@ -43,7 +44,7 @@ impl Store {
     /// [`StoreError::Stopped`] after shutdown, [`StoreError::Failed`] if the store has failed.
     pub async fn members(&self) -> Result<Vec<Member>, StoreError> {
         let running = self.running()?;
-        let metrics = running.raft.metrics().borrow().clone();
+        let metrics = running.metrics(Metrics::clone);
         let voters: BTreeSet<NodeId> = metrics.membership_config.voter_ids().collect();
         let (running, voters, leader) = (&running, &voters, metrics.current_leader);
         let members = metrics.membership_config.nodes().map(|(id, node)| async move {
@@ -120,7 +121,7 @@ pub(crate) async fn run(running: Arc<Running>) {
 /// Publishes this member's address if it has changed. The leader also finishes a voter change that
 /// another leader began, and promotes learners that have caught up.
 async fn reconcile(running: &Running) -> Result<(), Failure> {
-    let metrics = running.raft.metrics().borrow().clone();
+    let metrics = running.metrics(Metrics::clone);
     let membership = metrics.membership_config.membership();
     let advertised = running.peers.as_ref().map(|peers| &peers.advertise);
     if let (Some(node), Some(advertised)) = (membership.get_node(&running.node_id), advertised)
@@ -133,7 +134,7 @@ async fn reconcile(running: &Running) -> Result<(), Failure> {
         return Ok(());
     }
     let mut voters = BTreeSet::new();
-    for id in membership.learner_ids() {
+    for id in membership.non_write_voter_ids() {
         // Promoting an unreachable member could cost the cluster its quorum.
         if lag(&metrics, id).is_some_and(|lag| lag <= LAG_MAX) && running.applied(id).await.is_some() {
             voters.insert(id);
@@ -163,7 +164,7 @@ impl Running {
 
     /// Changes the membership. Only the leader can.
     pub(crate) async fn change(&self, change: Change) -> Result<Done, Failure> {
-        let metrics = self.raft.metrics().borrow().clone();
+        let metrics = self.metrics(Metrics::clone);
         let membership = metrics.membership_config.membership();
         let done =
             Done { index: metrics.membership_config.log_id().map_or(0, |id| id.index), response: Response::None };
@@ -178,7 +179,7 @@ impl Running {
                 }
                 (id, ChangeMembers::SetNodes(BTreeMap::from([(id, BasicNode::new(address))])))
             }
-            Change::Remove(id) if membership.learner_ids().any(|learner| learner == id) => {
+            Change::Remove(id) if membership.non_write_voter_ids().any(|learner| learner == id) => {
                 (id, ChangeMembers::RemoveNodes(BTreeSet::from([id])))
             }
             Change::Remove(id) if membership.voter_ids().eq([id]) => {
@@ -207,7 +208,7 @@ impl Running {
     async fn change_membership(&self, changes: ChangeMembers<NodeId, BasicNode>) -> Result<Done, Failure> {
         let is_leaving = {
             let metrics = self.raft.metrics();
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             let next = metrics.membership_config.membership().get_joint_config().last().cloned();
             next.is_some_and(|voters| !voters.contains(&self.node_id))
         };
@@ -231,13 +232,12 @@ impl Running {
         }
     }
 
-    /// Transfers leadership. openraft cannot do this, but an up-to-date follower that starts an
-    /// election gets the leader's vote, and soon the others'. Writes are blocked meanwhile, so that
-    /// a follower can catch up.
+    /// Transfers leadership. Members of Skep 0.2 do not know openraft's request for this, but an
+    /// up-to-date follower that starts an election gets the leader's vote, and soon the others'.
+    /// Writes are blocked meanwhile, so that a follower can catch up.
     pub(crate) async fn hand_over(&self, to: Option<NodeId>) -> Result<(), Failure> {
         let _nobody_writes = self.writing.write().await;
-        let mut updates = self.raft.metrics();
-        let metrics = updates.borrow_and_update().clone();
+        let metrics = self.metrics(Metrics::clone);
         let mut others: Vec<NodeId> = metrics.membership_config.voter_ids().filter(|id| *id != self.node_id).collect();
         others.sort_by_key(|id| lag(&metrics, *id).unwrap_or(u64::MAX));
         match to {
@@ -254,7 +254,7 @@ impl Running {
         for next in others {
             // The candidate can only win with the whole log.
             let has_all = |metrics: &Metrics| !metrics.state.is_leader() || lag(metrics, next) == Some(0);
-            if timeout(time_limit, updates.wait_for(has_all)).await.is_err() {
+            if self.raft.wait(Some(time_limit)).metrics(has_all, "the whole log").await.is_err() {
                 continue;
             }
             // If this fails, Raft has stopped, and the requests below fail.
@@ -264,9 +264,9 @@ impl Running {
             for _ in 0..3 {
                 let Ok(Ok(())) = timeout(time_limit, self.call::<()>(next, &Request::Campaign)).await else { break };
                 let pause = self.timing.lease().saturating_add(skep_clock::fraction(self.timing.heartbeat, 1, 2));
-                let leader = match timeout(pause, updates.wait_for(elected)).await {
-                    Ok(Ok(metrics)) => metrics.current_leader,
-                    _ => continue,
+                let leader = match self.raft.wait(Some(pause)).metrics(elected, "another leader").await {
+                    Ok(metrics) => metrics.current_leader,
+                    Err(_) => continue,
                 };
                 tracing::info!(member = leader, "transferred store leadership");
                 return match to {

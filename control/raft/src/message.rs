@@ -4,7 +4,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use serde::{Deserialize, Serialize};
 use skep_store::StoreError;
 
@@ -13,10 +13,10 @@ use crate::config::{Command, Config, LogId, Response, Vote};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// New entries from the leader, or a heartbeat. The response is an `AppendEntriesResponse`.
+    /// New entries from the leader, or a heartbeat. The response is an [`Appended`].
     Append(AppendEntriesRequest<Config>),
-    /// The response is a `VoteResponse`.
-    Vote(VoteRequest<NodeId>),
+    /// A candidate's vote and its last entry. The response is a `VoteResponse`.
+    Vote(Vote, Option<LogId>),
     /// Asks whether the member would vote for a candidate whose log ends with this entry. The
     /// response is a `bool`.
     PreVote(Option<LogId>),
@@ -28,6 +28,42 @@ pub(crate) enum Request {
     Applied,
     /// The response is a `Result<Done, Failure>`.
     Lead(Order),
+}
+
+/// The response to [`Request::Append`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Appended {
+    /// The member has all entries.
+    Success,
+    /// It has those up to this one.
+    PartialSuccess(Option<LogId>),
+    /// It lacks the entry before them.
+    Conflict,
+    /// It has a higher vote.
+    HigherVote(Vote),
+}
+
+impl Appended {
+    /// `last` is the last entry of the request.
+    pub(crate) fn of(result: AppendResult<Config>, last: Option<LogId>) -> Self {
+        match result {
+            Ok(matched) if matched == last => Self::Success,
+            Ok(matched) => Self::PartialSuccess(matched),
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+
+    /// The result for a request with the entries after `previous` up to `last`. `None` for a
+    /// conflict at the start of the log, which cannot be.
+    pub(crate) fn into_result(self, previous: Option<LogId>, last: Option<LogId>) -> Option<AppendResult<Config>> {
+        Some(match self {
+            Self::Success => Ok(last),
+            Self::PartialSuccess(matched) => Ok(matched),
+            Self::Conflict => Err(AppendError::Conflict { log_id: previous?, hint: None }),
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
+    }
 }
 
 /// A chunk of a snapshot file.

@@ -8,16 +8,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::OptionalSend;
-use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
-use openraft::storage::Snapshot;
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
 use serde::de::DeserializeOwned;
 
 use crate::NodeId;
-use crate::config::{Config, Vote};
+use crate::config::{Config, Snapshot, Vote};
 use crate::db::blocking;
-use crate::message::{Chunk, Received, Request};
+use crate::message::{Appended, Chunk, Received, Request};
 use crate::transport::{Peers, TransportError};
 
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -55,12 +54,17 @@ impl RaftNetworkFactory<Config> for Network {
     }
 }
 
-type Answer<T> = Result<T, RPCError<NodeId, openraft::BasicNode, RaftError<NodeId>>>;
+type Answer<T> = Result<T, RPCError<Config>>;
+type Unreachable = openraft::errors::Unreachable<Config>;
 
 impl Peer {
-    async fn call<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Unreachable> {
+    /// openraft 0.10 leaves timeouts to the network. Without one, a lost request would stop the
+    /// replication to its member, and keep the database open after a shutdown.
+    async fn call<T: DeserializeOwned>(&mut self, request: &Request, timeout: Duration) -> Result<T, Unreachable> {
         let answer = match &self.peers {
-            Some(peers) => peers.call(self.id, &self.address, request).await,
+            Some(peers) => tokio::time::timeout(timeout, peers.call(self.id, &self.address, request))
+                .await
+                .unwrap_or_else(|_| Err(TransportError::Lost(format!("no response within {timeout:?}")))),
             None => Err(TransportError::NotSent("this store has no other members".to_owned())),
         };
         match &answer {
@@ -75,14 +79,13 @@ impl Peer {
     }
 
     /// Sends a snapshot. The peer reports how much it has, so an interrupted transfer resumes.
-    async fn send(&mut self, vote: Vote, snapshot: Snapshot<Config>) -> Result<SnapshotResponse<NodeId>, Unreachable> {
-        let file = Arc::new(*snapshot.snapshot);
+    async fn send(&mut self, vote: Vote, snapshot: Snapshot) -> Result<SnapshotResponse<Config>, Unreachable> {
+        let file = Arc::new(snapshot.snapshot);
         let size = file.metadata().map_err(|error| Unreachable::new(&error))?.len();
         let (mut offset, mut data) = (0, Bytes::new());
         loop {
             let chunk = Chunk { vote, last_log_id: snapshot.meta.last_log_id, size, offset, data };
-            let sent = tokio::time::timeout(CHUNK_TIMEOUT, self.call::<Received>(&Request::Snapshot(chunk))).await;
-            let received = sent.map_err(|error| Unreachable::new(&error))??;
+            let received: Received = self.call(&Request::Snapshot(chunk), CHUNK_TIMEOUT).await?;
             if received.is_installed || received.vote > vote {
                 return Ok(SnapshotResponse::new(received.vote));
             }
@@ -100,26 +103,32 @@ fn read_at(file: &File, offset: u64, len: u64) -> io::Result<Bytes> {
     Ok(data.into())
 }
 
-impl RaftNetwork<Config> for Peer {
+impl RaftNetworkV2<Config> for Peer {
+    type SnapshotData = File;
+
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Config>,
-        _: RPCOption,
-    ) -> Answer<AppendEntriesResponse<NodeId>> {
-        Ok(self.call(&Request::Append(request)).await?)
+        option: RPCOption,
+    ) -> Answer<AppendResult<Config>> {
+        let (previous, last) = (request.prev_log_id, request.last_log_id());
+        let appended: Appended = self.call(&Request::Append(request), option.hard_ttl()).await?;
+        Ok(appended
+            .into_result(previous, last)
+            .ok_or_else(|| Unreachable::from_string("conflict before the first entry"))?)
     }
 
-    async fn vote(&mut self, request: VoteRequest<NodeId>, _: RPCOption) -> Answer<VoteResponse<NodeId>> {
-        Ok(self.call(&Request::Vote(request)).await?)
+    async fn vote(&mut self, request: VoteRequest<Config>, option: RPCOption) -> Answer<VoteResponse<Config>> {
+        Ok(self.call(&Request::Vote(request.vote, request.last_log_id), option.hard_ttl()).await?)
     }
 
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<Config>,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
-    ) -> Result<SnapshotResponse<NodeId>, StreamingError<Config, Fatal<NodeId>>> {
+    ) -> Result<SnapshotResponse<Config>, StreamingError<Config>> {
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
@@ -127,7 +136,7 @@ impl RaftNetwork<Config> for Peer {
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(self.pause))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(self.pause)))
     }
 }

@@ -16,7 +16,7 @@ use tokio::sync::{RwLock, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Raft, raft_config};
+use crate::config::raft_config;
 use crate::db::{self, Db, blocking};
 use crate::election::{self, Contact};
 use crate::forward::{self, Forwarded};
@@ -25,7 +25,7 @@ use crate::machine::Machine;
 use crate::network::Network;
 use crate::propose::{self, Proposal};
 use crate::read_index::{self, Reader};
-use crate::running::{Closing, FORWARDED_MAX, Resumed, Running};
+use crate::running::{Closing, FORWARDED_MAX, Raft, Running};
 use crate::service::Service;
 use crate::snapshot::Snapshots;
 use crate::space::Space;
@@ -62,8 +62,6 @@ pub(crate) async fn open(options: &Options) -> Result<(Arc<Running>, Closing), O
     let Opened { state, snapshots, machine, closed } =
         blocking(move || open_database(&for_database)).await.map_err(|source| disk_error(&options.dir, &source))??;
     let not_ready = |reason| OpenError::NotReady { dir: options.dir.clone(), reason };
-    let resumed = Resumed::read(&mut Log::new(state.db().clone())).await;
-    let resumed = resumed.map_err(|error| not_ready(error.to_string()))?;
     let raft = start(options, Log::of(&state), machine).await.map_err(not_ready)?;
     let (proposals, proposed) = mpsc::channel(propose::QUEUE_LEN_MAX);
     let (readers, reading) = mpsc::channel(read_index::QUEUE_LEN_MAX);
@@ -76,7 +74,6 @@ pub(crate) async fn open(options: &Options) -> Result<(Arc<Running>, Closing), O
         peers: options.peers.clone(),
         timing: options.timing.clone(),
         contact: Contact::new(),
-        resumed,
         proposals,
         readers,
         forwards,
@@ -151,6 +148,7 @@ async fn start(options: &Options, log: Log, machine: Machine) -> Result<Raft, St
     let peers = options.peers.clone();
     let (address, join) = peers.as_ref().map_or_else(Default::default, |peers| (peers.advertise.clone(), peers.join));
     let config = raft_config(&options.timing, peers.is_none()).validate().map_err(|error| error.to_string())?;
+    let log = if peers.is_some() { log.with_background_sync(options.node_id) } else { log };
     let network = Network { peers, pause: options.timing.heartbeat };
     let raft =
         Raft::new(options.node_id, Arc::new(config), network, log, machine).await.map_err(|error| error.to_string())?;
@@ -164,17 +162,24 @@ async fn start(options: &Options, log: Log, machine: Machine) -> Result<Raft, St
 /// Waits until a single member has applied its whole log. Members with peers do not wait.
 async fn wait_for_leadership(running: &Running) -> Result<(), String> {
     let node_id = running.node_id;
-    let is_alone = running
-        .raft
-        .with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([node_id]))
-        .await
-        .map_err(|error| error.to_string())?;
+    let state = running.raft.with_raft_state(move |state| {
+        (state.membership_state.effective().voter_ids().eq([node_id]), state.server_state.is_follower())
+    });
+    let (is_alone, is_follower) = state.await.map_err(|error| error.to_string())?;
     if !is_alone {
         return Ok(());
     }
+    if is_follower {
+        running.raft.trigger().elect(false).await.map_err(|error| error.to_string())?;
+    }
     let wait = running.raft.wait(Some(READY_TIMEOUT));
     wait.current_leader(node_id, "lead").await.map_err(|error| error.to_string())?;
-    running.raft.ensure_linearizable().await.map(|_| ()).map_err(|error| error.to_string())
+    running
+        .raft
+        .ensure_linearizable(openraft::ReadPolicy::ReadIndex)
+        .await
+        .map(|_| ())
+        .map_err(|error| error.to_string())
 }
 
 /// Runs the tasks of a store until `stop`. Then finishes pending writes, stops Raft and syncs the

@@ -1,14 +1,14 @@
-//! The task that submits writes to Raft. Raft runs one append at a time, each with an fsync.
+//! The task that submits writes to Raft. Each entry needs an fsync.
 //! Transactions that arrive meanwhile are batched into the next entry.
 
 use std::sync::Arc;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use skep_store::{StoreError, Txn};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Command, Metrics, Response};
+use crate::config::{Command, Response};
 use crate::message::{Done, Failure};
 use crate::running::Running;
 use crate::space::SpaceUse;
@@ -28,19 +28,19 @@ pub(crate) struct Proposal {
 /// Requests snapshots when they are due.
 pub(crate) async fn run(running: &Arc<Running>, mut queue: mpsc::Receiver<Proposal>, stop: &CancellationToken) {
     let mut waiting = Vec::with_capacity(BATCH_LEN_MAX);
-    let mut metrics = running.raft.metrics();
+    let mut ended = std::pin::pin!(ended(running));
     let mut writes = FuturesUnordered::new();
     loop {
         // While other members write an entry to their disks, this one can write the next.
         let writes_max = if running.is_alone() { 1 } else { 2 };
         tokio::select! {
             biased;
-            reason = ended(&mut metrics) => {
+            reason = &mut ended => {
                 tracing::error!(%reason, "the store failed");
                 running.state.fail(&reason);
                 // Raft's task caught its own panic. Propagate it, so that the daemon restarts.
                 let ended = running.raft.with_raft_state(|_| ()).await;
-                assert!(!matches!(ended, Err(openraft::error::Fatal::Panicked)), "the Raft task panicked");
+                assert!(!matches!(ended, Err(openraft::errors::Fatal::Panicked)), "the Raft task panicked");
                 return;
             }
             () = stop.cancelled(), if !queue.is_closed() => queue.close(),
@@ -58,9 +58,9 @@ pub(crate) async fn run(running: &Arc<Running>, mut queue: mpsc::Receiver<Propos
 }
 
 /// Waits until Raft stops by itself. Returns the reason.
-async fn ended(metrics: &mut watch::Receiver<Metrics>) -> String {
-    let ended = metrics.wait_for(|metrics| metrics.running_state.is_err()).await;
-    let reason = ended.ok().and_then(|metrics| metrics.running_state.as_ref().err().map(ToString::to_string));
+async fn ended(running: &Running) -> String {
+    let _closed = running.raft.wait(None).metrics(|metrics| metrics.running_state.is_err(), "a failure").await;
+    let reason = running.metrics(|metrics| metrics.running_state.as_ref().err().map(ToString::to_string));
     reason.unwrap_or_else(|| "raft has stopped".to_owned())
 }
 
@@ -68,7 +68,7 @@ async fn ended(metrics: &mut watch::Receiver<Metrics>) -> String {
 /// reaches back to a snapshot, and a member that was briefly down needs none. Snapshots are
 /// triggered by the size and number of entries, which also bounds the log.
 async fn compact_log(running: &Running) {
-    let previous = running.raft.metrics().borrow().snapshot;
+    let previous = running.metrics(|metrics| metrics.snapshot);
     if let Some(previous) = previous
         && let Err(error) = running.raft.trigger().purge_log(previous.index).await
     {

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use futures::future::{BoxFuture, FutureExt};
+use openraft::async_runtime::WatchReceiver as _;
 use rocksdb::IteratorMode;
 use skep_store::{Header, Lease, LeaseOp, LeaseState, Member, Replica, ReplicaStatus, Revision, StoreError, Visit};
 
@@ -22,7 +23,7 @@ impl Replica for Store {
     }
 
     fn term(&self) -> u64 {
-        self.running().map_or(0, |running| running.raft.metrics().borrow().current_term)
+        self.running().map_or(0, |running| running.metrics(|it| it.current_term))
     }
 
     fn found(&self) -> BoxFuture<'_, Result<(), StoreError>> {
@@ -63,9 +64,9 @@ impl Replica for Store {
             let (used_bytes, size_bytes) = blocking(measure).await.flatten().map_err(failed)?;
             running.space.used_bytes.store(used_bytes, Ordering::Relaxed);
             let metrics = running.raft.metrics();
-            let metrics = metrics.borrow();
+            let metrics = metrics.borrow_watched();
             let membership = metrics.membership_config.membership();
-            let learners: Vec<_> = membership.learner_ids().collect();
+            let learners: Vec<_> = membership.non_write_voter_ids().collect();
             Ok(ReplicaStatus {
                 cluster_id: running.state.machine().cluster_id(),
                 id: running.node_id,

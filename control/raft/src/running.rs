@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::error::{CheckIsLeaderError, ClientWriteError, RaftError};
-use openraft::storage::RaftLogStorage;
+use openraft::ReadPolicy;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use serde::de::DeserializeOwned;
 use skep_clock::InstantExt as _;
 use skep_store::{LeaseOp, StoreError};
@@ -14,10 +15,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::NodeId;
-use crate::config::{Command, Payload, Raft, Response, StorageError, Timing, Vote};
+use crate::config::{Command, Config, Metrics, Payload, Response, Timing};
 use crate::election::Contact;
 use crate::forward::Forwarded;
-use crate::log::Log;
+use crate::machine::Machine;
 use crate::message::{Done, Failure, Order, Request, unknown};
 use crate::propose::Proposal;
 use crate::read_index::Reader;
@@ -35,6 +36,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// remain for votes and reads.
 pub(crate) const FORWARDED_MAX: usize = 200;
 
+pub(crate) type Raft = openraft::Raft<Config, Machine>;
+
 pub(crate) struct Running {
     pub(crate) node_id: NodeId,
     pub(crate) raft: Raft,
@@ -43,27 +46,12 @@ pub(crate) struct Running {
     pub(crate) peers: Option<Peers>,
     pub(crate) timing: Timing,
     pub(crate) contact: Contact,
-    pub(crate) resumed: Resumed,
     pub(crate) proposals: mpsc::Sender<Proposal>,
     pub(crate) readers: mpsc::Sender<Reader>,
     pub(crate) forwards: mpsc::Sender<Forwarded>,
     pub(crate) forwarded: Semaphore,
     /// Writers hold a shared lock. The exclusive lock blocks all writes.
     pub(crate) writing: RwLock<()>,
-}
-
-/// The vote and the last log index when the store was opened. openraft lets a leader resume after a
-/// restart without an election. Entries that it had acknowledged may then be in its log only.
-pub(crate) struct Resumed {
-    pub(crate) vote: Vote,
-    pub(crate) last_index: u64,
-}
-
-impl Resumed {
-    pub(crate) async fn read(log: &mut Log) -> Result<Resumed, StorageError> {
-        let last_index = log.get_log_state().await?.last_log_id.map_or(0, |id| id.index);
-        Ok(Resumed { vote: log.read_vote().await?.unwrap_or_default(), last_index })
-    }
 }
 
 pub(crate) struct Closing {
@@ -73,6 +61,11 @@ pub(crate) struct Closing {
 }
 
 impl Running {
+    /// Reads Raft's current state.
+    pub(crate) fn metrics<T>(&self, read: impl FnOnce(&Metrics) -> T) -> T {
+        read(&self.raft.metrics().borrow_watched())
+    }
+
     /// Waits until the local state includes all acknowledged writes.
     pub(crate) async fn linearize(&self) -> Result<(), StoreError> {
         if self.is_alone() {
@@ -89,13 +82,13 @@ impl Running {
 
     /// Whether this member is the leader, as far as it knows.
     pub(crate) fn leads(&self) -> bool {
-        self.raft.metrics().borrow().state.is_leader()
+        self.metrics(|it| it.state.is_leader())
     }
 
     /// Whether this member is the leader and the only voter.
     pub(crate) fn is_alone(&self) -> bool {
         let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         metrics.state.is_leader() && metrics.membership_config.voter_ids().eq([self.node_id])
     }
 
@@ -141,7 +134,7 @@ impl Running {
     }
 
     async fn attempt(&self, order: &Order) -> Result<Done, Failure> {
-        let leader = self.raft.metrics().borrow().current_leader;
+        let leader = self.metrics(|it| it.current_leader);
         let Some(leader) = leader else { return Err(Failure::Retry("no leader".to_owned())) };
         if leader == self.node_id {
             return self.execute(order.clone()).await;
@@ -159,7 +152,7 @@ impl Running {
 
     /// Sends a request to a member.
     pub(crate) async fn call<T: DeserializeOwned>(&self, id: NodeId, request: &Request) -> Result<T, TransportError> {
-        let node = self.raft.metrics().borrow().membership_config.membership().get_node(&id).cloned();
+        let node = self.raft.metrics().borrow_watched().membership_config.membership().get_node(&id).cloned();
         match (&self.peers, node) {
             (Some(peers), Some(node)) => peers.call(id, &node.addr, request).await,
             _ => Err(TransportError::NotSent(format!("member {id} has no address"))),
@@ -185,16 +178,12 @@ impl Running {
                 self.space.check(wanted).map_err(Failure::Final)?;
                 self.write(command).await
             }
-            Order::ReadIndex => match self.raft.get_read_log_id().await {
-                Ok((log_id, _)) => {
-                    let is_resumed = self.raft.metrics().borrow().vote == self.resumed.vote;
-                    let least = if is_resumed { self.resumed.last_index } else { 0 };
-                    Ok(Done { index: log_id.map_or(0, |log_id| log_id.index).max(least), response: Response::None })
-                }
-                Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
+            Order::ReadIndex => match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
+                Ok((read, _)) => Ok(Done { index: read.log_id().index, response: Response::None }),
+                Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
                     Err(Failure::Retry("the leader cannot reach a quorum".to_owned()))
                 }
-                Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_))) => {
+                Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
                     Err(Failure::Retry("this member is no longer the leader".to_owned()))
                 }
                 Err(RaftError::Fatal(fatal)) => Err(Failure::Final(StoreError::Failed { reason: fatal.to_string() })),
@@ -211,9 +200,9 @@ impl Running {
         match timeout(write_timeout, self.raft.client_write(payload)).await {
             Ok(Ok(written)) => Ok(Done { index: written.log_id.index, response: written.data }),
             Ok(Err(RaftError::Fatal(fatal))) => Err(Failure::Final(StoreError::Failed { reason: fatal.to_string() })),
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) if !logged.get() => {
-                Err(Failure::Retry(format!("member {} is no longer the leader", self.node_id)))
-            }
+            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) if !logged.get() => Err(Failure::Retry(
+                format!("member {} is no longer the leader, or cannot reach a quorum", self.node_id),
+            )),
             Ok(Err(error)) => Err(Failure::Final(unknown(error))),
             Err(_) => Err(Failure::Final(unknown("timed out waiting for a quorum"))),
         }

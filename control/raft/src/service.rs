@@ -6,16 +6,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
-use openraft::storage::Snapshot;
+use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use skep_store::StoreError;
 use tokio::sync::Mutex;
 
-use crate::NodeId;
-use crate::config::{Config, LogId};
+use crate::config::{Config, LogId, Snapshot};
 use crate::db::{blocking, decode, encode};
 use crate::election::would_vote;
-use crate::message::{Chunk, Done, Failure, Order, Received, Request, unknown};
+use crate::message::{Appended, Chunk, Done, Failure, Order, Received, Request, unknown};
 use crate::running::Running;
 use crate::snapshot::Snapshots;
 use crate::space::SpaceUse;
@@ -45,12 +43,12 @@ impl Service {
         let running = &self.running;
         let answer = match decode::<Request>(&request).map_err(failed)? {
             Request::Append(request) => encode(&self.append(request).await?),
-            Request::Vote(request) => encode(&self.vote(request).await?),
+            Request::Vote(vote, last_log_id) => encode(&self.vote(VoteRequest::new(vote, last_log_id)).await?),
             Request::PreVote(last_log_id) => encode(&would_vote(running, last_log_id).await.map_err(failed)?),
             Request::Snapshot(chunk) => encode(&self.receive(chunk).await?),
             Request::Campaign => {
                 running.contact.touch();
-                running.raft.trigger().elect().await.map_err(failed)?;
+                running.raft.trigger().elect(false).await.map_err(failed)?;
                 encode(&())
             }
             Request::Applied => encode(&running.state.tip().borrow().index),
@@ -59,27 +57,28 @@ impl Service {
         Ok(answer.into())
     }
 
-    async fn append(
-        &self,
-        request: AppendEntriesRequest<Config>,
-    ) -> Result<AppendEntriesResponse<NodeId>, TransportError> {
+    async fn append(&self, request: AppendEntriesRequest<Config>) -> Result<Appended, TransportError> {
         // A failed log write would stop this member, so fall behind instead.
         if !request.entries.is_empty() {
             self.running.space.check(SpaceUse::Free).map_err(failed)?;
         }
-        let is_current = request.vote >= self.running.raft.metrics().borrow().vote;
+        let is_current = request.vote >= self.running.metrics(|it| it.vote);
         if is_current {
             self.running.contact.touch();
         }
-        let response = self.running.raft.append_entries(request).await.map_err(failed)?;
+        let last = request.last_log_id();
+        let response = Appended::of(self.running.raft.append_entries(request).await.map_err(failed)?, last);
         if is_current {
             self.running.contact.touch();
         }
         Ok(response)
     }
 
-    async fn vote(&self, request: VoteRequest<NodeId>) -> Result<VoteResponse<NodeId>, TransportError> {
+    async fn vote(&self, mut request: VoteRequest<Config>) -> Result<VoteResponse<Config>, TransportError> {
         let last_log_id = request.last_log_id;
+        // A leader gives way to an up-to-date candidate despite its lease, on which no read relies.
+        // The candidate has won a pre-vote, or this leader has asked it to campaign.
+        request.leadership_transfer_from = self.running.metrics(|it| it.state.is_leader().then_some(it.vote));
         let response = self.running.raft.vote(request).await.map_err(failed)?;
         // Do not compete with an up-to-date candidate, even if this member cannot vote yet.
         if response.last_log_id <= last_log_id {
@@ -93,7 +92,7 @@ impl Service {
     async fn receive(&self, chunk: Chunk) -> Result<Received, TransportError> {
         let raft = &self.running.raft;
         let mut receiving = self.receiving.lock().await;
-        let vote = raft.metrics().borrow().vote;
+        let vote = self.running.metrics(|it| it.vote);
         if vote > chunk.vote || self.has(chunk.last_log_id) {
             return Ok(Received { vote, len: 0, is_installed: vote <= chunk.vote });
         }
@@ -101,7 +100,8 @@ impl Service {
         let current = match &mut *receiving {
             Some(current) if current.last_log_id == chunk.last_log_id => current,
             other => {
-                let file = *raft.begin_receiving_snapshot().await.map_err(failed)?;
+                let file = raft.with_state_machine(|machine| machine.begin_receiving_snapshot().boxed());
+                let file = file.await.map_err(failed)?.map_err(failed)?;
                 // This request waited for an installation whose sender had given up.
                 if self.has(chunk.last_log_id) {
                     return Ok(Received { vote, len: 0, is_installed: true });
@@ -128,8 +128,12 @@ impl Service {
                 return Err(failed(error));
             }
         };
-        tracing::info!(snapshot = meta.snapshot_id, bytes = chunk.size, "installing a snapshot from the leader");
-        let snapshot = Snapshot { meta, snapshot: Box::new(file) };
+        tracing::info!(
+            index = meta.last_log_id.map(|id| id.index),
+            bytes = chunk.size,
+            "installing a snapshot from the leader"
+        );
+        let snapshot = Snapshot { meta, snapshot: file };
         let response = raft.install_full_snapshot(chunk.vote, snapshot).await.map_err(failed)?;
         *receiving = None;
         Ok(Received { vote: response.vote, len: chunk.size, is_installed: true })

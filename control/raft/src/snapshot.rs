@@ -81,7 +81,7 @@ impl Snapshots {
     /// copied there.
     pub(crate) fn store_received(&self, mut file: File) -> io::Result<()> {
         let inode = |found: fs::Metadata| (found.dev(), found.ino());
-        if inode(file.metadata()?) == inode(fs::metadata(self.path("received"))?) {
+        if Some(inode(file.metadata()?)) == fs::metadata(self.path("received")).ok().map(inode) {
             return file.sync_all();
         }
         let mut received = self.receive()?;
@@ -191,12 +191,7 @@ impl Snapshots {
 }
 
 fn meta_of(applied: &Applied) -> SnapshotMeta {
-    SnapshotMeta {
-        last_log_id: applied.log_id,
-        last_membership: applied.membership.clone(),
-        // The log determines the state: the same last entry means the same bytes.
-        snapshot_id: applied.log_id.map(|id| id.to_string()).unwrap_or_default(),
-    }
+    SnapshotMeta { last_log_id: applied.log_id, last_membership: applied.membership.clone() }
 }
 
 fn read_applied<R: io::Read>(file: R) -> io::Result<(Applied, Reader<R>)> {

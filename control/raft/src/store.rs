@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::BoxStream;
+use openraft::async_runtime::WatchReceiver as _;
 use skep_store::{
     Range, RangeResult, Revision, Statistics, Storage, StoreError, Txn, TxnResult, WatchBatch, WatchLogLimits,
 };
@@ -220,7 +221,7 @@ impl Storage for Store {
         let (header, keys) = (machine.header(), machine.key_count());
         drop(machine);
         let metrics = running.raft.metrics();
-        let metrics = metrics.borrow();
+        let metrics = metrics.borrow_watched();
         Some(Statistics {
             revision: header.revision,
             compacted: header.compact_revision,

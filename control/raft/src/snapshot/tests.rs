@@ -1,13 +1,13 @@
 use std::fs;
 use std::sync::Arc;
 
+use openraft::EntryPayload;
 use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
-use openraft::{CommittedLeaderId, EntryPayload};
 use skep_store::{Op, Range, Txn, WatchLogLimits};
 use tempfile::TempDir;
 
 use super::*;
-use crate::config::{Command, Entry, LogId, Payload};
+use crate::config::{Command, Config, Entry, Payload};
 use crate::log::Log;
 use crate::machine::Machine;
 use crate::records::Records;
@@ -38,9 +38,9 @@ impl Member {
         let op = Op::Put { key: key.into(), value: value.into(), lease: 0 };
         let command = Command::Txns(vec![Txn { success: vec![op], ..Txn::default() }]);
         let (payload, _) = Payload::new(command);
-        let log_id = LogId::new(CommittedLeaderId::new(1, 1), self.index);
+        let log_id = openraft::testing::log_id::<Config>(1, 1, self.index);
         let entry = Entry { log_id, payload: EntryPayload::Normal(payload) };
-        self.machine.apply([entry]).await.unwrap();
+        self.machine.apply_all(vec![entry]).await.unwrap();
     }
 
     fn records(&self) -> Vec<(Position, skep_store::Record)> {
