@@ -154,15 +154,19 @@ async fn a_quota_holds_for_writes_of_all_servers() {
         metadata: ObjectMeta { name: Some(format!("s{number}")), ..ObjectMeta::default() },
         ..Secret::default()
     };
+    // A write that keeps losing to the other server's gets 429, and clients repeat it.
+    let create = async |server: usize, number| loop {
+        match clients[server].create(&PostParams::default(), &secret(number)).await {
+            Err(kube::Error::Api(status)) if status.code == 429 => {}
+            answer => return answer,
+        }
+    };
     // One server has many writes at once, the other one after another.
-    let many = (0..HARD).map(|number| {
-        let (api, secret) = (clients[0].clone(), secret(number));
-        async move { api.create(&PostParams::default(), &secret).await }
-    });
+    let many = (0..HARD).map(|number| create(0, number));
     let few = async {
         let mut answers = Vec::new();
         for number in HARD..HARD + 20 {
-            answers.push(clients[1].create(&PostParams::default(), &secret(number)).await);
+            answers.push(create(1, number).await);
         }
         answers
     };

@@ -12,7 +12,7 @@ use tokio_util::bytes::Bytes;
 /// The paths of all watches that were opened, in their order.
 static WATCHES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// The paths of the watches that were opened since the last call, sorted.
+/// The paths of the watches of all objects that were opened since the last call, sorted.
 pub(crate) fn take_watches() -> Vec<String> {
     let mut watches = std::mem::take(&mut *WATCHES.lock().unwrap());
     watches.sort();
@@ -55,8 +55,10 @@ fn answer(request: &Request<Body>, cluster_ip: Ipv4Addr, pod_ip: Ipv4Addr) -> An
             return respond(StatusCode::SERVICE_UNAVAILABLE, &status);
         }
     };
-    if request.uri().query().is_some_and(|query| query.contains("watch=")) {
-        WATCHES.lock().unwrap().push(request.uri().path().to_owned());
+    if let Some(query) = request.uri().query().filter(|query| query.contains("watch=")) {
+        if !query.contains("fieldSelector=") {
+            WATCHES.lock().unwrap().push(request.uri().path().to_owned());
+        }
         // Nothing ever changes.
         let body = http_body_util::StreamBody::new(futures::stream::pending::<Result<_, std::io::Error>>());
         return Response::new(body.boxed());

@@ -154,12 +154,9 @@ async fn journey(place: &Place) {
     let b = pod::run(&cri, &place.cgroup(), "b", &["sleep", "1000000"]).await;
     dispatched(&cri, &b).await;
     shown(place).await;
-    // The node's own Node and pods have watches of their own.
     let each_once = [
         "/api/v1/namespaces",
         "/api/v1/nodes",
-        "/api/v1/nodes",
-        "/api/v1/pods",
         "/api/v1/pods",
         "/api/v1/services",
         "/apis/discovery.k8s.io/v1/endpointslices",

@@ -291,7 +291,7 @@ fn network_policy_denies_then_allows_and_survives_the_daemon() -> anyhow::Result
     let rows = test.cluster.skep_net(&["policy", "get", "default/friends"])?;
     assert!(rows.contains("8080/TCP") && rows.contains("default/friends ingress[0]"), "{rows}");
     wait_for_agreement(&test)?;
-    assert!(test.cluster.skep_net(&["drops"])?.contains("ingress_policy"));
+    assert!(policy_drops(&test.cluster.skep_net(&["drops"])?)? > 0);
     // Probes come from the node and must still succeed, otherwise the pod would be restarted.
     let ready = ["pods", "-l", "app=echo", "-o", "jsonpath={.items[*].status.containerStatuses[0].ready}"];
     test.wait_for(&ready, |text| text == "true true true")?;
@@ -308,4 +308,10 @@ fn network_policy_denies_then_allows_and_survives_the_daemon() -> anyhow::Result
     wait_until("the end of policy", WITHIN, || Ok(reaches(&test, "stranger")))?;
     wait_for_agreement(&test)?;
     Ok(())
+}
+
+/// The packets that ingress policies have dropped, in the output of `skep net drops`.
+fn policy_drops(table: &str) -> anyhow::Result<u64> {
+    let row = table.lines().find_map(|line| line.strip_prefix("ingress_policy")?.split_whitespace().next());
+    Ok(row.unwrap_or(table).parse()?)
 }

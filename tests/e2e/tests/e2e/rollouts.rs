@@ -204,8 +204,7 @@ fn a_new_pods_first_connection_is_allowed_by_a_slow_node() -> Result<()> {
         }
         Ok(())
     })?;
-    let drops = fleet.net(&nodes[1], &["drops"])?;
-    assert!(!drops.contains("ingress_policy"), "no SYN was dropped: {drops}");
+    assert_eq!(crate::policy_drops(&fleet.net(&nodes[1], &["drops"])?)?, 0, "a SYN was dropped");
     assert!(!fleet.net(&nodes[0], &["identity", "list"])?.contains("app=echo"), "the client's node needs no identity");
 
     // A node's credential reads no pod of another node.
