@@ -20,7 +20,6 @@ use serde_json::{Value, json};
 use skep_benchmark::{Row, Unit};
 use skep_testkit::cluster::Artifacts;
 use skep_testkit::fleet::{self, Fleet, SERVER};
-use skep_testkit::free_ports;
 use tokio::task::{JoinSet, block_in_place, spawn_blocking};
 
 use self::churn::Churn;
@@ -65,7 +64,7 @@ struct Run {
 
 pub(crate) async fn run(skep: &Path, args: &Args) -> Result<()> {
     for &nodes in &args.nodes {
-        for (subject, skep) in [("skep", skep)].into_iter().chain(args.peer.as_deref().map(|peer| ("former", peer))) {
+        for (subject, skep) in args.peer.as_deref().map(|peer| ("former", peer)).into_iter().chain([("skep", skep)]) {
             let artifacts = Artifacts { skep: skep.to_owned(), kubectl: args.kubectl.clone(), images: Vec::new() };
             let mut run = Run::start(subject, &artifacts, nodes, nodes * args.pods_per_node).await?;
             run.measure().await.with_context(|| format!("{subject} with {nodes} nodes"))?;
@@ -78,7 +77,9 @@ pub(crate) async fn run(skep: &Path, args: &Args) -> Result<()> {
 
 impl Run {
     async fn start(subject: &'static str, artifacts: &Artifacts, nodes: usize, pods: usize) -> Result<Self> {
-        let [port] = free_ports()?;
+        // Not an ephemeral port, which a reconnecting node could take while the server restarts.
+        let is_free = |port: &u16| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok();
+        let port = (20_000..21_000).find(is_free).context("no free port")?;
         let options = fleet::Options {
             nodes: 1,
             listen: ([127, 0, 0, 1], port).into(),

@@ -204,7 +204,9 @@ impl BackgroundProcess {
     pub(super) fn is_alive(&self) -> bool {
         // Reaps it if it is a child of this process.
         let _ = waitpid(Pid::from_raw(self.pid), Some(WaitPidFlag::WNOHANG));
-        stat(self.pid).is_some_and(|(state, started)| started == self.started_ticks && state != 'Z')
+        // The main thread can be a zombie while other threads still hold the sockets.
+        let has_threads = || fs::read_dir(format!("/proc/{}/task", self.pid)).is_ok_and(|tasks| tasks.count() > 1);
+        stat(self.pid).is_some_and(|(state, started)| started == self.started_ticks && (state != 'Z' || has_threads()))
     }
 
     pub(super) fn signal(&self, signal: Signal) -> Result<()> {
