@@ -98,7 +98,7 @@ impl Run {
         let endpoint = Endpoint::new(format!("127.0.0.1:{port}"), config.rustls_client_config()?);
         let token = fleet.skep(&["token", "create"])?.trim().to_owned();
         let shared = Arc::new(Shared::new(format!("https://{}", endpoint.address), token, dir, subject == "skep"));
-        let (admin, mut tasks, mut joined) = (endpoint.connect().await?, JoinSet::new(), Vec::new());
+        let (mut tasks, mut joined) = (JoinSet::new(), Vec::new());
         // Joining syncs files.
         let mut joining = stream::iter(0..nodes)
             .map(|number| (number, Arc::clone(&shared), tokio::runtime::Handle::current()))
@@ -110,6 +110,8 @@ impl Run {
             joined.push(node);
         }
         drop(joining);
+        // Only now, because the server closes a connection that sends no request.
+        let admin = endpoint.connect().await?;
         Ok(Self { subject, fleet, endpoint, admin, shared, nodes: joined, tasks, pods })
     }
 
