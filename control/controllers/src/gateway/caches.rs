@@ -32,6 +32,8 @@ pub(super) struct Caches {
     pub(super) ingresses: Objects<Ingress>,
     pub(super) namespaces: Objects<Namespace>,
     pub(super) nodes: Objects<Node>,
+    /// The nodes with the proxies' label, and those with their annotation, by its key.
+    pub(super) proxy_roles: Index<Node>,
     pub(super) services: Objects<Service>,
     pub(super) slices: Objects<EndpointSlice>,
     pub(super) certificates: Objects<Secret>,
@@ -72,6 +74,7 @@ impl Caches {
             ingress_classes: Objects::cluster(shared),
             namespaces: Objects::cluster(shared),
             nodes: Objects::cluster(shared),
+            proxy_roles: shared.get().index("proxy-role", super::proxies::roles),
             certificates: Objects::selected(shared, "type=kubernetes.io/tls"),
             bindings: Objects::selected(shared, OWN),
             gateways,

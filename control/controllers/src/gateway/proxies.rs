@@ -55,23 +55,35 @@ pub(super) fn current(caches: &Caches) -> Vec<Arc<Node>> {
     names.filter_map(|name| caches.nodes.get(&ObjectKey::new("", name))).collect()
 }
 
-/// Keeps the current proxies while no other node is more suitable.
-fn choose(nodes: &[Arc<Node>], current: &[Arc<Node>]) -> BTreeSet<String> {
-    let mut chosen: Vec<&Node> =
-        nodes.iter().map(Arc::as_ref).filter(|node| node.labels().contains_key(LABEL)).collect();
-    if chosen.is_empty() {
-        chosen = nodes.iter().map(Arc::as_ref).filter(|node| takes_load_balancers(node)).collect();
-        let is_new = |node: &Node| current.iter().all(|held| held.metadata.name != node.metadata.name);
-        chosen.sort_by_key(|node| (!is_ready(node), is_cordoned(node), is_new(node), name(*node)));
-        chosen.truncate(COUNT);
+/// The keys of a node in [`Caches::proxy_roles`].
+pub(super) fn roles(node: &Node) -> Vec<String> {
+    let roles = [(LABEL, node.labels()), (PROXY_ANNOTATION, node.annotations())];
+    roles.into_iter().filter(|(key, held)| held.contains_key(*key)).map(|(key, _)| key.to_owned()).collect()
+}
+
+/// Keeps the current proxies while no other node is more suitable. Only then are `all` nodes read.
+fn choose(labelled: Vec<Arc<Node>>, current: Vec<Arc<Node>>, all: impl FnOnce() -> Vec<Arc<Node>>) -> Vec<Arc<Node>> {
+    if !labelled.is_empty() {
+        return labelled;
     }
-    chosen.into_iter().map(|node| node.name_any()).collect()
+    let is_fit = |node: &Arc<Node>| takes_load_balancers(node) && is_ready(node) && !is_cordoned(node);
+    if current.len() == COUNT && current.iter().all(is_fit) {
+        return current;
+    }
+    let mut chosen: Vec<Arc<Node>> = all().into_iter().filter(|node| takes_load_balancers(node)).collect();
+    let is_new = |node: &Node| current.iter().all(|held| held.metadata.name != node.metadata.name);
+    chosen.sort_by_cached_key(|node| (!is_ready(node), is_cordoned(node), is_new(node), node.name_any()));
+    chosen.truncate(COUNT);
+    chosen
 }
 
 pub(super) fn plan(caches: &Caches) -> Vec<Write> {
-    let nodes = caches.nodes.all();
     let is_needed = caches.services_made.len(MADE) > 0;
-    let chosen = if is_needed { choose(&nodes, &current(caches)) } else { BTreeSet::new() };
+    let nodes = match is_needed {
+        true => choose(caches.proxy_roles.get(LABEL), current(caches), || caches.nodes.all()),
+        false => Vec::new(),
+    };
+    let chosen: BTreeSet<String> = nodes.iter().map(|node| node.name_any()).collect();
     let subject = |name: &String| Subject {
         api_group: Some(RBAC.to_owned()),
         kind: "User".to_owned(),
@@ -85,10 +97,9 @@ pub(super) fn plan(caches: &Caches) -> Vec<Write> {
         subjects: Some(chosen.iter().map(subject).collect()),
     });
     let binding = Change::plan(caches.bindings.get(&key), wanted, |wanted, held| held.subjects = wanted.subjects);
-    let told = nodes.into_iter().filter_map(|node| {
-        let is_chosen = chosen.contains(name(node.as_ref()));
-        (node.annotations().contains_key(PROXY_ANNOTATION) != is_chosen).then_some(Write::Node(node, is_chosen))
-    });
+    let added = nodes.into_iter().filter(|node| !node.annotations().contains_key(PROXY_ANNOTATION));
+    let removed = caches.proxy_roles.get(PROXY_ANNOTATION).into_iter().filter(|node| !chosen.contains(name(&**node)));
+    let told = added.map(|node| Write::Node(node, true)).chain(removed.map(|node| Write::Node(node, false)));
     // Grant the permission first.
     binding.map(Write::Binding).into_iter().chain(told).collect()
 }
@@ -106,7 +117,12 @@ mod tests {
             from_value(json!({"metadata": {"name": name, "labels": {label: ""}}, "status": status})).unwrap()
         };
         let mut nodes = ["a", "b", "c", "d", "e"].map(|name| node(name, "True", "x"));
-        let chosen = |nodes: &[Arc<Node>]| choose(nodes, &nodes[2..]).into_iter().collect::<String>();
+        let chosen = |nodes: &[Arc<Node>]| {
+            let labelled = nodes.iter().filter(|node| roles(node) == [LABEL]).cloned().collect();
+            let chosen = choose(labelled, nodes[2..].to_vec(), || nodes.to_vec());
+            chosen.iter().map(|node| node.name_any()).collect::<BTreeSet<_>>().into_iter().collect::<String>()
+        };
+        assert_eq!(choose(Vec::new(), nodes[2..].to_vec(), || unreachable!("all nodes are read")).len(), COUNT);
         assert_eq!(chosen(&nodes), "cde", "a new node gets no certificates");
         nodes[3] = node("d", "Unknown", "x");
         assert_eq!(chosen(&nodes), "ace");

@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
-use skep_informer::{Recorder, reference};
+use skep_informer::{Index, Recorder, reference};
 use skep_reconcile::{Reconciler, Requeue};
 
 use super::plan::{self, Observed, Plan, after_last, pod_cidrs};
@@ -15,8 +15,10 @@ use crate::objects::{ObjectKey, Objects, uid, with_keys_of};
 use crate::options::PodRange;
 
 pub(crate) async fn run(context: Context, ranges: Vec<PodRange>) {
+    let nodes = Objects::cluster(&context.informers);
     let controller = Controller {
-        nodes: Objects::cluster(&context.informers),
+        by_cidr: nodes.informer().index("pod-cidr", |node| pod_cidrs(node).iter().map(IpNet::to_string).collect()),
+        nodes,
         recorder: context.recorder("cidrAllocator"),
         next: Mutex::new(vec![None; ranges.len()]),
         ranges,
@@ -41,6 +43,8 @@ pub(crate) async fn run(context: Context, ranges: Vec<PodRange>) {
 
 struct Controller {
     nodes: Objects<Node>,
+    /// Its keys are the CIDRs in use, which are read without decoding a Node.
+    by_cidr: Index<Node>,
     recorder: Recorder,
     ranges: Vec<PodRange>,
     /// For each CIDR, the number after the last assigned block.
@@ -57,9 +61,8 @@ impl Reconciler for Controller {
     with_keys_of!(nodes);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        // Skip the list of all nodes if the node already has its CIDRs.
         let Some(node) = self.nodes.get(key).filter(|node| pod_cidrs(node).is_empty()) else { return Ok(None) };
-        let used: Vec<IpNet> = self.nodes.all().iter().flat_map(|node| pod_cidrs(node)).collect();
+        let used: Vec<IpNet> = self.by_cidr.keys().iter().filter_map(|cidr| cidr.parse().ok()).collect();
         let next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
         let from =
             |(range, next): (&PodRange, &Option<u64>)| (*range, next.unwrap_or_else(|| after_last(range, &used)));

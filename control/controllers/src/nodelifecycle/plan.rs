@@ -29,7 +29,7 @@ pub(crate) struct Observed {
     pub(crate) node: Arc<Node>,
     /// The time since its Lease or its status was last renewed, by the clock of this process.
     pub(crate) silent: Duration,
-    /// Pods bound to it.
+    /// Pods bound to it; none if it [`is_healthy`].
     pub(crate) pods: Vec<Arc<Pod>>,
     /// Whether the zone's eviction rate allows the `NoExecute` taint while the node is not ready.
     pub(crate) is_evicting: bool,
@@ -71,6 +71,13 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
         evict,
         evict_in,
     }
+}
+
+/// Whether the node is ready, reports in time, and has no `NoExecute` taint. Its pods are then left
+/// alone.
+pub(super) fn is_healthy(node: &Node, silent: Duration, settings: &NodeHealth) -> bool {
+    let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    crate::node::is_ready(node) && silent <= settings.grace && taints.all(|taint| taint.effect != "NoExecute")
 }
 
 /// Whether the node's status reports it as not ready. False if the node has never reported.

@@ -16,7 +16,7 @@ use super::plan::{self, Observed, Plan};
 use super::zone::{Census, Pace, Turns, zone_of};
 use crate::context::{Context, normal, now, wait, warning};
 use crate::error::Error;
-use crate::objects::{ObjectKey, Objects, uid, with_keys_of};
+use crate::objects::{ObjectKey, Objects, name, namespace, uid, with_keys_of};
 use crate::options::NodeHealth;
 use crate::pod;
 
@@ -34,11 +34,21 @@ pub(crate) async fn run(context: Context, settings: NodeHealth) {
         of_node: pod::by_node(&pods),
         pods,
         recorder: context.recorder("node-controller"),
-        health_data: Mutex::default(),
+        health_data: Arc::default(),
         settings,
     };
     let queue = context.queue::<Controller>("nodelifecycle");
     controller.nodes.enqueue_on_change(&queue, "Node");
+    // A healthy node is not polled, so each renewal is timed when it arrives.
+    let health_data = Arc::clone(&controller.health_data);
+    controller.leases.informer().on_change(move |change| {
+        let Some(lease) = change.new.as_deref().filter(|lease| namespace(*lease) == LEASES) else { return };
+        if let Some(last) = health_data.lock().unwrap_or_else(PoisonError::into_inner).get_mut(name(lease))
+            && last.lease != lease.metadata.resource_version
+        {
+            (last.lease, last.at) = (lease.metadata.resource_version.clone(), Instant::now());
+        }
+    });
     context.run(controller, queue).await;
 }
 
@@ -52,7 +62,7 @@ struct Controller {
     recorder: Recorder,
     /// The last report of each node, and when it arrived by the clock of this process. The nodes'
     /// clocks may be wrong.
-    health_data: Mutex<HashMap<String, HealthData>>,
+    health_data: Arc<Mutex<HashMap<String, HealthData>>>,
     settings: NodeHealth,
 }
 
@@ -85,7 +95,8 @@ impl Reconciler for Controller {
             self.leases.informer().record(Arc::unwrap_or_clone(lease));
             silent = self.silence(&node, &key.name);
         }
-        let pods = self.of_node.get(&key.name);
+        let is_healthy = plan::is_healthy(&node, silent, &self.settings);
+        let pods = if is_healthy { Vec::new() } else { self.of_node.get(&key.name) };
         let is_evicting = self.is_evicting(&node, &key.name);
         Ok(Some(Observed { node, silent, pods, is_evicting, settings: self.settings, now: now() }))
     }
@@ -133,7 +144,11 @@ impl Reconciler for Controller {
             let message = format!("Node {} status is now: NodeNotReady", key.name);
             normal(&self.recorder, reference(observed.node.as_ref()), "NodeNotReady", message);
         }
-        let period = self.settings.period;
+        let NodeHealth { period, grace, .. } = self.settings;
+        if plan::is_healthy(&observed.node, observed.silent, &self.settings) {
+            // Until then, only a change of the Node can matter.
+            return Ok(Requeue::After(grace.saturating_sub(observed.silent).max(period)));
+        }
         Ok(Requeue::After(plan.evict_in.map_or(period, |left| period.min(wait(left)))))
     }
 }

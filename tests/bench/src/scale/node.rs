@@ -47,7 +47,8 @@ pub(super) struct Shared {
     pub(super) ended: AtomicUsize,
     /// The size of the network's state that the nodes have received.
     pub(super) bytes: AtomicU64,
-    slowest_lease_us: AtomicU64,
+    /// The longest renewal of a Lease since an instant.
+    slowest_lease: Mutex<(Instant, Duration)>,
 }
 
 pub(super) struct Node {
@@ -70,8 +71,9 @@ pub(super) fn name(number: usize) -> String {
 
 impl Shared {
     pub(super) fn new(server: String, token: String, dir: TempDir, has_stream: bool) -> Self {
-        let (waits, started, ended, bytes, slowest_lease_us) = Default::default();
-        Self { server, token, dir, has_stream, waits, started, ended, bytes, slowest_lease_us }
+        let (waits, started, ended, bytes) = Default::default();
+        let slowest_lease = Mutex::new((Instant::now(), Duration::ZERO));
+        Self { server, token, dir, has_stream, waits, started, ended, bytes, slowest_lease }
     }
 
     /// The revision that all nodes have received.
@@ -79,9 +81,13 @@ impl Shared {
         nodes.iter().map(|node| node.revision.load(Ordering::Relaxed)).min().unwrap_or(0)
     }
 
-    /// The longest successful renewal of a Lease since the last call.
+    /// The longest successful renewal of a Lease since the last call. Time before it is not counted.
     pub(super) fn take_slowest_lease(&self) -> Duration {
-        Duration::from_micros(self.slowest_lease_us.swap(0, Ordering::Relaxed))
+        std::mem::replace(&mut *self.slowest_lease(), (Instant::now(), Duration::ZERO)).1
+    }
+
+    fn slowest_lease(&self) -> std::sync::MutexGuard<'_, (Instant, Duration)> {
+        self.slowest_lease.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -166,7 +172,8 @@ impl Node {
         loop {
             let began = Instant::now();
             if leases.patch_metadata(&self.name, &PatchParams::default(), &Patch::Merge(lease())).await.is_ok() {
-                self.shared.slowest_lease_us.fetch_max(began.elapsed().as_micros() as u64, Ordering::Relaxed);
+                let (since, slowest) = &mut *self.shared.slowest_lease();
+                *slowest = began.max(*since).elapsed().max(*slowest);
             }
             tokio::time::sleep(RENEWAL).await;
         }
