@@ -1,6 +1,7 @@
 //! `./x bench NAME`: runs a benchmark, and prints a table and a report. No test depends on it.
 
 mod api;
+mod balancing;
 mod churn;
 mod dns;
 mod example;
@@ -47,7 +48,8 @@ pub(crate) struct Args {
     #[arg(long)]
     built: bool,
     /// The upstream binary to compare with, in alternating runs: kube-apiserver for `api`,
-    /// kube-scheduler for `scheduler`, kubelet for `node`, an earlier `skep` for `scale`.
+    /// kube-scheduler for `scheduler`, kubelet for `node`, an earlier `skep` for `scale`,
+    /// kube-proxy for `balancing`.
     #[arg(long, value_name = "BINARY")]
     peer: Option<PathBuf>,
     /// The etcd binary: for the peer of `api`, or to replace Debian's in `store`.
@@ -63,6 +65,8 @@ pub(crate) struct Args {
 enum Name {
     /// Service load balancing with up to 100,000 Services, compared with kube-proxy's rules.
     Dispatch,
+    /// The algorithms with a slow backend, and a dead node compared with kube-proxy.
+    Balancing,
     /// Cluster and pod startup time, and the overhead of a Service.
     Smoke,
     /// Pod-to-pod traffic, compared with plain veths and a bridge with iptables, and policy
@@ -124,6 +128,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     results.settings.insert("build".to_owned(), if args.dev { "development" } else { "release" }.into());
     match args.name {
         Name::Dispatch => {}
+        Name::Balancing => balancing::run(profile, args.peer.as_deref(), &mut results)?,
         Name::Smoke => smoke::run(profile, &mut results)?,
         Name::Pods => pods::run(profile, &mut results)?,
         Name::Churn => churn::run(profile, &mut results)?,

@@ -104,7 +104,7 @@ impl Source {
                 Ok(client.list_services(request).await.map_err(node_error)?.into_inner().services)
             }
             Source::Pins(kernel) if brief => Ok(read::services_briefly(kernel)?),
-            Source::Pins(kernel) => Ok(read::services(kernel)?),
+            Source::Pins(kernel) => Ok(read::services(kernel, None)?),
             Source::Remote(node) => node.get("service").await,
         }
     }

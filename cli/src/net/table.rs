@@ -61,9 +61,24 @@ pub(super) fn service_stats(rows: &[v1::ServiceStats]) -> Text {
             one.retransmits.to_string(),
             latency(|one| one.p50),
             latency(|one| one.p99),
+            count(one.open),
+            one.ejected.to_string(),
         ]
     };
-    table(&["SERVICE", "CONNECTIONS", "REFUSED", "RETRANSMITS", "P50_US", "P99_US"], rows.iter().map(row))
+    table(
+        &["SERVICE", "CONNECTIONS", "REFUSED", "RETRANSMITS", "P50_US", "P99_US", "OPEN", "EJECTED"],
+        rows.iter().map(row),
+    )
+}
+
+/// A number that may be unknown.
+pub(super) fn count(number: Option<impl ToString>) -> String {
+    number.map_or_else(|| "-".to_owned(), |number| number.to_string())
+}
+
+/// The state of a backend, with the reason of an ejection.
+fn state(backend: &v1::Backend) -> String {
+    if backend.reason.is_empty() { backend.state.clone() } else { format!("{} ({})", backend.state, backend.reason) }
 }
 
 pub(super) fn services(rows: &[v1::Service]) -> Text {
@@ -74,11 +89,13 @@ pub(super) fn services(rows: &[v1::Service]) -> Text {
         "KIND",
         "SCOPE",
         "ACTIVE",
+        "EJECTED",
         "TERMINATING",
         "ID",
         "+ROW",
         "+AFFINITY",
-        "+MAGLEV",
+        "+ALGORITHM",
+        "+SLOTS",
         "+SOURCES",
     ];
     let row = |one: &v1::Service| {
@@ -89,10 +106,12 @@ pub(super) fn services(rows: &[v1::Service]) -> Text {
             one.kind.clone(),
             one.scope.clone(),
             one.active.to_string(),
+            one.ejected.to_string(),
             one.terminating.to_string(),
             one.id.to_string(),
             one.base.to_string(),
             or_zero(one.affinity_timeout_s),
+            or_dash(&one.algorithm),
             or_zero(one.maglev_slots),
             or_dash(&one.sources.join(",")),
         ]
@@ -106,7 +125,7 @@ pub(super) fn service_details(rows: &[v1::Service]) -> Text {
     for one in rows {
         let _ = writeln!(
             out,
-            "{}  {}/{}  {}, {}, id {}, {} active, {} terminating, rows from {}{}{}{}",
+            "{}  {}/{}  {}, {}, id {}, {} active{}, {} terminating, rows from {}{}{}{}{}",
             or_dash(&one.name),
             frontend(one),
             one.protocol,
@@ -114,6 +133,7 @@ pub(super) fn service_details(rows: &[v1::Service]) -> Text {
             one.scope,
             one.id,
             one.active,
+            if one.ejected == 0 { String::new() } else { format!(", {} ejected", one.ejected) },
             one.terminating,
             one.base,
             if one.affinity_timeout_s == 0 {
@@ -121,14 +141,17 @@ pub(super) fn service_details(rows: &[v1::Service]) -> Text {
             } else {
                 format!(", affinity {} s", one.affinity_timeout_s)
             },
-            if one.maglev_slots == 0 { String::new() } else { format!(", maglev of {} slots", one.maglev_slots) },
+            if one.algorithm.is_empty() { String::new() } else { format!(", {}", one.algorithm) },
+            if one.maglev_slots == 0 { String::new() } else { format!(" with {} slots", one.maglev_slots) },
             if one.sources.is_empty() { String::new() } else { format!(", only from {}", one.sources.join(" ")) },
         );
         let row = |backend: &v1::Backend| {
             let address = format!("{}:{}", backend.address, backend.port);
-            vec![String::new(), backend.row.to_string(), address, backend.state.clone(), or_dash(&backend.pod)]
+            let (row, weight) = (backend.row.to_string(), or_zero(backend.weight));
+            vec![String::new(), row, address, state(backend), weight, count(backend.open), or_dash(&backend.pod)]
         };
-        let list = table(&["", "ROW", "BACKEND", "STATE", "POD"], one.backends.iter().map(row)).render(false);
+        let list = table(&["", "ROW", "BACKEND", "STATE", "WEIGHT", "OPEN", "POD"], one.backends.iter().map(row))
+            .render(false);
         let _ = writeln!(out, "{list}\n");
     }
     Text::Plain(out)
@@ -140,12 +163,14 @@ pub(super) fn backends(rows: &[v1::Backend]) -> Text {
             one.row.to_string(),
             format!("{}:{}", one.address, one.port),
             one.protocol.clone(),
-            one.state.clone(),
+            state(one),
+            or_zero(one.weight),
+            count(one.open),
             or_dash(&one.service),
             or_dash(&one.pod),
         ]
     };
-    table(&["ROW", "BACKEND", "PROTOCOL", "STATE", "SERVICE", "POD"], rows.iter().map(row))
+    table(&["ROW", "BACKEND", "PROTOCOL", "STATE", "WEIGHT", "OPEN", "SERVICE", "POD"], rows.iter().map(row))
 }
 
 pub(super) fn endpoints(rows: &[v1::Endpoint]) -> Text {
@@ -343,12 +368,14 @@ mod tests {
             refused,
             retransmits: 3,
             connect_latency_us: latency,
+            open: Some(12),
+            ejected: 1,
         };
         let text = service_stats(&[stats("default/web:http", 1_200, 0, Some(latency)), stats("a/none", 0, 7, None)]);
         let expected = "\
-SERVICE           CONNECTIONS  REFUSED  RETRANSMITS  P50_US  P99_US
-default/web:http         1200        0            3      87    1024
-a/none                      0        7            3  -       -";
+SERVICE           CONNECTIONS  REFUSED  RETRANSMITS  P50_US  P99_US  OPEN  EJECTED
+default/web:http         1200        0            3      87    1024    12        1
+a/none                      0        7            3  -       -         12        1";
         assert_eq!(text.render(false), expected);
     }
 
@@ -358,7 +385,9 @@ a/none                      0        7            3  -       -";
             row: 16,
             address: "10.42.0.5".to_owned(),
             port: 8080,
-            state: "active".to_owned(),
+            state: "ejected".to_owned(),
+            reason: "refused".to_owned(),
+            weight: 100,
             pod: "default/web-0".to_owned(),
             ..v1::Backend::default()
         };
@@ -382,7 +411,7 @@ a/none                      0        7            3  -       -";
             "default/web:http  node:30080/TCP  NodePort, external, id 3, 1 active, 0 terminating, rows from 16"
         );
         let words: Vec<&str> = lines[2].split_whitespace().collect();
-        assert_eq!(words, ["16", "10.42.0.5:8080", "active", "default/web-0"]);
+        assert_eq!(words, ["16", "10.42.0.5:8080", "ejected", "(refused)", "100", "-", "default/web-0"]);
         let narrow = services(std::slice::from_ref(&service)).render(false);
         assert_eq!(narrow.lines().count(), 2);
         let wide = services(&[service]).render(true);

@@ -16,6 +16,7 @@ use skep_clock::InstantExt as _;
 use skep_observe::v1;
 
 use super::source::Source;
+use super::table::count;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -43,6 +44,9 @@ struct Load {
     service: String,
     /// The total since the node started counting.
     connections: u64,
+    /// The current numbers of TCP connections, and of ejected backends.
+    open: Option<u64>,
+    ejected: u32,
     new: f64,
     refused: f64,
     retransmits: f64,
@@ -111,6 +115,8 @@ fn compare(before: &[v1::ServiceStats], now: &[v1::ServiceStats], passed: Durati
         Load {
             service: one.service.clone(),
             connections: one.connections,
+            open: one.open,
+            ejected: one.ejected,
             new: rate(one.connections, held.connections),
             refused: rate(one.refused, held.refused),
             retransmits: rate(one.retransmits, held.retransmits),
@@ -149,12 +155,12 @@ fn draw(frame: &mut Frame<'_>, loads: &mut [Load], order: Order) {
     let keys: Vec<String> = ORDERS.iter().map(|(key, _, name)| format!("{key} {name}")).collect();
     let text = format!("{} Services, {new:.0} new connections/s   q quit   sort: {}", loads.len(), keys.join(", "));
     frame.render_widget(Line::from(text), head);
-    let latency = |value: Option<u32>| value.map_or_else(|| "-".to_owned(), |us| us.to_string());
     let row = |load: &Load| {
         let rates = [load.new, load.refused, load.retransmits].map(|rate| format!("{rate:.0}"));
         let [new, refused, retransmits] = rates;
         let (service, connections) = (load.service.clone(), load.connections.to_string());
-        Row::new([service, connections, new, refused, retransmits, latency(load.p50), latency(load.p99)])
+        let (open, ejected) = (count(load.open), load.ejected.to_string());
+        Row::new([service, connections, new, refused, retransmits, count(load.p50), count(load.p99), open, ejected])
     };
     let widths = [
         Constraint::Min(20),
@@ -164,8 +170,11 @@ fn draw(frame: &mut Frame<'_>, loads: &mut [Load], order: Order) {
         Constraint::Length(13),
         Constraint::Length(7),
         Constraint::Length(7),
+        Constraint::Length(7),
+        Constraint::Length(7),
     ];
-    let header = ["SERVICE", "CONNECTIONS", "NEW/S", "REFUSED/S", "RETRANSMITS/S", "P50-US", "P99-US"];
+    let header =
+        ["SERVICE", "CONNECTIONS", "NEW/S", "REFUSED/S", "RETRANSMITS/S", "P50-US", "P99-US", "OPEN", "EJECTED"];
     frame.render_widget(Table::new(loads.iter().map(row), widths).header(Row::new(header).bold()), body);
 }
 
@@ -197,14 +206,14 @@ mod tests {
         let web = &loads[1];
         assert_eq!((web.new, web.refused, web.p50, web.p99), (100.0, 50.0, Some(100), Some(100)));
         assert_eq!((loads[0].new, loads[0].p50), (0.0, None));
-        let mut terminal = Terminal::new(TestBackend::new(80, 6)).unwrap();
+        let mut terminal = Terminal::new(TestBackend::new(100, 6)).unwrap();
         terminal.draw(|frame| draw(frame, &mut loads, Order::New)).unwrap();
         let screen = terminal.backend().to_string();
         let lines: Vec<Vec<&str>> =
             screen.lines().map(|line| line.trim_matches('"').split_whitespace().collect()).collect();
         assert_eq!(lines[2][..3], ["SERVICE", "CONNECTIONS", "NEW/S"]);
-        assert_eq!(lines[3], ["a/web:http", "300", "100", "50", "0", "100", "100"]);
-        assert_eq!(lines[4], ["a/new", "10", "5", "0", "0", "100", "100"]);
+        assert_eq!(lines[3], ["a/web:http", "300", "100", "50", "0", "100", "100", "-", "0"]);
+        assert_eq!(lines[4], ["a/new", "10", "5", "0", "0", "100", "100", "-", "0"]);
         let mut narrow = Terminal::new(TestBackend::new(45, 6)).unwrap();
         narrow.draw(|frame| draw(frame, &mut loads, Order::New)).unwrap();
         assert!(narrow.backend().to_string().contains("a/web:http"));

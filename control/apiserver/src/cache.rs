@@ -237,6 +237,17 @@ impl Cache {
         }
     }
 
+    /// The first `limit` objects whose keys start with a prefix, and the number of the others.
+    pub(crate) fn first(&self, served: &Served, prefix: &str, limit: usize) -> (Snapshot, usize) {
+        let state = self.read();
+        let kind = state.resources.get(&served.index());
+        let mut all = kind.into_iter().flat_map(|kind| with_prefix(&kind.items, prefix));
+        let items: Vec<_> = all.by_ref().take(limit).cloned().collect();
+        let others =
+            kind.filter(|_| prefix.is_empty()).map_or_else(|| all.count(), |kind| kind.items.len() - items.len());
+        (Snapshot { revision: state.revisions[self.shard(served)], served: kind.is_some(), items }, others)
+    }
+
     /// The number of objects whose keys start with a prefix, up to `most`.
     pub(crate) fn count(&self, served: &Served, prefix: &str, most: usize) -> usize {
         let state = self.read();

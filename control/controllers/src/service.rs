@@ -65,6 +65,7 @@ pub(crate) fn endpoint_changed(old: Option<&Arc<Pod>>, new: Option<&Arc<Pod>>) -
             pod.metadata.uid.clone(),
             pod.metadata.labels.clone(),
             pod.metadata.deletion_timestamp.clone(),
+            weight(pod),
             pod::is_ready(pod),
             pod::is_terminal(pod),
             pod::node_name(pod).map(str::to_owned),
@@ -72,6 +73,11 @@ pub(crate) fn endpoint_changed(old: Option<&Arc<Pod>>, new: Option<&Arc<Pod>>) -
         )
     };
     relevant(old) != relevant(new)
+}
+
+/// The weight in a pod's annotation.
+pub(crate) fn weight(pod: &Pod) -> Option<u16> {
+    skep_balancing::parse_weight(pod.metadata.annotations.as_ref()?.get(skep_balancing::WEIGHT)?).ok()
 }
 
 /// All addresses of a pod.

@@ -31,7 +31,7 @@ use crate::{site, wait};
 /// log, and gives the store's revision.
 const AUTHORIZED_BY: &str = "/apis/discovery.k8s.io/v1/endpointslices?limit=1";
 /// The size at which an update is split. Each stream keeps a buffer of this size.
-const PART_BYTES: usize = 16 << 10;
+const PART_BYTES: usize = 8 << 10;
 /// The largest request. It has a pod's labels.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
 /// Labels of a pod that waits for nodes. A pod with more goes on at once, with an Event.

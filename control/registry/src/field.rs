@@ -190,6 +190,12 @@ impl Errors {
         }
     }
 
+    /// An invalid annotation of Skep's load balancing.
+    pub(crate) fn invalid_annotation(&mut self, invalid: &skep_balancing::Invalid) {
+        let metadata = Path::root("metadata");
+        self.invalid(&metadata.child("annotations").key(invalid.annotation), invalid.value.as_str(), &invalid.detail);
+    }
+
     /// Adds an error: the value is not one of the supported ones.
     pub fn not_supported(&mut self, path: &Path<'_>, value: impl Into<Value>, supported: &[&str]) {
         let quoted: Vec<String> = supported.iter().map(|s| format!("\"{s}\"")).collect();

@@ -8,6 +8,7 @@
 
 mod affinity;
 mod announce;
+mod balance;
 mod config;
 mod endpoint;
 mod event;
@@ -27,6 +28,7 @@ mod service;
 
 pub use affinity::{Affinity, AffinityKey};
 pub use announce::{Announced, AnnouncedKey, Egress};
+pub use balance::{Attempt, BackendKey};
 pub use config::{
     CONFIG_DEBUG, CONFIG_EGRESS, CONFIG_FOLLOWED, CONFIG_FOREIGN, CONFIG_MASQUERADE, CONFIG_WATCHED, Config, Link,
     NODE_OWN, NODE_POD,
@@ -44,16 +46,16 @@ pub use flow::{
 pub use ip::Ip;
 pub use ipcache::{OVERLAY_VNI, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, Remote, TUNNEL_MAC, TUNNEL_PORT};
 pub use map::{
-    ABI_VERSION, AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, CONFIG, CT, CT_CACHE, CT_SHARE, EGRESS, ENDPOINTS, F_MMAPABLE,
-    F_NO_PREALLOC, FIGURES, FLOW_EVENTS, FRAGMENTS, IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV, MAPS, METRICS, MapKind,
-    MapSpec, NAMES, NAT, NODE_ADDRS, POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, ROUTE_MTU, SOCK_ORIGIN, SOURCES,
-    SVC, UDP_ORIGIN, WATCHES, size,
+    ABI_VERSION, AFFINITY, ANNOUNCED, ATTEMPTS, BACKENDS, BLOCKS, CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, EGRESS,
+    ENDPOINTS, F_MMAPABLE, F_NO_PREALLOC, FIGURES, FLOW_EVENTS, FRAGMENTS, IDENTITIES, IPCACHE, LINKS, LOGS, MAGLEV,
+    MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, NODE_ADDRS, POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, ROUTE_MTU,
+    SOCK_ORIGIN, SOURCES, SUSPECTS, SVC, TURNS, UDP_ORIGIN, WATCHES, size,
 };
 pub use metric::{Counter, Metric};
 pub use name::{NAME_ENDPOINT, NAME_LEN_MAX, NAME_NODE, NAME_POLICY, NAME_SERVICE, Name, NameKey};
 pub use nat::{NAT_ENDED, NAT_FORWARD, NAT_REVERSE, NatFlow, NatKey};
 pub use net::{Be16, Ip4, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP};
-pub use origin::{Origin, PARKING_PORT, SockOrigin, UdpOriginKey};
+pub use origin::{Origin, PARKING_PORT, SOCK_COUNTED, SockOrigin, UdpOriginKey};
 pub use policy::{
     BlockPrefix, EP_EGRESS, EP_INGRESS, FRAGMENT_ARRIVED, FRAGMENT_POLICY, FRAGMENT_TRANSLATED, FragmentKey,
     FragmentPorts, PEER_ANY_POD, PEER_ANYONE, POLICY_ALLOW, POLICY_BITS, POLICY_BITS_PEER, POLICY_BITS_PROTO,
@@ -61,8 +63,10 @@ pub use policy::{
 };
 pub use route::{RouteKey, RoutePrefix};
 pub use service::{
-    BACKEND_TERMINATING, Backend, MaglevRow, SCOPE_EXTERNAL, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, SVC_EXTERNAL,
-    SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES, SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
+    BACKEND_REFUSED, BACKEND_TERMINATING, BACKEND_UNANSWERED, BACKEND_UNREACHABLE, Backend, MaglevRow, SCOPE_EXTERNAL,
+    SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, SVC_EXTERNAL, SVC_LEAST_CONNECTIONS, SVC_MAGLEV, SVC_NODE_PORT,
+    SVC_REMOTE_ONLY, SVC_RESET, SVC_ROUND_ROBIN, SVC_SOURCE_HASH, SVC_SOURCES, SVC_TWO_SCOPES, Source, SourcePrefix,
+    Svc, SvcKey,
 };
 
 macro_rules! layout {
@@ -93,7 +97,9 @@ layout! {
     SvcKey = 20,
     Svc = 32,
     MaglevRow = 8,
-    Backend = 24,
+    Backend = 32,
+    BackendKey = 24,
+    Attempt = 8,
     Source = 20,
     SourcePrefix = 24,
     Endpoint = 28,

@@ -1,16 +1,16 @@
 //! The maps: names, types, layouts, flags and default sizes.
 
 use crate::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, Backend, BlockPrefix, CT_WAYS, Config, Counter, Ct, CtBucket,
-    CtKey, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Metric, Name, NameKey,
-    NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote, RoutePrefix,
-    RuleKey, ServiceFigures, SockOrigin, SourcePrefix, Svc, SvcKey, UdpOriginKey, WATCHES_MAX,
+    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockPrefix, CT_WAYS, Config,
+    Counter, Ct, CtBucket, CtKey, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Metric,
+    Name, NameKey, NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote,
+    RoutePrefix, RuleKey, ServiceFigures, SockOrigin, SourcePrefix, Svc, SvcKey, UdpOriginKey, WATCHES_MAX,
 };
 
 /// Incremented when a map's layout or meaning changes. The daemon then repopulates its own maps
 /// (ADR 166) and copies those that programs write. Their values may only grow at the end, where 0
 /// must mean the previous behaviour. A map with a new meaning needs a new name.
-pub const ABI_VERSION: u32 = 12;
+pub const ABI_VERSION: u32 = 13;
 
 /// `BPF_F_NO_PREALLOC`.
 pub const F_NO_PREALLOC: u32 = 1;
@@ -27,6 +27,14 @@ pub mod size {
     pub const BACKENDS: usize = 262_144;
     /// `MAGLEV`, four slots each: enough for some 250 Services of 25 backends.
     pub const MAGLEV: usize = 262_144;
+    /// `CONNECTIONS`: backends that are chosen by their connections, and have clients on this node.
+    pub const CONNECTIONS: usize = 16_384;
+    /// `TURNS`: services with round robin that have clients on this node.
+    pub const TURNS: usize = 16_384;
+    /// `ATTEMPTS`.
+    pub const ATTEMPTS: usize = 16_384;
+    /// `SUSPECTS`, in bytes: one page of the largest size.
+    pub const SUSPECTS: usize = 1 << 16;
     /// `UDP_ORIGIN`.
     pub const UDP_ORIGIN: usize = 65_536;
     /// `AFFINITY`.
@@ -143,8 +151,16 @@ const fn map<K, V>(name: &'static str, kind: MapKind, flags: u32, entries: usize
 pub const SVC: MapSpec = map::<SvcKey, Svc>("SVC", MapKind::Hash, 0, size::SVC);
 /// Backends. A service has a range of rows.
 pub const BACKENDS: MapSpec = map::<u32, Backend>("BACKENDS", MapKind::Array, F_MMAPABLE, size::BACKENDS);
-/// Maglev tables. A service has a range of rows.
+/// Maglev tables, and the turns of weighted backends. A service has a range of rows.
 pub const MAGLEV: MapSpec = map::<u32, MaglevRow>("MAGLEV", MapKind::Array, F_MMAPABLE, size::MAGLEV);
+/// Open TCP connections of backends, for least connections. A number may be below 0 for a while.
+pub const CONNECTIONS: MapSpec = map::<BackendKey, i32>("CONNECTIONS", MapKind::Hash, F_NO_PREALLOC, size::CONNECTIONS);
+/// The next position of round robin, by the service's id.
+pub const TURNS: MapSpec = map::<u32, u32>("TURNS", MapKind::Hash, F_NO_PREALLOC, size::TURNS);
+/// Connection attempts that no backend has accepted yet.
+pub const ATTEMPTS: MapSpec = map::<u32, Attempt>("ATTEMPTS", MapKind::Array, 0, size::ATTEMPTS);
+/// Backends that have accepted no connection for a while, each as a [`BackendKey`].
+pub const SUSPECTS: MapSpec = map::<(), ()>("SUSPECTS", MapKind::RingBuf, 0, size::SUSPECTS);
 /// Client prefixes that may call a service with `loadBalancerSourceRanges`.
 pub const SOURCES: MapSpec = map::<SourcePrefix, u32>("SOURCES", MapKind::LpmTrie, F_NO_PREALLOC, size::SOURCES);
 /// The latest translation of a socket.
@@ -201,25 +217,21 @@ pub const POLICY_HITS: MapSpec =
 /// Event filters of flow watchers.
 pub const WATCHES: MapSpec = map::<u32, FlowWatch>("WATCHES", MapKind::Array, 0, WATCHES_MAX);
 /// Flow events, while a watcher is active.
-pub const FLOW_EVENTS: MapSpec = MapSpec {
-    name: "FLOW_EVENTS",
-    kind: MapKind::RingBuf,
-    key_size: 0,
-    value_size: 0,
-    flags: 0,
-    entries: size::FLOW_EVENTS as u32,
-};
+pub const FLOW_EVENTS: MapSpec = map::<(), ()>("FLOW_EVENTS", MapKind::RingBuf, 0, size::FLOW_EVENTS);
 /// Names of ids, for `skep net`.
 pub const NAMES: MapSpec = map::<NameKey, Name>("NAMES", MapKind::Hash, F_NO_PREALLOC, size::NAMES);
 /// Debug lines of the programs. The logging library sets its name.
-pub const LOGS: MapSpec =
-    MapSpec { name: "AYA_LOGS", kind: MapKind::RingBuf, key_size: 0, value_size: 0, flags: 0, entries: 1 << 17 };
+pub const LOGS: MapSpec = map::<(), ()>("AYA_LOGS", MapKind::RingBuf, 0, 1 << 17);
 
 /// Every map of a node.
-pub const MAPS: [MapSpec; 32] = [
+pub const MAPS: [MapSpec; 36] = [
     SVC,
     BACKENDS,
     MAGLEV,
+    CONNECTIONS,
+    TURNS,
+    ATTEMPTS,
+    SUSPECTS,
     SOURCES,
     SOCK_ORIGIN,
     UDP_ORIGIN,

@@ -64,6 +64,10 @@ pub struct NatFlow {
     pub is_reset: u8,
     /// 1 for direct server return: packets are not translated here, but on the backend's node.
     pub is_direct: u8,
+    /// 1 if the service chooses backends by their connections.
+    pub has_count: u8,
+    /// 1 while the connection counts in `CONNECTIONS`. Only kept in the entry for replies.
+    pub is_counted: u8,
     /// Zero.
-    pub pad: [u8; 3],
+    pub pad: u8,
 }

@@ -6,6 +6,9 @@ use crate::{Be16, Ip};
 /// of the node, until the daemon reconnects it (ADR 298).
 pub const PARKING_PORT: Be16 = Be16::new(9);
 
+/// Bit of [`SockOrigin::row`] for TCP: the connection counts in `CONNECTIONS`.
+pub const SOCK_COUNTED: u32 = 1;
+
 /// Value of `SOCK_ORIGIN`, the storage of a socket: its latest translation.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,7 +24,7 @@ pub struct SockOrigin {
     /// The service.
     pub service: u32,
     /// UDP: last known row of the backend. TCP: when the latest connection began, in microseconds
-    /// of the monotonic clock, of which these are the low 32 bits.
+    /// of the monotonic clock, of which these are the low 32 bits. The lowest is [`SOCK_COUNTED`].
     pub row: u32,
 }
 

@@ -29,10 +29,26 @@ pub const SVC_RESET: u32 = 1 << 6;
 /// Flag of [`Svc::flags`]: direct server return. Packets from outside go unchanged to the node of
 /// their backend, which answers the client.
 pub const SVC_DSR: u32 = 1 << 7;
+/// Flag of [`Svc::flags`]: an external flow's backend is chosen by its hash. A service has at most
+/// one of this flag and the next three. With none, backends are chosen at random.
+pub const SVC_MAGLEV: u32 = 1 << 8;
+/// Flag of [`Svc::flags`]: the backend is chosen by the hash of the client, without its port.
+pub const SVC_SOURCE_HASH: u32 = 1 << 9;
+/// Flag of [`Svc::flags`]: backends take turns, by `TURNS`.
+pub const SVC_ROUND_ROBIN: u32 = 1 << 10;
+/// Flag of [`Svc::flags`]: the less loaded of two backends is chosen, by `CONNECTIONS`.
+pub const SVC_LEAST_CONNECTIONS: u32 = 1 << 11;
 
 /// Flag of [`Backend::flags`]: the backend is terminating and still serves. It comes after the
 /// active ones.
 pub const BACKEND_TERMINATING: u8 = 1 << 0;
+/// Flag of [`Backend::flags`]: the backend is ejected, because it refuses connections. Programs
+/// treat an ejected backend like a terminating one, and read none of these flags.
+pub const BACKEND_REFUSED: u8 = 1 << 1;
+/// Flag of [`Backend::flags`]: the backend is ejected, because it does not answer.
+pub const BACKEND_UNANSWERED: u8 = 1 << 2;
+/// Flag of [`Backend::flags`]: the backend is ejected, because its node does not answer.
+pub const BACKEND_UNREACHABLE: u8 = 1 << 3;
 
 /// Key of `SVC`. A node port has the address [`Ip::ANY_V4`] or [`Ip::NONE`].
 #[repr(C)]
@@ -69,13 +85,14 @@ pub struct Svc {
     pub base: u32,
     /// Number of active backends, which come first in the range.
     pub active: u32,
-    /// Number of terminating backends. They get new flows only while none is active (KEP-1669).
+    /// Number of ejected and terminating backends. They get new flows only while none is active
+    /// (KEP-1669).
     pub terminating: u32,
     /// Session affinity timeout in seconds; 0 is none.
     pub affinity_timeout_s: u32,
-    /// First row of its Maglev table in `MAGLEV`.
+    /// First row of its table in `MAGLEV`.
     pub maglev: u32,
-    /// Slots of the Maglev table; 0 if backends are chosen at random.
+    /// Slots of the table; 0 if the frontend uses no hash, and all weights are equal.
     pub slots: u32,
 }
 
@@ -113,6 +130,10 @@ pub struct Backend {
     /// Id of the service that the row belongs to; 0 if it is free. If it differs from what a reader
     /// expects, the row was reused meanwhile.
     pub service: u32,
+    /// Its weight relative to the service's other backends, at least 1.
+    pub weight: u16,
+    /// Zero.
+    pub pad: [u8; 6],
 }
 
 /// Key of `SOURCES` without its prefix length.

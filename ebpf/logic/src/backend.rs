@@ -1,10 +1,11 @@
 //! Backend selection.
 
 use skep_abi::{
-    Affinity, AffinityKey, Backend, Be16, Ip, MaglevRow, SCOPE_EXTERNAL, SCOPE_INTERNAL, SVC_TWO_SCOPES, Svc, SvcKey,
+    Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, SCOPE_EXTERNAL, SCOPE_INTERNAL,
+    SVC_LEAST_CONNECTIONS, SVC_TWO_SCOPES, Svc, SvcKey,
 };
 
-use crate::maglev::place;
+use crate::balance::{is_uniform, less_loaded, place, scale};
 
 /// Maximum selection attempts when rows are reused concurrently.
 const ATTEMPTS: u32 = 3;
@@ -29,6 +30,10 @@ pub trait Tables {
     fn flow_hash(&self) -> Option<u32>;
     /// A row of the Maglev tables.
     fn maglev(&self, row: u32) -> Option<MaglevRow>;
+    /// A service's position for round robin, which then advances.
+    fn next_turn(&self, service: u32) -> u32;
+    /// A backend's open connections, if its service counts them.
+    fn connections(&self, backend: &BackendKey) -> u32;
     /// Nanoseconds of the monotonic clock.
     fn now_ns(&self) -> u64;
     /// The last backend of a client.
@@ -44,6 +49,22 @@ pub trait Tables {
         Self: Sized,
     {
         find_previous(self, head, last)
+    }
+    /// [`place`], likewise.
+    #[inline(always)]
+    fn place(&self, head: &Svc) -> u32
+    where
+        Self: Sized,
+    {
+        place(self, head)
+    }
+    /// [`less_loaded`], likewise.
+    #[inline(always)]
+    fn less_loaded(&self, head: &Svc, first: u32) -> u32
+    where
+        Self: Sized,
+    {
+        less_loaded(self, head, first)
     }
     /// [`select`], likewise.
     #[inline(always)]
@@ -154,8 +175,8 @@ pub fn is_service_address<T: Tables>(tables: &T, addr: Ip) -> bool {
     tables.service(&SvcKey::address(addr)).is_some()
 }
 
-/// Chooses one of the active backends, by the service's Maglev table or at random. If none is
-/// active, it chooses a terminating one.
+/// Chooses one of the active backends, by the service's algorithm. If none is active, it chooses
+/// a terminating one.
 #[inline(always)]
 pub fn choose<T: Tables>(tables: &T, key: &SvcKey, head: Svc) -> Choice {
     choose_near(tables, key, head, &Previous::default())
@@ -234,35 +255,31 @@ pub fn is_in_place<T: Tables>(tables: &T, head: &Svc, last: &Previous) -> bool {
         && tables.backend(last.row).is_some_and(|backend| is_same(&backend, &last.of(head.service)))
 }
 
-/// Chooses a backend of the service in `picked`, by its Maglev table or at random. If the service
-/// changed meanwhile, `picked` gets its new state.
+/// Chooses a backend of the service in `picked`, by its algorithm. If the service changed
+/// meanwhile, `picked` gets its new state.
 #[inline(always)]
 pub fn select<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected) -> Selection {
-    let mut head = picked.head;
     for _ in 0..ATTEMPTS {
-        let count = usable(&head);
-        if count == 0 {
-            picked.head = head;
+        let head = &picked.head;
+        if usable(head) == 0 {
             return Selection::NoBackend;
         }
-        let offset = match place(tables, &head, count) {
-            Some(place) => place,
-            // The high half of the product is uniform over 0..count, without a division.
-            None => ((u64::from(tables.random()) * u64::from(count)) >> 32) as u32,
-        };
+        let mut offset = if is_uniform(head) { scale(tables.random(), usable(head)) } else { tables.place(head) };
+        if head.flags & SVC_LEAST_CONNECTIONS != 0 {
+            offset = tables.less_loaded(head, offset);
+        }
         picked.row = head.base.wrapping_add(offset);
         if let Some(backend) = tables.backend(picked.row)
             && backend.service == head.service
         {
-            (picked.head, picked.backend) = (head, backend);
+            picked.backend = backend;
             return Selection::Backend;
         }
         match tables.service(key) {
-            Some(next) => head = next,
+            Some(next) => picked.head = next,
             None => return Selection::NotService,
         }
     }
-    picked.head = head;
     Selection::Raced
 }
 

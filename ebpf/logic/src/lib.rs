@@ -7,7 +7,9 @@
 #![no_std]
 
 mod affinity;
+mod attempt;
 mod backend;
+mod balance;
 mod checksum;
 mod conntrack;
 mod ct_cache;
@@ -25,10 +27,12 @@ mod verdict_cache;
 mod watch;
 
 pub use affinity::{choose_affine, choose_for, is_certain, pick};
+pub use attempt::{attempt_slot, note_answer, note_attempt};
 pub use backend::{
     Choice, Previous, Selected, Selection, Tables, choose, choose_sticky, find, find_internal, find_previous,
     is_in_place, is_same, is_service_address, lookup, select,
 };
+pub use balance::{less_loaded, place};
 pub use checksum::{Checksum, decrement_ttl};
 pub use conntrack::{
     CLOSING_TIMEOUT_S, CtEntry, CtLocation, DATAGRAM_TIMEOUT_S, ESTABLISHED_TIMEOUT_S, Flows, SYN_TIMEOUT_S,
@@ -37,10 +41,10 @@ pub use conntrack::{
 pub use ct_cache::Slot;
 pub use flow::Flow;
 pub use icmp::{Embedded, Ends, embedded, ends, read_embedded};
-pub use maglev::flow_hash;
+pub use maglev::{flow_hash, hashed_port, is_hashed, socket_hash};
 pub use nat::{
     Added, Existing, NatTable, Opened, Outbound, SnatPorts, changes_connection, current, expel, forget, is_alike,
-    is_fresh, is_held, note_tcp, open, outbound, reserve,
+    is_fresh, is_held, is_open, is_over, note_tcp, open, outbound, reserve,
 };
 pub use neighbour::{ON_LINK_HOPS, Solicitation};
 pub use packet::{

@@ -1,14 +1,11 @@
-//! Lookup in Maglev tables, which gives the same backend on every node.
+//! The hashes for Maglev tables, which give the same backend on every node.
 
-use skep_abi::{Be16, Ip, MaglevRow, Svc, SvcKey};
-
-use crate::backend::Tables;
+use skep_abi::{Be16, Config, Ip, SVC_MAGLEV, SVC_SOURCE_HASH, Svc, SvcKey};
 
 /// The fraction of the golden ratio, which is odd.
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Hash of a client's flow to a service. If the service has session affinity, pass port 0: then all
-/// flows of a client have the same hash.
+/// Hash of a client's flow to a service. With port 0, all flows of a client have the same hash.
 #[inline(always)]
 pub fn flow_hash(key: &SvcKey, client: &Ip, port: Be16) -> u32 {
     let [a, b, c, d] = client.words();
@@ -24,18 +21,24 @@ pub fn flow_hash(key: &SvcKey, client: &Ip, port: Be16) -> u32 {
     (hash.wrapping_mul(FACTOR) >> 32) as u32
 }
 
-/// Index of the flow's backend in a list of `count`; `None` if the service has no table, or the
-/// table is being rewritten.
+/// Whether a client's backend is chosen by a hash. `inside` is for clients inside the cluster.
 #[inline(always)]
-pub(crate) fn place<T: Tables>(tables: &T, head: &Svc, count: u32) -> Option<u32> {
-    if head.slots == 0 || head.active == 0 {
-        return None;
-    }
-    let hash = tables.flow_hash()?;
-    let slot = ((u64::from(hash) * u64::from(head.slots)) >> 32) as u32;
-    let row = tables.maglev(head.maglev.wrapping_add(slot / MaglevRow::SLOTS as u32))?;
-    let place = u32::from(row.slot(slot));
-    (place < count).then_some(place)
+pub const fn is_hashed(head: &Svc, inside: bool) -> bool {
+    head.slots != 0 && head.flags & if inside { SVC_SOURCE_HASH } else { SVC_SOURCE_HASH | SVC_MAGLEV } != 0
+}
+
+/// The port for [`flow_hash`].
+#[inline(always)]
+pub const fn hashed_port(head: &Svc, port: Be16) -> Be16 {
+    if head.affinity_timeout_s == 0 && head.flags & SVC_SOURCE_HASH == 0 { port } else { Be16::new(0) }
+}
+
+/// Hash of a socket, whose `client` is its network namespace's cookie. Cookies repeat on every
+/// node, so the end of the node's address is included.
+#[inline(always)]
+pub fn socket_hash(key: &SvcKey, client: &Ip, config: &Config) -> u32 {
+    let ([.., a, b], [.., c, d]) = (config.node_v4.0, config.node_v6.0);
+    flow_hash(key, client, Be16::from_bytes([a.wrapping_add(c), b.wrapping_add(d)]))
 }
 
 #[cfg(test)]

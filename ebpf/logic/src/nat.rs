@@ -184,26 +184,47 @@ pub const fn changes_connection(tcp_flags: u8) -> bool {
     tcp_flags & (TCP_SYN | TCP_FIN | TCP_RST) != 0
 }
 
-/// Tracks the TCP state, which determines how long the flow keeps its port.
+/// Tracks the TCP state, which determines how long the flow keeps its port. Returns the change of
+/// its backend's number in `CONNECTIONS`.
 #[inline(always)]
-pub fn note_tcp<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow, tcp_flags: u8) {
+pub fn note_tcp<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow, tcp_flags: u8) -> i32 {
     let is_clients = key.dir == NAT_FORWARD;
     let reply = if is_clients { mirror_key(key, flow) } else { *key };
-    let now = table.now_ns();
+    let (now, mut change) = (table.now_ns(), 0);
     table.update(&reply, |held| {
         held.checked_ns = now;
+        let mut is_counted = 0;
         if tcp_flags & TCP_RST != 0 {
             held.is_reset = 1;
         } else if tcp_flags & TCP_SYN != 0 {
             // The client may use the port of a closed connection again.
             held.is_opening = u8::from(tcp_flags & TCP_ACK == 0);
             (held.client_closed, held.server_closed, held.is_reset) = (0, 0, 0);
+            is_counted = held.has_count;
         } else if is_clients {
             held.client_closed = 1;
         } else {
             held.server_closed = 1;
         }
+        change = i32::from(is_counted) - i32::from(held.is_counted);
+        held.is_counted = is_counted;
     });
+    change
+}
+
+/// Whether both ends have closed the TCP connection of a client's entry. A RST does not count,
+/// because its sequence number is not checked.
+#[inline(always)]
+pub fn is_over<T: NatTable>(table: &T, key: &NatKey, flow: &NatFlow) -> bool {
+    let mut is_closed = 0;
+    table.update(&mirror_key(key, flow), |held| is_closed = held.client_closed & held.server_closed);
+    is_closed != 0
+}
+
+/// Whether the TCP connection of an entry for replies has neither begun to close nor timed out.
+pub const fn is_open(reply: &NatFlow, now_ns: u64) -> bool {
+    reply.client_closed | reply.server_closed | reply.is_reset == 0
+        && now_ns.saturating_sub(reply.checked_ns) < keeps_port_ns(PROTO_TCP, reply)
 }
 
 /// Idle time after which another flow may reclaim this flow's port.
@@ -269,7 +290,7 @@ pub fn open<T: NatTable>(
         return Opened::NoPort;
     }
     (flow.src, flow.checked_ns) = (snat.addr, table.now_ns());
-    (flow.is_opening, flow.client_closed, flow.server_closed, flow.is_reset) = (0, 0, 0, 0);
+    (flow.is_opening, flow.client_closed, flow.server_closed, flow.is_reset, flow.is_counted) = (0, 0, 0, 0, 0);
     let mut reserved = Added::Taken;
     // A client must not choose a port on the node's address: a host listener might use it later.
     if snat.addr == key.src && (snat.keeps_port || key.src_port.get() < UNPRIVILEGED) {
@@ -414,7 +435,7 @@ pub fn outbound<T: NatTable>(
         return Outbound::Unknown;
     }
     (flow.dst, flow.dst_port) = (key.dst, key.dst_port);
-    (flow.service, flow.row, flow.ifindex, flow.is_direct) = (0, 0, 0, 0);
+    (flow.service, flow.row, flow.ifindex, flow.is_direct, flow.has_count) = (0, 0, 0, 0, 0);
     match open(table, key, snat, flow, is_used) {
         Opened::Yes => Outbound::As(flow.src, flow.src_port),
         Opened::NoPort => Outbound::NoPort,

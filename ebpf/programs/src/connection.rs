@@ -1,18 +1,21 @@
-//! TCP connection events from `sock_ops`, for service stats and flow watchers.
+//! TCP connection events from `sock_ops`, for service stats, the state of backends, and flow
+//! watchers.
 
 use aya_ebpf::{
     bindings::{
         BPF_SK_STORAGE_GET_F_CREATE, BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_RETRANS_CB,
         BPF_SOCK_OPS_RETRANS_CB_FLAG, BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB,
-        BPF_TCP_CLOSE, BPF_TCP_SYN_SENT, bpf_sock_ops,
+        BPF_TCP_CLOSE, BPF_TCP_ESTABLISHED, BPF_TCP_SYN_SENT, bpf_sock_ops,
     },
     helpers::{bpf_ktime_get_coarse_ns, bpf_sk_storage_get},
     programs::SockOpsContext,
 };
 use skep_abi::{
-    Be16, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, PROTO_TCP, REASON_RESET, REASON_UNANSWERED, SockOrigin,
+    BackendKey, Be16, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, PROTO_TCP, REASON_RESET, REASON_UNANSWERED,
+    SOCK_COUNTED, SockOrigin,
 };
 
+use crate::balance::{answered, attempted, count_connection};
 use crate::event::report;
 use crate::figures::{ESTABLISHED, RETRANSMITS, add_figure};
 use crate::{SOCK_ORIGIN, is_watched};
@@ -22,18 +25,16 @@ const AF_INET: u32 = 2;
 const SRTT_SHIFT: u32 = 3;
 
 /// Tracks outgoing connections of pods and the host. The kernel calls this on the first SYN, on
-/// establishment and on each retransmit, and, while a watcher is active, when an attempt ends.
+/// establishment and on each retransmit. Other changes of state only call it if the connection is
+/// counted, or while a watcher is active.
 #[inline(always)]
 pub fn follow_connection(ctx: &SockOpsContext) {
     match ctx.op() {
         BPF_SOCK_OPS_TCP_CONNECT_CB => begin(ctx),
         BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB => establish(ctx),
-        BPF_SOCK_OPS_RETRANS_CB => {
-            if let Some(origin) = stored(ctx, 0) {
-                add_figure(origin.service, RETRANSMITS, ctx.arg(1));
-            }
-        }
-        BPF_SOCK_OPS_STATE_CB if ctx.arg(0) == BPF_TCP_SYN_SENT && ctx.arg(1) == BPF_TCP_CLOSE => fail(ctx),
+        BPF_SOCK_OPS_RETRANS_CB => retransmit(ctx),
+        // A socket that connects again still has the callbacks of its last connection.
+        BPF_SOCK_OPS_STATE_CB if ctx.arg(0) != BPF_TCP_CLOSE && ctx.arg(1) != BPF_TCP_ESTABLISHED => end(ctx),
         _ => {}
     }
 }
@@ -42,29 +43,75 @@ pub fn follow_connection(ctx: &SockOpsContext) {
 /// call; others get it while a watcher is active.
 #[inline(always)]
 fn begin(ctx: &SockOpsContext) {
-    let mut flags = BPF_SOCK_OPS_RETRANS_CB_FLAG;
-    if is_watched() {
-        flags |= BPF_SOCK_OPS_STATE_CB_FLAG;
-        if let Some(origin) = stored(ctx, BPF_SK_STORAGE_GET_F_CREATE) {
+    let mut follows_state = is_watched();
+    if let Some(origin) = stored(ctx, if follows_state { BPF_SK_STORAGE_GET_F_CREATE } else { 0 }) {
+        if origin.service == 0 {
             origin.row = now_us();
+        } else {
+            attempted(&backend(origin));
+        }
+        if is_counted(origin) {
+            count_connection(&backend(origin), 1);
+            follows_state = true;
         }
     }
-    let _ = ctx.set_cb_flags(flags as i32);
+    set_callbacks(ctx, follows_state);
+}
+
+#[inline(always)]
+fn set_callbacks(ctx: &SockOpsContext, follows_state: bool) {
+    let state = if follows_state { BPF_SOCK_OPS_STATE_CB_FLAG } else { 0 };
+    let _ = ctx.set_cb_flags((BPF_SOCK_OPS_RETRANS_CB_FLAG | state) as i32);
 }
 
 #[inline(always)]
 fn establish(ctx: &SockOpsContext) {
-    let (mut service, mut service_port, mut latency_us) = (0, Be16::new(0), 0);
+    let (mut service, mut service_port, mut latency_us, mut follows_state) = (0, Be16::new(0), 0, false);
     if let Some(origin) = stored(ctx, 0) {
         latency_us = latency(ctx, origin);
-        (service, service_port) = (origin.service, origin.port);
+        (service, service_port, follows_state) = (origin.service, origin.port, is_counted(origin));
+        answered(&backend(origin));
         add_figure(service, ESTABLISHED, latency_us);
     }
     if is_watched() {
         let event = FlowEvent { service, latency_us, service_port, verdict: FLOW_FORWARDED, ..FlowEvent::default() };
         report_connection(ctx, event);
-        let _ = ctx.set_cb_flags(BPF_SOCK_OPS_RETRANS_CB_FLAG as i32);
+        set_callbacks(ctx, follows_state);
     }
+}
+
+#[inline(always)]
+fn retransmit(ctx: &SockOpsContext) {
+    let Some(origin) = stored(ctx, 0) else { return };
+    add_figure(origin.service, RETRANSMITS, ctx.arg(1));
+    // SAFETY: the context is valid for the whole program.
+    if origin.service != 0 && unsafe { (*ctx.ops).state } == BPF_TCP_SYN_SENT {
+        attempted(&backend(origin));
+    }
+}
+
+/// Handles a connection that has failed, or has begun to close.
+#[inline(always)]
+fn end(ctx: &SockOpsContext) {
+    if let Some(origin) = stored(ctx, 0)
+        && is_counted(origin)
+    {
+        origin.row &= !SOCK_COUNTED;
+        count_connection(&backend(origin), -1);
+    }
+    if ctx.arg(0) == BPF_TCP_SYN_SENT && ctx.arg(1) == BPF_TCP_CLOSE && is_watched() {
+        fail(ctx);
+    }
+}
+
+#[inline(always)]
+const fn backend(origin: &SockOrigin) -> BackendKey {
+    BackendKey::new(origin.service, origin.backend, origin.backend_port)
+}
+
+#[inline(always)]
+const fn is_counted(origin: &SockOrigin) -> bool {
+    origin.row & SOCK_COUNTED != 0
 }
 
 /// Microseconds from the first SYN to its answer. Without a retransmit, this is the kernel's first
@@ -140,8 +187,9 @@ fn stored<'a>(ctx: &SockOpsContext, flags: u32) -> Option<&'a mut SockOrigin> {
 }
 
 /// The low 32 bits of the monotonic clock in microseconds, precise to a tick of some milliseconds.
+/// [`SOCK_COUNTED`] is clear.
 #[inline(always)]
 pub(crate) fn now_us() -> u32 {
     // SAFETY: the helper takes nothing and touches no memory of ours.
-    (unsafe { bpf_ktime_get_coarse_ns() } / 1_000) as u32
+    (unsafe { bpf_ktime_get_coarse_ns() } / 1_000) as u32 & !SOCK_COUNTED
 }

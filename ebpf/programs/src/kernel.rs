@@ -7,11 +7,14 @@ use aya_ebpf::{
     helpers::{bpf_get_netns_cookie, bpf_get_prandom_u32, bpf_ktime_get_ns, bpf_loop},
     programs::SockAddrContext,
 };
-use skep_abi::{Affinity, AffinityKey, Backend, CONFIG_DEBUG, Config, Ip, MaglevRow, Metric, NODE_OWN, Svc, SvcKey};
-use skep_logic::{Previous, Selected, Selection, Tables, find_previous, is_same, select};
+use skep_abi::{
+    Affinity, AffinityKey, Backend, BackendKey, CONFIG_DEBUG, Config, Ip, MaglevRow, Metric, NODE_OWN, Svc, SvcKey,
+};
+use skep_logic::{Previous, Selected, Selection, Tables, find_previous, is_same, less_loaded, place, select};
 
+use crate::balance::next_turn;
 use crate::checked::arguments;
-use crate::maps::{AFFINITY, BACKENDS, CONFIG, MAGLEV, METRICS, NODE_ADDRS, SVC};
+use crate::maps::{AFFINITY, BACKENDS, CONFIG, CONNECTIONS, MAGLEV, METRICS, NODE_ADDRS, SVC};
 
 /// The node's maps, for a socket or a packet.
 pub struct Kernel {
@@ -125,6 +128,27 @@ impl Tables for Kernel {
     }
 
     #[inline(always)]
+    fn next_turn(&self, service: u32) -> u32 {
+        next_turn(service)
+    }
+
+    #[inline(always)]
+    fn connections(&self, backend: &BackendKey) -> u32 {
+        // SAFETY: the value is read at once.
+        unsafe { CONNECTIONS.get(backend) }.map_or(0, |open| u32::try_from(*open).unwrap_or(0))
+    }
+
+    #[inline(always)]
+    fn place(&self, head: &Svc) -> u32 {
+        place_backend(head, self.hash.map_or(ANY_BACKEND, i64::from))
+    }
+
+    #[inline(always)]
+    fn less_loaded(&self, head: &Svc, first: u32) -> u32 {
+        less_loaded_backend(head, first)
+    }
+
+    #[inline(always)]
     fn find_previous(&self, head: &Svc, last: &Previous) -> Option<u32> {
         u32::try_from(previous_row(head, last)).ok()
     }
@@ -161,6 +185,22 @@ extern "C" fn select_backend(key: *const SvcKey, picked: *mut Selected, hash: i6
     let mut kernel = Kernel::at_link();
     kernel.hash = u32::try_from(hash).ok();
     select(&kernel, key, picked)
+}
+
+/// The index of a backend, by the service's algorithm.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn place_backend(head: *const Svc, hash: i64) -> u32 {
+    arguments!(head or 0);
+    place(&Kernel { hash: u32::try_from(hash).ok(), ..Kernel::at_link() }, head)
+}
+
+/// The index of this backend, or of another one with fewer connections.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn less_loaded_backend(head: *const Svc, first: u32) -> u32 {
+    arguments!(head or 0);
+    less_loaded(&Kernel::at_link(), head, first)
 }
 
 /// A search for a backend in a list.

@@ -1,7 +1,9 @@
 //! Code shared by the programs: maps, and kernel implementations of the `skep-logic` traits.
 
 #![no_std]
+#![cfg_attr(target_arch = "bpf", feature(core_intrinsics), allow(internal_features))]
 
+mod balance;
 mod bind;
 mod checked;
 mod connection;

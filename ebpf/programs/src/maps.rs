@@ -6,10 +6,10 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use skep_abi::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, Backend, Config, Counter, Ct, CtBucket, CtKey, Egress, Endpoint,
-    F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, Metric, NatFlow,
-    NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyKey, PolicyRow, Remote, RouteKey, RuleKey, ServiceFigures,
-    SockOrigin, Source, Svc, SvcKey, UdpOriginKey, WATCHES_MAX, size,
+    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, Config, Counter, Ct, CtBucket, CtKey,
+    Egress, Endpoint, F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey, FragmentPorts, Ip, Link, MaglevRow,
+    Metric, NatFlow, NatKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyKey, PolicyRow, Remote, RouteKey, RuleKey,
+    ServiceFigures, SockOrigin, Source, Svc, SvcKey, UdpOriginKey, WATCHES_MAX, size,
 };
 use skep_logic::{CachedVerdict, Frame, Reply, VERDICT_CACHE_ROWS};
 
@@ -21,6 +21,14 @@ pub static SVC: HashMap<SvcKey, Svc, { size::SVC }> = HashMap::new();
 pub static BACKENDS: Array<Backend, { size::BACKENDS }, { F_MMAPABLE as usize }> = Array::new();
 #[btf_map]
 pub static MAGLEV: Array<MaglevRow, { size::MAGLEV }, { F_MMAPABLE as usize }> = Array::new();
+#[btf_map]
+pub static CONNECTIONS: HashMap<BackendKey, i32, { size::CONNECTIONS }, { F_NO_PREALLOC as usize }> = HashMap::new();
+#[btf_map]
+pub static TURNS: HashMap<u32, u32, { size::TURNS }, { F_NO_PREALLOC as usize }> = HashMap::new();
+#[btf_map]
+pub static ATTEMPTS: Array<Attempt, { size::ATTEMPTS }> = Array::new();
+#[btf_map]
+pub static SUSPECTS: RingBuf<BackendKey, { size::SUSPECTS }> = RingBuf::new();
 #[btf_map]
 pub static SOURCES: LpmTrie<Source, u32, { size::SOURCES }> = LpmTrie::new();
 #[btf_map]

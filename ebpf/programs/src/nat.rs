@@ -5,14 +5,16 @@ use aya_ebpf::{
     helpers::{bpf_get_prandom_u32, bpf_ktime_get_coarse_ns},
 };
 use skep_abi::{
-    CONFIG_MASQUERADE, Egress, FRAGMENT_TRANSLATED, FragmentKey, FragmentPorts, Metric, NAT_FORWARD, NAT_REVERSE,
-    NatFlow, NatKey,
+    BackendKey, CONFIG_MASQUERADE, Egress, FRAGMENT_TRANSLATED, FragmentKey, FragmentPorts, Metric, NAT_FORWARD,
+    NAT_REVERSE, NatFlow, NatKey, PROTO_TCP,
 };
 use skep_logic::{
-    Added, Existing, Frame, IpHeader, Malformed, NatTable, Opened, Outbound, Part, SnatPorts, changes_connection,
-    current, ends, expel, is_alike, is_held, note_tcp, open, outbound, read_embedded, reserve,
+    Added, Existing, Frame, IpHeader, Malformed, NatTable, Opened, Outbound, Part, SnatPorts, TCP_ACK, TCP_SYN,
+    changes_connection, current, ends, expel, is_alike, is_held, is_over, note_tcp, open, outbound, read_embedded,
+    reserve,
 };
 
+use crate::balance::{answered, attempted, count_connection};
 use crate::checked::{BoolCode, arguments};
 use crate::maps::{FRAGMENTS, NAT, TRANSLATION};
 use crate::port::{is_nat_port, is_port_used};
@@ -244,17 +246,48 @@ pub fn translate(skb: &Skb, frame: &Frame, translation: &Translation) -> Result<
 #[inline(always)]
 pub fn track(translation: &Translation) {
     if changes_connection(translation.tcp_flags) {
-        note_packet(translation);
+        note_backend(translation, note_packet(translation));
     }
 }
 
-/// Updates the TCP state of a flow.
+/// Updates the TCP state of a flow. Returns the change of its backend's connections.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn note_packet(translation: *const Translation) -> i32 {
     arguments!(translation or 0);
-    note_tcp(&Flows, &translation.key, &translation.flow, translation.tcp_flags);
+    note_tcp(&Flows, &translation.key, &translation.flow, translation.tcp_flags)
+}
+
+/// Updates the state of the backend of a flow to a service. With direct server return, its answers
+/// are not seen.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn note_backend(translation: *const Translation, change: i32) -> i32 {
+    arguments!(translation or 0);
+    let Translation { key, flow, tcp_flags, .. } = translation;
+    if flow.service == 0 || key.proto != PROTO_TCP || flow.is_direct != 0 {
+        return 0;
+    }
+    let is_clients = key.dir == NAT_FORWARD;
+    let (addr, port) = if is_clients { (&flow.dst, flow.dst_port) } else { (&key.src, key.src_port) };
+    let backend = BackendKey::new(flow.service, *addr, port);
+    if change != 0 {
+        count_connection(&backend, change);
+    }
+    match tcp_flags & (TCP_SYN | TCP_ACK) {
+        TCP_SYN if is_clients => attempted(&backend),
+        flags if flags == TCP_SYN | TCP_ACK && !is_clients => answered(&backend),
+        _ => {}
+    }
     0
+}
+
+/// Whether a known flow's connection is closed, so that a SYN is for a new one.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn is_flow_over(translation: *const Translation) -> bool {
+    arguments!(translation or false);
+    is_over(&Flows, &translation.key, &translation.flow)
 }
 
 const SOURCE: u32 = 0;

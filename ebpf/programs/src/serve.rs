@@ -3,20 +3,20 @@
 
 use aya_ebpf::{bindings::__sk_buff, btf_maps::lpm_trie::Key};
 use skep_abi::{
-    Be16, CONFIG_FOREIGN, FLOW_FORWARDED, FlowEvent, Ip, Metric, NAT_ENDED, NAT_FORWARD, PROTO_ICMP, PROTO_ICMPV6,
-    REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, REMOTE_TUNNEL, SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL, SVC_NODE_PORT,
-    SVC_REMOTE_ONLY, SVC_SOURCES, SVC_TWO_SCOPES, Source, Svc, SvcKey,
+    CONFIG_FOREIGN, FLOW_FORWARDED, FlowEvent, Ip, Metric, NAT_ENDED, NAT_FORWARD, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP,
+    REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, REMOTE_TUNNEL, SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL,
+    SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_SOURCES, SVC_TWO_SCOPES, Source, Svc, SvcKey,
 };
 use skep_logic::{
-    Frame, Malformed, Opened, Part, Previous, Selected, Selection, find, find_internal, flow_hash, forget, is_certain,
-    is_service_address, pick,
+    Frame, Malformed, Opened, Part, Previous, Selected, Selection, find, find_internal, flow_hash, forget, hashed_port,
+    is_certain, is_hashed, is_service_address, pick,
 };
 
 use crate::checked::{TcCode, arguments};
 use crate::event::{drop_for, drop_packet, report};
 use crate::figures::{FLOW, REFUSED, add_figure};
 use crate::maps::{NAT, SOURCES};
-use crate::nat::{Flows, create_flow, is_known, is_reply, read_translation, track, translate};
+use crate::nat::{Flows, create_flow, is_flow_over, is_known, is_reply, read_translation, track, translate};
 use crate::port::mark_exposed;
 use crate::scratch::Translation;
 use crate::{
@@ -129,7 +129,9 @@ fn dispatch(skb: &Skb, frame: &Frame, inside: bool) -> Result<Served, Malformed>
         return Ok(Served::NotService);
     }
     if found == Lookup::NewFlow {
-        found = pick_backend(translation, inside.into());
+        // A client that reuses its ports must not keep their first backends forever.
+        let is_over = translation.known && translation.key.proto == PROTO_TCP && is_flow_over(translation);
+        found = pick_backend(translation, inside.into(), is_over.into());
     }
     match found {
         Lookup::KnownFlow => {
@@ -223,7 +225,7 @@ fn is_for_remote_backend(frame: &Frame, translation: &mut Translation) -> bool {
     let is_found = translation.key.dst == frame.ip.dst
         && find_service(translation, 0) == Lookup::NewFlow
         && translation.picked.head.flags & SVC_DSR != 0
-        && pick_backend(translation, 0) == Lookup::NewFlow;
+        && pick_backend(translation, 0, 0) == Lookup::NewFlow;
     translation.flow.dst = translation.picked.backend.addr;
     is_found && !is_here(&translation.flow.dst)
 }
@@ -276,7 +278,7 @@ extern "C" fn find_service(translation: *mut Translation, inside: u32) -> Lookup
         find_internal(&kernel, &mut translation.service, &mut translation.picked.head);
     }
     let head = &translation.picked.head;
-    if may_be_known_elsewhere && head.slots == 0 {
+    if may_be_known_elsewhere && !is_hashed(head, false) {
         return Lookup::NotService;
     }
     if inside {
@@ -289,19 +291,18 @@ extern "C" fn find_service(translation: *mut Translation, inside: u32) -> Lookup
 }
 
 /// Chooses a backend of the service. Datagrams of a known flow keep their backend while the service
-/// lists it.
+/// lists it, and so do SYNs, unless the connection `is_over`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn pick_backend(translation: *mut Translation, inside: u32) -> Lookup {
+extern "C" fn pick_backend(translation: *mut Translation, inside: u32, is_over: u32) -> Lookup {
     arguments!(mut translation or Lookup::NotService);
     let Translation { key, flow, service, picked, opens, .. } = translation;
     let head = &picked.head;
     let known = translation.known && flow.service == head.service;
-    let last = Previous { known, addr: flow.dst, port: flow.dst_port, row: flow.row };
+    let last = Previous { known: known && is_over == 0, addr: flow.dst, port: flow.dst_port, row: flow.row };
     let mut kernel = Kernel::at_link();
-    if inside == 0 && head.slots != 0 {
-        let port = if head.affinity_timeout_s == 0 { key.src_port } else { Be16::new(0) };
-        kernel.hash = Some(flow_hash(service, &key.src, port));
+    if is_hashed(head, inside != 0) {
+        kernel.hash = Some(flow_hash(service, &key.src, hashed_port(head, key.src_port)));
     }
     if !*opens && !is_certain(&kernel, head, &key.src) {
         return Lookup::UnknownBackend;
@@ -347,6 +348,7 @@ fn set_backend(skb: &Skb, frame: &Frame, translation: &mut Translation, inside: 
     }
     (flow.dst, flow.dst_port) = (backend.addr, backend.port);
     (flow.service, flow.row) = (backend.service, *row);
+    flow.has_count = (head.flags & SVC_LEAST_CONNECTIONS != 0).into();
     flow.ifindex = if inside { 0 } else { skb.ifindex() };
     (snat.port_min, snat.port_max) = (config.nat_port_min, config.nat_port_max);
     let sees_client = if inside { backend.addr != key.src } else { is_here(&backend.addr) };

@@ -9,9 +9,10 @@ use aya_ebpf::{
 use aya_log_ebpf::info;
 use skep_abi::{
     Be16, FLOW_DECIDED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, Metric, Origin, PARKING_PORT, PROTO_TCP,
-    PROTO_UDP, REASON_UNKNOWN_PORT, SCOPE_EXTERNAL, SockOrigin, SvcKey, UdpOriginKey,
+    PROTO_UDP, REASON_UNKNOWN_PORT, SCOPE_EXTERNAL, SOCK_COUNTED, SVC_LEAST_CONNECTIONS, SockOrigin, SvcKey,
+    UdpOriginKey,
 };
-use skep_logic::{Previous, Selected, Selection, find, is_service_address, pick};
+use skep_logic::{Previous, Selected, Selection, find, is_hashed, is_service_address, pick, socket_hash};
 
 use crate::checked::arguments;
 use crate::connection::now_us;
@@ -353,7 +354,7 @@ fn origin(dst: &Destination, chosen: &ChosenBackend) -> SockOrigin {
         port: dst.port,
         backend_port: chosen.port,
         service: chosen.service,
-        row: if dst.proto == PROTO_UDP { chosen.row } else { now_us() },
+        row: if dst.proto == PROTO_UDP { chosen.row } else { now_us() | u32::from(chosen.is_counted) * SOCK_COUNTED },
     }
 }
 
@@ -383,6 +384,8 @@ struct Destination {
 struct ChosenBackend {
     addr: Ip,
     port: Be16,
+    /// Whether the service chooses backends by their connections.
+    is_counted: bool,
     service: u32,
     row: u32,
 }
@@ -443,10 +446,16 @@ extern "C" fn choose_from_service(
     arguments!(mut found, picked or Lookup::NotService);
     // SAFETY: the helper reads the context that it is given.
     let client = Ip::of_cookie(unsafe { bpf_get_netns_cookie(ctx.cast()) });
-    match pick(&Kernel::at_link(), &found.key, &mut found.picked, &client, *last) {
+    let mut kernel = Kernel::at_link();
+    if is_hashed(&found.picked.head, true) {
+        kernel.hash = config().map(|config| socket_hash(&found.key, &client, config));
+    }
+    match pick(&kernel, &found.key, &mut found.picked, &client, *last) {
         Selection::Backend => {
-            let Selected { row, backend, .. } = &found.picked;
-            *picked = ChosenBackend { addr: backend.addr, port: backend.port, service: backend.service, row: *row };
+            let Selected { row, backend, head } = &found.picked;
+            (picked.addr, picked.port, picked.service, picked.row) =
+                (backend.addr, backend.port, backend.service, *row);
+            picked.is_counted = head.flags & SVC_LEAST_CONNECTIONS != 0;
             Lookup::Backend
         }
         Selection::NotService => Lookup::NotService,

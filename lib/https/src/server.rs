@@ -12,6 +12,7 @@ use hyper::body::Incoming;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use nix::sys::socket::{Backlog, listen};
 use rustls_pki_types::CertificateDer;
 use skep_supervisor::catch_future;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -187,6 +188,11 @@ where
     // Closes the connections when this function returns or is dropped.
     let cut = CancellationToken::new();
     let _cut = cut.clone().drop_guard();
+    // Rust's listeners have a backlog of 128, and Go's that of `net.core.somaxconn`. After a
+    // restart, thousands of nodes connect at once, and each dropped SYN doubles a client's timeout.
+    if let Err(error) = listen(&listener, Backlog::MAXALLOWABLE) {
+        tracing::warn!(%error, "failed to raise the listener's backlog; bursts of connections are delayed");
+    }
     while let Some(socket) = stop.run_until_cancelled(limits.connections.accept(&listener)).await {
         let (evicted, cut) = (socket.connection().closing(), cut.clone());
         let task = task(socket);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::problem::Problem;
-use crate::spec::{Backend, BackendState, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
+use crate::spec::{Backend, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
 use crate::{ObjectName, PortName};
 
 /// Prefix of the pod's name, so that no Service has the same name.
@@ -87,7 +87,7 @@ pub(crate) fn specs_of(
                 continue;
             }
             let name = name_of(pod, port, protocol, address.is_ipv6());
-            let backends = vec![Backend { state: BackendState::Active, address, port: port.container_port }];
+            let backends = vec![Backend::active(address, port.container_port)];
             let spec = ServiceSpec {
                 name: name.clone(),
                 protocol,
@@ -96,9 +96,7 @@ pub(crate) fn specs_of(
                 affinity_timeout_s: 0,
                 remote_only: false,
                 sources: Vec::new(),
-                maglev: false,
-                reset: false,
-                dsr: false,
+                options: crate::Options::default(),
             };
             specs.insert(name, spec);
         }

@@ -3,7 +3,7 @@
 //! [`Model`] takes Services and EndpointSlices in any order, and returns the service ports whose
 //! desired state has changed ([`Outcome`]). It computes only the affected Service. The result does
 //! not depend on the order of the objects. Host ports of pods ([`HostPorts`]) are treated like
-//! Services.
+//! Services. [`Adjustments`] add a node's ejections and slow starts to the result.
 //!
 //! [`PolicyModel`] takes Pods, Namespaces and NetworkPolicies, and returns identities, address
 //! blocks and rows of allowed traffic. [`mod@reference`] evaluates the same objects directly, for
@@ -17,6 +17,7 @@
 
 #![forbid(unsafe_code)]
 
+mod adjust;
 mod claims;
 mod host_port;
 mod identity;
@@ -36,7 +37,9 @@ mod slice;
 mod spec;
 mod traffic;
 mod translation;
+mod turns;
 
+pub use adjust::Adjustments;
 pub use host_port::{HostPort, HostPorts};
 pub use identity::{ANY_POD, ANYONE};
 pub use maglev::{maglev_size, maglev_table};
@@ -51,9 +54,11 @@ pub use problem::{Cause, Problem};
 pub use quota::{Quota, Refusal};
 pub use route_mtu::{NextHop, RouteMtu, plan_route_mtus};
 pub use routing::{Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSpec, plan_routing};
-pub use spec::{Backend, BackendState, Frontend, FrontendAddress, HealthCheck, Protocol, Scope, ServiceSpec};
+pub use skep_balancing::{Algorithm, Options, WEIGHT_DEFAULT, WEIGHTS};
+pub use spec::{Backend, BackendState, Ejection, Frontend, FrontendAddress, HealthCheck, Protocol, Scope, ServiceSpec};
 pub use traffic::NodeIdentity;
 pub use translation::ServiceTranslation;
+pub use turns::turns;
 
 /// The condition of a pod that a Service selects. It is false until all nodes have had the pod as a
 /// ready endpoint once. Controllers count the pod as available only then.

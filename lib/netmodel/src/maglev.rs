@@ -2,11 +2,14 @@
 //!
 //! Follows "Maglev: A Fast and Reliable Software Network Load Balancer" (NSDI 2016, 3.4): every
 //! backend has its own order of preferred slots, and the backends take turns to claim their next
-//! free slot. If a backend is removed, few other slots change.
+//! free slot. If a backend is removed, few other slots change. A backend with a higher weight has
+//! more turns.
 
 use std::net::{IpAddr, SocketAddr};
 
 use sha2::{Digest as _, Sha256};
+
+use crate::turns;
 
 /// Sizes of tables. They are primes, so that every stride visits all slots.
 const SIZES: [u32; 10] = [251, 509, 1_021, 2_039, 4_093, 8_191, 16_381, 32_749, 65_521, 131_071];
@@ -28,27 +31,23 @@ pub fn maglev_size(backends: usize) -> u32 {
     SIZES.into_iter().find(enough).unwrap_or(SIZES[SIZES.len() - 1])
 }
 
-/// The table for sorted backends. Each slot is an index into the list. Empty if [`maglev_size`] is
-/// 0.
-pub fn maglev_table(backends: &[SocketAddr]) -> Vec<u16> {
+/// The table for sorted backends with their weights. Each slot is an index into the list. `size` is
+/// a result of [`maglev_size`]; with any other, the table is empty.
+pub fn maglev_table(backends: &[SocketAddr], weights: &[u16], size: u32) -> Vec<u16> {
     /// A free slot.
     const FREE: u16 = u16::MAX;
-    let size = maglev_size(backends.len());
-    if size == 0 {
+    if !SIZES.contains(&size) {
         return Vec::new();
     }
     let mut table = vec![FREE; size as usize];
     let mut orders: Vec<Order> = backends.iter().map(|backend| Order::of(*backend, size)).collect();
-    let mut free = table.len();
-    while free > 0 {
-        for (place, order) in orders.iter_mut().enumerate().take(free) {
-            let mut slot = order.next(size);
-            while table[slot] != FREE {
-                slot = order.next(size);
-            }
-            table[slot] = place as u16;
+    for place in turns(weights).take(table.len()) {
+        let order = &mut orders[usize::from(place)];
+        let mut slot = order.next(size);
+        while table[slot] != FREE {
+            slot = order.next(size);
         }
-        free -= orders.len().min(free);
+        table[slot] = place;
     }
     table
 }
@@ -95,6 +94,10 @@ mod tests {
         (0..count).map(|n| SocketAddr::from((address(n), 8080))).collect()
     }
 
+    fn maglev_table(backends: &[SocketAddr]) -> Vec<u16> {
+        super::maglev_table(backends, &vec![100; backends.len()], maglev_size(backends.len()))
+    }
+
     fn shares(table: &[u16], count: usize) -> Vec<usize> {
         let mut shares = vec![0; count];
         for place in table {
@@ -120,6 +123,11 @@ mod tests {
             let (least, most) = (shares.iter().min().unwrap(), shares.iter().max().unwrap());
             assert!(most - least <= 1, "{count} backends have {least} to {most} slots");
         }
+    }
+
+    #[test]
+    fn shares_follow_the_weights() {
+        assert_eq!(shares(&super::maglev_table(&backends(3), &[100, 300, 1], 509), 3), [127, 380, 2]);
     }
 
     #[test]

@@ -13,12 +13,12 @@ use crate::claims::{Claims, HOST_PORT_CREATED_S};
 use crate::host_port::{self, HostPorts};
 use crate::service::{Decoded, Port, decode_service, is_own};
 use crate::slice::{Slice, decode_slice, service_of};
-use crate::spec::{Backend, BackendState, Frontend, HealthCheck, Scope, ServiceSpec};
+use crate::spec::{Backend, BackendState, Frontend, HealthCheck, Scope, ServiceSpec, table_size};
 use crate::traffic::{Locality, NodeIdentity, Policy, select};
-use crate::{Cause, ObjectName, PortName, Problem, Quota, maglev_size};
+use crate::{Cause, ObjectName, PortName, Problem, Quota};
 
 /// Table entries for the Services of one namespace on a node. A frontend or a source range of a
-/// port counts as 16, and a backend or four Maglev slots as one. Beyond the limit, the largest
+/// port counts as 16, and a backend or four table slots as one. Beyond the limit, the largest
 /// Services of the namespace are not served and get an Event.
 #[doc(alias = "limit")]
 const NAMESPACE_SERVICE_ENTRIES_MAX: u64 = 1 << 21;
@@ -420,11 +420,13 @@ fn specs_by<'a>(
 
 /// An upper bound of the entries of a Service. Counting stops soon after the namespace's limit.
 fn entries(service: &Decoded, slices: &[(String, Slice)]) -> u64 {
-    let mut total = 0;
+    let (mut total, has_weights) = (0, slices.iter().any(|(_, slice)| slice.has_weights()));
     for port in &service.ports {
         // A slice without backends costs time for each port too.
         let backends = slices.iter().map(|(_, slice)| slice.backends_len(port)).sum::<usize>().max(slices.len());
-        let slots = if port.maglev { maglev_size(backends.min(u16::MAX.into())) as usize } else { 0 };
+        let has_table = has_weights || port.options.algorithm.is_hashed() || port.options.slow_start_s > 0;
+        let slots =
+            if has_table { table_size(port.options.algorithm, backends.min(u16::MAX.into())) as usize } else { 0 };
         let frontends = service.frontends(port).count() + service.sources(port).count();
         let specs = if is_split(service, port) { 2 } else { 1 };
         total += (specs * (frontends * FRONTEND_ENTRIES + backends + slots.div_ceil(MAGLEV_SLOTS))) as u64;
@@ -451,7 +453,7 @@ fn local_backends(port: &Port, slices: &[(String, Slice)]) -> impl Iterator<Item
 /// Backends of a port, in its family. If several slices have a backend, its best state counts.
 fn backends_of(port: &Port, slices: &[(String, Slice)]) -> Vec<(Backend, Locality)> {
     let mut best: Vec<_> = slices.iter().flat_map(|(_, slice)| slice.backends(port)).collect();
-    best.sort_by_key(|(backend, _)| (backend.address, backend.port, backend.state));
+    best.sort_by_key(|(backend, _)| (backend.address, backend.port, backend.state, backend.weight));
     best.dedup_by_key(|(backend, _)| (backend.address, backend.port));
     best
 }
@@ -473,9 +475,7 @@ fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)]) -> Vec<S
             backends,
             affinity_timeout_s: port.affinity_timeout_s,
             sources: service.sources(port).collect(),
-            maglev: port.maglev,
-            reset: port.reset,
-            dsr: port.dsr,
+            options: port.options,
         }
     };
     if !is_split(service, port) {

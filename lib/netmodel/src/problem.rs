@@ -1,5 +1,7 @@
 //! Problems with object fields that a node cannot serve.
 
+use skep_balancing::Invalid;
+
 use crate::ObjectName;
 
 /// A field that was ignored.
@@ -22,6 +24,9 @@ pub enum Cause {
     /// The value is invalid.
     #[error("invalid value {0:?}")]
     Invalid(String),
+    /// The value is invalid. The second text says what would be valid.
+    #[error("invalid value {0:?}: {1}")]
+    Unsupported(String, String),
     /// The field exceeds a limit on every node. The text names the limit and the effect.
     #[error("{0}")]
     Limit(String),
@@ -36,6 +41,11 @@ pub enum Cause {
 impl Problem {
     pub(crate) fn new(kind: &'static str, object: &ObjectName, field: String, value: &str) -> Self {
         Self { kind, object: object.clone(), field, cause: Cause::Invalid(value.to_owned()) }
+    }
+
+    pub(crate) fn annotation(kind: &'static str, object: &ObjectName, invalid: &Invalid) -> Self {
+        let cause = Cause::Unsupported(invalid.value.clone(), invalid.detail.clone());
+        Self { kind, object: object.clone(), field: format!("metadata.annotations[{}]", invalid.annotation), cause }
     }
 
     pub(crate) fn limit(kind: &'static str, object: &ObjectName, field: &str, cause: Cause) -> Self {

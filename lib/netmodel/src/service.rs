@@ -10,20 +10,12 @@ use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use crate::problem::{Cause, Problem};
 use crate::spec::{Frontend, FrontendAddress, Protocol, Scope};
 use crate::traffic::Policy;
-use crate::{ObjectName, PortName};
+use crate::{ObjectName, Options, PortName};
 
 /// Label of Services that another proxy serves.
 const SERVICE_PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
 /// Label of Services that no proxy serves.
 const HEADLESS: &str = "service.kubernetes.io/headless";
-
-/// Annotation for the backend selection algorithm of external flows: `random` (default) or
-/// `maglev`.
-const ALGORITHM: &str = "service.skep.io/lb-algorithm";
-/// Annotation for external flows to backends on other nodes: `snat` (default) or `dsr`.
-const FORWARDING_MODE: &str = "service.skep.io/forwarding-mode";
-/// Annotation for TCP connections to removed backends: `keep` (default) or `reset`.
-const REMOVED_BACKENDS: &str = "service.skep.io/removed-backends";
 
 /// Default session affinity timeout, in seconds.
 const AFFINITY_TIMEOUT_DEFAULT_S: u32 = 10_800;
@@ -57,12 +49,7 @@ pub(crate) struct Port {
     number: u16,
     node_port: Option<u16>,
     pub(crate) affinity_timeout_s: u32,
-    /// Whether every node gives an external flow the same backend.
-    pub(crate) maglev: bool,
-    /// Whether TCP connections are reset when their backend is removed.
-    pub(crate) reset: bool,
-    /// Direct server return.
-    pub(crate) dsr: bool,
+    pub(crate) options: Options,
     /// Traffic policy of the cluster IP.
     pub(crate) internal: Policy,
     /// Traffic policy for clients outside the cluster.
@@ -140,9 +127,8 @@ pub(crate) fn decode_service(service: &Service, name: &ObjectName, problems: &mu
         addresses.retain(|address| !matches!(address, FrontendAddress::Balancer(_)));
         sources = Vec::new();
     }
-    let dsr = asks_for(service, name, FORWARDING_MODE, ["snat", "dsr"], problems);
-    let maglev = asks_for(service, name, ALGORITHM, ["random", "maglev"], problems) || dsr;
-    let reset = asks_for(service, name, REMOVED_BACKENDS, ["keep", "reset"], problems);
+    let (options, invalid) = service.metadata.annotations.as_ref().map(Options::parse).unwrap_or_default();
+    problems.extend(invalid.into_iter().map(|invalid| Problem::annotation("Service", name, &invalid)));
     let mut ports = Vec::new();
     for (index, port) in spec.ports.iter().flatten().enumerate() {
         let Some(decoded) = decode_port(port, index, name, problems) else { continue };
@@ -155,9 +141,7 @@ pub(crate) fn decode_service(service: &Service, name: &ObjectName, problems: &mu
                 number,
                 node_port: decoded.node_port,
                 affinity_timeout_s,
-                maglev,
-                reset,
-                dsr,
+                options,
                 internal: Policy::of(spec.internal_traffic_policy.as_deref()),
                 external: Policy::of(spec.external_traffic_policy.as_deref()),
                 protocol: decoded.protocol,
@@ -182,22 +166,6 @@ fn fits(spec: &ServiceSpec, len: usize, field: &str, name: &ObjectName, problems
         problems.push(Problem::limit("Service", name, field, Cause::Limit(text)));
     }
     fits
-}
-
-/// Whether an annotation has the second of two values. The first one is the default.
-fn asks_for(
-    service: &Service,
-    name: &ObjectName,
-    annotation: &str,
-    [default, other]: [&str; 2],
-    problems: &mut Vec<Problem>,
-) -> bool {
-    let annotations = service.metadata.annotations.as_ref();
-    let Some(value) = annotations.and_then(|all| all.get(annotation)) else { return false };
-    if value != default && value != other {
-        problems.push(Problem::new("Service", name, format!("metadata.annotations[{annotation}]"), value));
-    }
-    value == other
 }
 
 /// Port of the health check, for load balancers with `externalTrafficPolicy: Local`.
@@ -290,9 +258,7 @@ fn decode_port(port: &ServicePort, index: usize, name: &ObjectName, problems: &m
         number: 0,
         node_port,
         affinity_timeout_s: 0,
-        maglev: false,
-        reset: false,
-        dsr: false,
+        options: Options::default(),
         internal: Policy::default(),
         external: Policy::default(),
     })

@@ -1,9 +1,10 @@
 //! Decodes EndpointSlices.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use skep_balancing::{WEIGHT_DEFAULT, WEIGHTS, parse_weights};
 
 use crate::ObjectName;
 use crate::problem::Problem;
@@ -26,6 +27,8 @@ pub(crate) struct Slice {
     local: BTreeSet<IpAddr>,
     /// The zones in hints, with the index of their endpoint.
     zones: Vec<(usize, Vec<String>)>,
+    /// The weights in its annotation.
+    weights: BTreeMap<IpAddr, u16>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,8 +59,15 @@ impl Slice {
     pub(crate) fn backends<'a>(&'a self, port: &'a Port) -> impl Iterator<Item = (Backend, Locality)> + 'a {
         self.numbers(port).flat_map(move |number| {
             let own = self.endpoints.iter().filter(|(_, address, _)| address.is_ipv6() == port.name.v6);
-            own.map(move |&(state, address, place)| (Backend { state, address, port: number }, place))
+            own.map(move |&(state, address, place)| {
+                let weight = self.weights.get(&address).copied().unwrap_or(WEIGHT_DEFAULT);
+                (Backend { state, address, port: number, weight }, place)
+            })
         })
+    }
+
+    pub(crate) fn has_weights(&self) -> bool {
+        !self.weights.is_empty()
     }
 
     /// The number of [`Slice::backends`].
@@ -134,7 +144,14 @@ pub(crate) fn decode_slice(
     endpoints.shrink_to_fit();
     let v6_len = endpoints.iter().filter(|(_, address, _)| address.is_ipv6()).count();
     let here = endpoints.iter().filter(|(_, _, place)| place.is_local());
-    let mut slice = Slice { local: here.map(|(_, address, _)| *address).collect(), ports, endpoints, v6_len, zones };
+    let local = here.map(|(_, address, _)| *address).collect();
+    let weights = slice.metadata.annotations.as_ref().and_then(|all| all.get(WEIGHTS)).and_then(|text| {
+        parse_weights(text).map_err(|invalid| problems.push(Problem::annotation("EndpointSlice", name, &invalid))).ok()
+    });
+    // Only endpoints count for the quota, so other addresses are not kept.
+    let weight = |(_, address, _): &(_, IpAddr, _)| Some((*address, *weights.as_ref()?.get(address)?));
+    let weights = endpoints.iter().filter_map(weight).collect();
+    let mut slice = Slice { local, ports, endpoints, v6_len, zones, weights };
     slice.set_zone(node.zone.as_ref());
     slice
 }

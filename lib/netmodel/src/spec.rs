@@ -1,12 +1,17 @@
 //! Desired state of a service port.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use serde::Serialize;
 
-use crate::{PortName, maglev_size};
+use crate::turns::cycle;
+use crate::{Algorithm, Options, PortName, WEIGHT_DEFAULT, maglev_size};
+
+/// A table for the source hash has room for at least this many backends. Its size then does not
+/// change while a small Service is scaled, which would move most clients.
+const SOURCE_HASH_BACKENDS_MIN: usize = 40;
 
 /// A port of a Service, with its addresses and backends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -17,7 +22,7 @@ pub struct ServiceSpec {
     pub protocol: Protocol,
     /// Its addresses and ports, sorted and without duplicates.
     pub frontends: Vec<Frontend>,
-    /// Its backends: active ones first, then terminating ones, each sorted by address and port.
+    /// Its backends: sorted by state, address and port.
     pub backends: Vec<Backend>,
     /// The timeout of client IP session affinity, in seconds; 0 if there is none.
     pub affinity_timeout_s: u32,
@@ -27,12 +32,8 @@ pub struct ServiceSpec {
     /// Client prefixes that may use the load balancer's addresses, sorted; empty if there is no
     /// limit.
     pub sources: Vec<IpNet>,
-    /// Whether every node gives an external flow the same backend, through a Maglev table.
-    pub maglev: bool,
-    /// Whether TCP connections are reset when their backend is removed.
-    pub reset: bool,
-    /// Direct server return: whether backends on other nodes reply directly to external clients.
-    pub dsr: bool,
+    /// The Service's annotations.
+    pub options: Options,
 }
 
 /// Reply to the health check of a load balancer (`healthCheckNodePort`).
@@ -81,18 +82,38 @@ pub enum FrontendAddress {
 }
 
 impl ServiceSpec {
-    /// Slots of its Maglev table; 0 if it has none. Clients inside the cluster do not use it.
-    pub fn maglev_slots(&self) -> u32 {
-        if !self.maglev || self.frontends.iter().all(|frontend| !frontend.is_by_table()) {
-            return 0;
-        }
-        maglev_size(self.backends.iter().filter(|backend| backend.state == BackendState::Active).count())
+    /// The backends that get new connections.
+    pub fn active(&self) -> impl Iterator<Item = &Backend> + Clone {
+        self.backends.iter().take_while(|backend| backend.state == BackendState::Active)
+    }
+
+    /// The slots of the table that each frontend uses; 0 for those that use none. The table is a
+    /// Maglev table if the algorithm is hashed, and otherwise a cycle of [`crate::turns`].
+    pub fn slots(&self) -> impl Iterator<Item = u32> {
+        let (algorithm, weights) = (self.options.algorithm, self.active().map(|backend| backend.weight));
+        let (count, cycle) = (weights.clone().count(), cycle(weights));
+        // An ejection must not change the size.
+        let listed = self.backends.iter().filter(|backend| backend.state != BackendState::Terminating).count();
+        let size = match table_size(algorithm, listed) {
+            _ if count < 2 => 0,
+            size if algorithm.is_hashed() => size,
+            size => cycle.min(size.into()) as u32,
+        };
+        let by_all = cycle != count as u64 || algorithm == Algorithm::SourceHash;
+        let uses = move |frontend: &Frontend| by_all || (algorithm == Algorithm::Maglev && frontend.is_for_outside());
+        self.frontends.iter().map(move |frontend| if uses(frontend) { size } else { 0 })
     }
 }
 
+/// The most slots that the table of a number of backends has.
+pub(crate) fn table_size(algorithm: Algorithm, backends: usize) -> u32 {
+    let is_padded = algorithm == Algorithm::SourceHash && backends > 1;
+    maglev_size(if is_padded { backends.max(SOURCE_HASH_BACKENDS_MIN) } else { backends })
+}
+
 impl Frontend {
-    /// Whether its clients may use the Maglev table. Only external clients do.
-    pub fn is_by_table(&self) -> bool {
+    /// Whether it serves clients outside the cluster.
+    pub fn is_for_outside(&self) -> bool {
         !self.address.is_internal() && self.scope == Scope::External
     }
 }
@@ -130,6 +151,20 @@ pub struct Backend {
     pub address: IpAddr,
     /// Port.
     pub port: u16,
+    /// Its weight relative to the other backends, at least 1.
+    pub weight: u16,
+}
+
+impl Backend {
+    /// An active backend with the default weight.
+    pub const fn active(address: IpAddr, port: u16) -> Self {
+        Self { state: BackendState::Active, address, port, weight: WEIGHT_DEFAULT }
+    }
+
+    /// Its address and port.
+    pub const fn end(&self) -> SocketAddr {
+        SocketAddr::new(self.address, self.port)
+    }
 }
 
 /// Whether a backend accepts new connections.
@@ -138,8 +173,32 @@ pub struct Backend {
 pub enum BackendState {
     /// The backend accepts new connections.
     Active,
+    /// Ready, but this node cannot connect to it. Its connections stay.
+    Ejected(Ejection),
     /// Terminating but still serving: used only if no backend is active (KEP-1669).
     Terminating,
+}
+
+/// Why a backend is ejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+pub enum Ejection {
+    /// It refuses connections.
+    Refused,
+    /// It does not answer, but other backends do.
+    Unanswered,
+    /// Its node does not answer, but other nodes do.
+    Unreachable,
+}
+
+impl Ejection {
+    /// Its name in logs, metrics and `skep net`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Refused => "refused",
+            Self::Unanswered => "unanswered",
+            Self::Unreachable => "node-unreachable",
+        }
+    }
 }
 
 impl fmt::Display for Protocol {
@@ -155,7 +214,7 @@ impl fmt::Display for Protocol {
 impl fmt::Display for Frontend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.address.ip() {
-            Some(ip) => std::net::SocketAddr::new(ip, self.port).fmt(f)?,
+            Some(ip) => SocketAddr::new(ip, self.port).fmt(f)?,
             None => write!(f, "node:{}", self.port)?,
         }
         f.write_str(if self.scope == Scope::Internal { " inside" } else { "" })
@@ -164,9 +223,13 @@ impl fmt::Display for Frontend {
 
 impl fmt::Display for Backend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        std::net::SocketAddr::new(self.address, self.port).fmt(f)?;
+        self.end().fmt(f)?;
+        if self.weight != WEIGHT_DEFAULT {
+            write!(f, " weight {}", self.weight)?;
+        }
         match self.state {
             BackendState::Active => Ok(()),
+            BackendState::Ejected(reason) => write!(f, " ejected ({})", reason.name()),
             BackendState::Terminating => f.write_str(" terminating"),
         }
     }

@@ -20,6 +20,7 @@
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects))]
 
 mod client;
+mod codec;
 mod entry;
 mod fallback;
 mod object;

@@ -18,7 +18,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::{Resource, ResourceExt as _};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
-use skep_netmodel::{HAS_POLICIES, ObjectName};
+use skep_netmodel::{HAS_POLICIES, ObjectName, WEIGHTS};
 
 use crate::entry::{Key, hash};
 use crate::v1::{self, Entry, Kind};
@@ -196,12 +196,15 @@ impl Streamed for EndpointSlice {
             address_type: if self.address_type == "IPv4" { String::new() } else { self.address_type.clone() },
             ports: ports.filter_map(|one| Some(port(one.name.as_ref(), one.protocol.as_ref(), one.port?))).collect(),
             endpoints: self.endpoints.iter().flatten().filter_map(encode_endpoint).collect(),
+            weights: self.annotations().get(WEIGHTS).cloned().unwrap_or_default(),
         };
         Some(slice.encode_to_vec().into())
     }
 
     fn from_value(value: &[u8], node: &str) -> Option<Self> {
-        let v1::Slice { service, is_headless, address_type, ports, endpoints } = v1::Slice::decode(value).ok()?;
+        let v1::Slice { service, is_headless, address_type, ports, endpoints, weights } =
+            v1::Slice::decode(value).ok()?;
+        let annotations = filled(weights).map(|weights| [(WEIGHTS.to_owned(), weights)].into());
         let headless = is_headless.then(|| (HEADLESS.to_owned(), String::new()));
         let labels = Some([(SERVICE_NAME.to_owned(), service)].into_iter().chain(headless).collect());
         let port = |v1::Port { name, protocol, number }| EndpointPort {
@@ -212,7 +215,7 @@ impl Streamed for EndpointSlice {
         };
         let own = hash(node);
         Some(Self {
-            metadata: ObjectMeta { labels, ..ObjectMeta::default() },
+            metadata: ObjectMeta { labels, annotations, ..ObjectMeta::default() },
             address_type: filled(address_type).unwrap_or_else(|| "IPv4".to_owned()),
             ports: Some(ports.into_iter().map(port).collect()),
             endpoints: Some(endpoints.into_iter().map(|endpoint| decode_endpoint(endpoint, node, own)).collect()),

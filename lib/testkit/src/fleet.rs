@@ -19,7 +19,7 @@ use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 
 use crate::cluster::{self, Artifacts, kubeconfig, read, state_dir};
-use crate::{Disk, Netns, wait_until};
+use crate::{Disk, Netns, Process, wait_until};
 
 use self::record::{BackgroundProcess, Record, netns_name};
 pub use self::record::{Family, Options, SERVER};
@@ -237,6 +237,37 @@ impl Fleet {
     /// `nft` fails.
     pub fn cut(&self, a: &str, b: &str) -> Result<()> {
         self.switch().cut(self.record.number(a)?, self.record.number(b)?)
+    }
+
+    /// Blocks all packets to and from a node.
+    ///
+    /// # Errors
+    /// `nft` fails.
+    pub fn isolate(&self, node: &str) -> Result<()> {
+        self.switch().isolate(self.record.number(node)?)
+    }
+
+    /// Starts kube-proxy in nftables mode on the [router](Fleet::router), with routes to all pods
+    /// and to the Service at `target`, which is `ADDRESS:PORT`.
+    ///
+    /// # Errors
+    /// `ip` or kubectl fails, or the binary cannot be started.
+    pub fn start_kube_proxy(&self, binary: &Path, target: &str) -> Result<Process> {
+        let (host, nodes) = (self.router(), self.nodes());
+        let name = nodes.first().context("the cluster has no node")?;
+        let first = self.address(name)?.to_string();
+        host.ip(&["route", "add", &target.parse::<SocketAddr>()?.ip().to_string(), "via", &first])?;
+        for node in &nodes {
+            let cidr = self.kubectl(&["get", "node", node, "-o", "jsonpath={.spec.podCIDR}"])?;
+            host.ip(&["route", "add", &cidr, "via", &self.address(node)?.to_string()])?;
+        }
+        let mut command = host.command(&binary.to_string_lossy())?;
+        command.arg("--kubeconfig").arg(self.kubeconfig(SERVER)).arg(format!("--master=https://{first}:{API_PORT}"));
+        command.args(["--proxy-mode=nftables", "--oom-score-adj=0", "--hostname-override", name]);
+        // These settings would change the whole machine.
+        let conntrack = ["max-per-core", "tcp-timeout-established", "tcp-timeout-close-wait"];
+        command.args(conntrack.map(|flag| format!("--conntrack-{flag}=0"))).stderr(std::process::Stdio::null());
+        Process::spawn(&mut command, Duration::ZERO)
     }
 
     /// Removes all blocks.

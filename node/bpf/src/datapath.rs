@@ -472,6 +472,7 @@ fn write(state: &mut State, inspector: &Inspector, plan: &Plan) -> Result<(), Er
     for key in unnamed {
         maps.names.delete(&key)?;
         maps.stats.delete(&key.id)?;
+        maps.turns.delete(&key.id)?;
     }
     Ok(())
 }

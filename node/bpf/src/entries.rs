@@ -2,9 +2,9 @@
 
 use aya::Pod;
 use skep_abi::{
-    AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, Backend, CONFIG, CT, CT_CACHE, CT_SHARE, EGRESS, ENDPOINTS, FRAGMENTS,
-    FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MaglevRow, MapSpec, NAMES, NAT,
-    NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, ROUTE_MTU, SOURCES, SVC, UDP_ORIGIN,
+    AFFINITY, ANNOUNCED, BACKENDS, BLOCKS, Backend, CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, EGRESS, ENDPOINTS,
+    FRAGMENTS, FragmentKey, FragmentPorts, IDENTITIES, IPCACHE, LINKS, MAGLEV, MAPS, METRICS, MaglevRow, MapSpec,
+    NAMES, NAT, NODE_ADDRS, POD_NETNS, POLICY, POLICY_STATE, ROUTE_MTU, SOURCES, SVC, TURNS, UDP_ORIGIN,
 };
 use skep_tables::{MapEntry, Show};
 
@@ -23,6 +23,8 @@ impl Inspector {
         let maps = &self.maps;
         let mut entries = match *spec {
             SVC => list(spec, &maps.services)?,
+            CONNECTIONS => list(spec, &maps.connections)?,
+            TURNS => list(spec, &maps.turns)?,
             SOURCES => list(spec, &maps.sources)?,
             UDP_ORIGIN => list(spec, &maps.udp_origin)?,
             AFFINITY => list(spec, &maps.affinity)?,
@@ -64,7 +66,7 @@ impl Inspector {
                 let row = |map, key: &str, value| MapEntry { map, key: key.to_owned(), value };
                 counters.map(|one| row(spec.name, one.metric.name(), value(one.packets, one.bytes))).collect()
             }
-            // The storage of sockets, and ring buffers.
+            // The storage of sockets, ring buffers, and `ATTEMPTS`, which has only hashes.
             _ => return Ok(None),
         };
         entries.sort_unstable_by(|a, b| a.key.cmp(&b.key));

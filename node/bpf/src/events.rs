@@ -4,13 +4,15 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use aya::Pod;
 use aya::maps::{Map, MapData, RingBuf};
 use skep_abi::{
-    CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_EVENTS, FlowEvent, FlowWatch, Ip, NAME_ENDPOINT, NAME_SERVICE,
-    NameKey, WATCHES_MAX,
+    CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_EVENTS, FlowEvent, FlowWatch, Ip, MapSpec, NAME_ENDPOINT,
+    NAME_SERVICE, NameKey, WATCHES_MAX,
 };
 
 use crate::error::Context as _;
+use crate::pin::Pins;
 use crate::stats::port_name;
 use crate::{Datapath, Error, Inspector, probe};
 
@@ -28,13 +30,20 @@ impl std::fmt::Debug for FlowEvents {
 impl FlowEvents {
     /// The next event, if there is one. Programs do not wake the reader.
     pub fn next_event(&mut self) -> Option<FlowEvent> {
-        let item = self.ring.next()?;
-        if item.len() < size_of::<FlowEvent>() {
-            return None;
-        }
-        // SAFETY: the length was checked, and any bytes are a valid event.
-        Some(unsafe { item.as_ptr().cast::<FlowEvent>().read_unaligned() })
+        next_item(&mut self.ring)
     }
+}
+
+pub(crate) fn open_ring(pins: &Pins, spec: &MapSpec) -> Result<RingBuf<MapData>, Error> {
+    let what = || format!("open ring buffer {}", spec.name);
+    let data = MapData::from_fd(pins.require_map(spec)?).map_err(std::io::Error::other).context(what)?;
+    RingBuf::try_from(Map::RingBuf(data)).map_err(std::io::Error::other).context(what)
+}
+
+pub(crate) fn next_item<T: Pod>(ring: &mut RingBuf<MapData>) -> Option<T> {
+    let item = ring.next().filter(|item| item.len() >= size_of::<T>())?;
+    // SAFETY: the length was checked, and any bytes are a valid value.
+    Some(unsafe { item.as_ptr().cast::<T>().read_unaligned() })
 }
 
 impl Datapath {
@@ -69,11 +78,7 @@ impl Datapath {
     /// # Errors
     /// The buffer cannot be mapped.
     pub fn flow_events(&self) -> Result<FlowEvents, Error> {
-        let what = || "open the flow event buffer".to_owned();
-        let data =
-            MapData::from_fd(self.pins.require_map(&FLOW_EVENTS)?).map_err(std::io::Error::other).context(what)?;
-        let ring = RingBuf::try_from(Map::RingBuf(data)).map_err(std::io::Error::other).context(what)?;
-        let mut events = FlowEvents { ring };
+        let mut events = FlowEvents { ring: open_ring(&self.pins, &FLOW_EVENTS)? };
         while events.next_event().is_some() {}
         Ok(events)
     }

@@ -15,8 +15,8 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicU16;
 
 use skep_abi::{
-    BACKENDS, Backend, Config, ENDPOINTS, Endpoint, Ip, NAME_ENDPOINT, NODE_ADDRS, NODE_OWN, NameKey, POD_NETNS,
-    PROTO_TCP, PROTO_UDP,
+    BACKENDS, Backend, Config, ENDPOINTS, Endpoint, Ip, MAGLEV, MaglevRow, NAME_ENDPOINT, NODE_ADDRS, NODE_OWN,
+    NameKey, POD_NETNS, PROTO_TCP, PROTO_UDP,
 };
 use skep_tables::{MapEntry, Show};
 
@@ -122,6 +122,7 @@ pub struct Explainer<'a> {
     kernel: &'a Inspector,
     trial: Trial,
     rows: MappedRows<Backend>,
+    tables: MappedRows<MaglevRow>,
     config: Config,
     around: &'a Surroundings,
     /// Each packet has another source port, like each connection.
@@ -151,7 +152,8 @@ impl<'a> Explainer<'a> {
         kernel.require_node_netns()?;
         let config = kernel.maps.config.get(&0)?.unwrap_or_default();
         let rows = MappedRows::open(&kernel.pins, &BACKENDS, false)?;
-        Ok(Self { kernel, trial: Trial::open(kernel)?, rows, config, around, port: AtomicU16::new(FIRST_PORT) })
+        let tables = MappedRows::open(&kernel.pins, &MAGLEV, false)?;
+        Ok(Self { kernel, trial: Trial::open(kernel)?, rows, tables, config, around, port: AtomicU16::new(FIRST_PORT) })
     }
 
     /// Follows a new connection.
@@ -165,6 +167,7 @@ impl<'a> Explainer<'a> {
             Ok(origin) => origin,
             Err(elsewhere) => return Ok(elsewhere),
         };
+        steps.extend(self.ejections(asked, question.proto, !matches!(origin, Origin::Outside(..))));
         let has_socket = matches!(question.proto, PROTO_TCP | PROTO_UDP)
             && question.has_socket
             && !matches!(origin, Origin::Outside(..));

@@ -8,16 +8,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use skep_abi::{
-    AFFINITY, ANNOUNCED, Affinity, AffinityKey, Announced, AnnouncedKey, BACKENDS, BLOCKS, BlockPrefix, CONFIG, CT,
-    CT_CACHE, CT_SHARE, Config, Counter, Ct, CtBucket, CtKey, EGRESS, ENDPOINTS, Egress, Endpoint, FIGURES, FlowWatch,
-    IDENTITIES, IPCACHE, Ip, LINKS, Link, MAGLEV, MAPS, METRICS, Mac, MaglevRow, MapKind, MapSpec, Metric,
-    NAME_ENDPOINT, NAME_SERVICE, NAMES, NAT, NODE_ADDRS, NODE_OWN, Name, NameKey, NatFlow, NatKey, Origin, POD_NETNS,
-    POLICY, POLICY_HITS, POLICY_STATE, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, ROUTE_MTU,
-    Remote, RoutePrefix, RuleKey, SOURCES, SVC, ServiceFigures, SourcePrefix, Svc, SvcKey, UDP_ORIGIN, UdpOriginKey,
-    WATCHES,
+    AFFINITY, ANNOUNCED, Affinity, AffinityKey, Announced, AnnouncedKey, BACKENDS, BLOCKS, BackendKey, BlockPrefix,
+    CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, Config, Counter, Ct, CtBucket, CtKey, EGRESS, ENDPOINTS, Egress,
+    Endpoint, FIGURES, FlowWatch, IDENTITIES, IPCACHE, Ip, LINKS, Link, MAGLEV, MAPS, METRICS, Mac, MaglevRow, MapKind,
+    MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NAT, NODE_ADDRS, NODE_OWN, Name, NameKey, NatFlow, NatKey,
+    Origin, POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow,
+    PrefixKey, ROUTE_MTU, Remote, RoutePrefix, RuleKey, SOURCES, SVC, ServiceFigures, SourcePrefix, Svc, SvcKey, TURNS,
+    UDP_ORIGIN, UdpOriginKey, WATCHES,
 };
 use skep_netmodel::ServiceTranslation;
-use skep_tables::{Dump, ServiceRow, decode_services};
+use skep_tables::{Dump, ServiceRow, decode_frontends, decode_services};
 
 use crate::attach::{LINK_CGROUP, LINK_TCX, LINK_XDP, TCX_EGRESS, TCX_INGRESS};
 use crate::error::Context as _;
@@ -30,6 +30,8 @@ use crate::{Error, endpoint, sys};
 #[derive(Debug)]
 pub(crate) struct Maps {
     pub(crate) services: Table<SvcKey, Svc>,
+    pub(crate) connections: Table<BackendKey, i32>,
+    pub(crate) turns: Table<u32, u32>,
     pub(crate) sources: Table<SourcePrefix, u32>,
     pub(crate) endpoints: Table<Ip, Endpoint>,
     pub(crate) pod_netns: Table<u64, PodNetns>,
@@ -147,6 +149,8 @@ impl Inspector {
         let pins = Pins::new(pin_dir);
         let maps = Maps {
             services: Table::new(pins.require_map(&SVC)?, SVC),
+            connections: Table::new(pins.require_map(&CONNECTIONS)?, CONNECTIONS),
+            turns: Table::new(pins.require_map(&TURNS)?, TURNS),
             sources: Table::new(pins.require_map(&SOURCES)?, SOURCES),
             endpoints: Table::new(pins.require_map(&ENDPOINTS)?, ENDPOINTS),
             pod_netns: Table::new(pins.require_map(&POD_NETNS)?, POD_NETNS),
@@ -204,7 +208,7 @@ impl Inspector {
     /// A map cannot be read.
     pub fn maglev(&self) -> Result<Vec<(ServiceRow, Vec<u32>)>, Error> {
         let mut dump = self.dump()?;
-        dump.heads.retain(|(_, head)| head.slots != 0);
+        dump.heads.retain(|(_, head)| head.slots != 0 && skep_tables::decode_algorithm(head).is_hashed());
         let rows = decode_services(&dump, |_| None);
         let shares = |row: &ServiceRow| {
             let mut counts = vec![0; row.backends.len()];
@@ -225,10 +229,7 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn services_briefly(&self) -> Result<Vec<ServiceRow>, Error> {
-        let names = self.names(NAME_SERVICE)?.into_iter().collect();
-        let sources = self.maps.sources.dump()?.into_iter().map(|(source, _)| source).collect();
-        let (heads, rows, tables) = (self.maps.services.dump()?, Vec::new(), Vec::new());
-        Ok(decode_services(&Dump { heads, rows, tables, names, sources }, |_| None))
+        Ok(decode_frontends(&self.dump()?))
     }
 
     /// Endpoints of this node, a row for each address, sorted by address.
@@ -396,6 +397,8 @@ impl Inspector {
         let maps = &self.maps;
         let entries = match spec.name {
             name if name == SVC.name => Some(maps.services.dump()?.len()),
+            name if name == CONNECTIONS.name => Some(maps.connections.dump()?.len()),
+            name if name == TURNS.name => Some(maps.turns.dump()?.len()),
             name if name == ENDPOINTS.name => Some(maps.endpoints.dump()?.len()),
             name if name == POD_NETNS.name => Some(maps.pod_netns.dump()?.len()),
             name if name == NODE_ADDRS.name => Some(maps.node_addresses.dump()?.len()),

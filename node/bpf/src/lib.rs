@@ -18,6 +18,7 @@
 mod address;
 mod announce;
 mod attach;
+mod balance;
 mod datapath;
 mod debug;
 mod endpoint;
@@ -51,6 +52,7 @@ mod uplink;
 mod xdp;
 
 pub use announce::{Gateway, Memberships};
+pub use balance::{Drift, Location, Open, OpenConnections, Suspects};
 pub use datapath::{Applied, Datapath};
 pub use debug::DebugLines;
 pub use endpoint::EndpointSpec;
@@ -65,8 +67,8 @@ pub use probe::probe_kernel;
 pub use reconnect::reconnect_udp_sockets;
 pub use remote::RemoteRow;
 pub use skep_abi::{
-    Be16, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowWatch, OVERLAY_VNI, TUNNEL_PORT,
-    WATCHED_SERVICES_MAX, WATCHES_MAX, reason_name,
+    BackendKey, Be16, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowWatch, OVERLAY_VNI,
+    TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX, reason_name,
 };
 pub use sockets::{RemovedBackend, UdpSocketId};
 pub use stack::NeighbourRow;

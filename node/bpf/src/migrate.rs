@@ -9,8 +9,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use skep_abi::{
-    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CT, CT_CACHE, CT_SHARE, EGRESS, FIGURES, FRAGMENTS, LOGS, MAPS, METRICS,
-    MapKind, MapSpec, NAMES, NAT, POLICY_HITS, POLICY_STATE, SOCK_ORIGIN, UDP_ORIGIN,
+    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CT, CT_CACHE, CT_SHARE, EGRESS, FIGURES, FRAGMENTS, LOGS,
+    MAPS, METRICS, MapKind, MapSpec, NAMES, NAT, POLICY_HITS, POLICY_STATE, SOCK_ORIGIN, UDP_ORIGIN,
 };
 
 use crate::error::Context as _;
@@ -19,13 +19,14 @@ use crate::pin::{Pins, difference, is_fixed};
 use crate::{Error, sys};
 
 /// Maps that are kept, and the consequence if one cannot be.
-const KEPT: [(MapSpec, &str); 16] = [
+const KEPT: [(MapSpec, &str); 17] = [
     (NAMES, "services and pods get new ids"),
     (POLICY_STATE, "open connections are evaluated again at the next change of policy"),
     (NAT, "external connections break"),
     (CT, "replies on open connections of policy-enforced pods may be dropped"),
     (CT_CACHE, "recent connections of policy-enforced pods may break"),
     (CT_SHARE, "per-pod conntrack entries are recounted"),
+    (CONNECTIONS, "least connections misses open connections for a while"),
     (AFFINITY, "clients may get another backend"),
     (SOCK_ORIGIN, "open sockets show the address of their backend"),
     (UDP_ORIGIN, "open sockets may show the address of their backend"),

@@ -68,20 +68,31 @@ impl Inspector {
         if gone.iter().all(|one| one.proto != PROTO_TCP) {
             return Ok(0);
         }
+        let (netlink, sockets) = self.tcp_sockets()?;
+        let mut destroyed = 0;
+        for (kind, socket) in sockets.iter().filter(|(kind, socket)| is_stale(*kind, socket, gone)) {
+            destroyed += usize::from(destroy(&netlink, *kind, &socket.id).context(|| "destroy a socket".to_owned())?);
+        }
+        Ok(destroyed)
+    }
+
+    /// The translations of the connected TCP sockets in the calling thread's network namespace.
+    pub(crate) fn translated_sockets(&self) -> Result<Vec<SockOrigin>, Error> {
+        let origins = self.tcp_sockets()?.1.into_iter().filter_map(|(_, socket)| socket.origin);
+        Ok(origins.filter(|origin| origin.service != 0).collect())
+    }
+
+    /// The connected TCP sockets with their storage, and the netlink socket that listed them.
+    fn tcp_sockets(&self) -> Result<(OwnedFd, Vec<(Kind, Socket)>), Error> {
         let netlink = open(NETLINK_SOCK_DIAG).context(|| "open a sock_diag socket".to_owned())?;
         let storage = self.pins.require_map(&SOCK_ORIGIN)?;
         let with_storage = attribute(REQUEST_STORAGES, &attribute(REQUEST_MAP, &storage.as_raw_fd().to_ne_bytes()));
-        let mut destroyed = 0;
+        let mut found = Vec::new();
         for kind in [Kind::v4(PROTO_TCP), Kind::v6(PROTO_TCP)] {
-            for socket in dump(&netlink, kind, &with_storage).context(|| "list sockets".to_owned())? {
-                if is_stale(kind, &socket, gone)
-                    && destroy(&netlink, kind, &socket.id).context(|| "destroy a socket".to_owned())?
-                {
-                    destroyed += 1;
-                }
-            }
+            let sockets = dump(&netlink, kind, &with_storage).context(|| "list sockets".to_owned())?;
+            found.extend(sockets.into_iter().map(|socket| (kind, socket)));
         }
-        Ok(destroyed)
+        Ok((netlink, found))
     }
 }
 

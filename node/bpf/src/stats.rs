@@ -2,24 +2,36 @@
 
 use std::collections::BTreeMap;
 
-use skep_abi::{LATENCY_BUCKETS, NAME_SERVICE, latency_floor_us};
+use skep_abi::{LATENCY_BUCKETS, latency_floor_us};
 
-use crate::{Error, Inspector};
+use crate::{Error, Inspector, OpenConnections};
 
 /// Stats of a service port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceStatsRow {
     /// `namespace/name:port`. The stats of all its backend lists are summed.
     pub service: String,
+    /// The ids of these lists.
+    pub ids: Vec<u32>,
     /// TCP connections, UDP sockets and translated flows.
     pub connections: u64,
     /// Refusals because there was no backend.
     pub refused: u64,
     /// Segments that clients retransmitted.
     pub retransmits: u64,
+    /// Backends that are ejected now.
+    pub ejected: u32,
     /// Latency histogram of TCP connections: each bucket's lower bound in microseconds, and its
     /// count.
     pub latency: Vec<(u32, u64)>,
+}
+
+impl ServiceStatsRow {
+    /// Its open TCP connections.
+    pub fn open(&self, all: &OpenConnections) -> u64 {
+        let of = |id: &u32| all.get(id).into_iter().flat_map(BTreeMap::values);
+        self.ids.iter().flat_map(of).map(|open| u64::from(open.all)).sum()
+    }
 }
 
 impl Inspector {
@@ -28,18 +40,29 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn service_stats(&self) -> Result<Vec<ServiceStatsRow>, Error> {
-        let names = self.names(NAME_SERVICE)?;
+        let dump = self.dump()?;
+        let names: BTreeMap<u32, &str> = dump.names.iter().map(|(id, name)| (*id, name.as_str())).collect();
+        let ejected: BTreeMap<u32, u32> =
+            dump.heads.iter().map(|(_, head)| (head.service, dump.ejected(head))).collect();
         let mut rows: BTreeMap<&str, ServiceStatsRow> = BTreeMap::new();
-        for (id, per_cpu) in self.maps.stats.dump_per_cpu()? {
+        let mut counted: BTreeMap<u32, _> = self.maps.stats.dump_per_cpu()?.into_iter().collect();
+        for (id, _) in ejected.iter().filter(|(_, count)| **count > 0) {
+            counted.entry(*id).or_default();
+        }
+        for (id, per_cpu) in counted {
             let Some(name) = names.get(&id) else { continue };
             let name = port_name(name);
             let row = rows.entry(name).or_insert_with(|| ServiceStatsRow {
                 service: name.to_owned(),
+                ids: Vec::new(),
                 connections: 0,
                 refused: 0,
                 retransmits: 0,
+                ejected: 0,
                 latency: (0..LATENCY_BUCKETS).map(|bucket| (latency_floor_us(bucket), 0)).collect(),
             });
+            row.ids.push(id);
+            row.ejected = row.ejected.max(ejected.get(&id).copied().unwrap_or(0));
             for stats in per_cpu {
                 row.connections += stats.connections;
                 row.refused += stats.refused;

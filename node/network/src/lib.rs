@@ -11,7 +11,7 @@
 //! * a loop that panics is restarted with a new model and a new list, and leaves out the object on
 //!   which it panicked.
 //!
-//! Tasks: the loop for external interfaces, the removal of stale sockets, the
+//! Tasks: the loop for external interfaces, the removal of stale sockets, outlier detection, the
 //! service loop with a listener for each health check node port, the health checks of the proxy,
 //! the policy loop, the routing loop, the loop for announcements with its election, the loop for
 //! BGP with a task for each session, the garbage collection of flows, the loop for the DNS server,
@@ -41,6 +41,7 @@ mod loops;
 mod metrics;
 mod node;
 mod options;
+mod outliers;
 mod policy;
 mod proxy;
 mod proxy_health;

@@ -51,7 +51,7 @@ impl NodeNetwork {
         let reporter = loops.start_reporter(recorder);
         let balancers = watch::Sender::default();
         loops.start_announcements(&datapath, &network, balancers.subscribe());
-        loops.start_services(datapath, &network, &reporter, balancers)?;
+        loops.start_services(&network, &reporter, balancers)?;
         loops.start_policy(&reporter)?;
         if self.options.dns_addresses.is_empty() {
             return Ok(());
@@ -95,7 +95,6 @@ impl Loops<'_> {
 
     fn start_services(
         &mut self,
-        datapath: Arc<Datapath>,
         network: &Arc<Network>,
         reporter: &Reporter,
         balancers: watch::Sender<Addresses>,
@@ -103,10 +102,7 @@ impl Loops<'_> {
         let Self { node, options, client, watches, tasks } = self;
         let tables = node.tables.clone().context("the datapath is not open")?;
         let links = node.links.clone().context("the datapath is not open")?;
-        let (pods, gone) = (stale::PodNamespaces::Own(Arc::clone(network)), tables.backends_removed());
-        tasks.spawn("stale-sockets", move |stop| {
-            stale::run(Arc::clone(&datapath), pods.clone(), Arc::clone(&gone), stop)
-        });
+        services::start_upkeep(&tables, stale::PodNamespaces::Own(network.subscribe()), tasks);
         let (addresses, attachments) = (links.addresses(), network.subscribe());
         tasks.spawn("links", move |stop| Arc::clone(&links).run(stop));
         let identity = NodeIdentity {

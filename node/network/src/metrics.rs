@@ -1,10 +1,15 @@
 //! Datapath metrics, read from the kernel on each scrape.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Weak;
 
 use skep_bpf::ServiceStatsRow;
-use skep_observe::Inspector;
+use skep_netmodel::{Backend, BackendState, Ejection, PortName, WEIGHT_DEFAULT};
+use skep_observe::{Inspector, Verify as _};
 use skep_telemetry::{Component, Sample, labels, write_histograms, write_metric};
+
+use crate::services::ServiceTables;
 
 /// Counters up to this number are drops.
 const DROPS: std::ops::Range<u32> = 1..32;
@@ -12,18 +17,47 @@ const DROPS: std::ops::Range<u32> = 1..32;
 /// Bucket bounds of connection latency, in microseconds: a subset of the kernel's finer bounds.
 const LATENCIES_US: [u32; 6] = [64, 256, 1 << 10, 1 << 13, 1 << 16, 1 << 20];
 
+/// Samples of each metric of single backends, on one node. Further ones are left out.
+#[doc(alias = "limit")]
+const BACKEND_SAMPLES_MAX: usize = 4_096;
+
 /// Registers the metrics of the datapath that is pinned in a directory.
-pub(crate) fn register(pin_dir: PathBuf) {
+pub(crate) fn register(pin_dir: PathBuf, tables: Weak<ServiceTables>) {
     Component::Node.registry().add_source(move |text| {
         // The datapath may have ended.
-        let Ok(inspector) = Inspector::open(&pin_dir) else { return };
-        if let Err(error) = write(text, &inspector) {
+        let (Ok(inspector), Some(tables)) = (Inspector::open(&pin_dir), tables.upgrade()) else { return };
+        write_backends(text, &tables);
+        if let Err(error) = write(text, &inspector, &tables) {
             tracing::warn!(error = %error, "failed to read datapath metrics");
         }
     });
 }
 
-fn write(text: &mut String, inspector: &Inspector) -> Result<(), Box<dyn std::error::Error>> {
+/// Only unusual backends have samples, because there may be a million others.
+fn write_backends(text: &mut String, tables: &ServiceTables) {
+    let specs = tables.written();
+    let all = || specs.iter().flat_map(|spec| spec.backends.iter().map(|backend| (&spec.name, backend)));
+    let names = |port: &PortName, backend: &Backend, reason: Option<Ejection>| {
+        let (service, end) =
+            (PortName { external: false, v6: false, ..port.clone() }.to_string(), backend.end().to_string());
+        let reason = reason.map(|reason| ("reason", reason.name()));
+        labels([("service", service.as_str()), ("backend", end.as_str())].into_iter().chain(reason))
+    };
+    let weighted = all().filter(|(_, backend)| backend.weight != WEIGHT_DEFAULT).take(BACKEND_SAMPLES_MAX);
+    let weights = weighted.map(|(port, backend)| (names(port, backend, None), backend.weight)).collect();
+    let ejected = all().filter_map(|(port, backend)| match backend.state {
+        BackendState::Ejected(reason) => Some((names(port, backend, Some(reason)), 1)),
+        BackendState::Active | BackendState::Terminating => None,
+    });
+    let ejected = ejected.take(BACKEND_SAMPLES_MAX).collect();
+    // The two lists of a port may have the same backend.
+    let samples = |all: BTreeMap<String, u16>| all.into_iter().map(|(names, value)| Sample::new(names, value.into()));
+    let help = "Current weight of a backend, unless it is the default of 100";
+    write_metric(text, "skep_service_backend_weight", "gauge", help, samples(weights));
+    write_metric(text, "skep_service_backend_ejected", "gauge", "1 while this node avoids a backend", samples(ejected));
+}
+
+fn write(text: &mut String, inspector: &Inspector, tables: &ServiceTables) -> Result<(), Box<dyn std::error::Error>> {
     let counters = inspector.counters()?;
     let count = |drops: bool, label: &'static str| {
         let rows = counters.iter().filter(move |row| DROPS.contains(&(row.metric as u32)) == drops);
@@ -49,6 +83,10 @@ fn write(text: &mut String, inspector: &Inspector) -> Result<(), Box<dyn std::er
     write_metric(text, "skep_service_refused_total", "counter", help, stats(|row| row.refused));
     let help = "TCP segments retransmitted by local clients";
     write_metric(text, "skep_service_retransmits_total", "counter", help, stats(|row| row.retransmits));
+    if let Some(open) = tables.open_connections() {
+        let samples = services.iter().map(|(name, row)| Sample::new(name.as_str(), row.open(&open) as f64));
+        write_metric(text, "skep_service_open_connections", "gauge", "Open TCP connections through this node", samples);
+    }
     let latencies: Vec<_> = services.iter().map(|(name, row)| (name.clone(), buckets(&row.latency))).collect();
     let help = "TCP connect latency of local clients";
     write_histograms(text, "skep_service_connect_duration_seconds", help, &latencies);
@@ -67,7 +105,7 @@ fn write(text: &mut String, inspector: &Inspector) -> Result<(), Box<dyn std::er
     write_metric(text, "skep_bpf_map_memory_bytes", "gauge", "Memory used by the map", memory);
 
     // Programs of the same name, such as those of all pods, are added up.
-    let mut programs = std::collections::BTreeMap::<String, (u64, u64)>::new();
+    let mut programs = BTreeMap::<String, (u64, u64)>::new();
     for row in inspector.programs()? {
         let (runs, time_ns) = programs.entry(labels([("program", row.name.as_str())])).or_default();
         *runs += row.run_count;

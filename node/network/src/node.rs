@@ -65,12 +65,12 @@ impl NodeNetwork {
         let overhead = routing::ensure_tunnel_device(&self.options).await?;
         let datapath = Arc::new(self.open_datapath(cgroup)?);
         self.datapath = Some(Arc::clone(&datapath));
-        metrics::register(self.options.pin_dir());
         let forwards_v6 = self.options.pod_cidrs.iter().any(|range| range.addr().is_ipv6());
         let uplinks = Links::open(&datapath, &self.options.links, &self.options.node_ips, forwards_v6).await?;
         let uplinks = Arc::new(uplinks);
         self.links = Some(Arc::clone(&uplinks));
         let tables = Arc::new(ServiceTables::new(Arc::clone(&datapath)));
+        metrics::register(self.options.pin_dir(), Arc::downgrade(&tables));
         self.tables = Some(Arc::clone(&tables));
         let policy_tables =
             Arc::new(PolicyTables::open(Arc::clone(&datapath), dns::as_pod(&self.options.dns_addresses))?);

@@ -36,7 +36,7 @@ use crate::quarantine::Quarantine;
 use crate::reporter::Reporter;
 use crate::services::{ServiceLoop, ServiceTables};
 use crate::socket::{Socket, socket_path};
-use crate::stale::{self, PodNamespaces};
+use crate::stale::PodNamespaces;
 use crate::{host_ports, metrics};
 
 /// The longest name of a Node object.
@@ -112,7 +112,6 @@ impl ProxyOptions {
 /// A part does not start.
 pub async fn run_service_proxy(options: ProxyOptions, client: Client, stop: CancellationToken) -> Result<()> {
     let datapath = Arc::new(options.open()?);
-    metrics::register(options.pin_dir());
     let served = serve(&options, &client, &datapath, &stop.child_token()).await;
     if !options.teardown {
         return served;
@@ -131,6 +130,7 @@ async fn serve(
 ) -> Result<()> {
     let links = Arc::new(Links::open(datapath, &options.links, &options.node_ips, false).await?);
     let tables = Arc::new(ServiceTables::beside(Arc::clone(datapath)));
+    metrics::register(options.pin_dir(), Arc::downgrade(&tables));
     let timing = Arc::<Timing>::default();
     let inspect = InspectService::new(
         &options.name,
@@ -140,9 +140,8 @@ async fn serve(
         &[Arc::clone(&tables) as Arc<dyn Verify>, Arc::clone(&links) as _],
     );
     let socket = Socket::serve(&socket_path(&options.state_dir), None, inspect)?;
-    let pods = PodNamespaces::In(options.netns_dir.clone());
-    let (mut tasks, kernel, gone) = (Tasks::new(stop), Arc::clone(datapath), tables.backends_removed());
-    tasks.spawn("stale-sockets", move |stop| stale::run(Arc::clone(&kernel), pods.clone(), Arc::clone(&gone), stop));
+    let mut tasks = Tasks::new(stop);
+    crate::services::start_upkeep(&tables, PodNamespaces::In(options.netns_dir.clone()), &mut tasks);
     tasks.spawn("links", move |stop| Arc::clone(&links).run(stop));
     tracing::info!(node = options.name, "serving Services");
     let health = Arc::<ProxyHealth>::default();

@@ -63,7 +63,7 @@ impl Reporter {
     pub(crate) fn problem(&self, problem: Problem) {
         tracing::warn!(%problem, "ignoring a field");
         let Problem { kind, object, field, cause } = problem;
-        if !matches!(cause, Cause::Invalid(_)) {
+        if !matches!(cause, Cause::Invalid(_) | Cause::Unsupported(..)) {
             // A node has only the policies that select its pods.
             let is_local = matches!(cause, Cause::LocalLimit(_)) || kind == "NetworkPolicy";
             let message = format!("{field}: {cause}");

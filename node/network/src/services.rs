@@ -17,6 +17,7 @@ use skep_informer::Events;
 use skep_netmodel::NodeIdentity;
 use skep_netstream::{Item, Mark};
 use skep_observe::Timing;
+use skep_supervisor::Tasks;
 use skep_telemetry::{Buckets, Component, Histogram};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -29,6 +30,8 @@ use crate::load_balancers::{Addresses, LoadBalancers};
 use crate::proxy_health::ProxyHealth;
 use crate::quarantine::Quarantine;
 use crate::service_health::HealthPorts;
+use crate::stale::PodNamespaces;
+use crate::{outliers, stale};
 
 static PROGRAMMING: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "Latency from an endpoint change to programming the kernel";
@@ -59,6 +62,15 @@ pub(crate) struct ServiceLoop {
     pub(crate) health: Arc<ProxyHealth>,
     pub(crate) balancers: watch::Sender<Addresses>,
     pub(crate) quarantine: Quarantine,
+}
+
+/// Adds the tasks that look after the backends in the tables: those that were removed, those that
+/// fail and those that are new.
+pub(crate) fn start_upkeep(tables: &Arc<ServiceTables>, pods: PodNamespaces, tasks: &mut Tasks) {
+    let pods = tables.pods.get_or_init(|| pods).clone();
+    let (datapath, gone, tables) = (Arc::clone(tables.datapath()), tables.backends_removed(), Arc::clone(tables));
+    tasks.spawn("stale-sockets", move |stop| stale::run(Arc::clone(&datapath), pods.clone(), Arc::clone(&gone), stop));
+    tasks.spawn("outliers", move |stop| outliers::run(Arc::clone(&tables), stop));
 }
 
 impl ServiceLoop {

@@ -10,24 +10,23 @@ use anyhow::{Context as _, Result};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns};
 use skep_bpf::{Datapath, RemovedBackend, reconnect_udp_sockets};
-use skep_cni::Network;
-use tokio::sync::Notify;
+use skep_cni::Attachment;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 /// The network namespaces of a node's pods.
 #[derive(Clone)]
 pub(crate) enum PodNamespaces {
     /// The namespaces of pods in our own network.
-    Own(Arc<Network>),
+    Own(watch::Receiver<Vec<Attachment>>),
     /// All namespaces in a directory, where a container runtime keeps them.
     In(PathBuf),
 }
 
 impl PodNamespaces {
-    fn list(&self) -> Vec<PathBuf> {
+    pub(crate) fn list(&self) -> Vec<PathBuf> {
         match self {
-            // `attachments` would wait for every CNI call that is queued, as many are in a rollout.
-            PodNamespaces::Own(network) => network.subscribe().borrow().iter().map(|one| one.netns.clone()).collect(),
+            PodNamespaces::Own(pods) => pods.borrow().iter().map(|one| one.netns.clone()).collect(),
             PodNamespaces::In(dir) => match std::fs::read_dir(dir) {
                 Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
                 Err(error) => {

@@ -213,6 +213,8 @@ struct Reader {
 #[derive(Default)]
 struct Names {
     services: HashMap<u32, Option<String>>,
+    /// `namespace/name` by cluster IP, once one was needed.
+    cluster_ips: Option<HashMap<IpAddr, String>>,
     pods: HashMap<IpAddr, Option<String>>,
     netns: Namespaces,
 }
@@ -257,7 +259,7 @@ impl Reader {
 
     /// Resolves everything again, because pods and services may have changed.
     fn refresh(&mut self, datapath: &Datapath, kernel: &Inspector) {
-        (self.names.services, self.names.pods) = Default::default();
+        (self.names.services, self.names.cluster_ips, self.names.pods) = Default::default();
         self.refreshed = Instant::now();
         let by_pod = self.watchers.slots().watchers.iter().flatten().any(|one| !one.wanted.pod.is_empty());
         if by_pod {
@@ -336,7 +338,10 @@ impl Reader {
             protocol: Some(protocol(event.proto)),
             source: Some(end(&mut self.names, source, event.src_port.get())),
             destination: Some(end(&mut self.names, Some(destination), event.dst_port.get())),
-            service: self.names.service(kernel, event.service),
+            service: match event.reason {
+                skep_abi::REASON_UNKNOWN_PORT => self.names.service_at(kernel, destination),
+                _ => self.names.service(kernel, event.service),
+            },
             verdict: VERDICTS.iter().find(|(bit, _)| *bit == event.verdict).map(|(_, name)| (*name).to_owned()),
             reason: (event.reason != 0).then(|| reason_name(event.reason).to_owned()),
             policy,
@@ -368,6 +373,14 @@ impl Names {
             return None;
         }
         self.services.entry(id).or_insert_with(|| kernel.service_name(id).ok().flatten()).clone()
+    }
+
+    fn service_at(&mut self, kernel: &Inspector, address: IpAddr) -> Option<String> {
+        let all = self.cluster_ips.get_or_insert_with(|| {
+            let rows = kernel.services_briefly().unwrap_or_default().into_iter().filter(|row| row.kind == "ClusterIP");
+            rows.filter_map(|row| Some((row.address, row.name.split([':', ' ']).next()?.to_owned()))).collect()
+        });
+        all.get(&address).cloned()
     }
 
     fn pod(&mut self, kernel: &Inspector, sources: &Sources, address: IpAddr) -> Option<String> {

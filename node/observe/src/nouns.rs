@@ -30,8 +30,8 @@ const FULLEST: usize = 5;
 pub fn get(kernel: &Inspector, noun: &str, query: &Query, links: bool) -> Result<Option<String>, Error> {
     Ok(match noun {
         "status" => json(&read::status(kernel)?),
-        "service" => json(&read::services(kernel)?),
-        "backend" => json(&read::backends(read::services(kernel)?)),
+        "service" => json(&read::services(kernel, None)?),
+        "backend" => json(&read::backends(read::services(kernel, None)?)),
         "endpoint" => json(&read::endpoints(kernel, links)?),
         "ipcache" => json(&read::remotes(kernel)?),
         "map" => json(&read::maps(kernel)?),
@@ -40,7 +40,7 @@ pub fn get(kernel: &Inspector, noun: &str, query: &Query, links: bool) -> Result
         "identity" => json(&read::identities(kernel)?),
         "ct" => json(&read::flows(kernel)?),
         "drops" => json(&read::drops(read::status(kernel)?)),
-        "service-stats" => json(&read::service_stats(kernel)?),
+        "service-stats" => json(&read::service_stats(kernel, None)?),
         "affinity" => json(&kernel.affinity()?.into_iter().map(affinity).collect::<Vec<_>>()),
         "nat" => json(&kernel.translations()?.into_iter().map(translation).collect::<Vec<_>>()),
         "nat-stats" => json(&translation_stats(kernel)?),

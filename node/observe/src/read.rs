@@ -1,19 +1,20 @@
 //! Converts the kernel's tables to messages of the protocol.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use skep_bpf::{EndpointRow, Error, Inspector, MapRow, ProgramRow, RemoteRow};
-use skep_netmodel::{Hop, RouteSpec};
+use skep_bpf::{EndpointRow, Error, Inspector, MapRow, OpenConnections, ProgramRow, RemoteRow};
+use skep_netmodel::{BackendState, Hop, RouteSpec};
 use skep_tables::{BackendRow, FlowEntry, IdentityEntry, PolicyEntry, ServiceRow};
 
 use crate::{stats, v1};
 
-/// Services with their backends.
+/// Services with their backends, and with the `open` connections of those, if they were counted.
 ///
 /// # Errors
 /// A map cannot be read.
-pub fn services(kernel: &Inspector) -> Result<Vec<v1::Service>, Error> {
-    Ok(kernel.services()?.into_iter().map(service).collect())
+pub fn services(kernel: &Inspector, open: Option<&OpenConnections>) -> Result<Vec<v1::Service>, Error> {
+    Ok(kernel.services()?.into_iter().map(|row| service(row, open)).collect())
 }
 
 /// As [`services`], without their backends.
@@ -21,7 +22,7 @@ pub fn services(kernel: &Inspector) -> Result<Vec<v1::Service>, Error> {
 /// # Errors
 /// A map cannot be read.
 pub fn services_briefly(kernel: &Inspector) -> Result<Vec<v1::Service>, Error> {
-    Ok(kernel.services_briefly()?.into_iter().map(service).collect())
+    Ok(kernel.services_briefly()?.into_iter().map(|row| service(row, None)).collect())
 }
 
 /// The backends of services, sorted by row. A node port and the cluster IP of one Service share
@@ -72,8 +73,8 @@ pub fn policy(kernel: &Inspector) -> Result<Vec<v1::PolicyRow>, Error> {
 ///
 /// # Errors
 /// A map cannot be read.
-pub fn service_stats(kernel: &Inspector) -> Result<Vec<v1::ServiceStats>, Error> {
-    Ok(kernel.service_stats()?.into_iter().map(stats::service_stats).collect())
+pub fn service_stats(kernel: &Inspector, open: Option<&OpenConnections>) -> Result<Vec<v1::ServiceStats>, Error> {
+    Ok(kernel.service_stats()?.into_iter().map(|row| stats::service_stats(row, open)).collect())
 }
 
 /// Pods of the cluster and address blocks, with their ids.
@@ -163,7 +164,8 @@ pub(crate) fn program_rows(rows: Vec<ProgramRow>, links: bool) -> Vec<v1::Progra
 /// # Errors
 /// A map cannot be read.
 pub fn status(kernel: &Inspector) -> Result<v1::Status, Error> {
-    let names: std::collections::BTreeSet<String> = kernel.services()?.into_iter().map(|row| row.name).collect();
+    let names: std::collections::BTreeSet<String> =
+        kernel.services_briefly()?.into_iter().map(|row| row.name).collect();
     let counters = kernel.counters()?.into_iter().map(|row| v1::Counter {
         name: row.metric.name().to_owned(),
         packets: row.packets,
@@ -182,7 +184,7 @@ fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-fn service(row: ServiceRow) -> v1::Service {
+fn service(row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
     v1::Service {
         name: row.name,
         id: row.id,
@@ -193,15 +195,25 @@ fn service(row: ServiceRow) -> v1::Service {
         kind: row.kind.to_owned(),
         base: row.base,
         active: row.active,
+        ejected: row.ejected,
         terminating: row.terminating,
+        algorithm: row.algorithm.name().to_owned(),
         affinity_timeout_s: row.affinity_timeout_s,
         maglev_slots: row.maglev_slots,
         sources: row.sources,
-        backends: row.backends.into_iter().map(backend).collect(),
+        backends: row.backends.into_iter().map(|row| backend(row, open)).collect(),
     }
 }
 
-fn backend(row: BackendRow) -> v1::Backend {
+fn backend(row: BackendRow, open: Option<&OpenConnections>) -> v1::Backend {
+    let (state, reason) = match row.state {
+        BackendState::Active => ("active", ""),
+        BackendState::Ejected(reason) => ("ejected", reason.name()),
+        BackendState::Terminating => ("terminating", ""),
+    };
+    let count =
+        |all: &OpenConnections| Some(all.get(&row.service_id)?.get(&SocketAddr::new(row.address, row.port))?.all);
+    let open = open.filter(|_| row.protocol == "TCP").map(|all| count(all).unwrap_or(0));
     v1::Backend {
         row: row.row,
         service_id: row.service_id,
@@ -209,7 +221,10 @@ fn backend(row: BackendRow) -> v1::Backend {
         address: row.address.to_string(),
         port: u32::from(row.port),
         protocol: row.protocol,
-        state: row.state.to_owned(),
+        state: state.to_owned(),
+        reason: reason.to_owned(),
+        weight: row.weight.into(),
+        open,
         pod: row.pod,
     }
 }

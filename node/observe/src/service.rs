@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use skep_bpf::{Datapath, DebugLines, Error, Inspector, Surroundings};
+use skep_bpf::{Datapath, DebugLines, Error, Inspector, OpenConnections, Surroundings};
 use skep_cni::Network;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -91,6 +91,16 @@ impl InspectService {
         answer.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| failed(&error))
     }
 
+    /// As [`InspectService::read`], with a count of the backends' open connections.
+    async fn read_counted<T: Send + 'static>(
+        &self,
+        read: fn(&Inspector, Option<&OpenConnections>) -> Result<T, Error>,
+    ) -> Result<T, Status> {
+        let verifiers = self.verifiers.clone();
+        let count = move || verifiers.iter().filter_map(Weak::upgrade).find_map(|one| one.open_connections());
+        self.read(move |kernel| read(kernel, count().as_deref())).await
+    }
+
     /// Counters and sizes, including those that only the daemon knows.
     pub(crate) async fn status(&self) -> Result<v1::Status, Status> {
         let tables = self.read(read::status).await?;
@@ -167,6 +177,8 @@ impl InspectService {
         }
         match noun {
             "status" => return Ok(json(&self.status().await?).unwrap_or_default()),
+            "service" => return Ok(json(&self.read_counted(read::services).await?).unwrap_or_default()),
+            "service-stats" => return Ok(json(&self.read_counted(read::service_stats).await?).unwrap_or_default()),
             "route" => return Ok(json(&self.routes().await?).unwrap_or_default()),
             "bgp" => {
                 return Ok(
@@ -235,8 +247,10 @@ impl Inspect for InspectService {
         &self,
         request: Request<v1::ListServicesRequest>,
     ) -> Result<Response<v1::ListServicesReply>, Status> {
-        let read = if request.into_inner().brief { read::services_briefly } else { read::services };
-        let services = self.read(read).await?;
+        let services = match request.into_inner().brief {
+            true => self.read(read::services_briefly).await?,
+            false => self.read_counted(read::services).await?,
+        };
         Ok(Response::new(v1::ListServicesReply { services }))
     }
 

@@ -1,11 +1,13 @@
 //! Service stats as messages.
 
-use skep_bpf::ServiceStatsRow;
+use skep_bpf::{OpenConnections, ServiceStatsRow};
 
 use crate::v1;
 
-pub(crate) fn service_stats(row: ServiceStatsRow) -> v1::ServiceStats {
+pub(crate) fn service_stats(row: ServiceStatsRow, open: Option<&OpenConnections>) -> v1::ServiceStats {
     v1::ServiceStats {
+        open: open.map(|open| row.open(open)),
+        ejected: row.ejected,
         service: row.service,
         connections: row.connections,
         refused: row.refused,

@@ -1,8 +1,9 @@
 //! Comparison of desired and actual tables.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use skep_bpf::{Error, Inspector};
+use skep_bpf::{Error, Inspector, OpenConnections};
 use skep_tables::Difference;
 
 /// A component that keeps a table up to date.
@@ -23,6 +24,11 @@ pub trait Verify: Send + Sync {
     /// # Errors
     /// A map cannot be written.
     fn repair(&self) -> Result<(), Error>;
+
+    /// The open connections of backends, if this component can count them.
+    fn open_connections(&self) -> Option<Arc<OpenConnections>> {
+        None
+    }
 
     /// Addresses of a pod of the cluster, if this component knows pods.
     fn pod_addresses(&self, _namespace: &str, _name: &str) -> Vec<IpAddr> {

@@ -4,11 +4,12 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 use skep_abi::{
-    BACKEND_TERMINATING, Backend, Ip, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_INTERNAL, SVC_ADDRESS, SVC_EXTERNAL,
-    SVC_NODE_PORT, SVC_SOURCES, Source, Svc, SvcKey,
+    Backend, Ip, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_INTERNAL, SVC_ADDRESS, SVC_EXTERNAL, SVC_NODE_PORT,
+    SVC_SOURCES, Source, Svc, SvcKey,
 };
+use skep_netmodel::{Algorithm, BackendState};
 
-use crate::Dump;
+use crate::{Dump, decode_algorithm, decode_row};
 
 /// An entry of `SVC` with its backends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -32,13 +33,17 @@ pub struct ServiceRow {
     pub base: u32,
     /// Active backends.
     pub active: u32,
+    /// Ejected backends.
+    pub ejected: u32,
     /// Terminating backends.
     pub terminating: u32,
     /// Session affinity timeout in seconds; 0 is none.
     pub affinity_timeout_s: u32,
-    /// Slots of its Maglev table; 0 if backends are chosen at random.
+    /// How backends are chosen.
+    pub algorithm: Algorithm,
+    /// Slots of its table; 0 if it needs none.
     pub maglev_slots: u32,
-    /// Whether the Maglev table fits the backends; also true if there is none.
+    /// Whether the table fits the backends; also true if there is none.
     pub maglev_valid: bool,
     /// Allowed client prefixes, sorted; empty if unrestricted.
     pub sources: Vec<String>,
@@ -61,14 +66,30 @@ pub struct BackendRow {
     pub port: u16,
     /// `TCP`, `UDP` or a protocol number.
     pub protocol: String,
-    /// `active` or `terminating`.
-    pub state: &'static str,
+    /// Whether it gets new connections.
+    pub state: BackendState,
+    /// Its current weight.
+    pub weight: u16,
     /// Local pod that has the address; empty for others.
     pub pod: String,
 }
 
 /// The services, sorted by name, address and port. `pod` returns the local pod that has an address.
 pub fn decode_services(dump: &Dump, pod: impl Fn(IpAddr) -> Option<String>) -> Vec<ServiceRow> {
+    decode(dump, |row, head, name| {
+        let list = (head.base..).zip(dump.list(head));
+        row.backends = list.map(|(row, backend)| decode_backend(row, backend, name(backend.service), &pod)).collect();
+        row.maglev_valid = dump.is_table_valid(head);
+    })
+}
+
+/// As [`decode_services`], without backends, and without a check of the tables.
+pub fn decode_frontends(dump: &Dump) -> Vec<ServiceRow> {
+    decode(dump, |_, _, _| {})
+}
+
+/// `complete` also gets the function that names an id.
+fn decode(dump: &Dump, complete: impl Fn(&mut ServiceRow, &Svc, &dyn Fn(u32) -> String)) -> Vec<ServiceRow> {
     let names: std::collections::HashMap<u32, &str> =
         dump.names.iter().map(|(id, name)| (*id, name.as_str())).collect();
     let name = |id: u32| names.get(&id).copied().unwrap_or_default().to_owned();
@@ -77,13 +98,11 @@ pub fn decode_services(dump: &Dump, pod: impl Fn(IpAddr) -> Option<String>) -> V
         .iter()
         .filter(|(_, head)| head.flags & SVC_ADDRESS == 0)
         .map(|(key, head)| {
-            let list = (head.base..).zip(dump.list(head));
-            let backends = list.map(|(row, backend)| decode_backend(row, backend, name(backend.service), &pod));
-            let mut row = decode_head(key, head, name(head.service), backends.collect());
+            let mut row = decode_head(key, head, name(head.service), dump.ejected(head));
             if head.flags & SVC_SOURCES != 0 {
                 row.sources = decode_sources(head.service, dump);
             }
-            row.maglev_valid = dump.is_table_valid(head);
+            complete(&mut row, head, &name);
             row
         })
         .collect();
@@ -91,7 +110,7 @@ pub fn decode_services(dump: &Dump, pod: impl Fn(IpAddr) -> Option<String>) -> V
     rows
 }
 
-fn decode_head(key: &SvcKey, head: &Svc, name: String, backends: Vec<BackendRow>) -> ServiceRow {
+fn decode_head(key: &SvcKey, head: &Svc, name: String, ejected: u32) -> ServiceRow {
     // `namespace/pod/name` is a `hostPort`. No Service can have such a name.
     let is_pods = name.split_once('/').is_some_and(|(_, rest)| rest.starts_with("pod/"));
     ServiceRow {
@@ -109,12 +128,14 @@ fn decode_head(key: &SvcKey, head: &Svc, name: String, backends: Vec<BackendRow>
         },
         base: head.base,
         active: head.active,
-        terminating: head.terminating,
+        ejected,
+        terminating: head.terminating - ejected,
+        algorithm: decode_algorithm(head),
         affinity_timeout_s: head.affinity_timeout_s,
         maglev_slots: head.slots,
         maglev_valid: true,
         sources: Vec::new(),
-        backends,
+        backends: Vec::new(),
     }
 }
 
@@ -141,7 +162,8 @@ fn decode_backend(row: u32, backend: &Backend, service: String, pod: &impl Fn(Ip
         address,
         port: backend.port.get(),
         protocol: protocol(backend.proto),
-        state: if backend.flags & BACKEND_TERMINATING != 0 { "terminating" } else { "active" },
+        state: decode_row(backend).state,
+        weight: backend.weight,
         pod: pod(address).unwrap_or_default(),
     }
 }

@@ -16,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 mod addresses;
+mod balancing;
 mod decode;
 mod plan;
 mod policy;
@@ -27,7 +28,8 @@ mod show;
 mod tables;
 mod verify;
 
-pub use decode::{BackendRow, ServiceRow, decode_services};
+pub use balancing::{decode_algorithm, decode_row};
+pub use decode::{BackendRow, ServiceRow, decode_frontends, decode_services};
 pub use plan::{Full, Plan};
 pub use policy::{PolicyDump, PolicyPlan, encode, fits};
 pub use policy_rows::{

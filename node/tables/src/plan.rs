@@ -56,8 +56,7 @@ impl fmt::Display for Plan {
         }
         for (base, rows) in &self.rows {
             for (row, backend) in (*base..).zip(rows.iter()) {
-                let state = if backend.flags & skep_abi::BACKEND_TERMINATING != 0 { " terminating" } else { "" };
-                writeln!(f, "row {row} {}:{} of {}{state}", backend.addr, backend.port, backend.service)?;
+                writeln!(f, "row {row} {} of {}", crate::decode_row(backend), backend.service)?;
             }
         }
         for (base, rows) in &self.tables {

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_abi::{Backend, MaglevRow, SVC_ADDRESS, SourcePrefix, Svc, SvcKey};
+use skep_abi::{BACKEND_TERMINATING, Backend, MaglevRow, SVC_ADDRESS, SourcePrefix, Svc, SvcKey};
 
-use crate::tables::{Ids, ServiceEntry, table_of};
+use crate::balancing::{decode_algorithm, table_of};
+use crate::tables::{Ids, ServiceEntry};
 use crate::{Limits, Range, Tables};
 
 /// Content of the service tables.
@@ -31,6 +32,12 @@ impl Dump {
         self.rows.get(range.base as usize..end).unwrap_or_default()
     }
 
+    /// The number of a service's ejected backends.
+    pub fn ejected(&self, head: &Svc) -> u32 {
+        let inactive = self.list(head).iter().skip(head.active as usize);
+        inactive.filter(|row| row.flags & !BACKEND_TERMINATING != 0).count() as u32
+    }
+
     /// The Maglev table of a service; empty if it has none, or the map is too short.
     pub fn table(&self, head: &Svc) -> &[MaglevRow] {
         let range = table_range(head);
@@ -40,7 +47,8 @@ impl Dump {
 
     /// Whether the Maglev table of a service fits its backends.
     pub fn is_table_valid(&self, head: &Svc) -> bool {
-        head.slots == 0 || self.table(head) == table_of(self.list(head))
+        let (table, is_hashed) = (self.table(head), decode_algorithm(head).is_hashed());
+        head.slots == 0 || (!table.is_empty() && table == table_of(self.list(head), head.slots, is_hashed))
     }
 }
 
@@ -113,6 +121,7 @@ impl Tables {
             range,
             maglev,
             slots: head.slots,
+            is_hashed: decode_algorithm(head).is_hashed(),
             older: ranges,
             rows,
             heads: heads.clone(),

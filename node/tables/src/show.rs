@@ -4,13 +4,14 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use serde::Serialize;
 use skep_abi::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, BACKEND_TERMINATING, Backend, Be16, BlockPrefix, Config, Ct, CtKey,
-    Egress, Endpoint, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, NAT_ENDED, NAT_FORWARD, Name, NameKey, NatFlow,
-    NatKey, Origin, POLICY_ALLOW, POLICY_INGRESS, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey,
-    Remote, RouteKey, RoutePrefix, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey,
-    UdpOriginKey,
+    Affinity, AffinityKey, Announced, AnnouncedKey, Backend, BackendKey, Be16, BlockPrefix, Config, Ct, CtKey, Egress,
+    Endpoint, FragmentKey, FragmentPorts, Ip, Link, MaglevRow, NAT_ENDED, NAT_FORWARD, Name, NameKey, NatFlow, NatKey,
+    Origin, POLICY_ALLOW, POLICY_INGRESS, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PrefixKey, Remote,
+    RouteKey, RoutePrefix, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey, UdpOriginKey,
 };
+use skep_netmodel::{Algorithm, BackendState, WEIGHT_DEFAULT};
 
+use crate::balancing::{decode_algorithm, decode_row};
 use crate::decode::protocol;
 use crate::policy_rows::decode_ports;
 
@@ -86,13 +87,16 @@ impl Show for Svc {
         }
         let mut text = format!("service {}, rows from {}, {} active", self.service, self.base, self.active);
         if self.terminating > 0 {
-            text += &format!(", {} terminating", self.terminating);
+            text += &format!(", {} terminating or ejected", self.terminating);
         }
         if self.affinity_timeout_s > 0 {
             text += &format!(", affinity {} s", self.affinity_timeout_s);
         }
+        if decode_algorithm(self) != Algorithm::Random {
+            text += &format!(", {}", decode_algorithm(self).name());
+        }
         if self.slots > 0 {
-            text += &format!(", maglev rows from {}, {} slots", self.maglev, self.slots);
+            text += &format!(", table rows from {}, {} slots", self.maglev, self.slots);
         }
         if self.flags & SVC_DSR != 0 {
             text += ", direct server return";
@@ -103,8 +107,25 @@ impl Show for Svc {
 
 impl Show for Backend {
     fn show(&self) -> String {
-        let state = if self.flags & BACKEND_TERMINATING != 0 { ", terminating" } else { "" };
-        format!("{}/{} of service {}{state}", end(&self.addr, self.port), protocol(self.proto), self.service)
+        let weight = if self.weight == WEIGHT_DEFAULT { String::new() } else { format!(", weight {}", self.weight) };
+        let state = match decode_row(self).state {
+            BackendState::Active => String::new(),
+            BackendState::Ejected(reason) => format!(", ejected ({})", reason.name()),
+            BackendState::Terminating => ", terminating".to_owned(),
+        };
+        format!("{}/{} of service {}{weight}{state}", end(&self.addr, self.port), protocol(self.proto), self.service)
+    }
+}
+
+impl Show for BackendKey {
+    fn show(&self) -> String {
+        format!("{} of service {}", end(&self.addr, self.port), self.service)
+    }
+}
+
+impl Show for i32 {
+    fn show(&self) -> String {
+        self.to_string()
     }
 }
 

@@ -1,18 +1,18 @@
 //! The state of the service tables, and plans that change it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use skep_abi::{
-    BACKEND_TERMINATING, BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
-    SCOPE_EXTERNAL, SCOPE_INTERNAL, SOURCES, SVC, SVC_DSR, SVC_EXTERNAL, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET,
-    SVC_SOURCES, SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
+    BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_EXTERNAL, SCOPE_INTERNAL,
+    SOURCES, SVC, SVC_DSR, SVC_EXTERNAL, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES, SVC_TWO_SCOPES,
+    Source, SourcePrefix, Svc, SvcKey,
 };
-use skep_netmodel::{BackendState, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec, maglev_table};
+use skep_netmodel::{Change, FrontendAddress, Protocol, Scope, ServiceSpec};
 
 use crate::addresses::Addresses;
+use crate::balancing::{algorithm_flag, state_flag, table_of};
 use crate::{Full, Plan, Range, Ranges};
 
 /// Sizes of the maps, in entries.
@@ -52,9 +52,10 @@ pub struct Tables {
 pub(crate) struct ServiceEntry {
     pub(crate) id: u32,
     pub(crate) range: Range,
-    /// Range of its Maglev table, and number of slots.
+    /// Range of its table, its number of slots, and whether it is a Maglev table.
     pub(crate) maglev: Range,
     pub(crate) slots: u32,
+    pub(crate) is_hashed: bool,
     /// Ranges of backends and Maglev tables from a plan that was only partly applied. Only a
     /// restore finds these.
     pub(crate) older: Vec<(Range, Range)>,
@@ -202,9 +203,9 @@ impl Tables {
             let held = self.services.get(&name);
             let id = held.map_or_else(|| self.ids.allocate(), |held| held.id);
             let rows = encode_rows(spec, id);
-            let slots = spec.maglev_slots();
-            if let Some(ServiceEntry { range, maglev, .. }) =
-                held.filter(|held| held.rows == rows && held.slots == slots)
+            let (slots, is_hashed) = (spec.slots().max().unwrap_or(0), spec.options.algorithm.is_hashed());
+            if let Some(ServiceEntry { range, maglev, .. }) = held
+                .filter(|held| held.rows == rows && held.slots == slots && (slots == 0 || held.is_hashed == is_hashed))
             {
                 wanted.push(Allocated { spec, name, id, rows, range: *range, maglev: *maglev, slots, fresh: false });
                 continue;
@@ -254,11 +255,11 @@ impl Tables {
         if former.is_none() {
             plan.names.push((id, want.name.clone()));
         }
-        let by_table = want.spec.frontends.iter().map(Frontend::is_by_table);
-        let terminating = want.rows.iter().filter(|row| row.flags & BACKEND_TERMINATING != 0).count() as u32;
+        let is_hashed = want.spec.options.algorithm.is_hashed();
+        let terminating = want.rows.iter().filter(|row| row.flags != 0).count() as u32;
         let heads: BTreeMap<SvcKey, Svc> = keys(want.spec)
-            .zip(by_table)
-            .map(|((key, flags), by_table)| {
+            .zip(want.spec.slots())
+            .map(|((key, flags), slots)| {
                 let head = Svc {
                     service: id,
                     flags,
@@ -266,8 +267,8 @@ impl Tables {
                     active: want.rows.len() as u32 - terminating,
                     terminating,
                     affinity_timeout_s: want.spec.affinity_timeout_s,
-                    maglev: if by_table { want.maglev.base } else { 0 },
-                    slots: if by_table { want.slots } else { 0 },
+                    maglev: if slots == 0 { 0 } else { want.maglev.base },
+                    slots,
                 };
                 (key, head)
             })
@@ -283,7 +284,7 @@ impl Tables {
             plan.rows.push((want.range.base, Arc::clone(&want.rows)));
         }
         if want.fresh && want.slots > 0 {
-            plan.tables.push((want.maglev.base, table_of(&want.rows)));
+            plan.tables.push((want.maglev.base, table_of(&want.rows, want.slots, is_hashed)));
         }
         let sources: BTreeSet<SourcePrefix> = want.spec.sources.iter().map(|range| source(id, range)).collect();
         let former_sources = former.as_ref().map(|former| former.sources.clone()).unwrap_or_default();
@@ -296,12 +297,12 @@ impl Tables {
             }
             if want.fresh {
                 self.retire(&former, plan);
-                plan.removed_backends.extend(removed_backends(&former, &want.rows, want.spec.reset));
+                plan.removed_backends.extend(removed_backends(&former, &want.rows, want.spec.options.reset));
             }
             orphans.extend(former.heads.into_keys().filter(|key| !heads.contains_key(key)).map(|key| (key, id)));
         }
         let Allocated { name, rows, range, maglev, slots, .. } = want;
-        self.services.insert(name, ServiceEntry { id, range, maglev, slots, older, rows, heads, sources });
+        self.services.insert(name, ServiceEntry { id, range, maglev, slots, is_hashed, older, rows, heads, sources });
     }
 
     /// Assigns an entry to a service.
@@ -359,8 +360,10 @@ const fn is_internal(flags: u32) -> bool {
 fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, u32)> + '_ {
     let proto = proto_of(spec.protocol);
     let flag = |is_set, flag| if is_set { flag } else { 0 };
-    let all = flag(spec.remote_only, SVC_REMOTE_ONLY) | flag(spec.reset, SVC_RESET);
-    let external = SVC_EXTERNAL | flag(spec.dsr, SVC_DSR);
+    let all = flag(spec.remote_only, SVC_REMOTE_ONLY)
+        | flag(spec.options.reset, SVC_RESET)
+        | algorithm_flag(spec.options.algorithm);
+    let external = SVC_EXTERNAL | flag(spec.options.dsr, SVC_DSR);
     let closed = flag(!spec.sources.is_empty(), SVC_SOURCES);
     spec.frontends.iter().map(move |frontend| {
         let (addr, flags) = match frontend.address {
@@ -373,7 +376,7 @@ fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, u32)> + '_ {
             Scope::External => SCOPE_EXTERNAL,
             Scope::Internal => SCOPE_INTERNAL,
         };
-        let is_split = spec.name.external && frontend.is_by_table();
+        let is_split = spec.name.external && frontend.is_for_outside();
         (SvcKey { addr, port: Be16::new(frontend.port), proto, scope }, flags | all | flag(is_split, SVC_TWO_SCOPES))
     })
 }
@@ -387,24 +390,8 @@ fn source(service: u32, range: &IpNet) -> SourcePrefix {
 fn encode_rows(spec: &ServiceSpec, service: u32) -> Arc<[Backend]> {
     let proto = proto_of(spec.protocol);
     let rows = spec.backends.iter().map(|backend| {
-        let flags = match backend.state {
-            BackendState::Active => 0,
-            BackendState::Terminating => BACKEND_TERMINATING,
-        };
-        Backend { addr: backend.address.into(), port: Be16::new(backend.port), proto, flags, service }
-    });
-    rows.collect()
-}
-
-/// The Maglev table for the active backends of a list.
-pub(crate) fn table_of(rows: &[Backend]) -> Vec<MaglevRow> {
-    let active = rows.iter().filter(|row| row.flags & BACKEND_TERMINATING == 0);
-    let backends: Vec<SocketAddr> = active.map(|row| SocketAddr::new(row.addr.into(), row.port.get())).collect();
-    let table = maglev_table(&backends);
-    let rows = table.chunks(MaglevRow::SLOTS).map(|slots| {
-        let mut row = MaglevRow::default();
-        row.0[..slots.len()].copy_from_slice(slots);
-        row
+        let (addr, port, flags) = (backend.address.into(), Be16::new(backend.port), state_flag(backend.state));
+        Backend { addr, port, proto, flags, service, weight: backend.weight, pad: [0; 6] }
     });
     rows.collect()
 }

@@ -1,10 +1,10 @@
 //! Compares the service tables with the desired services.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use skep_abi::SVC_ADDRESS;
-use skep_netmodel::{Backend, BackendState, FrontendAddress, Scope, ServiceSpec};
+use skep_netmodel::{Algorithm, Backend, FrontendAddress, Scope, ServiceSpec};
 
 use crate::{Difference, Dump, ServiceRow, decode_services};
 
@@ -18,17 +18,16 @@ const OWN: &str = "the node's own";
 pub fn verify_services<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, held: &Dump) -> Vec<Difference> {
     let mut wanted: BTreeMap<String, String> = BTreeMap::new();
     for spec in specs {
-        for frontend in &spec.frontends {
+        for (frontend, slots) in spec.frontends.iter().zip(spec.slots()) {
             let any: IpAddr = if spec.name.v6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
             let address = frontend.address.ip().unwrap_or(any);
             let scope = if frontend.scope == Scope::Internal { "internal" } else { "external" };
             let key = format!("{address} {}/{} {scope}", frontend.port, spec.protocol);
-            let list: Vec<String> = spec.backends.iter().map(backend).collect();
+            let list: Vec<String> = spec.backends.iter().map(Backend::to_string).collect();
             let closed = matches!(frontend.address, FrontendAddress::Balancer(_));
             let mut sources: Vec<String> = spec.sources.iter().filter(|_| closed).map(ToString::to_string).collect();
             sources.sort_unstable();
-            let slots = if frontend.is_by_table() { spec.maglev_slots() } else { 0 };
-            let rest = format!("{}{}", only_from(&sources), by_table(slots, true));
+            let rest = format!("{}{}{}", only_from(&sources), with(spec.options.algorithm), by_table(slots, true));
             wanted.insert(key, format!("{} to [{}]{rest}", spec.name, list.join(", ")));
             if frontend.address.is_internal() {
                 wanted.insert(format!("{address} (wildcard)"), WHOLE.to_owned());
@@ -80,9 +79,8 @@ fn by_table(slots: u32, right: bool) -> String {
     }
 }
 
-fn backend(one: &Backend) -> String {
-    let state = if one.state == BackendState::Terminating { " terminating" } else { "" };
-    format!("{}{state}", SocketAddr::new(one.address, one.port))
+fn with(algorithm: Algorithm) -> String {
+    if algorithm == Algorithm::Random { String::new() } else { format!(" with {}", algorithm.name()) }
 }
 
 fn row(row: &ServiceRow) -> (String, String) {
@@ -92,11 +90,14 @@ fn row(row: &ServiceRow) -> (String, String) {
         .map(|one| {
             // A row of another service is a difference, even with the same address.
             let strange = if one.service_id == row.id { "" } else { " of another service" };
-            let state = if one.state == "terminating" { " terminating" } else { "" };
-            format!("{}{state}{strange}", SocketAddr::new(one.address, one.port))
+            format!(
+                "{}{strange}",
+                Backend { state: one.state, address: one.address, port: one.port, weight: one.weight }
+            )
         })
         .collect();
     let key = format!("{} {}/{} {}", row.address, row.port, row.protocol, row.scope);
-    let rest = format!("{}{}", only_from(&row.sources), by_table(row.maglev_slots, row.maglev_valid));
+    let rest =
+        format!("{}{}{}", only_from(&row.sources), with(row.algorithm), by_table(row.maglev_slots, row.maglev_valid));
     (key, format!("{} to [{}]{rest}", row.name, list.join(", ")))
 }

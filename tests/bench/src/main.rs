@@ -10,6 +10,7 @@
 
 mod admission;
 mod api;
+mod balancing;
 mod baseline;
 mod connection;
 mod dashboard;
@@ -97,6 +98,8 @@ enum Verb {
     Node(node::Args),
     /// Measure only a server with many nodes.
     Scale(scale::Args),
+    /// Measure only the choice of backends.
+    Balancing(balancing::Args),
 }
 
 fn main() -> Result<()> {
@@ -106,6 +109,7 @@ fn main() -> Result<()> {
             Some(Verb::Scheduler(own)) => return scheduler::run(&args.skep, own).await,
             Some(Verb::Node(own)) => return node::run(&args.skep, own).await,
             Some(Verb::Scale(own)) => return scale::run(&args.skep, own).await,
+            Some(Verb::Balancing(own)) => return tokio::task::block_in_place(|| balancing::run(&args.skep, own)),
             None => {}
         }
         if let Some((apiserver, etcd)) = args.peer.as_ref().zip(args.etcd.as_ref()) {

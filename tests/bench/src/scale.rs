@@ -32,6 +32,8 @@ const CLUSTER: &str = "bench-scale";
 const REAL_NODE: &str = "bench-scale-1";
 /// Requests in flight while the cluster is filled.
 const FILL_REQUESTS: usize = 128;
+/// Connections to the server beside those of the simulated nodes.
+const OTHER_CONNECTIONS: usize = 50;
 /// The timeout of each step.
 const WITHIN: Duration = Duration::from_secs(900);
 
@@ -63,6 +65,12 @@ struct Run {
 }
 
 pub(crate) async fn run(skep: &Path, args: &Args) -> Result<()> {
+    // A server accepts authenticated connections for a quarter of its open files.
+    let most = skep_https::within_file_limit(usize::MAX, 4).saturating_sub(OTHER_CONNECTIONS);
+    ensure!(
+        args.nodes.iter().all(|nodes| *nodes <= most),
+        "the limit of open files allows {most} nodes: raise it with `ulimit -Hn`, or pass --nodes {most}"
+    );
     for &nodes in &args.nodes {
         for (subject, skep) in args.peer.as_deref().map(|peer| ("former", peer)).into_iter().chain([("skep", skep)]) {
             let artifacts = Artifacts { skep: skep.to_owned(), kubectl: args.kubectl.clone(), images: Vec::new() };

@@ -12,14 +12,14 @@ use hyper::{Request, header};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::JoinHandle;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
 /// Maximum length of a response to `/name`.
 const NAME_LEN_MAX: usize = 512;
 
-#[derive(clap::Args)]
+#[derive(Clone, Copy, clap::Args)]
 pub(crate) struct Args {
     /// Target address, e.g. 10.96.0.10:80.
     #[arg(long)]
@@ -30,6 +30,10 @@ pub(crate) struct Args {
     /// Requests per second [default: as fast as responses arrive].
     #[arg(long)]
     rate: Option<u32>,
+    /// Send each request on schedule, without waiting for earlier ones, and report latencies from
+    /// the scheduled times.
+    #[arg(long, requires = "rate", conflicts_with_all = ["keep", "progress"])]
+    open_loop: bool,
     /// Send datagrams rather than HTTP requests.
     #[arg(long)]
     udp: bool,
@@ -52,37 +56,76 @@ struct Counts {
     by_pod: BTreeMap<String, u64>,
     /// Error messages, with their counts.
     errors: BTreeMap<String, u64>,
+    /// Percentiles of the latency in an open loop.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    p50_ms: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    p99_ms: Option<f64>,
     done: bool,
+}
+
+impl Counts {
+    fn add(&mut self, answer: Result<String>) {
+        self.requests += 1;
+        match answer {
+            Ok(pod) => *self.by_pod.entry(pod).or_default() += 1,
+            Err(error) => {
+                self.failed += 1;
+                *self.errors.entry(format!("{error:#}")).or_default() += 1;
+            }
+        }
+    }
 }
 
 pub(crate) async fn run(args: &Args) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
-    let mut pace = interval(args.rate.map_or(Duration::from_micros(1), |rate| Duration::from_secs(1) / rate.max(1)));
+    let pace = interval(args.rate.map_or(Duration::from_micros(1), |rate| Duration::from_secs(1) / rate.max(1)));
+    let mut counts = Counts::default();
+    match args.open_loop {
+        true => open_loop(*args, pace, &mut terminate, &mut counts).await,
+        false => closed_loop(args, pace, &mut terminate, &mut counts).await?,
+    }
+    counts.done = true;
+    println!("{}", serde_json::to_string(&counts)?);
+    Ok(())
+}
+
+async fn closed_loop(args: &Args, mut pace: Interval, terminate: &mut Signal, counts: &mut Counts) -> Result<()> {
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut counts, mut way) = (Counts::default(), Way::default());
-    let mut printed = Instant::now();
+    let (mut way, mut printed) = (Way::default(), Instant::now());
     while args.count.is_none_or(|count| counts.requests < count) {
         tokio::select! {
             _ = terminate.recv() => break,
             _ = pace.tick(), if args.rate.is_some() => {}
             () = std::future::ready(()), if args.rate.is_none() => {}
         }
-        counts.requests += 1;
-        match way.ask(args).await {
-            Ok(pod) => *counts.by_pod.entry(pod).or_default() += 1,
-            Err(error) => {
-                counts.failed += 1;
-                *counts.errors.entry(format!("{error:#}")).or_default() += 1;
-            }
-        }
+        counts.add(way.ask(args).await);
         if args.progress && printed.elapsed() >= Duration::from_secs(1) {
             printed = Instant::now();
             println!("{}", serde_json::to_string(&counts)?);
         }
     }
-    counts.done = true;
-    println!("{}", serde_json::to_string(&counts)?);
     Ok(())
+}
+
+async fn open_loop(args: Args, mut pace: Interval, terminate: &mut Signal, counts: &mut Counts) {
+    let (mut requests, mut latencies, mut left) = (JoinSet::new(), Vec::new(), args.count.unwrap_or(u64::MAX));
+    while left > 0 || !requests.is_empty() {
+        tokio::select! {
+            _ = terminate.recv() => break,
+            due = pace.tick(), if left > 0 => {
+                left -= 1;
+                requests.spawn(async move { (Way::default().ask(&args).await, due.elapsed()) });
+            }
+            Some(Ok((answer, latency))) = requests.join_next() => {
+                counts.add(answer);
+                latencies.push(latency);
+            }
+        }
+    }
+    latencies.sort_unstable();
+    let at = |percent: usize| Some(latencies.get(latencies.len() * percent / 100)?.as_secs_f64() * 1e3);
+    (counts.p50_ms, counts.p99_ms) = (at(50), at(99));
 }
 
 /// The connection to the target, if it is reused between requests.

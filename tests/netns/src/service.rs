@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_netmodel::{
-    Backend, BackendState, Change, Frontend, FrontendAddress, ObjectName, PortName, Protocol, Scope, ServiceSpec,
+    Backend, Change, Frontend, FrontendAddress, ObjectName, Options, PortName, Protocol, Scope, ServiceSpec,
 };
 
 /// A ClusterIP frontend.
@@ -19,7 +19,7 @@ pub fn node_port(port: u16) -> Frontend {
 
 /// An active backend.
 pub fn backend(address: impl Into<IpAddr>, port: u16) -> Backend {
-    Backend { state: BackendState::Active, address: address.into(), port }
+    Backend::active(address.into(), port)
 }
 
 /// A change that sets a service in the namespace `test`.
@@ -39,8 +39,6 @@ pub fn service(name: &str, protocol: Protocol, frontends: &[Frontend], backends:
         affinity_timeout_s: 0,
         remote_only: false,
         sources: Vec::new(),
-        maglev: false,
-        reset: false,
-        dsr: false,
+        options: Options::default(),
     }))
 }

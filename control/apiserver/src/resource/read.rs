@@ -112,7 +112,10 @@ async fn cached(
     limit: usize,
 ) -> Result<Page, ApiError> {
     storage.cache.check_readable(&encoder.served, &selection.prefix)?;
-    let snapshot = storage.cache.list_of(&encoder.served, &selection.candidates());
+    let (snapshot, others) = match limit > 0 && selection.is_everything() {
+        true => storage.cache.first(&encoder.served, &selection.prefix, limit),
+        false => (storage.cache.list_of(&encoder.served, &selection.candidates()), 0),
+    };
     if !snapshot.served {
         return Err(definition_changed(&encoder.served));
     }
@@ -122,8 +125,8 @@ async fn cached(
         items.retain(|item| selection.matches(item));
     }
     let (mut next, mut remaining) = (None, None);
-    if limit > 0 && items.len() > limit {
-        remaining = selection.is_everything().then_some(items.len() - limit);
+    if limit > 0 && items.len() + others > limit {
+        remaining = selection.is_everything().then_some(others);
         items.truncate(limit);
         next = items.last().map(|last| after(&last.key));
     }

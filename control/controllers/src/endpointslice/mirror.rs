@@ -72,7 +72,8 @@ fn plan(observed: &Observed) -> Plan {
     labels.insert(SERVICE_NAME.to_owned(), name.clone());
     labels.insert(MANAGED_BY.to_owned(), CONTROLLER.to_owned());
     let owner = controller_reference(observed.endpoints.as_ref());
-    let template = SliceTemplate { namespace: meta.namespace.clone(), name, labels, owner, trigger_time: None };
+    let (namespace, (trigger_time, weights)) = (meta.namespace.clone(), Default::default());
+    let template = SliceTemplate { namespace, name, labels, owner, trigger_time, weights };
     let subsets = observed.endpoints.subsets.iter().flatten().filter(|_| is_mirrored);
     let mut desired = BTreeMap::new();
     subsets.for_each(|subset| add(subset, &mut desired));

@@ -7,11 +7,12 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use skep_balancing::{WEIGHTS, format_weights};
 
 use super::build::{SliceKey, address_types, endpoints};
 use super::pack::pack;
 use crate::owner::controller_reference;
-use crate::service::{TRIGGER_TIME, endpoint_labels, trigger_time};
+use crate::service::{TRIGGER_TIME, endpoint_labels, trigger_time, weight};
 
 /// The label with the Service's name.
 pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -56,6 +57,7 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
         labels: labels(service),
         owner: controller_reference(service),
         trigger_time: trigger_time(service, &observed.pods, observed.now),
+        weights: observed.pods.iter().filter_map(|pod| Some((pod.metadata.name.clone()?, weight(pod)?))).collect(),
     };
     template.plan(desired, &observed.slices)
 }
@@ -69,6 +71,8 @@ pub(crate) struct SliceTemplate {
     pub(crate) owner: OwnerReference,
     /// The time of the change that caused this one.
     pub(crate) trigger_time: Option<Timestamp>,
+    /// The weights of the pods that have one, by name.
+    pub(crate) weights: HashMap<String, u16>,
 }
 
 impl SliceTemplate {
@@ -110,7 +114,7 @@ impl SliceTemplate {
         let mut touched: HashMap<usize, Vec<_>> = packed.changed.into_iter().collect();
         for (index, slice) in slices.iter().enumerate() {
             let contents = touched.remove(&index);
-            if packed.emptied.contains(&index) || (contents.is_none() && self.is_up_to_date(&slice.metadata)) {
+            if packed.emptied.contains(&index) || (contents.is_none() && self.is_up_to_date(slice)) {
                 continue;
             }
             let mut updated = EndpointSlice::clone(slice);
@@ -119,30 +123,47 @@ impl SliceTemplate {
             }
             updated.metadata.labels = Some(self.labels.clone());
             updated.metadata.owner_references = Some(vec![self.owner.clone()]);
-            set_trigger_time(&mut updated.metadata, self.trigger_time);
+            self.annotate(&mut updated);
             plan.update.push(updated);
         }
         for contents in packed.new {
-            let mut metadata = ObjectMeta {
+            let metadata = ObjectMeta {
                 namespace: self.namespace.clone(),
                 generate_name: Some(format!("{}-", self.name)),
                 labels: Some(self.labels.clone()),
                 owner_references: Some(vec![self.owner.clone()]),
                 ..ObjectMeta::default()
             };
-            set_trigger_time(&mut metadata, self.trigger_time);
-            plan.create.push(EndpointSlice {
-                metadata,
-                address_type: key.address_type.clone(),
-                endpoints: Some(contents),
-                ports: Some(key.endpoint_ports()),
-            });
+            let (address_type, ports) = (key.address_type.clone(), Some(key.endpoint_ports()));
+            let mut slice = EndpointSlice { metadata, address_type, endpoints: Some(contents), ports };
+            self.annotate(&mut slice);
+            plan.create.push(slice);
         }
     }
 
-    fn is_up_to_date(&self, meta: &ObjectMeta) -> bool {
+    fn is_up_to_date(&self, slice: &EndpointSlice) -> bool {
+        let meta = &slice.metadata;
         meta.labels.as_ref() == Some(&self.labels)
             && meta.owner_references.as_deref() == Some(std::slice::from_ref(&self.owner))
+            && meta.annotations.as_ref().and_then(|all| all.get(WEIGHTS)) == self.weights_of(slice).as_ref()
+    }
+
+    fn weights_of(&self, slice: &EndpointSlice) -> Option<String> {
+        format_weights(slice.endpoints.iter().flatten().filter_map(|endpoint| {
+            let weight = self.weights.get(endpoint.target_ref.as_ref()?.name.as_ref()?)?;
+            Some((endpoint.addresses.first()?.as_str(), *weight))
+        }))
+    }
+
+    fn annotate(&self, slice: &mut EndpointSlice) {
+        let values =
+            [(TRIGGER_TIME, self.trigger_time.map(|time| time.to_string())), (WEIGHTS, self.weights_of(slice))];
+        let annotations = slice.metadata.annotations.get_or_insert_default();
+        for (key, value) in values {
+            annotations.remove(key);
+            annotations.extend(value.map(|value| (key.to_owned(), value)));
+        }
+        slice.metadata.annotations.take_if(|annotations| annotations.is_empty());
     }
 }
 
@@ -151,15 +172,6 @@ fn labels(service: &Service) -> BTreeMap<String, String> {
     let mut labels = endpoint_labels(service, MANAGED_BY, CONTROLLER);
     labels.insert(SERVICE_NAME.to_owned(), service.metadata.name.clone().unwrap_or_default());
     labels
-}
-
-fn set_trigger_time(meta: &mut ObjectMeta, trigger_time: Option<Timestamp>) {
-    let annotations = meta.annotations.get_or_insert_default();
-    match trigger_time {
-        Some(trigger_time) => annotations.insert(TRIGGER_TIME.to_owned(), trigger_time.to_string()),
-        None => annotations.remove(TRIGGER_TIME),
-    };
-    meta.annotations.take_if(|annotations| annotations.is_empty());
 }
 
 #[cfg(test)]
@@ -193,6 +205,21 @@ mod tests {
             "clusterIP": "10.96.0.9", "ipFamilies": ["IPv4"], "selector": {"app": "web"},
             "ports": [{"name": "http", "port": 80, "targetPort": "http"}],
         }))
+    }
+
+    #[test]
+    fn a_slice_follows_the_weights_of_its_pods() {
+        let pods = |weight: Option<&str>| {
+            let mut first = pod("a", "10.42.0.2", true, false);
+            let annotations = weight.map(|weight| [(skep_balancing::WEIGHT.to_owned(), weight.to_owned())].into());
+            Arc::make_mut(&mut first).metadata.annotations = annotations;
+            vec![first, pod("b", "10.42.0.3", true, false)]
+        };
+        let weights = |slice: &EndpointSlice| slice.metadata.annotations.as_ref()?.get(WEIGHTS).cloned();
+        let created = plan(&observed(web(), pods(Some("5")), vec![])).create;
+        assert_eq!(weights(&created[0]).unwrap(), "10.42.0.2=5");
+        assert!(plan(&observed(web(), pods(Some("5")), created.clone())).update.is_empty());
+        assert_eq!(weights(&plan(&observed(web(), pods(None), created)).update[0]), None);
     }
 
     #[test]

@@ -55,6 +55,10 @@ impl Kind for EndpointSlices {
             validate_endpoint(errors, &path.index(i), endpoint, kind);
         }
         validate_ports(errors, object);
+        let weights = object.metadata.annotations.as_ref().and_then(|all| all.get(skep_balancing::WEIGHTS));
+        if let Some(Err(invalid)) = weights.map(|text| skep_balancing::parse_weights(text)) {
+            errors.invalid_annotation(&invalid);
+        }
     }
 
     fn validate_update(errors: &mut Errors, new: &EndpointSlice, old: &EndpointSlice) {

@@ -69,10 +69,12 @@ impl Kind for Services {
 
     fn validate(errors: &mut Errors, object: &Service) {
         validate::service(errors, object);
+        validate::balancing(errors, object, None);
     }
 
     fn validate_update(errors: &mut Errors, new: &Service, old: &Service) {
         validate::update(errors, new, old);
+        validate::balancing(errors, new, Some(old));
     }
 
     fn validate_status_update(errors: &mut Errors, new: &Service, _old: &Service) {

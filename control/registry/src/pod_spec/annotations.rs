@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{AppArmorProfile, PodSpec};
+use skep_balancing::{WEIGHT, parse_weight};
 
 use crate::field::{Errors, Path};
 
@@ -20,6 +21,9 @@ pub(crate) fn validate_annotations(
         && (cost.parse::<i32>().is_err() || cost.starts_with('+') || (cost.starts_with('0') && cost != "0"))
     {
         errors.invalid(&path.key(DELETION_COST), cost.as_str(), "must be a 32bit integer");
+    }
+    if let Some(Err(invalid)) = all.get(WEIGHT).map(|weight| parse_weight(weight)) {
+        errors.invalid(&path.key(WEIGHT), invalid.value.as_str(), &invalid.detail);
     }
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let names: BTreeSet<&str> = containers.map(|container| container.name.as_str()).collect();

@@ -29,6 +29,8 @@ struct Host {
     seed: Cell<u32>,
     hash: Cell<Option<u32>>,
     maglev: RefCell<Vec<MaglevRow>>,
+    turn: Cell<u32>,
+    connections: RefCell<BTreeMap<Ip, u32>>,
     /// Rewrites the tables after that many row reads, like a concurrent writer.
     race: Cell<Option<(u32, fn(&Host))>>,
 }
@@ -65,6 +67,12 @@ impl Tables for Host {
     }
     fn maglev(&self, row: u32) -> Option<MaglevRow> {
         self.maglev.borrow().get(row as usize).copied()
+    }
+    fn next_turn(&self, _: u32) -> u32 {
+        self.turn.replace(self.turn.get() + 1)
+    }
+    fn connections(&self, backend: &BackendKey) -> u32 {
+        self.connections.borrow().get(&backend.addr).copied().unwrap_or(0)
     }
     fn now_ns(&self) -> u64 {
         self.now_ns.get()
@@ -292,4 +300,20 @@ fn a_backend_is_certain_where_there_is_one_or_something_says_which() {
     assert!(!is_certain(&affine), "the client is new");
     crate::choose_affine(&host, &key(VIP, 80), affine, client);
     assert!(is_certain(&affine));
+}
+
+#[test]
+fn least_connections_evens_out_the_load_for_each_weight() {
+    let host = host(7, 0, 3, 1);
+    host.rows.borrow_mut().iter_mut().zip([100, 100, 200, 100]).for_each(|(row, weight)| row.weight = weight);
+    let head = Svc { flags: SVC_LEAST_CONNECTIONS, ..host.service(&key(VIP, 80)).unwrap() };
+    for _ in 0..4_000 {
+        let Choice::Backend(picked) = choose(&host, &key(VIP, 80), head) else { panic!("no backend") };
+        *host.connections.borrow_mut().entry(picked.backend.addr).or_default() += 1;
+    }
+    let open: Vec<u32> = host.connections.borrow().values().copied().collect();
+    assert_eq!(open.len(), 3, "the terminating backend gets none");
+    assert!(open.iter().zip([1_000, 1_000, 2_000]).all(|(open, share)| open.abs_diff(share) <= 20), "{open:?}");
+    let alone = choose(&host, &key(VIP, 80), Svc { active: 1, ..head });
+    assert!(matches!(alone, Choice::Backend(Selected { row: 0, .. })));
 }

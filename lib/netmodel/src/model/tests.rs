@@ -170,13 +170,30 @@ fn annotations_override_the_defaults() {
         object.metadata.annotations = Some(texts.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
         let problems: Vec<String> = model.upsert_service(&object).problems.iter().map(ToString::to_string).collect();
         let spec = model.specs().next().unwrap();
-        (spec.maglev, spec.reset, problems)
+        (spec.options.algorithm.is_hashed(), spec.options.reset, problems)
     };
     assert_eq!(annotated("random", "keep"), (false, false, vec![]));
     assert_eq!(annotated("maglev", "reset"), (true, true, vec![]));
-    let problems = ["lb-algorithm", "removed-backends"]
-        .map(|name| format!(r#"Service shop/web: metadata.annotations[service.skep.io/{name}]: invalid value "drop""#));
-    assert_eq!(annotated("drop", "drop"), (false, false, problems.to_vec()));
+    let (maglev, reset, problems) = annotated("drop", "drop");
+    let expected = r#"Service shop/web: metadata.annotations[service.skep.io/removed-backends]: invalid value "drop": must be one of keep, reset"#;
+    assert_eq!((maglev, reset, problems.len(), problems[1].as_str()), (false, false, 2, expected));
+}
+
+#[test]
+fn weights_come_from_the_slice() {
+    let mut model = Model::new(node());
+    model.upsert_service(&web());
+    let mut weighted = |weights: &str| {
+        let mut slice = slice("web-1", "web", json!([{"addresses": ["10.42.0.1"]}, {"addresses": ["10.42.0.2"]}]));
+        slice.metadata.annotations = Some([(crate::WEIGHTS.to_owned(), weights.to_owned())].into());
+        let problems = model.upsert_slice(&slice).problems.len();
+        let spec = model.specs().last().unwrap();
+        (spec.backends.iter().map(|backend| backend.weight).collect::<Vec<_>>(), spec.slots().max(), problems)
+    };
+    assert_eq!(weighted("10.42.0.2=300,10.9.9.9=1"), (vec![100, 300], Some(4), 0));
+    assert_eq!(weighted("10.42.0.1=7,10.42.0.2=7"), (vec![7, 7], Some(0), 0), "equal weights need no table");
+    assert_eq!(weighted("10.42.0.1=1,10.42.0.2=1000"), (vec![1, 1_000], Some(251), 0));
+    assert_eq!(weighted("10.42.0.2=0"), (vec![100, 100], Some(0), 1));
 }
 
 #[test]
@@ -535,7 +552,7 @@ fn maglev_tables_count_as_entries() {
     };
     let plain = size(&service);
     service.metadata.annotations = Some([("service.skep.io/lb-algorithm".to_owned(), "maglev".to_owned())].into());
-    assert_eq!(size(&service) - plain, u64::from(maglev_size(1_000).div_ceil(4)));
+    assert_eq!(size(&service) - plain, u64::from(crate::maglev_size(1_000).div_ceil(4)));
 }
 
 #[test]

@@ -75,6 +75,11 @@ impl Switch {
         Ok(())
     }
 
+    pub(super) fn isolate(&self, number: u8) -> Result<()> {
+        let rule = |side| self.nft(&format!("add rule bridge skep cuts {side} {} drop", port(number)));
+        ["iifname", "oifname"].into_iter().try_for_each(rule)
+    }
+
     pub(super) fn heal(&self) -> Result<()> {
         self.nft("flush chain bridge skep cuts")
     }

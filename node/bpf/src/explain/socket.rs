@@ -4,11 +4,13 @@ use std::cell::Cell;
 use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
-    AFFINITY, Affinity, AffinityKey, BACKENDS, Backend, Config, Ip, MaglevRow, Metric, NAME_SERVICE, NODE_OWN,
-    PROTO_UDP, SCOPE_EXTERNAL, SVC, SVC_EXTERNAL, SVC_NODE_PORT, SVC_REMOTE_ONLY, Svc, SvcKey,
+    AFFINITY, Affinity, AffinityKey, BACKENDS, Backend, BackendKey, Config, Ip, MaglevRow, Metric, NAME_SERVICE,
+    NODE_OWN, PROTO_UDP, SCOPE_EXTERNAL, SVC, SVC_EXTERNAL, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY,
+    SVC_ROUND_ROBIN, Svc, SvcKey,
 };
-use skep_logic::{Previous, Selected, Selection, Tables, find, is_service_address, pick};
-use skep_tables::MapEntry;
+use skep_logic::{Previous, Selected, Selection, Tables, find, is_hashed, is_service_address, pick, socket_hash};
+use skep_netmodel::{Algorithm, BackendState};
+use skep_tables::{MapEntry, decode_algorithm, decode_row};
 
 use super::{Explainer, Origin, Outcome, Question, Step, Verdict, entry, step, stopped};
 use crate::inspect::Maps;
@@ -23,6 +25,7 @@ const BACKENDS_MAX: u32 = 64;
 pub(super) struct Lookup<'a> {
     maps: &'a Maps,
     rows: &'a MappedRows<Backend>,
+    tables: &'a MappedRows<MaglevRow>,
     config: &'a Config,
     /// Whether the caller is in the node's own network, whose loopback serves node ports.
     in_node: bool,
@@ -30,6 +33,7 @@ pub(super) struct Lookup<'a> {
     inside: bool,
     /// Stands in for a random number.
     random: Cell<u32>,
+    hash: Option<u32>,
 }
 
 impl Lookup<'_> {
@@ -75,11 +79,19 @@ impl Tables for Lookup<'_> {
     }
 
     fn flow_hash(&self) -> Option<u32> {
-        None
+        self.hash
     }
 
-    fn maglev(&self, _row: u32) -> Option<MaglevRow> {
-        None
+    fn maglev(&self, row: u32) -> Option<MaglevRow> {
+        self.tables.get(row)
+    }
+
+    fn next_turn(&self, _service: u32) -> u32 {
+        0
+    }
+
+    fn connections(&self, _backend: &BackendKey) -> u32 {
+        0
     }
 
     fn now_ns(&self) -> u64 {
@@ -104,7 +116,19 @@ pub(crate) fn now_ns() -> u64 {
 impl Explainer<'_> {
     pub(super) fn lookup(&self, inside: bool, in_node: bool) -> Lookup<'_> {
         let (maps, rows, config) = (&self.kernel.maps, &self.rows, &self.config);
-        Lookup { maps, rows, config, in_node, inside, random: Cell::new(0) }
+        Lookup { maps, rows, tables: &self.tables, config, in_node, inside, random: Cell::new(0), hash: None }
+    }
+
+    /// A step that lists the ejected backends of the Service at a destination, if there are any.
+    pub(super) fn ejections(&self, to: SocketAddr, proto: u8, inside: bool) -> Option<Step> {
+        let (head, _) = self.service_entry(to, proto, inside)?;
+        let inactive = (head.base.saturating_add(head.active)..).take(head.terminating as usize);
+        let rows = inactive.filter_map(|row| Some((row, self.rows.get(row)?)));
+        let ejected = rows.filter(|(_, backend)| matches!(decode_row(backend).state, BackendState::Ejected(_)));
+        let entries: Vec<_> = ejected.map(|(row, backend)| entry(BACKENDS.name, &row, &backend)).collect();
+        let decision =
+            format!("this node avoids backends of Service {} that fail its probes", self.service_name(&head));
+        (!entries.is_empty()).then(|| step("outlier detection", &decision, entries))
     }
 
     /// Simulates `connect`: returns the possible backends, or the call's error.
@@ -117,7 +141,7 @@ impl Explainer<'_> {
         let Question { destination, port, proto, .. } = *question;
         let asked = SocketAddr::new(destination, port);
         let at = program(destination);
-        let tables = self.lookup(true, matches!(origin, Origin::Node));
+        let mut tables = self.lookup(true, matches!(origin, Origin::Node));
         let mut key = service_key(asked, proto);
         let mut head = Svc::default();
         if !find(&tables, &mut key, &mut head) {
@@ -133,10 +157,14 @@ impl Explainer<'_> {
         }
         let client = self.client(origin);
         let count = if head.active > 0 { head.active } else { head.terminating };
+        tables.hash = is_hashed(&head, true).then(|| socket_hash(&key, &client, &self.config));
+        // Unless a hash decides, any backend may be next, so they are tried as if they were equal.
+        let flags = head.flags & !(SVC_ROUND_ROBIN | SVC_LEAST_CONNECTIONS);
+        let tried = if tables.hash.is_some() { head } else { Svc { flags, slots: 0, ..head } };
         let mut chosen: Vec<(u32, Backend)> = Vec::new();
         for place in 0..count.clamp(1, BACKENDS_MAX) {
             tables.choose(place, count.max(1));
-            let mut picked = Selected { head, ..Selected::default() };
+            let mut picked = Selected { head: tried, ..Selected::default() };
             match pick(&tables, &key, &mut picked, &client, Previous::default()) {
                 Selection::Backend if chosen.iter().any(|(row, _)| *row == picked.row) => {}
                 Selection::Backend => chosen.push((picked.row, picked.backend)),
@@ -168,8 +196,9 @@ impl Explainer<'_> {
         entries.extend(kept.filter(|_| is_kept).map(|kept| entry(AFFINITY.name, &held, &kept)));
         let how = match (count, is_kept) {
             (1, _) => "its only backend".to_owned(),
+            (_, true) if kept.is_none() && tables.hash.is_some() => "the backend of this client's hash".to_owned(),
             (_, true) => "this client's previous backend".to_owned(),
-            (count, false) => format!("one of {count} backends at random"),
+            (count, false) => format!("one of {count} backends {}", method(&head)),
         };
         let to = SocketAddr::new(backend.addr.into(), backend.port.get());
         steps.push(step(at, &format!("Service {}, {how}: {to}", self.service_name(&head)), entries));
@@ -202,6 +231,16 @@ impl Explainer<'_> {
         };
         Ip::of_cookie(cookie)
     }
+}
+
+/// How the backend of a socket is chosen, if no hash decides.
+fn method(head: &Svc) -> String {
+    let method = match decode_algorithm(head) {
+        Algorithm::RoundRobin => "by round robin",
+        Algorithm::LeastConnections => "by least connections",
+        Algorithm::Random | Algorithm::Maglev | Algorithm::SourceHash => "at random",
+    };
+    format!("{method}{}", if head.slots == 0 || is_hashed(head, false) { "" } else { ", weighted" })
 }
 
 /// Whether a frontend serves only clients inside the cluster.

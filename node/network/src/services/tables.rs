@@ -1,30 +1,102 @@
-//! Writes Services to the datapath.
+//! Writes Services to the datapath, with this node's ejections and slow starts.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
-use skep_bpf::Datapath;
-use skep_netmodel::{Change, PortName, ServiceSpec};
+use skep_bpf::{Datapath, Drift, Error, OpenConnections};
+use skep_clock::InstantExt as _;
+use skep_netmodel::{Adjustments, BackendState, Change, Ejection, ObjectName, PortName, Protocol, ServiceSpec};
 use skep_observe::{Difference, Inspector, Verify};
 use tokio::sync::Notify;
 
 use super::tracker::TableUpdate;
+use crate::stale::PodNamespaces;
+
+/// A count of open connections is reused for this many times its duration, which bounds the CPU
+/// time of those who ask.
+const COUNT_REUSE: u32 = 20;
 
 /// The kernel's service tables.
 pub(crate) struct ServiceTables {
     datapath: Arc<Datapath>,
-    /// The Services of the last write, once all are known.
-    desired: Mutex<Option<BTreeMap<PortName, Arc<ServiceSpec>>>>,
+    /// `None` until all Services are known.
+    desired: Mutex<Option<Desired>>,
     gone: Arc<Notify>,
     /// Whether another component provides the pod network. Then the datapath learns the local
     /// endpoints from EndpointSlices.
     foreign_pods: bool,
+    /// The origin of the times in [`Adjustments`].
+    created: Instant,
+    pub(crate) pods: OnceLock<PodNamespaces>,
+    /// The last count of open connections, and until when it is reused.
+    open: Mutex<Option<(Instant, Arc<OpenConnections>)>>,
+}
+
+/// The Services of the last write.
+#[derive(Default)]
+struct Desired {
+    /// As the model has them.
+    specs: BTreeMap<PortName, Arc<ServiceSpec>>,
+    /// The ports that have adjustments, as the kernel has them.
+    adjusted: BTreeMap<PortName, (Adjustments, Arc<ServiceSpec>)>,
+}
+
+impl Desired {
+    fn written(&self) -> impl Iterator<Item = &Arc<ServiceSpec>> {
+        self.specs.values().map(|spec| self.as_written(spec))
+    }
+
+    fn as_written<'a>(&'a self, spec: &'a Arc<ServiceSpec>) -> &'a Arc<ServiceSpec> {
+        self.adjusted.get(&spec.name).map_or(spec, |(_, adjusted)| adjusted)
+    }
+
+    /// Records a change of the model. Returns the change for the kernel.
+    fn change(&mut self, change: &Change, now: Duration) -> Change {
+        let Change::Set(spec) = change else {
+            self.specs.remove(change.name());
+            self.adjusted.remove(change.name());
+            return change.clone();
+        };
+        let former = self.specs.insert(spec.name.clone(), Arc::clone(spec));
+        self.adjust(spec, now, |adjustments| former.iter().for_each(|former| adjustments.follow(former, spec, now)))
+    }
+
+    /// Changes the adjustments of a spec of the model. Returns the change for the kernel.
+    fn adjust(&mut self, spec: &Arc<ServiceSpec>, now: Duration, change: impl FnOnce(&mut Adjustments)) -> Change {
+        let mut adjustments = self.adjusted.remove(&spec.name).map(|(held, _)| held).unwrap_or_default();
+        change(&mut adjustments);
+        let written = if adjustments.is_empty() { Arc::clone(spec) } else { Arc::new(adjustments.apply(spec, now)) };
+        if !adjustments.is_empty() {
+            self.adjusted.insert(spec.name.clone(), (adjustments, Arc::clone(&written)));
+        }
+        Change::Set(written)
+    }
+
+    /// The model's specs of a Service.
+    fn ports<'a>(&'a self, service: &'a ObjectName) -> impl Iterator<Item = &'a Arc<ServiceSpec>> {
+        let first = PortName { service: service.clone(), port: String::new(), external: false, v6: false };
+        self.specs.range(first..).map(|(_, spec)| spec).take_while(|spec| spec.name.service == *service)
+    }
+
+    /// The model's specs whose adjustments `is_wanted` accepts.
+    fn adjusted(&self, is_wanted: impl Fn(&Adjustments) -> bool) -> Vec<Arc<ServiceSpec>> {
+        let wanted = self.adjusted.iter().filter(|(_, (adjustments, _))| is_wanted(adjustments));
+        wanted.filter_map(|(name, _)| self.specs.get(name)).cloned().collect()
+    }
+}
+
+fn may_eject(spec: &ServiceSpec, backend: SocketAddr) -> bool {
+    let key = (BackendState::Active, backend.ip(), backend.port());
+    let is_active = spec.backends.binary_search_by_key(&key, |one| (one.state, one.address, one.port)).is_ok();
+    is_active && spec.active().nth(1).is_some() && spec.protocol == Protocol::Tcp && !spec.options.keeps_outliers
 }
 
 impl ServiceTables {
     pub(crate) fn new(datapath: Arc<Datapath>) -> Self {
-        ServiceTables { datapath, desired: Mutex::default(), gone: Arc::default(), foreign_pods: false }
+        let (desired, gone, pods, open) = Default::default();
+        ServiceTables { datapath, desired, gone, foreign_pods: false, created: Instant::now(), pods, open }
     }
 
     /// For use beside the pod network of another component.
@@ -32,56 +104,134 @@ impl ServiceTables {
         ServiceTables { foreign_pods: true, ..ServiceTables::new(datapath) }
     }
 
+    pub(crate) fn datapath(&self) -> &Arc<Datapath> {
+        &self.datapath
+    }
+
     /// Notified after writes that may have left sockets stale.
     pub(crate) fn backends_removed(&self) -> Arc<Notify> {
         Arc::clone(&self.gone)
     }
 
-    /// Applies `update` and returns the number of table operations. Blocks.
+    /// Applies `update` and returns the number of table operations. Blocks, as do all other calls.
     ///
     /// # Errors
     /// A write fails, possibly partway. A later [`TableUpdate::Full`] repairs the tables.
-    pub(super) fn apply(&self, update: &TableUpdate) -> Result<usize> {
-        let mut desired = self.desired.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn apply(&self, update: &TableUpdate) -> Result<usize, Error> {
+        let (mut desired, now) = (self.desired(), self.created.elapsed());
+        let desired = desired.get_or_insert_default();
         let applied = match update {
             TableUpdate::Full { specs, local } => {
                 if self.foreign_pods {
                     self.datapath.sync_foreign_pods(local)?;
                 }
-                *desired = Some(specs.iter().map(|spec| (spec.name.clone(), Arc::clone(spec))).collect());
-                self.datapath.sync_services(specs.iter().map(AsRef::as_ref))?
+                let mut former = std::mem::take(desired);
+                for spec in specs {
+                    desired.specs.extend(former.specs.remove_entry(&spec.name));
+                    desired.adjusted.extend(former.adjusted.remove_entry(&spec.name));
+                    desired.change(&Change::Set(Arc::clone(spec)), now);
+                }
+                self.datapath.sync_services(desired.written().map(AsRef::as_ref))?
             }
             TableUpdate::Changes { changes, local } => {
                 if self.foreign_pods {
                     self.datapath.change_foreign_pods(local)?;
                 }
-                for change in changes {
-                    let held = desired.get_or_insert_default();
-                    match change {
-                        Change::Set(spec) => held.insert(spec.name.clone(), Arc::clone(spec)),
-                        Change::Remove(name) => held.remove(name),
-                    };
-                }
-                self.datapath.apply_services(changes)?
+                let changes: Vec<Change> = changes.iter().map(|change| desired.change(change, now)).collect();
+                self.datapath.apply_services(&changes)?
             }
         };
         self.gone.notify_one();
         Ok(applied.ops)
     }
+
+    /// A port of the Service that has this backend, as the kernel has it. `None` if the backend is
+    /// not one that may be ejected.
+    pub(crate) fn ejecting(&self, service: &ObjectName, backend: SocketAddr) -> Option<Arc<ServiceSpec>> {
+        let desired = self.desired();
+        let desired = desired.as_ref()?;
+        desired.ports(service).find(|spec| may_eject(spec, backend)).map(|spec| Arc::clone(desired.as_written(spec)))
+    }
+
+    /// Records that a backend has failed, or with `None` that it has recovered.
+    pub(crate) fn set_failure(&self, service: &ObjectName, backend: SocketAddr, failure: Option<Ejection>) {
+        self.adjust(
+            |desired, _| {
+                let recorded = |spec: &ServiceSpec| desired.adjusted.get(&spec.name)?.0.failure(backend);
+                let changed = desired.ports(service).filter(|spec| recorded(spec) != failure);
+                changed.filter(|spec| failure.is_none() || may_eject(spec, backend)).cloned().collect()
+            },
+            |adjustments, now| adjustments.set_failure(backend, failure, now),
+        );
+    }
+
+    /// Raises the weights of the backends in slow start.
+    pub(crate) fn advance_slow_starts(&self) {
+        self.adjust(|desired, now| desired.adjusted(|adjustments| adjustments.is_due(now)), |_, _| {});
+    }
+
+    /// Ends all ejections and slow starts.
+    pub(crate) fn clear_adjustments(&self) {
+        self.adjust(|desired, _| desired.adjusted(|_| true), |adjustments, _| *adjustments = Adjustments::default());
+    }
+
+    fn adjust(
+        &self,
+        select: impl FnOnce(&Desired, Duration) -> Vec<Arc<ServiceSpec>>,
+        change: impl Fn(&mut Adjustments, Duration),
+    ) {
+        let (mut desired, now) = (self.desired(), self.created.elapsed());
+        let Some(desired) = &mut *desired else { return };
+        let specs = select(desired, now);
+        let changes: Vec<Change> =
+            specs.iter().map(|spec| desired.adjust(spec, now, |held| change(held, now))).collect();
+        if !changes.is_empty()
+            && let Err(error) = self.datapath.apply_services(&changes)
+        {
+            let error = format!("{:#}", anyhow::Error::new(error));
+            tracing::error!(error, "failed to write ejections and slow starts; run skep net verify --repair");
+        }
+    }
+
+    /// The service ports as the kernel has them.
+    pub(crate) fn written(&self) -> Vec<Arc<ServiceSpec>> {
+        self.desired().iter().flat_map(Desired::written).cloned().collect()
+    }
+
+    /// See [`Datapath::correct_connections`].
+    pub(crate) fn correct_connections(&self, drift: &mut Drift) -> Result<(), Error> {
+        self.datapath.correct_connections(drift, || self.count_connections())
+    }
+
+    fn count_connections(&self) -> Result<OpenConnections, Error> {
+        self.datapath.inspect().open_connections(&self.pods.get().map(PodNamespaces::list).unwrap_or_default())
+    }
+
+    fn desired(&self) -> MutexGuard<'_, Option<Desired>> {
+        self.desired.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Verify for ServiceTables {
-    fn verify(&self, kernel: &Inspector) -> Result<Vec<Difference>, skep_bpf::Error> {
-        let desired = self.desired.lock().unwrap_or_else(PoisonError::into_inner);
-        match &*desired {
-            Some(desired) => kernel.verify_services(desired.values().map(AsRef::as_ref)),
+    fn verify(&self, kernel: &Inspector) -> Result<Vec<Difference>, Error> {
+        match &*self.desired() {
+            Some(desired) => kernel.verify_services(desired.written().map(AsRef::as_ref)),
             None => Ok(vec![Difference::unknown("SVC")]),
         }
     }
 
-    fn repair(&self) -> Result<(), skep_bpf::Error> {
-        let desired = self.desired.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(desired) = &*desired else { return Ok(()) };
-        self.datapath.repair_services(desired.values().map(AsRef::as_ref)).map(drop)
+    fn repair(&self) -> Result<(), Error> {
+        let Some(desired) = &*self.desired() else { return Ok(()) };
+        self.datapath.repair_services(desired.written().map(AsRef::as_ref)).map(drop)
+    }
+
+    fn open_connections(&self) -> Option<Arc<OpenConnections>> {
+        let (mut last, began) = (self.open.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        if last.as_ref().is_none_or(|(until, _)| *until <= began) {
+            let counted = self.count_connections();
+            let open = counted.inspect_err(|error| tracing::debug!(%error, "failed to count connections")).ok()?;
+            *last = Some((began.plus(began.elapsed().saturating_mul(COUNT_REUSE)), Arc::new(open)));
+        }
+        last.as_ref().map(|(_, open)| Arc::clone(open))
     }
 }

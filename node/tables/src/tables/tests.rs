@@ -3,7 +3,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use skep_abi::Backend as Row;
-use skep_netmodel::{Backend, Frontend, ObjectName, PortName};
+use skep_netmodel::{Algorithm, Backend, BackendState, Frontend, ObjectName, Options, PortName};
 
 use super::*;
 use crate::{Dump, decode_services};
@@ -18,7 +18,7 @@ fn spec(text: &str, vip: u8, node_port: Option<u16>, hosts: &[(u8, BackendState)
     let own = Frontend { address: FrontendAddress::Ip([10, 96, 0, vip].into()), port: 80, scope: Scope::External };
     let node = node_port.map(|port| Frontend { address: FrontendAddress::Node, port, scope: Scope::External });
     let backend =
-        |&(host, state): &(u8, BackendState)| Backend { state, address: [10, 42, 0, host].into(), port: 8080 };
+        |&(host, state): &(u8, BackendState)| Backend { state, ..Backend::active([10, 42, 0, host].into(), 8080) };
     ServiceSpec {
         name: name(text),
         protocol: Protocol::Tcp,
@@ -27,10 +27,12 @@ fn spec(text: &str, vip: u8, node_port: Option<u16>, hosts: &[(u8, BackendState)
         affinity_timeout_s: 0,
         remote_only: false,
         sources: Vec::new(),
-        maglev: false,
-        reset: false,
-        dsr: false,
+        options: Options::default(),
     }
+}
+
+fn with_maglev(is_on: bool) -> Options {
+    Options { algorithm: if is_on { Algorithm::Maglev } else { Algorithm::Random }, ..Options::default() }
 }
 
 fn active(hosts: &[u8]) -> Vec<(u8, BackendState)> {
@@ -106,7 +108,7 @@ impl Kernel {
         let text = rows.iter().map(|row| {
             let backends = row.backends.iter().map(|b| {
                 assert_eq!(b.service_id, row.id);
-                format!(" {}:{} {}", b.address, b.port, b.state)
+                format!(" {}:{} {:?}", b.address, b.port, b.state).to_lowercase()
             });
             assert!(row.maglev_valid, "{row:?}");
             let slots = if row.maglev_slots == 0 { String::new() } else { format!(" by {}", row.maglev_slots) };
@@ -127,7 +129,7 @@ fn backends_are_written_to_a_new_range_before_their_frontend() {
         "name 1 ns/web\n\
          row 0 10.42.0.5:8080 of 1\n\
          row 1 10.42.0.7:8080 of 1\n\
-         row 2 10.42.0.9:8080 of 1 terminating\n\
+         row 2 10.42.0.9:8080 terminating of 1\n\
          head 0.0.0.0:30080/6 service 1 rows 0+2+1\n\
          head 10.96.0.1:80/6 service 1 rows 0+2+1\n\
          address 10.96.0.1\n"
@@ -268,7 +270,8 @@ fn source_ranges_precede_their_frontends_and_go_with_their_service() {
 fn maglev_tables_are_written_only_for_external_clients() {
     let mut tables = Tables::new(LIMITS);
     let mut kernel = Kernel::default();
-    let maglev = |on, hosts: &[u8]| ServiceSpec { maglev: on, ..spec("web", 1, Some(30_080), &active(hosts)) };
+    let maglev =
+        |on, hosts: &[u8]| ServiceSpec { options: with_maglev(on), ..spec("web", 1, Some(30_080), &active(hosts)) };
     let plan = tables.plan_changes(&[set(maglev(true, &[5, 6]))]).unwrap();
     assert_eq!(
         plan.to_string(),
@@ -282,7 +285,7 @@ fn maglev_tables_are_written_only_for_external_clients() {
     );
     kernel.apply(&plan);
     assert!(crate::verify_services([&maglev(true, &[5, 6])], &kernel.dump()).is_empty());
-    assert_eq!(crate::verify_services([&maglev(false, &[5, 6])], &kernel.dump()).len(), 1);
+    assert_eq!(crate::verify_services([&maglev(false, &[5, 6])], &kernel.dump()).len(), 2);
     let mut damaged = kernel.dump();
     damaged.tables[7].0[1] ^= 1;
     assert_eq!(
@@ -306,7 +309,8 @@ fn maglev_tables_are_written_only_for_external_clients() {
 #[test]
 fn without_room_for_a_maglev_table_nothing_changes() {
     let mut tables = Tables::new(Limits { maglev: 100, ..LIMITS });
-    let maglev = |name, hosts: &[u8]| ServiceSpec { maglev: true, ..spec(name, 1, Some(30_080), &active(hosts)) };
+    let maglev =
+        |name, hosts: &[u8]| ServiceSpec { options: with_maglev(true), ..spec(name, 1, Some(30_080), &active(hosts)) };
     let full = tables.plan_changes(&[set(maglev("web", &[1, 2, 3]))]).unwrap_err();
     assert_eq!(full.to_string(), "map MAGLEV holds 100 entries and needs at least 128");
     assert_eq!((tables.ranges.free_rows(), tables.maglevs.free_rows()), (LIMITS.rows, 100));
@@ -339,7 +343,10 @@ proptest! {
             let mut sorted = spec(&format!("s{service}"), service, Some(30_000 + u16::from(service)), &hosts);
             sorted.backends.sort_unstable();
             sorted.backends.dedup();
-            sorted.maglev = what % 2 == 0;
+            sorted.options = with_maglev(what % 2 == 0);
+            if let Some(first) = sorted.backends.first_mut() {
+                first.weight += u16::from(service);
+            }
             match what {
                 0 => {
                     tables = Tables::restore(LIMITS, &kernel.dump());

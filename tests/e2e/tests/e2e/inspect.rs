@@ -17,11 +17,14 @@ fn tables_are_read_from_the_kernel_also_without_the_daemon() -> Result<()> {
     let algorithm = "service.skep.io/lb-algorithm";
     test.cluster.kubectl(&["annotate", "service", "echo-nodeport", &format!("{algorithm}=maglev")])?;
     let details = || test.cluster.skep_net(&["service", "get", "default/echo-nodeport"]);
-    test.wait_until("a Maglev table", || details().is_ok_and(|text| text.contains("maglev of 509 slots")))?;
+    test.wait_until("a Maglev table", || details().is_ok_and(|text| text.contains("maglev with 509 slots")))?;
     wait_for_agreement(&test)?;
     test.cluster.kubectl(&["annotate", "service", "echo-nodeport", &format!("{algorithm}-")])?;
     test.wait_until("no Maglev table", || details().is_ok_and(|text| !text.contains("maglev")))?;
-    let alive: serde_json::Value = serde_json::from_str(&test.cluster.skep_net(&get)?)?;
+    // Only the daemon counts open connections.
+    let counted = test.cluster.skep_net(&get)?;
+    assert!(counted.contains(r#""open": 0"#), "{counted}");
+    let alive: serde_json::Value = serde_json::from_str(&counted.replace(r#""open": 0"#, r#""open": null"#))?;
     every_noun_answers(&test)?;
     test.cluster.process().signal(Signal::SIGSTOP)?;
     let stopped: serde_json::Value = serde_json::from_str(&test.cluster.skep_net(&get)?)?;

@@ -6,6 +6,7 @@ mod admission;
 mod aggregation;
 mod applications;
 mod apply;
+mod balancing;
 mod bgp;
 mod browser;
 mod certificates;

@@ -1,7 +1,6 @@
 //! Pods wait for the nodes' acknowledgements before they start, count as available and get SIGTERM.
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 use skep_e2e::{TestFleet, WITHIN};
-use skep_testkit::fleet::{Options, SERVER};
+use skep_testkit::fleet::Options;
 use skep_testkit::{Process, wait_until};
 
 /// The server exits at SIGTERM, and has no `preStop` hook. It does not run on the slow node.
@@ -108,19 +107,7 @@ fn compare(test: &TestFleet, kube_proxy: &Path, address: &str) -> Result<()> {
     let patch = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
     fleet.kubectl(&["patch", "deployment/echo", "-p", &patch.to_string()])?;
     fleet.kubectl(&ROLLED_OUT)?;
-    let first = fleet.address(&fleet.nodes()[0])?.to_string();
-    host.ip(&["route", "add", address.trim_end_matches(":80"), "via", &first])?;
-    for node in fleet.nodes() {
-        let cidr = fleet.kubectl(&["get", "node", &node, "-o", "jsonpath={.spec.podCIDR}"])?;
-        host.ip(&["route", "add", &cidr, "via", &fleet.address(&node)?.to_string()])?;
-    }
-    let mut command = host.command(&kube_proxy.to_string_lossy())?;
-    command.arg("--kubeconfig").arg(fleet.kubeconfig(SERVER)).arg(format!("--master=https://{first}:6443"));
-    command.args(["--proxy-mode=nftables", "--oom-score-adj=0", "--hostname-override", &fleet.nodes()[0]]);
-    // These settings would change the whole machine.
-    let conntrack = ["max-per-core", "tcp-timeout-established", "tcp-timeout-close-wait"];
-    command.args(conntrack.map(|flag| format!("--conntrack-{flag}=0"))).stderr(Stdio::null());
-    let proxy = Process::spawn(&mut command, Duration::ZERO)?;
+    let proxy = fleet.start_kube_proxy(kube_proxy, address)?;
     let echo = PathBuf::from(std::env::var("SKEP_BIN")?).with_file_name("skep-echo").display().to_string();
     let load = ["load", "--target", address, "--rate", "100"];
     let answers = || {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use skep_abi::Metric;
 use skep_bpf::{Gateway, Memberships};
 use skep_netmodel::RoutingMode::{Native, Vxlan};
-use skep_netmodel::{Change, Frontend, FrontendAddress, Protocol, Scope};
+use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, Protocol, Scope};
 use skep_netns::{
     Cluster, Member, MemberPod, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, backend, call, call_at, datagrams,
     datagrams_at, moved, service, there_and_back,
@@ -35,7 +35,8 @@ pub(crate) fn serve(node: &Member, pods: &[&MemberPod], dsr: bool) {
         for (name, protocol) in [("tcp", Protocol::Tcp), ("udp", Protocol::Udp)] {
             let Change::Set(mut spec) = service(name, protocol, &[frontend], &backends) else { panic!("it is set") };
             let own = Arc::make_mut(&mut spec);
-            (own.dsr, own.maglev) = (dsr, dsr);
+            let algorithm = if dsr { Algorithm::Maglev } else { Algorithm::Random };
+            (own.options.dsr, own.options.algorithm) = (dsr, algorithm);
             node.datapath().apply_services(&[Change::Set(spec)]).unwrap();
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use skep_abi::{PROTO_ICMP, PROTO_TCP, PROTO_UDP};
 use skep_bpf::{Explainer, Explanation, Question, Surroundings, Verdict};
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
-use skep_netmodel::{Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
+use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
 use skep_netns::{Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, backend, cluster_ip, node_port, service};
 use skep_testkit::Netns;
 
@@ -196,6 +196,10 @@ impl Stage {
     }
 }
 
+fn by(algorithm: Algorithm) -> skep_netmodel::Options {
+    skep_netmodel::Options { algorithm, ..Default::default() }
+}
+
 fn spec(name: &str, protocol: Protocol, frontends: &[Frontend], backends: &[skep_netmodel::Backend]) -> ServiceSpec {
     let Change::Set(spec) = service(name, protocol, frontends, backends) else { panic!("a service is set") };
     Arc::unwrap_or_clone(spec)
@@ -224,7 +228,15 @@ fn services(stage: &Stage, protocol: Protocol, v4: bool) -> Vec<(&'static str, S
         ("itself", make("itself", &[at(5), node_port(30_005)], &[pod(0, 0)])),
         ("nobody listens", make("quiet", &[at(6), node_port(30_006)], &[quiet(0, 1)])),
         ("affinity", ServiceSpec { affinity_timeout_s: 60, ..make("sticky", &[at(7), node_port(30_007)], &both) }),
-        ("maglev", ServiceSpec { maglev: true, ..make("table", &[at(8), node_port(30_008)], &both) }),
+        ("maglev", ServiceSpec { options: by(Algorithm::Maglev), ..make("table", &[at(8), node_port(30_008)], &both) }),
+        (
+            "hash",
+            ServiceSpec { options: by(Algorithm::SourceHash), ..make("hash", &[at(20), node_port(30_020)], &both) },
+        ),
+        (
+            "turns",
+            ServiceSpec { options: by(Algorithm::RoundRobin), ..make("turns", &[at(21), node_port(30_021)], &both) },
+        ),
         ("balancer", ServiceSpec { sources: any(own), ..make("open", &[balancer(9)], &near) }),
         ("other sources", ServiceSpec { sources: any(other), ..make("closed", &[balancer(10)], &near) }),
         ("local only", ServiceSpec { remote_only: true, ..make("remote", &[node_port(30_011)], &[]) }),

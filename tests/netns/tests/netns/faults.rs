@@ -105,7 +105,10 @@ fn row(stage: &Stage) -> (u32, Backend) {
     let services = stage.world.datapath().inspect().services().unwrap();
     let one = &services[0].backends[0];
     let (addr, port, service) = (Ip::from(one.address), Be16::new(one.port), one.service_id);
-    (one.row, Backend { addr, port, proto: PROTO_TCP, flags: 0, service })
+    (
+        one.row,
+        Backend { addr, port, proto: PROTO_TCP, flags: 0, service, weight: skep_netmodel::WEIGHT_DEFAULT, pad: [0; 6] },
+    )
 }
 
 #[test]

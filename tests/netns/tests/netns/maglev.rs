@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use skep_netmodel::{Backend, Change, Protocol, ServiceSpec};
+use skep_netmodel::{Algorithm, Backend, Change, Protocol, ServiceSpec};
 use skep_netns::{Cluster, POD_PORT, Setup, World, ask, backend, datagrams_at, node_port, service};
 
 const PORT: u16 = 30_080;
@@ -26,7 +26,7 @@ fn by_table(name: &str, port: u16, backends: &[Backend]) -> Arc<ServiceSpec> {
     let Change::Set(mut spec) = service(name, Protocol::Udp, &[node_port(port)], backends) else {
         panic!("a service is set")
     };
-    Arc::make_mut(&mut spec).maglev = true;
+    Arc::make_mut(&mut spec).options.algorithm = Algorithm::Maglev;
     spec
 }
 
@@ -49,7 +49,7 @@ fn every_node_sends_a_flow_to_the_same_backend() {
         let held = cluster.nodes[0].datapath().inspect().services().unwrap();
         let held = held.iter().find(|row| row.address.is_ipv4() == (family == 0)).unwrap();
         assert_eq!((held.maglev_slots, held.maglev_valid), (509, true));
-        assert_eq!(spec.maglev_slots(), 509);
+        assert_eq!(spec.slots().max(), Some(509));
 
         let gone = cluster.pod(1, 1).name.clone();
         serve(&cluster, family, Some(&gone));

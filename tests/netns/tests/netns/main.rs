@@ -2,6 +2,7 @@
 #![allow(clippy::arithmetic_side_effects, clippy::unwrap_used)]
 
 mod announce;
+mod balancing;
 mod big_tcp;
 mod churn;
 mod client_ports;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use skep_abi::Metric;
-use skep_netmodel::{Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
+use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
 use skep_netns::{Cluster, POD_PORT, Setup, backend, call_at, forget_flows, moved, node_port, service};
 
 const PORT: u16 = 30_080;
@@ -61,7 +61,7 @@ fn all_go_on(cluster: &Cluster, what: &str) {
 #[test]
 fn a_forgotten_connection_finds_its_backend_again() {
     let cluster = Cluster::new(&Setup { pods: 2, ..Setup::default() });
-    serve(&cluster, None, |spec| spec.maglev = true);
+    serve(&cluster, None, |spec| spec.options.algorithm = Algorithm::Maglev);
     all_go_on(&cluster, "by the table");
     serve(&cluster, None, |spec| spec.affinity_timeout_s = 600);
     all_go_on(&cluster, "by affinity");

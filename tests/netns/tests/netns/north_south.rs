@@ -218,7 +218,7 @@ fn connections_from_outside_end_with_their_backend_where_the_service_asks_for_it
     let cluster = Cluster::new(&Setup { pods: 2, ..Setup::default() });
     let node = &cluster.nodes[0];
     for reset in [true, false] {
-        serve(node, pods(&cluster, 1), |spec| spec.reset = reset);
+        serve(node, pods(&cluster, 1), |spec| spec.options.reset = reset);
         let mut streams = Vec::new();
         for family in 0..2 {
             let places = places(&cluster, 0, family);
@@ -226,7 +226,7 @@ fn connections_from_outside_end_with_their_backend_where_the_service_asks_for_it
             // The hooks do not see this pod's socket.
             streams.push(call_at(&cluster.pod(0, 0).netns, places[0]).unwrap().2);
         }
-        serve(node, pods(&cluster, 0), |spec| spec.reset = reset);
+        serve(node, pods(&cluster, 0), |spec| spec.options.reset = reset);
         let ended = node.datapath().inspect().end_stale_flows(&node.datapath().take_removed_backends()).unwrap();
         assert_eq!(ended, if reset { streams.len() } else { 0 });
         for mut stream in streams {

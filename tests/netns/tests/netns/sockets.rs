@@ -113,7 +113,7 @@ fn a_connection_ends_with_its_backend_where_the_service_asks_for_it() {
         let Change::Set(mut spec) = service(name, Protocol::Tcp, &[frontend], &world.backends()[pods]) else {
             panic!("a service is set")
         };
-        Arc::make_mut(&mut spec).reset = name == web;
+        Arc::make_mut(&mut spec).options.reset = name == web;
         Change::Set(spec)
     };
     world.datapath().apply_services(&[change(web, VIP, 0..1), change(more, OTHER, 0..1)]).unwrap();

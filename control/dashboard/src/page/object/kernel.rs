@@ -23,6 +23,7 @@ struct Entry {
     /// `namespace/name:port`.
     name: String,
     active: u32,
+    ejected: u32,
     terminating: u32,
     backends: Vec<Backend>,
 }
@@ -33,6 +34,11 @@ struct Backend {
     address: String,
     port: u32,
     state: String,
+    /// Why it is ejected.
+    reason: String,
+    weight: u32,
+    /// Its open TCP connections.
+    open: Option<u32>,
 }
 
 /// A line of `skep net verify`.
@@ -155,10 +161,18 @@ fn rows(node: &str, report: &Result<Report, ApiError>) -> Markup {
                 th scope="row" { (node) }
                 td data-label="Port" { (port) }
                 td data-label="Backends" { details {
-                    summary { (entry.active) @if entry.terminating > 0 { ", " (entry.terminating) " terminating" } }
-                    @for backend in &entry.backends {
-                        div { (backend.address) ":" (backend.port) @if backend.state != "active" { " " (backend.state) } }
+                    summary {
+                        (entry.active)
+                        @if entry.ejected > 0 { ", " span.refused { (entry.ejected) " ejected" } }
+                        @if entry.terminating > 0 { ", " (entry.terminating) " terminating" }
                     }
+                    @for backend in &entry.backends { div {
+                        (backend.address) ":" (backend.port)
+                        @if backend.state != "active" { " " (backend.state) }
+                        @if !backend.reason.is_empty() { " (" (backend.reason) ")" }
+                        @if backend.weight > 0 { ", weight " (backend.weight) }
+                        @if let Some(open) = backend.open { ", " (open) " open" }
+                    } }
                 } }
                 td.long data-label="In sync" { (agreement(report.differences_of(entry))) }
                 td data-label="Connections" { @match stats {

@@ -46,6 +46,7 @@ pub(super) fn mirror_update(errors: &mut Errors, new: &Pod, old: &Pod) {
 
 /// Validates an update. Few fields of the spec may change.
 pub(super) fn update(errors: &mut Errors, new: &Pod, old: &Pod) {
+    validate_changed_annotations(errors, new, old);
     if new.spec == old.spec {
         return;
     }
@@ -75,6 +76,16 @@ pub(super) fn update(errors: &mut Errors, new: &Pod, old: &Pod) {
         errors.forbidden(&path, UPDATABLE);
     }
     pod_spec::validate_spec(errors, &path, &spec);
+}
+
+/// An update may keep a stored invalid value.
+fn validate_changed_annotations(errors: &mut Errors, new: &Pod, old: &Pod) {
+    let (Some(all), Some(spec)) = (&new.metadata.annotations, &new.spec) else { return };
+    let is_changed =
+        |key: &String, value| old.metadata.annotations.as_ref().and_then(|all| all.get(key)) != Some(value);
+    let changed = all.iter().filter(|(key, value)| is_changed(key, *value));
+    let changed = changed.map(|(key, value)| (key.clone(), value.clone())).collect();
+    pod_spec::validate_annotations(errors, &Path::root("metadata").child("annotations"), &changed, spec);
 }
 
 /// A copy of `spec` whose mutable fields are those of `was`.

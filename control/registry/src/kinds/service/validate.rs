@@ -285,6 +285,15 @@ pub(super) fn status(errors: &mut Errors, service: &Service) {
     }
 }
 
+/// Validates the annotations of Skep's load balancing. An update may keep a stored invalid value.
+pub(super) fn balancing(errors: &mut Errors, new: &Service, old: Option<&Service>) {
+    let invalid = |service: &Service| {
+        service.metadata.annotations.as_ref().map(|all| skep_balancing::Options::parse(all).1).unwrap_or_default()
+    };
+    let stored = old.map(invalid).unwrap_or_default();
+    invalid(new).iter().filter(|one| !stored.contains(one)).for_each(|one| errors.invalid_annotation(one));
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::Value;
@@ -298,6 +307,15 @@ mod tests {
 
     fn text(spec: Value) -> Vec<String> {
         Errors::of(|errors| service(errors, &made(spec))).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn an_update_may_keep_an_invalid_algorithm_but_not_set_one() {
+        let with = |name: &str| -> Service {
+            serde_json::from_value(json!({"metadata": {"annotations": {skep_balancing::ALGORITHM: name}}})).unwrap()
+        };
+        let errors = |new, old| Errors::of(|errors| balancing(errors, &with(new), Some(&with(old)))).len();
+        assert_eq!([errors("wrr", "wrr"), errors("wlc", "wrr"), errors("maglev", "wrr")], [0, 1, 0]);
     }
 
     #[test]

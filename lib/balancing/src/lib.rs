@@ -1,0 +1,220 @@
+//! The annotations that say how a Service's connections are balanced (ADR 317).
+//!
+//! The API server validates them with this code, and nodes read them with it. Other API servers do
+//! not validate them, so every parser also gives a default for an invalid value.
+
+#![forbid(unsafe_code)]
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::Serialize;
+
+/// Annotation of a Service: the name of an [`Algorithm`].
+pub const ALGORITHM: &str = "service.skep.io/lb-algorithm";
+/// Annotation of a Service: `snat` or `dsr`.
+const FORWARDING_MODE: &str = "service.skep.io/forwarding-mode";
+/// Annotation of a Service: `keep` or `reset`.
+const REMOVED_BACKENDS: &str = "service.skep.io/removed-backends";
+/// Annotation of a Service: `enabled` or `disabled`.
+const OUTLIER_DETECTION: &str = "service.skep.io/outlier-detection";
+/// Annotation of a Service: a number of seconds.
+const SLOW_START: &str = "service.skep.io/slow-start-seconds";
+/// Annotation of a Pod: its weight in all its Services.
+pub const WEIGHT: &str = "service.skep.io/weight";
+/// Annotation of an EndpointSlice: the weights of its endpoints, as `ADDRESS=WEIGHT,...`.
+pub const WEIGHTS: &str = "service.skep.io/weights";
+
+/// The weight of a backend that has no annotation.
+pub const WEIGHT_DEFAULT: u16 = 100;
+const WEIGHT_MAX: u16 = 1_000;
+const SLOW_START_MAX_S: u32 = 3_600;
+
+/// How the backend of a new connection is chosen. All algorithms follow the backends' weights.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Algorithm {
+    /// At random.
+    #[default]
+    Random,
+    /// By a consistent hash of an external client's address and port. Other clients get a random
+    /// backend.
+    Maglev,
+    /// By a consistent hash of the client, like `sh` and `mh` of IPVS.
+    SourceHash,
+    /// In turns on each node, like `rr` and `wrr`.
+    RoundRobin,
+    /// The one of two backends with fewer TCP connections from this node, like `twos`.
+    LeastConnections,
+}
+
+impl Algorithm {
+    const ALL: [Self; 5] = [Self::Random, Self::Maglev, Self::SourceHash, Self::RoundRobin, Self::LeastConnections];
+
+    /// Its name in the annotation.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Random => "random",
+            Self::Maglev => "maglev",
+            Self::SourceHash => "source-hash",
+            Self::RoundRobin => "round-robin",
+            Self::LeastConnections => "least-connections",
+        }
+    }
+
+    /// Whether it uses a Maglev table, which is the same on all nodes.
+    pub const fn is_hashed(self) -> bool {
+        matches!(self, Self::Maglev | Self::SourceHash)
+    }
+}
+
+/// A Service's annotations.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Options {
+    /// The algorithm. It is a hashed one if `dsr` is set.
+    pub algorithm: Algorithm,
+    /// Direct server return: backends on other nodes reply directly to external clients.
+    pub dsr: bool,
+    /// Whether TCP connections are reset when their backend is removed.
+    pub reset: bool,
+    /// Whether backends that do not accept connections stay in use.
+    pub keeps_outliers: bool,
+    /// The duration over which a new backend's weight rises, in seconds; 0 is none.
+    pub slow_start_s: u32,
+}
+
+/// An annotation that was ignored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Invalid {
+    /// Its key.
+    pub annotation: &'static str,
+    /// Its value, or the invalid part.
+    pub value: String,
+    /// What would be valid, as `must ...`.
+    pub detail: String,
+}
+
+impl Invalid {
+    fn new(annotation: &'static str, value: &str, detail: impl Into<String>) -> Self {
+        Self { annotation, value: value.to_owned(), detail: detail.into() }
+    }
+}
+
+impl Options {
+    /// Parses a Service's annotations. Invalid ones keep their defaults.
+    pub fn parse(annotations: &BTreeMap<String, String>) -> (Self, Vec<Invalid>) {
+        let mut invalid = Vec::new();
+        // The first name is the default.
+        let mut index = |annotation: &'static str, names: &[&str]| {
+            let Some(value) = annotations.get(annotation) else { return 0 };
+            names.iter().position(|name| name == value).unwrap_or_else(|| {
+                invalid.push(Invalid::new(annotation, value, format!("must be one of {}", names.join(", "))));
+                0
+            })
+        };
+        let mut algorithm =
+            Algorithm::ALL.get(index(ALGORITHM, &Algorithm::ALL.map(Algorithm::name))).copied().unwrap_or_default();
+        let dsr = index(FORWARDING_MODE, &["snat", "dsr"]) == 1;
+        let reset = index(REMOVED_BACKENDS, &["keep", "reset"]) == 1;
+        // With direct server return, two nodes must choose the same backend.
+        let keeps_outliers = index(OUTLIER_DETECTION, &["enabled", "disabled"]) == 1 || dsr;
+        if dsr && !algorithm.is_hashed() {
+            if algorithm != Algorithm::Random {
+                let detail = format!("must be maglev or source-hash if {FORWARDING_MODE} is dsr");
+                invalid.push(Invalid::new(ALGORITHM, algorithm.name(), detail));
+            }
+            algorithm = Algorithm::Maglev;
+        }
+        let slow_start = annotations.get(SLOW_START).map_or(Ok(0), |value| parse_slow_start(value, algorithm));
+        let slow_start_s = slow_start.map_err(|error| invalid.push(error)).unwrap_or(0);
+        (Self { algorithm, dsr, reset, keeps_outliers, slow_start_s }, invalid)
+    }
+}
+
+fn parse_slow_start(value: &str, algorithm: Algorithm) -> Result<u32, Invalid> {
+    let detail = match value.parse() {
+        Ok(1..=SLOW_START_MAX_S) if algorithm.is_hashed() => {
+            format!("must be 0 with the algorithm {}, whose table is the same on all nodes", algorithm.name())
+        }
+        Ok(seconds @ ..=SLOW_START_MAX_S) => return Ok(seconds),
+        _ => format!("must be a number of seconds from 0 to {SLOW_START_MAX_S}"),
+    };
+    Err(Invalid::new(SLOW_START, value, detail))
+}
+
+/// Parses the value of [`WEIGHT`].
+///
+/// # Errors
+/// It is not an integer from 1 to 1000.
+pub fn parse_weight(value: &str) -> Result<u16, Invalid> {
+    let detail = || format!("must be an integer from 1 to {WEIGHT_MAX}; the default is {WEIGHT_DEFAULT}");
+    let weight = value.parse().ok().filter(|weight| (1..=WEIGHT_MAX).contains(weight));
+    weight.ok_or_else(|| Invalid::new(WEIGHT, value, detail()))
+}
+
+/// Parses the value of [`WEIGHTS`].
+///
+/// # Errors
+/// An item is not an IP address and a weight.
+pub fn parse_weights(value: &str) -> Result<BTreeMap<IpAddr, u16>, Invalid> {
+    let parse = |item: &str| {
+        let (address, weight) = item.trim().split_once('=')?;
+        Some((address.parse().ok()?, parse_weight(weight).ok()?))
+    };
+    let detail = || format!("must be ADDRESS=WEIGHT, with weights from 1 to {WEIGHT_MAX}, separated by commas");
+    let items = value.split(',').filter(|item| !item.is_empty());
+    items.map(|item| parse(item).ok_or_else(|| Invalid::new(WEIGHTS, item, detail()))).collect()
+}
+
+/// The value of [`WEIGHTS`]; `None` if all weights are the default.
+pub fn format_weights<'a>(weights: impl Iterator<Item = (&'a str, u16)>) -> Option<String> {
+    let others: BTreeMap<&str, u16> = weights.filter(|(_, weight)| *weight != WEIGHT_DEFAULT).collect();
+    let items: Vec<String> = others.iter().map(|(address, weight)| format!("{address}={weight}")).collect();
+    (!items.is_empty()).then(|| items.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(annotations: &[(&str, &str)]) -> (Options, Vec<String>) {
+        let all = annotations.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        let (options, invalid) = Options::parse(&all);
+        (options, invalid.into_iter().map(|one| one.detail).collect())
+    }
+
+    #[test]
+    fn invalid_values_keep_the_defaults() {
+        for algorithm in Algorithm::ALL {
+            assert_eq!(parse(&[(ALGORITHM, algorithm.name())]), (Options { algorithm, ..Options::default() }, vec![]));
+        }
+        let (options, invalid) = parse(&[(ALGORITHM, "wlc"), (OUTLIER_DETECTION, "no"), (SLOW_START, "3601")]);
+        assert_eq!(options, Options::default());
+        let expected = [
+            "must be one of random, maglev, source-hash, round-robin, least-connections",
+            "must be one of enabled, disabled",
+            "must be a number of seconds from 0 to 3600",
+        ];
+        assert_eq!(invalid, expected);
+    }
+
+    #[test]
+    fn tables_that_nodes_share_depend_on_no_local_state() {
+        let direct = Options { algorithm: Algorithm::Maglev, dsr: true, keeps_outliers: true, ..Options::default() };
+        assert_eq!(parse(&[(FORWARDING_MODE, "dsr")]), (direct, vec![]));
+        let (options, invalid) = parse(&[(FORWARDING_MODE, "dsr"), (ALGORITHM, "round-robin"), (SLOW_START, "30")]);
+        assert_eq!((options, invalid.len()), (direct, 2));
+        assert_eq!(parse(&[(ALGORITHM, "round-robin"), (SLOW_START, "30")]).0.slow_start_s, 30);
+    }
+
+    #[test]
+    fn weights_are_read_as_they_are_written() {
+        let text = format_weights([("fd00::2", 1_000), ("10.0.0.1", 5), ("10.0.0.2", 100)].into_iter()).unwrap();
+        assert_eq!(text, "10.0.0.1=5,fd00::2=1000");
+        assert_eq!(parse_weights(&text).unwrap().into_values().collect::<Vec<_>>(), [5, 1_000]);
+        assert_eq!(format_weights([("10.0.0.2", 100)].into_iter()), None);
+        for item in ["10.0.0.1=0", "10.0.0.1=1001", "10.0.0.1", "web-0=5"] {
+            assert_eq!(parse_weights(&format!("10.0.0.9=1,{item}")).unwrap_err().value, item);
+        }
+    }
+}

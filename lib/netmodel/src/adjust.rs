@@ -1,0 +1,150 @@
+//! What one node changes about a service's backends: it ejects those that fail, and lowers the
+//! weights of new ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::spec::{Backend, BackendState, Ejection, ServiceSpec};
+
+/// A new backend's weight rises in this many equal steps.
+const SLOW_START_STEPS: u32 = 10;
+
+/// The adjustments of one service port. Times are durations since any fixed instant.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Adjustments {
+    /// The failed backends, the earliest first.
+    failed: Vec<(SocketAddr, Ejection)>,
+    /// When each backend in slow start became active.
+    starting: BTreeMap<SocketAddr, Duration>,
+    /// When the next weight rises.
+    due: Option<Duration>,
+}
+
+impl Adjustments {
+    /// Whether [`Adjustments::apply`] changes nothing.
+    pub fn is_empty(&self) -> bool {
+        self.failed.is_empty() && self.starting.is_empty()
+    }
+
+    /// Whether a weight has risen since the last [`Adjustments::apply`].
+    pub fn is_due(&self, now: Duration) -> bool {
+        self.due.is_some_and(|due| due <= now)
+    }
+
+    /// A backend's recorded failure.
+    pub fn failure(&self, backend: SocketAddr) -> Option<Ejection> {
+        self.failed.iter().find(|(failed, _)| *failed == backend).map(|(_, reason)| *reason)
+    }
+
+    /// Follows a change of the spec. Backends that become active begin their slow start.
+    pub fn follow(&mut self, former: &ServiceSpec, spec: &ServiceSpec, now: Duration) {
+        if self.is_empty() && spec.options.slow_start_s == 0 {
+            return;
+        }
+        let [before, after] = [former, spec].map(|spec| spec.active().map(Backend::end).collect::<BTreeSet<_>>());
+        self.failed.retain(|(backend, _)| after.contains(backend) && !spec.options.keeps_outliers);
+        self.starting.retain(|backend, _| after.contains(backend));
+        self.starting.extend(after.difference(&before).map(|backend| (*backend, now)));
+    }
+
+    /// Records that an active backend has failed, or with `None` that it has recovered. It then
+    /// begins a slow start.
+    pub fn set_failure(&mut self, backend: SocketAddr, failure: Option<Ejection>, now: Duration) {
+        let at = self.failed.iter().position(|(failed, _)| *failed == backend);
+        match (at.and_then(|at| self.failed.get_mut(at)), failure) {
+            (Some((_, held)), Some(reason)) => *held = reason,
+            (None, Some(reason)) => self.failed.push((backend, reason)),
+            (Some(_), None) => {
+                self.failed.retain(|(failed, _)| *failed != backend);
+                self.starting.insert(backend, now);
+            }
+            (None, None) => {}
+        }
+    }
+
+    /// The spec for the kernel. At most half of the active backends are ejected: those that failed
+    /// first. Slow starts that have ended are forgotten.
+    pub fn apply(&mut self, spec: &ServiceSpec, now: Duration) -> ServiceSpec {
+        let step = Duration::from_millis(u64::from(spec.options.slow_start_s) * 1_000 / u64::from(SLOW_START_STEPS));
+        let steps = |since: &Duration| {
+            let passed = now.saturating_sub(*since).as_millis().checked_div(step.as_millis())?;
+            u32::try_from(passed + 1).ok().filter(|steps| *steps <= SLOW_START_STEPS)
+        };
+        self.starting.retain(|_, since| steps(since).is_some());
+        self.due = self.starting.values().filter_map(|since| since.checked_add(step.checked_mul(steps(since)?)?)).min();
+        let ejected: BTreeMap<_, _> = self.failed.iter().copied().take(spec.active().count() / 2).collect();
+        let mut spec = spec.clone();
+        for backend in spec.backends.iter_mut().filter(|backend| backend.state == BackendState::Active) {
+            if let Some(reason) = ejected.get(&backend.end()) {
+                backend.state = BackendState::Ejected(*reason);
+            } else if let Some(steps) = self.starting.get(&backend.end()).and_then(steps) {
+                backend.weight = (u32::from(backend.weight) * steps).div_ceil(SLOW_START_STEPS) as u16;
+            }
+        }
+        spec.backends.sort_unstable();
+        spec
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ObjectName, Options, PortName, Protocol};
+
+    fn end(host: u8) -> SocketAddr {
+        ([10, 0, 0, host], 80).into()
+    }
+
+    fn spec(hosts: &[u8], slow_start_s: u32) -> ServiceSpec {
+        ServiceSpec {
+            name: PortName { service: ObjectName::new("a", "web"), port: String::new(), external: false, v6: false },
+            protocol: Protocol::Tcp,
+            frontends: Vec::new(),
+            backends: hosts.iter().map(|host| Backend::active(end(*host).ip(), 80)).collect(),
+            affinity_timeout_s: 0,
+            remote_only: false,
+            sources: Vec::new(),
+            options: Options { slow_start_s, ..Options::default() },
+        }
+    }
+
+    /// The last byte of each active backend's address, and its weight.
+    fn active(adjustments: &mut Adjustments, spec: &ServiceSpec, at_s: u64) -> Vec<(u8, u16)> {
+        let host = |backend: &Backend| (1..9).find(|host| end(*host) == backend.end()).unwrap();
+        let spec = adjustments.apply(spec, Duration::from_secs(at_s));
+        spec.active().map(|backend| (host(backend), backend.weight)).collect()
+    }
+
+    #[test]
+    fn at_most_half_of_the_backends_are_ejected() {
+        let (mut adjustments, five) = (Adjustments::default(), spec(&[1, 2, 3, 4, 5], 0));
+        for host in [5, 2, 1, 3, 4] {
+            adjustments.set_failure(end(host), Some(Ejection::Refused), Duration::ZERO);
+        }
+        assert_eq!(active(&mut adjustments, &five, 0), [(1, 100), (3, 100), (4, 100)]);
+        adjustments.set_failure(end(2), None, Duration::ZERO);
+        assert_eq!(active(&mut adjustments, &five, 0), [(2, 100), (3, 100), (4, 100)]);
+        let one = spec(&[5], 0);
+        adjustments.follow(&five, &one, Duration::ZERO);
+        assert_eq!(active(&mut adjustments, &one, 0), [(5, 100)], "the last backend stays");
+        adjustments.follow(&one, &spec(&[1], 0), Duration::ZERO);
+        assert_eq!(active(&mut adjustments, &five, 0).len(), 5, "a new pod may have a failed one's address");
+        assert!(adjustments.is_empty());
+    }
+
+    #[test]
+    fn a_new_backends_weight_rises_in_steps() {
+        let (mut adjustments, two) = (Adjustments::default(), spec(&[1, 2], 30));
+        adjustments.follow(&spec(&[1], 30), &two, Duration::from_secs(100));
+        for (at_s, weight) in [(100, 10), (102, 10), (103, 20), (115, 60), (127, 100), (130, 100)] {
+            assert_eq!(active(&mut adjustments, &two, at_s), [(1, 100), (2, weight)], "at {at_s} s");
+            assert_eq!(adjustments.is_due(Duration::from_secs(at_s + 1)), at_s == 102);
+        }
+        assert!(adjustments.is_empty());
+        for failure in [Some(Ejection::Unanswered), None] {
+            adjustments.set_failure(end(1), failure, Duration::from_secs(200));
+        }
+        assert_eq!(active(&mut adjustments, &two, 200), [(1, 10), (2, 100)], "a recovered backend starts again");
+    }
+}

@@ -1,0 +1,316 @@
+//! Ejects the backends that accept no connection from this node, and lets them back (ADR 318).
+//!
+//! The programs' reports are only hints, because a client whose SYNs a policy drops causes them
+//! too. The daemon's own probes decide.
+
+use std::collections::HashMap;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use futures::future::OptionFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use rand::seq::IndexedRandom as _;
+use skep_bpf::{BackendKey, Drift, Location};
+use skep_netmodel::{Backend, BackendState, Ejection, ObjectName};
+use skep_telemetry::{Component, Counter, Family, Labels};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::services::ServiceTables;
+
+/// The timeout of a probe, and the time after which other backends are probed for comparison.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+const COMPARE_AFTER: Duration = Duration::from_millis(100);
+/// The pause between two probes of a backend.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A silent backend is compared with this many others, from a random sample of this size.
+const PEERS: usize = 3;
+const PEER_SAMPLE: usize = 16;
+/// The port at which a node is probed. It is the kubelet's, which firewalls of nodes allow.
+const NODE_PORT: u16 = 10_250;
+/// Probes in a row that a backend must pass to return. The number doubles with each ejection that
+/// follows the last one's end within [`RELAPSE_WITHIN`].
+const PASSES: u32 = 2;
+const PASSES_MAX: u32 = 64;
+const RELAPSE_WITHIN: Duration = Duration::from_mins(5);
+/// A silent backend returns after this time, because a policy may drop only the probes.
+const SILENT_EJECTION_MAX: Duration = Duration::from_mins(5);
+/// Backends that one node probes or keeps ejected at a time. Further ones stay in use.
+#[doc(alias = "limit")]
+const PROBED_BACKENDS_MAX: usize = 1_024;
+/// Backends of one namespace that one node probes or keeps ejected at a time. Once half of the
+/// node's limit is in use, it is 1/32 of this.
+#[doc(alias = "limit")]
+const NAMESPACE_PROBED_BACKENDS_MAX: usize = 256;
+/// The pause after a batch of reports, which bounds the work that clients can cause.
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+/// The intervals at which weights rise, and at which the counts of connections are corrected.
+const SLOW_START_INTERVAL: Duration = Duration::from_secs(1);
+const CORRECTION_INTERVAL: Duration = Duration::from_secs(15);
+
+static FAILURES: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
+    Component::Node.registry().counters("skep_service_backend_failures", "Backends that failed this node's probes")
+});
+
+/// A backend of a Service.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Suspect {
+    service: ObjectName,
+    backend: SocketAddr,
+}
+
+/// The result of one connection attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Probe {
+    Accepted,
+    Refused,
+    Silent,
+    /// A local error, such as a lack of file descriptors.
+    Unknown,
+}
+
+/// What is known about a backend that is silent.
+#[derive(Clone, Copy, Debug, Default)]
+struct Evidence {
+    /// Whether it is on this node, whose probes no policy drops.
+    is_local: bool,
+    /// Whether its node is known and silent.
+    is_node_silent: bool,
+    /// Whether a backend on a third node has answered. The same policies probably apply to it.
+    has_remote_peer: bool,
+    /// Whether the node of another backend is this one, or has answered.
+    has_other_node: bool,
+}
+
+impl Evidence {
+    /// `None` if a policy or this node's own connection may be the cause.
+    fn failure(self) -> Option<Ejection> {
+        if self.is_node_silent && self.has_other_node {
+            return Some(Ejection::Unreachable);
+        }
+        (self.is_local || self.has_remote_peer).then_some(Ejection::Unanswered)
+    }
+}
+
+/// Follows the programs' reports, raises the weights of new backends, and corrects the counts of
+/// connections, until `stop`.
+pub(crate) async fn run(tables: Arc<ServiceTables>, stop: CancellationToken) {
+    let detect = async {
+        // Nobody probes the ejected backends of an earlier run.
+        blocking(&tables, ServiceTables::clear_adjustments).await;
+        if let Err(error) = detect(&tables).await {
+            tracing::error!(error = format!("{error:#}"), "failed to read suspect backends; none is ejected");
+            blocking(&tables, ServiceTables::clear_adjustments).await;
+        }
+    };
+    let advance = async {
+        loop {
+            sleep(SLOW_START_INTERVAL).await;
+            blocking(&tables, ServiceTables::advance_slow_starts).await;
+        }
+    };
+    stop.run_until_cancelled(async { tokio::join!(detect, advance, correct(&tables)) }).await;
+}
+
+async fn correct(tables: &Arc<ServiceTables>) {
+    let mut drift = Drift::default();
+    loop {
+        sleep(CORRECTION_INTERVAL).await;
+        let corrected = blocking(tables, move |tables| tables.correct_connections(&mut drift).map(|()| drift)).await;
+        drift = corrected.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to count connections; least connections may count closed ones");
+            Drift::default()
+        });
+    }
+}
+
+async fn detect(tables: &Arc<ServiceTables>) -> Result<()> {
+    let mut reports = pin!(futures::stream::try_unfold(tables.datapath().suspects()?, async |mut suspects| {
+        sleep(REPORT_INTERVAL).await;
+        let keys = suspects.next().await?;
+        let named =
+            blocking(tables, |tables| keys.into_iter().filter_map(|key| name(tables, &key)).collect::<Vec<_>>());
+        anyhow::Ok(Some((named.await, suspects)))
+    }));
+    let (mut watches, mut watched) = (FuturesUnordered::new(), HashMap::<String, Vec<Suspect>>::new());
+    // For backends that have returned: when, and after how many passes.
+    let mut returned = HashMap::<Suspect, (Instant, u32)>::new();
+    loop {
+        tokio::select! {
+            Some(suspects) = reports.next() => for suspect in suspects? {
+                if watches.len() >= PROBED_BACKENDS_MAX {
+                    break;
+                }
+                let own = watched.entry(suspect.service.namespace.clone()).or_default();
+                let share = if watches.len() < PROBED_BACKENDS_MAX / 2 { 1 } else { 32 };
+                if own.len() * share < NAMESPACE_PROBED_BACKENDS_MAX && !own.contains(&suspect) {
+                    own.push(suspect.clone());
+                    let relapse = returned.get(&suspect).filter(|(at, _)| at.elapsed() < RELAPSE_WITHIN);
+                    let passes = relapse.map_or(PASSES, |(_, passes)| passes.saturating_mul(2).min(PASSES_MAX));
+                    watches.push(async move { (watch(tables, &suspect, passes).await.then_some(passes), suspect) });
+                }
+            },
+            Some((passes, suspect)) = watches.next() => {
+                watched.entry(suspect.service.namespace.clone()).or_default().retain(|other| *other != suspect);
+                watched.retain(|_, own| !own.is_empty());
+                if let Some(passes) = passes {
+                    returned.retain(|_, (at, _)| at.elapsed() < RELAPSE_WITHIN);
+                    returned.extend((returned.len() < PROBED_BACKENDS_MAX).then(|| (suspect, (Instant::now(), passes))));
+                }
+            }
+        }
+    }
+}
+
+/// `None` if the backend may not be ejected.
+fn name(tables: &ServiceTables, key: &BackendKey) -> Option<Suspect> {
+    let port = tables.datapath().inspect().service_name(key.service).ok()??;
+    let (namespace, name) = port.split(':').next()?.split_once('/')?;
+    let (service, backend) = (ObjectName::new(namespace, name), SocketAddr::new(key.addr.into(), key.port.get()));
+    tables.ejecting(&service, backend).map(|_| Suspect { service, backend })
+}
+
+/// Probes a suspect, and keeps it ejected until it has passed `passes` probes in a row, or has left
+/// its Service. Returns whether it had failed.
+async fn watch(tables: &Arc<ServiceTables>, suspect: &Suspect, passes: u32) -> bool {
+    let set_failure = |failure| {
+        let Suspect { service, backend } = suspect.clone();
+        blocking(tables, move |tables| tables.set_failure(&service, backend, failure))
+    };
+    let (service, backend) = (suspect.service.to_string(), suspect.backend.to_string());
+    let (began, mut has_failed, mut left) = (Instant::now(), false, 1_u32);
+    while let Some(failure) = diagnose(tables, suspect).await {
+        left = left.saturating_sub(1);
+        if let Some(reason) = failure {
+            if reason != Ejection::Refused && began.elapsed() > SILENT_EJECTION_MAX {
+                tracing::info!(service, backend, "backend is still silent; trying it with connections of clients");
+                break;
+            }
+            // Also if it has failed before, because it may have left the Service and returned.
+            set_failure(failure).await;
+            left = passes;
+            if !std::mem::replace(&mut has_failed, true) {
+                FAILURES.get_or_create(&vec![("reason", reason.name().to_owned())]).inc();
+                tracing::warn!(service, backend, reason = reason.name(), "backend failed a probe; avoiding it");
+            }
+        } else if left == 0 && has_failed {
+            tracing::info!(service, backend, "backend recovered");
+            break;
+        }
+        // For a healthy backend, this is the pause before a report can cause another probe.
+        sleep(PROBE_INTERVAL).await;
+        if left == 0 {
+            return false;
+        }
+    }
+    set_failure(None).await;
+    has_failed
+}
+
+/// Probes a backend. `None` if it may no longer be ejected.
+async fn diagnose(tables: &Arc<ServiceTables>, suspect: &Suspect) -> Option<Option<Ejection>> {
+    let suspect = suspect.clone();
+    let backend = suspect.backend;
+    let (location, peers) = blocking(tables, move |tables| locate(tables, &suspect)).await?;
+    let own = async {
+        match probe(backend).await {
+            Probe::Accepted | Probe::Unknown => Err(None),
+            Probe::Refused => Err(Some(Ejection::Refused)),
+            Probe::Silent => Ok(()),
+        }
+    };
+    let evidence = async {
+        sleep(COMPARE_AFTER).await;
+        Ok(compare(location, &peers).await)
+    };
+    Some(tokio::try_join!(own, evidence).map_or_else(|answer| answer, |((), evidence)| evidence.failure()))
+}
+
+/// Where a backend is, and some active backends of its Service that are elsewhere.
+fn locate(tables: &ServiceTables, suspect: &Suspect) -> Option<(Location, Vec<(SocketAddr, Location)>)> {
+    let (spec, kernel) = (tables.ejecting(&suspect.service, suspect.backend)?, tables.datapath().inspect());
+    let locate = |end: SocketAddr| kernel.locate(end.ip()).unwrap_or(Location::Unknown);
+    let own = locate(suspect.backend);
+    let active = spec.backends.partition_point(|backend| backend.state == BackendState::Active);
+    let sample = spec.backends.get(..active)?.sample(&mut rand::rng(), PEER_SAMPLE).map(Backend::end);
+    let sample = sample.filter(|end| *end != suspect.backend).map(|end| (end, locate(end)));
+    let mut peers: Vec<_> = sample.filter(|(_, location)| *location != own || own == Location::Unknown).collect();
+    // Remote backends tell more.
+    peers.sort_by_cached_key(|(_, location)| (*location == Location::Local, rand::random::<u8>()));
+    peers.truncate(PEERS);
+    Some((own, peers))
+}
+
+/// Probes a backend's node, other backends and their nodes.
+async fn compare(own: Location, peers: &[(SocketAddr, Location)]) -> Evidence {
+    let node_of = |location: Location| match location {
+        Location::Node(address) => Some(SocketAddr::new(address, NODE_PORT)),
+        Location::Local | Location::Unknown => None,
+    };
+    let is_local = |location: Location| location == Location::Local;
+    let (is_node_silent, has_remote_peer, has_remote_node) = tokio::join!(
+        OptionFuture::from(node_of(own).map(probe)).map(|probe| probe == Some(Probe::Silent)),
+        any_answers(peers.iter().filter(|(_, location)| !is_local(*location)).map(|(end, _)| *end).collect::<Vec<_>>()),
+        any_answers(peers.iter().filter_map(|(_, location)| node_of(*location)).collect::<Vec<_>>()),
+    );
+    Evidence {
+        is_local: is_local(own),
+        is_node_silent,
+        has_remote_peer,
+        has_other_node: has_remote_node || peers.iter().any(|(_, location)| is_local(*location)),
+    }
+}
+
+async fn any_answers(ends: impl IntoIterator<Item = SocketAddr>) -> bool {
+    let probes: FuturesUnordered<_> = ends.into_iter().map(probe).collect();
+    probes.any(|probe| std::future::ready(matches!(probe, Probe::Accepted | Probe::Refused))).await
+}
+
+/// Opens a connection and closes it.
+async fn probe(end: SocketAddr) -> Probe {
+    match timeout(PROBE_TIMEOUT, TcpStream::connect(end)).await.map(|result| result.map_err(|error| error.kind())) {
+        Ok(Err(ErrorKind::ConnectionRefused)) => Probe::Refused,
+        Ok(Err(ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)) | Err(_) => Probe::Silent,
+        Ok(Ok(_)) => Probe::Accepted,
+        Ok(Err(_)) => Probe::Unknown,
+    }
+}
+
+/// Runs a call on a thread for blocking work.
+fn blocking<T: Send + 'static, F: FnOnce(&ServiceTables) -> T + Send + 'static>(
+    tables: &Arc<ServiceTables>,
+    call: F,
+) -> impl Future<Output = T> + use<T, F> {
+    let tables = Arc::clone(tables);
+    tokio::task::spawn_blocking(move || call(&tables)).then(async |result| match result {
+        Ok(value) => value,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down.
+        Err(_) => std::future::pending().await,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silence_that_a_policy_or_a_local_outage_explains_ejects_nothing() {
+        let none = Evidence::default();
+        for (evidence, failure) in [
+            (Evidence { has_other_node: true, ..none }, None),
+            (Evidence { is_node_silent: true, ..none }, None),
+            (Evidence { is_node_silent: true, has_other_node: true, ..none }, Some(Ejection::Unreachable)),
+            (Evidence { has_remote_peer: true, has_other_node: true, ..none }, Some(Ejection::Unanswered)),
+            (Evidence { is_local: true, ..none }, Some(Ejection::Unanswered)),
+        ] {
+            assert_eq!(evidence.failure(), failure, "{evidence:?}");
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Algorithms and states of backends as flags, and the tables of slots.
+
+use std::net::SocketAddr;
+
+use skep_abi::{
+    BACKEND_REFUSED, BACKEND_TERMINATING, BACKEND_UNANSWERED, BACKEND_UNREACHABLE, Backend, MaglevRow,
+    SVC_LEAST_CONNECTIONS, SVC_MAGLEV, SVC_ROUND_ROBIN, SVC_SOURCE_HASH, Svc,
+};
+use skep_netmodel::{Algorithm, BackendState, Ejection, maglev_table, turns};
+
+const ALGORITHMS: [(Algorithm, u32); 4] = [
+    (Algorithm::Maglev, SVC_MAGLEV),
+    (Algorithm::SourceHash, SVC_SOURCE_HASH),
+    (Algorithm::RoundRobin, SVC_ROUND_ROBIN),
+    (Algorithm::LeastConnections, SVC_LEAST_CONNECTIONS),
+];
+const STATES: [(BackendState, u8); 4] = [
+    (BackendState::Terminating, BACKEND_TERMINATING),
+    (BackendState::Ejected(Ejection::Refused), BACKEND_REFUSED),
+    (BackendState::Ejected(Ejection::Unanswered), BACKEND_UNANSWERED),
+    (BackendState::Ejected(Ejection::Unreachable), BACKEND_UNREACHABLE),
+];
+
+pub(crate) fn algorithm_flag(algorithm: Algorithm) -> u32 {
+    ALGORITHMS.iter().find(|(known, _)| *known == algorithm).map_or(0, |(_, flag)| *flag)
+}
+
+/// The algorithm of a frontend.
+pub fn decode_algorithm(head: &Svc) -> Algorithm {
+    ALGORITHMS.iter().find(|(_, flag)| head.flags & flag != 0).map_or(Algorithm::Random, |(algorithm, _)| *algorithm)
+}
+
+pub(crate) fn state_flag(state: BackendState) -> u8 {
+    STATES.iter().find(|(known, _)| *known == state).map_or(0, |(_, flag)| *flag)
+}
+
+/// The backend in a row.
+pub fn decode_row(row: &Backend) -> skep_netmodel::Backend {
+    let state = STATES.iter().find(|(_, flag)| row.flags & flag != 0).map_or(BackendState::Active, |(state, _)| *state);
+    skep_netmodel::Backend { state, address: row.addr.into(), port: row.port.get(), weight: row.weight }
+}
+
+/// The table for the active backends of a list: a Maglev table if it `is_hashed`, and otherwise
+/// their turns.
+pub(crate) fn table_of(rows: &[Backend], slots: u32, is_hashed: bool) -> Vec<MaglevRow> {
+    let active = rows.iter().filter(|row| row.flags == 0);
+    let (backends, weights): (Vec<SocketAddr>, Vec<u16>) =
+        active.map(|row| (decode_row(row).end(), row.weight)).unzip();
+    let table = match is_hashed {
+        true => maglev_table(&backends, &weights, slots),
+        false => turns(&weights).take(slots as usize).collect(),
+    };
+    let rows = table.chunks(MaglevRow::SLOTS).map(|slots| {
+        let mut row = MaglevRow::default();
+        row.0[..slots.len()].copy_from_slice(slots);
+        row
+    });
+    rows.collect()
+}
