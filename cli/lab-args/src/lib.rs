@@ -41,6 +41,9 @@ pub enum Verb {
         /// The output format.
         #[arg(short, long, value_enum, default_value_t = Output::Table)]
         output: Output,
+        /// Exit with status 3 if a measurement has this verdict, for use in CI.
+        #[arg(long, value_enum, value_name = "VERDICT")]
+        fail_on: Option<FailOn>,
     },
     /// Print the results of a run, and write a report with plots.
     #[command(after_help = "Example: skep bench report results.json --out report")]
@@ -50,6 +53,9 @@ pub enum Verb {
         /// Output directory for report.html and the plots [default: next to results.json].
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
+        /// How much of the results to print.
+        #[arg(short, long, value_enum, default_value_t = Detail::Table)]
+        output: Detail,
     },
 }
 
@@ -60,6 +66,24 @@ pub enum Output {
     Table,
     /// JSON, always with all metrics.
     Json,
+}
+
+/// The verdicts for which a comparison fails.
+#[derive(Clone, Copy, ValueEnum)]
+pub enum FailOn {
+    /// The second run is significantly worse.
+    Worse,
+    /// The second run is significantly different.
+    Changed,
+}
+
+/// How much of a run's results is printed.
+#[derive(Clone, Copy, ValueEnum)]
+pub enum Detail {
+    /// The main results at the largest size, with the subjects side by side.
+    Table,
+    /// All measurements with their intervals, and all aims.
+    Wide,
 }
 
 /// Benchmark Service load balancing against kube-proxy on this machine.
@@ -103,4 +127,7 @@ pub struct Dispatch {
     /// The directory for results.json and the report.
     #[arg(long, default_value = "dispatch", value_name = "DIR")]
     pub out: PathBuf,
+    /// How much of the results to print.
+    #[arg(short, long, value_enum, default_value_t = Detail::Table)]
+    pub output: Detail,
 }

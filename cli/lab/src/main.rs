@@ -29,10 +29,10 @@ mod tool;
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
-use skep_benchmark::{Results, compare, table, write_report};
-use skep_lab_args::{Args, Output, Verb};
+use skep_benchmark::{Results, Verdict, compare, overview, table, write_report};
+use skep_lab_args::{Args, Detail, FailOn, Output, Subject, Verb};
 use tikv_jemallocator::Jemalloc;
 
 /// The allocator of `skep`, because the lab measures the daemon's code in its own process.
@@ -43,22 +43,32 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 #[unsafe(export_name = "malloc_conf")]
 static ALLOCATOR_OPTIONS: &[u8; 36] = b"dirty_decay_ms:250,muzzy_decay_ms:0\0";
 
+/// The exit status for `--fail-on`. Errors have 1, and wrong arguments 2.
+const VERDICT_FAILED: u8 = 3;
+
 fn main() -> ExitCode {
-    if let Err(error) = run(&Args::parse()) {
+    run(&Args::parse()).unwrap_or_else(|error| {
         eprintln!("skep-lab: {error:#}");
-        return ExitCode::FAILURE;
-    }
-    ExitCode::SUCCESS
+        ExitCode::FAILURE
+    })
 }
 
-fn run(args: &Args) -> Result<()> {
+fn print(results: &Results, detail: Detail) {
+    match detail {
+        // nftables is becoming the default of kube-proxy.
+        Detail::Table => println!("{}", overview(results, Subject::Skep.name(), Subject::Nftables.name())),
+        Detail::Wide => println!("{}", table(results)),
+    }
+}
+
+fn run(args: &Args) -> Result<ExitCode> {
     match &args.verb {
         Verb::Dispatch(lab) => {
             let results = dispatch::run(lab)?;
-            println!("{}", table(&results));
+            print(&results, lab.output);
             println!("\n{}", write_report(&results, &lab.out)?.display());
         }
-        Verb::Compare { a, b, all, output } => {
+        Verb::Compare { a, b, all, output, fail_on } => {
             let (first, second) = (Results::read(a)?, Results::read(b)?);
             let comparison = compare(&first, &second)
                 .with_context(|| format!("{} and {} cannot be compared", a.display(), b.display()))?;
@@ -66,13 +76,24 @@ fn run(args: &Args) -> Result<()> {
                 Output::Table => println!("{}", comparison.table(*all)),
                 Output::Json => println!("{}", serde_json::to_string_pretty(&comparison)?),
             }
+            let fails = |verdict: Verdict| match fail_on {
+                Some(FailOn::Worse) => verdict == Verdict::Worse,
+                Some(FailOn::Changed) => verdict.is_real(),
+                None => false,
+            };
+            // A gate must not pass because nothing could be judged.
+            let is_judged = comparison.figures.iter().any(|figure| figure.verdict != Verdict::TooFew);
+            ensure!(fail_on.is_none() || is_judged, "--fail-on needs runs with at least four samples");
+            if comparison.figures.iter().any(|figure| fails(figure.verdict)) {
+                return Ok(ExitCode::from(VERDICT_FAILED));
+            }
         }
-        Verb::Report { results: path, out } => {
+        Verb::Report { results: path, out, output } => {
             let results = Results::read(path)?;
             let beside = if path.is_dir() { path } else { path.parent().unwrap_or(Path::new(".")) };
-            println!("{}", table(&results));
+            print(&results, *output);
             println!("\n{}", write_report(&results, out.as_deref().unwrap_or(beside))?.display());
         }
     }
-    Ok(())
+    Ok(ExitCode::SUCCESS)
 }

@@ -171,7 +171,7 @@ fn conditions(a: &Results, b: &Results) -> Vec<String> {
     pairs.map(|((name, ours), (_, theirs))| format!("{name}: {ours} → {theirs}")).collect()
 }
 
-const COLUMNS: [Column; 9] = [
+const COLUMNS: [Column<'_>; 9] = [
     Column::Text("VERDICT"),
     Column::Text("SUBJECT"),
     Column::Text("METRIC"),

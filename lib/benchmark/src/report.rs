@@ -158,12 +158,12 @@ fn table(results: &Results) -> String {
     html
 }
 
-fn header(columns: &[Column]) -> String {
+fn header(columns: &[Column<'_>]) -> String {
     let cells: String = columns.iter().map(|column| format!("<th{}>{}</th>", class(*column), column.name())).collect();
     format!("<tr>{cells}</tr>\n")
 }
 
-fn row(columns: &[Column], cells: &[String]) -> String {
+fn row(columns: &[Column<'_>], cells: &[String]) -> String {
     let cell = |(column, cell): (&Column, &String)| format!("<td{}>{}</td>", class(*column), escape(cell));
     format!("<tr>{}</tr>\n", columns.iter().zip(cells).map(cell).collect::<String>())
 }

@@ -13,20 +13,20 @@ use crate::summary::Summary;
 
 /// Columns of numbers are aligned to the right.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Column {
-    Text(&'static str),
-    Number(&'static str),
+pub(crate) enum Column<'a> {
+    Text(&'a str),
+    Number(&'a str),
 }
 
-impl Column {
-    pub(crate) fn name(self) -> &'static str {
+impl<'a> Column<'a> {
+    pub(crate) fn name(self) -> &'a str {
         match self {
             Column::Text(name) | Column::Number(name) => name,
         }
     }
 }
 
-pub(crate) const MEASUREMENTS: [Column; 8] = [
+pub(crate) const MEASUREMENTS: [Column<'_>; 8] = [
     Column::Text("SUBJECT"),
     Column::Text("METRIC"),
     Column::Number("MEDIAN"),
@@ -41,7 +41,7 @@ pub(crate) const MEASUREMENTS: [Column; 8] = [
 pub(crate) const LEGEND: &str = "INTERVAL contains the true median with a confidence of 95 %; with less than six \
                                  samples (N) it is the whole range, and less sure.";
 
-pub(crate) const AIMS: [Column; 4] =
+pub(crate) const AIMS: [Column<'_>; 4] =
     [Column::Text("VERDICT"), Column::Text("AIM"), Column::Number("WORST"), Column::Text("SETTINGS")];
 
 /// Formats all measurements for the terminal, with a legend and the verdicts on their aims.
@@ -86,7 +86,7 @@ pub(crate) fn measurements(results: &Results) -> Vec<[String; 8]> {
     let cells = |row: &Row| {
         let summary = row.summary()?;
         let other = others.get(&key(row)).filter(|other| other.subject != row.subject);
-        let ratio = other.and_then(|other| ratio(row, other, noise.share(row))).unwrap_or_default();
+        let ratio = other.and_then(|other| ratio(row, other, noise.share(row))).unwrap_or_default().0;
         Some([
             row.subject.clone(),
             row.metric.clone(),
@@ -106,15 +106,20 @@ fn interval(summary: &Summary) -> String {
     if summary.n < 2 { String::new() } else { format!("{} – {}", number(summary.low), number(summary.high)) }
 }
 
-fn ratio(row: &Row, other: &Row, noise: f64) -> Option<String> {
+/// The ratio as text, and whether the difference is certain.
+pub(crate) fn ratio(row: &Row, other: &Row, noise: f64) -> Option<(String, bool)> {
     let summary = row.over(other)?;
-    let certain = summary.low > 1.0 || summary.high < 1.0;
-    let sign = if certain && (summary.median - 1.0).abs() > noise { "" } else { "≈ " };
-    Some(format!("{sign}{:.3}", summary.median))
+    let is_certain = (summary.low > 1.0 || summary.high < 1.0) && (summary.median - 1.0).abs() > noise;
+    Some((format!("{}{:.3}", if is_certain { "" } else { "≈ " }, summary.median), is_certain))
 }
 
 /// The rows in columns, without lines between them.
-pub(crate) fn render<const N: usize>(columns: &[Column; N], rows: Vec<[String; N]>) -> String {
+pub(crate) fn render<const N: usize>(columns: &[Column<'_>; N], rows: Vec<[String; N]>) -> String {
+    render_cells(columns, rows.into_iter().map(Vec::from).collect())
+}
+
+/// As [`render`], for any number of columns.
+pub(crate) fn render_cells(columns: &[Column<'_>], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(columns.iter().map(|column| column.name()));
