@@ -354,7 +354,7 @@ fn origin(dst: &Destination, chosen: &ChosenBackend) -> SockOrigin {
         port: dst.port,
         backend_port: chosen.port,
         service: chosen.service,
-        row: if dst.proto == PROTO_UDP { chosen.row } else { now_us() | u32::from(chosen.is_counted) * SOCK_COUNTED },
+        row: if dst.proto == PROTO_UDP { chosen.row } else { now_us() | (u32::from(chosen.is_counted) * SOCK_COUNTED) },
     }
 }
 

@@ -108,7 +108,8 @@ impl Run {
         Ok(())
     }
 
-    /// Starts a Service with a pod for each of `busy_ms`, on the nodes in turn. Returns its address.
+    /// Starts a Service with a pod for each of `busy_ms`, on the nodes in turn. Returns the
+    /// address.
     fn serve(&self, name: &str, busy_ms: &[u32]) -> Result<String> {
         let fleet = &self.fleet;
         fleet.kubectl(&["create", "service", "nodeport", name, "--tcp=80:8080"])?;

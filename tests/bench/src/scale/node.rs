@@ -81,7 +81,7 @@ impl Shared {
         nodes.iter().map(|node| node.revision.load(Ordering::Relaxed)).min().unwrap_or(0)
     }
 
-    /// The longest successful renewal of a Lease since the last call. Time before it is not counted.
+    /// The longest successful renewal of a Lease, counting only the time since the last call.
     pub(super) fn take_slowest_lease(&self) -> Duration {
         std::mem::replace(&mut *self.slowest_lease(), (Instant::now(), Duration::ZERO)).1
     }

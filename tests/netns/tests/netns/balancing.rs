@@ -99,7 +99,7 @@ fn a_client_keeps_the_backend_of_its_hash_unless_that_is_ejected() {
     }
     // Each port has a hash of its own for each client.
     serve(&cluster, Algorithm::SourceHash, [100; 3], |spec| {
-        spec.frontends = (0..40).map(|n| node_port(PORT + n)).collect()
+        spec.frontends = (0..40).map(|n| node_port(PORT + n)).collect();
     });
     let at = |n| call(&cluster, (&cluster.outside, SocketAddr::new(cluster.nodes[0].spec.addresses[0], PORT + n))).0;
     assert_eq!((0..40).map(at).collect::<BTreeSet<_>>().len(), 3);
