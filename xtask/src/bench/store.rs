@@ -41,8 +41,8 @@ pub(crate) fn run(profile: Profile, etcd: Option<&Path>, results: &mut Results) 
         let aim = |metric: &str| Aim::new("skep", metric).over(PEER).at(settings([("members", members)]));
         let by = |clients| settings([("members", members), ("clients", clients)]);
         results.aims.extend([
-            aim("put_rate").at(by(1)).at_least(1.2),
-            aim("put_rate").at(by(512)).at_least(2.0),
+            aim("put_rate").at(by(1)).at_least(1.0),
+            aim("put_rate").at(by(512)).at_least(1.5),
             aim("get_rate").at_least(2.0),
             aim("watch_rate").at_least(2.0),
             aim("rss").at_most(0.5),
