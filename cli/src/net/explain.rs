@@ -3,17 +3,20 @@
 use std::fmt::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures::future::join_all;
 use skep_observe::v1;
 
-use super::remote::{NODE_TIMEOUT, RemoteNode};
+use super::remote::RemoteNode;
 use super::source::Source;
 use super::table::{Text, or_dash};
 
 /// Bounds the nodes on a packet's path: those of the client, the frontend and the backend.
 const NODES_MAX: usize = 4;
+/// A node loads a copy of its programs for each question, which takes seconds if it is busy.
+const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The connection to trace.
 #[derive(Clone, Debug, clap::Args)]

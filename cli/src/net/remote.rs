@@ -19,7 +19,7 @@ use super::flows::Batches;
 /// Maximum number of events that are printed at once.
 const BATCH_MAX: usize = 1024;
 /// Timeout for requests to other nodes.
-pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(10);
+const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the node that the user named, whose tables may be large.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -395,7 +395,7 @@ pub fn read(command: &mut Command) -> Result<String> {
             "{} {}: {}",
             command.get_program().display(),
             words.join(" "),
-            String::from_utf8_lossy(&output.stderr).trim()
+            String::from_utf8_lossy(if output.stderr.is_empty() { &output.stdout } else { &output.stderr }).trim()
         );
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())

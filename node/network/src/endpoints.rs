@@ -18,6 +18,7 @@ pub(crate) struct PodEndpoints {
     policy_tables: Arc<PolicyTables>,
     /// For pods that ask for none.
     translation: ServiceTranslation,
+    /// Locked while `ENDPOINTS` is written or compared, or a repair could remove a new pod.
     desired: Mutex<BTreeMap<IpAddr, EndpointSpec>>,
 }
 
@@ -72,26 +73,28 @@ impl Endpoints for PodEndpoints {
             }
         }
         self.datapath.attach_pod_link(attachment.host_ifindex)?;
-        self.datapath.upsert_endpoint(&spec)?;
         let mut desired = self.desired();
+        self.datapath.upsert_endpoint(&spec)?;
         desired.extend(attachment.addresses.iter().map(|address| (*address, spec.clone())));
         Ok(())
     }
 
     fn detached(&self, attachment: &Attachment) -> Result<()> {
-        self.datapath.remove_endpoint(&attachment.addresses)?;
-        self.datapath.detach_pod_link(attachment.host_ifindex)?;
-        for address in &attachment.addresses {
-            self.policy_tables.detach(*address)?;
-            self.desired().remove(address);
+        {
+            let mut desired = self.desired();
+            self.datapath.remove_endpoint(&attachment.addresses)?;
+            for address in &attachment.addresses {
+                desired.remove(address);
+            }
         }
-        Ok(())
+        self.datapath.detach_pod_link(attachment.host_ifindex)?;
+        attachment.addresses.iter().try_for_each(|address| self.policy_tables.detach(*address))
     }
 }
 
 impl Verify for PodEndpoints {
     fn verify(&self, kernel: &Inspector) -> Result<Vec<Difference>, skep_bpf::Error> {
-        let desired = self.desired().clone();
+        let desired = self.desired();
         let text = |pod: &str, ifindex: u32, mac: [u8; 6], translation: ServiceTranslation| {
             format!("{pod} on interface {ifindex} with MAC address {mac:02x?}, {translation} translation")
         };
@@ -99,7 +102,7 @@ impl Verify for PodEndpoints {
         let mut held: BTreeMap<IpAddr, String> =
             held.map(|row| (row.address, text(&row.pod, row.ifindex, row.pod_mac, row.translation))).collect();
         let mut differences = Vec::new();
-        for (address, spec) in &desired {
+        for (address, spec) in &*desired {
             let wanted = text(&spec.pod, spec.ifindex, spec.pod_mac, spec.translation);
             let holds = held.remove(address).unwrap_or_default();
             if wanted != holds {
@@ -118,7 +121,7 @@ impl Verify for PodEndpoints {
     }
 
     fn repair(&self) -> Result<(), skep_bpf::Error> {
-        let desired = self.desired().clone();
+        let desired = self.desired();
         for row in self.datapath.inspect().endpoints()? {
             if !desired.contains_key(&row.address) {
                 self.datapath.remove_endpoint(&[row.address])?;

@@ -1,5 +1,6 @@
 //! Server of the node's socket.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
@@ -145,7 +146,7 @@ impl InspectService {
     /// Differences between the desired state and the kernel's.
     pub(crate) async fn differences(&self) -> Result<Vec<v1::Difference>, Status> {
         let (datapath, verifiers) = (self.datapath()?, self.verifiers.clone());
-        let differences = self.read(move |kernel| {
+        let compare = move |kernel: &Inspector| {
             let mut differences = Vec::new();
             for verifier in verifiers.iter().filter_map(Weak::upgrade) {
                 differences.extend(verifier.verify(kernel)?);
@@ -153,7 +154,14 @@ impl InspectService {
             differences.extend(kernel.verify_programs()?);
             differences.extend(datapath.verify_sockets()?);
             differences.extend(datapath.verify_remotes()?);
-            Ok(differences)
+            Ok::<_, Error>(differences)
+        };
+        // Programs and interfaces are read without a lock, so a pod or an interface that is just
+        // being removed differs once.
+        let differences = self.read(move |kernel| {
+            let first: HashSet<_> = compare(kernel)?.into_iter().map(|one| (one.table, one.key)).collect();
+            let again = if first.is_empty() { Vec::new() } else { compare(kernel)? };
+            Ok(again.into_iter().filter(|one| first.contains(&(one.table, one.key.clone()))).collect::<Vec<_>>())
         });
         let differences = differences.await?.into_iter().map(|one| v1::Difference {
             table: one.table.to_owned(),
