@@ -3,7 +3,7 @@
 mod members;
 mod user;
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use skep_join::{CaHash, Trust};
 use skep_server::{ClusterTrust, ControlPlane, Without};
+use tokio::net::TcpSocket;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -128,7 +129,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     let manager = crate::systemd::Manager::take()?;
     args.log.init("skep-server")?;
-    let outside = settings::listen(args.listen)?;
+    let outside = settings::bind(args.listen)?;
     settings::enter_netns(args.netns.as_deref())?;
     settings::block_on(serve(args, outside, manager)).map(|()| ExitCode::SUCCESS)
 }
@@ -188,7 +189,7 @@ impl Args {
     }
 }
 
-async fn serve(args: &Args, outside: TcpListener, manager: Option<crate::systemd::Manager>) -> Result<()> {
+async fn serve(args: &Args, outside: TcpSocket, manager: Option<crate::systemd::Manager>) -> Result<()> {
     let options = args.options(args.store_listen)?;
     let (advertise, kubeconfig) = (options.advertise, args.kubeconfig());
     let server = format!("https://{}", outside.local_addr()?);
@@ -197,14 +198,14 @@ async fn serve(args: &Args, outside: TcpListener, manager: Option<crate::systemd
         "--listen {} includes {advertise}, where the server listens for nodes and remote users: remove --listen",
         args.listen
     );
-    let listeners = vec![settings::listen(advertise)?, outside];
+    let sockets = vec![settings::bind(advertise)?, outside];
     if let Some(name) = &args.user {
         user::switch_to(name, &options).with_context(|| format!("--user {name}"))?;
     }
     let components = options.without.components();
     join(args, &options).await.context("join the cluster")?;
     let stop = CancellationToken::new();
-    let mut plane = ControlPlane::start(options, listeners, stop.clone()).await?;
+    let mut plane = ControlPlane::start(options, sockets, stop.clone()).await?;
     let mut trust = plane.trust();
     let write_kubeconfigs = async |plane: &ControlPlane| -> Result<()> {
         let cas = plane.trust().borrow().ca_bundle.clone();

@@ -3,7 +3,7 @@
 mod kubelet;
 
 use std::fs::File;
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,6 +14,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use nix::sched::{CloneFlags, setns, unshare};
 use skep_noded::{Signal, Threshold, ThresholdError};
 use skep_server::PodRange;
+use tokio::net::TcpSocket;
 
 use crate::uplink;
 
@@ -307,7 +308,9 @@ impl EmbeddedStore {
     ) -> Result<skep_server::Embedded> {
         Ok(skep_server::Embedded {
             quota_bytes: self.store_quota_mib.saturating_mul(1 << 20),
-            listener: listen.map(self::listen).transpose()?,
+            listener: listen
+                .map(|at| std::net::TcpListener::bind(at).with_context(|| cannot_listen(at)))
+                .transpose()?,
             names: names.to_vec(),
             backup: self.backup_to.clone().map(|place| skep_server::Schedule {
                 place,
@@ -613,12 +616,15 @@ pub(crate) fn default_state_dir(name: &str) -> PathBuf {
     Path::new("/var/lib/skep").join(name)
 }
 
-pub(crate) fn listen(address: SocketAddr) -> Result<TcpListener> {
-    TcpListener::bind(address).with_context(|| {
-        format!(
-            "listen on {address}: choose another address with --listen, or stop the process that uses it (ss -ltnp)"
-        )
-    })
+/// Binds a socket of the API server, which listens on it once it is ready.
+pub(crate) fn bind(address: SocketAddr) -> Result<TcpSocket> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+    let bind = |socket: TcpSocket| socket.set_reuseaddr(true).and_then(|()| socket.bind(address)).map(|()| socket);
+    socket.and_then(bind).with_context(|| cannot_listen(address))
+}
+
+fn cannot_listen(address: SocketAddr) -> String {
+    format!("listen on {address}: choose another address with --listen, or stop the process that uses it (ss -ltnp)")
 }
 
 /// Moves this thread, and the threads that it starts, into a network namespace. Existing sockets

@@ -1,11 +1,12 @@
 //! `skep up`: runs a control plane and a node in one process.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use skep_server::ControlPlane;
+use tokio::net::TcpSocket;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -56,12 +57,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     args.log.init("skep-up")?;
     skep_noded::check_host(args.node.has_own_runtime())?;
     // A socket stays in the network namespace in which it was created, here the caller's.
-    let outside = settings::listen(args.listen)?;
+    let outside = settings::bind(args.listen)?;
     settings::enter_node(args.netns.as_deref(), &args.name)?;
     settings::block_on(up(args, outside)).map(|()| ExitCode::SUCCESS)
 }
 
-async fn up(args: &Args, outside: TcpListener) -> Result<()> {
+async fn up(args: &Args, outside: TcpSocket) -> Result<()> {
     let stop = CancellationToken::new();
     let state_dir = args.state_dir.clone().unwrap_or_else(|| default_state_dir(&args.name));
     let kubeconfig = args.kubeconfig.clone().unwrap_or_else(|| state_dir.join("admin.kubeconfig"));
@@ -71,12 +72,12 @@ async fn up(args: &Args, outside: TcpListener) -> Result<()> {
     let advertise = SocketAddr::from((own, args.api_port));
     let server = format!("https://{}", outside.local_addr()?);
 
-    let mut listeners = vec![settings::listen(advertise)?];
-    listeners.push(outside);
+    let mut sockets = vec![settings::bind(advertise)?];
+    sockets.push(outside);
     let names = vec![format!("kubernetes.default.svc.{}", node.cluster_domain)];
     let mut control = args.cluster.control_plane(state_dir, advertise, names)?;
     control.without.dns = !node.serve_dns;
-    let mut plane = ControlPlane::start(control, listeners, stop.clone()).await?;
+    let mut plane = ControlPlane::start(control, sockets, stop.clone()).await?;
     let (mut trust, mut renewal) = (plane.trust(), crate::server::Renewal::default());
     let write_kubeconfig = async |plane: &ControlPlane| {
         let cas = plane.trust().borrow().ca_bundle.clone();

@@ -46,6 +46,7 @@ use skep_netserver::NetworkServer;
 use skep_raft::NodeId;
 use skep_registry::Registry;
 use skep_store::Storage;
+use tokio::net::TcpSocket;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -138,16 +139,12 @@ pub struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// Opens the store, serves the API on all listeners, and starts the controllers and the
-    /// scheduler.
+    /// Opens the store, serves the API on all sockets, and starts the controllers and the
+    /// scheduler. The sockets must be bound, and refuse connections until the cache is loaded.
     ///
     /// # Errors
     /// The state cannot be read or written. The error names the directory.
-    pub async fn start(
-        mut options: Options,
-        listeners: Vec<TcpListener>,
-        stop: CancellationToken,
-    ) -> Result<ControlPlane> {
+    pub async fn start(mut options: Options, sockets: Vec<TcpSocket>, stop: CancellationToken) -> Result<ControlPlane> {
         let scheduler = skep_scheduler::Options::read(options.scheduler_config.as_deref()).await?;
         let scheduler = (!options.without.scheduler).then_some(scheduler);
         let pki = Arc::new(Pki::open(options.state_dir.join("pki"))?);
@@ -191,9 +188,10 @@ impl ControlPlane {
         let membership = Membership { store: members, client, pki: Arc::clone(&pki), encryption_config, settings };
         let site = SkepSite { membership: is_shared.then(|| Arc::new(membership)), rotation: Arc::clone(&rotation) };
         api = api.with_site(Arc::new(site));
-        let tls = serving_tls(&options, &clients, &listeners)?;
         startup::retry(|| credentials::publish(&publisher)).await?;
         let api = api.with_revoked(credentials::follow_revoked(publisher.clone(), &mut tasks, stop.clone()).await?);
+        let listeners = sockets.into_iter().map(listen).collect::<Result<Vec<_>>>()?;
+        let tls = serving_tls(&options, &clients, &listeners)?;
         serve(&api, listeners, components, &tls, &mut tasks, &stop);
         let signer = RequestSigner { clients, nodes, lifetime_max: options.signing_lifetime };
         let controllers = skep_controllers::Options {
@@ -319,6 +317,15 @@ fn listen_for_components(options: &Options) -> Vec<(ComponentPort, TcpListener)>
         Some((port, listener.ok()?))
     };
     ComponentPort::ALL.into_iter().filter(|port| !replaced.contains(&port.name)).filter_map(listen).collect()
+}
+
+/// A client that is refused tries another server at once. One that connected earlier would wait, and
+/// once the backlog is full, TCP would delay its next attempt by up to 16 s.
+fn listen(socket: TcpSocket) -> Result<TcpListener> {
+    let address = socket.local_addr()?;
+    // The kernel lowers it to `net.core.somaxconn`.
+    let listener = socket.listen(i32::MAX.unsigned_abs()).and_then(tokio::net::TcpListener::into_std);
+    listener.with_context(|| format!("listen on {address}: stop the process that uses it (ss -ltnp)"))
 }
 
 fn serve(

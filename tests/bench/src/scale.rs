@@ -196,8 +196,13 @@ impl Run {
         block_in_place(|| self.fleet.start_server(SERVER))?;
         self.row("restart_serving_time", Unit::Milliseconds, began.elapsed().as_secs_f64() * 1e3);
         self.shared.take_slowest_lease();
+        let refused = self.shared.refused_leases.load(Ordering::Relaxed);
         self.until("all nodes to resume", || self.shared.floor(&self.nodes) > 0).await?;
         self.row("restart_current_time", Unit::Milliseconds, began.elapsed().as_secs_f64() * 1e3);
+        // Each node renews its Lease once more, while the last ones list their pods.
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        let refused = self.shared.refused_leases.load(Ordering::Relaxed) - refused;
+        self.row("restart_leases_refused", Unit::Count, refused as f64);
         self.row("restart_lease_max", Unit::Milliseconds, self.shared.take_slowest_lease().as_secs_f64() * 1e3);
         Ok(())
     }

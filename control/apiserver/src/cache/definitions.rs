@@ -10,7 +10,7 @@ use skep_registry::{Registry, Resource};
 use skep_store::{Event, KeyValue, Revision, StoreError};
 use skep_supervisor::catch;
 
-use super::reflector::{Items, cached, for_each_pair};
+use super::reflector::{Items, cached, for_each_page};
 use super::{Cache, ResourceCache};
 use crate::object;
 
@@ -52,9 +52,11 @@ impl Installed {
     /// read.
     pub(super) async fn load(registry: &Registry, store: &Store) -> Result<(Self, Registry, Revision), StoreError> {
         let mut all = HashMap::new();
-        let revision = for_each_pair(store, PREFIX, 0, |kv| {
-            if let (Some(name), Some(definition)) = (name(&kv.key), read(kv)) {
-                all.insert(name, definition);
+        let revision = for_each_page(store, PREFIX, 0, |page| {
+            for kv in page {
+                if let (Some(name), Some(definition)) = (name(&kv.key), read(kv)) {
+                    all.insert(name, definition);
+                }
             }
         })
         .await?;
@@ -115,12 +117,14 @@ async fn install(
     let mut objects: HashMap<usize, Items> = new.iter().map(|resource| (resource.slot, Items::new())).collect();
     if let Some(first) = new.first() {
         let prefix = object::prefix(first);
-        for_each_pair(store, &prefix, revision, |kv| {
-            let key = std::str::from_utf8(&kv.key).ok().and_then(|key| key.strip_prefix(&prefix));
-            for resource in &new {
-                let object = key.and_then(|key| cached(resource, key, kv));
-                if let (Some(object), Some(items)) = (object, objects.get_mut(&resource.slot)) {
-                    items.insert(object.key.clone(), object);
+        for_each_page(store, &prefix, revision, |page| {
+            for kv in page {
+                let key = std::str::from_utf8(&kv.key).ok().and_then(|key| key.strip_prefix(&prefix));
+                for resource in &new {
+                    let object = key.and_then(|key| cached(resource, key, kv));
+                    if let (Some(object), Some(items)) = (object, objects.get_mut(&resource.slot)) {
+                        items.insert(object.key.clone(), object);
+                    }
                 }
             }
         })

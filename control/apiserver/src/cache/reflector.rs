@@ -20,6 +20,9 @@ use crate::task;
 /// Pairs in a page while loading.
 const PAGE_LEN: usize = 1_000;
 
+/// The fewest objects for which a thread is started while loading.
+const THREAD_LEN_MIN: usize = 125;
+
 /// The maximum number of transactions that are applied together.
 const APPLY_LEN_MAX: usize = 64;
 
@@ -135,29 +138,28 @@ async fn load(&Source { ref cache, ref store, shard }: &Source) -> Result<Loaded
     let own = registry.resources().iter().filter(|resource| cache.layout.shard(resource.slot) == shard);
     let mut resources: HashMap<usize, Items> = own.map(|resource| (resource.slot, Items::new())).collect();
     let (mut claims, mut unreadable, mut foreign) = (HashMap::new(), BTreeMap::new(), 0_usize);
-    let revision = for_each_pair(store, REGISTRY_PREFIX, revision, |kv| {
-        if cache.shard_of_key(&registry, &kv.key) != shard {
-            foreign += 1;
-            return;
-        }
-        if let Some(by) = encrypted_by(&kv.value) {
-            let key = String::from_utf8_lossy(&kv.key).into_owned();
-            tracing::error!(key, by, "failed to decrypt stored object; requests for it will fail");
-            unreadable.insert(key, by);
-            return;
-        }
-        match route(&kv.key) {
-            Some(Route::Claim) => {
-                claims.insert(kv.key.clone(), kv.value.clone());
-            }
-            Some(Route::Object { group, plural, key }) => {
-                for resource in registry.versions(group, plural) {
-                    if let Some(object) = cached(resource, key, kv) {
-                        resources.entry(resource.slot).or_default().insert(object.key.clone(), object);
+    let revision = for_each_page(store, REGISTRY_PREFIX, revision, |page| {
+        let mut objects = Vec::new();
+        for kv in page {
+            if cache.shard_of_key(&registry, &kv.key) != shard {
+                foreign += 1;
+            } else if let Some(by) = encrypted_by(&kv.value) {
+                let key = String::from_utf8_lossy(&kv.key).into_owned();
+                tracing::error!(key, by, "failed to decrypt stored object; requests for it will fail");
+                unreadable.insert(key, by);
+            } else {
+                match route(&kv.key) {
+                    Some(Route::Claim) => drop(claims.insert(kv.key.clone(), kv.value.clone())),
+                    Some(Route::Object { group, plural, key }) => {
+                        objects.extend(registry.versions(group, plural).map(|resource| (resource, key, kv)));
                     }
+                    None => {}
                 }
             }
-            None => {}
+        }
+        let decode = |&(resource, key, kv): &(&Arc<Resource>, _, _)| Some((resource.slot, cached(resource, key, kv)?));
+        for (slot, object) in in_parallel(&objects, decode) {
+            resources.entry(slot).or_default().insert(object.key.clone(), object);
         }
     })
     .await?;
@@ -175,13 +177,27 @@ async fn load(&Source { ref cache, ref store, shard }: &Source) -> Result<Loaded
     Ok((revision, installed))
 }
 
-/// Calls `visit` with every pair below a prefix at a revision; 0 means the latest. Returns the
+/// `filter_map` on all CPUs. Decoding is most of the time from a server's start until it serves.
+fn in_parallel<T: Sync, U: Send>(items: &[T], map: impl Fn(&T) -> Option<U> + Sync) -> Vec<U> {
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let mut parts = items.chunks(items.len().div_ceil(threads).max(THREAD_LEN_MIN));
+    let run = |part: &[T]| part.iter().filter_map(&map).collect::<Vec<_>>();
+    std::thread::scope(|scope| {
+        let own = parts.next().unwrap_or_default();
+        let others: Vec<_> = parts.map(|part| scope.spawn(|| run(part))).collect();
+        let mut all = run(own);
+        all.extend(others.into_iter().flat_map(|thread| thread.join().expect("decoding catches its panics")));
+        all
+    })
+}
+
+/// Calls `visit` with all pairs below a prefix at a revision; 0 means the latest. Returns the
 /// revision.
-pub(super) async fn for_each_pair(
+pub(super) async fn for_each_page(
     store: &Store,
     prefix: &str,
     mut revision: Revision,
-    mut visit: impl FnMut(&KeyValue),
+    mut visit: impl FnMut(&[KeyValue]),
 ) -> Result<Revision, StoreError> {
     let mut start = Bytes::copy_from_slice(prefix.as_bytes());
     let end = object::prefix_end(prefix);
@@ -193,7 +209,7 @@ pub(super) async fn for_each_pair(
         }
         // The next possible key.
         start = page.kvs.last().map(|kv| [&kv.key[..], &[0]].concat().into()).unwrap_or_default();
-        page.kvs.iter().for_each(&mut visit);
+        visit(&page.kvs);
         if !page.more {
             return Ok(revision);
         }

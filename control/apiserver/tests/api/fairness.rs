@@ -82,6 +82,21 @@ async fn responses_name_the_schema_and_the_level() {
     assert!(metrics.contains("apiserver_flowcontrol_nominal_limit_seats{priority_level=\"narrow\"} 3\n"), "{metrics}");
 }
 
+#[tokio::test]
+async fn a_nodes_lease_does_not_queue_behind_the_lists_of_nodes() {
+    let server = Server::start().await;
+    let node = [("impersonate-user", "system:node:a"), ("impersonate-group", "system:nodes")];
+    let lease = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+    let body = json!({"metadata": {"name": "a"}}).to_string();
+    for (method, path, level) in
+        [("POST", lease, "node-leases"), ("GET", "/api/v1/nodes?fieldSelector=metadata.name=a", "node-high")]
+    {
+        let (_, level) = server.json("GET", &format!("{ROOT}/prioritylevelconfigurations/{level}"), &Value::Null).await;
+        let (parts, _) = server.bytes(method, path, &node, if method == "POST" { &body } else { "" }).await;
+        assert_eq!(parts.headers["x-kubernetes-pf-prioritylevel-uid"].to_str().ok(), level["metadata"]["uid"].as_str());
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_noisy_client_gets_429_and_delays_no_lease_of_a_node() {
     let server = Server::start_with(Options { requests_max: 20, ..options(&["ServiceAccount"]) }).await;

@@ -43,10 +43,10 @@ async fn flow_schemas_and_priority_levels_exist_from_the_start() {
     let server = Server::start().await;
     let root = "/apis/flowcontrol.apiserver.k8s.io/v1";
     let (_, levels) = server.json("GET", &format!("{root}/prioritylevelconfigurations"), &Value::Null).await;
-    assert_eq!(levels["items"].as_array().unwrap().len(), 8);
+    assert_eq!(levels["items"].as_array().unwrap().len(), 9);
     let (_, schemas) = server.json("GET", &format!("{root}/flowschemas"), &Value::Null).await;
     let schemas = schemas["items"].as_array().unwrap();
-    assert_eq!(schemas.len(), 11);
+    assert_eq!(schemas.len(), 12);
     for schema in schemas {
         let condition = &schema["status"]["conditions"][0];
         assert_eq!((&condition["type"], &condition["status"]), (&json!("Dangling"), &json!("False")), "{schema}");

@@ -24,6 +24,9 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 
 const RENEWAL: Duration = Duration::from_secs(10);
+/// The bounds of the backoff after a failed renewal, as on a real node.
+const RETRY_MIN: Duration = Duration::from_millis(200);
+const RETRY_MAX: Duration = Duration::from_secs(7);
 /// What each node of Skep 0.2 watches, beside the pods.
 const WATCHED: [&str; 5] = [
     "/api/v1/services",
@@ -47,6 +50,8 @@ pub(super) struct Shared {
     pub(super) ended: AtomicUsize,
     /// The size of the network's state that the nodes have received.
     pub(super) bytes: AtomicU64,
+    /// Renewals that the server has refused.
+    pub(super) refused_leases: AtomicUsize,
     /// The longest renewal of a Lease since an instant.
     slowest_lease: Mutex<(Instant, Duration)>,
 }
@@ -71,9 +76,9 @@ pub(super) fn name(number: usize) -> String {
 
 impl Shared {
     pub(super) fn new(server: String, token: String, dir: TempDir, has_stream: bool) -> Self {
-        let (waits, started, ended, bytes) = Default::default();
+        let (waits, started, ended, bytes, refused_leases) = Default::default();
         let slowest_lease = Mutex::new((Instant::now(), Duration::ZERO));
-        Self { server, token, dir, has_stream, waits, started, ended, bytes, slowest_lease }
+        Self { server, token, dir, has_stream, waits, started, ended, bytes, refused_leases, slowest_lease }
     }
 
     /// The revision that all nodes have received.
@@ -169,13 +174,18 @@ impl Node {
             let _exists = leases.create(&PostParams::default(), &first).await;
         }
         tokio::time::sleep(RENEWAL.mul_f64(rand::random())).await;
+        let mut backoff = RETRY_MIN;
         loop {
             let began = Instant::now();
-            if leases.patch_metadata(&self.name, &PatchParams::default(), &Patch::Merge(lease())).await.is_ok() {
+            let renewed = leases.patch_metadata(&self.name, &PatchParams::default(), &Patch::Merge(lease())).await;
+            {
                 let (since, slowest) = &mut *self.shared.slowest_lease();
                 *slowest = began.max(*since).elapsed().max(*slowest);
             }
-            tokio::time::sleep(RENEWAL).await;
+            let is_refused = matches!(renewed, Err(kube::Error::Api(_)));
+            self.shared.refused_leases.fetch_add(is_refused.into(), Ordering::Relaxed);
+            backoff = if renewed.is_ok() { RETRY_MIN } else { (backoff * 2).min(RETRY_MAX) };
+            tokio::time::sleep(if renewed.is_ok() { RENEWAL } else { backoff }).await;
         }
     }
 

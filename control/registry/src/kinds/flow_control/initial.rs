@@ -1,5 +1,8 @@
 //! The default flow schemas and priority levels, as in
 //! `k8s.io/apiserver/pkg/apis/flowcontrol/bootstrap`.
+//!
+//! Only Skep has `node-leases`. In `node-high`, a renewal would queue behind the lists of all nodes
+//! that reconnect.
 
 use k8s_openapi::api::flowcontrol::v1::{
     ExemptPriorityLevelConfiguration, FlowDistinguisherMethod, FlowSchema, FlowSchemaSpec, GroupSubject, LimitResponse,
@@ -18,11 +21,12 @@ const BY_USER: Option<&str> = Some("ByUser");
 const BY_NAMESPACE: Option<&str> = Some("ByNamespace");
 
 /// Limited levels: name, shares, lendable percent, queues and hand size.
-const LIMITED: [(&str, i32, i32, Option<(i32, i32)>); 7] = [
+const LIMITED: [(&str, i32, i32, Option<(i32, i32)>); 8] = [
     (CATCH_ALL, 5, 0, None),
     ("global-default", 20, 50, Some((128, 6))),
     ("leader-election", 10, 0, Some((16, 4))),
     ("node-high", 40, 25, Some((64, 6))),
+    ("node-leases", 20, 0, Some((128, 6))),
     ("system", 30, 33, Some((64, 6))),
     ("workload-high", 40, 50, Some((128, 6))),
     ("workload-low", 100, 90, Some((128, 6))),
@@ -67,10 +71,12 @@ pub fn flow_schemas() -> Vec<FlowSchema> {
     let elections = Rules { resources: vec![leases(&["get", "create", "update"])], paths: Vec::new() };
     let nodes = resource_rule(&["*"], "", &["nodes", "nodes/status"], true);
     let node_health = Rules { resources: vec![nodes, leases(&["*"])], paths: Vec::new() };
+    let renewals = Rules { resources: vec![leases(&["get", "create", "update", "patch"])], paths: Vec::new() };
     vec![
         schema(EXEMPT, EXEMPT, 1, None, groups(&["system:masters"]), Rules::all()),
         schema("probes", EXEMPT, 2, None, everybody(), health),
         schema("system-leader-election", "leader-election", 100, BY_USER, leaders, elections),
+        schema("system-node-leases", "node-leases", 300, BY_USER, groups(&["system:nodes"]), renewals),
         schema("system-node-high", "node-high", 400, BY_USER, groups(&["system:nodes"]), node_health),
         schema("system-nodes", "system", 500, BY_USER, groups(&["system:nodes"]), Rules::all()),
         schema(
